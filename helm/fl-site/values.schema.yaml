@@ -33,10 +33,10 @@ properties:
       appStateMiB: {type: [integer, "null"], minimum: 1, default: null, description: "Disk space limit for the `context.state` and last replies of Flower apps, in MiB; unset: 4096."}
       longestBackoffSeconds: {type: number, minimum: 0.1, maximum: 600, default: 30, description: "Maximum backoff between attempts to connect to the gateway, in seconds."}
       route: {type: [string, "null"], enum: [direct, superlink, null], default: null, description: "How messages reach the site: `direct`, or through `superlink`, which is slower; unset: `direct`."}
-      listen: {type: string, default: "0.0.0.0", description: "Listen address for probes; use `[::]` in an IPv6-only cluster."}
+      listen: {type: string, default: "0.0.0.0", description: "Listen address for probes and for a console with clients; use `[::]` in an IPv6-only cluster."}
   gateway:
     type: object
-    description: How the site connects to the centre. This is its only connection out of the cluster.
+    description: How the site connects to the centre. Without `notify`, this is its only connection out of the cluster.
     required: [addresses]
     properties:
       addresses: {type: array, items: {type: string, minLength: 1}, default: [], description: "`host:port` or `[IPv6]:port` of the centre's gateway, tried in this order; port 443 if left out. Required."}
@@ -289,6 +289,58 @@ properties:
           scalerService: {type: string, minLength: 1, default: keda-add-ons-http-external-scaler, description: "Service of the add-on's external scaler."}
           concurrency: {type: integer, minimum: 1, default: 8, description: "Target number of concurrent requests per pod."}
           cooldownSeconds: {type: integer, minimum: 30, default: 900, description: "Time without requests after which the last pod is removed."}
+  console:
+    type: object
+    description: The owner's console, a web application in the site's pod for reviewing and approving studies.
+    properties:
+      enabled: {type: boolean, default: false, description: "Start the console. Without `clients`, it listens on 127.0.0.1:8600, for `kubectl port-forward`."}
+      clients:
+        type: array
+        items: {type: object, minProperties: 1, additionalProperties: true}
+        default: []
+        description: "NetworkPolicy peers (`ipBlock`, `namespaceSelector` or `podSelector`) that may connect through a Service. Needs `url` and `tls`."
+      url: {type: string, default: "", description: "The address that browsers use, `https://host` with any port. Notifications link to it, and other host names are refused."}
+      tls:
+        type: object
+        description: TLS for `clients`.
+        properties:
+          existingSecret: {type: string, default: "", description: "Secret of type `kubernetes.io/tls`, for the host in `url`. The site's pod does not start without it."}
+      service:
+        type: object
+        description: The Service for `clients`, `FULLNAME-console`.
+        properties:
+          type: {type: string, enum: [ClusterIP, NodePort, LoadBalancer], default: ClusterIP, description: "Type of the Service. A node port is open only on the node of the site's pod."}
+          port: {type: integer, minimum: 1, maximum: 65535, default: 443, description: "Port of the Service."}
+          nodePort: {type: [integer, "null"], minimum: 1, maximum: 65535, default: null, description: "Port on the node; unset: Kubernetes chooses one."}
+          annotations: {common: annotations, description: "Annotations of the Service, such as those for an internal load balancer."}
+      memoryMiB: {type: integer, minimum: 96, default: 256, description: "Added to the memory limit of the site's container, in MiB. Its request grows by 96 MiB."}
+  notify:
+    type: object
+    description: Notifications to the owner. A destination turns them on, and adds 48 MiB to the memory request and limit of the site's container.
+    properties:
+      about: {type: array, items: {type: string, enum: [study.waits, approval.ends, budget.ends]}, default: [], description: "The kinds to send; empty: all."}
+      existingSecret: {type: string, minLength: 1, default: fl-site-notify, description: "Secret with the keys that `email` and `webhook` need, if any. The site's pod does not start without them. Restart it after a change."}
+      email:
+        type: object
+        description: E-mail, which needs `to`, `sender` and `server`.
+        properties:
+          to: {type: array, items: {type: string}, default: [], description: "Recipient addresses."}
+          sender: {type: string, default: "", description: "Sender address."}
+          server: {type: string, default: "", description: "SMTP server, `host:port`."}
+          encryption: {type: string, enum: [starttls, tls, none], default: starttls, description: "`tls` is implicit TLS; `none` allows no `user`."}
+          user: {type: string, default: "", description: "SMTP user, whose password is `smtp-password` in the Secret; empty: no authentication."}
+          caKey: {type: string, pattern: "^([A-Za-z0-9][A-Za-z0-9._-]*)?$", default: "", description: "Key of the server's CA certificates (PEM) in the Secret; empty: the public CAs."}
+          cidrs: {type: array, items: {type: string}, default: [], description: "CIDRs of the server, for the NetworkPolicy; empty: any address, on its port."}
+      webhook:
+        type: object
+        description: A webhook, which needs `url` or `format`.
+        properties:
+          format: {type: string, enum: ["", json, slack, teams], default: "", description: "Payload; empty: `json`, which is signed with `webhook-secret` in the Secret."}
+          url: {type: string, default: "", description: "HTTPS URL for `json`; empty: `webhook-url` in the Secret, as Slack and Teams require."}
+          port: {type: integer, minimum: 1, maximum: 65535, default: 443, description: "Port of a URL in the Secret, for the NetworkPolicy."}
+          caKey: {type: string, pattern: "^([A-Za-z0-9][A-Za-z0-9._-]*)?$", default: "", description: "Key of the endpoint's CA certificates (PEM) in the Secret; empty: the public CAs."}
+          cidrs: {type: array, items: {type: string}, default: [], description: "CIDRs of the endpoint, for the NetworkPolicy; empty: any address, on its port."}
+          useProxy: {type: boolean, default: false, description: "Connect through `gateway.proxy`."}
   resources: {common: resources, description: "Resource requests and limits of the site's own pod. During a run with task pods, its working set is 280 to 330 MiB. In mode `warm`, the site's container has `tasks.resources` instead.", defaults: {requests: {cpu: 50m, memory: 384Mi}, limits: {memory: 1Gi}}}
   nodeName: {type: string, maxLength: 63, pattern: "^([A-Za-z0-9]([A-Za-z0-9._-]*[A-Za-z0-9])?)?$", default: "", description: "Pins the site's pod, its task pods and its `hostPath` volumes to the node with this `kubernetes.io/hostname` label, which is usually the node's name. Set it if a cluster with several nodes has the data or the images on only one."}
   nodeSelector: {common: nodeSelector}

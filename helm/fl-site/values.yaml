@@ -64,10 +64,10 @@ site:
   longestBackoffSeconds: 30
   # How messages reach the site: `direct`, or through `superlink`, which is slower; unset: `direct`.
   route: null
-  # Listen address for probes; use `[::]` in an IPv6-only cluster.
+  # Listen address for probes and for a console with clients; use `[::]` in an IPv6-only cluster.
   listen: "0.0.0.0"
 
-# How the site connects to the centre. This is its only connection out of the cluster.
+# How the site connects to the centre. Without `notify`, this is its only connection out of the cluster.
 gateway:
   # `host:port` or `[IPv6]:port` of the centre's gateway, tried in this order; port 443 if left out. Required.
   addresses: []
@@ -379,6 +379,72 @@ serving:
     concurrency: 8
     # Time without requests after which the last pod is removed.
     cooldownSeconds: 900
+
+# The owner's console, a web application in the site's pod for reviewing and approving studies.
+console:
+  # Start the console. Without `clients`, it listens on 127.0.0.1:8600, for `kubectl port-forward`.
+  enabled: false
+  # NetworkPolicy peers (`ipBlock`, `namespaceSelector` or `podSelector`) that may connect through a Service. Needs
+  # `url` and `tls`.
+  clients: []
+  # The address that browsers use, `https://host` with any port. Notifications link to it, and other host names are
+  # refused.
+  url: ""
+  # TLS for `clients`.
+  tls:
+    # Secret of type `kubernetes.io/tls`, for the host in `url`. The site's pod does not start without it.
+    existingSecret: ""
+  # The Service for `clients`, `FULLNAME-console`.
+  service:
+    # Type of the Service. A node port is open only on the node of the site's pod.
+    type: "ClusterIP"
+    # Port of the Service.
+    port: 443
+    # Port on the node; unset: Kubernetes chooses one.
+    nodePort: null
+    # Annotations of the Service, such as those for an internal load balancer.
+    annotations: {}
+  # Added to the memory limit of the site's container, in MiB. Its request grows by 96 MiB.
+  memoryMiB: 256
+
+# Notifications to the owner. A destination turns them on, and adds 48 MiB to the memory request and limit of the
+# site's container.
+notify:
+  # The kinds to send; empty: all.
+  about: []
+  # Secret with the keys that `email` and `webhook` need, if any. The site's pod does not start without them. Restart
+  # it after a change.
+  existingSecret: "fl-site-notify"
+  # E-mail, which needs `to`, `sender` and `server`.
+  email:
+    # Recipient addresses.
+    to: []
+    # Sender address.
+    sender: ""
+    # SMTP server, `host:port`.
+    server: ""
+    # `tls` is implicit TLS; `none` allows no `user`.
+    encryption: "starttls"
+    # SMTP user, whose password is `smtp-password` in the Secret; empty: no authentication.
+    user: ""
+    # Key of the server's CA certificates (PEM) in the Secret; empty: the public CAs.
+    caKey: ""
+    # CIDRs of the server, for the NetworkPolicy; empty: any address, on its port.
+    cidrs: []
+  # A webhook, which needs `url` or `format`.
+  webhook:
+    # Payload; empty: `json`, which is signed with `webhook-secret` in the Secret.
+    format: ""
+    # HTTPS URL for `json`; empty: `webhook-url` in the Secret, as Slack and Teams require.
+    url: ""
+    # Port of a URL in the Secret, for the NetworkPolicy.
+    port: 443
+    # Key of the endpoint's CA certificates (PEM) in the Secret; empty: the public CAs.
+    caKey: ""
+    # CIDRs of the endpoint, for the NetworkPolicy; empty: any address, on its port.
+    cidrs: []
+    # Connect through `gateway.proxy`.
+    useProxy: false
 
 # Resource requests and limits of the site's own pod. During a run with task pods, its working set is 280 to 330 MiB.
 # In mode `warm`, the site's container has `tasks.resources` instead.

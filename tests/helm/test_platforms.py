@@ -34,7 +34,7 @@ ADDED_VALUES = {
                   "notify.urlFilePorts", "networkPolicy.proxyCidrs", "tcpBufferMiB", "pipelines",
                   "control.ingress.caSecret"),
     "fl-site": ("podSecurity", "logFormat", "nodeName", "enrolment.revision", "datasets", "policy.initial",
-                "serving", "policy.serving", "tcpBufferMiB", "site.route"),
+                "serving", "policy.serving", "tcpBufferMiB", "site.route", "console", "notify"),
 }  # fmt: skip
 
 

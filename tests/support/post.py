@@ -1,4 +1,4 @@
-"""Notification receivers on loopback: webhook servers and an SMTP server."""
+"""Notification receivers, by default on loopback: webhook servers and an SMTP server."""
 
 import contextlib
 import datetime
@@ -45,7 +45,7 @@ class Certificate:
 class Webhook:
     """Answers each request with the next of ``answers``; the last one repeats."""
 
-    def __init__(self, *answers, certificate=None):
+    def __init__(self, *answers, certificate=None, host="127.0.0.1"):
         self.heard, self.answers = [], list(answers) or [TAKEN]
         outer = self
 
@@ -61,13 +61,13 @@ class Webhook:
             def log_message(self, *_):
                 pass
 
-        self._server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler)
+        self._server = http.server.ThreadingHTTPServer((host, 0), Handler)
         self._server.daemon_threads = True
-        self.url = f"http://127.0.0.1:{self._server.server_port}/fedfleet"
+        self.url = f"http://{host}:{self._server.server_port}/fedfleet"
         if certificate:
             self._server.socket = certificate.context.wrap_socket(self._server.socket, server_side=True)
             self._server.handle_error = lambda *_: None  # clients that distrust the certificate disconnect
-            self.url = f"https://127.0.0.1:{self._server.server_port}/fedfleet"
+            self.url = f"https://{host}:{self._server.server_port}/fedfleet"
 
     def __enter__(self):
         self._thread = threading.Thread(target=self._server.serve_forever, kwargs={"poll_interval": 0.02})
@@ -81,7 +81,7 @@ class Webhook:
 
 
 @contextlib.contextmanager
-def mail_server(certificate=None, *, is_tls=False, takes=lambda address: "250 OK"):
+def mail_server(certificate=None, *, is_tls=False, takes=lambda address: "250 OK", host="127.0.0.1"):
     """Yield the address and inbox of an SMTP server; with TLS it requires ``fedfleet`` and ``PASSWORD``."""
     from aiosmtpd.controller import Controller
     from aiosmtpd.smtp import AuthResult
@@ -106,10 +106,10 @@ def mail_server(certificate=None, *, is_tls=False, takes=lambda address: "250 OK
     if certificate:
         options |= {"authenticator": authenticate, "auth_required": True, "auth_require_tls": not is_tls}
         options |= {} if is_tls else {"tls_context": certificate.context, "require_starttls": True}
-    controller = Controller(Handler(), hostname="127.0.0.1", port=port, server_hostname="mail", **options)
+    controller = Controller(Handler(), hostname=host, port=port, server_hostname="mail", **options)
     controller.start()
     try:
-        yield f"127.0.0.1:{port}", mails
+        yield f"{host}:{port}", mails
     finally:
         controller.stop()
 

@@ -98,6 +98,38 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- toJson $limits -}}
 {{- end }}
 
+{{/* Resources of the site's container, with the memory of the console and the notifier. */}}
+{{- define "site.resources" -}}
+{{- $resources := deepCopy .Values.resources -}}
+{{- if not (include "site.isPod" .) -}}
+{{- $resources = deepCopy .Values.tasks.resources -}}
+{{- $_ := set $resources "limits" (include "site.taskLimits" . | fromJson) -}}
+{{- end -}}
+{{- $consoleMiB := dict "requests" 0 "limits" 0 -}}
+{{- with include "console.values" . | fromJson }}{{ $consoleMiB = dict "requests" 96 "limits" .memoryMiB }}{{ end -}}
+{{- $notifierMiB := 0 -}}
+{{- if include "notify.values" . | fromJson }}{{ $notifierMiB = 48 }}{{ end -}}
+{{- range $half, $mib := $consoleMiB -}}
+{{- $amounts := get $resources $half | default dict -}}
+{{- $extraMiB := add $mib $notifierMiB -}}
+{{- if and $extraMiB $amounts.memory -}}
+{{- $_ := set $amounts "memory" (printf "%dMi" (add (include "site.mebibytes" $amounts.memory) $extraMiB)) -}}
+{{- end -}}
+{{- end -}}
+{{- include "fl.resources" (dict "resources" $resources) -}}
+{{- end }}
+
+{{/* A Kubernetes quantity of memory in MiB, rounded up. */}}
+{{- define "site.mebibytes" -}}
+{{- $units := dict "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 -}}
+{{- $unit := regexFind "[A-Za-z]*$" (toString .) -}}
+{{- $number := toString . | trimSuffix $unit | float64 -}}
+{{- if not (and $number (hasKey $units $unit)) -}}
+{{- fail (printf "resources has the memory %v, to which console and notify cannot add theirs: use a form such as 1536Mi" .) -}}
+{{- end -}}
+{{- divf (mulf $number (get $units $unit)) 1048576 | ceil | int64 -}}
+{{- end }}
+
 {{- define "site.hasDatasets" -}}{{- if kindIs "slice" .Values.datasets }}true{{ end }}{{- end }}
 
 {{- define "site.isPersistent" -}}{{- if or .Values.storage.persistent .Values.storage.existingClaim }}true{{ end }}{{- end }}
@@ -176,6 +208,8 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- $_ := set $toml "proxy_credentials_file" (printf "%s/keys/proxy" (include "site.home" .)) -}}
 {{- end -}}
 {{- if include "serving.isEnabled" . }}{{ $_ := set $toml "serving" (include "serving.settings" . | fromJson) }}{{ end -}}
+{{- with include "console.settings" . | fromJson }}{{ $_ := set $toml "console" . }}{{ end -}}
+{{- with include "notify.settings" . | fromJson }}{{ $_ := set $toml "notify" . }}{{ end -}}
 {{- if include "site.isPod" . }}{{ $_ := set $toml "pods" "/etc/fedfleet/site/pods.toml" }}{{ end -}}
 {{- toToml $toml | trim -}}
 {{- end }}
@@ -252,6 +286,8 @@ WaitForFirstConsumer claim would then stay Pending.
 {{/* Validates the values. Each error names the key, the problem and the fix. */}}
 {{- define "site.validate" -}}
 {{- include "serving.validate" . -}}
+{{- include "console.validate" . -}}
+{{- include "notify.validate" . -}}
 {{- if not .Values.site.id -}}
 {{- fail "site.id is empty: set the id used in fl server site invite ID" -}}
 {{- end -}}

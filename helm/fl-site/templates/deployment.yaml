@@ -2,6 +2,8 @@
 {{- $home := include "site.home" . }}
 {{- $isPod := include "site.isPod" . }}
 {{- $image := include "fl.image" (dict "root" . "key" "image" "image" .Values.image) }}
+{{- $console := include "console.values" . | fromJson }}
+{{- $notifyKeys := include "notify.secretKeys" . | fromJsonArray }}
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -113,6 +115,11 @@ spec:
               rm -f {{ $home }}/keys/proxy
               cp /etc/fedfleet/proxy/credentials {{ $home }}/keys/proxy
               {{- end }}
+              {{- if $notifyKeys }}
+              # The files of a Secret are readable by the pod's group, so the site would refuse them.
+              cp -f /etc/fedfleet/notify/* /run/fedfleet/
+              chmod 600 /run/fedfleet/*
+              {{- end }}
               exec fl site enrol --secret {{ .Values.identity.secretName }} --home {{ $home }} \
                 --token @/etc/fedfleet/join/token --settings /etc/fedfleet/site/site.toml "$@"
           env:
@@ -143,6 +150,13 @@ spec:
             - name: proxy
               mountPath: /etc/fedfleet/proxy
               readOnly: true
+            {{- end }}
+            {{- if $notifyKeys }}
+            - name: notify
+              mountPath: /etc/fedfleet/notify
+              readOnly: true
+            - name: notify-copy
+              mountPath: /run/fedfleet
             {{- end }}
             - name: tmp
               mountPath: /tmp
@@ -191,6 +205,11 @@ spec:
               containerPort: {{ include "site.probePort" . }}
               protocol: TCP
             {{- end }}
+            {{- if $console.clients }}
+            - name: console
+              containerPort: {{ include "console.port" . }}
+              protocol: TCP
+            {{- end }}
           startupProbe:
             httpGet:
               path: /livez
@@ -213,12 +232,7 @@ spec:
             periodSeconds: 5
             timeoutSeconds: 5
           resources:
-            {{- if $isPod }}
-            {{- include "fl.resources" (dict "resources" .Values.resources) | nindent 12 }}
-            {{- else }}
-            {{- $limits := include "site.taskLimits" . | fromJson }}
-            {{- include "fl.resources" (dict "resources" (dict "requests" .Values.tasks.resources.requests "limits" $limits)) | nindent 12 }}
-            {{- end }}
+            {{- include "site.resources" . | nindent 12 }}
           securityContext:
             {{- include "fl.security" . | nindent 12 }}
           volumeMounts:
@@ -235,6 +249,16 @@ spec:
             {{- if include "serving.isEnabled" . }}
             - name: models
               mountPath: /models
+            {{- end }}
+            {{- if $console.clients }}
+            - name: console-tls
+              mountPath: /etc/fedfleet/console
+              readOnly: true
+            {{- end }}
+            {{- if $notifyKeys }}
+            - name: notify-copy
+              mountPath: /run/fedfleet
+              readOnly: true
             {{- end }}
             {{- if not $isPod }}
             - name: shm
@@ -284,6 +308,27 @@ spec:
               - key: {{ .key }}
                 path: credentials
         {{- end }}
+        {{- end }}
+        {{- if $console.clients }}
+        - name: console-tls
+          secret:
+            secretName: {{ $console.tls.existingSecret }}
+            defaultMode: 0440
+        {{- end }}
+        {{- if $notifyKeys }}
+        - name: notify
+          secret:
+            secretName: {{ (include "notify.values" . | fromJson).existingSecret }}
+            defaultMode: 0440
+            items:
+              {{- range $notifyKeys }}
+              - key: {{ quote . }}
+                path: {{ quote . }}
+              {{- end }}
+        - name: notify-copy
+          emptyDir:
+            medium: Memory
+            sizeLimit: 2Mi
         {{- end }}
         - name: tmp
           emptyDir:

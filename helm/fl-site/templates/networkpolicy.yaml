@@ -54,6 +54,14 @@ spec:
         - port: {{ include "site.probePort" . }}
           protocol: TCP
     {{- end }}
+    {{- with (include "console.values" . | fromJson).clients }}
+    # owner --> console. If these peers include task pods or model servers, their own egress rules stop them.
+    - from:
+        {{- toYaml . | nindent 8 }}
+      ports:
+        - port: {{ include "console.port" $ }}
+          protocol: TCP
+    {{- end }}
   egress:
     {{- include "fl.egressDns" $policy.dnsPorts | nindent 4 }}
     # site --> gateway, or proxy
@@ -69,6 +77,9 @@ spec:
       ports:
         - port: 8081
           protocol: TCP
+    {{- end }}
+    {{- with include "notify.egress" . | trim }}
+    {{- . | nindent 4 }}
     {{- end }}
     {{- with $policy.egress }}
     {{- toYaml . | nindent 4 }}
