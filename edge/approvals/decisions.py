@@ -10,6 +10,7 @@ from edge import egress
 from edge.approvals import review, store
 from edge.approvals.store import Decision, Entry
 from edge.home import Home
+from fl.config._lines import is_one_line
 from fl.config.time_windows import find_zone
 from fl.errors import ConfigError
 from fl.policy.loader import Policy
@@ -103,7 +104,7 @@ def _check_enabled(policy: Policy, entry: Entry) -> None:
 
 def _checked_reason(reason: str) -> str:
     reason = one_line(reason)
-    if len(reason) > MAX_REASON_CHARS or not reason.isprintable():
+    if len(reason) > MAX_REASON_CHARS or not is_one_line(reason):
         raise ConfigError(f"--reason must be at most {MAX_REASON_CHARS} printable characters", hint="shorten it")
     return reason
 

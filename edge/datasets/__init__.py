@@ -17,6 +17,7 @@ from edge.datasets.dataset_paths import path_problem
 from edge.home import Home, SiteFile
 from fl import config
 from fl.config import located, names
+from fl.config._lines import check_line
 from fl.config.names import printable
 from fl.config.toml import parse_toml, read_text
 from fl.data._declarations import Declarations
@@ -81,8 +82,7 @@ class Dataset:
             raise ConfigError(f"path is {found}, must be an absolute path without ..", hint='path = "/data/heart"')
         if not str(self.path).isprintable():
             raise ConfigError(f"path {str(self.path)!r} contains a control character")
-        if len(self.description) > MAX_DESCRIPTION_CHARS or not self.description.isprintable():
-            raise ConfigError(f"description must be one line of at most {MAX_DESCRIPTION_CHARS} characters")
+        check_line("description", self.description, MAX_DESCRIPTION_CHARS)
         if not all(column.strip() for column in self.columns or ()) or self.id_column == "":
             raise ConfigError("a column name is empty")
         for project in self.projects or ():

@@ -16,6 +16,7 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from fl.config import names, uploads
+from fl.config._lines import is_one_line
 from fl.errors import BusyError, ConfigError, InputError
 from server.actions import pipeline_checks
 from server.actions.context import ActionContext
@@ -343,5 +344,5 @@ def lost_access(session: Session, author: str, via: str, project: str, *, has_co
 
 
 def _check_text(key: str, text: str) -> None:
-    if len(text) > MAX_SOURCE or not text.isprintable():
+    if len(text) > MAX_SOURCE or not is_one_line(text):
         raise InputError(f"{key} is {text[:40]!r}, must be 0 to {MAX_SOURCE} printable characters")

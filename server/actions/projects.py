@@ -6,6 +6,7 @@ import json
 
 from sqlalchemy.orm import Session
 
+from fl.config._lines import is_one_line
 from fl.errors import BusyError, ConfigError, InputError
 from server.actions.authorisation import server_config
 from server.actions.context import ActionContext
@@ -107,7 +108,7 @@ def check_not_archived(session: Session, name: str) -> None:
 
 def _checked(description: str) -> str:
     description = " ".join(description.split())
-    if len(description) > MAX_DESCRIPTION or not description.isprintable():
+    if len(description) > MAX_DESCRIPTION or not is_one_line(description):
         raise InputError("the description is invalid", hint=f"use at most {MAX_DESCRIPTION} printable characters")
     return description
 

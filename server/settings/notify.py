@@ -11,6 +11,7 @@ from fl._notify.settings import SECRET_PREFIX as SECRET_PREFIX
 from fl._notify.settings import EmailConfig as EmailConfig
 from fl._notify.settings import WebhookConfig as WebhookConfig
 from fl.config._bounds import Range, check_bounds
+from fl.config._lines import is_one_line
 from fl.errors import ConfigError
 
 Kind = Literal[
@@ -68,7 +69,7 @@ class NotifyConfig:
         check_bounds(self, "notify.")
         if not self.about:
             raise ConfigError("notify.about is empty", hint=f"list any of {', '.join(KINDS)}, or omit it")
-        if len(self.name) > 64 or not self.name.isprintable():
+        if len(self.name) > 64 or not is_one_line(self.name):
             raise ConfigError(f"notify.name is {self.name[:80]!r}, must be up to 64 printable characters")
         if not self.name:
             object.__setattr__(self, "name", "webhook" if self.webhook else "email")

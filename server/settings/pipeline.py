@@ -14,6 +14,7 @@ from typing import Annotated, Any
 
 from fl.config import _keys, _keys_of, check_range, check_site_name, dotted, load, located, names, to_dict
 from fl.config._bounds import Range, check_bounds
+from fl.config._lines import check_line
 from fl.config.toml import MAX_DEPTH
 from fl.errors import ConfigError
 from fl.runfile import RunConfig, _tables
@@ -130,8 +131,7 @@ class PipelineConfig:
                 object.__setattr__(self, key, _keys.respelled(getattr(self, key), keys))
         if not all(isinstance(text, str) for text in (self.code or {}).values()):
             raise ConfigError("code must map the path of each file to its content in Base64")
-        if len(self.description) > MAX_DESCRIPTION or not self.description.isprintable():
-            raise ConfigError(f"description must be one line of at most {MAX_DESCRIPTION} printable characters")
+        check_line("description", self.description, MAX_DESCRIPTION)
         for key in ("model", "warm_start", "against", "promote"):
             if (alias := getattr(self, key)) is not None:
                 names.MODEL.check(alias, key=key)
