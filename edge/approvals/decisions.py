@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import dataclasses
 import datetime
 import json
 import time
 
 from edge import egress
-from edge.approvals import review, store
+from edge.approvals import _binding, review, store
 from edge.approvals.store import Decision, Entry
+from edge.egress.entries import describe_owner
 from edge.home import Home
 from fl.config._lines import is_one_line
 from fl.config.time_windows import find_zone
@@ -24,7 +26,15 @@ MAX_REASON_CHARS = 160
 
 
 def approve(
-    home: Home, policy: Policy, entry: Entry, until: str, key: Identity | None = None, *, accept_risk: bool = False
+    home: Home,
+    policy: Policy,
+    entry: Entry,
+    until: str,
+    key: Identity | None = None,
+    *,
+    accept_risk: bool = False,
+    by: str = "",
+    shown: str | None = None,
 ) -> None:
     """Approve a study.
 
@@ -35,6 +45,8 @@ def approve(
         until: The last valid day, or a date and time, in ISO 8601; by default in the policy's time zone.
         key: The private key of the policy, if the site has pinned one.
         accept_risk: Approve despite a warning of the review, which a version 3 policy otherwise refuses.
+        by: Who decides; by default the operating system's user.
+        shown: The study's stamp when it was shown. The decision is refused if its state has changed since.
 
     Raises:
         ConfigError: If approvals are off, the date or the key is invalid, the code cannot be reviewed, or a warning
@@ -61,11 +73,13 @@ def approve(
                 hint=f"see fl site study show {entry.id}; to approve it anyway, add --accept-risk",
             )
     decision = decision.signed(entry.scope, key) if key else decision
-    _record(home, entry, decision, end.isoformat(timespec="seconds"), accepted_risk=accept_risk)
+    _record(home, entry, decision, end.isoformat(timespec="seconds"), accepted_risk=accept_risk, by=by, shown=shown)
 
 
-def reject(home: Home, policy: Policy, entry: Entry, reason: str) -> None:
+def reject(home: Home, policy: Policy, entry: Entry, reason: str, *, by: str = "", shown: str | None = None) -> None:
     """Block a study, even if the policy covers it. The centre receives the reason.
+
+    ``by`` and ``shown`` are as for ``approve``.
 
     Raises:
         ConfigError: If approvals are off, or the reason is empty or too long.
@@ -74,11 +88,16 @@ def reject(home: Home, policy: Policy, entry: Entry, reason: str) -> None:
     _check_enabled(policy, entry)
     if not reason.strip():
         raise ConfigError("--reason is empty", hint="state why, so that the researcher can change the study")
-    _record(home, entry, Decision(verdict="rejected", at_s=time.time(), reason=_checked_reason(reason)))
+    decision = Decision(verdict="rejected", at_s=time.time(), reason=_checked_reason(reason))
+    _record(home, entry, decision, by=by, shown=shown)
 
 
-def revoke(home: Home, policy: Policy, entry: Entry, reason: str = "") -> None:
+def revoke(
+    home: Home, policy: Policy, entry: Entry, reason: str = "", *, by: str = "", shown: str | None = None
+) -> None:
     """Withdraw an approval, and block the study from its next request on.
+
+    ``by`` and ``shown`` are as for ``approve``.
 
     Raises:
         ConfigError: If approvals are off, the study was not approved, or the reason is too long.
@@ -90,7 +109,8 @@ def revoke(home: Home, policy: Policy, entry: Entry, reason: str = "") -> None:
             f"study {entry.id} is {entry.state(time.time())}, so it has no approval to revoke",
             hint=f"to block it: fl site study reject {entry.id} --reason TEXT",
         )
-    _record(home, entry, Decision(verdict="revoked", at_s=time.time(), reason=_checked_reason(reason)))
+    decision = Decision(verdict="revoked", at_s=time.time(), reason=_checked_reason(reason))
+    _record(home, entry, decision, by=by, shown=shown)
 
 
 def _check_enabled(policy: Policy, entry: Entry) -> None:
@@ -125,7 +145,23 @@ def _expiry(until: str, zone: datetime.tzinfo) -> datetime.datetime:
     return end
 
 
-def _record(home: Home, entry: Entry, decision: Decision, until: str = "", *, accepted_risk: bool = False) -> None:
+def _record(
+    home: Home,
+    entry: Entry,
+    decision: Decision,
+    until: str = "",
+    *,
+    accepted_risk: bool = False,
+    by: str,
+    shown: str | None,
+) -> None:
+    decision = dataclasses.replace(decision, by=by or describe_owner("")["user"])
+    with _binding.deciding(home, entry, shown):
+        _log(home, entry, decision, until, accepted_risk=accepted_risk)
+        store.write_decision(home, entry.scope, decision)
+
+
+def _log(home: Home, entry: Entry, decision: Decision, until: str, *, accepted_risk: bool) -> None:
     scope = entry.scope
     own_keys = ("project", "purpose", "dataset", "kind", "app", "settings", "columns", "protection")
     bound = [(key, value) for key, value in json.loads(scope.text).items() if value and key not in own_keys]
@@ -139,10 +175,10 @@ def _record(home: Home, entry: Entry, decision: Decision, until: str = "", *, ac
         reason=decision.reason,
         until=until,
         study_id=entry.id,
+        by=decision.by,
         accepted_risk=accepted_risk,
         protection=scope.protection and MinimumProtection.decode(scope.protection).describe(),
         settings=[
             f"{key} = {json.dumps(value, ensure_ascii=False)}" for key, value in (*scope.settings.items(), *bound)
         ],
     )
-    store.write_decision(home, scope, decision)
