@@ -1,0 +1,46 @@
+"""Runs an owner's console on loopback, and fills in its forms as a browser does."""
+
+import contextlib
+import html
+import re
+import threading
+
+import httpx
+
+from edge._console import users
+from edge._console.server import Console
+from edge.home import _ConsoleSettings
+from fl.system.ports import free_port
+
+
+@contextlib.contextmanager
+def running(home, **settings):
+    """Yield a console with its ``url`` and its application's ``state``."""
+    address = f"127.0.0.1:{free_port(reserve=True)}"
+    console = Console(home, _ConsoleSettings(address=address, **settings))
+    console.url = f"{'https' if 'tls_cert' in settings else 'http'}://{address}"
+    console.state = console.config.app.state
+    thread = threading.Thread(target=console.run, args=([console.socket],))
+    thread.start()
+    try:
+        yield console
+    finally:
+        console.should_exit = True
+        thread.join()
+
+
+def client(url, verify=False):
+    options = {"follow_redirects": True, "trust_env": False, "timeout": 120}
+    return httpx.Client(base_url=url, headers={"origin": url}, verify=verify, **options)
+
+
+def submit_form(http, page, action, **typed):
+    """Send the form of a page whose address ends with ``action``. Checkboxes are left empty."""
+    path, inputs = re.search(rf'(?s)action="([^"]*/{action})"(.*?)</form>', page.text).groups()
+    fields = re.findall(r'<input (?:type="(?:hidden|date)" )?name="(\w+)" value="([^"]*)"', inputs)
+    return http.post(path, data={name: html.unescape(value) for name, value in fields} | typed)
+
+
+def sign_in(http, home, name="Kari", path="/"):
+    """Add a user, and follow a link through the sign-in page."""
+    return submit_form(http, http.get(path), "sign-in", token=users.add(home, name))
