@@ -22,6 +22,7 @@ GROUPS = {
         "test_restore",
         "test_sites",
         "test_project",
+        "test_owners",
     ),
     "fleet": ("test_fleet",),
     "pods": ("test_pods", "test_gpus", "test_apis", "test_upgrades"),
