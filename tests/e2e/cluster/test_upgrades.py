@@ -30,7 +30,7 @@ SERVER = chart_values.merged(
     },
 )
 SITE = chart_values.merged(
-    chart_values.of_cases("fl-site", "serving", "every-option", "dra"),
+    chart_values.of_cases("fl-site", "console", "serving", "every-option", "dra"),
     {
         "policy": {"publicKey": ""},
         "priorityClassName": "",
@@ -56,6 +56,10 @@ ALONG_WITH = {
         "networkPolicy": {"required": False},
     },
     "storage.persistent": {"serving": {"enabled": False}, "policy": {"serving": {"models": [], "keys": []}}},
+    "networkPolicy.enabled": {"console": {"enabled": False}},
+    "console.service.type": {"console": {"service": {"nodePort": None}}},
+    "notify.email.encryption": {"notify": {"email": {"user": ""}}},
+    "notify.webhook.format": {"notify": {"webhook": {"url": ""}}},
     "serving.enabled": {"policy": {"serving": {"models": [], "keys": []}}},
     "serving.keda.enabled": {"serving": {"tls": {"existingSecret": ""}, "keda": {"hosts": ["models.example"]}}},
 }
@@ -154,7 +158,8 @@ def test_each_value_can_change_in_an_upgrade_or_is_refused_by_name(installed):
     release, values = installed
     before, variants, rejected, invalid = release.render(values), {}, {}, set()
     for key, changed in chart_values.changes(charts.make.schema(release.chart), values):
-        variants[key] = chart_values.merged(changed, ALONG_WITH.get(key, {}))
+        along = {name: table for name, table in ALONG_WITH.get(key, {}).items() if name in values}
+        variants[key] = chart_values.merged(changed, along)
         if (after := release.render(variants[key])) is None:
             invalid.add(key)
         for body in after or ():
