@@ -72,7 +72,11 @@ async def download(request: Request, since: str = "", until: str = "", study: st
 @router.get("/egress/log.csv")
 def download_entries(request: Request, since: str = "", until: str = "", study: str = "") -> Response:
     """Stream the table of ``fl site log --format csv``, in constant memory."""
-    period = Choice(since, until, study).selection()
+    choice = Choice(since, until, study)
+    try:
+        period = choice.selection()
+    except InputError as err:
+        return _render(request, choice, status=400, mistake=err.message, purposes={})
     entries = _entries(Reader(page.home_of(request).egress), period, study)
     return StreamingResponse(export.as_csv(entries), media_type="text/csv", headers=_attachment("site-log.csv"))
 

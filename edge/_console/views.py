@@ -116,13 +116,17 @@ def policy(home: Home) -> dict[str, Any]:
 def budgets(home: Home) -> dict[str, Any]:
     """Return the facts of ``fl site privacy``."""
     from edge.egress import ledger_guard
+    from edge.egress.reader import Reader
     from edge.reports import privacy
     from fl.policy import reloading
 
     rules = reloading.current(home.policy)
+    alerts = ledger_guard.alerts(home)
+    if not alerts and not Reader(home.egress).is_end_intact():
+        alerts.append("the egress log was changed; find the location with fl site log --verify")
     return {
         "budgets": [_budget(home, population, rules) for population in privacy.populations(home)],
-        "alerts": ledger_guard.alerts(home),
+        "alerts": alerts,
     }
 
 

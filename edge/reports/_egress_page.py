@@ -8,12 +8,15 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import datetime
+import functools
 from typing import Any
 
+import jinja2
 from markupsafe import Markup
 
 from edge import datasets
 from edge.egress import ledger_guard, summary
+from edge.egress._approvals import Approvals
 from edge.egress._study_filter import is_selected
 from edge.egress.export import Selection, describe
 from edge.egress.reader import Finding, Progress, Reader
@@ -23,6 +26,7 @@ from edge.reports._privacy_budget import budget_summary
 from fl import __version__
 from fl.config.names import printable
 from fl.errors import FLError
+from fl.policy.analyses import DISCLOSES
 from fl.policy.loader import Policy
 from fl.report.render import templates
 
@@ -77,16 +81,17 @@ def render(
     """
     reader = Reader(home.egress)
     overview = summary.Overview()
+    approvals = Approvals()
     began = ""
     for entry in reader.forward(progress):
         began = began or entry["time"]
-        if is_selected(entry, period, study_id):
+        is_reported = is_selected(entry, period, study_id)
+        approvals.add(entry, is_reported=is_reported)
+        if is_reported:
             overview.add(entry)
     style = templates.asset("page.css") + _STYLE
-    environment = templates.environment(_PACKAGE)
-    environment.filters |= {"time": _time, "describe": describe}
-    environment.finalize = lambda value: printable(value) if type(value) is str else value
-    html = environment.get_template("report_sections.html" if in_console else "report.html").render(
+    template = _environment().get_template("report_sections.html" if in_console else "report.html")
+    html = template.render(
         in_console=in_console,
         study_id=study_id,
         site=_site_name(home),
@@ -98,6 +103,8 @@ def render(
         content_policy=templates.policy("", style),
         reader=reader,
         overview=overview,
+        approvals=approvals,
+        discloses=DISCLOSES,
         rollback=ledger_guard.rollback(home),
         budgets=[_budget(home, name, has_gap=bool(reader.open_findings)) for name in privacy.populations(home)],
         policy=_policy(home),
@@ -111,6 +118,14 @@ def render(
         is_log_empty=not began,
         has_activity=bool(overview.studies or overview.event_counts.keys() - {"policy"}),
     )
+
+
+@functools.cache
+def _environment() -> jinja2.Environment:
+    environment = templates.environment(_PACKAGE)
+    environment.filters |= {"time": _time, "describe": describe}
+    environment.finalize = lambda value: printable(value) if type(value) is str else value
+    return environment
 
 
 def _site_name(home: Home) -> str:
