@@ -29,6 +29,7 @@ from edge.fleet.config.site_config import Site
 from edge.home import SiteFile
 from edge.runner.pods.config import PodConfig
 from fl import console, errors
+from fl._notify.site_settings import NotifySettings
 from fl.cli import build
 from fl.commands import _aliases
 from fl.commands.help import documented_names
@@ -197,6 +198,7 @@ def _pages() -> Iterator[tuple[Path, str]]:
         "gateway.md": {"gateway": lambda: _keys(GatewayConfig)},
         "site.md": {
             "site": lambda: f"{_keys(SiteFile)}\n\n{_sections(SiteFile, ['serving'])}",
+            "notify": lambda: _keys(NotifySettings),
             "policy": _policy,
             "datasets": _datasets,
         },
