@@ -27,7 +27,7 @@ from fl.policy.loader import Policy
 from fl.protocol.protection import MinimumProtection
 from fl.tasks.site import Site
 
-MAX_LINES, MAX_GROUPS = 12, 4
+MAX_GROUPS = 4
 _Rule = Literal["terms", "columns"]
 _FAILURES = (FLError, OSError, ValueError, TypeError)
 """Stored settings are untrusted, and need not be valid."""
@@ -162,19 +162,6 @@ class People:
         else:
             cause = "the review cannot read its data, and so cannot count people"
         return Risk("not_counted", f"This study may set apart single people, because {cause}.")
-
-    def describe(self) -> Iterator[str]:
-        """Yield the lines of the review, with the warnings first. They contain untrusted text."""
-        found = [it for it in self.counts if it.groups or it.not_counted]
-        found[1:] = sorted(found[1:], key=lambda it: (not it.warning, not it.groups))
-        yield from ("", f"{self.unit.capitalize()} used and set apart (these counts stay at this site):")
-        yield from (f"{'!' if it.warning else ' '} {it.describe()}" for it in found[:MAX_LINES])
-        if rest := found[MAX_LINES:]:
-            yield f"  {len(rest)} more, {sum(it.warning for it in rest)} with a warning: see --json"
-        if len(found) < len(self.counts):
-            yield f"  other selections and comparisons ({len(self.counts) - len(found)}) -> nobody"
-        if self.warning:
-            yield f"warning: this study {self.warning}"
 
 
 def count(home: Home, policy: Policy, entry: store.Entry) -> People:

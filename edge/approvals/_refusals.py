@@ -28,7 +28,6 @@ from fl.tasks.training import TrainingConfig
 class Refusal:
     """A minimum count that the data does not reach. It names the limit, but never the count."""
 
-    analysis: str = ""
     subgroup: str = ""
     """The variable, without the level that is too small."""
     reason: str
@@ -36,13 +35,9 @@ class Refusal:
     """Whether the site refuses the whole study; otherwise it only leaves the subgroup variable out."""
 
     def describe(self) -> str:
-        if not self.is_fatal:
-            return (
-                f"This site will send nothing for the subgroups by {self.subgroup} in the analysis {self.analysis}, "
-                f"which does not stop the study. In at least one of them, {self.reason}."
-            )
-        where = f" because of the analysis {self.analysis}" if self.analysis else ""
-        return f"Even with an approval, this site will refuse the study{where}: {self.reason}."
+        if self.is_fatal:
+            return f"Even with an approval, this site will refuse the study: {self.reason}."
+        return f"The study can run, but without the subgroups by {self.subgroup}: {self.reason}."
 
 
 def find(policy: Policy, scope: Scope, site: Site, reading: Reading) -> Iterator[Refusal]:
@@ -73,24 +68,28 @@ def find(policy: Policy, scope: Scope, site: Site, reading: Reading) -> Iterator
         elif is_private:  # the noised query counts incomplete rows too
             policy.data.check_rows(len(reading.rows_N))
             policy.data.check_people(None if reading.people_N is None else len(set(reading.people_N)))
-        else:
-            yield from _of_parts(job, task)
+        elif withheld := analysis_checks._check_parts(job):
+            yield from _of_subgroups(job, withheld)
     except PolicyError as err:
         yield Refusal(reason=err.message)
 
 
-def _of_parts(job: DecodedRequest, task: Analysis) -> Iterator[Refusal]:
-    refused: set[tuple[str, str]] = set()
-    for name, part in task._parts().items():
-        subgroup = task._expanded[name][2] if isinstance(task, Study) else None
-        analysis = subgroup.parent if subgroup else name
-        variable = subgroup.by if subgroup else ""
-        if refused & {(analysis, ""), (analysis, variable)}:
+def _of_subgroups(job: DecodedRequest, withheld: set[str]) -> Iterator[Refusal]:
+    """Say why the site leaves out each variable that uses a withheld column."""
+    study = job.task
+    assert isinstance(study, Study)
+    refusals = {
+        variable: Refusal(subgroup=variable, reason="they share a column with one that is too small", is_fatal=False)
+        for variable in study._variables_of(withheld)
+    }
+    for name, subgroup in study._subgroups().items():
+        if subgroup.by not in refusals:
             continue
+        part = study._parts()[name]
         rows = part.read(job.site)
-        part_job = dataclasses.replace(job, task=part)
         try:
-            analysis_checks.check_rows(part_job, len(rows), rows.people, is_subgroup=subgroup is not None)
+            analysis_checks.check_rows(dataclasses.replace(job, task=part), len(rows), rows.people, is_subgroup=True)
         except PolicyError as err:
-            refused.add((analysis, variable))
-            yield Refusal(analysis=analysis, subgroup=variable, reason=err.message, is_fatal=subgroup is None)
+            reason = f"in one of them, {err.message}"
+            refusals[subgroup.by] = Refusal(subgroup=subgroup.by, reason=reason, is_fatal=False)
+    yield from refusals.values()

@@ -161,11 +161,20 @@ def test_a_small_subgroup_only_leaves_its_variable_out(home):
     model = MODEL | {"treatment": "drug", "subgroups": ["old", "died"]}
     entry = submit(home, {"name": "study", "yes_no": ["old", "died"], "analyses": [model]})
     (refusal,) = count(home, entry).refusals
-    assert (refusal.analysis, refusal.subgroup, refusal.is_fatal) == ("model", "old", False)
+    assert (refusal.subgroup, refusal.is_fatal) == ("old", False)
     assert "data.min_rows = 10" in refusal.describe()
     assert "7" not in refusal.describe()
     edit_policy(home, "min_rows = 10", "min_rows = 7")
     assert count(home, entry).refusals == []
+    edit_policy(home, "min_rows = 7", "min_rows = 61")
+    (refusal,) = count(home, entry).refusals
+    assert "will refuse the study: in model: " in refusal.describe()
+
+
+def test_a_variable_that_shares_a_withheld_column_is_left_out_too(home):
+    model = MODEL | {"treatment": "drug", "subgroups": ["months > 7", "months > 30"]}
+    refusals = count(home, submit(home, {"name": "study", "analyses": [model]})).refusals
+    assert [refusal.subgroup for refusal in refusals] == model["subgroups"]
 
 
 def test_a_run_with_a_purpose_replaces_the_pending_study_of_its_data_check(home):
