@@ -290,7 +290,8 @@ def _set_apart(
         if key not in ("categories", "classes") and it.key not in own.levels:
             rest = {other.column: other.value for other in selections if other.key == it.key and other != it}
             without = _rows.read({k: v for k, v in task.items() if k != key} | ({key: rest} if rest else {}), site)
-            if (key in ("offset", "trials") and task.get("formula")) or own.values.keys() != without.values.keys():
+            is_role = key in ("offset", "trials") or (key == "entry" and "task.step" in own.levels)
+            if (is_role and task.get("formula")) or own.values.keys() != without.values.keys():
                 raise TaskError("it adds a term that can give one person most of the weight", public=True)
             yield from ((f"change in {name}", n) for name, n in _rows.differences(own, without, with_split=False))
     yield from ((name, len(own.who(rows_N))) for name, rows_N in groups.items())

@@ -110,7 +110,7 @@ def read(settings: Mapping[str, Any], site: Site, *, may_skip: Collection[str] |
     if isinstance(source, TabularData):
         _read_expressions(found, source, table, criteria, expressions("task.formula", options.get("formula") or ()))
     if isinstance(task, KaplanMeier):
-        _read_curve(found, task)
+        _read_curve(found, task, screening.values)
     if isinstance(task, Cox) and task.strata and used_N.any():
         parts_N = [found.values[name] for name in task.strata if name in found.values]
         parts_N += [it.astype(np.float64) for name in task.strata for it in found.levels.get(name, {}).values()]
@@ -134,7 +134,13 @@ def read(settings: Mapping[str, Any], site: Site, *, may_skip: Collection[str] |
     return found
 
 
-def _read_curve(found: Reading, task: KaplanMeier) -> None:
+def _read_curve(found: Reading, task: KaplanMeier, columns: Mapping[str, F64]) -> None:
+    for name, expression in task._expansion.roles.items():
+        values_N = np.full(len(found.rows_N), expression.evaluate(columns))
+        if name in (task.by, task.event):
+            found.add_levels(name, expression.levels or ("no", "yes"), values_N)
+        else:
+            found.values[name] = values_N
     grid = task.grid()
     used_N = found.sets[USED]
     time_N = found.values[task.time]

@@ -347,6 +347,10 @@ class Aggregator:
             elif _ROW_RULE not in reply.capabilities and has_cause(failure.reason, Cause.UNKNOWN_ROW_RULE):
                 reason = "runs an older release of fedfleet, whose formulas cannot use incomplete rows; upgrade it"
                 failure = dataclasses.replace(failure, reason=reason)
+            elif _ROW_RULE not in reply.capabilities and has_cause(failure.reason, Cause.UNKNOWN_NOTATION):
+                reason = "runs an older release of fedfleet, which lacks notation in task.formula or task.filter; "
+                reason += "upgrade it and its task image"
+                failure = dataclasses.replace(failure, reason=reason)
             self.exclude(reply, failure, excluded)
 
         window = self._window(request)

@@ -40,7 +40,7 @@ def table(analysis: Analysis, total: Total, min_cell: int) -> list[dict[str, Any
         if 0 < index <= criteria and count is not None and BY_CAUSE in total.values:
             causes = total[BY_CAUSE].reshape(-1, 2, 2)[index - 1].tolist()
             lines += _by_cause(line, str(analysis._criteria()[index - 1]), causes, min_cell)
-        else:
+        elif index <= criteria or count != 0:  # a column that drops no row needs no line
             lines.append(line)
     return lines
 

@@ -32,6 +32,7 @@ from fl.tasks.builtin.tabular_survey import NO_YES
 COUNTS, ALL = "counts", "(all)"
 MAX_GROUPS, MAX_LINES = 20, 200
 FIGURES = ("count", "percent", "missing", "mean", "sd", "q1", "median", "q3", "resolution", "smd")
+_INFINITE = "smd_is_infinite"
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -166,6 +167,9 @@ class TableOne(Analysis):
             levels: list[str | None] = [*self._levels(name)] or [None]
             for (level, group), own in zip(itertools.product(levels, groups), figures, strict=True):
                 lines.append({"column": name, "level": level, "group": group, **own})
+        if any(_INFINITE in line for line in lines):
+            for line in lines:
+                line[_INFINITE] = line.pop(_INFINITE, False)
         sizes = [{"group": group, "rows": rows} for group, rows in zip(groups, rows_G, strict=True)]
         title = f"Characteristics of the {'complete cases' if self.complete_cases else 'study population'}"
         return Estimates(
@@ -187,6 +191,8 @@ class TableOne(Analysis):
         if self.by:
             pairs = ", averaged over all pairs of groups" if len(self._groups()) > 3 else ""
             yield f"Standardised mean differences (SMD) are absolute and use the known values{pairs}."
+        if any(_INFINITE in line for line in lines):
+            yield "An SMD is infinite (Inf) if two groups have no value in common."
         if any(line["note"] for line in lines):
             yield (
                 f"Figures that describe fewer than {_as_people(min_cell)} (analysis.min_cell) are suppressed, and "
@@ -270,6 +276,8 @@ def _of_number(shown_GL: F64, moments: F64, quartiles_GQ: F64, resolution: float
 
 def _figures(is_suppressed: bool, /, **found: float) -> dict[str, Any]:
     known = {key: int(it) if key in ("count", "missing") else it for key, it in found.items() if math.isfinite(it)}
+    if found["smd"] == math.inf:  # JSON has no such number
+        known[_INFINITE] = True
     return {**dict.fromkeys(FIGURES), **known, "note": "suppressed" if is_suppressed else ""}
 
 
@@ -282,5 +290,5 @@ def _difference(groups: Sequence[tuple[F64, F64]]) -> float:
             return math.nan
         solved = np.linalg.pinv(pooled, 1e-10, hermitian=True) @ gap
         overlaps = np.allclose(pooled @ solved, gap)  # otherwise the distance is infinite
-        distances.append(math.sqrt(max(float(gap @ solved), 0)) if overlaps else math.nan)
+        distances.append(math.sqrt(max(float(gap @ solved), 0)) if overlaps else math.inf)
     return sum(distances) / len(distances) if distances else math.nan

@@ -45,7 +45,7 @@ class Scope:
 
     Attributes:
         terms: The number of coefficients.
-        time_step: The width of a survival curve's intervals.
+        time_step: The width of a survival curve's intervals; 0 if a formula computes with its times.
         depth: The depth of the trees.
         sums: The most sums that the fit takes; 0 if the options do not determine it.
     """
@@ -112,6 +112,10 @@ class Analysis(TableOptions, SelfEvaluating):
     def _cells(self) -> Sequence[Cell]:
         """Return the sets of rows that must each have ``min_cell`` people, or none."""
         return ()
+
+    def _derived_cells(self) -> list[Cell]:
+        """Return the sets of rows that the owner's ``analyses.min_cell`` covers besides the values of columns."""
+        return [cell for cell in self._cells() if cell.is_derived]
 
     def _gaps(self) -> Sequence[Gap]:
         """Return the columns whose terms could set apart the few rows that lack them."""

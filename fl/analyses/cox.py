@@ -19,7 +19,7 @@ import numpy.typing as npt
 
 from fl.analyses import distributions
 from fl.analyses._cells import ALL, Cell, of_columns, where
-from fl.analyses._formulas.task import UNSET
+from fl.analyses._formulas.reading import UNSET
 from fl.analyses.base import Scope
 from fl.analyses.codec import Field, Integers, Moments, Reals
 from fl.analyses.estimates import Estimates
@@ -99,8 +99,9 @@ class Cox(_inference.Regression, TimeToEvent):
                 "whose differences are the covariates of single patients",
                 hint="leave it out: each site then has its own baseline hazard, and the hazard ratios are common",
             )
-        if not self.columns:
-            raise ConfigError("task.columns is empty", hint='name the covariates, or use name = "kaplan_meier"')
+        if not self.columns or (self.formula and not self.design.terms):
+            problem = "task.formula has no covariate" if self.formula else "task.columns is empty"
+            raise ConfigError(problem, hint='name the covariates, or use name = "kaplan_meier"')
         check_bounds(self, "task.")
         if self.ridge and (self.robust or self.ph_test):
             key = "robust" if self.robust else "ph_test"

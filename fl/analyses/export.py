@@ -61,7 +61,7 @@ def export_analysis(
         linear, values = analysis._linear_model(arrays)
         constants = dict(zip(analysis._expansion.constants, values, strict=True))
         scores = _linear_scores(graph, analysis, linear, manifest.inputs, constants)
-        if analysis._expansion.variables:
+        if analysis._expansion.variables or analysis._expansion.roles:
             drawn = _within_domain(analysis, linear, manifest.inputs, constants, generator)
         else:
             drawn = _near_centres(analysis, linear, manifest.inputs, generator)
@@ -98,7 +98,9 @@ def _linear_scores(
     constants: Mapping[str, Any],
 ) -> str:
     names, columns_NC = [spec.name for spec in inputs], export_graphs.INPUT
-    if analysis._expansion.columns or analysis._nullable():
+    if not analysis.design.columns:  # only an offset, whose inputs may be missing
+        columns_NC = graph.add("Where", graph.add("IsNaN", columns_NC), 0.0, columns_NC)
+    elif analysis._expansion.columns or analysis._nullable():
         columns_NC = derive(graph, _design_columns(analysis), names, constants)
     scores = export_graphs.linear_predictor(graph, model, columns_NC=columns_NC)
     bounds = [(-1, len(spec.values)) if spec.kind == "category" else (-math.inf, math.inf) for spec in inputs]

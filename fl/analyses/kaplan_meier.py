@@ -6,16 +6,19 @@ Shape letters: N rows, G groups, T grid times, K named times.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, ClassVar
 
 import numpy as np
 import numpy.typing as npt
 
-from fl.analyses._cells import SHARES
+from fl.analyses._cells import SHARES, Cell, where
+from fl.analyses._formulas.reading import UNSET, WithFormula
+from fl.analyses._formulas.terms import columns_of
 from fl.analyses.base import Scope
 from fl.analyses.codec import Field, Integers, Reals
 from fl.analyses.estimates import Estimates
+from fl.analyses.regression.design import check_cell
 from fl.analyses.rows import Rows, TableSource
 from fl.analyses.steps import Fit, FitOptions, Step
 from fl.analyses.survival import log_rank, private_survival
@@ -31,6 +34,7 @@ from fl.protocol._causes import Cause, with_cause
 from fl.queries.noised import Noised, privacy_units
 from fl.system.text import counted
 from fl.tasks.base import Site, Task
+from fl.tasks.builtin._filter import built_in_option
 from fl.tasks.builtin.tabular_survey import NO_YES
 from fl.tasks.survey import Survey
 from fl.tasks.training import TrainingConfig
@@ -42,7 +46,7 @@ _MAX_TIMES = 50
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class KaplanMeier(TimeToEvent):
+class KaplanMeier(WithFormula, TimeToEvent):
     """Kaplan-Meier curves with confidence bands and medians, and log-rank tests between groups.
 
     Sites count the events and censorings of each group on a grid of times. The curves are those of the pooled rows with
@@ -50,6 +54,16 @@ class KaplanMeier(TimeToEvent):
     """
 
     kind: ClassVar[str] = "kaplan_meier"
+    _formula_sets_by: ClassVar[bool] = True
+
+    formula: str | None = None
+    """``Surv(time, status == 2) ~ arm``, or ``~ 1`` for one curve, in place of ``time``, ``event`` and ``by``."""
+
+    time: str = UNSET
+    """The column with the time to the event or to censoring: a number from 0, in the same unit at all sites."""
+
+    event: str = UNSET
+    """The column that says whether the event was observed, as yes and no or 1 and 0. Other codes need ``value_map``."""
 
     columns: tuple[str, ...] = ()
     """Not used: a curve has no covariates."""
@@ -75,14 +89,18 @@ class KaplanMeier(TimeToEvent):
                 "task.columns is set, but Kaplan-Meier curves have no covariates",
                 hint='compare groups with task.by, or adjust for columns with name = "cox"',
             )
+        self._apply_formula("time", "event")
+        derived = self._expansion.roles
         if self.by in (self.time, self.event):
             raise ConfigError(f"task.by is {self.by}, which is the outcome", hint="name a column that defines groups")
-        if self.by is not None and self.by not in (*self.categories, *self.yes_no):
+        if self.by is not None and self.by not in (*self.categories, *self.yes_no, *derived):
             raise ConfigError(
                 f"task.by is {self.by}, which is not in task.categories or task.yes_no",
                 hint=f'list its values, as in categories = {{ "{self.by}" = ["a", "b"] }}, or yes_no = ["{self.by}"]',
             )
-        used = (self.by, self.time, self.event, *self._filter_columns())
+        if self.by in derived and len(set(self.group_names())) < len(self.group_names()):
+            raise ConfigError(f"task.formula: {self.by} has a level twice", hint="leave one out")
+        used = (self.by, self.time, self.event, *self._filter_columns(), *self._read_for(*derived))
         for key in ("categories", "dates", "yes_no"):
             if unused := [name for name in getattr(self, key) if name not in used]:
                 raise ConfigError(f"task.{key} names {unused[0]}, which is not task.by", hint="leave it out")
@@ -105,6 +123,24 @@ class KaplanMeier(TimeToEvent):
     def source(self) -> TableSource:
         """See ``Analysis``."""
         return self.table_with(*filter(None, [self.by, self.entry]))
+
+    def _read_for(self, *names: str | None) -> set[str]:
+        """Return the table's columns behind these plain or derived columns."""
+        derived = self._expansion.roles
+        columns: set[str] = set()
+        for name in filter(None, names):
+            columns.update(columns_of(derived[name]) if name in derived else [name])
+        return columns
+
+    def _cells(self) -> Sequence[Cell]:
+        return self._expansion.design._cells
+
+    def _derived_cells(self) -> list[Cell]:
+        cells = super()._derived_cells()
+        if self.event in self._expansion.roles:
+            cells.append(where(self.event, lambda events_N: events_N == 0, self.event, "add rows"))
+            cells.append(where(self.event, lambda events_N: events_N == 1, self.event, "add rows"))
+        return cells
 
     def check_rows(self, rows: Rows) -> None:
         """Also refuse a row that is never at risk."""
@@ -133,6 +169,8 @@ class KaplanMeier(TimeToEvent):
         """Return the name of each curve."""
         if self.by is None:
             return ("all",)
+        if derived := self._expansion.roles.get(self.by):
+            return derived.levels or ("FALSE", "TRUE")
         if self.by in self.categories:
             return tuple(str(tables.as_text(value)) for value in self.categories[self.by])
         return NO_YES
@@ -147,8 +185,10 @@ class KaplanMeier(TimeToEvent):
         return time_N, values[self.event], np.zeros(len(time_N)) if self.by is None else values[self.by]
 
     def scope(self) -> Scope:
-        """See ``Analysis``."""
-        return Scope(time_step=self.step)
+        """See ``Analysis``. A formula that computes with times can resolve them more finely than any step."""
+        derived = self._expansion.roles
+        computes_with_times = {self.time, self.entry} & {*derived, *self._read_for(*derived)}
+        return Scope(time_step=0.0 if computes_with_times else self.step)
 
     def fields(self, step: Step) -> Mapping[str, Field]:
         """The counts of all cells, and the sums of the log-rank test within each site."""
@@ -162,6 +202,8 @@ class KaplanMeier(TimeToEvent):
             fields["is_rounded"] = Integers(1)
         if self.times:
             fields["at_risk"] = Integers(len(self._named()) * 2 * groups)
+        if self._cells():
+            fields["rows in cells"] = Integers(len(self._cells()))
         return fields
 
     def answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:
@@ -183,6 +225,8 @@ class KaplanMeier(TimeToEvent):
                 (np.bincount(index_N[it], minlength=grid.groups), _people.count(index_N[it], people_N[it], grid.groups))
                 for it in ((first_N <= index) & (index <= last_N) for index in self._named())
             ]
+        if self._cells():
+            found["rows in cells"] = [np.count_nonzero(cell.select(rows)) for cell in self._cells()]
         return found
 
     def _share_field(self, step: Step) -> Field | None:
@@ -204,6 +248,8 @@ class KaplanMeier(TimeToEvent):
         grid, names = self.grid(), self.group_names()
         if total["counts"].min() < 0 or total["counts"].sum() != total.rows:
             raise RunError("the counts do not add up to the number of rows", hint="check each site's release and log")
+        for index, cell in enumerate(self._cells()):
+            check_cell(total["rows in cells"][index], options.min_cell, cell.what, cell.fix)
         censored_GT, events_GT = total["counts"].reshape(grid.shape).copy()
         waiting_GT = np.zeros_like(events_GT)
         if self.entry:
@@ -330,6 +376,9 @@ class KaplanMeier(TimeToEvent):
         """Return the histogram of all cells."""
         if self.entry or self.times:
             raise ConfigError("task.entry and task.times do not support [privacy]", hint="leave them out", public=True)
+        if built_in_option(self, "formula"):
+            hint = "use task.time, task.event and task.by"
+            raise ConfigError("task.formula does not support [privacy]", hint=hint, public=True)
         return NoisedSurvival(cells=self.grid().size)
 
     def private_estimates(self, sum_P: I64, noise: float, options: FitOptions) -> Estimates:

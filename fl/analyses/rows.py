@@ -215,6 +215,17 @@ class _WithoutTarget(TableSource):
         return [name for name in dict.fromkeys(super()._numbers()) if self.feature(name)[0] == "number"]
 
 
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class _OnlyTarget(TableSource):
+    """The table of a model without covariates."""
+
+    _needs_columns: ClassVar[bool] = False
+
+    def _reader(self, site: Site | None = None) -> tables.Reader:
+        reader = super()._reader(site)
+        return dataclasses.replace(reader, keeps_records=not reader.keys)  # to count the rows without a target
+
+
 def _only_listed(table: tables.Table, column: str, indices_N: F64, count: int, key: str) -> F64:
     if (is_other := indices_N == count).any():
         what = f"column {column} has a value in row {table.row(int(np.argmax(is_other)))} that {key} does not list"

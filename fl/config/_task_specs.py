@@ -71,6 +71,7 @@ class AnalysisSpec(TaskSpec):
         is_logistic: A target without other classes is read as 0 or 1.
         has_intervals: Its estimates have confidence intervals, unless they are penalised.
         statistic: The heading of the test statistic of coefficients that have no ratio.
+        formula_sets_by: The right side of its formula gives ``task.by`` instead of covariates.
         has_parts: It runs the analyses of ``task.analyses``, and a policy judges those instead.
     """
 
@@ -84,6 +85,7 @@ class AnalysisSpec(TaskSpec):
     is_logistic: bool = False
     has_intervals: bool = True
     statistic: str = "statistic"
+    formula_sets_by: bool = False
     has_parts: bool = False
 
 
@@ -115,7 +117,8 @@ ANALYSES: Mapping[str, AnalysisSpec] = {
         metrics=(),
         discloses="the numbers of events and censorings in every group and interval, which are often 1",
         why_not_private="",
-        not_private=("entry", "times"),
+        not_private=("entry", "times", "formula"),
+        formula_sets_by=True,
     ),
     "table_one": AnalysisSpec(
         path="fl.analyses._table_one:TableOne",

@@ -23,6 +23,7 @@ import numpy as np
 from fl.arrays import F64
 from fl.config import unknown
 from fl.data._grammar import COMPARISONS, Node
+from fl.data._lists import check_ranges, items_of
 from fl.data.tables.words import as_text
 from fl.errors import ConfigError
 
@@ -37,6 +38,7 @@ _OPERATIONS |= {"Add": np.add, "Sub": np.subtract, "Mul": np.multiply, "Div": np
 _OPERATIONS |= {"Exp": np.exp, "Sqrt": np.sqrt, "Abs": np.abs, "Floor": np.floor, "Min": np.minimum, "Max": np.maximum}
 _ARITHMETIC = {"+": "Add", "-": "Sub", "*": "Mul", "/": "Div", "^": "Pow"}
 _FUNCTIONS = "I log log2 log10 log1p exp sqrt abs floor pmin pmax ifelse is.na cut factor relevel as.numeric as.Date"
+_FUNCTIONS += " as.factor as.integer"
 
 
 class Types(Protocol):
@@ -102,6 +104,7 @@ def located(key: str) -> Iterator[None]:
 
 def condition(node: Node, types: Types, key: str) -> Expression:
     """Compile a criterion, or raise ``ConfigError``."""
+    check_ranges(node, key)
     with located(key):
         if not node.columns:
             raise ConfigError(f"{node} names no column", hint="write column names without quotes")
@@ -131,7 +134,7 @@ class Compiler:
         return value
 
     def increasing(self, node: Node) -> list[float]:
-        values = sorted(self.number(item) for item in _items(node))
+        values = sorted(self.number(item) for item in items_of(node))
         if len(set(values)) < len(values):
             raise ConfigError(f"{node} has a number twice", hint="leave one out")
         return values
@@ -150,9 +153,12 @@ class Compiler:
                 return _not(apply("&", *map(_not, tests), kind=CONDITION))
             return _not(tests[0]) if op == "!" else apply("&", *tests, kind=CONDITION)
         if op == "%in%":
-            return _not(apply("is.na", self._match(args[0], _items(args[1]))))
+            return _not(apply("is.na", self._match(args[0], items_of(args[1]))))
         if op in COMPARISONS:
             return self._comparison(node)
+        if op == ":":
+            hint = "a range is a list, as in x %in% 1:3, and allows no arithmetic; within a function, multiply with *"
+            raise ConfigError(f"{node} cannot have : here", hint=hint)
         if op not in _ARITHMETIC:
             raise ConfigError(f"{node} cannot have {op} here", hint="compare with ==, and list values as c(1, 2, 3)")
         if len(args) == 1:
@@ -201,10 +207,15 @@ class Compiler:
 
     def _call(self, node: Node) -> Expression:
         name = node.function
+        if name == "cluster":
+            column = next(iter(node.columns), "id")
+            hint = f'leave it out; in glm and cox, set group = "{column}" and robust = true in [task]'
+            raise ConfigError(f"{node} is not available as a term", hint=hint)
         if name not in _FUNCTIONS.split():
             raise ConfigError(f"the function {name} is not available here", hint=f"use {_FUNCTIONS.replace(' ', ', ')}")
-        if name in ("cut", "factor", "relevel"):
-            return self._cut(node) if name == "cut" else self._factor(node)
+        factors = {"cut": self._cut, "factor": self._factor, "as.factor": self._factor, "relevel": self._relevel}
+        if name in factors:
+            return factors[name](node)
         if name in ("pmin", "pmax"):
             first = self.typed(node.args[0], NUMBER, DATE)
             extreme = functools.partial(apply, name[1:].title(), kind=first.kind.replace(CONDITION, NUMBER))
@@ -223,21 +234,46 @@ class Compiler:
         if name == "as.Date":
             day = self.typed(args["x"], DATE, TEXT)
             return _day(day.value) if day.kind == TEXT else apply("Floor", day, kind=DATE)
-        if name == "as.numeric":
-            return apply("Add", self.typed(args["x"], NUMBER, DATE), 0)
+        if name in ("as.numeric", "as.integer"):
+            kinds = (NUMBER, DATE) if name == "as.numeric" else (CONDITION,)
+            return apply("Add", self.typed(args["x"], *kinds), 0)
         operand = self.typed(args["x"], NUMBER)
         if base := self.typed(args["base"], NUMBER) if "base" in args else {"log2": 2, "log10": 10}.get(name):
             return apply("Div", apply("Log", operand), apply("Log", base))  # see ``fl.data._logarithms``
         return apply("Log", apply("Add", operand, 1)) if name == "log1p" else apply(name.title(), operand)
 
+    def _as_factor(self, node: Node) -> Expression:
+        operand = self.compile(node)
+        if operand.kind not in (CATEGORY, CONDITION):
+            raise ConfigError(
+                f"{node} is a {operand.kind}, so its levels must be listed, to be the same at all sites",
+                hint=f"write factor({node}, levels = c(1, 2, 3)) with its values, or list them in task.categories",
+            )
+        return dataclasses.replace(operand, kind=CATEGORY, levels=operand.levels or ("FALSE", "TRUE"))
+
     def _factor(self, node: Node) -> Expression:
-        args = node.bind("x ref") if node.function == "relevel" else node.bind("x", "levels")
-        if "levels" in args:
-            return self._match(args["x"], _items(args["levels"]))
-        operand = self.typed(args["x"], CATEGORY, CONDITION)
-        operand = dataclasses.replace(operand, kind=CATEGORY, levels=operand.levels or ("FALSE", "TRUE"))
-        if "ref" not in args:
-            return operand
+        args = node.bind("x", "levels labels" if node.function == "factor" else "")
+        factor = self._match(args["x"], items_of(args["levels"])) if "levels" in args else self._as_factor(args["x"])
+        if "labels" not in args:
+            return factor
+        if factor.op == "column" and not _is_sorted(self.types.categories.get(factor.value, ())):
+            raise ConfigError(
+                f"the labels of {node} are ambiguous: R sorts the values, but task.categories may have another order",
+                hint="add levels = c(...) in the order of the labels",
+            )
+        labels = [self._label(item) for item in items_of(args["labels"])]
+        if len(labels) == 1 < len(factor.levels):  # R numbers a single label
+            labels = [f"{labels[0]}{index + 1}" for index in range(len(factor.levels))]
+        if not len(labels) == len(factor.levels) == len(set(factor.levels)):
+            raise ConfigError(
+                f"{node} needs different levels, and a label for each",
+                hint='write factor(x, levels = 1:3, labels = c("low", "high", "high"))',
+            )
+        return _labelled(factor, labels)
+
+    def _relevel(self, node: Node) -> Expression:
+        args = node.bind("x ref")
+        operand = self._as_factor(args["x"])
         if args["ref"].op != TEXT:  # R takes a number as a position
             raise ConfigError(f"the reference of {node} is not a text", hint="write the level in quotes")
         first = self._like(args["ref"], operand).value
@@ -257,17 +293,35 @@ class Compiler:
             intervals.append((first, upper if has_upper else math.nextafter(upper, lower)))
             label = f"{'[' if has_lower else '('}{lower:.12g},{upper:.12g}{']' if has_upper else ')'}"
             labels.append(label.replace("inf", "Inf"))
-        labels = [self._label(item) for item in _items(args["labels"])] if "labels" in args else labels
-        if not 0 < len(intervals) == len(labels) == len(set(labels)):
+        labels = [self._label(item) for item in items_of(args["labels"])] if "labels" in args else labels
+        is_merged = len(set(labels)) < len(labels)
+        if not 0 < len(intervals) == len(labels) or (is_merged and "labels" not in args):
             raise ConfigError(
                 f"{node} needs its cut points, and any labels once for each interval",
                 hint='write cut(age, c(-Inf, 65, Inf), labels = c("younger", "older"))',
             )
-        return Expression("find", (self.typed(args["x"], NUMBER),), tuple(intervals), CATEGORY, tuple(labels))
+        factor = Expression("find", (self.typed(args["x"], NUMBER),), tuple(intervals), CATEGORY, tuple(labels))
+        return _labelled(factor, labels) if is_merged else factor
 
 
-def _items(node: Node) -> tuple[Node, ...]:
-    return node.args if node.function == "c" else (node,)
+def _labelled(factor: Expression, labels: Sequence[str]) -> Expression:
+    """Rename a factor's levels. Those with the same label are made adjacent, and then merged as one interval."""
+    members: dict[str, list[int]] = {}
+    for index, label in enumerate(labels):
+        members.setdefault(label, []).append(index)
+    order = tuple((index, index) for indices in members.values() for index in indices)
+    starts = itertools.accumulate(map(len, members.values()), initial=0)
+    intervals = tuple((start, following - 1) for start, following in itertools.pairwise(starts))
+    return Expression("find", (Expression("find", (factor,), order),), intervals, CATEGORY, tuple(members))
+
+
+def _is_sorted(values: Sequence[Any]) -> bool:
+    """Whether R would sort these values into the same order, whether or not its locale ignores case and punctuation."""
+    with contextlib.suppress(TypeError, ValueError):
+        return all(float(first) < float(second) for first, second in itertools.pairwise(values))
+    texts = [str(value) for value in values]
+    folded = ["".join(filter(str.isalnum, text.lower())) for text in texts]
+    return all(map(str.isascii, texts)) and texts == sorted(texts) and folded == sorted(set(folded))
 
 
 def _not(test: Expression) -> Expression:

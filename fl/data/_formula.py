@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import dataclasses
 import itertools
+import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
+from fl.config._task_specs import analysis_spec
 from fl.data._grammar import Node, parse
+from fl.data._lists import check_ranges
 from fl.errors import ConfigError
 
 KEY, MAX_TERMS = "task.formula", 500
@@ -23,13 +26,16 @@ class Formula:
     terms: tuple[tuple[Node, ...], ...]
 
     @classmethod
-    def of(cls, text: str) -> Formula:
+    def of(cls, text: str, *, sets_by: bool = False) -> Formula:
+        """Parse a formula. With ``sets_by``, its right side is the role ``by``, and it has no terms."""
         if (tree := parse(text, KEY)).op != "~":
             raise ConfigError(f"{KEY} has no ~", hint='write "outcome ~ a + b", or "Surv(time, event) ~ a + b" for cox')
+        check_ranges(tree, KEY)
         variables: list[Node] = []
         roles: dict[str, tuple[Node, ...]] = {key: (node,) for key, node in _outcome(tree.args[0]).items()}
         terms = []
-        for indices in sorted(_expand(tree.args[1], variables), key=len):
+        summands = [] if tree.args[1] == _ONE else _expand(tree.args[1], variables)
+        for indices in sorted(summands, key=len):
             term = tuple(variables[index] for index in sorted(indices))
             if not (key := next((node.function for node in term if node.function in _SPECIAL), "")):
                 terms.append(term)
@@ -40,9 +46,18 @@ class Formula:
                 roles[key] = roles.get(key, ()) + term[0].args
         if len(roles.get("offset", ())) > 1:
             raise ConfigError(f"{KEY} has several offsets", hint="write offset(a + b)")
-        if not (terms and tree.args[0].columns):
-            raise ConfigError(f"{KEY} lacks an outcome or a covariate", hint="name columns on both sides of the ~")
-        return cls(roles, tuple(node for node in variables if node.function not in _SPECIAL), tuple(terms))
+        if not tree.args[0].columns:
+            raise ConfigError(f"{KEY} lacks an outcome", hint="name a column before the ~")
+        if not sets_by:
+            return cls(roles, tuple(node for node in variables if node.function not in _SPECIAL), tuple(terms))
+        if not len(terms) == len(variables) <= 1:
+            raise ConfigError(
+                f"{KEY} has {tree.args[1]} after the ~, but curves are grouped by one category or condition",
+                hint="write Surv(time, event) ~ arm, or ~ 1 for one curve; select further with task.filter",
+            )
+        if terms:
+            roles["by"] = terms[0]
+        return cls(roles, (), ())
 
     def options(self) -> dict[str, Any]:
         """Return the keys of ``[task]`` that the formula stands for."""
@@ -57,19 +72,24 @@ def name_of(node: Node) -> str:
 
 
 def respelled(name: str, known: Iterable[str]) -> str:
-    """Return the one known name that differs at most in spaces and the style of quotes, or else ``name``.
+    """Return the one known name that differs at most in spaces, quotes and the L of ``4L``, or else ``name``.
 
     Results print a term as R does, but users copy it from their formula.
     """
-    plain = str.maketrans("'", '"', " \t\n`")
-    matches = {it for it in known if it.translate(plain) == name.translate(plain)}
+    matches = {it for it in known if _plain(it) == _plain(name)}
     return matches.pop() if len(matches) == 1 else name
+
+
+def _plain(name: str) -> str:
+    compact = re.sub(r"[\s`]", "", name.replace("'", '"'))
+    return re.sub(r'("[^"]*"|\[[^]]*\])|\b([0-9]+)L\b', r"\1\2", compact)  # a level can be named 1L
 
 
 def expanded(task: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a ``[task]`` table with the keys that its formula stands for."""
+    sets_by = analysis_spec(str(task.get("name"))).formula_sets_by
     try:
-        return {**task, **Formula.of(str(task.get("formula"))).options()}
+        return {**task, **Formula.of(str(task.get("formula")), sets_by=sets_by).options()}
     except ConfigError:  # there is none, or the task reports the fault
         return task
 

@@ -7,6 +7,7 @@ import math
 import re
 from collections.abc import Iterator
 
+from fl.config._lines import is_one_line
 from fl.errors import ConfigError
 
 MAX_CHARS, MAX_NESTING, MAX_HEIGHT = 4000, 20, 100
@@ -18,7 +19,7 @@ _UNARY = {"!": 4, "-": 10, "+": 10}
 _CONSTANTS = {"TRUE": True, "FALSE": False, "Inf": math.inf}
 _NAME = r"[^\W\d][\w.]*"
 _TOKEN = re.compile(
-    rf"(?P<number>(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][-+]?[0-9]+)?)|(?P<word>{_NAME})|(?P<name>`[^`\\]+`)"
+    rf"(?P<number>(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][-+]?[0-9]+)?L?)|(?P<word>{_NAME})|(?P<name>`[^`\\]+`)"
     r"""|(?P<text>"[^"\\]*"|'[^'\\]*')|%in%|[=!<>]=|&&|\|\||\*\*|\S|\Z"""
 )
 _HINTS = {"=": "==", "&&": "&", "and": "&", "||": "|", "or": "|", "**": "^", "in": "%in%", "NA": "is.na(column)"}
@@ -127,10 +128,10 @@ class _Parser:
             inner = self.expression(0, depth)
             self.expect(")")
             return Node("(", (inner,))
-        if kind is None or text == "NA" or not text.isprintable():
+        if kind is None or text == "NA" or not is_one_line(text):
             raise self._unexpected(token)
         if kind == "number" or text in _CONSTANTS:
-            return Node("number", value=float(text) if kind == "number" else _CONSTANTS[text])
+            return Node("number", value=float(text.removesuffix("L")) if kind == "number" else _CONSTANTS[text])
         if kind != "word":
             return Node(kind, value=text[1:-1])
         if not self._accept("("):

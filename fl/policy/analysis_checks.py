@@ -65,6 +65,11 @@ def _check_options(job: DecodedRequest, *, is_approved: bool) -> None:
     if task._reveals_site() and not (policy.site_estimates or job.site.access.approved_analysis):
         raise PolicyError(f"{_BY_SITE}; its owner can set site_estimates = true under [analyses]")
     scope = task.scope()
+    if policy.min_time_step and scope.time_step == 0:
+        raise PolicyError(
+            "task.formula computes with the curve's times, so the site cannot apply "
+            f"analyses.min_time_step = {policy.min_time_step:g} of its policy; use the column of times as it is"
+        )
     if policy.min_time_step and scope.time_step is not None and scope.time_step < policy.min_time_step:
         raise PolicyError(
             f"the time step is {scope.time_step:g}, but the site's policy has "
@@ -280,8 +285,8 @@ def _small_cells(job: DecodedRequest, min_cell: int) -> Iterator[str]:
         if any(0 < people < min_cell for people in _people.count(cells_N, people_N)):
             yield name
     rows = dataclasses.replace(rows, _persons=people_N)
-    for cell in task._cells():
-        if cell.is_derived and 0 < cell.people(rows) < min_cell:
+    for cell in task._derived_cells():
+        if 0 < cell.people(rows) < min_cell:
             yield cell.what.removeprefix("a group of ")
     gaps = task._gaps()
     yield from _incomplete.exposed_columns(gaps, _incomplete.answer(gaps, rows), min_cell)

@@ -37,6 +37,8 @@ class Cause(enum.StrEnum):
     """How a site of 0.2.0 refuses a later key, kind or family."""
     UNKNOWN_ROW_RULE = enum.auto()
     """How a site of 0.3.0 refuses a formula or a model that needs R's rule for incomplete rows."""
+    UNKNOWN_NOTATION = enum.auto()
+    """How a site of 0.3.0 refuses later notation in a formula or filter."""
 
     # The end of an attempt
     DEADLINE = enum.auto()
@@ -94,6 +96,9 @@ _RELEASED = {
     Cause.OLD_SITE: r"^runs an older release of fedfleet, which may not support this query",
     Cause.UNKNOWN_SETTING: r"^(unknown keys? task\.|unknown task |task\.family is )",
     Cause.UNKNOWN_ROW_RULE: r"is\.na\(\) is never true|tensors are not those of a linear model",
+    Cause.UNKNOWN_NOTATION: r"unknown key task\.formula|task\.(formula|filter)\b.*(has an unexpected|cannot have : here"
+    r"|is not available here|unsupported argument|needs its cut points|has 1 where a term|lacks an outcome"
+    r"|must be a condition)",
     Cause.DEADLINE: r"deadline",
     Cause.LINGERED: r"^the quorum had answered$",
     Cause.ALL_SETTLED: r"^every site replied$",

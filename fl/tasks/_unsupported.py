@@ -12,7 +12,7 @@ _WORKAROUNDS = {
     ),
     "entry entry_col entry_time start stop time2 truncation": "cox and kaplan_meier have task.entry and task.time",
     "formula terms interaction interactions splines transform": (
-        'glm and cox have task.formula, such as "y ~ arm * sex + log(crp)"'
+        'kaplan_meier, glm and cox have task.formula, such as "y ~ arm * sex + log(crp)"'
     ),
     "strata stratify": "cox has task.strata and kaplan_meier has task.by; otherwise adjust for the column",
     "subset where": 'select rows with task.filter, such as filter = "age >= 18"',

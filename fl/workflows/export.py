@@ -33,6 +33,7 @@ if TYPE_CHECKING:
 
 _WITH_MODEL = sorted(name for name, spec in ANALYSES.items() if spec.has_model)
 NO_MODEL_HINT = f"only {', '.join(_WITH_MODEL)} have one, and only without task.site_effects or task.trials"
+NO_MODEL_HINT += "; y ~ 1 has none"
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -153,9 +153,11 @@ def _check_supported(config: PipelineConfig, run: RunConfig, gate: Gate | None) 
 def _why_no_model(task: Mapping[str, Any]) -> str:
     if not spec_of(task).has_model:
         return f"the task {task['name']} has no model"
-    return next(
-        (f"a fit with task.{key} has no model" for key in ("site_effects", "trials") if expanded(task).get(key)), ""
-    )
+    options = expanded(task)
+    is_built_in_formula = spec_of(task).path and options.get("columns") == ()
+    if is_built_in_formula and not (options.get("offset") or options.get("exposure")):
+        return "a fit with only an intercept has no model"
+    return next((f"a fit with task.{key} has no model" for key in ("site_effects", "trials") if options.get(key)), "")
 
 
 def _monitored_run(model: TrainedModel | None, alias: str, gate: Gate, warnings: list[str]) -> RunConfig | None:

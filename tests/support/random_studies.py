@@ -25,25 +25,29 @@ GRAMMAR = {
         "p; !q; p == 1; q == TRUE; x > 0; z <= 0.5; k == 1; k != 2; 1 < k; arm == 'a'; arm != 'b'; 'f' == sex;"
         "k %in% c(0, 2); arm %in% c('a', 'c'); !sex %in% 'm'; !is.na(z); is.na(arm); start >= '2020-02-01';"
         "end - start > 3; log10(dose) >= 3; log(dose, 10) < 3; log(z) > -1; x/k > 0; x^k > 0.5;"
-        "end < as.Date('2020-02-10')",
+        "end < as.Date('2020-02-10'); k %in% -1:1; k %in% c(2L:1, 7); !k %in% (1:1); k > 0L",
         "{Test} & {Test}; {Test} | {Test}; ({Test} | {Test}); !({Test}); {Number} > 0.55; !is.na({Number});"
         "({Test}) == ({Test}); ({Test}) %in% TRUE",
     ),
     "Variable": (
-        "x; z; arm; sex; relevel(arm, ref = 'b'); factor(k, levels = c(2, 0, 1))",
+        "x; z; arm; sex; relevel(arm, ref = 'b'); factor(k, levels = c(2, 0, 1)); as.factor(arm);"
+        "factor(k, 2:0, c('u', 'v', 'u')); factor(k, levels = 0:2, labels = 'n'); cut(k, -1:2, labels = c(5, 5:4))",
         "I({Number}); I({Number}); I({Test}); I({Test}); factor({Test}); cut({Number}, c(-Inf, 1, Inf));"
         "cut({Number}, c(-Inf, 1, Inf), right = FALSE); poly(ifelse({Test}, x, z), 2, raw = TRUE); is.na(dose);"
         "ns(ifelse({Test}, z, x), knots = 0, Boundary.knots = c(-1, 1)); scale({Number}, center = 1, scale = 2);"
-        "log(ifelse({Test}, dose, z + 2.2))",
+        "log(ifelse({Test}, dose, z + 2.2)); as.factor({Test}); as.integer({Test})",
     ),
     "Terms": ("", "{Variable}; {Variable} + {Variable}; {Variable} * {Variable}; w + w:{Variable}; w + {Variable} - w"),
     "gaussian": ("", "y ~ {Terms}; ifelse({Test}, y, t) ~ {Terms}; y ~ {Terms} + offset(ifelse({Test}, w, 1))"),
-    "binomial": ("", "e ~ {Terms}; I(e == 1 & y > -1) ~ {Terms}; e %in% 1 | y > 1 ~ {Terms}"),
-    "poisson": ("", "t ~ {Terms}; ifelse(e == 1, t, 0) ~ {Terms} + offset(ifelse({Test}, w, 0))"),
+    "binomial": ("", "e ~ {Terms}; I(e == 1 & y > -1) ~ {Terms}; e %in% 1 | y > 1 ~ {Terms}; 1 - e ~ {Terms}"),
+    "poisson": (
+        "",
+        "t ~ {Terms}; ifelse(e == 1, t, 0) ~ {Terms} + offset(ifelse({Test}, w, 0));t ~ offset(ifelse({Test}, w, 0))",
+    ),
     "cox": (
         "",
         "Surv(t, e) ~ {Terms}; Surv(ifelse(e == 1, t, 9), e == 1 | y > 0) ~ {Terms};"
-        "Surv(t, e %in% 1) ~ {Terms} + strata({Test})",
+        "Surv(t, e %in% 1) ~ {Terms} + strata({Test}); Surv(t, 1L - e) ~ {Terms}",
     ),
 }
 

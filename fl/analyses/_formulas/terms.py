@@ -38,7 +38,7 @@ class Expansion:
     def of(cls, formula: Formula, compiler: Compiler) -> Expansion:
         variables = {node: Variable.of(node, compiler) for node in formula.variables}
         roles = {
-            name_of(node): compiler.typed(node, *((CATEGORY, CONDITION) if key == "strata" else (NUMBER,)))
+            name_of(node): compiler.typed(node, *((CATEGORY, CONDITION) if key in ("strata", "by") else (NUMBER,)))
             for key, nodes in formula.roles.items()
             for node in nodes
             if node.op != "name"

@@ -185,7 +185,8 @@ class Basis:
     def matrix(self, rows: Rows, selected: slice | I64 = slice(None)) -> F64:
         """Return the standardised terms of all or some rows, shape ``(N, T)``."""
         columns = {name: rows[name][selected] for name in self.design.columns}
-        matrix_TN = np.empty((len(self), len(columns[self.design.columns[0]]) if columns else 0))
+        count = len(next(iter(rows.values.values()))[selected])  # the design may have no column
+        matrix_TN = np.empty((len(self), count))
         for index, term in enumerate(self.terms):
             matrix_TN[index] = term_values(columns[term.column], term.level)
         matrix_TN -= self.centres_T[:, None]

@@ -24,7 +24,6 @@ from fl.analyses.regression.glm_options import GLMOptions
 from fl.analyses.steps import Fit, FitOptions, Step, Total
 from fl.arrays import F64
 from fl.data import tables
-from fl.data.tables import _yes_no
 from fl.errors import RunError
 from fl.system.text import counted
 
@@ -150,13 +149,15 @@ def fit(task: GLMOptions, options: FitOptions) -> Fit[Estimates]:
     notes = [*_describe_model(problem), *basis.notes(solution), *_describe_inference(problem, solution, summary, df)]
     if variances_P is not None and np.isnan(variances_P[~solution.is_aliased_P]).any():
         notes.append("A robust standard error is left out where it is 0, as for a level with only a single cluster.")
+    if not task.design.terms:
+        notes.insert(0, _describe_overall(task, table[0], options.confidence))
     found = Estimates(
         title=f"{family.title} of {task.target}",
         tables={"coefficients": table},
         summary=summary,
         ratio=family.ratio,
         notes=notes,
-        model=None if task.site_effects or task.trials else basis.model(coefficients_P).to_arrays(),
+        model=basis.model(coefficients_P).to_arrays() if task._has_model else None,
     )
     found = _inference.with_tests(found, task, basis, covariance_PP, options.confidence, df)
     found = _inference.with_levels(found, task, first, options.min_cell)
@@ -318,6 +319,23 @@ def _compare_with_null(problem: _Problem, solution: newton.Solution, df: int, df
     return found
 
 
+def _describe_overall(task: GLMOptions, intercept: dict[str, Any], confidence: float) -> str:
+    """State the intercept of a model without covariates on the scale of the outcome."""
+    values = np.array([intercept[key] for key in ("coefficient", "lower", "upper")], np.float64)
+    measure = "mean"
+    if task.family == "binomial":
+        measure = "risk"
+        values = np.exp(-np.logaddexp(0, -values))
+    elif task._distribution == "poisson":
+        measure = "rate" if task.offset or task.exposure else "mean count"
+        with np.errstate(over="ignore"):
+            values = np.exp(values)
+    estimate, lower, upper = values
+    interval = "" if np.isnan(lower) else f" ({100 * confidence:g}% CI {lower:.5g} to {upper:.5g})"
+    where = f" where {task.offset} is 0" if task.offset else ""
+    return f"The overall {measure} is {estimate:.5g}{interval}{where}."
+
+
 def _describe_model(problem: _Problem) -> Iterator[str]:
     task = problem.task
     if task.weights:
@@ -325,7 +343,7 @@ def _describe_model(problem: _Problem) -> Iterator[str]:
     if task.trials:
         yield f"{task.target} counts the events among the trials in {task.trials}."
     elif task.family == "binomial":
-        yield _yes_no.describe(task.target, task.value_map, task.missing_values, task.classes)
+        yield task._describe_event(task.target, task.classes)
     if task.exposure:
         yield f"Rates are per unit of {task.exposure}, whose logarithm is the offset."
     if task.offset:

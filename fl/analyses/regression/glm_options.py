@@ -5,12 +5,14 @@ from __future__ import annotations
 import dataclasses
 from typing import Annotated, Literal
 
-from fl.analyses._formulas.task import UNSET
+from fl.analyses._formulas.reading import UNSET
+from fl.analyses._formulas.terms import columns_of
 from fl.analyses.regression._inference import Regression
 from fl.analyses.rows import Rows, TableSource
 from fl.arrays import F64
 from fl.config._bounds import Range, check_bounds
 from fl.errors import ConfigError
+from fl.tasks.builtin._filter import built_in_option
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -82,6 +84,11 @@ class GLMOptions(Regression):
         self._check_firth()
         self._check_offset()
         super().__post_init__()
+        if not self.design.terms and (self.site_effects or self._reveals_site()):
+            raise ConfigError(
+                "task.formula has no covariate, which task.site_effects and task.by_site need",
+                hint="leave them out for the overall estimate; each site's own intercept stays at the site",
+            )
         self._check_inference(has_intercept=not self.site_effects)
         if self._reveals_site() and self.family == "quasipoisson":
             raise ConfigError("task.by_site has no test for the family quasipoisson", hint="leave it out")
@@ -92,6 +99,16 @@ class GLMOptions(Regression):
         if self.family == "binomial":
             return [rows[self.target], (rows[self.trials] if self.trials else 1) - rows[self.target]]
         return [] if self.family == "gaussian" else [rows[self.target]]
+
+    def _yes_no_outcome(self) -> str | None:
+        return self.target if self.classes else None
+
+    @property
+    def _has_model(self) -> bool:
+        """Whether the fit predicts from a row's columns."""
+        derived_offset = self._expansion.roles.get(self.offset or "")
+        offset = columns_of(derived_offset) if derived_offset else self.offset
+        return bool(self.columns or self.exposure or offset) and not (self.site_effects or self.trials)
 
     @property
     def _distribution(self) -> str:
@@ -129,6 +146,6 @@ class GLMOptions(Regression):
 
     def source(self) -> TableSource:  # noqa: D102
         more = [column for column in (self.offset, self.exposure, self.weights, self.trials) if column]
-        if not self.columns:
+        if not (self.columns or built_in_option(self, "formula")):
             raise ConfigError("task.columns is empty", hint='name at least one: columns = ["age", "weight"]')
         return self.table(self.target, classes=self.classes, more=more)

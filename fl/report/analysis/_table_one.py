@@ -22,7 +22,8 @@ def table_one(found: Row, rows: Sequence[Row]) -> console.Table:
     for column, grouped in itertools.groupby(rows, key=lambda row: row["column"]):
         own = [_at_resolution(row) for row in grouped]
         heading = str(column) + ", n (%)" * (own[0]["level"] is not None)
-        cells.append([heading, *[""] * len(sizes), _format("{smd:.3f}", own[0])])
+        smd = "Inf" if own[0].get("smd_is_infinite") else _format("{smd:.3f}", own[0])
+        cells.append([heading, *[""] * len(sizes), smd])
         for name, level, pattern in _lines(own):
             texts = {row["group"]: _format(pattern, row) for row in own if row["level"] == level}
             cells.append([INDENT + name, *(texts.get(group, NOTHING) for group in sizes), ""])

@@ -152,6 +152,8 @@ class TabularData(TableOptions):
     scales_target: ClassVar[bool] = True
     """Whether ``target_mean`` and ``target_std`` apply."""
 
+    _needs_columns: ClassVar[bool] = True
+
     _has_target: ClassVar[bool] = True
     """If not, ``target`` is one of ``columns``, and only serves to partition a table."""
 
@@ -330,7 +332,7 @@ def _check_options(task: TabularData) -> None:
         ConfigError: Naming the key.
     """
     names = [tables.as_text(value) for value in task.classes]
-    if not task.columns:
+    if task._needs_columns and not task.columns:
         raise ConfigError("task.columns is empty", hint='name at least one: columns = ["age", "weight"]')
     for key, values in (("columns", list(task.columns)), ("classes", [str(name) for name in names])):
         if twice := next((value for value in values if values.count(value) > 1), None):

@@ -12,7 +12,9 @@ for (case in split(cases, cases$seed)) {
   fit <- try(silent = TRUE, if (case$family == "cox") {
     coxph(formula, table, control = coxph.control(eps = 1e-11, iter.max = 50))
   } else {
-    glm(formula, case$family, table, control = list(epsilon = 1e-12, maxit = 50))
+    # glm derives its tolerance for aliasing from epsilon, and with the smaller one can miss a constant column.
+    fits <- lapply(c(1e-12, 1e-10), function(epsilon) glm(formula, case$family, table, epsilon = epsilon, maxit = 50))
+    if (fits[[1]]$rank == fits[[2]]$rank) fits[[1]] else fits[[2]]
   })
   result <- list(rows = if (is.data.frame(frame)) as.integer(rownames(frame)) - 1)
   if (!inherits(fit, "try-error")) {

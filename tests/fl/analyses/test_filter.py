@@ -89,7 +89,7 @@ def test_a_filter_equals_an_export_of_its_rows(tmp_path, task):
 def test_masked_sums_count_each_reason(tmp_path):
     pooled = pd.concat(map(patients, range(3)))
     adults = pooled[~(pooled.age < 18)], pooled[pooled.age >= 18]
-    sizes = [len(it) for it in (pooled, *adults, *[included(pooled)] * 2, included(pooled).dropna())]
+    sizes = [len(it) for it in (pooled, *adults, included(pooled), included(pooled).dropna())]
     lines = run(tmp_path / "fit", GLM | FILTER, secure=True)["tables"]["exclusions"]
     assert [it["remaining"] for it in lines] == sizes
     assert [it["excluded"] for it in lines] == [0, *-np.diff(sizes)]
