@@ -98,7 +98,7 @@ def show(
     if out or as_json:
         return
     sections = [section for section in review.sections if details or not section.is_detail]
-    width = shutil.get_terminal_size((terminal.MAX_WIDTH, 0)).columns
+    width = shutil.get_terminal_size((terminal.DEFAULT_WIDTH, 0)).columns
     _print_lines([headline(facts)])
     _print_lines(terminal.lines(sections, width=width, changes_only=diff))
     sys.stdout.flush()  # so that the hints follow the review in a pipe

@@ -88,6 +88,8 @@ def build(
         findings = [*checks.warnings, *counts.refusals(people, is_printable=is_printable)]
         findings += [warning(risk.sentence) for risk in people.risks]
         findings.append(_conclusion(findings, body, people))
+        if entry.decision and entry.decision.by:
+            findings.insert(0, Statement(entry.decision.by, "Decided by"))
         return [study.overview(summary, findings), *body]
 
     return Review(

@@ -22,11 +22,12 @@ def section(people: People, *, is_printable: bool) -> Section:
     for count in people.counts:
         if count.not_counted:
             reason = "" if is_printable else f": {quote(count.not_counted)}"
-            statements.append(Statement(f"{_subject(count)} could not be counted{reason}.", is_warning=count.warning))
+            finding = _finding(count, "could not be counted")
+            statements.append(Statement(f"{finding}{reason}.", is_warning=count.warning))
         elif count.warning:
             groups = "" if is_printable else f": {_groups(count)}"
-            size = f"fewer than {people.min_cell} {people.unit}"
-            statements.append(warning(f"{_subject(count)} sets apart {size}{groups}."))
+            finding = _finding(count, f"sets apart fewer than {people.min_cell} {people.unit}")
+            statements.append(warning(f"{finding}{groups}."))
     if people.min_cell == 1:
         statements.append(Statement("No group counts as small, because the policy has data.min_cell = 1."))
     elif not any(count.warning or count.not_counted for count in people.counts):
@@ -96,9 +97,9 @@ def _place(analysis: str, subgroup: str) -> str:
     return f"The analysis {quote(analysis)}" if analysis else "The study"
 
 
-def _subject(count: Count) -> str:
-    place = _place(count.analysis, count.subgroup)
-    return place if count.is_total else f"{place}, checked for {quote(count.what)},"
+def _finding(count: Count, predicate: str) -> str:
+    sentence = f"{_place(count.analysis, count.subgroup)} {predicate}"
+    return sentence if count.is_total else f"{sentence} (check: {quote(count.what)})"
 
 
 def _groups(count: Count) -> str:

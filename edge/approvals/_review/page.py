@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import functools
 
 import jinja2
 from markupsafe import Markup
@@ -43,6 +44,7 @@ def printable(review: Review, site_id: str) -> str:
     return html.lstrip()
 
 
+@functools.cache
 def _environment() -> jinja2.Environment:
     environment = templates.environment(_PACKAGE)
     environment.filters |= {"visible": visible, "split_at_quotations": QUOTATION.split}

@@ -28,6 +28,7 @@ SENTENCES = {
 }
 """By built-in task. A field is a key of ``[task]``."""
 
+_OVERALL = "A {regression} estimates the overall level of {target}."
 _KEYS = ("columns", "target", "time", "event", "step", "until")
 _REGRESSIONS = {"binomial": "logistic regression", "gaussian": "linear regression", "poisson": "Poisson regression"}
 _OPTIONS = {
@@ -83,10 +84,10 @@ def _analysis(table: Table) -> Iterator[str]:
         return
     task = expanded(table)
     fields = {key: quote_all(task.get(key)) for key in _KEYS}
-    if not task.get("columns"):
-        fields["columns"] = "no other column"
+    is_overall = name == "glm" and not task.get("columns")
+    template = _OVERALL if is_overall else SENTENCES[name]
     regression = _REGRESSIONS.get(str(task.get("family", "binomial")), "regression")
-    yield SENTENCES[name].format(regression=regression, **fields)
+    yield template.format(regression=regression, **fields)
     for key, sentence in _OPTIONS.items():
         if task.get(key):
             yield sentence.format(quote_all(task[key]))

@@ -6,6 +6,7 @@ import dataclasses
 
 from edge.approvals.scope import Scope
 from edge.datasets import Dataset
+from edge.home import Home
 from fl.analyses import Analysis
 from fl.config import load
 from fl.config._fields import field_values
@@ -16,6 +17,7 @@ from fl.policy.data import check_access
 from fl.policy.loader import Policy
 from fl.policy.owner_policy import OwnerPolicy
 from fl.privacy.cost import Cost
+from fl.privacy.ledger import Charge, ledger_path
 from fl.protocol.operations import ANALYSIS, RunQuery, Train
 from fl.protocol.protection import MinimumProtection
 from fl.queries.base import KIND
@@ -60,6 +62,17 @@ def check(policy: Policy, scope: Scope, dataset: Dataset, task: Task) -> None:
     mode = privacy.modes[0] if declared.masked and privacy.modes else "local"
     cost = Cost.of(declared.epsilon, declared.delta, answers=1)
     privacy.check(cost, mode, declared.protects, getattr(task, "group", privacy.group))
+
+
+def check_budget(home: Home, policy: Policy, scope: Scope, dataset: Dataset) -> None:
+    """Raise the ledger's error if it cannot cover a new run with the declared ε. Nothing is charged."""
+    declared = MinimumProtection.decode(scope.protection)
+    if declared.epsilon is None:
+        return
+    cost = Cost.of(declared.epsilon, declared.delta, answers=1)
+    charge = Charge(run="", round=1, rho=cost.rho, answers=1, protects=declared.protects, terms="", question="")
+    ledger = policy.privacy.ledger(ledger_path(home.secagg, dataset.population))
+    ledger._check(ledger.read(), charge)  # unlike ``check``, this needs no directory and writes no checkpoint
 
 
 def _main_request(

@@ -12,21 +12,22 @@ from edge.approvals._code import visible
 from edge.approvals._review.model import ORIGINS, QUOTATION, Listing, Section
 
 MIN_WIDTH = 40
-MAX_WIDTH = 120
+DEFAULT_WIDTH = 140
+MAX_PROSE_CHARS = 100
 _MARGIN = len("12345 | ")
 _FIXED_SPACE = "\0"
 """Keeps a short quotation on one line. ``visible`` never returns it."""
 
 
-def lines(sections: Iterable[Section], *, width: int = MAX_WIDTH, changes_only: bool = False) -> Iterator[str]:
+def lines(sections: Iterable[Section], *, width: int = DEFAULT_WIDTH, changes_only: bool = False) -> Iterator[str]:
     """Yield printable lines. Only headings and the ``!`` of a warning start in the first column."""
-    room = min(max(width, MIN_WIDTH), MAX_WIDTH) - _MARGIN
+    room = max(width, MIN_WIDTH) - _MARGIN
     for section in sections:
         yield ""
         yield f"{section.title} ({ORIGINS[section.origin]})" if section.origin else section.title
         for statement in section.statements:
             text = f"{statement.label}: {statement.text}" if statement.label else statement.text
-            yield from _paragraph(text, "! " if statement.is_warning else "  ", room)
+            yield from _paragraph(text, "! " if statement.is_warning else "  ", min(room, MAX_PROSE_CHARS))
         for listing in section.listings:
             if not (changes_only and listing.is_compared):
                 yield from _paragraph(f"{listing.title}:", "  ", room)

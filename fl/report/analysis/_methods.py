@@ -2,26 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 from fl.report.analysis._labels import Names, Row, parts, title
+from fl.report.analysis._sentences import joined, listed, option_sentences
 from fl.system.text import counted
-
-_OPTIONS = {
-    "entry": "Follow-up began at {} (left truncation).",
-    "strata": "The baseline hazard was also stratified by {}.",
-    "weights": "Rows were weighted by {}.",
-    "trials": "The outcome was the number of events out of {}.",
-    "offset": "The offset was {}.",
-    "exposure": "The logarithm of {} was an offset.",
-    "site_effects": "Each site had its own intercept.",
-    "firth": "Estimates were corrected for bias with Firth's method.",
-    "ridge": "The standardised coefficients had a ridge penalty of {}.",
-    "subgroups": "The model was also fitted in subgroups by {}, whose effects were compared with Wald tests.",
-    "not_estimable": "The effects in subgroups by {} were not estimable, because a subgroup had too few data.",
-    "by_site": "The effect of {} was also estimated for each site, which revealed the sites' own aggregates.",
-}
-"""The sentence for each key of ``[task]`` that is set."""
 
 
 def methods(found: Row) -> str:
@@ -38,13 +23,13 @@ def methods(found: Row) -> str:
     ]
     if found["without"]:
         sentences.append(f"{counted(len(found['without']), 'further site')} could not take part.")
-    criteria = {name: _listed(part["task"].get("filter")) for name, part in analyses.items()}
+    criteria = {name: listed(part["task"].get("filter")) for name, part in analyses.items()}
     shared = [it for it in next(iter(criteria.values())) if all(it in own for own in criteria.values())]
-    sentences += [f"Rows were included if {_joined(shared)}."] if shared else []
+    sentences += [f"Rows were included if {joined(shared)}."] if shared else []
     for name, part in analyses.items():
         sentences += _analysis(part)
         if own := [it for it in criteria[name] if it not in shared]:
-            sentences.append(f"This analysis was restricted to rows with {_joined(own)}.")
+            sentences.append(f"This analysis was restricted to rows with {joined(own)}.")
         if part["rows_dropped"]:
             sentences.append(f"The analysis excluded {counted(part['rows_dropped'], 'row')} with a missing value.")
     rows = [row for part in analyses.values() for table in part["tables"].values() for row in table]
@@ -89,14 +74,12 @@ def _analysis(found: Row) -> Iterator[str]:
             yield f"Intervals used Greenwood's variance on the log-log scale{tested}."
     else:
         yield from _regression(found, size)
-    for key, sentence in _OPTIONS.items():
-        if task.get(key):
-            yield sentence.format(_joined(map(names.term, _listed(task[key]))))
+    yield from option_sentences(task, lambda value: joined(map(names.term, listed(value))))
 
 
 def _regression(found: Row, size: str) -> Iterator[str]:
     names, task = Names(found), found["task"]
-    terms = _joined(map(names.column, task.get("columns", ()))) or "an intercept only"
+    terms = joined(map(names.column, task.get("columns", ()))) or "an intercept only"
     terms = f"the formula {task['formula']}" if task.get("formula") else terms
     yield f"{title({**found, 'labels': {'columns': names.given('columns')}})} {size} was fitted with {terms}."
     if found["ratio"] == "hazard ratio":
@@ -109,12 +92,3 @@ def _regression(found: Row, size: str) -> Iterator[str]:
     if "proportional_hazards" in found["tables"]:
         scale = "the logarithm of time" if task.get("ph_test") == "log" else "time"
         yield f"Proportional hazards were checked with the Grambsch-Therneau score test against {scale}."
-
-
-def _listed(value: object) -> list[str]:
-    return [str(it) for it in value] if isinstance(value, list | tuple) else [str(value)] if value else []
-
-
-def _joined(texts: Iterable[str]) -> str:
-    *first, last = [f"({text})" if "|" in text else text for text in texts] or [""]
-    return f"{', '.join(first)} and {last}" if first else last

@@ -64,9 +64,9 @@ def test_the_owner_sees_what_an_unlisted_kind_discloses_and_approves_only_that_s
     approved_kind(home, Ping())  # does not hide the pending study
     (entry,) = store.pending(home)
     shown = "\n".join(review.describe(review.summary(entry, Policy.from_file(home.policy), time.time())))
-    assert "because gbdt is not in analyses.allow; the centre would receive histograms of every tree node" in shown
+    assert "| gbdt is not in analyses.allow; the centre would receive histograms of every tree node" in shown
     (listed,) = (other for other in store.entries(home) if other.name == "glm")
-    assert "discloses   sums of products" in "\n".join(review.describe(review.summary(listed, Policy(), time.time())))
+    assert "Sends: sums of products" in "\n".join(review.describe(review.summary(listed, Policy(), time.time())))
     approve_all(home)
     assert [approved_kind(home, operation) for operation in (CHECK, FIT, *OTHERS)] == ["gbdt"] * 4
     with pytest.raises(NotNowError):

@@ -49,10 +49,12 @@ def code(source, **claims):
 def test_the_owner_sees_the_claims_apart_from_what_is_enforced(home, fl):
     study = submit(home, a_request(tables={"secagg": {}, "privacy": {"epsilon": 4.0}}, request=PING))
     assert fl("list").splitlines()[1].split()[:6] == [study, "pending", "sepsis", "eve", "heart", "tabular"]
-    head, claims, checked = fl("show", study).split("\n\n")
-    assert GAP in head
-    assert all(text in claims for text in ("cannot verify", "sepsis", "eve", "Predict urgent cases"))
-    assert all(text in checked for text in ("heart", "age, crp", "secure aggregation", "ε ≤ 4 ", "built-in task"))
+    sections = fl("show", study, "--details").split("\n\n")
+    (claims,) = (section for section in sections if "stated by the centre" in section)
+    checked = "".join(section for section in sections if "checked by this site" in section)
+    assert all(text in claims and text not in checked for text in ("«sepsis»", "«eve»", "Predict urgent cases"))
+    assert all(text in checked for text in ("heart", "«age», «crp»", "Secure aggregation: Yes", "ε ≤ 4"))
+    assert all(text in sections[-2] for text in (GAP, "built-in task"))
 
 
 def test_show_needs_no_id_if_exactly_one_study_needs_a_decision(home, fl):
@@ -146,8 +148,8 @@ def test_new_code_is_compared_with_the_last_approved_version(home, fl):
     shown = fl("show", third, "--diff")
     assert f"Changes since the approved study {first}" in shown
     assert "  |  A = 1\n  | -B = 1\n  | +B = 2\n" in shown
-    assert "source of" not in shown
-    assert "source of mine.py" in fl("show", third)
+    assert "Source of" not in shown
+    assert "Source of «mine.py»" in fl("show", third)
 
 
 def test_stored_code_that_was_changed_cannot_be_shown_or_approved(home, fl):

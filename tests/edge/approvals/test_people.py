@@ -85,7 +85,7 @@ def test_a_study_is_compared_with_one_whose_approval_was_withdrawn(home, dataset
 
 def test_show_counts_a_test_set(home, capsys):
     entry = submit(home, GLM, split=Holdout(column="dx", values=("fabry",)).as_split())
-    study_commands.show(entry.id, home=home.path)
+    study_commands.show(entry.id, home=home.path, details=True)
     shown = "".join(capsys.readouterr())
     assert all(it in shown for it in ("test set: 1, training set: 60", "analysis.min_cell", "--accept-risk")), shown
     study_commands.show(entry.id, home=home.path, as_json=True)
