@@ -15,6 +15,7 @@ from edge.egress import ledgers
 from edge.egress.log import Log, open_log, read_head
 from edge.egress.state import PROTECTED, Entry
 from edge.home import Home
+from fl.config._task_specs import kinds_in
 from fl.config.names import printable
 from fl.protocol.study import DEFAULT_DATASET, MAX_NAME_CHARS, MAX_PURPOSE_CHARS, Study
 
@@ -104,6 +105,8 @@ def record(
         "error": _text(error, MAX_PURPOSE_CHARS) if error and outcome == "error" else None,
     }
     entry |= {key: value for key, value in optional.items() if value is not None}
+    if request.is_builtin and request.job and entry["request"] == "analysis study":
+        entry["analyses"] = kinds_in(request.job.task)
     texts = [text for text in texts if not (release and text == release.refusal)]
     entry |= _describe_lists(texts=texts, selections=selections, figures=figures)
     if entry["protection"] == "none" and ("texts" in entry or (is_from_app and "error" in entry)):

@@ -143,7 +143,7 @@ def describe(entry: Entry) -> str:
         case "decision":
             until = f" until {entry['until']}" if entry.get("until") else ""
             study = f"study {entry['study']} " if entry.get("study") else ""
-            risk = ", accepting the risk that it sets apart few people" if entry.get("accepted_risk") else ""
+            risk = ", accepting the risk that it can set apart few people" if entry.get("accepted_risk") else ""
             return f"{study}{entry.get('outcome', '')} by {user}{until}{risk}" + (f": {reason}" if reason else "")
         case "serving":
             return _describe_serving(entry)

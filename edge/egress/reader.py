@@ -35,7 +35,7 @@ _SEQ = re.compile(rb'\{"seq":(\d{1,18}),')
 _TYPES: dict[str, type | tuple[type, ...]] = {
     **dict.fromkeys(("seq", "bytes", "reply", "format", "more_columns", "more_texts"), int),
     **dict.fromkeys(("rows", "round", "epsilon", "epsilon_total"), (int, float, type(None))),
-    **dict.fromkeys(("columns", "findings", "texts", "figures", "selections", "settings", "drift"), list),
+    **dict.fromkeys(("columns", "findings", "texts", "figures", "selections", "settings", "drift", "analyses"), list),
     **dict.fromkeys(("more_figures", "more_selections", "more_settings"), int),
     **dict.fromkeys(("study", "approval", "required_protection"), str),
     **dict.fromkeys(("state", "files"), dict),

@@ -85,6 +85,8 @@ class Totals:
     approvals: Names = dataclasses.field(default_factory=Names, kw_only=True)
     steps: int = dataclasses.field(default=0, kw_only=True)
     """The number of protocol steps, which do not count as replies."""
+    analyses: Names = dataclasses.field(default_factory=Names, kw_only=True)
+    """The kinds of analysis behind verified sums."""
 
     def add(self, entry: Entry) -> None:
         """Count a reply."""
@@ -118,6 +120,9 @@ class Totals:
             self.apps.add(entry.get("app", ""))
             self.claims.add(entry.get("claimed_protection", ""))
             return
+        if request.startswith("analysis ") and protection not in ("none", "text"):
+            for kind in entry.get("analyses") or [request.removeprefix("analysis ")]:
+                self.analyses.add(_shortened(str(kind)))
         self.epsilon += entry.get("epsilon") or 0.0
         if (rows := entry.get("rows")) is not None:
             self.most_rows = max(rows, self.most_rows or 0)

@@ -1,12 +1,19 @@
 """The log gives a run one study ID, and records that an owner accepted a risk."""
 
+import datetime
+import re
+from types import SimpleNamespace
+
+from edge import egress
 from edge.admission import Admission
 from edge.approvals import decisions, store
 from edge.datasets import Dataset
-from edge.egress.export import describe
+from edge.egress.export import Selection, describe
+from edge.reports import egress_report
 from edge.runner._logged_study import study_id
 from fl.data.access import DataAccess
 from fl.policy.loader import Policy
+from fl.protocol.release import Release
 from tests.support.approvals import a_home, a_request, ask
 from tests.support.egress import entries
 
@@ -29,3 +36,27 @@ def test_an_accepted_risk_is_logged(tmp_path):
         decisions.approve(home, Policy.from_file(home.policy), study, "2999-01-01", accept_risk=accepts)
         entry = entries(home, "decision")[-1]
         assert (entry.get("accepted_risk", False), "accepting the risk" in describe(entry)) == (accepts, accepts)
+
+
+def test_the_report_names_the_analyses_and_who_accepted_a_risk_before_its_period(tmp_path, monkeypatch):
+    home = a_home(tmp_path)
+    request = a_request(task={"name": "study", "analyses": [{"name": "cox"}, {"name": "kaplan_meier"}]})
+    long_ago = SimpleNamespace(now=lambda zone: datetime.datetime.fromtimestamp(0, zone))
+    with monkeypatch.context() as patch:
+        patch.setattr("edge.egress.log.datetime", SimpleNamespace(datetime=long_ago, UTC=datetime.UTC))
+        for study, accepts in (("risky", True), ("idle", True), ("safe", False)):
+            egress.record_decision(home, "approved", request.study, study_id=study, accepted_risk=accepts, by="<ada>")
+    for study, kind in (("risky", "study"), ("safe", "glm")):
+        release = Release(request=f"analysis {kind}", protection="masked", rows=50)
+        egress.record(home, request, dataset="", release=release, bytes_sent=9, study_id=study, approval="owner")
+    egress_report.write(home, tmp_path / "report.html", Selection(since="2000"))
+    sections = dict(
+        re.findall(r'<section id="(\w+)">(.*?)</section>', (tmp_path / "report.html").read_text(), re.DOTALL)
+    )
+    assert re.findall(r"Study (\w+) .* accepted by (\S+)", sections["attention"]) == [("risky", "&lt;ada&gt;")]
+    _, safe, risky = sections["studies"].split("<article>")
+    assert "<b>glm</b>: sums of products" in safe
+    assert "&lt;ada&gt; on 1970-01-01 00:00</dd>" in safe
+    assert "<b>cox</b>: sums of products" in risky
+    assert "<b>kaplan_meier</b>: the numbers of events" in risky
+    assert "who accepted a risk" in risky
