@@ -60,6 +60,7 @@ class Console(uvicorn.Server):
             config.ssl = self._certificate.context
         super().__init__(config)
         self.socket = _listen(settings.address)
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # connections inherit it
 
     async def on_tick(self, counter: int) -> bool:
         """Send the heartbeat, close stalled connections, and load a renewed certificate."""
