@@ -73,7 +73,14 @@ def approve(home: Home, digest: str, approval: Approval) -> None:
     if any(f"risk-{index}" not in approval.accepted_fields for index in range(len(risks))):
         raise ConfigError("a risk of this study was not accepted", hint="accept each risk, or reject the study")
     decisions.approve(
-        home, policy, entry, approval.until, accept_risk=bool(risks), by=approval.by, shown=approval.shown
+        home,
+        policy,
+        entry,
+        approval.until,
+        accept_risk=bool(risks),
+        by=approval.by,
+        shown=approval.shown,
+        people=review.people,
     )
 
 

@@ -6,6 +6,7 @@ import dataclasses
 import datetime
 import json
 import time
+from typing import TYPE_CHECKING
 
 from edge import egress
 from edge.approvals import _binding, review, store
@@ -21,6 +22,9 @@ from fl.protocol.protection import MinimumProtection
 from fl.secagg.identity import Identity
 from fl.system._formatting import one_line
 
+if TYPE_CHECKING:
+    from edge.approvals._people import People
+
 MAX_REASON_CHARS = 160
 """The centre keeps 256 characters of a refusal, which also names the site and the study."""
 
@@ -35,6 +39,7 @@ def approve(
     accept_risk: bool = False,
     by: str = "",
     shown: str | None = None,
+    people: People | None = None,
 ) -> None:
     """Approve a study.
 
@@ -47,6 +52,7 @@ def approve(
         accept_risk: Approve despite a warning of the review, which a version 3 policy otherwise refuses.
         by: Who decides; by default the operating system's user.
         shown: The study's stamp when it was shown. The decision is refused if its state has changed since.
+        people: The study's counts, if the caller has just made them.
 
     Raises:
         ConfigError: If approvals are off, the date or the key is invalid, the code cannot be reviewed, or a warning
@@ -67,7 +73,8 @@ def approve(
     if policy.controls_selections and not accept_risk:
         from edge.approvals import _people  # imports the tasks
 
-        if warning := _people.count(home, policy, entry).warning:
+        people = people or _people.count(home, policy, entry)
+        if warning := people.warning:
             raise ConfigError(
                 f"study {entry.id} {warning}",
                 hint=f"see fl site study show {entry.id}; to approve it anyway, add --accept-risk",

@@ -169,8 +169,9 @@ def test_the_centres_text_stays_text_and_a_failed_review_still_allows_a_rejectio
     assert "Rejected by Kari" in submit_form(http, page, "reject", reason="unreadable").text
 
 
-def test_a_readers_error_does_not_show_the_record_that_it_quotes(home, http, tmp_path):
-    (tmp_path / "heart" / "t.csv").write_text("id,age,Ola Hansen\np1,55,Per Berg\n")
+def test_a_readers_error_is_shown_without_the_name_that_it_quotes(home, http, tmp_path):
+    (tmp_path / "heart" / "t.csv").unlink()
+    (tmp_path / "heart" / "Ola Hansen.csv").write_text("id,age\np1,55\n")
     page = sign_in(http, home, path=waiting(home))
     assert "Hansen" in _people.count(home, Policy.from_file(home.policy), store.entries(home)[0]).counts[0].not_counted
     assert "could not be counted" in page.text
