@@ -7,6 +7,7 @@ and the readers' errors, which can quote a row.
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Iterator
 
 from edge.approvals._people import Count, People
@@ -19,7 +20,10 @@ MAX_GROUPS = 6
 def section(people: People, *, is_printable: bool) -> Section:
     """Return the size of each analysis, and every selection with a warning."""
     statements = list(_rounded_size(people) if is_printable else _sizes(people))
-    for count in people.counts:
+    counts = people.counts
+    if is_printable:  # if a small group appears in several subgroups, each may have exactly one of its people
+        counts = [dataclasses.replace(count, subgroup="") for count in counts]
+    for count in counts:
         if count.not_counted:
             reason = "" if is_printable else f": {quote(count.not_counted)}"
             finding = _finding(count, "could not be counted")
@@ -27,12 +31,14 @@ def section(people: People, *, is_printable: bool) -> Section:
         elif count.warning:
             groups = "" if is_printable else f": {_groups(count)}"
             finding = _finding(count, f"sets apart fewer than {people.min_cell} {people.unit}")
+            if count.is_total:
+                finding += ", through the rows that it uses, leaves out, or does not share with another analysis"
             statements.append(warning(f"{finding}{groups}."))
     if people.min_cell == 1:
         statements.append(Statement("No group counts as small, because the policy has data.min_cell = 1."))
     elif not any(count.warning or count.not_counted for count in people.counts):
         statements.append(Statement(f"No selection was found to set apart fewer than {people.min_cell} {people.unit}."))
-    return Section("people", "Who is included or set apart", statements, origin="site")
+    return Section("people", "Who is included or set apart", list(dict.fromkeys(statements)), origin="site")
 
 
 def details(people: People) -> Section:

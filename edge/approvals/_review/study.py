@@ -55,7 +55,7 @@ def overview(summary: StudySummary, findings: Sequence[Statement] = ()) -> Secti
     statements = [Statement(" ".join(sentences))]
     if summary.reason:
         statements.append(Statement(summary.reason, "Reason"))
-    legend = Statement("Text in «these marks» or behind a vertical line contains the centre's words.")
+    legend = Statement("Text in «these marks» or behind a vertical line can contain the centre's words.")
     return Section("summary", "Summary", [*statements, *findings, legend])
 
 
