@@ -152,7 +152,10 @@ def _read_curve(found: Reading, task: KaplanMeier, columns: Mapping[str, F64]) -
     if task.times:
         period_N = np.searchsorted(task._named(), index_N)
         found.levels["task.times"] = {f"period {i}": period_N == i for i in np.unique(period_N)}
-    if len(np.unique(time_N[used_N])) > 2:  # the intervals of a binary column are its two groups
+    # The intervals of a binary column are its two groups, and a time such as 100 * age + stage is a cross table.
+    is_binary = len(np.unique(time_N[used_N])) <= 2
+    is_combined = task.time in task._expansion.roles and len(parse(task.time, "task.formula").columns) > 1
+    if not (is_binary or is_combined):
         found.intervals = ("task.step", "task.times")
     for column in (task.by, task.event):
         if column and column not in task.categories:

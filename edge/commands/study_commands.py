@@ -42,6 +42,8 @@ def list_studies(home: HomeOption = None, as_json: AsJson = False) -> None:
     if as_json:
         _print_json(studies)
         return
+    if notes := policy.apps._approval_notes(policy.approvals):
+        console.say("; ".join(notes))
     if not studies:
         console.say("no studies" + ("" if policy.approvals.enabled else "; approvals are off in this site's policy"))
         return

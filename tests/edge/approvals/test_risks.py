@@ -8,6 +8,7 @@ import pytest
 
 from edge.admission import admit
 from edge.approvals import _people, decisions, store
+from fl import cli
 from fl.errors import ConfigError, NotNowError
 from fl.policy.loader import Policy
 from fl.policy.templates import _PRESETS
@@ -19,6 +20,7 @@ pytestmark = pytest.mark.guarantee
 EXAMPLE = Path(__file__).parents[3] / "examples/study"
 CHECK = CheckData(with_counts=False).request(round=0, attempt=1, seed=1)
 CURVE = {"name": "kaplan_meier", "time": "months", "event": "died", "step": 1, "until": 60}
+GRID = {"name": "kaplan_meier", "step": 1, "until": 200}
 COX = {"name": "cox", "time": "months", "event": "died", "columns": ["drug"]}
 MODEL = {"id": "model", "name": "glm", "family": "gaussian", "formula": "months ~ drug"}
 
@@ -76,6 +78,7 @@ def test_the_tutorials_study_needs_no_accepted_risk(tmp_path, hospital):
 
 def test_the_intervals_of_all_curves_are_stated_once(home):
     curves = [CURVE | {"id": "all", "times": [1, 2]}, CURVE | {"id": "arms", "by": "drug", "yes_no": ["drug"]}]
+    curves.append(GRID | {"id": "derived", "formula": "Surv(2 * months, died == 1) ~ 1"})
     entry = submit(home, {"name": "study", "analyses": curves})
     (sentence,) = count(home, entry).inherent
     assert "interval often has only one person" in sentence
@@ -94,6 +97,8 @@ def test_a_cox_model_has_no_intervals(home):
         (CURVE | {"by": "rare", "categories": {"rare": [0, 1]}}, "level 1: 2"),
         (CURVE | {"event": "rare"}, "level yes of rare: 2"),
         (CURVE | {"time": "rare"}, "interval 1: 2"),
+        (GRID | {"formula": "Surv(2 * months + drug, died) ~ 1"}, "task.step = 1"),
+        (GRID | {"formula": "Surv(months, died) ~ I(rare == 1)"}, "the groups of the curve"),
         (CURVE | {"until": 58}, "followed longer: 2"),
         (CURVE | {"until": 2}, "others: 2"),
         (CURVE | {"filter": "months > 2"}, "excluded: 2"),
@@ -194,3 +199,19 @@ def test_a_purpose_replaces_no_other_study(home):
     submit(home, CURVE)
     submit(home, COX)
     assert len(store.entries(home)) == 6
+
+
+@pytest.mark.parametrize("command", [("study", "list"), ("policy", "check")])
+@pytest.mark.parametrize("every_study", ["false", "true"])
+def test_the_owner_reads_that_training_needs_no_approval_only_if_that_is_so(home, capsys, command, every_study):
+    edit_policy(home, "every_study = false", f"every_study = {every_study}")
+    cli.run(["site", *command, "--home", str(home.path)])
+    shown = " ".join("".join(capsys.readouterr()).split())
+    task = {"name": "tabular", "target": "months", "columns": ["drug"]}
+    if every_study == "true":
+        assert "need no approval" not in shown
+        submit(home, task)
+    else:
+        assert "need no approval" in shown
+        assert "approvals.every_study = true" in shown
+        admit(home, home.site(), Policy.from_file(home.policy), a_request(task=task))
