@@ -38,7 +38,7 @@ SECTIONS: Mapping[str, Mapping[str, tuple[str, ...]]] = {
     },
     "site": {
         "Operate the site": ("join", "run", "status", "selftest", "conformance", "state"),
-        "Control its data": ("policy", "dataset", "study", "console", "log", "privacy", "key"),
+        "Control its data": ("policy", "dataset", "study", "console", "notify", "log", "privacy", "key"),
         "Use models": ("model", "personal"),
     },
 }
