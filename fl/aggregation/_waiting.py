@@ -361,7 +361,10 @@ class Waiter(abc.ABC):
             self.approvals.hold(awaited, left_s)
             self.approvals.probe(online)
             if may_suspend:
-                self.suspend("approval", awaited, needed=len(awaited), left_s=left_s)
+                # The owner of a site that connects later must see the study before the others have decided.
+                can_discover = discover and isinstance(self.sites, ReportsApprovals)
+                num_online = len(online) if can_discover else -1
+                self.suspend("approval", awaited, needed=len(awaited), left_s=left_s, online=num_online)
             self._sleep(min(clock.poll_s if is_discovering else WINDOW_POLL_S, left_s, self.approvals.next_probe_s()))
         self.approvals.hold(())
         return has_waited and bool(self._start_timeout and self._start_timeout.left_s)

@@ -238,6 +238,24 @@ def test_a_run_that_waits_for_approval_continues_at_the_next_tick_after_the_deci
     assert fleet.run(name).state == "completed"
 
 
+def test_a_site_that_connects_while_another_owner_decides_is_asked_at_once(fleet, monkeypatch):
+    monkeypatch.setattr(SiteSimulator, "with_approvals", lambda _: ("lyon", "oslo"), raising=False)
+    fleet.set_pending("lyon", True)
+    fleet.set_pending("oslo", True)
+    fleet.sites["oslo"].online = False
+    fleet.set_site("oslo", disconnected_s=NOON_S)
+    name = fleet.submit("lyon", "oslo")
+    fleet.serve()
+    assert list(load_state(fleet.journal(name)).suspended.reasons) == ["lyon"]
+    fleet.sites["oslo"].online = True
+    fleet.set_site("oslo", disconnected_s=None)
+    fleet.serve()
+    assert list(load_state(fleet.journal(name)).suspended.reasons) == ["lyon", "oslo"]
+    fleet.tick(10, every_s=HOUR_S)
+    assert fleet.active() == []
+    assert fleet.run(name).suspensions == 2
+
+
 @pytest.mark.parametrize("cause", ["approval", "training_window", "sites"])
 def test_restarts_do_not_extend_wait_s_and_a_resume_starts_it_again(fleet, cause):
     def block():
