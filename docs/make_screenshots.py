@@ -1,4 +1,4 @@
-"""Generates the dashboard screenshots in ``docs/screenshots``, from real pages in Chromium.
+"""Generates the screenshots in ``docs/screenshots``, from real pages in Chromium.
 
 python docs/make_screenshots.py [NAME …]
 
@@ -11,7 +11,6 @@ import contextlib
 import io
 import sys
 import tempfile
-import threading
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,16 +20,15 @@ sys.path.insert(0, str(ROOT))
 
 from typing import Any  # noqa: E402
 
-import uvicorn  # noqa: E402
 from PIL import Image  # noqa: E402
 from sqlalchemy import update  # noqa: E402
 
+from edge._console import users  # noqa: E402
 from fl import console  # noqa: E402
-from fl.system import ports  # noqa: E402
 from server import web  # noqa: E402
 from server.store.tables import Site  # noqa: E402
-from tests.support import control_planes, history_seeds, seeded_details, seeds  # noqa: E402
-from tests.support.browser import launched  # noqa: E402
+from tests.support import console_seeds, control_planes, history_seeds, seeded_details, seeds  # noqa: E402
+from tests.support.browser import launched, served  # noqa: E402
 from tests.support.releases import NORTH, Fleet  # noqa: E402
 
 FOLDER = ROOT / "docs" / "screenshots"
@@ -46,6 +44,7 @@ SHOTS: dict[str, tuple[str, str, int, int]] = {
     "releases": ("/models", "light", 1180, 485),
     "admin": ("/admin/users", "light", 1180, 660),
     "phone": ("/runs/1", "dark", 390, 844),
+    "console": ("/studies/{study}", "light", 1180, 1120),
 }
 """By screenshot: the page's path and an optional element, the colour scheme, and the viewport's width and height."""
 
@@ -92,18 +91,17 @@ def dashboard(control_plane: Any) -> Iterator[str]:
     """Serve a control plane's dashboard; yield its address and an access token."""
     web.install(control_plane.app)
     control_plane.users.add_user(control_planes.OPERATOR, "ada", "admin", ("*",))
-    port = ports.free_port()
-    server = uvicorn.Server(uvicorn.Config(control_plane.app, port=port, log_level="warning"))
-    thread = threading.Thread(target=server.run)
-    thread.start()
-    while not server.started:
-        time.sleep(0.05)
-    try:
-        yield f"http://127.0.0.1:{port} {control_plane.users.add_token(control_planes.OPERATOR, 'ada').secret}"
-    finally:
-        server.should_exit = True
-        thread.join()
-        control_plane.store.close()
+    with contextlib.closing(control_plane.store), served(control_plane.app) as address:
+        yield f"{address} {control_plane.users.add_token(control_planes.OPERATOR, 'ada').secret}"
+
+
+@contextlib.contextmanager
+def owners_console(folder: Path) -> Iterator[tuple[str, str]]:
+    """Serve a site at which the tutorial's study waits; yield its address with an access token, and the study's ID."""
+    home = console_seeds.hospital(folder)
+    entry = console_seeds.submit_tutorial(home)
+    with served(console_seeds.console_of(home)) as address:
+        yield f"{address} {users.add(home, 'Dana Weber')}", entry.id
 
 
 def small(png: bytes) -> bytes:
@@ -129,17 +127,18 @@ def main(names: list[str]) -> None:
         tempfile.TemporaryDirectory() as folder,
         dashboard(control_plane := training_centre(Path(folder, "training"))) as training,
         dashboard(serving_centre(Path(folder, "serving"))) as serving,
+        owners_console(Path(folder, "hospital")) as (site, study_id),
         launched() as browser,
     ):
         for name in names or SHOTS:
-            address, token = (serving if name == "releases" else training).split()
+            address, token = {"releases": serving, "console": site}.get(name, training).split()
             path, scheme, width, height = SHOTS[name]
             keep_online(control_plane)
             context = browser.new_context(
                 base_url=address, color_scheme=scheme, viewport={"width": width, "height": height}
             )
             page = context.new_page()
-            path, _, element = path.partition("#")
+            path, _, element = path.format(study=study_id).partition("#")
             page.goto(f"/sign-in?to={path}".replace("&", "%26"))
             page.get_by_label("Access token").fill(token)
             page.get_by_role("button", name="Sign in").click()
