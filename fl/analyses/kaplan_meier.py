@@ -12,9 +12,9 @@ from typing import Any, ClassVar
 import numpy as np
 import numpy.typing as npt
 
-from fl.analyses._cells import SHARES, Cell, where
+from fl.analyses._cells import SHARES, Cell
 from fl.analyses._formulas.reading import UNSET, WithFormula
-from fl.analyses._formulas.terms import columns_of
+from fl.analyses._formulas.terms import cells_of_outcome, columns_of
 from fl.analyses.base import Scope
 from fl.analyses.codec import Field, Integers, Reals
 from fl.analyses.estimates import Estimates
@@ -137,9 +137,8 @@ class KaplanMeier(WithFormula, TimeToEvent):
 
     def _derived_cells(self) -> list[Cell]:
         cells = super()._derived_cells()
-        if self.event in self._expansion.roles:
-            cells.append(where(self.event, lambda events_N: events_N == 0, self.event, "add rows"))
-            cells.append(where(self.event, lambda events_N: events_N == 1, self.event, "add rows"))
+        if event := self._expansion.roles.get(self.event):
+            cells += cells_of_outcome(self.event, event)
         return cells
 
     def check_rows(self, rows: Rows) -> None:

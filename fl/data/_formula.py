@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from fl.config._task_specs import analysis_spec
+from fl.config._task_specs import analysis_spec, spec_of
 from fl.data._grammar import Node, parse
 from fl.data._lists import check_ranges
 from fl.errors import ConfigError
@@ -92,6 +92,14 @@ def expanded(task: Mapping[str, Any]) -> Mapping[str, Any]:
         return {**task, **Formula.of(str(task.get("formula")), sets_by=sets_by).options()}
     except ConfigError:  # there is none, or the task reports the fault
         return task
+
+
+def is_intercept_only(task: Mapping[str, Any]) -> bool:
+    """Whether the ``[task]`` table of a built-in regression has a formula such as ``y ~ 1``, and so no input."""
+    spec = spec_of(task)
+    options = expanded(task)
+    has_inputs = any(options.get(key) for key in ("columns", "offset", "exposure"))
+    return spec.outcome == "family" and bool(task.get("formula")) and "columns" in options and not has_inputs
 
 
 def _outcome(node: Node) -> dict[str, Node]:

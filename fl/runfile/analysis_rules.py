@@ -8,6 +8,7 @@ from typing import Any
 
 from fl.config._fields import default_of
 from fl.config._task_specs import analysis_spec
+from fl.data._formula import is_intercept_only
 from fl.errors import ConfigError
 from fl.runfile.sections import AnalysisSection, RoundConfig
 from fl.secagg.parameters import MIN_SITES
@@ -69,6 +70,9 @@ def check(sections: Mapping[str, Any]) -> None:
             key="analysis",
         )
     spec = analysis_spec(name)
+    if holdout and not holdout.is_empty and is_intercept_only(sections["task"]):
+        message = "[holdout] would only remove rows, because a fit with only an intercept has no model to test"
+        raise ConfigError(message, hint="leave the table out", code="conflict", key="holdout")
     if privacy and spec.why_not_private:
         message = f"the task {name} does not support [privacy]: {spec.why_not_private}"
         raise ConfigError(message, hint=spec.private_hint, code="conflict", key="privacy")

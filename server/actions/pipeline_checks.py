@@ -13,7 +13,7 @@ from typing import Any
 
 from fl.config import located, uploads
 from fl.config._task_specs import spec_of
-from fl.data._formula import expanded
+from fl.data._formula import expanded, is_intercept_only
 from fl.errors import ConfigError
 from fl.metrics import pooled
 from fl.report.formatting import names
@@ -153,11 +153,11 @@ def _check_supported(config: PipelineConfig, run: RunConfig, gate: Gate | None) 
 def _why_no_model(task: Mapping[str, Any]) -> str:
     if not spec_of(task).has_model:
         return f"the task {task['name']} has no model"
-    options = expanded(task)
-    is_built_in_formula = spec_of(task).path and options.get("columns") == ()
-    if is_built_in_formula and not (options.get("offset") or options.get("exposure")):
+    if is_intercept_only(task):
         return "a fit with only an intercept has no model"
-    return next((f"a fit with task.{key} has no model" for key in ("site_effects", "trials") if options.get(key)), "")
+    return next(
+        (f"a fit with task.{key} has no model" for key in ("site_effects", "trials") if expanded(task).get(key)), ""
+    )
 
 
 def _monitored_run(model: TrainedModel | None, alias: str, gate: Gate, warnings: list[str]) -> RunConfig | None:

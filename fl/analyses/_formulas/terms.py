@@ -90,6 +90,12 @@ def columns_of(expression: Expression) -> list[str]:
     return list(dict.fromkeys(it.value for it in expression.walk() if it.op == "column"))
 
 
+def cells_of_outcome(name: str, outcome: Expression) -> list[Cell]:
+    """Return the rows without and with a derived event."""
+    parts = [dataclasses.replace(outcome, kind=CONDITION)]
+    return [Cell(name, "add rows", functools.partial(_select, parts, it), is_derived=True) for it in _levels(parts)]
+
+
 def _terms(variables: Sequence[Variable], has_margin: Sequence[bool]) -> Iterator[tuple[Term, Expression]]:
     label, first = ":".join(it.name for it in variables), variables[0]
     if len(variables) == 1 and first.is_factor:

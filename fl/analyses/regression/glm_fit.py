@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import re
 from collections.abc import Iterator
 from typing import Any
 
@@ -325,7 +326,7 @@ def _describe_overall(task: GLMOptions, intercept: dict[str, Any], confidence: f
     measure = "mean"
     if task.family == "binomial":
         measure = "risk"
-        values = np.exp(-np.logaddexp(0, -values))
+        values = (1 + np.tanh(values / 2)) / 2  # the inverse logit, without overflow
     elif task._distribution == "poisson":
         measure = "rate" if task.offset or task.exposure else "mean count"
         with np.errstate(over="ignore"):
@@ -333,6 +334,8 @@ def _describe_overall(task: GLMOptions, intercept: dict[str, Any], confidence: f
     estimate, lower, upper = values
     interval = "" if np.isnan(lower) else f" ({100 * confidence:g}% CI {lower:.5g} to {upper:.5g})"
     where = f" where {task.offset} is 0" if task.offset else ""
+    if measure == "rate" and (exposure := re.fullmatch(r"log\(([^(),]+)\)", task.offset or "")):
+        where = f" per unit of {exposure[1]}"
     return f"The overall {measure} is {estimate:.5g}{interval}{where}."
 
 

@@ -114,6 +114,9 @@ def test_custom_code_is_not_counted(home):
         ({"formula": "crp ~ I(ill + 1e-6 * (age == 97))"}, "level 1 of age == 97: 1"),
         ({"formula": "crp ~ ill + offset(age)"}, "most of the weight"),
         ({"formula": "I(crp * (age == 97)) ~ ill"}, "level 1 of age == 97: 1"),
+        ({"formula": "crp ~ 1"}, ""),
+        ({"filter": "age %in% 96L:0"}, "task.filter has age %in% 96:0 -> excluded: 1"),
+        ({"formula": "crp ~ as.factor(age %in% 97:99)"}, "level 1 of age %in% 97:99: 1"),
         ({"formula": "crp ~ poly(age, 3)"}, "dominating poly(age, 3): 1"),
         ({"formula": "crp ~ exp(age)"}, "dominating exp(age): 1"),
         ({"formula": "age ~ I(crp > 30) + I(crp > 31)"}, "between two levels: 1"),
@@ -123,4 +126,18 @@ def test_custom_code_is_not_counted(home):
 )
 def test_criteria_and_derived_terms_are_counted(home, keys, expected):
     found = warnings(home, submit(home, (GLM if "filter" in keys else {"name": "glm", "family": "gaussian"}) | keys))
+    assert expected in found if expected else not found
+
+
+@pytest.mark.parametrize(
+    ("formula", "expected"),
+    [
+        ("Surv(crp, 1 - ill) ~ I(age > 53)", ""),
+        ("Surv(crp, age == 97) ~ 1", "level 1 of age == 97: 1"),
+        ("Surv(crp, ill) ~ I(age == 97)", "level 1 of age == 97: 1"),
+        ("Surv(crp, age, ill) ~ 1", "most of the weight"),
+    ],
+)
+def test_the_formula_of_a_curve_is_counted(home, formula, expected):
+    found = warnings(home, submit(home, {"name": "kaplan_meier", "formula": formula, "step": 10, "until": 100}))
     assert expected in found if expected else not found

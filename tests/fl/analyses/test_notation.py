@@ -120,6 +120,11 @@ def test_an_overall_mean_counts_the_rows_without_an_outcome(study):
     assert result["rows_dropped"] == study.table.age.isna().sum() > 0
 
 
+def test_an_overall_risk_has_no_test_set():
+    with pytest.raises(ConfigError, match="no model to test"):
+        RunConfig.from_dict({"task": glm("ill ~ 1"), "holdout": {"fraction": 0.3}})
+
+
 def test_firths_overall_risk_adds_half_an_event(study):
     [row] = answer(study.fit(glm("ill ~ 1", firth=True)))["tables"]["coefficients"]
     assert row["ratio"] == pytest.approx((study.table.ill.sum() + 0.5) / ((1 - study.table.ill).sum() + 0.5))
@@ -130,6 +135,7 @@ def test_an_overall_rate_is_evaluated_and_exported(study, tmp_path, table):
     journal = study.fit(table | {"family": "poisson"}, **cohort.MARKED)
     fitted, tested = (rows for _, rows in study.table.groupby("part"))
     rate = fitted.visits.sum() / fitted.years.sum()
+    assert "per unit of years" in " ".join(answer(journal)["notes"])
     error = np.abs(rate * tested.years - tested.visits).mean()
     assert answer(journal)["evaluation"]["metrics"]["mae"] == pytest.approx(error, rel=1e-4)
     export.export(export.from_journal(journal), tmp_path / "model.onnx", export.ExportOptions())
