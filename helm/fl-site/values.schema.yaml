@@ -311,12 +311,12 @@ properties:
         properties:
           type: {type: string, enum: [ClusterIP, NodePort, LoadBalancer], default: ClusterIP, description: "Type of the Service. A node port is open only on the node of the site's pod."}
           port: {type: integer, minimum: 1, maximum: 65535, default: 443, description: "Port of the Service."}
-          nodePort: {type: [integer, "null"], minimum: 1, maximum: 65535, default: null, description: "Port on the node; unset: Kubernetes chooses one."}
+          nodePort: {type: integer, minimum: 0, maximum: 65535, default: 0, description: "Port on the node; 0: Kubernetes chooses one."}
           annotations: {common: annotations, description: "Annotations of the Service, such as those for an internal load balancer."}
       memoryMiB: {type: integer, minimum: 96, default: 256, description: "Added to the memory limit of the site's container, in MiB. Its request grows by 96 MiB."}
   notify:
     type: object
-    description: Notifications to the owner. A destination turns them on, and adds 48 MiB to the memory request and limit of the site's container.
+    description: Notifications to the owner. A destination turns them on, and adds 64 MiB to the memory request and limit of the site's container.
     properties:
       about: {type: array, items: {type: string, enum: [study.waits, approval.ends, budget.ends]}, default: [], description: "The kinds to send; empty: all."}
       existingSecret: {type: string, minLength: 1, default: fl-site-notify, description: "Secret with the keys that `email` and `webhook` need, if any. The site's pod does not start without them. Restart it after a change."}

@@ -400,14 +400,14 @@ console:
     type: "ClusterIP"
     # Port of the Service.
     port: 443
-    # Port on the node; unset: Kubernetes chooses one.
-    nodePort: null
+    # Port on the node; 0: Kubernetes chooses one.
+    nodePort: 0
     # Annotations of the Service, such as those for an internal load balancer.
     annotations: {}
   # Added to the memory limit of the site's container, in MiB. Its request grows by 96 MiB.
   memoryMiB: 256
 
-# Notifications to the owner. A destination turns them on, and adds 48 MiB to the memory request and limit of the
+# Notifications to the owner. A destination turns them on, and adds 64 MiB to the memory request and limit of the
 # site's container.
 notify:
   # The kinds to send; empty: all.

@@ -82,9 +82,9 @@ def test_only_the_keys_that_the_settings_name_are_taken_from_the_secret():
     ("values", "request_mib", "limit_mib"),
     [
         (ENABLED, 384 + 96, 1024 + 256),
-        (EMAIL, 384 + 48, 1024 + 48),
+        (EMAIL, 384 + 64, 1024 + 64),
         (f"{ENABLED},resources.requests.memory=500M,resources.limits.memory=1.5Gi", 477 + 96, 1536 + 256),
-        (f"{EVERYTHING},runner.mode=warm", 1024 + 96 + 48, 4096 + 256 + 48),
+        (f"{EVERYTHING},runner.mode=warm", 1024 + 96 + 64, 4096 + 256 + 64),
     ],
     ids=["console", "notifier", "units", "warm"],
 )

@@ -31,7 +31,7 @@
 {{- fail (printf "tasks.port is %v, but that port or the next is the console's, %s: choose another" $.Values.tasks.port $port) -}}
 {{- end -}}
 {{- if and .service.nodePort (eq .service.type "ClusterIP") -}}
-{{- fail "console.service.nodePort is set for a ClusterIP Service: set console.service.type to NodePort or LoadBalancer" -}}
+{{- fail "console.service.nodePort is set for a ClusterIP Service: set it to 0, or console.service.type to NodePort or LoadBalancer" -}}
 {{- end -}}
 {{- if .clients -}}
 {{- include "console.validateClients" $ -}}

@@ -108,7 +108,7 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- $consoleMiB := dict "requests" 0 "limits" 0 -}}
 {{- with include "console.values" . | fromJson }}{{ $consoleMiB = dict "requests" 96 "limits" .memoryMiB }}{{ end -}}
 {{- $notifierMiB := 0 -}}
-{{- if include "notify.values" . | fromJson }}{{ $notifierMiB = 48 }}{{ end -}}
+{{- if include "notify.values" . | fromJson }}{{ $notifierMiB = 64 }}{{ end -}}
 {{- range $half, $mib := $consoleMiB -}}
 {{- $amounts := get $resources $half | default dict -}}
 {{- $extraMiB := add $mib $notifierMiB -}}

@@ -235,7 +235,7 @@ def test_the_owners_address_reaches_the_console_and_the_centre_does_not(kube, ce
 def test_without_clients_only_a_forwarded_port_reaches_the_console_of_a_new_pod(kube, centre, sites, chromium):
     lyon = sites[-1]
     mails = len(lyon.mails)
-    service = {"type": "ClusterIP", "nodePort": None}
+    service = {"type": "ClusterIP", "nodePort": 0}
     lyon.upgrade(console={"clients": [], "url": "", "tls": {"existingSecret": ""}, "service": service})
     pod = lyon.fleet.pod(lyon.id)
     kube.wait(lambda: all(can_connect(kube, pod, ("127.0.0.1", CONSOLE_PORT))), "the console")

@@ -57,7 +57,7 @@ ALONG_WITH = {
     },
     "storage.persistent": {"serving": {"enabled": False}, "policy": {"serving": {"models": [], "keys": []}}},
     "networkPolicy.enabled": {"console": {"enabled": False}},
-    "console.service.type": {"console": {"service": {"nodePort": None}}},
+    "console.service.type": {"console": {"service": {"nodePort": 0}}},
     "notify.email.encryption": {"notify": {"email": {"user": ""}}},
     "notify.webhook.format": {"notify": {"webhook": {"url": ""}}},
     "serving.enabled": {"policy": {"serving": {"models": [], "keys": []}}},
