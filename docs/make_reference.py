@@ -197,7 +197,7 @@ def _pages() -> Iterator[tuple[Path, str]]:
         "exit-status.md": {"errors": _errors},
         "gateway.md": {"gateway": lambda: _keys(GatewayConfig)},
         "site.md": {
-            "site": lambda: f"{_keys(SiteFile)}\n\n{_sections(SiteFile, ['serving'])}",
+            "site": lambda: f"{_keys(SiteFile)}\n\n{_sections(SiteFile, ['serving', 'console'])}",
             "notify": lambda: _keys(NotifySettings),
             "policy": _policy,
             "datasets": _datasets,
@@ -375,7 +375,7 @@ def _type(hint: Any) -> str:
     if origin is typing.Literal:
         return " or ".join(_value(argument) for argument in arguments)
     hint = getattr(hint, "__supertype__", hint)  # of a NewType
-    if dataclasses.is_dataclass(hint):
+    if dataclasses.is_dataclass(hint) or hint == Mapping[str, object]:
         return "table"
     if origin in (typing.Union, types.UnionType):
         return " or ".join(filter(None, map(_type, arguments)))
