@@ -34,7 +34,7 @@ def _approvals(policy: Policy) -> list[str]:
             sentences.append("It also waits if it selects or recodes records in a way that the dataset does not list.")
         if policy.apps.builtin:
             sentences.append(
-                "Built-in training and statistics on declared data need no approval. "
+                "Built-in training and simple statistics (counts, averages) on declared data need no approval. "
                 "To decide on those too, have approvals.every_study set to true."
             )
     else:
@@ -47,7 +47,7 @@ def _approvals(policy: Policy) -> list[str]:
         sentences.append(f"The policy allows these analyses: {names}.")
     else:
         outcome = "needs your approval" if policy.approvals.enabled else "is refused"
-        sentences.append(f"Every statistical analysis, such as a regression or a survival curve, {outcome}.")
+        sentences.append(f"Every analysis, such as a regression or a survival curve, {outcome}.")
     return sentences
 
 

@@ -43,6 +43,7 @@ def forged_approvals(*, has_task_pods: bool, is_signed: bool) -> str:
             "That holds only while the site's own account cannot replace or delete keys/policy.pub."
         )
     return (
-        "This site does not use task pods, and its approvals are not signed. Custom code that runs here can therefore "
-        "forge approvals for other studies. Allow custom code only after someone you trust has read it."
+        "This site does not isolate code in task pods, and its approvals are not signed. "
+        "Custom code that runs here can therefore forge approvals for other studies. "
+        "Allow custom code only after someone you trust has read it."
     )
