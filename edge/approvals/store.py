@@ -3,14 +3,15 @@
 ::
 
     studies/FAMILY/DIGEST.json    a study; written by the runner, with the last request as its modification time
+    superseded/DIGEST             reserves the id of a study that was deleted for its twin with a purpose
     code/DIGEST.fab               the bundle of custom code; written by the runner
     decisions/DIGEST.json         the owner's latest decision; written by fl site study and the console
     decisions/DIGEST.approved     marks a study that was approved before it was rejected
     deciders/DIGEST.json          who decided; separate, because 0.3.0 takes a decision with a new key for damaged
 
 Every file is written atomically, so only decisions take a lock. Undecided studies are limited in number and
-size. When a limit is reached, new studies are turned away. Recent ones are never replaced, so that the centre cannot
-swap a study between the owner's review and approval.
+size. When a limit is reached, new studies are turned away. A recent study's id never passes to another, so that the
+centre cannot swap a study between the owner's review and approval.
 """
 
 from __future__ import annotations
@@ -39,6 +40,8 @@ from fl.system.files import write_atomic
 MAX_UNDECIDED = 100
 """The limit on studies that need a decision, and separately on those that the policy allows."""
 MAX_UNDECIDED_BYTES, MAX_SCOPE_BYTES = 256 << 20, 1 << 20
+_MAX_SUPERSEDED = 1000
+"""Beyond this number of reserved ids, a superseded study stays pending."""
 STALE_S = 7 * 86_400.0
 """Time without a request after which an undecided study may be deleted to make room."""
 TOUCH_INTERVAL_S = 30.0
@@ -138,7 +141,10 @@ def find(home: Home, study_id: str) -> Entry:
     found = [entry for entry in entries(home) if study_id in (entry.id, entry.scope.digest)]
     if not found:
         raise ConfigError(f"no study {study_id[:80]!a} in {home.approvals}", hint="fl site study list shows the ids")
-    if len(found) > 1:
+    # An id is short enough that a centre can construct two studies that share it.
+    digests = {entry.scope.digest for entry in found}
+    digests.update(digest for digest in _superseded(home) if digest[:ID_LENGTH] == study_id)
+    if len(digests) > 1:
         raise ConfigError(f"several studies have the id {study_id}", hint="use the digest: fl site study list --json")
     return found[0]
 
@@ -298,6 +304,10 @@ def _read(path: Path, _inode: int, _changed_ns: int) -> Entry:
     return Entry(**fields | {"scope": scope, "study": study, "gaps": tuple(fields["gaps"]), "last_s": 0.0})
 
 
+def _superseded(home: Home) -> list[str]:
+    return [path.name for path in home.approvals.glob("superseded/*")]
+
+
 def _delete_superseded(home: Home, entry: Entry) -> None:
     """Delete the same submitter's undecided study that only lacks this one's purpose, as after a data check.
 
@@ -310,7 +320,10 @@ def _delete_superseded(home: Home, entry: Entry) -> None:
     for other in list(_read_all(home, directory.glob("*.json"))):
         is_undecided = other.standing == "pending" and not _decision_path(home, other.scope).exists()
         if is_undecided and other.study.submitter == entry.study.submitter and unstated.includes(other.scope):
-            with contextlib.suppress(OSError):
+            if len(_superseded(home)) >= _MAX_SUPERSEDED:
+                return
+            with contextlib.suppress(OSError, StorageError):
+                _write(home.approvals / "superseded" / other.scope.digest, b"")
                 _study_path(home, other.scope).unlink()
                 directory.rmdir()
 
