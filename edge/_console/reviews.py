@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import hashlib
-import json
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
@@ -44,7 +42,7 @@ def render(home: Home, digest: str) -> RenderedReview:
 
     policy = Policy.from_file(home.policy)
     review = _build(home, policy, store.find(home, digest))
-    return RenderedReview(html=page.fragment(review), fingerprint=_fingerprint(review), risks=_risks(review, policy))
+    return RenderedReview(html=page.fragment(review), fingerprint=review.fingerprint, risks=_risks(review, policy))
 
 
 def printable(home: Home, digest: str) -> str:
@@ -65,7 +63,7 @@ def approve(home: Home, digest: str, approval: Approval) -> None:
     policy = Policy.from_file(home.policy)
     entry = store.find(home, digest)
     review = _build(home, policy, entry)
-    if _fingerprint(review) != approval.fingerprint:
+    if review.fingerprint != approval.fingerprint:
         raise _binding.ChangedError(
             f"study {entry.id} or its risks have changed since it was shown", hint="read the review again"
         )
@@ -93,13 +91,3 @@ def _build(home: Home, policy: Policy, entry: store.Entry) -> Review:
 
 def _risks(review: Review, policy: Policy) -> list[str]:
     return [risk.sentence for risk in review.people.risks] if policy.controls_selections else []
-
-
-def _fingerprint(review: Review) -> str:
-    """Also covers which groups are small, because accepting one does not accept another of the same kind of risk."""
-    small_groups = [
-        (count.what, sorted(name for name, size in count.groups.items() if size < review.people.min_cell))
-        for count in review.people.counts
-        if count.warning
-    ]
-    return hashlib.sha256(json.dumps([review.fingerprint, sorted(small_groups)]).encode()).hexdigest()

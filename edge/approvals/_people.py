@@ -57,6 +57,18 @@ class _Part:
     task: Mapping[str, Any]
     analysis: str = ""
     subgroup: str = ""
+    variable: str = ""
+    """The column or condition that forms the subgroup."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Cause:
+    """What forms the groups of a count."""
+
+    key: str
+    """A selection's key, ``values``, ``baseline`` or ``study``."""
+    subject: str = ""
+    """The column, expression or study."""
 
 
 def _public_reason(err: Exception) -> str:
@@ -88,6 +100,8 @@ class Count:
     """Whether the groups are a curve's intervals, which ``People.inherent`` covers."""
     public_reason: str = dataclasses.field(default="", compare=False)
     """``not_counted`` without the value or file name that a reader's error may quote."""
+    cause: Cause | None = dataclasses.field(default=None, compare=False)
+    """``None`` for a total."""
 
     def describe(self) -> str:
         groups = ", ".join(f"{name}: {size:,}" for name, size in list(self.groups.items())[:MAX_GROUPS])
@@ -120,6 +134,7 @@ class People:
         sizes: Iterable[tuple[str, int]],
         part: _Part | None = None,
         *,
+        cause: Cause | None = None,
         is_required: bool = True,
         is_total: bool = False,
         is_inherent: bool = False,
@@ -135,6 +150,7 @@ class People:
         else:
             is_small = any(size < self.min_cell for size in groups.values())
             counted = Count(what, groups, is_small and not is_inherent, is_total=is_total, is_inherent=is_inherent)
+        counted = dataclasses.replace(counted, cause=cause)
         if part:
             counted = dataclasses.replace(counted, analysis=part.analysis, subgroup=part.subgroup)
         if counted not in self.counts:
@@ -168,6 +184,7 @@ def count(home: Home, policy: Policy, entry: store.Entry) -> People:
     """Count a study on today's data: by itself, and against the declarations and the studies that were answered."""
     people, scope = People(min_cell=policy.data.min_cell), entry.scope
     readings: list[Reading] = []
+    parts: list[tuple[_Part, str]] = []
 
     def dataset_of(it: Scope) -> datasets.Dataset:
         return datasets.resolve(home, home.site(), it.dataset)
@@ -217,15 +234,18 @@ def count(home: Home, policy: Policy, entry: store.Entry) -> People:
             site, own = site_of(scope, rule), readings[-1]
             for it in (selections := selections_of(task, site.split)):
                 sizes = _set_apart(it, selections, task, site, own)
-                people.add(it.description + suffix, sizes, part, is_inherent=it.key in own.intervals)
-            if own.curves:
-                sizes = ((name, len(own.who(rows_N))) for name, rows_N in own.curves.items())
-                people.add(f"the groups of the curve{suffix}", sizes, part)
+                cause = Cause(it.key, it.column or str(it.value))
+                people.add(it.description + suffix, sizes, part, cause=cause, is_inherent=it.key in own.intervals)
+            parts.append((part, suffix))
             sizes = _baseline(task, site, own, dataset_of(scope).allow)
-            people.add(f"against the declared baseline{suffix}", sizes, part)
+            people.add(f"against the declared baseline{suffix}", sizes, part, cause=Cause("baseline"))
         with contextlib.suppress(*_FAILURES):  # invalid data is no refusal by the policy; the data check reports it
             site = site_of(scope, scope.row_rule or _row_rule.BY_COLUMN)
             people.refusals.extend(_refusals.find(policy, scope, site, readings[0]))
+        withheld = {refusal.subgroup for refusal in people.refusals if not refusal.is_fatal}
+        for (part, suffix), own in zip(parts, readings, strict=True):
+            if own.columns and part.variable not in withheld:
+                people.add(f"the values of the columns{suffix}", _rows.cells(own), part, cause=Cause("values"))
         population = dataset_of(scope).population
         unrelated = {name for name, it in datasets.load(home).items() if it.population != population}
         for other in store.entries(home):
@@ -233,7 +253,8 @@ def count(home: Home, policy: Policy, entry: store.Entry) -> People:
             is_related = other.scope.digest != scope.digest and other.scope.dataset not in unrelated
             if is_related and (was_approved or other.standing == "allowed"):
                 what = f"against study {other.id} on {other.scope.dataset or 'data_dir'}"
-                people.add(what, against(other.scope), is_required=was_approved and not other.scope.app)
+                is_required = was_approved and not other.scope.app
+                people.add(what, against(other.scope), cause=Cause("study", other.id), is_required=is_required)
     return people
 
 
@@ -261,7 +282,9 @@ def _parts(scope: Scope) -> list[_Part]:
     if options.pop("name", "") == Study.kind:
         with contextlib.suppress(*_FAILURES):  # reading the rows reports the fault
             return [
-                _Part(table, subgroup.parent, f"{subgroup.by}: {subgroup.level}") if subgroup else _Part(table, name)
+                _Part(table, subgroup.parent, f"{subgroup.by}: {subgroup.level}", subgroup.by)
+                if subgroup
+                else _Part(table, name)
                 for name, (table, _, subgroup) in load(Study, options)._expanded.items()
             ]
     return [_Part(scope.settings)]

@@ -6,6 +6,7 @@ Shape letters: N rows.
 from __future__ import annotations
 
 import dataclasses
+import itertools
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -14,6 +15,7 @@ import numpy.typing as npt
 
 from edge.approvals import _terms
 from fl.analyses import Analysis
+from fl.analyses._table_one import TableOne
 from fl.analyses.cox import Cox
 from fl.analyses.kaplan_meier import KaplanMeier
 from fl.arrays import F64, I64
@@ -53,8 +55,11 @@ class Reading:
     """The groups that each criterion and derived term forms, by its text."""
     intervals: tuple[str, ...] = ()
     """The keys of ``levels`` that only divide a curve's time axis."""
-    curves: dict[str, Mask] = dataclasses.field(default_factory=dict)
-    """The groups that a curve shows on any grid, and that no selection counts."""
+    columns: Sequence[str] = ()
+    """The columns whose values enter the result, unlike those that only a filter reads."""
+    categorical: Collection[str] = ()
+    """The columns whose levels the task lists, so that a selection counts them."""
+    table_one: TableOne | None = None
 
     def num_training_rows(self) -> int:
         """Return the size of the smallest training set of any fold."""
@@ -109,6 +114,8 @@ def read(settings: Mapping[str, Any], site: Site, *, may_skip: Collection[str] |
         used_N &= ~found.gaps[column]
     if isinstance(source, TabularData):
         _read_expressions(found, source, table, criteria, expressions("task.formula", options.get("formula") or ()))
+    if isinstance(task, TableOne):
+        found.table_one = task
     if isinstance(task, KaplanMeier):
         _read_curve(found, task, screening.values)
     if isinstance(task, Cox) and task.strata and used_N.any():
@@ -139,6 +146,7 @@ def _read_curve(found: Reading, task: KaplanMeier, columns: Mapping[str, F64]) -
         values_N = np.full(len(found.rows_N), expression.evaluate(columns))
         if name in (task.by, task.event):
             found.add_levels(name, expression.levels or ("no", "yes"), values_N)
+            found.columns = (*found.columns, name)
         else:
             found.values[name] = values_N
     grid = task.grid()
@@ -157,10 +165,6 @@ def _read_curve(found: Reading, task: KaplanMeier, columns: Mapping[str, F64]) -
     is_combined = task.time in task._expansion.roles and len(parse(task.time, "task.formula").columns) > 1
     if not (is_binary or is_combined):
         found.intervals = ("task.step", "task.times")
-    for column in (task.by, task.event):
-        if column and column not in task.categories:
-            levels = found.levels[column]
-            found.curves |= {f"{name} of {column}": rows_N & used_N for name, rows_N in levels.items()}
 
 
 def _of_table(table: tables.Table, site: Site) -> Reading:
@@ -171,6 +175,8 @@ def _of_table(table: tables.Table, site: Site) -> Reading:
 
 
 def _read_columns(found: Reading, task: TabularData, table: tables.Table) -> None:
+    found.columns = tuple(dict.fromkeys((*task.columns, task.target)))
+    found.categorical = task.categories.keys()
     for column in (*task.columns, task.target, *task._only_filtered()):
         listed = task._listed(column)
         values_N = task._read_operand(table, column)
@@ -205,6 +211,37 @@ def _read_expressions(
         found.apart[term] = found.apart.get(term, {}) | kinds["levels"] | kinds["extremes"]
         if levels := {f"{term} {name}": rows_N for name, rows_N in kinds["levels"].items()}:
             found.levels.setdefault("task.formula", {}).update(levels)
+
+
+def cells(reading: Reading) -> Iterator[tuple[str, int]]:
+    """Yield the sizes of the groups that columns form without a selection: binary values, and Table 1's cells."""
+    used_N = reading.sets[USED]
+    by = reading.table_one.by if reading.table_one else None
+    groups = _levels(reading, by) if by else {}
+    for column in reading.columns:
+        levels = _levels(reading, column)
+        overall = {}
+        if column not in reading.categorical:
+            overall = {f"column {name}": rows_N for name, rows_N in levels.items()}
+        if reading.table_one and column != by:
+            is_known_N = np.any([*reading.levels[column].values()], axis=0)
+            known = {} if levels else {f"known {column}": is_known_N}
+            overall |= known | {f"missing {column}": ~is_known_N}
+            for (group, group_N), (name, rows_N) in itertools.product(groups.items(), (levels | known).items()):
+                yield f"in group {group}, {name}", len(reading.who(used_N & group_N & rows_N))
+        yield from ((name, len(reading.who(used_N & rows_N))) for name, rows_N in overall.items())
+
+
+def _levels(reading: Reading, column: str) -> dict[str, Mask]:
+    """Return the rows at each level of a column; none for a number with more than two values."""
+    if column not in reading.values:
+        levels = reading.levels[column]
+        return {f"{column} = {name.removeprefix('level ')}": rows_N for name, rows_N in levels.items()}
+    values_N = reading.values[column]
+    values = np.unique(values_N[reading.sets[USED] & ~np.isnan(values_N)])
+    if len(values) != 2:
+        return {}
+    return {f"{column} = {_terms.name_of(value, values)}": values_N == value for value in values}
 
 
 def differences(one: Reading, other: Reading, *, with_split: bool) -> Iterator[tuple[str, int]]:

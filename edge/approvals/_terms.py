@@ -31,7 +31,10 @@ def groups(term: Node, compiler: Compiler, columns: Mapping[str, F64], used_N: M
     Inner parts count too, because a tiny multiple of one still shows in exact sums.
     """
     discrete, extremes = dict[str, F64](), dict[str, Mask]()
+    measured = set()
     for name, values_N, is_discrete in _parts(term, compiler, columns):
+        if not is_discrete:
+            measured.add(name)
         known_N = used_N & np.isfinite(values_N)
         if is_discrete or len(np.unique(values_N[known_N])) <= 2:
             discrete[name] = np.nan_to_num(values_N, nan=_MISSING)
@@ -50,9 +53,17 @@ def groups(term: Node, compiler: Compiler, columns: Mapping[str, F64], used_N: M
         values, sizes = np.unique(values_N[used_N], return_counts=True)
         smallest = values[np.argsort(sizes)[:MAX_CELLS]]
         for value in smallest:
-            label = f"missing {name}" if value == _MISSING else f"level {value:g} of {name}"
+            level = name_of(value, values) if name in measured else f"{value:g}"
+            label = f"missing {name}" if value == _MISSING else f"level {level} of {name}"
             levels[label] = used_N & (values_N == value)
     return {"levels": levels, "extremes": extremes}
+
+
+def name_of(value: float, values: F64) -> str:
+    """Name one of a number's few values. Any but 0 and 1 may be one person's measurement, so it is not quoted."""
+    if value in (0, 1):
+        return f"{value:g}"
+    return "(highest)" if value == values.max() else "(lowest)"
 
 
 def _parts(term: Node, compiler: Compiler, columns: Mapping[str, F64]) -> Iterator[tuple[str, F64, bool]]:

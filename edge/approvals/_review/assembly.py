@@ -136,6 +136,12 @@ def _conclusion(findings: Sequence[Statement], body: Sequence[Section], people: 
 
 
 def _fingerprint(entry: Entry, people: People) -> str:
+    """Covers which groups are small, because accepting one does not accept another of the same kind of risk."""
     risks = sorted(risk.kind for risk in people.risks)
-    flagged = sorted((count.analysis, count.subgroup, count.what) for count in people.counts if count.warning)
+    flagged = []
+    for count in people.counts:
+        if count.warning:
+            small_groups = sorted(name for name, size in count.groups.items() if size < people.min_cell)
+            flagged.append((count.analysis, count.subgroup, count.what, small_groups))
+    flagged.sort()
     return hashlib.sha256(json.dumps([entry.scope.digest, entry.study.submitter, risks, flagged]).encode()).hexdigest()

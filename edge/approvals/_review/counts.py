@@ -11,6 +11,7 @@ import dataclasses
 from collections.abc import Iterator
 
 from edge.approvals._people import Count, People
+from edge.approvals._review import wording
 from edge.approvals._review.model import Listing, Section, Statement, quote, warning
 
 MIN_ROUNDING = 10
@@ -24,15 +25,16 @@ def section(people: People, *, is_printable: bool) -> Section:
     if is_printable:  # if a small group appears in several subgroups, each may have exactly one of its people
         counts = [dataclasses.replace(count, subgroup="") for count in counts]
     for count in counts:
+        place = _place(count.analysis, count.subgroup)
         if count.not_counted:
+            finding = f"{place} could not be counted"
+            if count.cause:
+                finding = f"{place} may set people apart through {wording.cause(count)}, which could not be counted"
             reason = "" if is_printable else f": {quote(count.not_counted)}"
-            finding = _finding(count, "could not be counted")
             statements.append(Statement(f"{finding}{reason}.", is_warning=count.warning))
         elif count.warning:
-            groups = "" if is_printable else f": {_groups(count)}"
-            finding = _finding(count, f"sets apart fewer than {people.min_cell} {people.unit}")
-            if count.is_total:
-                finding += ", through the rows that it uses, leaves out, or does not share with another analysis"
+            finding = f"{place} sets apart fewer than {people.min_cell} {people.unit} through {wording.cause(count)}"
+            groups = "" if is_printable else f": {_small_groups(count, people.min_cell)}"
             statements.append(warning(f"{finding}{groups}."))
     if people.min_cell == 1:
         statements.append(Statement("No group counts as small, because the policy has data.min_cell = 1."))
@@ -103,13 +105,8 @@ def _place(analysis: str, subgroup: str) -> str:
     return f"The analysis {quote(analysis)}" if analysis else "The study"
 
 
-def _finding(count: Count, predicate: str) -> str:
-    sentence = f"{_place(count.analysis, count.subgroup)} {predicate}"
-    return sentence if count.is_total else f"{sentence} (check: {quote(count.what)})"
-
-
-def _groups(count: Count) -> str:
-    groups = [f"{quote(name)}: {size:,}" for name, size in list(count.groups.items())[:MAX_GROUPS]]
-    if len(count.groups) > MAX_GROUPS:
-        groups.append("and others (see the details)")
-    return ", ".join(groups)
+def _small_groups(count: Count, min_cell: int) -> str:
+    groups = [wording.group(name, size) for name, size in count.groups.items() if size < min_cell]
+    if len(groups) > MAX_GROUPS:
+        groups[MAX_GROUPS:] = ["and others (see the details)"]
+    return "; ".join(groups)

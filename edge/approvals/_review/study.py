@@ -17,7 +17,8 @@ from fl.protocol.protection import MinimumProtection
 from fl.protocol.study import MAX_PURPOSE_CHARS
 
 DISCLOSURES = {
-    "table_one": "A descriptive table sends counts, averages and histograms for each group. A count is often 1.",
+    "table_one": "A descriptive table sends counts, averages and histograms for each group. A bar of a "
+    "histogram, or a group's number of missing values, is often 1.",
     "glm": "A regression sends sums over the rows. They contain a person's values if nobody else is in that person's "
     "category.",
     "cox": "A Cox regression sends sums over the people still under observation. They can single out a person in a "

@@ -12,11 +12,12 @@ import pytest
 from rich.cells import cell_len
 
 from edge.approvals import _review, store
-from edge.approvals._review import page, plan, study, terminal
+from edge.approvals._review import page, plan, study, terminal, wording
 from edge.approvals._review.model import QUOTATION
 from edge.commands import study_commands
 from fl.config._task_specs import ANALYSIS_KINDS, TASKS
 from fl.errors import ConfigError, NotNowError
+from fl.policy._selections import SELECTING
 from fl.policy.loader import Policy
 from fl.protocol.operations import Ping
 from server.flower.runs import PYPROJECT
@@ -88,6 +89,22 @@ def test_every_built_in_task_has_its_sentences():
     assert study.DISCLOSURES.keys() == ANALYSIS_KINDS.keys() - {"custom"}
 
 
+def test_no_warning_quotes_a_key(home):
+    assert wording.CAUSES.keys() >= {f"task.{key}" for key in SELECTING}
+    warnings = " ".join(build(home, submit(home, SELECTIVE)).warnings)
+    assert "the condition «age < 97»: 1 left out" in warnings
+    assert "leaving out the rows without «lab»: 3 left out" in warnings
+    assert "task." not in warnings
+
+
+def test_a_selection_of_two_people_does_not_show_their_measurements(home):
+    table_of(home).write_text(table_of(home).read_text() + "x,1,99,lung,731.5\ny,0,99,lung,842.5\n")
+    entry = submit(home, {"name": "glm", "formula": "ill ~ log(lab)", "filter": "age > 98"})
+    shown = text_of(page.fragment(build(home, entry)))
+    assert "1 with «lab = (highest)»" in shown
+    assert not re.search(r"731\.5|842\.5|6\.595|6\.736", shown)
+
+
 def test_the_example_has_a_sentence_for_each_analysis_and_no_warning(home):
     table_of(home).write_bytes((EXAMPLE / "patients.csv").read_bytes())
     home.datasets.write_text(home.datasets.read_text().replace('id_column = "id"', ""))
@@ -138,7 +155,7 @@ def test_the_printable_page_is_the_same_for_every_size_of_the_small_groups(home,
     for old, rare, unmeasured in zip(*sizes, strict=True):
         write_table(home, floor + rng.randrange(10), old=old, rare=rare, unmeasured=unmeasured)
         review = build(home, entry)
-        assert f"«level fabry»: {rare}," in " ".join(review.warnings)
+        assert f"the categories of «dx»: {rare} with the value «fabry»." in " ".join(review.warnings)
         printed.add(on_paper(review))
         shown.add(page.fragment(review))
     assert len(shown) == min_cell - 1

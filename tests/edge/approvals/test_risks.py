@@ -1,6 +1,8 @@
 """Only a real selection needs an accepted risk, and the review foresees the policy's minimum counts."""
 
 import csv
+import dataclasses
+import itertools
 import tomllib
 from pathlib import Path
 
@@ -22,6 +24,7 @@ CHECK = CheckData(with_counts=False).request(round=0, attempt=1, seed=1)
 CURVE = {"name": "kaplan_meier", "time": "months", "event": "died", "step": 1, "until": 60}
 GRID = {"name": "kaplan_meier", "step": 1, "until": 200}
 COX = {"name": "cox", "time": "months", "event": "died", "columns": ["drug"]}
+TABLE = {"name": "table_one", "columns": ["months", "rare"]}
 MODEL = {"id": "model", "name": "glm", "family": "gaussian", "formula": "months ~ drug"}
 
 
@@ -93,16 +96,25 @@ def test_a_cox_model_has_no_intervals(home):
 @pytest.mark.parametrize(
     ("task", "expected"),
     [
-        (CURVE | {"by": "rare", "yes_no": ["rare"]}, "level yes of rare: 2"),
+        (CURVE | {"by": "rare", "yes_no": ["rare"]}, "rare = yes: 2"),
         (CURVE | {"by": "rare", "categories": {"rare": [0, 1]}}, "level 1: 2"),
-        (CURVE | {"event": "rare"}, "level yes of rare: 2"),
+        (CURVE | {"event": "rare"}, "rare = yes: 2"),
         (CURVE | {"time": "rare"}, "interval 1: 2"),
         (GRID | {"formula": "Surv(2 * months + drug, died) ~ 1"}, "task.step = 1"),
-        (GRID | {"formula": "Surv(months, died) ~ I(rare == 1)"}, "the groups of the curve"),
+        (GRID | {"formula": "Surv(months, died) ~ I(rare == 1)"}, "the values of the columns"),
         (CURVE | {"until": 58}, "followed longer: 2"),
         (CURVE | {"until": 2}, "others: 2"),
         (CURVE | {"filter": "months > 2"}, "excluded: 2"),
         (CURVE | {"missing_values": {"months": [7]}}, "dropped: 1"),
+        (TABLE | {"yes_no": ["rare"]}, "rare = yes: 2"),
+        (TABLE, "rare = 1: 2"),
+        (TABLE | {"by": "rare", "yes_no": ["rare"]}, "rare = yes: 2"),
+        (TABLE | {"columns": ["old"], "by": "died", "yes_no": ["died"]}, "in group died = yes, old = 1: 3"),
+        (COX | {"columns": ["rare"], "yes_no": ["rare"]}, "rare = yes: 2"),
+        (COX | {"event": "rare"}, "rare = yes: 2"),
+        (MODEL | {"formula": "months ~ rare"}, "rare = 1: 2"),
+        (MODEL | {"formula": "months ~ old", "filter": "died == 1"}, "old = 1: 3"),
+        ({"name": "glm", "formula": "rare ~ months"}, "column rare = "),
         (COX | {"strata": ["rare"]}, "smallest stratum: 2"),
         (COX | {"treatment": "drug", "subgroups": ["rare == 1"]}, "analysis second (rare == 1: yes): task.filter"),
     ],
@@ -169,8 +181,10 @@ def test_a_small_subgroup_only_leaves_its_variable_out(home):
     assert (refusal.subgroup, refusal.is_fatal) == ("old", False)
     assert "data.min_rows = 10" in refusal.describe()
     assert "7" not in refusal.describe()
+    assert count(home, entry).risks == []
     edit_policy(home, "min_rows = 10", "min_rows = 7")
     assert count(home, entry).refusals == []
+    assert [risk.kind for risk in count(home, entry).risks] == ["small_group"]  # three of the seven have the drug
     edit_policy(home, "min_rows = 7", "min_rows = 61")
     (refusal,) = count(home, entry).refusals
     assert "will refuse the study: in model: " in refusal.describe()
@@ -189,6 +203,18 @@ def test_a_run_with_a_purpose_replaces_the_pending_study_of_its_data_check(home)
         assert [entry.id for entry in store.pending(home)] == [study.id]
     approve(home, study)
     assert submit(home, COX, purpose="").decision is None
+
+
+def test_another_study_cannot_take_the_id_of_a_replaced_one(home, monkeypatch):
+    reviewed = submit(home, COX, purpose="")
+    submit(home, COX)
+    monkeypatch.setattr(store, "ID_LENGTH", 2)  # so that a collision is cheap
+    scopes = (dataclasses.replace(reviewed.scope, purpose=str(number)) for number in itertools.count())
+    swapped = next(scope for scope in scopes if scope.digest.startswith(reviewed.id))
+    store.add(home, dataclasses.replace(reviewed, scope=swapped), b"")
+    with pytest.raises(ConfigError, match="several studies"):
+        store.find(home, reviewed.id)
+    assert store.find(home, swapped.digest).scope == swapped
 
 
 def test_a_purpose_replaces_no_other_study(home):
