@@ -14,7 +14,6 @@ import numpy.typing as npt
 
 from fl.analyses._cells import SHARES, Cell
 from fl.analyses._formulas.reading import UNSET, WithFormula
-from fl.analyses._formulas.terms import cells_of_outcome, columns_of
 from fl.analyses.base import Scope
 from fl.analyses.codec import Field, Integers, Reals
 from fl.analyses.estimates import Estimates
@@ -124,22 +123,8 @@ class KaplanMeier(WithFormula, TimeToEvent):
         """See ``Analysis``."""
         return self.table_with(*filter(None, [self.by, self.entry]))
 
-    def _read_for(self, *names: str | None) -> set[str]:
-        """Return the table's columns behind these plain or derived columns."""
-        derived = self._expansion.roles
-        columns: set[str] = set()
-        for name in filter(None, names):
-            columns.update(columns_of(derived[name]) if name in derived else [name])
-        return columns
-
     def _cells(self) -> Sequence[Cell]:
         return self._expansion.design._cells
-
-    def _derived_cells(self) -> list[Cell]:
-        cells = super()._derived_cells()
-        if event := self._expansion.roles.get(self.event):
-            cells += cells_of_outcome(self.event, event)
-        return cells
 
     def check_rows(self, rows: Rows) -> None:
         """Also refuse a row that is never at risk."""

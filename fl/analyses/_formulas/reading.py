@@ -11,7 +11,8 @@ from typing import Any, ClassVar
 
 import numpy as np
 
-from fl.analyses._formulas.terms import Expansion, columns_of
+from fl.analyses._cells import Cell
+from fl.analyses._formulas.terms import Expansion, cells_of_outcome, columns_of
 from fl.analyses._incomplete import Gap
 from fl.analyses.base import Analysis
 from fl.analyses.regression.design import Design
@@ -94,6 +95,21 @@ class WithFormula(Analysis):
     def _yes_no_outcome(self) -> str | None:
         """Return the column of ``Rows`` that must be 0 or 1, if there is one."""
         return self._event_column()
+
+    def _read_for(self, *names: str | None) -> set[str]:
+        """Return the table's columns behind these plain or derived columns."""
+        derived = self._expansion.roles
+        columns: set[str] = set()
+        for name in filter(None, names):
+            columns.update(columns_of(derived[name]) if name in derived else [name])
+        return columns
+
+    def _derived_cells(self) -> list[Cell]:
+        cells = super()._derived_cells()
+        name = self._yes_no_outcome() or ""
+        if event := self._expansion.roles.get(name):
+            cells += cells_of_outcome(name, event)
+        return cells
 
     def _describe_event(self, name: str, classes: Sequence[Any] = (0, 1)) -> str:
         if (derived := self._expansion.roles.get(name)) is None:

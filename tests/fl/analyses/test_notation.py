@@ -166,14 +166,25 @@ def test_a_curves_formula_has_the_selections_and_columns_of_its_keys():
     ],
 )
 def test_the_owners_limits_apply_to_an_approved_formula_of_a_curve(site, tmp_path, formula, limit, refusal):
-    (tmp_path / "policy.toml").write_text(f'[analyses]\nallow = ["kaplan_meier"]\n{limit}')
+    failure = failure_of_first_sum(site, tmp_path, CURVE | {"formula": formula}, limit)
+    assert refusal in failure.reason if refusal else failure is None
+
+
+@pytest.mark.parametrize(("event", "is_rare"), [("age > 82", True), ("floor(age/83)", True), ("status - 1", False)])
+@pytest.mark.parametrize(("name", "formula"), [("cox", "Surv(days, {}) ~ years"), ("glm", "I({}) ~ years")])
+def test_the_owners_minimum_applies_to_a_regressions_derived_event(site, tmp_path, name, formula, event, is_rare):
+    failure = failure_of_first_sum(site, tmp_path, {"name": name, "formula": formula.format(event)}, "min_cell = 10")
+    assert "is rarer" in failure.reason if is_rare else failure is None
+
+
+def failure_of_first_sum(site, home, table, limit):
+    (home / "policy.toml").write_text(f'[analyses]\nallow = ["{table["name"]}"]\n{limit}')
     approved = dataclasses.replace(site, access=DataAccess(approved_selections=True))
-    task = create(CURVE | {"formula": formula})
-    worker = Worker(task, TrainingConfig(), approved, SecureSite(tmp_path, {}))
+    task = create(table)
+    worker = Worker(task, TrainingConfig(), approved, SecureSite(home, {}))
     workflow = FitAnalysis(task, FitOptions(), "fit")
     query = workflow.next(workflow.start()).query
-    failure = worker.answer(RunQuery(query=query.to_options()).request(round=0, attempt=1, seed=1), None).failure
-    assert refusal in failure.reason if refusal else failure is None
+    return worker.answer(RunQuery(query=query.to_options()).request(round=0, attempt=1, seed=1), None).failure
 
 
 def test_a_curves_formula_cannot_describe_a_few_people(study):
