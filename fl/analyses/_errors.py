@@ -1,11 +1,15 @@
-"""Says which part of a study an error concerns."""
+"""Says which part of a study an error concerns, and which errors a subgroup may report."""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
 
-from fl.errors import FLError
+from fl.errors import FLError, RunError
+
+
+class TermError(RunError):
+    """A model's terms or weights cannot be used as written. The message reveals no count and no outcome."""
 
 
 @contextlib.contextmanager

@@ -121,6 +121,15 @@ class Study(Analysis):
         """Return the entries of ``subgroups`` that use any of these columns."""
         return list(dict.fromkeys(it.by for it in self._subgroups().values() if it.columns.intersection(columns)))
 
+    def _analyses_using(self, variable: str) -> list[str]:
+        """Return the models and curves that read a subgroup variable's columns, and that no omission changes."""
+        columns = {column for it in self._subgroups().values() if it.by == variable for column in it.columns}
+        return [
+            name
+            for name, (_, part, subgroup) in self._expanded.items()
+            if not subgroup and part.kind != "table_one" and columns.intersection(part.used_columns())
+        ]
+
     def _reduced_tables(self, omission: Omission) -> dict[str, dict[str, Any]]:
         """Return each Table 1 that an omission changes. It may have no column left."""
         if not omission.includes_table_one:

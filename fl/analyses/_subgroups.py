@@ -9,6 +9,7 @@ from typing import Any
 import numpy as np
 
 from fl.analyses import distributions
+from fl.analyses._errors import TermError
 from fl.analyses._formulas.task import FormulaAnalysis
 from fl.analyses.base import Analysis
 from fl.data import tables
@@ -34,6 +35,9 @@ class Subgroup:
     by: str
     level: str
     criterion: str
+    outcome_columns: frozenset[str]
+    family: str
+    """The parent's family, or ``cox``. It determines which counts of the outcome output control checks."""
 
     @property
     def name(self) -> str:
@@ -44,8 +48,18 @@ class Subgroup:
         return frozenset(parse(self.criterion, "subgroups").columns)
 
     def reveals(self, other: Subgroup) -> bool:
-        """Whether its result could help to find another subgroup's by subtraction from their model's."""
-        return self.parent == other.parent and (self.by == other.by or bool(self.columns & other.columns))
+        """Whether its result could show another subgroup's counts, directly or by subtraction from a model's."""
+        if self.by != other.by and not self.columns & other.columns:
+            return False
+        if self.parent == other.parent:
+            return True
+        # A model that checks the same counts fails by itself, so a crude model can outlast an adjusted one.
+        checks_same_counts = (self.by, self.family) == (other.by, other.family)
+        return bool(self.outcome_columns & other.outcome_columns) and not checks_same_counts
+
+    def describe_failure(self, error: TermError) -> str:
+        """Return a warning that does not name the level."""
+        return f"in {self.parent}, a subgroup by {self.by} is {NOT_ESTIMABLE}: {error.message}; {error.hint}"
 
     def restrict(self, table: Mapping[str, Any]) -> dict[str, Any]:
         """Return the parent's table for these rows."""
@@ -66,6 +80,8 @@ def expand(
     if not isinstance(model, FormulaAnalysis) or getattr(model, "ridge", None):
         raise ConfigError("subgroups needs a regression with standard errors", hint="use glm or cox, without ridge")
     terms = _terms(model, treatment)
+    outcome_columns = frozenset(model._read_for(getattr(model, "target", None), model._event_column()))
+    family = getattr(model, "family", model.kind)
     for by in entries:
         if by in categories:
             texts = [str(tables.as_text(level)) for level in as_values(categories[by])]
@@ -73,7 +89,8 @@ def expand(
         else:
             condition = quote(by) if by in types.get("yes_no", ()) else by
             criteria = {"no": f"!({condition})", "yes": condition}
-        yield from (Subgroup(name, terms, by, level, criterion) for level, criterion in criteria.items())
+        for level, criterion in criteria.items():
+            yield Subgroup(name, terms, by, level, criterion, outcome_columns, family)
 
 
 def _terms(model: FormulaAnalysis, treatment: str) -> list[str]:
@@ -133,10 +150,14 @@ def combine(
 
 def _explain(by: str, *, is_withheld: bool) -> str:
     """Name neither the level nor the fit's error, which can state that everyone in the level has the same outcome."""
-    cause = "for a site's policy" if is_withheld else "for analysis.min_cell or for a stable fit"
+    if is_withheld:
+        cause = "has too few data for a site's policy"
+    else:
+        cause = "is empty, cannot be fitted, or has too few data for analysis.min_cell in the outcome or a covariate"
     return (
-        f"The subgroups by {by} are {NOT_ESTIMABLE}: a subgroup of the same columns has too few data {cause}. "
-        "No level is shown, because the others would reveal it by subtraction."
+        f"The subgroups by {by} are {NOT_ESTIMABLE}: a subgroup of the same columns {cause}. "
+        "No level is shown, because the others would reveal it by subtraction. "
+        "If that is unexpected, check the sites' coding and units with fl data describe."
     )
 
 

@@ -149,7 +149,11 @@ class TableOne(Analysis):
             if not np.isfinite(moments).all():
                 raise RunError(f"column {name} is out of range", hint="fl data describe RUN.toml shows extreme values")
             is_small_G = np.asarray(_is_small(cells, min_cell).any(axis=1))
-            is_small_G[0] = is_small_G.any()  # or a group's mean would follow by subtraction
+            # A small group's mean is the overall one minus those of the other groups.
+            if options._is_in_study:  # another part can give the overall mean, as a model's events do
+                is_small_G[1:] = is_small_G.any()
+            else:
+                is_small_G[0] = is_small_G.any()
             people_CG[index] = np.where(is_small_G, 0, cells[:, 0])
         moments[1:, people_CG == 0] = np.nan
         quartiles_CGQ, resolutions_C = yield from _quartiles.search(

@@ -19,6 +19,7 @@ import numpy.typing as npt
 
 from fl.analyses import distributions
 from fl.analyses._cells import ALL, Cell, of_columns, where
+from fl.analyses._errors import TermError
 from fl.analyses._formulas.reading import UNSET
 from fl.analyses.base import Scope
 from fl.analyses.codec import Field, Integers, Moments, Reals
@@ -249,7 +250,7 @@ class Cox(_inference.Regression, TimeToEvent):
         check_cell(events, options.min_cell, f"the event {self.event}", "add sites")
         basis = self.design.standardise(total, options.min_cell)
         if self.weights and total["weights"][1, 0] < _MIN_MEAN_WEIGHT:
-            raise RunError(
+            raise TermError(
                 f"the mean of the weights in {self.weights} is below {_MIN_MEAN_WEIGHT}, too small for accurate sums",
                 hint="multiply them by the same number at all sites, so that their mean is near 1",
             )
@@ -271,7 +272,7 @@ class Cox(_inference.Regression, TimeToEvent):
         is_aliased_T = solution.is_aliased_P | (np.diag(solution.first.hessian_PP) == 0)
         solution = dataclasses.replace(solution, is_aliased_P=is_aliased_T)
         if not solution.rank:
-            raise RunError(
+            raise TermError(
                 "no term can be estimated: none varies among the rows of one site that are at risk at an event",
                 hint="use columns that vary within sites and strata, because each has its own baseline hazard",
             )

@@ -66,6 +66,8 @@ class FitOptions:
     seed: int = 1
     _sites: tuple[str, ...] = ()
     """The sites that may take part. It is empty if one runs a release before 0.3.0, which answers fewer fields."""
+    _is_in_study: bool = False
+    """Whether other analyses of the same rows are published with this one."""
 
 
 Fit: TypeAlias = Generator[Step, Total, T]

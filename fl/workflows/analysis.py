@@ -25,7 +25,7 @@ from fl.aggregation import data_checks
 from fl.aggregation.aggregator import Sum
 from fl.aggregation.exchange import Exchange
 from fl.analyses import _cells, _coverage, _exclusions, _incomplete
-from fl.analyses._errors import _naming
+from fl.analyses._errors import TermError, _naming
 from fl.analyses._omission import Omission
 from fl.analyses._study import Study
 from fl.analyses.base import check_run_file
@@ -178,6 +178,7 @@ class _FitStudy(Workflow[_StudyProgress]):
         for name, part in self.study._parts_without(omission).items():
             fit = copy.copy(self.settings)
             fit.analysis = part
+            fit.options = dataclasses.replace(fit.options, _is_in_study=True)
             fit._tables = {}
             with _naming(name):
                 parts[name] = fit, fit.start()
@@ -217,6 +218,8 @@ class _FitStudy(Workflow[_StudyProgress]):
                     if name not in subgroups or err.__cause__:
                         raise
                     failed.append(subgroups[name])
+                    if isinstance(err, TermError) and fit._warn:
+                        fit._warn(subgroups[name].describe_failure(err))
         for name, subgroup in subgroups.items():
             if any(subgroup.reveals(other) for other in failed):
                 parts.pop(name, None)

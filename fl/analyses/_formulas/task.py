@@ -14,6 +14,7 @@ from collections.abc import Mapping
 import numpy as np
 import numpy.typing as npt
 
+from fl.analyses._errors import TermError
 from fl.analyses._formulas.reading import UNSET, WithFormula
 from fl.analyses.codec import Field, Moments, pack_float64, unpack_float64
 from fl.analyses.estimates import Estimates
@@ -25,7 +26,7 @@ from fl.arrays import F64, Arrays
 from fl.data import _row_rule
 from fl.data._expressions import Expression
 from fl.data._formula import KEY
-from fl.errors import RunError, TaskError
+from fl.errors import TaskError
 
 SCALES, POWERS, CONSTANTS = "scales", "powers", "constants"
 
@@ -104,7 +105,7 @@ class FormulaAnalysis(WithFormula):
         total = yield Step(SCALES, {CONSTANTS: list(values.values())})
         for it, (_, mean, deviation) in zip(pooled, total["moments"].T.tolist(), strict=True):
             if is_constant(mean, deviation):
-                raise RunError(f"{it.name} is undefined, because its values do not vary", hint="leave the term out")
+                raise TermError(f"{it.name} is undefined, because its values do not vary", hint="leave the term out")
             values |= zip(it.constants, (mean, deviation), strict=False)
             notes.append(f"{it.name} is based on the fitted rows: mean {mean:.6g}, standard deviation {deviation:.6g}.")
         if self._summands(POWERS):

@@ -13,11 +13,12 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from fl.analyses._errors import TermError
 from fl.arrays import F64
 from fl.data._expressions import CATEGORY, CONDITION, DATE, NUMBER, Compiler, Expression, apply
 from fl.data._formula import name_of
 from fl.data._grammar import Node
-from fl.errors import ConfigError, RunError
+from fl.errors import ConfigError
 
 MAX_DEGREE, MAX_KNOTS = 5, 10
 
@@ -66,7 +67,7 @@ class Variable:
         powers_D = np.arange(len(self.columns) + 1)
         gram_DD = np.array([1, *means])[powers_D[:, None] + powers_D] * rows
         if np.linalg.eigvalsh(gram_DD / np.sqrt(np.outer(gram_DD.diagonal(), gram_DD.diagonal())))[0] < 1e-9:
-            raise RunError(f"{self.name} has too few different values, or extreme ones", hint="lower the degree")
+            raise TermError(f"{self.name} has too few different values, or extreme ones", hint="lower the degree")
         return [float(value) for value in np.linalg.inv(np.linalg.cholesky(gram_DD))[1:].flat]
 
 

@@ -19,6 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 import numpy as np
 import numpy.typing as npt
 
+from fl.analyses._errors import TermError
 from fl.analyses.codec import Field, Reals
 from fl.analyses.steps import Fit, Total
 from fl.arrays import F64, I64
@@ -183,7 +184,7 @@ def minimise(
     is_aliased_P = ~np.isin(np.arange(len(start_P)), active_A)
     # The score of a term that is really redundant vanishes with the others.
     if (is_needed_P := is_aliased_P & ((gradient_P + current.hessian_PP @ step_P) ** 2 > 1e4 * negligible)).any():
-        raise RunError(
+        raise TermError(
             f"{_leading(names, is_needed_P.astype(np.float64))} cannot be estimated accurately: nearly collinear with "
             "other terms, or dominated by a few rows",
             hint="centre or remove such columns, or set task.ridge; fl data describe RUN.toml shows extreme values",
@@ -242,7 +243,7 @@ def _leading(names: Sequence[str], step_P: F64) -> str:
 
 def _diverged(divergence: str, names: Sequence[str], step_P: F64, ridge_P: F64) -> RunError:
     if ridge_P.any() or not step_P.any():
-        return RunError(
+        return TermError(
             "the information matrix is numerically singular, so there are no estimates",
             hint="remove nearly collinear columns or raise task.ridge; fl data describe RUN.toml shows extreme values",
         )

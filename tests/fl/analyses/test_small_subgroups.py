@@ -167,6 +167,18 @@ def test_the_result_does_not_depend_on_the_few_events_of_a_subgroup(create, mode
     assert not any(b"old: yes" in content for content in stored)
 
 
+def test_the_mean_outcome_of_the_large_level_does_not_reveal_the_events_of_the_small_one(create):
+    as_number = {"id": "as_number", "name": "table_one", "columns": ["y"], "by": "old"}
+    two_events = [1, 3, *range(0, 36, 2)]
+    study = create(as_number, ONLY_OLD, old=(two_events, two_events))
+    study.serve()
+    table, model = study.result()["parts"]
+    assert model["summary"]["events"] == 80
+    overall, *levels = table["tables"]["characteristics"]
+    assert overall["mean"] == 0.5
+    assert {level[key] for level in levels for key in ("mean", "sd", "median", "smd")} == {None}
+
+
 @extended
 @pytest.mark.parametrize("rows", [range(0, 40, 2), [row for row in range(40) if row % 4 != 1]])
 def test_a_level_without_events_or_with_separation_is_not_estimable(create, rows):
@@ -186,6 +198,55 @@ def test_other_subgroups_of_the_same_column_do_not_reveal_the_small_level(create
         study.write(site, table)
     study.serve()
     assert not_estimable(study.result()["parts"][0]) == overlapping
+
+
+@extended
+@pytest.mark.parametrize("other", [COX, GLM | {"family": "poisson"}], ids=["cox", "poisson"])
+def test_another_model_of_the_outcome_does_not_reveal_the_few_non_events(create, other):
+    two_survivors = [0, 2, *range(1, 36, 2)]
+    unrelated = GLM | {"id": "unrelated", "formula": "time ~ drug", "family": "gaussian"}
+    study = create(GLM, other | {"id": "other"}, unrelated, old=(two_survivors, two_survivors))
+    study.serve()
+    assert [not_estimable(part) for part in study.result()["parts"]] == [["old"], ["old"], []]
+
+
+@extended
+def test_another_models_subgroups_do_not_reveal_the_small_level(create):
+    by_level = GLM | {"subgroups": ["stage"], "categories": {"stage": ["a", "b", "c"]}}
+    conditions = ["stage == 'a'", "stage == 'b'"]
+    study = create(by_level, by_level | {"id": "other", "subgroups": conditions})
+    table = patients(()).assign(stage=["a"] * 48 + ["b"] * 32)
+    table.loc[[1, *range(0, 24, 2)], "stage"] = "c"
+    for site in study.data:
+        study.write(site, table)
+    study.serve()
+    assert [not_estimable(part) for part in study.result()["parts"]] == [["stage"], conditions]
+
+
+@extended
+def test_a_term_that_fails_in_large_subgroups_is_named_and_spares_the_crude_model(create):
+    adjusted = ONLY_OLD | {"id": "adjusted", "formula": "y ~ drug + scale(old)"}
+    study = create(ONLY_OLD, adjusted, old=(range(32), range(32)))
+    study.serve()
+    assert [not_estimable(part) for part in study.result()["parts"]] == [[], ["old"]]
+    warnings = json.dumps(load_state(study.directory).warnings)
+    assert warnings.count("in adjusted, a subgroup by old is not estimable: scale(old) is undefined") == 1
+
+
+@extended
+@pytest.mark.parametrize("secure", [False, True])
+def test_estimates_by_site_do_not_bring_a_withheld_variable_back(create, secure):
+    model = ONLY_OLD | {"by_site": "drug", "site_effects": True}
+    first = create(model, secure=secure)
+    other = create(model, secure=secure, old=(range(3), *SMALL[1:]))
+    for study in (first, other):
+        for name, worker in study.sites.workers.items():
+            site = dataclasses.replace(worker.site, access=APPROVED)
+            study.sites.workers[name] = dataclasses.replace(worker, site=site)
+    assert received(first)["sums"] == received(other)["sums"]
+    (part,) = first.result()["parts"]
+    assert not_estimable(part) == ["old"]
+    assert part["tables"]["site_estimates"]
 
 
 @extended
