@@ -33,6 +33,8 @@ class Refusal:
     reason: str
     is_fatal: bool = True
     """Whether the site refuses the whole study; otherwise it only leaves the subgroup variable out."""
+    used_by: tuple[str, ...] = ()
+    """The analyses whose sums still depend on the variable."""
 
     def describe(self) -> str:
         if self.is_fatal:
@@ -92,4 +94,5 @@ def _of_subgroups(job: DecodedRequest, withheld: set[str]) -> Iterator[Refusal]:
         except PolicyError as err:
             reason = f"in one of them, {err.message}"
             refusals[subgroup.by] = Refusal(subgroup=subgroup.by, reason=reason, is_fatal=False)
-    yield from refusals.values()
+    for variable, refusal in refusals.items():
+        yield dataclasses.replace(refusal, used_by=tuple(study._analyses_using(variable)))

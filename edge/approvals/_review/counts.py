@@ -64,6 +64,11 @@ def refusals(people: People, *, is_printable: bool) -> Iterator[Statement]:
         yield warning(
             f"Even with an approval, this site will {outcome}, because its policy requires more data{reason}."
         )
+        if refusal.used_by:
+            yield warning(
+                f"The data behind the subgroups by {quote(refusal.subgroup)} is still used in "
+                f"{', '.join(map(quote, refusal.used_by))}, whose totals can reveal their sizes and outcomes."
+            )
 
 
 def _totals(people: People) -> list[Count]:

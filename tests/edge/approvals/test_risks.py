@@ -10,6 +10,7 @@ import pytest
 
 from edge.admission import admit
 from edge.approvals import _people, decisions, store
+from edge.approvals._review import counts
 from fl import cli
 from fl.errors import ConfigError, NotNowError
 from fl.policy.loader import Policy
@@ -188,6 +189,15 @@ def test_a_small_subgroup_only_leaves_its_variable_out(home):
     edit_policy(home, "min_rows = 7", "min_rows = 61")
     (refusal,) = count(home, entry).refusals
     assert "will refuse the study: in model: " in refusal.describe()
+
+
+def test_the_review_names_the_models_that_still_use_a_withheld_variable(home):
+    crude = MODEL | {"id": "crude", "treatment": "drug", "subgroups": ["old"]}
+    adjusted = MODEL | {"id": "adjusted", "formula": "months ~ drug + old"}
+    people = count(home, submit(home, {"name": "study", "yes_no": ["old"], "analyses": [crude, adjusted]}))
+    _, still_used = counts.refusals(people, is_printable=True)
+    assert "adjusted" in str(still_used)
+    assert "crude" not in str(still_used)
 
 
 def test_a_variable_that_shares_a_withheld_column_is_left_out_too(home):
