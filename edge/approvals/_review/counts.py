@@ -8,7 +8,7 @@ and the readers' errors, which can quote a row.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from edge.approvals._people import Count, People
 from edge.approvals._review import wording
@@ -16,6 +16,12 @@ from edge.approvals._review.model import Listing, Section, Statement, quote, war
 
 MIN_ROUNDING = 10
 MAX_GROUPS = 6
+MAX_PLACES = 3
+
+_EXPLANATION = (
+    "People are set apart if a result describes only them, or if two results differ only by them. Leaving a few people "
+    "out can therefore reveal their records too."
+)
 
 
 def section(people: People, *, is_printable: bool) -> Section:
@@ -32,10 +38,7 @@ def section(people: People, *, is_printable: bool) -> Section:
                 finding = f"{place} may set people apart through {wording.cause(count)}, which could not be counted"
             reason = "" if is_printable else f": {quote(count.not_counted)}"
             statements.append(Statement(f"{finding}{reason}.", is_warning=count.warning))
-        elif count.warning:
-            finding = f"{place} sets apart fewer than {people.min_cell} {people.unit} through {wording.cause(count)}"
-            groups = "" if is_printable else f": {_small_groups(count, people.min_cell)}"
-            statements.append(warning(f"{finding}{groups}."))
+    statements += _small_group_warnings(people, is_printable=is_printable)
     if people.min_cell == 1:
         statements.append(Statement("No group counts as small, because the policy has data.min_cell = 1."))
     elif not any(count.warning or count.not_counted for count in people.counts):
@@ -110,8 +113,38 @@ def _place(analysis: str, subgroup: str) -> str:
     return f"The analysis {quote(analysis)}" if analysis else "The study"
 
 
+def _small_group_warnings(people: People, *, is_printable: bool) -> Iterator[Statement]:
+    """Yield one warning for each cause, however many analyses and subgroups share it."""
+    by_cause: dict[str, list[Count]] = {}
+    for count in sorted(people.counts, key=lambda count: count.is_total):  # a total names no setting, so it comes last
+        if count.warning and not count.not_counted:
+            by_cause.setdefault(wording.cause(count), []).append(count)
+    if by_cause:
+        yield Statement(_EXPLANATION)
+    for cause, counts in by_cause.items():
+        sentences = [f"The study sets apart fewer than {people.min_cell} {people.unit} through {cause}."]
+        if not is_printable:
+            sentences += _sizes_by_place(counts, people.min_cell)
+        yield warning(" ".join(sentences))
+
+
+def _sizes_by_place(counts: Sequence[Count], min_cell: int) -> list[str]:
+    """Return a sentence for the first analysis or subgroup that has each set of small groups."""
+    places: dict[str, str] = {}
+    for count in counts:
+        places.setdefault(_small_groups(count, min_cell), _place(count.analysis, count.subgroup))
+    sentences = [f"{place} has {groups}." for groups, place in places.items()]
+    if len(sentences) > MAX_PLACES:
+        sentences[MAX_PLACES:] = ["The details have more."]
+    return sentences
+
+
 def _small_groups(count: Count, min_cell: int) -> str:
-    groups = [wording.group(name, size) for name, size in count.groups.items() if size < min_cell]
+    sizes = {name: size for name, size in count.groups.items() if size < min_cell}
+    for name, size in count.groups.items():
+        if sizes.get(f"{name} only for this") == size:
+            del sizes[f"{name} only for this"]
+    groups = [wording.group(name, size) for name, size in sizes.items()]
     if len(groups) > MAX_GROUPS:
         groups[MAX_GROUPS:] = ["and others (see the details)"]
     return "; ".join(groups)

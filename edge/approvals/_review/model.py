@@ -114,6 +114,7 @@ def warning(text: str) -> Statement:
 def quote(value: object, max_chars: int = MAX_QUOTED_CHARS) -> str:
     """Mark untrusted text, which can neither end the quotation nor pad its way to the start of a line."""
     text = re.sub(r"[ \t]+", " ", str(value))
+    text = re.sub("[«»]", '"', text)  # ordinary punctuation in many languages, so not shown as an escape
     letters = [
         ascii(letter)[1:-1] if _RESEMBLES_MARK.search(unicodedata.name(letter, "")) else letter
         for letter in visible(text[:max_chars])

@@ -75,7 +75,7 @@ _GROUPS = {
 def cause(count: Count) -> str:
     """Return a noun phrase for what sets people apart. It contains nothing from the data."""
     if count.cause is None:
-        return "the rows that it uses, leaves out, or does not share with another analysis"
+        return "the rows that an analysis uses, leaves out, or does not share with another"
     return CAUSES[count.cause.key].format(quote(count.cause.subject))
 
 

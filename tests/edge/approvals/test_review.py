@@ -92,9 +92,20 @@ def test_every_built_in_task_has_its_sentences():
 def test_no_warning_quotes_a_key(home):
     assert wording.CAUSES.keys() >= {f"task.{key}" for key in SELECTING}
     warnings = " ".join(build(home, submit(home, SELECTIVE)).warnings)
-    assert "the condition «age < 97»: 1 left out" in warnings
-    assert "leaving out the rows without «lab»: 3 left out" in warnings
+    assert "the condition «age < 97». The analysis «younger» has 1 left out." in warnings
+    assert "leaving out the rows without «lab». The analysis «measured» has 3 left out." in warnings
     assert "task." not in warnings
+
+
+def test_analyses_that_share_a_filter_share_its_warnings(home):
+    task = {"name": "study", "filter": "age < 97", "analyses": [GLM | {"id": name} for name in "abc"]}
+    _, condition, total = build(home, submit(home, task)).warnings
+    assert "the condition «age < 97»" in condition
+    assert total.count("1 left out") == 1
+
+
+def test_a_purpose_with_french_quotation_marks_stays_readable(home):
+    assert '«Étude "Cœur"»' in texts(build(home, submit(home, purpose="Étude «Cœur»")), "claims")
 
 
 def test_a_selection_of_two_people_does_not_show_their_measurements(home):
@@ -155,7 +166,9 @@ def test_the_printable_page_is_the_same_for_every_size_of_the_small_groups(home,
     for old, rare, unmeasured in zip(*sizes, strict=True):
         write_table(home, floor + rng.randrange(10), old=old, rare=rare, unmeasured=unmeasured)
         review = build(home, entry)
-        assert f"the categories of «dx»: {rare} with the value «fabry»." in " ".join(review.warnings)
+        assert f"the categories of «dx». The analysis «all» has {rare} with the value «fabry»." in " ".join(
+            review.warnings
+        )
         printed.add(on_paper(review))
         shown.add(page.fragment(review))
     assert len(shown) == min_cell - 1
