@@ -101,7 +101,7 @@ def owners_console(folder: Path) -> Iterator[tuple[str, str]]:
     home = console_seeds.hospital(folder)
     entry = console_seeds.submit_tutorial(home)
     with served(console_seeds.console_of(home)) as address:
-        yield f"{address} {users.add(home, 'Dana Weber')}", entry.id
+        yield f"{address} {users.add(home, 'officer')}", entry.id
 
 
 def small(png: bytes) -> bytes:

@@ -45,7 +45,7 @@ def add(home: Home, name: str) -> str:
     if not (name.isprintable() and len(name) <= MAX_NAME_CHARS and re.fullmatch(r"\w(.*\S)?", name)):
         raise ConfigError(
             f"the name {name[:80]!a} must start with a letter and have at most {MAX_NAME_CHARS} printable characters",
-            hint='such as "Kari Nordmann", without a space at the end',
+            hint="give the person's full name, without a space at the end",
         )
     token = TOKEN_PREFIX + secrets.token_hex(32)
     now = datetime.datetime.now(datetime.UTC)
