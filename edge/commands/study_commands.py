@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import shutil
 import sys
 import time
 from collections.abc import Iterable
@@ -100,9 +99,8 @@ def show(
     if out or as_json:
         return
     sections = [section for section in review.sections if details or not section.is_detail]
-    width = shutil.get_terminal_size((terminal.DEFAULT_WIDTH, 0)).columns
     _print_lines([headline(facts)])
-    _print_lines(terminal.lines(sections, width=width, changes_only=diff))
+    _print_lines(terminal.lines(sections, width=terminal.current_width(), changes_only=diff))
     sys.stdout.flush()  # so that the hints follow the review in a pipe
     if len(sections) < len(review.sections):
         console.say(f"for the exact settings and all counts: fl site study show {entry.id} --details")

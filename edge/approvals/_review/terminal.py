@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
+import os
 import re
+import sys
 import textwrap
 from collections.abc import Iterable, Iterator
 
@@ -17,6 +20,14 @@ MAX_PROSE_CHARS = 100
 _MARGIN = len("12345 | ")
 _FIXED_SPACE = "\0"
 """Keeps a short quotation on one line. ``visible`` never returns it."""
+
+
+def current_width() -> int:
+    """Return the terminal's width. With a pager, only standard error is still connected to it."""
+    for stream in (sys.stdout, sys.stderr):
+        with contextlib.suppress(OSError, ValueError):
+            return os.get_terminal_size(stream.fileno()).columns or DEFAULT_WIDTH
+    return DEFAULT_WIDTH
 
 
 def lines(sections: Iterable[Section], *, width: int = DEFAULT_WIDTH, changes_only: bool = False) -> Iterator[str]:

@@ -1,10 +1,14 @@
 """The review's sentences, its three forms, and what the printable page omits."""
 
+import contextlib
 import dataclasses
 import html
+import io
 import json
+import os
 import random
 import re
+import termios
 import tomllib
 from pathlib import Path
 
@@ -292,3 +296,13 @@ def test_the_page_cannot_replace_a_file_of_the_site(home):
     with pytest.raises(ConfigError, match=r"must be an \.html file"):
         study_commands.show(submit(home).id, home=home.path, out=home.policy)
     assert home.policy.read_text() == POLICY
+
+
+def test_a_review_in_a_pager_has_the_width_of_the_terminal(monkeypatch):
+    monkeypatch.setattr("sys.stdout", io.StringIO())
+    controller, device = os.openpty()
+    termios.tcsetwinsize(device, (24, 61))
+    with open(controller), open(device, "w") as screen, contextlib.redirect_stderr(screen):
+        assert terminal.current_width() == 61
+    with contextlib.redirect_stderr(io.StringIO()):
+        assert terminal.current_width() == terminal.DEFAULT_WIDTH
