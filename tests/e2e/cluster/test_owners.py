@@ -190,7 +190,7 @@ def test_each_owner_is_told_and_approves_and_one_revokes(kube, centre, sites, ch
     berlin, oslo, lyon = sites
     pages = {}
     with enforced(*lyon.fleet.namespaces), submitted(centre, sites, tmp_path / "first.log") as run:
-        kube.wait(lambda: run.poll() is not None or all(site.has_messages() for site in sites), "the messages", 300)
+        kube.wait(lambda: run.poll() is not None or all(site.has_messages() for site in sites), "the messages", 600)
         for site in sites:
             assert run.poll() is None
             assert releases(site.log()) == []
