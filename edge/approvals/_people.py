@@ -233,6 +233,8 @@ def count(home: Home, policy: Policy, entry: store.Entry) -> People:
                 return people
             site, own = site_of(scope, rule), readings[-1]
             for it in (selections := selections_of(task, site.split)):
+                if _is_tiny(own, people.min_cell) and it.key != "task.filter":
+                    continue
                 sizes = _set_apart(it, selections, task, site, own)
                 cause = Cause(it.key, it.column or str(it.value))
                 people.add(it.description + suffix, sizes, part, cause=cause, is_inherent=it.key in own.intervals)
@@ -244,7 +246,7 @@ def count(home: Home, policy: Policy, entry: store.Entry) -> People:
             people.refusals.extend(_refusals.find(policy, scope, site, readings[0]))
         withheld = {refusal.subgroup for refusal in people.refusals if not refusal.is_fatal}
         for (part, suffix), own in zip(parts, readings, strict=True):
-            if own.columns and part.variable not in withheld:
+            if own.columns and part.variable not in withheld and not _is_tiny(own, people.min_cell):
                 people.add(f"the values of the columns{suffix}", _rows.cells(own), part, cause=Cause("values"))
         population = dataset_of(scope).population
         unrelated = {name for name, it in datasets.load(home).items() if it.population != population}
@@ -256,6 +258,11 @@ def count(home: Home, policy: Policy, entry: store.Entry) -> People:
                 is_required = was_approved and not other.scope.app
                 people.add(what, against(other.scope), cause=Cause("study", other.id), is_required=is_required)
     return people
+
+
+def _is_tiny(reading: Reading, min_cell: int) -> bool:
+    """Whether so few people are used that counts by category would show their records. The total is a risk already."""
+    return 0 < len(reading.who(reading.sets[USED])) < min_cell
 
 
 def _is_mounted(dataset: datasets.Dataset) -> bool:

@@ -112,8 +112,21 @@ def test_a_purpose_with_french_quotation_marks_stays_readable(home):
     assert '«Étude "Cœur"»' in texts(build(home, submit(home, purpose="Étude «Cœur»")), "claims")
 
 
-def test_a_selection_of_two_people_does_not_show_their_measurements(home):
-    table_of(home).write_text(table_of(home).read_text() + "x,1,99,lung,731.5\ny,0,99,lung,842.5\n")
+def test_a_selection_of_one_person_does_not_show_their_categories(home):
+    table = table_of(home).read_text()
+    task = {"name": "glm", "formula": "ill ~ dx", "filter": "age > 98", "categories": {"dx": ["lung", "skin"]}}
+    entry = submit(home, task)
+    reviews = []
+    for record in ("x,1,99,lung,1\n", "x,0,99,skin,1\n"):
+        table_of(home).write_text(table + record)
+        reviews.append(build(home, entry))
+    assert [risk.kind for risk in reviews[0].people.risks] == ["small_group"]
+    assert page.fragment(reviews[0]) == page.fragment(reviews[1])
+
+
+def test_a_small_selection_does_not_show_its_measurements(home):
+    others = "".join(f"x{number},1,99,lung,731.5\n" for number in range(5))
+    table_of(home).write_text(table_of(home).read_text() + others + "y,0,99,lung,842.5\n")
     entry = submit(home, {"name": "glm", "formula": "ill ~ log(lab)", "filter": "age > 98"})
     shown = text_of(page.fragment(build(home, entry)))
     assert "1 with «lab = (highest)»" in shown
