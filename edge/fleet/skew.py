@@ -1,13 +1,13 @@
 """The version skew policy that ``fl fleet`` enforces.
 
-Sites may be one minor version behind or ahead of the centre, and a centre of 0.3 also supports sites of 0.1.
+Sites may be one minor version behind or ahead of the centre, and a centre up to 0.4 supports every earlier release.
 """
 
 from __future__ import annotations
 
 import re
 
-_ALSO_SUPPORTED = {((0, 3), (0, 1))}
+_ALSO_SUPPORTED = {((0, 3), (0, 1)), ((0, 4), (0, 1)), ((0, 4), (0, 2))}
 """The versions of a centre and a site that work together although they are further apart."""
 
 
@@ -15,10 +15,10 @@ def problem(centre: str, site: str) -> str:
     """Return why two versions are incompatible, or an empty string if they are compatible.
 
     Example:
-        >>> problem("0.4.0", "0.3.9"), problem("0.4.0", "0.5.1")
+        >>> problem("0.4.0", "0.1.0"), problem("0.4.0", "0.5.1")
         ('', '')
-        >>> problem("0.5.0", "0.3.0")
-        'the centre is 0.5.0 and the site 0.3.0: they may differ by at most one minor version'
+        >>> problem("0.2.0", "0.4.0")
+        'the centre is 0.2.0 and the site 0.4.0: they may differ by at most one minor version'
     """
     centre_parts, site_parts = _parts(centre), _parts(site)
     if centre_parts is None or site_parts is None:

@@ -172,8 +172,8 @@ def _check_omission(job: DecodedRequest, withheld: set[str]) -> None:
     omission = job.query._omitted() if isinstance(job.query, AnalysisQuery) else Omission()
     if not (withheld.issubset(omission.columns) and (job.is_masked or omission.includes_table_one)):
         raise PolicyError(
-            f"{_describe_withheld(withheld)}; remove these subgroups, or fit again with a centre newer than "
-            "fedfleet 0.3.0, which leaves them out"
+            f"{_describe_withheld(withheld)}; remove these subgroups, or fit again with a centre of "
+            "fedfleet 0.4.0 or later, which leaves them out"
         )
 
 

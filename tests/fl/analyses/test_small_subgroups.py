@@ -305,7 +305,7 @@ def test_a_site_refuses_a_query_that_leaves_out_too_little(create, asked, declar
 def test_a_centre_that_ignores_the_data_check_gets_a_refusal(create, monkeypatch, secure):
     monkeypatch.setattr(_withheld, "agree", lambda *_, **__: Omission())
     study = create(GLM, secure=secure)
-    with pytest.raises(TooFewSitesError, match=r"a subgroup by old .* a centre newer than"):
+    with pytest.raises(TooFewSitesError, match=r"a subgroup by old .* a centre of fedfleet 0\.4\.0"):
         study.serve()
     assert not load_state(study.directory).sums
 
@@ -323,7 +323,7 @@ def test_a_centre_of_0_3_0_gets_a_refusal_that_names_the_fix(create, tmp_path):
             assert site != "site-1" or reply["arrays"] is None
             pickle.dump({key: reply[key] for key in ("site", "failure", "report", "arrays")}, centre.stdin)
             centre.stdin.flush()
-    assert "fit again with a centre newer than fedfleet 0.3.0" in load_state(study.directory).ended.reason
+    assert "fit again with a centre of fedfleet 0.4.0 or later" in load_state(study.directory).ended.reason
 
 
 def test_an_older_site_is_named_if_it_would_have_to_reduce_table_one(create):
