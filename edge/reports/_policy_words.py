@@ -2,17 +2,9 @@
 
 from __future__ import annotations
 
+from fl.config._task_specs import analysis_spec
 from fl.policy.loader import Policy
 from fl.system.text import counted
-
-_ANALYSES = {
-    "glm": "regression",
-    "cox": "Cox regression",
-    "kaplan_meier": "survival curves",
-    "table_one": "baseline tables (Table 1)",
-    "gbdt": "boosted trees",
-    "custom": "custom analyses",
-}
 
 
 def answers(policy: Policy) -> dict[str, list[str]]:
@@ -43,7 +35,7 @@ def _approvals(policy: Policy) -> list[str]:
             "To be asked, have approvals.enabled set to true."
         ]
     if allowed := policy.analysis_limits.allowed:
-        names = ", ".join(_ANALYSES.get(kind, kind) for kind in allowed)
+        names = ", ".join(analysis_spec(kind).title for kind in allowed)
         sentences.append(f"The policy allows these analyses: {names}.")
     else:
         outcome = "needs your approval" if policy.approvals.enabled else "is refused"

@@ -17,6 +17,8 @@ class TaskSpec:
 
     Attributes:
         path: The class, as ``module:Class``.
+        computes: The sentence in an owner's review. Its fields are keys of ``[task]``, or ``regression``.
+        computes_overall: The sentence for a model without columns, if there can be one.
         outcome: The type of the target. Where there are two, ``task.classes`` selects classes; with ``family``,
             ``task.family`` selects two classes or a number.
         class_count: The number of classes if ``task.classes`` is unset; ``None`` if the run file does not show it.
@@ -34,6 +36,8 @@ class TaskSpec:
     """
 
     path: str = ""
+    computes: str = ""
+    computes_overall: str = ""
     outcome: Literal["classes", "classes_or_number", "classes_or_text", "family", "time"] | None = None
     class_count: int | None = None
     lists_classes_from_path: bool = False
@@ -62,6 +66,8 @@ class AnalysisSpec(TaskSpec):
 
     Attributes:
         discloses: What the centre receives; see ``docs/analyses-disclosure.md``.
+        sends: ``discloses`` in sentences, for a reader who is no statistician.
+        title: Its name for that reader.
         needs_opt_in: No policy allows it by default, and ``fl site policy check`` reports one that lists it.
         max_sums: The default of ``analyses.max_sums``.
         why_not_private: Why it refuses ``[privacy]``; empty if it implements ``Analysis.private_query``.
@@ -76,6 +82,8 @@ class AnalysisSpec(TaskSpec):
     """
 
     discloses: str
+    sends: str = ""
+    title: str = ""
     needs_opt_in: bool = False
     max_sums: int = 200
     why_not_private: str = "nothing bounds one record's influence on its sums"
@@ -92,6 +100,11 @@ class AnalysisSpec(TaskSpec):
 ANALYSES: Mapping[str, AnalysisSpec] = {
     "glm": AnalysisSpec(
         path="fl.analyses.glm:GLM",
+        computes="A {regression} estimates how {target} depends on {columns}.",
+        computes_overall="A {regression} estimates the overall level of {target}.",
+        title="regression",
+        sends="A regression sends sums over the rows. They contain a person's values if nobody else is in that person's"
+        " category.",
         outcome="family",
         model_options=("ridge", "robust"),
         discloses="sums of products of the columns, which contain a person's record if nobody else is in their "
@@ -103,6 +116,10 @@ ANALYSES: Mapping[str, AnalysisSpec] = {
     ),
     "cox": AnalysisSpec(
         path="fl.analyses.cox:Cox",
+        computes="A Cox regression estimates how the time ({time}) until {event} depends on {columns}.",
+        title="Cox regression",
+        sends="A Cox regression sends sums over the people still under observation. They can single out a person in a "
+        "rare category.",
         outcome="time",
         metrics=("c_index",),
         model_options=("ridge", "robust"),
@@ -113,6 +130,11 @@ ANALYSES: Mapping[str, AnalysisSpec] = {
     ),
     "kaplan_meier": AnalysisSpec(
         path="fl.analyses.kaplan_meier:KaplanMeier",
+        computes="A survival curve (Kaplan-Meier) shows the time ({time}) until {event}, in steps of {step} up to "
+        "{until}.",
+        title="survival curves",
+        sends="A survival curve sends, for each group and time interval, how many people had the event or left "
+        "observation.",
         outcome="time",
         metrics=(),
         discloses="the numbers of events and censorings in every group and interval, which are often 1",
@@ -122,6 +144,10 @@ ANALYSES: Mapping[str, AnalysisSpec] = {
     ),
     "table_one": AnalysisSpec(
         path="fl.analyses._table_one:TableOne",
+        computes="A table describes {columns} with counts, averages and quartiles.",
+        title="baseline tables (Table 1)",
+        sends="A descriptive table sends counts, averages and histograms for each group. A bar of a histogram, or a "
+        "group's number of missing values, is often 1.",
         metrics=(),
         discloses="counts, means and histograms of each column in every group, in which a count is often 1",
         private_hint="leave the table out, or use fl data describe with the task tabular",
@@ -129,6 +155,9 @@ ANALYSES: Mapping[str, AnalysisSpec] = {
     ),
     "gbdt": AnalysisSpec(
         path="fl.analyses.gbdt.task:BoostedTrees",
+        computes="Decision trees are trained to predict {target} from {columns}.",
+        title="boosted trees",
+        sends="Decision trees send detailed histograms. Many people are alone in a cell, which shows their outcome.",
         outcome="classes_or_number",
         model_options=("trees", "depth", "learning_rate", "bins", "bins_per_sum", "min_leaf", "l2", "growth"),
         keeps_incomplete_rows=True,
@@ -158,6 +187,7 @@ TASKS: Mapping[str, TaskSpec] = {
     **dict(sorted(ANALYSES.items())),
     "digits": TaskSpec(
         path="fl.tasks.builtin.digits:Digits",
+        computes="A demonstration model is trained to recognise handwritten digits.",
         outcome="classes",
         class_count=10,
         model_options=("network", "hidden", "normalisation", "centred"),
@@ -166,6 +196,7 @@ TASKS: Mapping[str, TaskSpec] = {
     ),
     "images": TaskSpec(
         path="fl.tasks.builtin.images:Images",
+        computes="A neural network is trained to classify this site's images.",
         outcome="classes",
         lists_classes_from_path=True,
         model_options=("width", "normalisation", "size", "channels", "window", "ground", "fine_tune"),
@@ -173,6 +204,7 @@ TASKS: Mapping[str, TaskSpec] = {
     ),
     "tabular": TaskSpec(
         path="fl.tasks.builtin.tabular:Tabular",
+        computes="A model is trained to predict {target} from {columns}.",
         outcome="classes_or_number",
         model_options=("hidden", "normalisation", "missing", "split_categories", *_STATISTICS),
         keeps_incomplete_rows=True,
@@ -181,6 +213,7 @@ TASKS: Mapping[str, TaskSpec] = {
     ),
     "text": TaskSpec(
         path="fl.tasks.builtin.text:Text",
+        computes="A language model is trained further on this site's texts.",
         outcome="classes_or_text",
         class_count=0,
         model_options=("rank", "alpha", "lora_factors", "target_modules", "dtype", "keep_head"),
@@ -193,6 +226,7 @@ CUSTOM = "custom"
 ANALYSIS_KINDS: Mapping[str, AnalysisSpec] = {
     **{name: spec for name, spec in ANALYSES.items() if not spec.has_parts},
     CUSTOM: AnalysisSpec(
+        title="custom analyses",
         discloses="whatever sums its code computes",
         why_not_private="nothing bounds one record's influence on a custom analysis's sums",
     ),

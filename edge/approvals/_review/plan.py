@@ -14,21 +14,7 @@ from fl.report.analysis._sentences import option_sentences
 
 Table = Mapping[str, Any]
 
-SENTENCES = {
-    "table_one": "A table describes {columns} with counts, averages and quartiles.",
-    "glm": "A {regression} estimates how {target} depends on {columns}.",
-    "cox": "A Cox regression estimates how the time ({time}) until {event} depends on {columns}.",
-    "kaplan_meier": "A survival curve (Kaplan-Meier) shows the time ({time}) until {event}, in steps of {step} up to "
-    "{until}.",
-    "gbdt": "Decision trees are trained to predict {target} from {columns}.",
-    "tabular": "A model is trained to predict {target} from {columns}.",
-    "images": "A neural network is trained to classify this site's images.",
-    "text": "A language model is trained further on this site's texts.",
-    "digits": "A demonstration model is trained to recognise handwritten digits.",
-}
-"""By built-in task. A field is a key of ``[task]``."""
 
-_OVERALL = "A {regression} estimates the overall level of {target}."
 _KEYS = ("columns", "target", "time", "event", "step", "until")
 _REGRESSIONS = {"binomial": "logistic regression", "gaussian": "linear regression", "poisson": "Poisson regression"}
 _OPTIONS = {
@@ -79,13 +65,14 @@ def _statements(summary: StudySummary) -> Iterator[Statement]:
 
 def _analysis(table: Table) -> Iterator[str]:
     name = str(table.get("name"))
-    if name not in SENTENCES:
+    spec = spec_of(table)
+    if not spec.computes:
         yield f"This site cannot describe the task {quote(name)}."
         return
     task = expanded(table)
     fields = {key: quote_all(task.get(key)) for key in _KEYS}
-    is_overall = name == "glm" and not task.get("columns")
-    template = _OVERALL if is_overall else SENTENCES[name]
+    is_overall = spec.computes_overall and not task.get("columns")
+    template = spec.computes_overall if is_overall else spec.computes
     regression = _REGRESSIONS.get(str(task.get("family", "binomial")), "regression")
     yield template.format(regression=regression, **fields)
     for key, sentence in _OPTIONS.items():

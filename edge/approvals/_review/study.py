@@ -11,23 +11,10 @@ from edge.approvals._review.model import Listing, Section, Statement, origin_of,
 from edge.approvals._summary import CLAIMS, StudySummary
 from edge.datasets import Dataset
 from fl.analyses.kaplan_meier import KaplanMeier
-from fl.config._task_specs import kinds_in, tables_of
+from fl.config._task_specs import ANALYSES, kinds_in, tables_of
 from fl.policy.loader import Policy
 from fl.protocol.protection import MinimumProtection
 from fl.protocol.study import MAX_PURPOSE_CHARS
-
-DISCLOSURES = {
-    "table_one": "A descriptive table sends counts, averages and histograms for each group. A bar of a "
-    "histogram, or a group's number of missing values, is often 1.",
-    "glm": "A regression sends sums over the rows. They contain a person's values if nobody else is in that person's "
-    "category.",
-    "cox": "A Cox regression sends sums over the people still under observation. They can single out a person in a "
-    "rare category.",
-    "kaplan_meier": "A survival curve sends, for each group and time interval, how many people had the event or left "
-    "observation.",
-    "gbdt": "Decision trees send detailed histograms. Many people are alone in a cell, which shows their outcome.",
-}
-"""``AnalysisSpec.discloses`` for a reader who is no statistician."""
 
 _TRAINING = (
     "Training sends changes to the model in every round, with numbers of examples and measures of accuracy. Without "
@@ -102,7 +89,7 @@ def disclosure(summary: StudySummary, inherent: Sequence[str] = ()) -> Section:
         kinds = kinds_in(summary.settings)
         sentences = ["The data files stay here. Every study of this kind discloses the following."]
         # For an exact curve, ``inherent`` says the same and more.
-        sentences += [DISCLOSURES[kind] for kind in kinds if not (inherent and kind == KaplanMeier.kind)]
+        sentences += [ANALYSES[kind].sends for kind in kinds if not (inherent and kind == KaplanMeier.kind)]
         if not kinds:
             sentences.append(_TRAINING)
     else:

@@ -16,7 +16,7 @@ import pytest
 from rich.cells import cell_len
 
 from edge.approvals import _review, store
-from edge.approvals._review import page, plan, study, terminal, wording
+from edge.approvals._review import page, terminal, wording
 from edge.approvals._review.model import QUOTATION
 from edge.commands import study_commands
 from fl.config._task_specs import ANALYSIS_KINDS, TASKS
@@ -89,8 +89,9 @@ def on_paper(review):
 
 
 def test_every_built_in_task_has_its_sentences():
-    assert plan.SENTENCES.keys() == TASKS.keys() - {"study"}
-    assert study.DISCLOSURES.keys() == ANALYSIS_KINDS.keys() - {"custom"}
+    assert {name for name, spec in TASKS.items() if spec.computes} == TASKS.keys() - {"study"}
+    assert all(spec.title for spec in ANALYSIS_KINDS.values())
+    assert {name for name, spec in ANALYSIS_KINDS.items() if spec.sends} == ANALYSIS_KINDS.keys() - {"custom"}
 
 
 def test_no_warning_quotes_a_key(home):
