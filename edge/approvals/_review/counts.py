@@ -33,7 +33,7 @@ def section(people: People, *, is_printable: bool) -> Section:
     for count in counts:
         place = _place(count.analysis, count.subgroup)
         if count.not_counted:
-            finding = f"{place} could not be counted"
+            finding = f"{place} could not be counted" if _totals(people) else "The study could not be counted"
             if count.cause:
                 finding = f"{place} may set people apart through {wording.cause(count)}, which could not be counted"
             reason = "" if is_printable else f": {quote(count.not_counted)}"
@@ -43,7 +43,8 @@ def section(people: People, *, is_printable: bool) -> Section:
         statements.append(Statement("No group counts as small, because the policy has data.min_cell = 1."))
     elif not any(count.warning or count.not_counted for count in people.counts):
         statements.append(Statement(f"No selection was found to set apart fewer than {people.min_cell} {people.unit}."))
-    return Section("people", "Who is included or set apart", list(dict.fromkeys(statements)), origin="site")
+    counted = Section("people", "Who is included or set apart", list(dict.fromkeys(statements)))
+    return dataclasses.replace(counted, origin="site") if _totals(people) else counted
 
 
 def details(people: People) -> Section:
