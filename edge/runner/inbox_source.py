@@ -58,12 +58,16 @@ class InboxSource:
     def claim(self) -> Task | None:
         """Return a task for the oldest message that has not been abandoned."""
         waiting = {ids_of(message.head): message for message in self._inbox.messages()}
-        self._abandoned = {found: self._abandoned[found] for found, _ in waiting if found in self._abandoned}
+        self._abandoned = {
+            message_id: self._abandoned[message_id] for message_id, _ in waiting if message_id in self._abandoned
+        }
         for (message_id, run_id), message in waiting.items():
             if message_id in self._abandoned:
                 self._report_abandoned(message_id)
                 continue
-            self._message, self._message_id, self._run = message, message_id, self._inbox.run(run_id) or b""
+            self._message = message
+            self._message_id = message_id
+            self._run = self._inbox.run(run_id) or b""
             return node_run.task_for(message.head, self._run)
         if time.monotonic() > self._sweep_at:
             self._sweep_at = time.monotonic() + SWEEP_INTERVAL_S
@@ -114,7 +118,8 @@ class InboxSource:
         Raises:
             DownloadError: If the object file cannot be downloaded, or the objects are invalid.
         """
-        configs, seen = {}, set()
+        configs = {}
+        seen = set()
         try:
             for object_id, content in self._objects(task, writer, received):
                 # Admission reads these objects and the task reads them again, so no name may be ambiguous.
@@ -158,7 +163,8 @@ class InboxSource:
 
     def deliver(self, claimed: ClaimedTask, reply: clientapp.SerialisedReply, answered: Path) -> None:
         """Store the context, then the reply's files, then the reply, so that the next task finds that context."""
-        task, path_of = claimed.task, functools.partial(upload_path, self._home, reply)
+        task = claimed.task
+        path_of = functools.partial(upload_path, self._home, reply)
         if reply.context:
             self._inbox.store_context(task.run_id, reply.context)
         with writing(path_of("")):

@@ -198,7 +198,8 @@ class Runner:
                 if (task := source.claim()) is not None:
                     self._handle(source, task)
                     idleness.note_task()
-                    sources = tuple(sorted(sources, key=lambda other: other is source))
+                    other_sources = [other for other in sources if other is not source]
+                    sources = (*other_sources, source)
                     break
             else:
                 idleness.stop_if_due()
@@ -269,6 +270,10 @@ class Runner:
         self._heartbeat.begin("")
         took_s = time.monotonic() - began
         self._say(f"run {task.run_id}, {task.kind or 'no message'}: {summary}; {took_s:.2f} s in all")
+        self._clean_up_task()
+
+    def _clean_up_task(self) -> None:
+        """Delete the finished task's record and files, and let the executor clean up."""
         self._record.clear()
         self._executor.settle()
         self._bases.end_task()
@@ -293,7 +298,8 @@ class Runner:
                 context, mount = oversight.admit(app, context, job, configs=configs)
                 is_for_app = task.kind not in (PROBE_MESSAGE_TYPE, REQUIREMENTS_MESSAGE_TYPE)
                 state = oversight.app_state(self._states, configs) if is_for_app else None
-                site_state, step = oversight.site_state(configs), oversight.run_step(configs)
+                site_state = oversight.site_state(configs)
+                step = oversight.run_step(configs)
                 self._kept = oversight.kept_reply(configs)
                 if self._repeat_reply(task, oversight, state):
                     return "answered a repeated request with the stored reply"
@@ -396,7 +402,8 @@ class Runner:
         if state and not outcome.failure:
             outcome = self._commit(state, oversight, outcome)
             self._is_state_stored = not outcome.failure
-        self._has_raised, oversight.is_from_app = bool(outcome.raised), not outcome.failure
+        self._has_raised = bool(outcome.raised)
+        oversight.is_from_app = not outcome.failure
         full_error = ": ".join(filter(None, (outcome.failure, outcome.detail))) or outcome.raised
         if full_error:
             notification = {"failed": full_error[:MAX_FAILURE_CHARS], "run": task.run_id}

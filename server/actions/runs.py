@@ -105,7 +105,8 @@ class RunActions:
             MissingPermissionError: If there is an upload, and the user may not submit code.
             StorageError: If the journal cannot be written.
         """
-        row, labels = _new_run(**submission), submission.get("sites") or {}
+        row = _new_run(**submission)
+        labels = submission.get("sites") or {}
         config = self.validate(actor, wanted, row.project, beside=beside, upload=upload)
         check_base(self._context.home, row.project, config)
         config = self.select_sites(config, row.project, labels)
@@ -114,31 +115,36 @@ class RunActions:
         if config.measure and config.measure.models and not beside and not upload:
             code = None  # the model's code is complete, and a remote user must not name files at the centre
             beside, upload = self._code_of(Path(config.measure.models[0]), task)
-        files = modules or (plugins.module_files(task, beside, code=code) if ":" in task and not upload else {})
-        if ":" in task and not files and not upload:
+        needs_module = ":" in task and not upload
+        files = modules or {}
+        if needs_module and not files:
+            files = plugins.module_files(task, beside, code=code)
+        if needs_module and not files:
             raise ConfigError(
                 f"task.name is {task!r}, and its module was not submitted",
                 hint="put the module next to the run file, and submit both with fl run start FILE",
             )
-        if (outline := of_source(task, upload or files)).holds_data:
+        outline = of_source(task, upload or files)
+        if outline.holds_data:
             raise not_deployable()
         check_methods(config, outline)
         config = with_task_directions(config, outline)
         journal = journals.create(self._runs_dir(), config)
         with _removed_on_failure(journal):
-            plugins.write_files(
-                {**files, **plugins.local_module_files(str(config.strategy["name"]), beside)},
-                journal / plugins.MODULES_DIRECTORY,
-            )
+            strategy_files = plugins.local_module_files(str(config.strategy["name"]), beside)
+            plugins.write_files({**files, **strategy_files}, journal / plugins.MODULES_DIRECTORY)
             facts: dict[str, Any] = {"sites": dict(labels)}
             facts |= _uploaded_files.audit_facts(self._context.home, config.run.initial_model)
             if upload:
                 uploads.save(upload, journal)
                 facts["upload"] = {"sha256": uploads.digest(upload), "files": len(upload)}
-            row.name, row.title, row.kind = journal.name, config.run.name, "run"
+            row.name = journal.name
+            row.title = config.run.name
+            row.kind = "run"
             row.config = json.dumps(stored_paths.contract(config.to_dict(), self._context.home.root), sort_keys=True)
             row.rounds_wanted = config.run.rounds if config.kind.has_rounds else 0
-            row.dataset, row.purpose = config.run.dataset or "", config.run.purpose or ""
+            row.dataset = config.run.dataset or ""
+            row.purpose = config.run.purpose or ""
             self._enqueue(actor, row, facts, idempotency)
         return journal.name
 

@@ -460,11 +460,13 @@ class Controller:
             return
         self._suspended.prepare(run)
         self._ingest(run, watched)
-        lives, lines = run.lives + (not run.wait), watched.ingest.lines
-        if not self.transitions.move(run, "start", lives=lives, from_line=lines, flower_run=None, wait=""):
+        lives = run.lives if run.wait else run.lives + 1  # continuing after a wait is not a restart
+        from_line = watched.ingest.lines
+        is_starting = self.transitions.move(run, "start", lives=lives, from_line=from_line, flower_run=None, wait="")
+        if not is_starting:
             return
         try:
-            started, digest = self._submissions.submit(run, watched.app)
+            flower_run_id, digest = self._submissions.submit(run, watched.app)
         except UnreachableError as err:
             self._submissions.disconnect()
             self._handle_crash(run, watched, err.message)
@@ -475,8 +477,8 @@ class Controller:
             else:
                 self.transitions.move(run, "fail", err.message)
             return
-        self.transitions.set(run, flower_run=str(started), app_digest=digest)
-        log.info("run %s was submitted to SuperLink as %d", run.name, started, extra={"run_id": started})
+        self.transitions.set(run, flower_run=str(flower_run_id), app_digest=digest)
+        log.info("run %s was submitted to SuperLink as %d", run.name, flower_run_id, extra={"run_id": flower_run_id})
 
     def _wait_for_journal(self, run: Run, watched: _Watched) -> None:
         """Wait for a ServerApp to release the journal, and kill it after ``KILL_AFTER_S``."""

@@ -75,8 +75,8 @@ class Submissions:
             return self.apps.submit(run), run.app_digest
         bundle = runs.build_app(journal)
         secagg = self._home.path.resolve() / self._home.secagg.name
-        started = runs.submit_run(self.superlink(), journal, bundle, secagg=secagg, root=self._home.root)
-        return started, hashlib.sha256(bundle).hexdigest()
+        flower_run_id = runs.submit_run(self.superlink(), journal, bundle, secagg=secagg, root=self._home.root)
+        return flower_run_id, hashlib.sha256(bundle).hexdigest()
 
     def eligible_sites(self, run: Run, app: AppRun | None) -> set[str]:
         """Return the active sites that may take part in a run."""

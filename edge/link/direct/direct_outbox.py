@@ -147,7 +147,8 @@ class DirectOutbox:
 
     def _describe(self, envelope: link.Envelope, *, is_loaded: bool = False) -> _Reply:
         reply_id, message_id = heads.reply_ids(envelope.head)
-        attachment, directory = messages.attachment_digest(envelope.head), self._files.directory / "up"
+        attachment = messages.attachment_digest(envelope.head)
+        directory = self._files.directory / "up"
         # Flower copies a message's group_id into its reply, so a reply may name a model that is not its attachment.
         # After a restart, a result's missing file may also have been lost, and ``load`` then drops the reply.
         may_be_lost = is_loaded and not messages.failure_in(envelope.head)
@@ -190,11 +191,13 @@ class DirectOutbox:
 
     async def _deliver(self, reply: _Reply) -> None:
         """Send a reply on each new stream and after each ``RETRY``, until its settlement cancels this task."""
-        is_first_attempt, failures = not reply.is_loaded, 0
+        is_first_attempt = not reply.is_loaded
+        failures = 0
         while True:
             await self._stream_opened.wait()
             try:
-                if await self._send(reply, is_first_attempt=is_first_attempt):
+                is_sent = await self._send(reply, is_first_attempt=is_first_attempt)
+                if is_sent:
                     failures = 0
                     await reply.resend.wait()
                 elif not self._centre.limits.closed():  # otherwise the owner's limits have paused the upload
@@ -223,7 +226,9 @@ class DirectOutbox:
         for digest, path in reply.paths.items():
             if path.stat().st_size <= limits.inline_bytes():
                 frame.reply.files[digest] = path.read_bytes()
-            elif not await self._files.send(reply.message_id, path, is_first_attempt=is_first_attempt, keep=True):
+                continue
+            is_uploaded = await self._files.send(reply.message_id, path, is_first_attempt=is_first_attempt, keep=True)
+            if not is_uploaded:
                 return False
         # The objects in an envelope are small enough to ignore windows and budgets, as on the SuperLink route.
         size_bytes = frame.ByteSize()

@@ -206,9 +206,11 @@ class Intake:
                 with contextlib.suppress(RefusedError):  # already accepted; this restores the transfer's estimate
                     self._files.admit(pending.head, envelope.object_file.size_bytes, envelope.object_file.digest)
                 self._download(pending, envelope)
-            elif reason := await self._admit(pending, envelope):
-                self._answer_with_error(pending, messages.REFUSED, reason)
-                return
+            else:
+                refusal = await self._admit(pending, envelope)
+                if refusal:
+                    self._answer_with_error(pending, messages.REFUSED, refusal)
+                    return
             self._messages[pending.message_id].is_in_inbox = True
             await self._supervise(pending)
         except (_FailedError, InvalidStudyError, DamagedError) as err:
@@ -286,7 +288,8 @@ class Intake:
 
     def _download(self, pending: fleet.PendingMessage, envelope: link.Envelope) -> None:
         """Move the envelope's inline files into the cache, and start downloading its other files."""
-        required, ahead = _required_digests(envelope), envelope.prefetch
+        required = _required_digests(envelope)
+        ahead = envelope.prefetch
         for digest in {*required, ahead.digest}.intersection(envelope.files):
             self._files.store(digest, envelope.files[digest])
         envelope.ClearField("files")
@@ -338,8 +341,8 @@ class Intake:
                 return
             if not is_waiting:
                 raise _FailedError("the message or its reply was lost from the site's disk")
-            # The sum also catches a runner that keeps crashing.
-            down_s += 0.0 if datagrams.has_receiver(self._runner) else POLL_S
+            if not datagrams.has_receiver(self._runner):
+                down_s += POLL_S  # never reset, so that it also catches a runner that keeps crashing
         raise _FailedError(f"the site's runner has been down for {RUNNER_DOWN_S:g} s")
 
     def _fail(self, pending: fleet.PendingMessage, reason: str, *, detail: str = "") -> None:

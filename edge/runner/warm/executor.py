@@ -174,8 +174,8 @@ class Executor:
         threads = threads or self._threads
         step = step or RunStep(run="")
         packages = str(self._supply.directory(app, beat) or "")
-        # Not time_s, which in a pod is the time that each task has left.
-        reuse_key = reuse_key and f"{reuse_key} {app.digest} {packages} {limits.memory_mib} {limits.cpu_s} {threads}"
+        if reuse_key:  # without time_s, which in a pod is the time that each task has left
+            reuse_key = f"{reuse_key} {app.digest} {packages} {limits.memory_mib} {limits.cpu_s} {threads}"
         gpu_idle_s = math.inf if may_keep_gpu else self._idle_s
         self._make_room(step, reuse_key)
         try:
@@ -191,13 +191,23 @@ class Executor:
                 raise _NoReplyError(exceeded)
 
         progress_file = answered.with_suffix(".progress").absolute()
-        order: dict[str, Any] = {"do": "task", "directory": str(app.directory), "reference": app.reference}
-        order |= {"received": str(received), "answered": str(answered), "packages": packages}
-        order |= {"folders": str(self._folders.resolve()) if self._folders else ""}
-        order |= {"state": str(state.store.path) if state else "", "progress": str(progress_file)}
-        order |= {"limits": dataclasses.asdict(limits), "threads": threads}
-        order |= {"cpus": None if threads == self._cores else threads, "seeds": self._seeds.get(app.digest)}
-        order |= {"keep_loaded": keep_loaded, "may_keep_gpu": gpu_idle_s > 0}
+        order: dict[str, Any] = {
+            "do": "task",
+            "directory": str(app.directory),
+            "reference": app.reference,
+            "received": str(received),
+            "answered": str(answered),
+            "packages": packages,
+            "folders": str(self._folders.resolve()) if self._folders else "",
+            "state": str(state.store.path) if state else "",
+            "progress": str(progress_file),
+            "limits": dataclasses.asdict(limits),
+            "threads": threads,
+            "cpus": None if threads == self._cores else threads,
+            "seeds": self._seeds.get(app.digest),
+            "keep_loaded": keep_loaded,
+            "may_keep_gpu": gpu_idle_s > 0,
+        }
         report_progress = _progress.throttled(lambda: on_progress(_progress.read(progress_file)))
 
         def tick(pid: int) -> None:

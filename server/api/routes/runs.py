@@ -186,13 +186,15 @@ def start_run(
     request: Request, response: Response, current: Operator, body: RunRequest, key: KeyHeader = None
 ) -> RunName:
     """Submit a run to the queue. The response header `Fedfleet-Note` names any ignored simulation tables."""
-    if (bool(body.file), body.config is not None, body.app is not None).count(True) != 1:
+    given_sources = [bool(body.file), body.config is not None, body.app is not None]
+    if given_sources.count(True) != 1:
         raise InputError("a run needs exactly one of file, config and app", hint="file is the text of a run file")
     if body.app is None and (body.dataset is not None or body.purpose is not None):
         raise InputError("dataset and purpose belong to an app", hint="in a run file, set run.dataset and run.purpose")
     if body.upload is not None and (body.app is not None or body.beside is not None):
         raise InputError("upload cannot be combined with app or beside")
-    runs, run_file = context_of(request).actions.runs, body.file or body.config or {}
+    runs = context_of(request).actions.runs
+    run_file = body.file or body.config or {}
     is_named = "project" in body.model_fields_set
     project = body.project if is_named else runs.default_project(run_file, current.visible)
     submission = body._submission(current, project, is_named=is_named)

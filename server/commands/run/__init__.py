@@ -94,7 +94,8 @@ def start(
         raise ConfigError(f"no such file: {file}", hint=hint)
     check_exists(file or app_directory)
     if file is not None and file.is_dir():
-        file, app_directory = None, file
+        app_directory = file
+        file = None
     if file is not None and options:
         raise ConfigError("-c changes the run config of a Flower app", hint=f"use --set, or change {file} instead")
     if federation not in (None, FEDERATION):
@@ -107,7 +108,8 @@ def start(
     from server.commands.run import run_client
 
     # Validate before connecting.
-    config, printed = None, []
+    config = None
+    printed = []
     if file:
         loaded = RunConfig.from_file(file, overrides=_tables.settings(overrides or []))
         config = journals._prepare(loaded, file, for_centre=True, is_local=centre.is_local_federation)
@@ -118,7 +120,8 @@ def start(
     parse_overrides(options)
     with centre.client() as client:
         fields = {"project": project, "priority": priority, "tags": tags, "note": note}
-        fields |= {"dataset": dataset, "purpose": purpose} if app_directory else {}
+        if app_directory:  # a run file's configuration already has both
+            fields |= {"dataset": dataset, "purpose": purpose}
         submission = run_client._submission(sites=sites or [], at=at, idempotency_key=idempotency_key, **fields)
         if app_directory is not None:
             name = run_client.start_app(client, app_directory, options, submission=submission)

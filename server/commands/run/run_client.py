@@ -63,7 +63,8 @@ def _submission(
 ) -> AppFields:
     """Convert the options of ``fl run start`` to the fields of a request; those in ``more`` only if they are set."""
     fields = cast("AppFields", given(**more))
-    fields["sites"], fields["start_s"] = parse_labels(sites), parse_start_time(at) if at else 0.0
+    fields["sites"] = parse_labels(sites)
+    fields["start_s"] = parse_start_time(at) if at else 0.0
     if idempotency_key is not None:  # send an empty key, such as that of an unset shell variable, so that it is refused
         fields["idempotency_key"] = idempotency_key
     return fields
@@ -71,7 +72,8 @@ def _submission(
 
 def start(client: Client, file: Path, config: RunConfig, *, submission: AppFields) -> str:
     """Submit a run file and return the run's name."""
-    labels, code = submission.get("sites") or {}, task_code(client, config, file.resolve().parent)
+    labels = submission.get("sites") or {}
+    code = task_code(client, config, file.resolve().parent)
     first_round.announce(client, config, labels, start_s=submission.get("start_s", 0.0))
     tables = _weights.with_uploads(client, config.to_dict(), project=submission.get("project"))
     name = client.start_run(config=tables, **submission, **code)

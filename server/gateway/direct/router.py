@@ -185,15 +185,18 @@ class Router:
         states = run.take_changed_states()
         if not (run.unsent or run.nodes_changed or run.landed or run.lost or states):
             return None
-        frame, size_bytes, batch = link.GatewayFrame(nodes_changed=run.nodes_changed, landed=run.landed), 0, []
+        frame = link.GatewayFrame(nodes_changed=run.nodes_changed, landed=run.landed)
         frame.states.update(states)
         run.nodes_changed = False
         run.landed.clear()
         frame.undeliverable.extend(run.lost)
         run.lost.clear()
+        batch = []
+        batch_bytes = 0
         for message in run.unsent.values():
             batch.append(message)
-            if (size_bytes := size_bytes + message.outcome_bytes) > BATCH_BYTES:
+            batch_bytes += message.outcome_bytes
+            if batch_bytes > BATCH_BYTES:
                 break
         for message in batch:
             del run.unsent[message.message_id]
@@ -311,7 +314,8 @@ class Router:
         Raises:
             RefusedError: If a reply is so malformed that it cannot be settled.
         """
-        mailbox, run_id = node.mailbox, 0
+        mailbox = node.mailbox
+        run_id = 0
         if frame.HasField("inline_bytes"):
             mailbox.inline_bytes = min(frame.inline_bytes, INLINE_FILE_BYTES)
         if frame.HasField("reply"):
@@ -324,7 +328,7 @@ class Router:
                 self._check_message(mailbox, message)
             if message is None:
                 self._settle_unexpected(node, head)
-            elif head.reply_to in mailbox.queue:
+            elif head.reply_to in mailbox.queue:  # the check above may have ended the message
                 self._accept(node, message, head, frame.reply)
         self._counters.add(node.site, run_id, up=frame.ByteSize())
 
@@ -418,8 +422,10 @@ class Router:
         run = self._runs[message.run_id]
         self._dequeue(message)
         run.message_bytes -= message.size_bytes - OVERHEAD_BYTES
-        message.envelope, message.size_bytes = link.Envelope(), OVERHEAD_BYTES
-        message.outcome, message.outcome_bytes = outcome, outcome.ByteSize()
+        message.envelope = link.Envelope()
+        message.size_bytes = OVERHEAD_BYTES
+        message.outcome = outcome
+        message.outcome_bytes = outcome.ByteSize()
         run.outcome_bytes += message.outcome_bytes
         if message.message_id not in run.unconfirmed:
             run.unsent[message.message_id] = message
@@ -447,8 +453,10 @@ class Router:
             mailbox.wake()
 
     def _remove(self, message: DirectMessage, outcome: link.Settlement.Outcome.ValueType) -> None:
-        run, mailbox = self._runs[message.run_id], self._nodes.mailbox(message.head.dst_node_id)
-        if mailbox.answered.pop(message.message_id, None) and outcome == RECEIVED:
+        run = self._runs[message.run_id]
+        mailbox = self._nodes.mailbox(message.head.dst_node_id)
+        answered = mailbox.answered.pop(message.message_id, None)
+        if answered and outcome == RECEIVED:
             self._settle(mailbox, message.message_id, RECEIVED)
         else:
             self._withdraw(message)
