@@ -161,43 +161,54 @@ class Waiter(abc.ABC):
         """
         offline_timeout = self.offline_timeout()
         owner_timeout = self.training_window_timeout()
-        logged = ""
+        last_logged = ""
         while True:
             self.refresh_windows()
-            if self.await_approvals(among, discover=among is None):
+            waited_for_approvals = self.await_approvals(among, discover=among is None)
+            if waited_for_approvals:
                 offline_timeout = self.window(self._timeouts.offline_s)
             now_s = self.journal.clock.unix_time()
             survey = self._survey(ahead_s, returning, without, among)
-            window_left_s = (offline_timeout if self._timeouts.is_shared else owner_timeout).left_s
-            # By default, a window with a known start is awaited even after approvals have used up the 8 days.
-            has_window_limit = self._timeouts.is_shared or self.config.owner_wait_s is not None
-            requirement = Requirement(
-                needed=needed or cohort.min_sites_online(self.config, len(survey.ready), minimum=self.minimum),
-                approval_left_s=0.0 if self._is_starting else owner_timeout.left_s,  # see await_approvals
-                window_left_s=window_left_s if has_window_limit else math.inf,
-                offline_left_s=offline_timeout.left_s,
-                rejoin_left_s=self.config.rejoin_s - offline_timeout.passed_s,
-            )
+            window_timeout = offline_timeout if self._timeouts.is_shared else owner_timeout
+            window_left_s = window_timeout.left_s
+            requirement = self._requirement(survey, needed, offline_timeout, owner_timeout, window_left_s)
             decision = decide(survey.availability, requirement, now_s)
-            is_held = isinstance(decision, Wait) and decision.obstacle is Obstacle.APPROVAL
-            self.approvals.hold(survey.pending if is_held else (), requirement.approval_left_s)
+
+            needs_approval = isinstance(decision, Wait) and decision.obstacle is Obstacle.APPROVAL
+            held_for = survey.pending if needs_approval else ()  # without sites, an earlier hold ends
+            self.approvals.hold(held_for, requirement.approval_left_s)
             if isinstance(decision, Proceed):
                 return survey.ready
             if isinstance(decision, Fail):
                 raise self._too_few(purpose, decision, survey, requirement.needed, offline_timeout.passed_s)
+
             awaited = _describe(decision, survey, requirement.needed)
-            if awaited != logged and not is_held:  # a hold logs itself
+            if awaited != last_logged and not needs_approval:  # a hold logs itself
                 log.info("%s: waiting for %s", purpose, awaited)
-                logged = awaited
+                last_logged = awaited
             if decision.obstacle in (Obstacle.APPROVAL, Obstacle.TRAINING_WINDOW):
                 if not self._timeouts.is_shared:  # a wait for the owners does not count
                     offline_timeout = self.window(self._timeouts.offline_s)
-                left_s = requirement.approval_left_s if is_held else window_left_s
+                left_s = requirement.approval_left_s if needs_approval else window_left_s
                 self._pause_for_owners(decision, survey, requirement.needed, left_s, needs_overlap=not ahead_s)
                 continue
             if decision.obstacle is Obstacle.SITES:
                 self.suspend_for_offline_sites(offline_timeout, survey.num_online)
             self._sleep(self.journal.clock.poll_s)
+
+    def _requirement(
+        self, survey: _Survey, needed: int | None, offline_timeout: Window, owner_timeout: Window, window_left_s: float
+    ) -> Requirement:
+        """Return how many sites ``await_sites`` needs, and how much longer it may wait for each obstacle."""
+        # By default, a window with a known start is awaited even after approvals have used up the 8 days.
+        has_window_limit = self._timeouts.is_shared or self.config.owner_wait_s is not None
+        return Requirement(
+            needed=needed or cohort.min_sites_online(self.config, len(survey.ready), minimum=self.minimum),
+            approval_left_s=0.0 if self._is_starting else owner_timeout.left_s,  # see await_approvals
+            window_left_s=window_left_s if has_window_limit else math.inf,
+            offline_left_s=offline_timeout.left_s,
+            rejoin_left_s=self.config.rejoin_s - offline_timeout.passed_s,
+        )
 
     def _survey(
         self, ahead_s: float, returning: Collection[str], without: Exclusions, among: Collection[str] | None
@@ -441,7 +452,8 @@ class Waiter(abc.ABC):
         Args:
             ahead_s: Omit sites whose window opens within this many seconds.
         """
-        waits, now_s = self.journal.state.waits, self.journal.clock.unix_time() + ahead_s
+        waits = self.journal.state.waits
+        now_s = self.journal.clock.unix_time() + ahead_s
         opens_s = {site: math.inf if is_pending(wait.reason) else wait.until_s for site, wait in waits.items()}
         return {site: until_s for site, until_s in opens_s.items() if until_s > now_s}
 

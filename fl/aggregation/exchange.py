@@ -113,11 +113,14 @@ class Exchange(Waiter):
 
     def _check_data(self, reply: Reply) -> None:
         """Record a reply's warnings and fingerprint, if they are new."""
-        state, site, warnings = self.journal.state, reply.site, list(reply.warnings)
+        state = self.journal.state
+        site = reply.site
+        warnings = list(reply.warnings)
         fingerprint = reply.fingerprint if HASH_SPLIT in reply.capabilities else OLDER_RELEASE
         if reply.failure or not (computes(reply.request) and operation_of(reply.request).uses_split):
             fingerprint = ""
-        earlier_fingerprints, known_warnings = state.fingerprints.get(site, []), state.data_warnings.get(site, [])
+        earlier_fingerprints = state.fingerprints.get(site, [])
+        known_warnings = state.data_warnings.get(site, [])
         if fingerprint:
             warnings.append(
                 data_checks.split_warning(site, fingerprint, self.split, self._lineage, earlier_fingerprints)
@@ -137,11 +140,10 @@ class Exchange(Waiter):
             or len(earlier_fingerprints) >= MAX_WARNINGS
         ):
             fingerprint = ""
-        new = tuple(dict.fromkeys(warning for warning in warnings if warning and warning not in known_warnings))[
-            : MAX_WARNINGS - len(known_warnings)
-        ]
-        if new or fingerprint:
-            self.journal.append(events.DataChecked(site=site, warnings=new, fingerprint=fingerprint))
+        unrecorded = dict.fromkeys(warning for warning in warnings if warning and warning not in known_warnings)
+        new_warnings = tuple(unrecorded)[: MAX_WARNINGS - len(known_warnings)]
+        if new_warnings or fingerprint:
+            self.journal.append(events.DataChecked(site=site, warnings=new_warnings, fingerprint=fingerprint))
 
     def amend(self, agreed: Mapping[str, Any]) -> None:
         """Override keys of ``[task]`` at the sites; see ``Amendable``.
@@ -225,36 +227,50 @@ class Exchange(Waiter):
             needs_all: Stop waiting once a site that has not replied has been offline for ``round.rejoin_s``.
             on_poll: Called with the sites that have not replied, before each wait for replies.
         """
-        waiting, clock = set(asked), self.journal.clock
-        checked_s = online_s = clock.monotonic()
+        waiting = set(asked)
+        clock = self.journal.clock
+        checked_at = all_online_at = clock.monotonic()
         while True:
-            if needs_all and (now_s := clock.monotonic()) >= checked_s + MIN_RETRY_S:
-                checked_s, online_s = now_s, now_s if waiting <= set(self.online()) else online_s
-                if now_s - online_s > self.config.rejoin_s:
+            if needs_all and (now := clock.monotonic()) >= checked_at + MIN_RETRY_S:
+                checked_at = now
+                if waiting <= set(self.online()):
+                    all_online_at = now
+                if now - all_online_at > self.config.rejoin_s:
                     return
             window._observe(waiting)
             read_until_s = until_s()
-            left_s = (window.left_s if waiting else 0.0) if read_until_s is None else read_until_s - clock.unix_time()
+            if read_until_s is not None:
+                left_s = read_until_s - clock.unix_time()
+            elif waiting:
+                left_s = window.left_s
+            else:
+                return
             if left_s <= 0:
                 if waiting:
                     self._check_own_disk()
                 return
             on_poll(waiting)
-            for reply in map(self._unless_outdated, map(self.screen, self.sites.replies(min(clock.poll_s, left_s)))):
+            for reply in self.sites.replies(min(clock.poll_s, left_s)):
+                reply = self._unless_outdated(self.screen(reply))
                 if reply.request is not request and reply.request != request:
-                    if self._handle_other(reply) and request.phase == "train":
+                    counts_for_round = self._handle_other(reply)
+                    if counts_for_round and request.phase == "train":
                         waiting.discard(reply.site)
                 elif reply.site in waiting:
                     waiting.discard(reply.site)
                     window._on_reply(reply)
-                    if not reply.failure:
-                        self.approvals.decided(reply.site)
-                    else:
-                        self._check_own_disk()
-                    if reply.warnings or reply.fingerprint or HASH_SPLIT not in reply.capabilities:
-                        self._check_data(reply)
+                    self._note_reply(reply)
                     yield self._classify(reply), window.passed_s
             self.journal.flush()  # one sync for the replies that arrived together
+
+    def _note_reply(self, reply: Reply) -> None:
+        """Record an awaited reply's approval and data checks. After a failure, first check the centre's own disk."""
+        if reply.failure:
+            self._check_own_disk()
+        else:
+            self.approvals.decided(reply.site)
+        if reply.warnings or reply.fingerprint or HASH_SPLIT not in reply.capabilities:
+            self._check_data(reply)
 
     def process_reply(self, reply: Reply, waited_s: float, use: Callable[[Reply], T]) -> T | None:
         """Return ``use(reply)``. If the reply is a failure or unusable, journal the reason and return ``None``."""

@@ -101,23 +101,29 @@ class SecureCollector:
     ) -> None:
         assert config.secagg
         credentials = _require_masking(exchange, strategy, config, credentials)
-        self.exchange, self.strategy, self.config, self.section = exchange, strategy, config, config.secagg
-        self.masking, self.journal = SecureAggregator(credentials), exchange.journal
+        self.exchange = exchange
+        self.strategy = strategy
+        self.config = config
+        self.section = config.secagg
+        self.masking = SecureAggregator(credentials)
+        self.journal = exchange.journal
         self.terms = private.terms_of(config)
         self._broadcast = Broadcast(self.journal, strategy, config.secagg)
-        self._negotiation, self._ranges = Negotiation(exchange, config.secagg), _ranges.Ranges()
+        self._negotiation = Negotiation(exchange, config.secagg)
+        self._ranges = _ranges.Ranges()
         self._withheld: set[str] = set()
 
     def left_out(self, number: int, sites: Sequence[str]) -> Mapping[str, str]:
         """Return the sites that refused an attempt at this round, or are missing from the newest roster."""
-        known, refused = self.masking.roster(), self.journal.state.round(number).refused
+        known = self.masking.roster()
+        refused = self.journal.state.round(number).refused
         reasons = {site: refused[site].reason for site in sites if site in refused}
         return reasons | {site: NOT_IN_ROSTER for site in sites if site not in known}
 
     def __call__(self, opened: events.RoundOpened, *, resumed: bool) -> Collected:
         """See ``Collector``."""
         entry = self.journal.state.round(opened.round)
-        if entry.sum:
+        if entry.sum:  # the run was interrupted after the sum was stored
             self._record_evaluation(entry.sum)
             return Collected("every site had answered", entry.sum.survivors)
         if not resumed:
@@ -140,8 +146,9 @@ class SecureCollector:
                     store.restore(session)
             result = self.masking.attempt(session, transport, opened.cohort, attempt)
         except SecAggError as err:
-            for site in err.missing if isinstance(err, RestartError) else ():
-                self._exclude(opened, site, "no_shares", NO_SHARES)
+            if isinstance(err, RestartError):
+                for site in err.missing:
+                    self._exclude(opened, site, "no_shares", NO_SHARES)
             log.warning("round %d: %s", opened.round, err.message)
             return Collected(err.message, (), answered=len(attempt._latency_s), stage=attempt.stage)
         self._store_sum(opened, session, result, self.journal.clock.monotonic() - started)
@@ -153,7 +160,8 @@ class SecureCollector:
         previous = self.journal.state.rounds.get(opened.round - 1)
         with self._broadcast.open() as model:
             layout = model.layout
-        return self._negotiation.ranges(opened, layout, previous.sum.next_clips if previous and previous.sum else {})
+        next_clips = previous.sum.next_clips if previous and previous.sum else {}
+        return self._negotiation.ranges(opened, layout, next_clips)
 
     def _record_failure(self, reply: Reply, failure: Failure, waited_s: float) -> None:
         """Journal a site's failure. One that refuses only the negotiated ranges takes part in the next attempt."""
@@ -225,23 +233,25 @@ class SecureCollector:
         directory = self.journal.round_directory(opened.round)
         with self._broadcast.open() as model:
             layout = model.layout
-        tables, next_clips = None, {}
+        tables = None
+        next_clips = {}
         if self.terms:
-            side, rate = result.side, self.config.training.learning_rate_in(opened.round, self.config.run.rounds)
+            side = result.side
+            rate = self.config.training.learning_rate_in(opened.round, self.config.run.rounds)
             mean_P, metrics = private_sum.read(self.terms, layout, result.mean_P, side.num_examples, side.metrics, rate)
         else:
             mean_P = result.mean_P
             metrics, tables = self._pooled_metrics(result.side)
             self._warn(opened.round, session, result, layout)
             if self.section.clip_grows:
-                was_clipped, fixed = bool(result.side.clipped), self._broadcast.fixed_ranges
+                was_clipped = bool(result.side.clipped)
+                fixed = self._broadcast.fixed_ranges
                 next_clips = _ranges.grow(
                     self.section.clip, self._ranges, layout, mean_P, was_clipped=was_clipped, fixed=fixed
                 )
+        sum_path = spool.update_path(self.journal.directory, opened.round, spool.SUM)
         try:
-            _, digest = spool.spool(
-                spool.update_path(self.journal.directory, opened.round, spool.SUM), layout.split(mean_P), layout
-            )
+            _, digest = spool.spool(sum_path, layout.split(mean_P), layout)
         except spool.UnusableError as err:
             raise RunError(f"round {opened.round}: the sum cannot be used: {err.message}") from err
         self.masking.save_receipt(result, directory / "receipt.json", directory / ROSTER)
@@ -265,9 +275,11 @@ class SecureCollector:
 
     def _warn(self, number: int, session: AggregatorSession, result: RoundSum, layout: Layout) -> None:
         """Journal how the sum differs from an unmasked one. This precedes the sum, so that a crash loses no warning."""
-        section, state = self.section, self.journal.state
+        section = self.section
+        state = self.journal.state
         withheld = self._withheld.difference(self.config.evaluation.metrics or (), section.metrics)
-        keys, is_uniform = self._broadcast.range_keys, self._broadcast.is_uniform
+        keys = self._broadcast.range_keys
+        is_uniform = self._broadcast.is_uniform
         warnings = _clipping.of_sum(
             number, result, section, session.config, layout, self._ranges, keys, withheld, is_uniform=is_uniform
         )
@@ -280,9 +292,11 @@ class SecureCollector:
             counts = [*(entry.sum.clipped for entry in state.rounds.values() if entry.sum), result.side.clipped]
             # A release before 0.3.0 may have begun the run, and clipped without a warning.
             is_reported = any(has_cause(warning, Cause.CLIPPED) for warning in (*state.warnings, *warnings))
-            if (rounds := sum(map(bool, counts))) > int(is_reported):
+            reported_rounds = 1 if is_reported else 0
+            clipped_rounds = sum(1 for count in counts if count)
+            if clipped_rounds > reported_rounds:
                 warnings.append(
-                    f"secure aggregation clipped updates in {rounds} of {counted(number, 'round')}: "
+                    f"secure aggregation clipped updates in {clipped_rounds} of {counted(number, 'round')}: "
                     f"{counted(sum(counts), 'value')} in all; raise {keys}"
                 )
         for warning in _clipping.unreported(warnings, state.warnings):
@@ -290,7 +304,8 @@ class SecureCollector:
 
     def _side_names(self, number: int) -> tuple[str, ...]:
         """Return the names of a round's side values: metrics, non-finite flags, and the sums behind pooled metrics."""
-        names, requested_metrics = self.section.metrics, self.config.evaluation.metrics
+        names = self.section.metrics
+        requested_metrics = self.config.evaluation.metrics
         if self._evaluates(number):
             names += tuple(EVALUATION + name for name in names)
         flagged = names if 2 * len(names) <= LEGACY_MAX_METRICS else ()  # within the limit of 0.1.0 sites
@@ -310,7 +325,8 @@ class SecureCollector:
         non_finite = {
             name.removeprefix(NOT_FINITE) for name, share in side.metrics.items() if share and NOT_FINITE in name
         }
-        requested_metrics, sums = self.config.evaluation.metrics or (), dict[str, float]()
+        requested_metrics = self.config.evaluation.metrics or ()
+        sums: dict[str, float] = {}
         metrics: dict[str, float] = {}
         for name, value in side.metrics.items():
             if name in self.section.metrics or name.removeprefix(EVALUATION) in self.section.metrics:
@@ -320,7 +336,8 @@ class SecureCollector:
         tables = None
         if sums:
             totals = pooled.unmasked(sums, side.num_examples)
-            pooled_metrics, tables = pooled.values(requested_metrics, totals), pooled.tables(requested_metrics, totals)
+            pooled_metrics = pooled.values(requested_metrics, totals)
+            tables = pooled.tables(requested_metrics, totals)
             metrics |= {EVALUATION + name: value for name, value in pooled_metrics.items()}
         return metrics | dict.fromkeys(sorted(non_finite), math.nan), tables or None
 
@@ -365,7 +382,10 @@ class _Attempt(SessionCallbacks):
         is_resumed: bool,
     ) -> None:
         self._is_resumed = is_resumed
-        self._collector, self._opened, self._session, self._store = collecting, opened, session, store
+        self._collector = collecting
+        self._opened = opened
+        self._session = session
+        self._store = store
         self._reply: tuple[Reply, float] | None = None
         """The reply that the session is processing, with its latency in seconds."""
         self._latency_s: dict[str, float] = {}
@@ -374,16 +394,22 @@ class _Attempt(SessionCallbacks):
         """The latency of each site's latest reply, without the time in its queue."""
         self.stage = ""
         """The stage whose requests were sent last."""
-        self._published_at, self._published_waiting = 0.0, 0
-        """When the stage began or was last saved, and for how many sites it then waited; 0 if it was not saved."""
+        self._published_at = 0.0
+        """When the stage began or was last saved."""
+        self._published_waiting = 0
+        """For how many sites the stage waited when it was last saved; 0 if it was not saved."""
 
     def replies(self, request: Request, asked: Collection[str]) -> Iterator[Reply]:
         """Yield a stage's successful replies, until all sites have replied or the deadline has passed."""
-        opened, exchange, is_mask_stage = self._opened, self._collector.exchange, request.stage == "mask"
+        opened = self._opened
+        exchange = self._collector.exchange
+        is_mask_stage = request.stage == "mask"
         log.info("round %d, %s: sending to %d sites", opened.round, request.stage, len(asked))
         window = self._window(request.stage)
         linger_s = exchange.config.linger_s
-        self.stage, self._published_at, self._published_waiting = request.stage, exchange.journal.clock.monotonic(), 0
+        self.stage = request.stage
+        self._published_at = exchange.journal.clock.monotonic()
+        self._published_waiting = 0
         for reply, waited_s in window.replies(request, asked, on_poll=self._publish):
             if reply.failure:
                 self._collector._record_failure(reply, self._with_cause(reply.failure), waited_s)
@@ -391,16 +417,16 @@ class _Attempt(SessionCallbacks):
                 self._collector._withheld.update(_flags.metric_names(reply.report.get(_flags.WITHHELD)))
                 self._reply = reply, waited_s
                 self._own_s[reply.site] = round(waited_s - window.queued_s(reply.site), 3)
-                yield reply
-            if (
-                is_mask_stage
-                and linger_s is not None
-                and len(self._latency_s) >= max(self._session.needed, opened.quorum)
-            ):
+                yield reply  # the session checks it, and ``on_reply`` runs before this loop continues
+            if is_mask_stage and linger_s is not None and self._has_quorum():
                 window.end_after(linger_s)
         self._reply = None  # its vector is as large as the model
         if self._published_waiting:
             _live.save_stage(exchange.journal.directory, None)
+
+    def _has_quorum(self) -> bool:
+        """Return whether this stage has accepted enough replies for both the protocol and the round."""
+        return len(self._latency_s) >= max(self._session.needed, self._opened.quorum)
 
     def _with_cause(self, failure: Failure) -> Failure:
         """A site keeps a session for one Flower run, and cannot distinguish a resumed run from its own restart."""
@@ -434,7 +460,8 @@ class _Attempt(SessionCallbacks):
                 waiting=sorted(waiting),
             )
             _live.save_stage(journal.directory, stage)
-            self._published_at, self._published_waiting = now, len(waiting)
+            self._published_at = now
+            self._published_waiting = len(waiting)
 
     def on_reply(self, site: str, fault: Fault | None) -> None:
         """Journal a rejected reply, and store an accepted one before the next is read."""
@@ -453,7 +480,8 @@ class _Attempt(SessionCallbacks):
         Raises:
             TooFewSurvivorsError: If fewer sites are left than the round's quorum.
         """
-        session, opened = self._session, self._opened
+        session = self._session
+        opened = self._opened
         # Checked before any share is revealed, because afterwards the same updates cannot be summed again.
         if session.stage in ("share", "mask", "agree") and len(session.asked) < opened.quorum:
             sites_are = counted(len(session.asked), "site is", "sites are")

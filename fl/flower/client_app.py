@@ -52,8 +52,11 @@ def handle(message: Message, context: Context) -> Message:
     elif reply.request.stage == "mask":
         context.state.pop(_FAILED, None)
     store_release(context, message.metadata.message_id, reply.release or Release(request="invalid request"))
-    digest, kind = files.write_attachment(reply) if records.accepts_files(message.content) else ("", "")
-    answer = Message(records.encode_reply(reply, kind, brief=records.wants_brief(message.content)), reply_to=message)
+    digest = kind = ""
+    if records.accepts_files(message.content):
+        digest, kind = files.write_attachment(reply)
+    content = records.encode_reply(reply, kind, brief=records.wants_brief(message.content))
+    answer = Message(content, reply_to=message)
     answer.metadata.group_id = with_file(message.metadata.group_id, digest)
     return answer
 
@@ -106,6 +109,7 @@ def _answer(message: Message, context: Context) -> Reply:
 def _load_task(job: records.Job, site: Site, context: Context) -> tuple[Task, KeptRun | None]:
     """Return a job's task, and what the process keeps for it."""
     name = job.task["name"]
+    is_custom = ":" in name
 
     def create() -> Task:
         task = registry.create(name, options(job.task))
@@ -114,14 +118,18 @@ def _load_task(job: records.Job, site: Site, context: Context) -> tuple[Task, Ke
 
     if _sent_base.digest_of(job.task):
         if not needs_base(job.request):  # a custom task's constructor may read the base
-            return UnloadedTask() if ":" in name else create(), None
+            task = UnloadedTask() if is_custom else create()
+            return task, None
         folder = files._attached_base()
         if folder is None:  # an older runner, or a plain SuperNode
             raise ConfigError(with_cause(_sent_base.OUTDATED, Cause.OLD_SITE))
         job = dataclasses.replace(job, task=_sent_base.with_folder(job.task, folder))
     if not computes(job.request):
-        is_checked = ":" not in name or (job.request.stage == "advertise" and _FAILED in context.state)
-        return create() if is_checked else UnloadedTask(), None
+        is_checked = not is_custom or (job.request.stage == "advertise" and _FAILED in context.state)
+        task = create() if is_checked else UnloadedTask()
+        return task, None
     key = context.run_id, repr(job.task), job.training.get("device"), site, site.num_rounds
     kept = for_request(key, create)
-    return kept.task, None if isinstance(kept.task, Analysis) else kept  # an analysis has its ``RowCache``
+    if isinstance(kept.task, Analysis):  # an analysis has its ``RowCache``
+        return kept.task, None
+    return kept.task, kept

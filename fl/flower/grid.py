@@ -184,7 +184,8 @@ class GridSites:
             RunError: If the centre could not accept their updates. Nothing is sent in that case.
         """
         self._sent = _SentRequest(request, model.path if model else None, payloads or {})
-        prefetch, self._prefetch = self._prefetch, None
+        prefetch = self._prefetch
+        self._prefetch = None
         if _is_awaited(request):
             self._supersede(set(sites))
         self.online()
@@ -208,7 +209,8 @@ class GridSites:
             timeout_s = 0.0
             yield Reply(site=site, request=request, failure=failure)
         for received in self.grid.receive(self._outstanding, timeout_s):
-            message, file = self._outstanding[received.reply_to], received.attachment
+            message = self._outstanding[received.reply_to]
+            file = received.attachment
             try:
                 try:
                     reply = _read(received, file, message.site, message.request)
@@ -270,7 +272,8 @@ class GridSites:
 
     def _messages(self, sites: Sequence[str], sent: _SentRequest, model: ArrayFile | None) -> list[Message]:
         """Build each site's message. Sites with the same content share its records, which are then hashed once."""
-        request, deadline = sent.request, self._deadline_of(sent.request)
+        request = sent.request
+        deadline = self._deadline_of(sent.request)
         file_capable_nodes = set(self.grid.file_capable_nodes([self._nodes[site] for site in sites]))
         group = file_group = str(request.round)
         if self._base and file_capable_nodes:
@@ -278,17 +281,7 @@ class GridSites:
             self._blob_store._offer_base(self.grid.directory, self._base.path, self._base.description.digest)
             file_group = with_base(file_group, self._base.description.digest)
         if model is not None and file_capable_nodes:
-            assert self.grid.directory is not None
-            digest = self._publish(model)
-            down_bytes, up_bytes = self._sizes(request, model, sites[0])
-            if deadline and deadline.is_final:
-                file_group = deadlines.with_deadline(file_group, deadline.seconds)
-                file_group += " flexible" if deadline.longest_s else ""
-            file_group = with_file(with_sizes(file_group, down_bytes, up_bytes), digest)
-            if up_bytes:
-                capacity.check_reply_size(request.round, up_bytes, self.grid.max_file_bytes)
-                space = self.grid.directory.parent, self._blob_store.spare_bytes()
-                self._await_space(partial(capacity.check_disk, request.round, model, len(sites), *space))
+            file_group = self._attach_model(file_group, request, model, sites, deadline)
         packed = None
         if model is not None and len(file_capable_nodes) < len(sites):
             # Release the mapped pages after each pack, so that only one copy is in memory.
@@ -298,7 +291,8 @@ class GridSites:
         messages = []
         for site in sites:
             uses_files = self._nodes[site] in file_capable_nodes
-            site_request, payload = as_sent(request, site), sent.payloads.get(site, b"")
+            site_request = as_sent(request, site)
+            payload = sent.payloads.get(site, b"")
             rounding = self._rounding(site, request) if uses_files else None
             state = self._state_of(site, request) if self._state_of else None
             key = ("" if site_request is request else site, payload, uses_files, rounding, state)
@@ -321,6 +315,26 @@ class GridSites:
                 Message(contents[key], self._nodes[site], MESSAGE_TYPE[request.phase], ttl=ttl, group_id=group_id)
             )
         return messages
+
+    def _attach_model(
+        self, group_id: str, request: Request, model: ArrayFile, sites: Sequence[str], deadline: Deadline | None
+    ) -> str:
+        """Publish the model, check that the centre can store the updates, and return a group ID that names the file."""
+        assert self.grid.directory is not None
+        digest = self._publish(model)
+        down_bytes, up_bytes = self._sizes(request, model, sites[0])
+        if deadline and deadline.is_final:
+            group_id = deadlines.with_deadline(group_id, deadline.seconds)
+            if deadline.longest_s:
+                group_id += " flexible"
+        group_id = with_sizes(group_id, down_bytes, up_bytes)
+        group_id = with_file(group_id, digest)
+        if up_bytes:
+            capacity.check_reply_size(request.round, up_bytes, self.grid.max_file_bytes)
+            directory = self.grid.directory.parent
+            spare_bytes = self._blob_store.spare_bytes()
+            self._await_space(partial(capacity.check_disk, request.round, model, len(sites), directory, spare_bytes))
+        return group_id
 
     def _publish(self, model: ArrayFile) -> str:
         assert self.grid.directory is not None

@@ -94,11 +94,13 @@ def main(grid: Grid, context: Context) -> None:
             base=base,
         )
         journal.recycle = sites.recycle
-        engine = ENGINES.get(config.kind, Engine)(
+        engine_type = ENGINES.get(config.kind, Engine)
+        strategy = create_aggregator(config.strategy, plugin_directory if plugin_directory.is_dir() else None)
+        engine = engine_type(
             journal,
             config,
             sites,
-            create_aggregator(config.strategy, plugin_directory if plugin_directory.is_dir() else None),
+            strategy,
             evaluate_centre=_centre_evaluation(config, directory, base_folder),
             credentials=_credentials(config, str(run_config.get("secagg", ""))),
         )

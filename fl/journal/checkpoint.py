@@ -103,7 +103,8 @@ def commit(
         RunError: If the next model or state is not finite.
     """
     started = time.perf_counter()
-    directory, received = journal.round_directory(number), spool.survivors(journal, number)
+    directory = journal.round_directory(number)
+    received = spool.survivors(journal, number)
     with contextlib.ExitStack() as stack:
         model = stack.enter_context(open_model(journal))
         state = {name: stack.enter_context(file) for name, file in open_state(journal).items()}
@@ -111,7 +112,8 @@ def commit(
         writers: dict[str, ArrayWriter] = {}
         if (own := strategy_of(strategy)) and (variables := own.site_variables()):
             state.pop(VARIABLES, None)
-            path, layout = directory / file_name(VARIABLES), layout_of(variables, model.layout)
+            path = directory / file_name(VARIABLES)
+            layout = layout_of(variables, model.layout)
             writers[VARIABLES] = stack.enter_context(ArrayWriter(path, layout, durable=journal.durable))
             writers[VARIABLES].write(_next_variables(journal, number, own, model.layout, updates))
             updates = [dataclasses.replace(each, vector_P=each.vector_P[: model.layout.size]) for each in updates]
@@ -142,15 +144,16 @@ def commit(
             for mapped in (model, *state.values()):
                 mapped.release()  # so that the old model is not resident together with the new one
         digests = {name: writer.finish() for name, writer in writers.items()}
+    if metrics is None:
+        metrics = weighted_mean((update.num_examples, update.metrics) for update in received)
+    model_digest = digests.pop(MODEL)
     journal.append(
         events.RoundCommitted(
             round=number,
-            model_digest=digests.pop(MODEL),
+            model_digest=model_digest,
             state_digests=digests,
             num_examples=sum(update.num_examples for update in received),
-            metrics=weighted_mean((update.num_examples, update.metrics) for update in received)
-            if metrics is None
-            else dict(metrics),
+            metrics=dict(metrics),
             fold_s=round(time.perf_counter() - started, 3),
         )
     )

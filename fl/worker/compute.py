@@ -187,10 +187,14 @@ def _train(job: Job, operation: Train) -> Result:
         _opt_in.check_equal_time(_opt_in.methods_of(job.task))
     job, variables, hooks = receive_variables(job, operation, training)
     is_evaluated = operation.evaluate and job.is_masked
-    effort = min(MAX_EFFORT, max(MIN_EFFORT, float(operation.effort.get(job.site.id, 1.0))))
+    requested_effort = float(operation.effort.get(job.site.id, 1.0))
+    effort = min(MAX_EFFORT, max(MIN_EFFORT, requested_effort))
     seed = seeding.derive(job.request.seed, job.site.id)
+    evaluated = None
+    withheld = ""
     with _data_parallel(job, training) as rank:  # before the evaluation, which would initialise CUDA
-        evaluated, withheld = _allowed_evaluation(job) if is_evaluated and not rank else (None, "")
+        if is_evaluated and rank == 0:
+            evaluated, withheld = _allowed_evaluation(job)
         trained = train(job.task, job.model, job.site, training, seed=seed, effort=effort, hooks=hooks)
     rows = trained.num_drawn or minimums.examples_per_epoch(training, trained.num_examples, effort)
     minimums.check(job, "training", trained.num_examples, rows)
@@ -198,7 +202,7 @@ def _train(job: Job, operation: Train) -> Result:
     metrics = dict(trained.metrics)
     if evaluated:
         metrics |= {EVALUATION + name: value for name, value in evaluated.metrics.items()}
-    if job.is_masked:
+    if job.is_masked:  # a sum of integers cannot carry NaN, so each metric gets a flag
         metrics |= {NOT_FINITE + name: float(not math.isfinite(value)) for name, value in metrics.items()}
     if evaluated and (names := job.training.metrics):
         sums = pooled.masked(names, operation.classes, evaluated.sums, weight)

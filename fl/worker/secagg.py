@@ -127,7 +127,7 @@ def answer_securely(
         memory.clear()
         return Reply(site=site, request=request)
     request_digest = hashlib.sha256(payload).digest()
-    if memory.get("asked") == request_digest:
+    if memory.get("asked") == request_digest:  # a repeated request gets the same reply
         return Reply(site=site, request=request, payload=memory["answer"])
     if request.stage != "advertise" and "session" not in memory:
         failure = Failure(code="session_lost", reason="the site has restarted since the round began")
@@ -153,16 +153,17 @@ def answer_securely(
             noise_key=noise_key,
         )
     reply, session = answer(files, payload, sealed=sealed, state_key=_sealing_key(files), model=model)
-    if not reply.refused and reply.receipt is None:
+    if not reply.refused and reply.receipt is None:  # a refusal or a receipt ends the session
         memory["session"] = session
     if not reply.refused and reply.vector is None:
-        memory["asked"], memory["answer"] = request_digest, reply.payload
+        memory["asked"] = request_digest
+        memory["answer"] = reply.payload
     if reply.receipt:
         _store_receipt(directory / "receipts", request, reply.receipt)
     refusal = Release(request="", refusal=reply.refused.message) if reply.refused else None
     withheld = sorted({name.removeprefix(EVALUATION) for name in reply.withheld if not name.startswith(NOT_FINITE)})
-    is_named = withheld and terms is None and asks_for_update(request)
-    report = {_flags.WITHHELD: _flags.metric_names(withheld)} if is_named else {}
+    reports_withheld = withheld and terms is None and asks_for_update(request)
+    report = {_flags.WITHHELD: _flags.metric_names(withheld)} if reports_withheld else {}
     return Reply(site=site, request=request, payload=reply.payload, vector=reply.vector, release=refusal, report=report)
 
 

@@ -103,14 +103,16 @@ class Worker:
         """
         # A simulated site's part of the common data cannot change on its own.
         has_own_data = self.site.data_dir is not None or self.fingerprint_key is not None
-        recorder, job = fingerprints.record() if has_own_data else contextlib.nullcontext(), None
+        recorder = fingerprints.record() if has_own_data else contextlib.nullcontext()
+        job = None
         with data_warnings.collect() as warnings, recorder as recording:
             try:
                 job = self._decode(request, arrays, state)
                 rule = request_checks.authorise(job)
-                reply = (
-                    self._mask(job, rule, payload) if job.is_masked else _unmasked_reply(job, self._release(job, rule))
-                )
+                if job.is_masked:
+                    reply = self._mask(job, rule, payload)
+                else:
+                    reply = _unmasked_reply(job, self._release(job, rule))
             except Exception as err:  # a user's task may raise anything
                 reply = Reply(site=self.site.id, request=request, failure=self._failure(request, err, job))
         if job and (warnings or recording):
@@ -128,11 +130,13 @@ class Worker:
         return releases.attach(reply, job.release if job else releases.of_request(request))
 
     def _decode(self, request: Request, arrays: Arrays | None, state: StateRef | None) -> Job:
-        directory, asked = self.secure.directory if self.secure else self.home, privacy_terms(request)
+        directory = self.secure.directory if self.secure else self.home
+        privacy = privacy_terms(request)
+        is_private = privacy is not None
         owner_policy = self.policy or OwnerPolicy.read(directory)
-        protects = None if asked is None else asked["terms"].get("protects", "record")
+        protects = None if privacy is None else privacy["terms"].get("protects", "record")
         site = owner_policy.restrict(self.site, protects, is_masked=request.phase == "secagg")
-        site = dataclasses.replace(site, round=request.round, state=site_state.unavailable(asked is not None))
+        site = dataclasses.replace(site, round=request.round, state=site_state.unavailable(is_private))
         worker = dataclasses.replace(self, site=site, policy=owner_policy)
         operation = operation_of(request)
         job = Job(
@@ -143,7 +147,7 @@ class Worker:
             training=self.training,
             site=site,
             secure=self.secure,
-            private=None if asked is None else worker._private(request, operation),
+            private=worker._private(request, operation) if is_private else None,
             directory=directory,
             policy=owner_policy,
             run=self.run,
@@ -179,7 +183,8 @@ class Worker:
         if versions:
             versions.save(job.site.state, (job.request.round, job.request.attempt) if rule.is_update else None)
         _count_query(job, rule, exact)
-        return _charge(job, releases.of_result(job, rule, exact), result)
+        release = releases.of_result(job, rule, exact)
+        return _charge(job, release, result)
 
     def _post_process(self, job: Job, rule: Rule, result: Result) -> Result:
         """Add local noise, or encode an update. The protocol clips, quantises and adds noise to a masked result."""
@@ -209,7 +214,8 @@ class Worker:
         """Answer one stage of secure aggregation."""
         from fl.worker.secagg import answer_securely  # imports cryptography, which other runs do not need
 
-        def release(_: Arrays) -> LocalUpdate:
+        def compute_update(_: Arrays) -> LocalUpdate:
+            """Called in the stage ``mask``, once the protocol has accepted the server's message."""
             update = _as_update(self._release(job, rule))
             if rule.is_query and not job.private:
                 return dataclasses.replace(update, vector_P=update.vector_P.astype(np.float32))
@@ -217,13 +223,25 @@ class Worker:
             return rounder.apply_error_feedback(update) if rounder else update
 
         assert job.secure
-        request, arrays, subjects = job.request, job.arrays, tuple[str, ...]()
+        request = job.request
+        arrays = job.arrays
+        subjects: tuple[str, ...] = ()
         if rule.is_query and computes(request):  # the answer takes the place of an update
             arrays = job.query.layout.split(np.zeros(job.query.size, np.float32))
             subjects = () if job.private else job.query.subjects_at(job.site)
-        terms, key = (job.private.terms, job.private.noise_key(request)) if job.private else (None, None)
+        terms = job.private.terms if job.private else None
+        noise_key = job.private.noise_key(request) if job.private else None
         return answer_securely(
-            self.site.id, job.secure, request, payload, arrays, release, subjects, terms, key, policy=job.policy.secagg
+            self.site.id,
+            job.secure,
+            request,
+            payload,
+            arrays,
+            compute_update,
+            subjects,
+            terms,
+            noise_key,
+            policy=job.policy.secagg,
         )
 
     def _failure(self, request: Request, err: Exception, job: Job | None) -> Failure:

@@ -305,21 +305,25 @@ class Engine(BaseEngine):
         if not self.state.round(number).closed:
             self._collect_updates(number)
         strategy_options(self.strategy, self.journal, self.config, number)  # if the run resumed after the round closed
-        checkpoint.commit(self.journal, number, self.strategy, self.mode.close(number, self._record_evaluation))
+        metrics = self.mode.close(number, self._record_evaluation)
+        checkpoint.commit(self.journal, number, self.strategy, metrics)
         committed = self.state.round(number).committed
         assert committed
         log.info("round %d committed: %s", number, _format_metrics(committed.metrics))
 
     def _collect_updates(self, number: int) -> None:
         """Make attempts until one reaches its quorum. Those that lack a window, approval or space are not counted."""
-        entry, failed, max_wait = self.state.round(number), 0, None
+        entry = self.state.round(number)
+        failed_attempts = 0
+        owner_wait = None  # starts when the first attempt is abandoned
         space_wait = self.exchange.window(self.config.round.wait_s)
-        while failed < self.config.round.attempts:
+        while failed_attempts < self.config.round.attempts:
             resumed = entry.current
             opened = resumed or self._open_round(number)
             collected = self.collect(opened, resumed=resumed is not None)
-            reason, survivors = collected.because, collected.survivors
-            answered = len(survivors) or collected.answered
+            reason = collected.because
+            survivors = collected.survivors
+            answered = len(survivors) or collected.answered  # a failed secure sum has replies, but no survivors
             if len(survivors) >= opened.quorum:
                 missing = tuple(site for site in opened.cohort if site not in survivors)
                 self.journal.append(
@@ -341,25 +345,41 @@ class Engine(BaseEngine):
                     quorum=opened.quorum,
                 )
             )
-            overdue = {site for site, failure in entry.failed.items() if failure.code == _history.OVERDUE}
-            needs_overdue_sites = bool(overdue) and opened.online - len(overdue) < opened.quorum
-            if needs_overdue_sites or overdue.issuperset(opened.cohort) or self.exchange._is_retry_futile():
+            if self._would_fail_again(entry, opened):
                 break
             log.warning("round %d attempt %d abandoned: %s", number, opened.attempt, reason)
-            closed = self.exchange.closed()
-            max_survivors = len(survivors) + sum(site in closed for site in opened.cohort)
-            max_wait = max_wait or self.exchange.training_window_timeout()
-            is_waiting = max_survivors >= opened.quorum or self.exchange.approvals.pending(opened.cohort)
-            if not (is_waiting and max_wait.left_s):
-                shortfall = opened.quorum - max(answered, max_survivors)
-                failed += not self.exchange.await_space(entry.failed, space_wait, needed=shortfall)
-        stage = f" ({_live.STAGE_NAMES[collected.stage]})" if collected.stage else ""
-        reasons = "".join(f"; {site}: {failed.reason}" for site, failed in sorted(entry.failed.items())[:1])
-        reasons += self.exchange._explain_minimum(answered)
-        raise TooFewSitesError(
+
+            postponed = self.exchange.closed()
+            max_survivors = len(survivors) + sum(site in postponed for site in opened.cohort)
+            owner_wait = owner_wait or self.exchange.training_window_timeout()
+            depends_on_owners = max_survivors >= opened.quorum or self.exchange.approvals.pending(opened.cohort)
+            if depends_on_owners and owner_wait.left_s:
+                continue  # _open_round waits for the training windows and approvals
+            shortfall = opened.quorum - max(answered, max_survivors)
+            waited_for_space = self.exchange.await_space(entry.failed, space_wait, needed=shortfall)
+            if not waited_for_space:  # a full disk does not use up an attempt
+                failed_attempts += 1
+        raise self._quorum_error(entry, opened, answered, collected.stage)
+
+    def _would_fail_again(self, entry: RoundState, opened: events.RoundOpened) -> bool:
+        """Return whether another attempt needs overdue sites, or would only repeat a simulated task's exception."""
+        overdue = {site for site, failure in entry.failed.items() if failure.code == _history.OVERDUE}
+        needs_overdue_sites = bool(overdue) and opened.online - len(overdue) < opened.quorum
+        return needs_overdue_sites or overdue.issuperset(opened.cohort) or self.exchange._is_retry_futile()
+
+    def _quorum_error(
+        self, entry: RoundState, opened: events.RoundOpened, answered: int, stage: str
+    ) -> TooFewSitesError:
+        """Return the error of a round whose last attempt has missed its quorum."""
+        details = f" ({_live.STAGE_NAMES[stage]})" if stage else ""
+        if entry.failed:
+            first_site = min(entry.failed)
+            details += f"; {first_site}: {entry.failed[first_site].reason}"
+        details += self.exchange._explain_minimum(answered)
+        return TooFewSitesError(
             with_cause(
-                f"round {number}: {answered} of {opened.quorum} needed sites answered "
-                f"in {counted(len(entry.opened), 'attempt')}{stage}{reasons}",
+                f"round {opened.round}: {answered} of {opened.quorum} needed sites answered "
+                f"in {counted(len(entry.opened), 'attempt')}{details}",
                 Cause.UNAVAILABLE,
             ),
             hint=self._failure_hint(entry),
@@ -393,13 +413,11 @@ class Engine(BaseEngine):
             minimum=self.exchange.minimum,
         )
         is_equal_time = self.config.round.work == "equal_time"
-        skipped = self.state.spent + (self.state.round_offset if self.config.secagg else 0)
         assert self.state.model_digest
         opened = events.RoundOpened(
             round=number,
             attempt=attempt,
-            # A new seed, so that updates whose sum may have been revealed are not recomputed.
-            seed=seeding.derive(self.config.run.seed, "round", number, *([skipped] * bool(skipped))),
+            seed=self._round_seed(number),
             online=len(online),
             cohort=chosen.cohort,
             wanted=chosen.wanted,
@@ -412,6 +430,15 @@ class Engine(BaseEngine):
         self.journal.append(opened)
         self.mode.charge(opened)
         return opened
+
+    def _round_seed(self, number: int) -> int:
+        """Return the seed with which the sites train in a round."""
+        skipped_rounds = self.state.spent
+        if self.config.secagg:
+            skipped_rounds += self.state.round_offset
+        if skipped_rounds:  # a new seed, so that updates whose sum may have been revealed are not recomputed
+            return seeding.derive(self.config.run.seed, "round", number, skipped_rounds)
+        return seeding.derive(self.config.run.seed, "round", number)
 
     def _excluded_sites(self, number: int, sites: Sequence[str]) -> Mapping[str, str]:
         """Return the sites to exclude from a round, with the reasons."""
@@ -591,7 +618,8 @@ class Engine(BaseEngine):
         return max([deadline_s, *(own_s for stage in stages for own_s in stage.each_s.values())])
 
     def _prune(self, *, whole: bool = False) -> None:
-        keep, best = self.config.journal, self._best_to_keep()
+        keep = self.config.journal
+        best = self._best_to_keep()
         whole |= best != self._kept_best  # the previous best model may be anywhere
         self._kept_best = best
         checkpoint.prune(

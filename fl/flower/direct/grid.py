@@ -222,7 +222,8 @@ class DirectGrid(Grid):
 
         The cost depends on the number of ready replies, not on the number of ids. The caller confirms each reply.
         """
-        deadline, has_yielded = time.monotonic() + timeout_s, False
+        deadline = time.monotonic() + timeout_s
+        has_yielded = False
         while True:
             self._maintain()
             with self._changed:
@@ -338,25 +339,28 @@ class DirectGrid(Grid):
         previous: _Sent | None = None,
     ) -> list[str]:
         self._delete_unused_files()
-        ids, sizes, others = [""] * len(messages), dict[str, int](), []
+        ids = [""] * len(messages)
+        sizes: dict[str, int] = {}
+        via_superlink: list[int] = []
 
         def track(message: Message, message_id: str) -> _Sent:
             metadata = copy.copy(message.metadata)
             vars(metadata)["_message_id"] = message_id
-            return _Sent(
-                previous.key if previous else message_id, metadata, resend, previous.sends + 1 if previous else 1
-            )
+            if previous:
+                return _Sent(previous.key, metadata, resend, sends=previous.sends + 1)
+            return _Sent(message_id, metadata, resend, sends=1)
 
         with cached_object_ids():
             for number, message in enumerate(messages):
                 if not self._routes.is_direct(message.metadata.dst_node_id):
-                    others.append(number)
+                    via_superlink.append(number)
                 elif self._is_valid(message):
                     ids[number] = message.metadata.message_id
                     if ids[number] not in self._pending:
                         self._push_direct(message, track(message, ids[number]), prefetch, sizes)
-        if others:
-            for number, message_id in zip(others, self._push_to_superlink([messages[n] for n in others]), strict=True):
+        if via_superlink:
+            superlink_ids = self._push_to_superlink([messages[number] for number in via_superlink])
+            for number, message_id in zip(via_superlink, superlink_ids, strict=True):
                 if message_id:
                     ids[number] = message_id
                     if message_id not in self._pending:
@@ -426,12 +430,14 @@ class DirectGrid(Grid):
         received = []
         with self._changed:
             for envelope in frame.replies:
-                received.append(objects.replied_to(envelope.head))
-                if (sent := self._direct.get(received[-1])) is not None:
+                message_id = objects.replied_to(envelope.head)
+                received.append(message_id)
+                if (sent := self._direct.get(message_id)) is not None:
                     self._finish(sent, self._direct_reply(envelope, sent))
             for failure in frame.undeliverable:
                 received.append(failure.message_id)
-                if (sent := self._direct.get(failure.message_id) or self._in_superlink.get(failure.message_id)) is None:
+                sent = self._direct.get(failure.message_id) or self._in_superlink.get(failure.message_id)
+                if sent is None:
                     continue
                 if not failure.use_superlink:
                     self._fail(sent, objects.undeliverable(sent.metadata, Error(failure.code, failure.reason)))
