@@ -10,7 +10,7 @@ INSTALLED := .venv/.installed
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo docs test test-required test-extended test-all test-cluster test-host times mutants soak flower lint format types headline benchmarks charts proto constraints clean
+.PHONY: help install demo docs test test-required test-extended test-all test-cluster test-host times mutants soak flower lint format types headline benchmarks charts release proto constraints clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "make %-14s %s\n", $$1, $$2}'
@@ -117,6 +117,9 @@ benchmarks: $(INSTALLED)  ## measure the figures of docs/reference/performance.m
 charts: $(INSTALLED)  ## regenerate the Helm charts' values, schemas, references and golden files
 	$(BIN)/python helm/make.py
 	$(BIN)/python helm/golden.py
+
+release: $(INSTALLED)  ## check a release and build it in dist/, or run some steps: make release STEPS="version wheel"
+	$(BIN)/python -m tests.support.releasing $(strip $(call option,TAG,tag) $(STEPS))
 
 proto:  ## generate fl/link/*_pb2* from link.proto, in a separate environment
 	test -x .fedfleet/proto/bin/python || $(PYTHON) -m venv .fedfleet/proto

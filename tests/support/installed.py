@@ -24,13 +24,14 @@ def installed(folder):
     with place.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (place / "complete").exists():
-            _install(place)
+            _, wheel = build_distributions(place)
+            create_environment(place / "venv", "--no-index", wheel)
             (place / "complete").touch()
     return place / "venv" / "bin"
 
 
-def _install(place):
-    """Build a wheel from the sdist, and install it with this environment's dependencies."""
+def build_distributions(place):
+    """Build the sdist from a copy of the checkout, and the wheel from the sdist. Return both paths."""
     files = run("git", "ls-files", "-co", "--exclude-standard", "--", ":!tests", cwd=ROOT).splitlines()
     for name in files:
         if (ROOT / name).is_file():
@@ -42,14 +43,20 @@ def _install(place):
     shutil.unpack_archive(archive, place / "archive", filter="data")
     (unpacked,) = (place / "archive").iterdir()
     run(sys.executable, "-c", build.format("wheel", str(place)), cwd=unpacked)
+    (wheel,) = place.glob("*.whl")
+    return archive, wheel
 
-    venv.create(place / "venv")
-    python = place / "venv" / "bin" / "python"
+
+def create_environment(directory, *pip_arguments):
+    """Install fedfleet in a new environment that shares this one's dependencies, and return its bin directory."""
+    venv.create(directory)
+    python = directory / "bin" / "python"
+    run(sys.executable, "-m", "pip", "--python", python, "install", "--no-deps", *pip_arguments)
     packages = Path(run(python, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))").strip())
     (packages / "dependencies.pth").write_text(sysconfig.get_path("purelib") + "\n")
-    run(sys.executable, "-m", "pip", "--python", python, "install", "--no-deps", "--no-index", *place.glob("*.whl"))
     programs = Path(sys.executable).parent
     for program in (*programs.glob("flwr*"), *programs.glob("flower-*"), programs / "hf"):
         text = program.read_text().split("\n", 1)[1]
         (python.parent / program.name).write_text(f"#!{python}\n{text}")
         (python.parent / program.name).chmod(0o755)
+    return python.parent

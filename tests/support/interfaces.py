@@ -182,15 +182,19 @@ def broken(head, entries, instances=()):
     return [f"{head} {entry}" for entry in sorted(entries) if not works(*entry.partition("("))]
 
 
+def of_commit(commit, repository=None):
+    """The entries of a commit's public interface, by the head of their line."""
+    with tempfile.TemporaryDirectory() as tree:
+        archive = subprocess.check_output(["git", "archive", commit, *PACKAGES], cwd=repository)
+        subprocess.run(["tar", "-x", "-C", tree], input=archive, check=True)
+        program = f"import runpy; runpy.run_path({__file__!r})['_describe']()"
+        return read(subprocess.check_output([sys.executable, "-c", program], cwd=tree, text=True))
+
+
 def _add(commits):
     record = read(RECORD.read_text()) if RECORD.exists() else {}
     for commit in commits:
-        with tempfile.TemporaryDirectory() as tree:
-            archive = subprocess.check_output(["git", "archive", commit, *PACKAGES])
-            subprocess.run(["tar", "-x", "-C", tree], input=archive, check=True)
-            program = f"import runpy; runpy.run_path({__file__!r})['_describe']()"
-            described = subprocess.check_output([sys.executable, "-c", program], cwd=tree, text=True)
-        for head, entries in read(described).items():
+        for head, entries in of_commit(commit).items():
             record.setdefault(head, set()).update(entries)
     RECORD.write_text("".join(" ".join([head, *sorted(entries)]) + "\n" for head, entries in sorted(record.items())))
 

@@ -14,7 +14,9 @@ import yaml
 from edge.fleet import _images, bundle
 from edge.fleet._images import chart_values, engines, recipe
 from edge.fleet.manifest import BLOBS
+from fl import __version__
 from tests.support.fleet import made
+from tests.support.releasing import artifacts, checks
 
 NATIVE = recipe.native_architecture()
 (FOREIGN,) = recipe.MACHINES.keys() - {NATIVE}
@@ -83,6 +85,21 @@ def test_only_a_changed_input_builds_and_exports_again(images, docker, checkout,
     assert [archive.exists() for archive in archives] == [False, True, True, True, True]
     images("site --refresh")
     assert "--no-cache --pull" in calls(docker, "build")[-1]
+
+
+@pytest.mark.extended
+def test_make_release_collects_the_archives_and_pushes_nothing(docker, tmp_path, monkeypatch, capfd):
+    archives = artifacts.build("images", tmp_path / "dist")
+    assert {path.name for path in archives} == {f"fl-{name}-{__version__}.tar" for name in artifacts.IMAGES}
+    for path in archives:
+        with tarfile.open(path) as archive:
+            assert "oci-layout" in archive.getnames()
+    assert calls(docker, "push") == []
+
+    monkeypatch.setenv("FEDFLEET_BASE_IMAGE", "two words")
+    with pytest.raises(checks.ReleaseError, match="STEPS=images"):
+        artifacts.build("images", tmp_path / "dist")
+    assert "two words" in capfd.readouterr().err
 
 
 def test_a_push_writes_the_digest_and_no_password_is_an_argument(images, docker, monkeypatch):

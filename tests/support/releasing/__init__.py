@@ -1,0 +1,1 @@
+"""``make release``: checks a commit and builds its artifacts in ``dist/``. It publishes nothing and creates no tag."""
