@@ -57,11 +57,13 @@ from simulations.world.clock import NO_DEADLINE_S, VirtualTime
 from simulations.world.pooled import PooledTask
 from simulations.world.population import PopulationConfig
 from simulations.world.port import SimulatedSites
-from simulations.world.simulated import build
+from simulations.world.simulated import SimulatedWorld, build
 
 if TYPE_CHECKING:
     from fl.aggregation.secure import Credentials
     from fl.worker.secagg import SecureSite
+    from fl.workflows._engine import BaseEngine
+    from simulations.engine.ray.actors import Actors
 
 _log = logging.getLogger(__name__)
 
@@ -134,72 +136,54 @@ def simulate(
     ray = RayOptions.of(ray_address, ray_gpus)
     if not isinstance(overrides, Mapping | None):
         raise ConfigError(f"overrides is {overrides!r}, must be a dictionary", hint='{"training.batch_size": 8}')
-    changes = {**(overrides or {}), **({} if rounds is None else {"run.rounds": rounds})}
-    count, search_path = None if sites is _DEFAULT_SITES else sites, Path(search_path) if search_path else None
+    changes = dict(overrides or {})
+    if rounds is not None:
+        changes["run.rounds"] = rounds
+    num_sites = None if sites is _DEFAULT_SITES else sites
+    search_path = Path(search_path) if search_path else None
     if directory is not None:
         _more_rounds.recover(Path(directory))
-    if isinstance(what, Scenario | RunConfig):
-        scenario = _scenario_of(what, count, Path(data) if data else None)
-        scenario = scenario.changed(plain(changes)) if changes else scenario
-        scenario = scenario._with_converted_model()
-    else:
-        given = {"population.sites": count, "population.data": Path(data).absolute() if data else None}
-        changes |= {key: value for key, value in given.items() if value is not None}
-        scenario, search_path = _arguments.load(what, changes, search_path)
-    config = scenario.run_config()
-    if isinstance(what, RunConfig) and not changes and what.run.initial_model == config.run.initial_model:
-        config = what
+    scenario, config, search_path = _load_scenario(what, changes, num_sites, data, search_path)
     directory = _arguments.temporary_directory() if directory is None else Path(directory)
     if config.kind.runs_task_at_centre and ray:
         raise ConfigError(
             f"{config.kind.noun} is simulated in this process, not on Ray", hint="leave --ray-address out"
         )
-    task = own_task = create_task(config, search_path)
-    world, task = build(scenario, task)
-    spec = WorkerSpec(config, search_path, world.attackers, pooled=task.members if isinstance(task, PooledTask) else ())
-    if not isinstance(task, SelfEvaluating):
+
+    # These checks precede the journal, so that a refused run leaves none.
+    own_task = create_task(config, search_path)
+    world, site_task = _build_world(scenario, config, own_task, search_path)
+    site_names = world.population.names
+    if not isinstance(site_task.task, SelfEvaluating):
         import_torch()  # slow, so only after the scenario has been validated
-    aggregator, worker, cohort, is_batched = create_aggregator(config.strategy, search_path), Worker, None, False
-    if config.personalisation and config.kind.has_rounds:
-        from fl.tasks.personalisation.site import initial_arrays
-
-        with use_site(world.population.site(world.population.names[0])):
-            initial_arrays(task, config.personalisation, config.run.seed)  # fails before there is a journal
-    if config.privacy:
-        from simulations.privacy.seeded_worker import SeededWorker
-
-        worker = SeededWorker
+    aggregator = create_aggregator(config.strategy, search_path)
+    _check_personalisation(config, site_task.task, world)
+    worker_type = _worker_type(config)
+    is_batched = False
     if config.privacy and (config.kind.has_rounds or config.kind.is_query):
-        from fl.tasks.trainer.per_example import _rehearse, check_task
         from simulations.privacy import private_cohort
 
         is_batched = private_cohort.is_one_batch(scenario, aggregator, is_timed=world.is_timed, exact=exact)
-        if config.kind.has_rounds:
-            check_task(task, config.task, config.privacy.protects, config.privacy.terms(1).metrics)
-            if ":" in config.task["name"]:
-                with as_failed_round(is_batched=is_batched):
-                    _rehearse(task, world.population.site(world.population.names[0]), config.privacy.protects)
-        if not (noise or is_batched):
-            raise ConfigError(
-                "the noise cannot be disabled, because this run needs individual site updates",
-                hint="try it with fedavg or fedavgm",
-            )
-    _site_count.check(config, aggregator, world.population.names)
+        _check_private_run(config, site_task.task, world, is_batched=is_batched, noise=noise)
+    _site_count.check(config, aggregator, site_names)
+
     inputs = Inputs.of(scenario, own_task, search_path, noise=noise)
     warnings = [*_effects.warnings(scenario, own_task, is_on_ray=bool(ray)), *inputs.warnings]
     warnings += _effects.about_sites(scenario, world)
     if note := _effects.privacy_note(scenario):
         _log.warning("note: %s", note)  # Python shows no lower level by default
     result_of = partial(_result, directory, config, own_task, search_path)
+
     with contextlib.ExitStack() as stack:
         stack.enter_context(deduplicated_logs())
         actors = None
         if ray:
-            from simulations.engine.ray.executor import choose_on_ray, site_actors
+            from simulations.engine.ray.executor import site_actors
 
-            actors = stack.enter_context(site_actors(ray, scenario, spec, len(world.population)))
+            actors = stack.enter_context(site_actors(ray, scenario, site_task.spec, len(world.population)))
+
         if _differs_only_in_rounds(directory, config):
-            attribute = _more_rounds.find_length_attribute(own_task, world.site(world.population.names[0]), search_path)
+            attribute = _more_rounds.find_length_attribute(own_task, world.site(site_names[0]), search_path)
             warnings += _more_rounds.extend(
                 directory, config, inputs, length_attribute=attribute, is_timed=world.is_timed
             )
@@ -208,83 +192,237 @@ def simulate(
         config = _with_stored_keys(config, RunConfig.from_dict(load_config(directory)))
         _warn(journal, inputs, warnings)
         stack.enter_context(_keeping_finished_rounds(directory, result_of))
-        has_steps = config.kind.has_rounds or config.kind.step == "sum"
-        if progress is None and has_steps and journal.state.status != "completed" and _progress_line.is_notebook():
-            progress = stack.enter_context(_progress_line.in_notebook(config.run.name))
-        if progress:
-            journal.listener = ProgressReporter(journal, progress, virtual)
-        credentials, secure = _with_keys(config, world.population.names, stack)
-        state_root = Path(stack.enter_context(tempfile.TemporaryDirectory())) if config.privacy else None
+        _attach_progress(journal, config, progress, virtual, stack)
 
-        halves = bool(encoding_of(config))
-
-        def worker_of(site: Site) -> Worker:
-            home = state_root / site.id if state_root else None
-            if home:
-                home.mkdir(exist_ok=True)
-            return worker(task, config.training, site, secure.get(site.id), home=home, policy=SIMULATED)
-
-        sequential = Sequential(worker_of)
-        if config.secagg:
-            from simulations.engine.secure import ParallelStages
-
-            sequential = ParallelStages(worker_of)
-
-        def choose_executor(jobs: Sequence[Job], model: Model) -> Executor:
-            # A privacy ledger is not copied to other processes, and equal_time measures the sites in this one.
-            if config.privacy or config.kind.runs_task_at_centre or config.round.work == "equal_time":
-                return cohort or sequential
-            left = (config.run.rounds - journal.state.committed_rounds) * len(jobs)
-            executors = ExecutorFactory(task, config.training, sequential, model.layout)
-            wanted = recorded(directory, scenario.engine)
-            is_encoded = bool(config.secagg) or halves  # only a site's own pipeline masks and rounds updates
-            if is_encoded and wanted.mode == "vectorised":
-                wanted = dataclasses.replace(wanted, mode="sequential")
-            chooser = choose if actors is None else partial(choose_on_ray, actors, spec)
-            executor, choice = chooser(wanted, executors, jobs, model, left=left, exact=exact or is_encoded)
-            write(directory, choice)
-            return executor
-
-        def choose_secure(jobs: Sequence[Job], model: Model) -> Executor:
-            from simulations.engine.secure import SecureExecutor
-
-            return SecureExecutor(sequential, choose_executor, secure)
-
-        def amend(agreed: Mapping[str, Any]) -> None:
-            nonlocal spec, task
-            spec = dataclasses.replace(spec, agreed=agreed)
-            task = spec.create_task()
-
-        port = SimulatedSites(
-            world,
-            sequential,
-            choose_secure if config.secagg and not config.privacy else choose_executor,
-            virtual,
-            count_late=bool(config.round.count_late),
-            amend=amend,
-            halves=halves,
-            stores=SiteStores.of(config, journal, directory),
+        credentials, secure_sites = _with_keys(config, site_names, stack)
+        executors = _Executors(
+            scenario=scenario,
+            config=config,
+            journal=journal,
+            directory=directory,
+            site_task=site_task,
+            secure_sites=secure_sites,
+            sequential=_sequential_executor(config, site_task, worker_type, secure_sites, stack),
+            actors=actors,
+            is_exact=exact,
         )
+        port = executors.connect(world, virtual)
         stack.callback(port.close)
-        engine = ENGINES.get(config.kind, Engine)(
+
+        engine_type = ENGINES.get(config.kind, Engine)
+        engine = engine_type(
             journal,
             config if virtual else _without_deadlines(config),
             port,
             aggregator,
-            evaluate_centre=centre_evaluation(config, task),
+            evaluate_centre=centre_evaluation(config, site_task.task),
             credentials=credentials,
         )
         if is_batched and isinstance(engine, Engine):
-            engine.collect = cohort = private_cohort.BatchedCohort(engine, lambda: task, world, noise=noise)
-        engine.exchange._is_retry_futile = lambda: port._errors.all_raised(config.round.sites or world.population.names)
-        try:
-            state = engine.run()
-        except TooFewSitesError as err:
-            err.hint = err.hint and err.hint.replace("fl run resume", "fl sim run JOURNAL")
-            is_in_round = bool(engine.state.round(engine.state.committed_rounds + 1).opened)
-            port._errors.explain(err, config.round.sites or world.population.names, is_in_round=is_in_round)
-            raise
+            cohort = private_cohort.BatchedCohort(engine, lambda: site_task.task, world, noise=noise)
+            engine.collect = cohort
+            executors.batched_cohort = cohort
+        state = _run_engine(engine, port, config.round.sites or site_names)
         return result_of(state)
+
+
+def _load_scenario(
+    what: Task | type[Task] | Path | str | Mapping[str, Any] | Scenario | RunConfig,
+    changes: dict[str, Any],
+    num_sites: int | None,
+    data: Path | str | None,
+    search_path: Path | None,
+) -> tuple[Scenario, RunConfig, Path | None]:
+    """Return the scenario that the arguments of ``simulate`` describe, its run's configuration, and its search path."""
+    if isinstance(what, Scenario | RunConfig):
+        scenario = _scenario_of(what, num_sites, Path(data) if data else None)
+        if changes:
+            scenario = scenario.changed(plain(changes))
+        scenario = scenario._with_converted_model()
+    else:
+        population: dict[str, Any] = {}
+        if num_sites is not None:
+            population["population.sites"] = num_sites
+        if data:
+            population["population.data"] = Path(data).absolute()
+        scenario, search_path = _arguments.load(what, changes | population, search_path)
+    config = scenario.run_config()
+    if isinstance(what, RunConfig) and not changes and what.run.initial_model == config.run.initial_model:
+        config = what
+    return scenario, config, search_path
+
+
+@dataclasses.dataclass(slots=True)
+class _SiteTask:
+    """The task that the sites run, and its description for other processes. ``amend`` replaces both during a run."""
+
+    task: Task
+    spec: WorkerSpec
+
+    def amend(self, agreed: Mapping[str, Any]) -> None:
+        """See ``fl.protocol.port.Amendable``."""
+        self.spec = dataclasses.replace(self.spec, agreed=agreed)
+        self.task = self.spec.create_task()
+
+
+def _build_world(
+    scenario: Scenario, config: RunConfig, own_task: Task, search_path: Path | None
+) -> tuple[SimulatedWorld, _SiteTask]:
+    """Return the simulated sites and their task, which wraps the user's if they poison or pool their data."""
+    world, task = build(scenario, own_task)
+    pooled = task.members if isinstance(task, PooledTask) else ()
+    spec = WorkerSpec(config, search_path, world.attackers, pooled=pooled)
+    return world, _SiteTask(task, spec)
+
+
+def _first_site(world: SimulatedWorld) -> Site:
+    return world.population.site(world.population.names[0])
+
+
+def _check_personalisation(config: RunConfig, task: Task, world: SimulatedWorld) -> None:
+    """Build a personalised run's initial model, which fails if the method does not suit the task."""
+    if config.personalisation and config.kind.has_rounds:
+        from fl.tasks.personalisation.site import initial_arrays
+
+        with use_site(_first_site(world)):
+            initial_arrays(task, config.personalisation, config.run.seed)
+
+
+def _check_private_run(config: RunConfig, task: Task, world: SimulatedWorld, *, is_batched: bool, noise: bool) -> None:
+    """Refuse a task that cannot train privately, and ``noise=False`` where each site adds its own noise."""
+    from fl.tasks.trainer.per_example import _rehearse, check_task
+
+    assert config.privacy
+    if config.kind.has_rounds:
+        check_task(task, config.task, config.privacy.protects, config.privacy.terms(1).metrics)
+        is_custom_task = ":" in config.task["name"]
+        if is_custom_task:
+            with as_failed_round(is_batched=is_batched):
+                _rehearse(task, _first_site(world), config.privacy.protects)
+    if not (noise or is_batched):
+        raise ConfigError(
+            "the noise cannot be disabled, because this run needs individual site updates",
+            hint="try it with fedavg or fedavgm",
+        )
+
+
+def _worker_type(config: RunConfig) -> type[Worker]:
+    if not config.privacy:
+        return Worker
+    from simulations.privacy.seeded_worker import SeededWorker
+
+    return SeededWorker
+
+
+def _attach_progress(
+    journal: Journal,
+    config: RunConfig,
+    progress: Callable[[Progress], None] | None,
+    virtual: VirtualTime | None,
+    stack: contextlib.ExitStack,
+) -> None:
+    """Report the run's progress to the caller's function, or else to a notebook."""
+    has_steps = config.kind.has_rounds or config.kind.step == "sum"
+    if progress is None and has_steps and journal.state.status != "completed" and _progress_line.is_notebook():
+        progress = stack.enter_context(_progress_line.in_notebook(config.run.name))
+    if progress:
+        journal.listener = ProgressReporter(journal, progress, virtual)
+
+
+def _sequential_executor(
+    config: RunConfig,
+    site_task: _SiteTask,
+    worker_type: type[Worker],
+    secure_sites: Mapping[str, SecureSite],
+    stack: contextlib.ExitStack,
+) -> Sequential:
+    """Return the executor that runs each site's request pipeline in this process."""
+    ledgers = Path(stack.enter_context(tempfile.TemporaryDirectory())) if config.privacy else None
+
+    def worker_of(site: Site) -> Worker:
+        home = ledgers / site.id if ledgers else None
+        if home:
+            home.mkdir(exist_ok=True)
+        secure = secure_sites.get(site.id)
+        return worker_type(site_task.task, config.training, site, secure, home=home, policy=SIMULATED)
+
+    if not config.secagg:
+        return Sequential(worker_of)
+    from simulations.engine.secure import ParallelStages
+
+    return ParallelStages(worker_of)
+
+
+@dataclasses.dataclass(slots=True, kw_only=True)
+class _Executors:
+    """Chooses how the sites train. The choice needs a round's jobs and model, so ``SimulatedSites`` calls back."""
+
+    scenario: Scenario
+    config: RunConfig
+    journal: Journal
+    directory: Path
+    site_task: _SiteTask
+    secure_sites: Mapping[str, SecureSite]
+    sequential: Sequential
+    actors: Actors | None
+    is_exact: bool
+    batched_cohort: Executor | None = None
+    """The fast path of a private run. It is set later, because it needs the engine."""
+
+    def connect(self, world: SimulatedWorld, virtual: VirtualTime | None) -> SimulatedSites:
+        """Return the engine's transport to the simulated sites."""
+        config = self.config
+        return SimulatedSites(
+            world,
+            self.sequential,
+            self._choose_secure if config.secagg and not config.privacy else self._choose,
+            virtual,
+            count_late=bool(config.round.count_late),
+            amend=self.site_task.amend,
+            halves=bool(encoding_of(config)),
+            stores=SiteStores.of(config, self.journal, self.directory),
+        )
+
+    def _choose(self, jobs: Sequence[Job], model: Model) -> Executor:
+        config = self.config
+        # A privacy ledger is not copied to other processes, and equal_time measures the sites in this one.
+        if config.privacy or config.kind.runs_task_at_centre or config.round.work == "equal_time":
+            return self.batched_cohort or self.sequential
+        jobs_left = (config.run.rounds - self.journal.state.committed_rounds) * len(jobs)
+        factory = ExecutorFactory(self.site_task.task, config.training, self.sequential, model.layout)
+        settings = recorded(self.directory, self.scenario.engine)
+        is_encoded = bool(config.secagg or encoding_of(config))
+        if is_encoded and settings.mode == "vectorised":  # only a site's own pipeline masks and rounds updates
+            settings = dataclasses.replace(settings, mode="sequential")
+        is_exact = self.is_exact or is_encoded
+        if self.actors is None:
+            executor, choice = choose(settings, factory, jobs, model, left=jobs_left, exact=is_exact)
+        else:
+            from simulations.engine.ray.executor import choose_on_ray
+
+            executor, choice = choose_on_ray(
+                self.actors, self.site_task.spec, settings, factory, jobs, model, left=jobs_left, exact=is_exact
+            )
+        write(self.directory, choice)
+        return executor
+
+    def _choose_secure(self, jobs: Sequence[Job], model: Model) -> Executor:
+        from simulations.engine.secure import SecureExecutor
+
+        return SecureExecutor(self.sequential, self._choose, self.secure_sites)
+
+
+def _run_engine(engine: BaseEngine, port: SimulatedSites, site_names: Sequence[str]) -> RunState:
+    """Run the engine. If too few sites answer, explain that with the task's exception."""
+    engine.exchange._is_retry_futile = lambda: port._errors.all_raised(site_names)
+    try:
+        return engine.run()
+    except TooFewSitesError as err:
+        if err.hint:
+            err.hint = err.hint.replace("fl run resume", "fl sim run JOURNAL")
+        is_in_round = bool(engine.state.round(engine.state.committed_rounds + 1).opened)
+        port._errors.explain(err, site_names, is_in_round=is_in_round)
+        raise
 
 
 def _result(directory: Path, config: RunConfig, task: Task, search_path: Path | None, state: RunState) -> SimulatedRun:

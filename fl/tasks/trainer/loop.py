@@ -338,8 +338,9 @@ def _train(
             training = _with_batch_size_of(dataset, training)
         if effort != 1:
             per_epoch = _epoch_examples(dataset, training.batch_size)
-            before, training = training, training.times(effort, per_epoch)
-            effort = _batches(training, per_epoch) / _batches(before, per_epoch)
+            unscaled = training
+            training = unscaled.times(effort, per_epoch)
+            effort = _batches(training, per_epoch) / _batches(unscaled, per_epoch)  # after rounding to whole batches
         model = parameters.load_model(task, arrays, local)
         model.to(device)
         if not _lightning.trains(task, model):  # Lightning leaves each layer in the mode that its author chose
@@ -348,8 +349,12 @@ def _train(
             hooks = (*hooks, ProximalTerm(training.proximal_mu))
         for hook in hooks:
             hook.before_training(model, training)
-        arguments = task, model, training, device, seed, [hook for hook in hooks if hook.corrects_gradients]
-        trainer = _CustomFit(*arguments) if has_fit(task) else _Trainer(*arguments, pin_memory=pin_memory)
+        corrections = [hook for hook in hooks if hook.corrects_gradients]
+        trainer: _CustomFit | _Trainer
+        if has_fit(task):
+            trainer = _CustomFit(task, model, training, device, seed, corrections)
+        else:
+            trainer = _Trainer(task, model, training, device, seed, corrections, pin_memory=pin_memory)
         own_seed = seeding.derive(seed, ranks.rank if ranks else 0)
         own_generators = seeds.own_generators([*loaders.augmenting(dataset), model], own_seed)
         with _changes.checked(task, model, arrays), own_generators, Meter(device) as epochs:
@@ -526,6 +531,30 @@ def _replicate(task: Task, model: nn.Module, device: torch.device) -> Replica | 
     return _replica.Replica(ranks, model, device)
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Schedule:
+    """The batches of one round."""
+
+    passes: list[Any]
+    """The data of each pass. There may be more passes than epochs if a hook repeats the data."""
+
+    epoch_steps: list[int]
+    """The number of steps in each epoch."""
+
+    sampling: dict[str, Any]
+    """The options with which ``_epoch`` forms batches; empty if they were drawn in advance."""
+
+
+def _merge_single_examples(epoch: list[Sequence[int]]) -> None:
+    """Merge each batch of one example with the batch before it, in place. The first is merged with the second."""
+    for index in reversed(range(1, len(epoch))):
+        is_single = len(epoch[index]) == 1
+        follows_single_first = index == 1 and len(epoch[0]) == 1
+        if is_single or follows_single_first:
+            batch = epoch.pop(index)
+            epoch[index - 1] = [*epoch[index - 1], *batch]
+
+
 class _Trainer:
     """Runs one round with the built-in training loop."""
 
@@ -546,12 +575,15 @@ class _Trainer:
         from fl.tasks.trainer.optimisers import _Parameters  # imports torch
 
         self._replica = _replicate(task, model, device)
-        self.model, self._pin_memory = model, pin_memory
+        self.model = model
+        self._pin_memory = pin_memory
         self.precision = _precision(task, training, device)
         self.micro_batches = memory.MicroBatches(training.batch_size, device)
         self.num_seen = self.steps = 0
         self.num_drawn: int | None = None
-        self._training, self._device, self._seed = training, device, seed
+        self._training = training
+        self._device = device
+        self._seed = seed
         self._measured = LossAndMetrics(
             task,
             self.model,
@@ -562,7 +594,8 @@ class _Trainer:
         )
         self._optimiser = task.optimiser(_Parameters(model), training)
         self._convert = dtypes.Converter(model)
-        self._trained, self._corrections = trainable(model), corrections
+        self._trained = trainable(model)
+        self._corrections = corrections
         self._module = None
         _lightning.warn_if_ignored(task, model)
         if _uses_training_step(task, model):
@@ -572,81 +605,113 @@ class _Trainer:
 
     def run(self, dataset: Any, num_examples: int, progress: Progress | None) -> dict[str, float]:
         """Train all epochs, and return the mean metrics of the last one."""
-        import torch
-
         training = self._training
         is_batched = isinstance(dataset, loaders.Batched)
         if not is_batched and batches.has_single_example_last_batch(
             num_examples, training.batch_size, training.max_batches
         ):
             self._check_single_example(dataset, num_examples)
-        allow_single = self.micro_batches.allow_single
-        # Reseed, so that training does not depend on how the model was built. Seeding GPUs formats a stack trace.
-        (torch.default_generator if self._device.type == "cpu" else torch).manual_seed(self._seed)
-        order = torch.Generator().manual_seed(seeding.derive(self._seed, "order"))
-        per_epoch = batches.num_batches(num_examples, training.batch_size, training.max_batches) - (not allow_single)
-        sampling: dict[str, Any] = {"shuffle": order, "at_most": training.max_batches, "allow_single": allow_single}
-        repeats = any(hook.repeats_data for hook in self._corrections)
-        epoch_steps = training.max_batches if repeats and training.max_batches else per_epoch
-        total = training.epochs * epoch_steps
-        epochs = [dataset] * math.ceil(total / per_epoch)
-        if is_batched:
-            plan = self._plan(dataset, order, repeats=repeats)
-            epochs, sampling = [dataclasses.replace(dataset, groups=epoch) for epoch in plan], {}
-            total, epoch_steps = sum(map(len, plan)), len(plan[-1])
-        lengths = list(map(len, plan)) if is_batched else [epoch_steps] * training.epochs
+        order = self._reseed()
+        schedule = self._schedule(dataset, num_examples, order)
+        total_steps = sum(schedule.epoch_steps)
+        steps_before_last_epoch = total_steps - schedule.epoch_steps[-1]
+
+        loader_options: dict[str, Any] = {"pin_memory": self._pin_memory, **schedule.sampling}
         if self._replica:
-            self._replica.begin(self._seed, num_examples, total)
-            sampling["replica"] = self._replica
+            self._replica.begin(self._seed, num_examples, total_steps)
+            loader_options["replica"] = self._replica
         ranks = _ranks.current()
         is_first_rank = ranks is None or ranks.rank == 0
         with (
             pool.opened(dataset, self._device, pin_memory=self._pin_memory) as workers,
-            self._module.fitting(lengths) if self._module else contextlib.nullcontext(),
+            self._module.fitting(schedule.epoch_steps) if self._module else contextlib.nullcontext(),
         ):
             if workers:
-                sampling["workers"] = workers
-            for epoch_data in epochs:
-                with _epoch(
-                    epoch_data, training.batch_size, self._device, pin_memory=self._pin_memory, **sampling
-                ) as loader:
+                loader_options["workers"] = workers
+            for data in schedule.passes:
+                with _epoch(data, training.batch_size, self._device, **loader_options) as loader:
                     for batch in loader:
-                        if self.steps == total:
+                        if self.steps == total_steps:  # the last pass over repeated data may be partial
                             break
-                        self._step(batch, measure=total - self.steps <= epoch_steps)
+                        self._step(batch, measure=self.steps >= steps_before_last_epoch)
                         if is_first_rank:
-                            report_progress(self.steps / total)
+                            report_progress(self.steps / total_steps)
                         if progress:
-                            progress(self.steps, total)
-        self.is_warming_up = bool(self._module and self._module.is_warming_up)
-        logged = self._module.logged if self._module else {}
-        del self._optimiser, self._module  # they may be as large as the model, and the update needs the memory
-        metrics, replica, self._replica = self._measured.result()[0], self._replica, None
-        if replica:
-            replica.check_buffers()
-            return replica.mean(metrics, sum(count for count, _ in self._measured._means))
-        return metrics | logged
+                            progress(self.steps, total_steps)
+        return self._finish()
+
+    def _reseed(self) -> torch.Generator:
+        """Seed torch, so that training does not depend on how the model was built. Return the shuffling generator."""
+        import torch
+
+        if self._device.type == "cpu":
+            torch.default_generator.manual_seed(self._seed)  # faster, because seeding GPUs formats a stack trace
+        else:
+            torch.manual_seed(self._seed)
+        return torch.Generator().manual_seed(seeding.derive(self._seed, "order"))
+
+    def _schedule(self, dataset: Any, num_examples: int, order: torch.Generator) -> _Schedule:
+        """Divide the round into passes over the data."""
+        training = self._training
+        repeats = any(hook.repeats_data for hook in self._corrections)
+        if isinstance(dataset, loaders.Batched):
+            plan = self._plan(dataset, order, repeats=repeats)
+            passes = [dataclasses.replace(dataset, groups=epoch) for epoch in plan]
+            return _Schedule(passes=passes, epoch_steps=[len(epoch) for epoch in plan], sampling={})
+
+        allow_single = self.micro_batches.allow_single
+        steps_per_pass = batches.num_batches(num_examples, training.batch_size, training.max_batches)
+        if not allow_single:  # the last example joins the batch before it
+            steps_per_pass -= 1
+        steps_per_epoch = training.max_batches if repeats and training.max_batches else steps_per_pass
+        num_passes = math.ceil(training.epochs * steps_per_epoch / steps_per_pass)
+        return _Schedule(
+            passes=[dataset] * num_passes,
+            epoch_steps=[steps_per_epoch] * training.epochs,
+            sampling={"shuffle": order, "at_most": training.max_batches, "allow_single": allow_single},
+        )
 
     def _plan(self, data: loaders.Batched, order: torch.Generator, *, repeats: bool) -> list[list[Sequence[int]]]:
         """Draw the batches of all epochs in advance, because a sampler decides their number and sizes."""
-        training, plan = self._training, list[list[Sequence[int]]]()
-        for _ in range(training.epochs):
-            epoch: list[Sequence[int]] = []
-            while not epoch or (repeats and len(epoch) < (training.max_batches or 0)):
-                if not (drawn := data.index_batches(training.batch_size, order)):
-                    hint = "lower its batch_size, or leave drop_last out"
-                    raise TaskError("the DataLoader yields no batch", hint=hint, public=True)
-                epoch += drawn
-            plan.append(epoch[: training.max_batches])
+        plan = []
+        for _ in range(self._training.epochs):
+            plan.append(self._draw_epoch(data, order, repeats=repeats))
         if any(len(batch) == 1 for epoch in plan for batch in epoch):
             self._check_single_example(loaders.head(data), len(data))
-        for epoch in () if self.micro_batches.allow_single else plan:
-            for place in reversed(range(1, len(epoch))):
-                if 1 in (len(epoch[place]), len(epoch[0]) if place == 1 else 0):
-                    epoch[place - 1] = [*epoch[place - 1], *epoch.pop(place)]
-        self.micro_batches.size = max(training.batch_size, *(len(batch) for epoch in plan for batch in epoch))
+        if not self.micro_batches.allow_single:
+            for epoch in plan:
+                _merge_single_examples(epoch)
+        largest_batch_size = max(len(batch) for epoch in plan for batch in epoch)
+        self.micro_batches.size = max(self._training.batch_size, largest_batch_size)
         self.num_drawn = len({row for epoch in plan for batch in epoch for row in batch})
         return plan
+
+    def _draw_epoch(self, data: loaders.Batched, order: torch.Generator, *, repeats: bool) -> list[Sequence[int]]:
+        """Draw the rows of one epoch's batches. With ``repeats``, draw until there are ``training.max_batches``."""
+        training = self._training
+        min_batches = training.max_batches if repeats and training.max_batches else 1
+        epoch: list[Sequence[int]] = []
+        while len(epoch) < min_batches:
+            drawn = data.index_batches(training.batch_size, order)
+            if not drawn:
+                hint = "lower its batch_size, or leave drop_last out"
+                raise TaskError("the DataLoader yields no batch", hint=hint, public=True)
+            epoch += drawn
+        return epoch[: training.max_batches]
+
+    def _finish(self) -> dict[str, float]:
+        """Free the training state, and return the last epoch's metrics, averaged over all ranks."""
+        self.is_warming_up = bool(self._module and self._module.is_warming_up)
+        logged_metrics = self._module.logged if self._module else {}
+        del self._optimiser, self._module  # they may be as large as the model, and the update needs the memory
+        metrics = self._measured.result()[0]
+        replica = self._replica
+        self._replica = None
+        if replica:
+            replica.check_buffers()
+            num_measured = sum(count for count, _ in self._measured._means)
+            return replica.mean(metrics, num_measured)
+        return metrics | logged_metrics
 
     def _check_single_example(self, dataset: Dataset[Any], num_examples: int) -> None:
         """Test whether the model accepts a batch of one example, which batch normalisation does not.
