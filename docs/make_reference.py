@@ -474,17 +474,20 @@ def _walk(command: click.Command, path: str) -> Iterator[tuple[click.Command, st
     if isinstance(command, click.Group):
         for name, below in sorted(command.commands.items()):
             yield from () if below.hidden else _walk(below, f"{path} {name}")
-    for flag, form in getattr(command, "_forms", {}).items():
-        yield form.command, f"{path} {flag}"
 
 
 def _earlier_names() -> str:
-    commands = [(f"`fl {earlier}`", f"`fl {visible}`") for earlier, visible in _aliases.COMMANDS.items()]
+    forms = {form: _aliases.COMMANDS.get(path, path) for form, path in _aliases.FORMS.items()}
+    spellings = {**_aliases.COMMANDS, **forms, **_aliases.ACTION_OPTIONS}
+    for group, default in _aliases.DEFAULTS.items():
+        spellings = {earlier.replace(f"{group} {default}", group): visible for earlier, visible in spellings.items()}
+        spellings[group] = f"{group} {default}"
+    commands = [(f"`fl {old}`", f"`fl {new}`") for old, new in sorted(spellings.items()) if old != new]
     options = [
         (f"`{earlier}`", f"`{visible}`", ", ".join(f"`fl {path}`" for path in paths))
         for (earlier, visible), paths in _aliases.OPTIONS.items()
     ]
-    return f"{_table(('earlier command', 'now'), commands)}\n\n{_table(('earlier option', 'now', 'of'), options)}"
+    return f"{_table(('hidden command', 'now'), commands)}\n\n{_table(('earlier option', 'now', 'of'), options)}"
 
 
 def _command(command: click.Command, path: str) -> str:
@@ -493,11 +496,10 @@ def _command(command: click.Command, path: str) -> str:
     if subs := sorted((name, sub) for name, sub in getattr(command, "commands", {}).items() if not sub.hidden):
         listed = [(f"`{path} {name}`", _plain(sub.help).split("\n", 1)[0]) for name, sub in subs]
         pieces.append(_table(("command", "description"), listed))
-    else:
-        words = command.collect_usage_pieces(context)
-        if " --" in path and any(visible.startswith(f"{path[3:]} ") for visible in _aliases.COMMANDS.values()):
-            words.insert(0, words.pop())  # the last argument is the value of the form's option
-        usage = " ".join([path, *words])
+        if path.removeprefix("fl ") in _aliases.DEFAULTS:  # its parameters are those of a subcommand
+            return "\n\n".join(pieces)
+    if not subs or getattr(command, "invoke_without_command", False):
+        usage = " ".join([path, *command.collect_usage_pieces(context)])
         pieces.append(f"```\n{usage}\n```")
     helps = _helps(command)
     rows = [_parameter(parameter, helps) for parameter in command.params if not _is_left_out(parameter)]

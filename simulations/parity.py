@@ -1,4 +1,4 @@
-"""``fl run verify --parity``: check that a deployed run and its simulation have bit-identical models in every round.
+"""``fl sim parity``: check that a deployed run and its simulation have bit-identical models in every round.
 
 The simulation uses the journal's configuration, seed and sites, and trains on the sites' own data with the code that
 they ran. Only the events that no seed determines are replayed from the journal: which sites were online, and which

@@ -1,4 +1,4 @@
-"""Progress output for ``fl sim run`` and ``fl run verify --parity``: a bar on a terminal, periodic lines otherwise."""
+"""Progress output for ``fl sim run`` and ``fl sim parity``: a bar on a terminal, periodic lines otherwise."""
 
 from __future__ import annotations
 

@@ -157,9 +157,7 @@ def destination(source: Source, scenario: Scenario, out: Path | None, *, resume:
     if AppRun.load(out):
         raise JournalError(f"{out} is the journal of a Flower app", hint="pass a new directory to --out")
     if load_state(out).status == "completed":
-        raise JournalError(
-            f"the run in {out} is already complete", hint=f"fl sim compare --report {shlex.quote(str(out))}"
-        )
+        raise JournalError(f"the run in {out} is already complete", hint=f"fl sim report {shlex.quote(str(out))}")
     if not resume:
         raise JournalError(f"{out} contains an unfinished run", hint="use --resume, or a different --out")
     if different := differences(Scenario.from_journal(out), scenario):

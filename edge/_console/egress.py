@@ -65,7 +65,7 @@ async def show(request: Request, since: str = "", until: str = "", study: str = 
 
 @router.get("/egress/report.html")
 async def download(request: Request, since: str = "", until: str = "", study: str = "") -> Response:
-    """Download the page that ``fl site log --report`` writes."""
+    """Download the page that ``fl site report`` writes."""
     return await _report(request, Choice(since, until, study), in_console=False)
 
 

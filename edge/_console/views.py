@@ -123,7 +123,7 @@ def budgets(home: Home) -> dict[str, Any]:
     rules = reloading.current(home.policy)
     alerts = ledger_guard.alerts(home)
     if not alerts and not Reader(home.egress).is_end_intact():
-        alerts.append("the egress log was changed; find the location with fl site log --verify")
+        alerts.append("the egress log was changed; find the location with fl site log verify")
     return {
         "budgets": [_budget(home, population, rules) for population in privacy.populations(home)],
         "alerts": alerts,
@@ -142,7 +142,7 @@ def _budget(home: Home, population: str, rules: Policy) -> dict[str, Any]:
 
 
 def egress(home: Home, period: Selection, study_id: str, in_console: bool) -> dict[str, Any]:
-    """Return the report of ``fl site log --report``, and the studies to choose from."""
+    """Return the report of ``fl site report``, and the studies to choose from."""
     from edge.approvals import store
     from edge.reports import _egress_page
 

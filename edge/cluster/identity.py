@@ -230,7 +230,7 @@ def enrol(
         elif identity.has_expired(home):
             raise ConfigError(
                 "the Secret is empty, the certificate on the volume has expired, and there is no new join token",
-                hint=hint.format("invite --rejoin"),
+                hint=hint.format("rejoin"),
             )
         else:
             say("the Secret is empty and there is no new join token: using the identity on the volume")

@@ -165,7 +165,7 @@ def _propose(
     if accept and found.proposed:
         dataset_edits._set_allowed(home, dataset, found.allow, key)
     if found.proposed and not as_json:
-        later = f"to allow the proposed selections: fl site dataset check --propose {dataset.name} --accept"
+        later = f"to allow the proposed selections: fl site dataset propose {dataset.name} --accept"
         console.say("allowed the proposed selections; all others need your approval" if accept else later)
     return dataclasses.asdict(found) | {"accepted": accept}
 

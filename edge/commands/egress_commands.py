@@ -1,4 +1,4 @@
-"""``fl site log`` and ``fl site log --report``: the owner's view of everything that left the site."""
+"""``fl site log`` and ``fl site report``: the owner's view of everything that left the site."""
 
 from __future__ import annotations
 
@@ -60,13 +60,15 @@ def show(
         typer.Option(min=1, max=MAX_ROWS, help=f"Only the latest N entries; a table has {DEFAULT_ROWS} by default."),
     ] = None,
     output_format: Annotated[Format, typer.Option("--format", help="Output format.")] = Format.TABLE,
-    verify: Annotated[bool, typer.Option("--verify", help="Check the whole log instead of printing it.")] = False,
+    verify: Annotated[
+        bool, typer.Option("--verify", hidden=True, help="Check the whole log instead of printing it.")
+    ] = False,
     as_json: AsJson = False,
 ) -> int:
     """Show, export and verify the egress log.
 
-    The log has every reply and refusal that left this site, and the owner's decisions. --verify and a complete export
-    check the hash chain, and exit with status 1 if the log has a gap that the owner has not accepted.
+    The log has every reply and refusal that left this site, and the owner's decisions. Without a command, prints it.
+    A complete export checks the hash chain, and exits with status 1 if the log has a gap that is not accepted.
     """
     if context.invoked_subcommand:
         context.obj = home
@@ -84,7 +86,7 @@ def show(
         is_refused=refused,
     )
     if verify and (selection != export.Selection() or last or output_format != Format.TABLE):
-        raise ConfigError("--verify checks the whole log, so it takes no filter or format", hint="fl site log --verify")
+        raise ConfigError("--verify checks the whole log, so it takes no filter or format", hint="fl site log verify")
     if as_json and output_format != Format.TABLE:
         raise ConfigError(f"--json and --format {output_format} exclude each other", hint="choose one")
     site = _open(home)
@@ -103,6 +105,18 @@ def show(
     for finding in reader.open_findings:
         console.warn(f"the egress log has a gap: {finding.text}")
     return int(bool(reader.open_findings))
+
+
+@log.command("verify")
+def _verify_log(context: typer.Context, home: HomeOption = None, as_json: AsJson = False) -> int:
+    """Verify the hash chain of the whole egress log.
+
+    Exits with status 1 if the log has a gap that the owner has not accepted.
+    """
+    from edge.egress.reader import Reader
+
+    site = _open(home or context.obj)
+    return _verify(Reader(site.egress), as_json=as_json)
 
 
 @log.command()
@@ -197,7 +211,7 @@ def _latest(
     for alert in ledger_guard.alerts(home):
         console.warn(alert)
     if not reader.is_end_intact() or any("damaged" in entry for entry in entries):
-        console.warn("the egress log was changed; find the location with fl site log --verify")
+        console.warn("the egress log was changed; find the location with fl site log verify")
     return entries
 
 

@@ -36,7 +36,7 @@ def credentials(home: Home) -> grpc.ChannelCredentials:
     if time.time() > ends_s:
         day = format_utc(ends_s)
         raise RefusedError(
-            f"this site's certificate expired on {day}; ask the operator to run fl server site invite --rejoin ID"
+            f"this site's certificate expired on {day}; ask the operator to run fl server site rejoin ID"
         )
     pem = key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     return grpc.ssl_channel_credentials(authorities, pem, chain)

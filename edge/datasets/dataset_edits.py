@@ -113,7 +113,7 @@ def _set_allowed(home: Home, dataset: Dataset, allow: Mapping[str, Any], key: Ed
     with _editing(home, key):
         before, name = datasets.load(home), dataset.name
         if before.get(name) != dataset:
-            raise ConfigError(f"the dataset {name} has just changed", hint=f"fl site dataset check --propose {name}")
+            raise ConfigError(f"the dataset {name} has just changed", hint=f"fl site dataset propose {name}")
         dataset = dataclasses.replace(dataset, allow=load(Declarations, allow, table="allow"))
         text = _without(read_text(home.datasets), name, only_allow=True)
         _write(home, f"{text}\n{tomli_w.dumps({'datasets': {name: {'allow': allow}}})}", {**before, name: dataset}, key)

@@ -4,7 +4,7 @@
 * ``log``, ``state``: the files, how they are appended to, and the summary in the head file.
 * ``ledgers``, ``witness``: the positions of the privacy ledgers, and the centre as a witness of the log's length.
 * ``reader``, ``acceptance``: streaming reads with verification, and the owner's decision after a gap.
-* ``export``, ``summary``: the contents of ``fl site log`` and ``fl site log --report``.
+* ``export``, ``summary``: the contents of ``fl site log`` and ``fl site report``.
 * ``ledger_guard``: detects a privacy ledger that has lost entries.
 
 The format and its guarantees are in ``docs/reference/egress-log.md``. The functions that write are imported lazily, so

@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
 logger = logging.getLogger(__name__)
 
-RECOVER = "fl site privacy --recover --reason TEXT"
+RECOVER = "fl site privacy recover --reason TEXT"
 ROLLED_BACK = "this site has spent more privacy budget than its ledger records, and waits for its owner's decision"
 HAS_GAP = "this site's egress log has a gap, and the site waits for its owner's decision"
 
@@ -73,7 +73,7 @@ def check(home: Home, request: SiteRequest | None = None, *, version: int | None
     if (version or 1) >= 2:
         if summary.rollback:
             raise RefusedError(ROLLED_BACK, hint="the site's owner runs fl site privacy", code="ledger_rolled_back")
-        raise RefusedError(HAS_GAP, hint="the site's owner runs fl site log --verify", code="egress_log_gap")
+        raise RefusedError(HAS_GAP, hint="the site's owner runs fl site log verify", code="egress_log_gap")
 
 
 def rollback(home: Home) -> Rollback | None:
@@ -122,7 +122,7 @@ def alerts(home: Home) -> list[str]:
         return [f"cannot read {err.filename}: {err.strerror}"]
     lines = [f"{message}; no privacy bound holds until you decide: {RECOVER}"] if message else []
     if gap := head.summary.gap or problem:
-        lines.append(f"the egress log has a gap: {gap}; review it with fl site log --verify, then: {ACCEPT}")
+        lines.append(f"the egress log has a gap: {gap}; review it with fl site log verify, then: {ACCEPT}")
     return lines
 
 

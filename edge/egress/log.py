@@ -34,7 +34,7 @@ logger = logging.getLogger(__name__)
 
 MAX_LINE_BYTES = 1 << 20
 """No entry is longer, so readers need not hold more of a damaged file."""
-ACCEPT = "fl site log --accept-gap --reason TEXT"
+ACCEPT = "fl site log accept --reason TEXT"
 _SEGMENT = re.compile(r"(\d{6})\.jsonl")
 
 

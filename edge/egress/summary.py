@@ -1,4 +1,4 @@
-"""Adds up the egress log for ``fl site log --report``. Collections have limits, to bound memory and page size."""
+"""Adds up the egress log for ``fl site report``. Collections have limits, to bound memory and page size."""
 
 from __future__ import annotations
 

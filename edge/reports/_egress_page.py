@@ -1,4 +1,4 @@
-"""Renders the report on what left the site, for ``fl site log --report`` and the console.
+"""Renders the report on what left the site, for ``fl site report`` and the console.
 
 Text from the centre, a task or the log is untrusted. The template escapes it, and the page allows no script at all.
 """

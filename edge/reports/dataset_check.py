@@ -108,7 +108,7 @@ def _check_one(
     yield "path", "ok", str(path)
     if policy.controls_selections and dataset.name:
         listed = "; ".join(f"{key}: {', '.join(value)}" for key, value in _allowed(dataset).items())
-        advice = f"every selection needs an approval; see fl site dataset check --propose {name}"
+        advice = f"every selection needs an approval; see fl site dataset propose {name}"
         yield "allow", "ok" if listed else "warning", listed or advice
     with data_warnings.collect() as warnings:
         try:
@@ -143,10 +143,10 @@ def _check_content(
             return
         if access.columns or not any(path.iterdir()) or label_table.candidates(path):
             raise
-        yield "data", "skipped", "no table and no images; check a custom format with fl data check --local"
+        yield "data", "skipped", "no table and no images; check a custom format with fl data inspect"
         return
     if not (columns := declared or list(dataset.task.header or _header(file))):
-        yield "data", "skipped", f"declare the columns of {file.name} to check it, or use fl data check --local"
+        yield "data", "skipped", f"declare the columns of {file.name} to check it, or use fl data inspect"
         return
     table = tables.Reader(columns=columns, verbatim=[id_column] if id_column else []).open(file, dataset.task)
     yield "columns", "ok", f"{len(columns)} in {file.name} ({table.format_description})"

@@ -1,4 +1,4 @@
-"""Writes ``fl site log --report``: one HTML page on what left the site, for a data protection officer."""
+"""Writes ``fl site report``: one HTML page on what left the site, for a data protection officer."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 # Values of the chart fl-server: a centre with two pipelines.
 addresses: ["fl.example.org:8443"]
 image: {repository: registry.example.org/fl-server}
-# For production, set publicKey from `fl server roster --init` instead.
+# For production, set publicKey from `fl server roster init` instead.
 rosterAuthority: {keyHere: true}
 
 pipelines:

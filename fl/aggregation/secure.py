@@ -87,7 +87,7 @@ def _require_masking(
     if credentials is None:
         raise ConfigError(
             "the run file has [secagg], but this centre has no roster and no aggregator key",
-            hint="create a roster with fl server roster --init",
+            hint="create a roster with fl server roster init",
         )
     exchange.minimum = max(exchange.minimum, MIN_SITES)
     return credentials

@@ -45,7 +45,6 @@ READERS: Mapping[str, Callable[[str], object]] = {
     "model predict": _predictions,
     "roster init": lambda text: {"key": text.strip()},
     "run log": lambda text: {"lines": text.splitlines()},
-    "server roster init": lambda text: {"key": text.strip()},
     "site model accept": _message,
     "site model reset-baseline": _message,
     "site model rollback": _message,

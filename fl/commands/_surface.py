@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import itertools
 from collections.abc import Iterator
 from typing import Any
 
@@ -29,17 +30,23 @@ def _arrange(root: Group) -> None:
         for command in filter(None, (_find(root, path) for path in paths)):
             for option in command.params:
                 option.opts = [name for old in option.opts for name in ([visible, old] if old == earlier else [old])]
-    # A command precedes its forms in the table.
     for path, visible in _aliases.COMMANDS.items():
         if command := _find(root, path):
-            _add(root, visible, copy.copy(command))
-            command.hidden, command._successor = True, "" if visible.startswith("-") else visible
+            _rename(root, command, visible)
+    for form, path in _aliases.FORMS.items():
+        _add_form(root, form, path)
+    for spelling, visible in _aliases.ACTION_OPTIONS.items():
+        words, flag, _ = _parts(spelling)
+        if command := _find(root, " ".join(words)):
+            (option,) = [option for option in command.params if flag in option.opts]
+            command._option_successors = dict.fromkeys(option.opts, visible)
     for command in filter(None, (_find(root, path) for path in _aliases.INTERNAL)):
         command.hidden = True
     for path, name in _aliases.DEFAULTS.items():
-        if isinstance(group := _find(root, path), Group):
+        if isinstance(group := _find(root, path), Group) and name in group.commands:
             group._default = name
             group.params = group.commands[name].params
+            group.no_args_is_help = any(parameter.required for parameter in group.params)
     shown = {name for names in SECTIONS["fl"].values() for name in names}
     for name in root.commands.keys() & {path.split()[0] for path in _aliases.COMMANDS} - shown:
         root.commands[name].hidden = True
@@ -47,18 +54,25 @@ def _arrange(root: Group) -> None:
 
 def sources(typed: list[str]) -> Iterator[tuple[list[str], bool]]:
     """Yield the registered commands that a command line may need, each with whether it is the command being called."""
-    words = [word for word in typed if not word.startswith("-")]
-    for earlier, visible in _aliases.COMMANDS.items():
+    words = list(itertools.takewhile(lambda word: not word.startswith("-"), typed))
+    for registered, visible in _aliases.COMMANDS.items():
         path, flag, _ = _parts(visible)
-        if path and words[: len(path)] == path[: len(words)]:
-            is_called = len(words) >= len(path)
-            if not (flag and is_called) or {flag, "--help", "-h"} & {word.partition("=")[0] for word in typed}:
-                yield earlier.split(), is_called and not flag and len(path) > 1
+        if flag:
+            continue
+        if _aliases.DEFAULTS.get(" ".join(path[:-1])) == path[-1]:
+            path.pop()  # the group alone calls this command
+        if words[: len(path)] == path[: len(words)]:
+            yield registered.split(), len(words) >= len(path) > 1
+    options = {word.partition("=")[0] for word in typed}
+    for form, registered in _aliases.FORMS.items():
+        path, flag, _ = _parts(form)
+        if words[: len(path)] == path and flag in options:
+            yield registered.split(), False
 
 
-def _parts(visible: str) -> tuple[list[str], str, str]:
-    """Split a visible name into its command, the option that selects a form, and that option's value."""
-    path, dashes, rest = visible.partition("--")
+def _parts(spelling: str) -> tuple[list[str], str, str]:
+    """Split a spelling into its command, the option that selects a form, and that option's value."""
+    path, dashes, rest = spelling.partition("--")
     flag, _, value = (dashes + rest).partition(" ")
     return path.split(), flag, value
 
@@ -70,14 +84,33 @@ def _find(root: Group, path: str) -> _Layout | None:
     return command if isinstance(command, _Layout) else None
 
 
-def _add(root: Group, visible: str, command: click.Command) -> None:
-    path, flag, value = _parts(visible)
+def _rename(root: Group, command: _Layout, visible: str) -> None:
+    """Hide a command, and add a copy under its visible name, with any missing groups."""
+    path, flag, _ = _parts(visible)
     if not flag:
-        group: click.Command = root
-        for depth, word in enumerate(path, 1):
+        group: click.Group = root
+        for depth, word in enumerate(path[:-1], 1):
             text = _aliases.GROUPS.get(" ".join(path[:depth]))
-            below = command if depth == len(path) else Group(name=word, help=text, no_args_is_help=True)
-            assert isinstance(group, click.Group)
-            group = group.commands.setdefault(word, below)
-    elif path and (main := _find(root, " ".join(path))):
-        main._forms = {**main._forms, flag: _Form(command, value)}
+            subgroup = group.commands.setdefault(word, Group(name=word, help=text, no_args_is_help=True))
+            assert isinstance(subgroup, click.Group)
+            group = subgroup
+        group.commands.setdefault(path[-1], copy.copy(command))
+    command.hidden = True
+    command._successor = visible if path else ""  # --version calls the hidden command, which must not print a note
+
+
+def _add_form(root: Group, form: str, registered: str) -> None:
+    """Let a form's option select the registered command, if both commands are loaded."""
+    path, flag, value = _parts(form)
+    main = _find(root, " ".join(path))
+    selected = copy.copy(_find(root, registered))
+    if main is None or selected is None:
+        return
+    main._forms = {**main._forms, flag: _Form(selected, value)}
+    visible = _aliases.COMMANDS.get(registered, registered)
+    if visible == form:  # --dry-run is conventional, so the help lists it as an option
+        summary = (selected.help or "").partition("\n\n")[0]
+        main.params.append(click.Option([flag], is_flag=True, expose_value=False, help=summary))
+        selected._successor = ""
+    else:
+        selected._successor = visible

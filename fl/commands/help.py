@@ -1,4 +1,4 @@
-"""The layout of ``--help``, and the lookup of commands, their forms and their earlier names.
+"""The layout of ``--help``, and the lookup of commands, also by their earlier names and forms.
 
 ``fl.commands._surface`` sets the attributes that these classes use.
 """
@@ -27,18 +27,31 @@ SECTIONS: Mapping[str, Mapping[str, tuple[str, ...]]] = {
         "For operators": ("server", "fleet"),
     },
     "run": {
-        "Prepare a run": ("check", "forecast", "privacy", "sign", "wheels"),
-        "Control runs": ("start", "stop", "resume", "tag", "delete"),
-        "Read results": ("list", "show", "log", "report", "compare", "export", "download", "verify"),
+        "Prepare a run": ("tasks", "check", "forecast", "backtest", "privacy", "audit-privacy", "sign", "wheels"),
+        "Control runs": ("start", "pause", "stop", "resume"),
+        "Read results": ("list", "show", "log", "report", "compare", "export", "files", "download", "budget", "verify"),
+        "Organise runs": ("tag", "note", "retention", "delete"),
+    },
+    "model": {
+        "Manage the registry": ("list", "show", "promote", "rollback", "delete"),
+        "Evaluate at the sites": ("evaluate", "gate", "vote"),
+        "Use a model": ("download", "export", "predict", "serve"),
+        "Release to the sites": ("key", "release", "status", "continue", "withdraw"),
+    },
+    "fleet": {
+        "Prepare": ("images", "bundle", "chart", "trust", "inventory"),
+        "Roll out": ("plan", "apply", "pause", "resume", "rollback", "remove"),
+        "Inspect": ("status", "history", "doctor", "logs"),
     },
     "server": {
-        "Operate the centre": ("init", "up", "status", "notify", "backup", "restore", "confirm"),
+        "Operate the centre": ("init", "up", "api", "status", "show", "notify"),
+        "Back up and restore": ("backup", "restore", "revocations", "confirm"),
         "Work from another computer": ("login", "whoami", "logout"),
         "Control access": ("site", "user", "roster", "audit", "rotate-ca"),
     },
     "site": {
         "Operate the site": ("join", "run", "status", "selftest", "conformance", "state"),
-        "Control its data": ("policy", "dataset", "study", "console", "notify", "log", "privacy", "key"),
+        "Control its data": ("policy", "dataset", "study", "console", "notify", "log", "report", "privacy", "key"),
         "Use models": ("model", "personal"),
     },
 }
@@ -105,6 +118,8 @@ class _Layout(click.Command):
     _forms: Mapping[str, _Form] = {}
     _successor = ""
     """The visible name of a hidden command."""
+    _option_successors: Mapping[str, str] = {}
+    """By the name of a hidden option, the visible spelling that replaces it."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments. On a terminal, name the successors of the earlier names among them."""
@@ -112,7 +127,9 @@ class _Layout(click.Command):
         if sys.stderr.isatty() and not ctx.resilient_parsing:
             if self._successor:
                 console.say(f"note: {ctx.command_path} is now fl {self._successor}")
-            for option in self.params:
+            for name in sorted(typed.intersection(self._option_successors)):
+                console.say(f"note: {name} is now fl {self._option_successors[name]}")
+            for option in _visible(self):
                 for name in typed.intersection(option.opts).difference(documented_names(option)):
                     console.say(f"note: {name} is now {documented_names(option)[-1]}")
         try:
@@ -120,7 +137,7 @@ class _Layout(click.Command):
         except click.NoSuchOption as err:
             known = [name for option in _visible(self) for name in (*documented_names(option), *option.secondary_opts)]
             meant = [name for name in _SYNONYMS.get(err.option_name, ()) if name in known]
-            close = meant[:1] or _closest(err.option_name, [*known, *self._forms])
+            close = meant[:1] or _closest(err.option_name, known)
             raise click.NoSuchOption(err.option_name, possibilities=close, ctx=ctx) from None
         except click.BadParameter as err:
             if isinstance(err.param, click.Option):
@@ -130,8 +147,7 @@ class _Layout(click.Command):
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Complete the visible names."""
         earlier = {name for option in self.params for name in option.opts if name not in documented_names(option)}
-        items = [item for item in super().shell_complete(ctx, incomplete) if item.value not in earlier]
-        return items + [CompletionItem(flag) for flag in self._forms if incomplete and flag.startswith(incomplete)]
+        return [item for item in super().shell_complete(ctx, incomplete) if item.value not in earlier]
 
     def format_help(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the help as plain text, without earlier names."""
@@ -143,9 +159,7 @@ class _Layout(click.Command):
             self.format_commands(ctx, formatter)
         for title, kind in (("Arguments", click.Argument), ("Options", click.Option)):
             _section(formatter, title, [_row(it) for it in _visible(self) if isinstance(it, kind)])
-        forms = [(f"{flag} {form.value}".strip(), _summary(form.command)) for flag, form in self._forms.items()]
-        _section(formatter, "Other forms; add --help for their arguments and options", forms)
-        if isinstance(self, Command) or not _listed(self):
+        if isinstance(self, Command) or getattr(self, "invoke_without_command", False):
             _section(formatter, "Example", [(it, "") for it in _EXAMPLES if it.startswith(f"{ctx.command_path} ")])
 
 
@@ -170,13 +184,18 @@ class Group(_Layout, TyperGroup):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments, as those of the default subcommand if they name no other."""
-        if self._default and args and args[0] not in (*self.commands, *ctx.help_option_names):
+        if args:
+            needs_default = args[0] not in (*self.commands, *ctx.help_option_names)
+        else:
+            needs_default = not self.no_args_is_help and not ctx.resilient_parsing
+        if self._default and needs_default:
             args = [self._default, *args]
         return super().parse_args(ctx, args)
 
     def collect_usage_pieces(self, ctx: click.Context) -> list[str]:
-        """Return the usage, without a command if all are hidden."""
-        return super().collect_usage_pieces(ctx)[: None if _listed(self) else -1]
+        """Return the usage, with the command in brackets if the group also runs without one."""
+        *parameters, command = super().collect_usage_pieces(ctx)
+        return [*parameters, "[COMMAND]" if self.invoke_without_command else command]
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the sections."""
@@ -242,13 +261,14 @@ def _listed(command: click.Command) -> dict[str, click.Command]:
 
 
 def _visible(command: click.Command) -> list[click.Parameter]:
+    if isinstance(command, Group) and command._default:
+        return []  # the default subcommand shows them
     return [parameter for parameter in command.params if not getattr(parameter, "hidden", False)]
 
 
 def _summary(command: click.Command) -> str:
-    """Return the first paragraph of a command's help, and the options that select its forms."""
-    flags = ", ".join(getattr(command, "_forms", ()))
-    return " ".join(_plain(command.help).partition("\n\n")[0].split()) + f" Also {flags}." * bool(flags)
+    """Return the first paragraph of a command's help."""
+    return " ".join(_plain(command.help).partition("\n\n")[0].split())
 
 
 def _plain(text: str | None) -> str:

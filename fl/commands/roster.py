@@ -49,7 +49,7 @@ def init(roster: File = ROSTER, key: Key = KEY, password_file: PasswordFile = No
     Keep the key off the centre.
     """
     if roster.exists():
-        raise ConfigError(f"{roster} exists", hint="fl server roster --list")
+        raise ConfigError(f"{roster} exists", hint="fl server roster show")
     authority = Identity("authority", Ed25519PrivateKey.generate())
     write_private_key(key, authority.key, _password(password_file))
     now_s = int(time.time())
@@ -69,7 +69,10 @@ def add(
     public_key: Annotated[str, typer.Argument(metavar="KEY", help="Its public key: 64 hex digits, or a file.")],
     roster: File = ROSTER,
 ) -> None:
-    """Add a site or replace its key; sign the roster afterwards."""
+    """Add a site to a roster file, or replace its key.
+
+    Sign the file afterwards.
+    """
     check_site_name(site)
     content = parse_roster(read_roster_file(roster))
     public = read_public_key(public_key)
@@ -78,20 +81,20 @@ def add(
             raise RosterSiteError(f"site {other} already has this key")
     sites = {**content.sites, site: Entry(public, content.version + 1)}
     _write_draft(roster, dataclasses.replace(content, sites=sites))
-    console.say(f"added {site} with key {fingerprint(public)}; now run fl server roster --sign")
+    console.say(f"added {site} with key {fingerprint(public)}; now run fl server roster sign-file")
 
 
 @app.command()
 def remove(site: _Site, roster: File = ROSTER) -> None:
-    """Revoke a site; sign the roster afterwards.
+    """Revoke a site in a roster file.
 
-    The entry is kept, so that the site cannot return unnoticed.
+    The entry is kept, so that the site cannot return unnoticed. Sign the file afterwards.
     """
     content = parse_roster(read_roster_file(roster))
     content.key_of(site)
     sites = {**content.sites, site: dataclasses.replace(content.sites[site], revoked=True)}
     _write_draft(roster, dataclasses.replace(content, sites=sites))
-    console.say(f"revoked {site}; now run fl server roster --sign")
+    console.say(f"revoked {site}; now run fl server roster sign-file")
 
 
 @app.command()
@@ -124,7 +127,7 @@ def show(
     authority: Annotated[str | None, typer.Option(help="The pinned public key: 64 hex digits, or a file.")] = None,
     as_json: AsJson = False,
 ) -> None:
-    """List the sites of a roster, and verify its signature."""
+    """List the sites of a roster file, and verify its signature."""
     data = read_roster_file(roster)
     content = parse_roster(data)
     signed = text_of(data) != data

@@ -32,7 +32,7 @@ def key(
     if as_json:
         console.print_json({"key": identity.public.hex(), "fingerprint": fingerprint(identity.public)})
     else:
-        console.say(f"fingerprint {fingerprint(identity.public)}; fl server roster --add SITE KEY, with this key:")
+        console.say(f"fingerprint {fingerprint(identity.public)}; fl server roster add SITE KEY, with this key:")
         console.out.print(identity.public.hex(), markup=False, soft_wrap=True)
 
 

@@ -40,7 +40,7 @@ EPOCHS = 10
 """The default of ``--epochs``. ``training.epochs`` of a run file is not used, because it applies per round."""
 
 MAX_CHECKED_SITES = 100
-"""How many sites of a scenario ``fl data check --local`` reads."""
+"""How many sites of a scenario ``fl data inspect`` reads."""
 
 SIMULATION_TABLES = _tables.SIMULATION_TABLES
 """The tables that a scenario adds to a run file. ``check`` reads natural sites from them; the rest is ignored."""

@@ -17,7 +17,7 @@ from fl.errors import TaskError
 
 BLANK_ROWS_WARNING = (
     "under differential privacy, the site does not report invalid or incomplete rows: they are not trained on, and "
-    "count as missing values in statistics and as errors in metrics; its owner can find them with fl data check --local"
+    "count as missing values in statistics and as errors in metrics; its owner can find them with fl data inspect"
 )
 """For the centre, from every site that reads leniently, whether or not it has such a row."""
 

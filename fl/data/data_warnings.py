@@ -1,6 +1,6 @@
 """Warnings about a site's data that is readable but probably misread, such as -999 in a column of ages.
 
-A task calls ``warn`` while it reads its data. Its caller collects the warnings: ``fl data check --local`` prints
+A task calls ``warn`` while it reads its data. Its caller collects the warnings: ``fl data inspect`` prints
 the full messages at the site, and a run sends only their public form to the centre.
 """
 

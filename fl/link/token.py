@@ -98,7 +98,7 @@ class JoinToken:
             raise ConfigError(
                 f"the join token for {self.site} expired at {format_utc(self.expires_s)}, "
                 f"and this machine's clock says {format_utc(now_s)}",
-                hint=f"ask the operator for another: fl server site invite --rejoin {self.site}",
+                hint=f"ask the operator for another: fl server site rejoin {self.site}",
             )
 
 

@@ -359,7 +359,7 @@ class Ledger:
         if not because.strip():
             raise ConfigError(
                 "recovering a ledger needs a reason",
-                hint="fl site privacy --recover --reason TEXT",
+                hint="fl site privacy recover --reason TEXT",
                 code="reason_missing",
             )
         with self._locked():
@@ -387,7 +387,7 @@ class Ledger:
         if not (data.strip() and because.strip()):
             raise ConfigError(
                 "new data needs a name and a reason",
-                hint="fl site privacy --new NAME --reason TEXT",
+                hint="fl site privacy new NAME --reason TEXT",
                 code="reason_missing",
             )
         with self._locked():
@@ -451,7 +451,7 @@ class Ledger:
         if not is_intact or checksums.get(int(head[0])) != "".join(head[1:]):
             raise RefusedError(
                 DAMAGED_MESSAGE,
-                hint="restore it from a backup, or: fl site privacy --new NAME --reason TEXT",
+                hint="restore it from a backup, or: fl site privacy new NAME --reason TEXT",
                 code="ledger_damaged",
             )
         return state

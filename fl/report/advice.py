@@ -139,7 +139,8 @@ def summary_concerns(summary: RunSummary) -> Iterator[Concern]:
             level="warning",
             what=f"Site warning from {names(group.sites)}",
             why=group.message,
-            do="The site's log has the details. To see the values in its data, run fl data check --local there",
+            do="The site's log has the details. To see the values in its data, run at the site: "
+            "fl data inspect; before 0.4.0: fl task check",
         )
     if (more := len(summary.data_warnings) - MAX_MESSAGES) > 0:
         yield Concern(level="warning", what=plural(more, "more data warning"), why="fl run show --json lists all")

@@ -360,7 +360,7 @@ class MeasureSection:
         if self.question == "vote" and len(self.models) > 1:
             raise ConfigError(
                 f"measure.models names {len(self.models)} models, but a vote takes one",
-                hint="use fl model evaluate --vote",
+                hint="use fl model vote",
             )
         if self.model_options is not None and len(self.model_options) != len(self.models):
             raise ConfigError("measure.model_options must have one table for each of measure.models")

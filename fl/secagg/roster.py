@@ -82,7 +82,7 @@ class Roster:
         if entry is None:
             raise RosterSiteError(
                 f"the site {site} is not in the roster",
-                hint=f"fl server roster --add {site} KEY, then fl server roster --sign",
+                hint=f"fl server roster add {site} KEY, then fl server roster sign-file",
                 code="site_unknown",
             )
         if entry.revoked:
@@ -158,7 +158,7 @@ def read_roster(data: bytes, *, authority: bytes) -> Roster:
     if text_of(data) == data:
         raise RosterSignatureError(
             "the roster is not signed",
-            hint="fl server roster --sign, with the roster signing key",
+            hint="fl server roster sign-file, with the roster signing key",
             code="roster_unsigned",
         )
     try:

@@ -97,7 +97,7 @@ def read_roster_file(path: Path) -> bytes:
     Raises:
         RosterError: If the file is missing.
     """
-    with reading(f"the roster {path}", RosterError, hint="run fl server roster --init"):
+    with reading(f"the roster {path}", RosterError, hint="run fl server roster init"):
         return path.read_bytes()
 
 

@@ -1,4 +1,4 @@
-"""Checks, simulates and audits private runs: the API behind ``fl run privacy`` and ``fl run privacy --audit``."""
+"""Checks, simulates and audits private runs: the API behind ``fl run privacy`` and ``fl run audit-privacy``."""
 
 from simulations.privacy.audit import audit, simulate_noise_impact
 from simulations.privacy.preflight import check_run

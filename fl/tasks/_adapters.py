@@ -142,7 +142,7 @@ def _read_header(file: ArrayFile) -> _Trained | None:
         fields = json.loads(file.metadata[HEADER])
         return _Trained(str(fields["task"]), fields["alpha"], 2 * rank)
     except (ValueError, TypeError, KeyError, RecursionError) as err:
-        raise JournalError(f"{file.path}: {HEADER} in its header is damaged", hint="fl model export --weights") from err
+        raise JournalError(f"{file.path}: {HEADER} in its header is damaged", hint="fl model download") from err
 
 
 def _rank(shapes: Shapes) -> int | None:

@@ -506,7 +506,7 @@ class Task(abc.ABC):
         )
 
     def data_summary(self, site: Site) -> DataSummary:
-        """Summarise and validate a site's data for ``fl data check --local``; by default count all examples."""
+        """Summarise and validate a site's data for ``fl data inspect``; by default count all examples."""
         from fl.tasks.summary import summarise
 
         return summarise(self, site)

@@ -191,7 +191,7 @@ def check_size(size_bytes: int) -> None:
     if size_bytes > MAX_BYTES:
         raise TaskError(
             f"cannot export this model: it has {size_bytes / 1e9:.2f} GB, but an ONNX file is limited to 2 GB",
-            hint="train a smaller model, or use fl model export --weights and fl.load_model",
+            hint="train a smaller model, or use fl model download and fl.load_model",
         )
 
 

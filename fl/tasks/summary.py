@@ -1,4 +1,4 @@
-"""The summary of a site's data that ``fl data check --local`` shows to the site's owner.
+"""The summary of a site's data that ``fl data inspect`` shows to the site's owner.
 
 It contains data values, so it is printed at the site and never sent.
 """

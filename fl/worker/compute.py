@@ -39,7 +39,7 @@ from fl.tasks.variables import StrategyVariables
 from fl.updates.variables import Variable
 from fl.worker.job import Job, Result
 
-DATA_MISMATCH = "the site's data does not match the run file; its owner can run `fl data check --local` for details"
+DATA_MISMATCH = "the site's data does not match the run file; its owner can run `fl data inspect` for details"
 SUMS_WITHHELD = (
     "evaluation.metrics omit this site, because its policy (data.secagg_only) sends the counts behind them only with "
     "secure aggregation; add [secagg] to the run file"

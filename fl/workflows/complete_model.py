@@ -136,9 +136,7 @@ def trained_arrays(model: ArrayFile) -> Arrays | None:
             for name in json.loads(model.metadata[HEADER])
         }
     except (ValueError, TypeError, KeyError, RecursionError) as err:
-        raise JournalError(
-            f"{model.path}: {HEADER} in its header is damaged", hint="fl model export --weights"
-        ) from err
+        raise JournalError(f"{model.path}: {HEADER} in its header is damaged", hint="fl model download") from err
     return found
 
 

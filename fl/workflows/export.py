@@ -169,7 +169,7 @@ def _task_table(trained: TrainedModel, options: ExportOptions) -> tuple[dict[str
     if ":" in table["name"] and "analysis" in trained.config:
         raise TaskError(
             f"cannot export this model: the custom analysis {table['name']} predicts with Python code, not a graph",
-            hint="fl model export --weights gives the tensors for its predict method",
+            hint="fl model download gives the tensors for its predict method",
         )
     if ":" in table["name"] and options.code is None:
         raise TaskError(

@@ -92,7 +92,7 @@ def of_model(model: ArrayFile) -> dict[str, Any]:
     except (ValueError, TypeError, RecursionError):
         overrides = None
     if not isinstance(overrides, dict) or not overrides.keys() <= KEYS:
-        raise JournalError(f"{model.path}: {HEADER} in its header is invalid", hint="fl model export --weights")
+        raise JournalError(f"{model.path}: {HEADER} in its header is invalid", hint="fl model download")
     return overrides
 
 

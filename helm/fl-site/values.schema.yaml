@@ -53,7 +53,7 @@ properties:
     properties:
       existingSecret: {type: string, default: fl-site-join, description: "Secret with the token. It may be missing when the site has joined."}
       key: {type: string, default: token, description: "Key in the Secret."}
-      revision: {type: [string, integer], default: "", description: "Any new value restarts the pod, which then uses a new token in the Secret, such as one from `fl server site invite --rejoin`. Never put the token itself here."}
+      revision: {type: [string, integer], default: "", description: "Any new value restarts the pod, which then uses a new token in the Secret, such as one from `fl server site rejoin`. Never put the token itself here."}
   identity:
     type: object
     description: Secret in which the site keeps its keys and certificates. Only the site's service account gets permission to write it.

@@ -86,8 +86,8 @@ enrolment:
   existingSecret: "fl-site-join"
   # Key in the Secret.
   key: "token"
-  # Any new value restarts the pod, which then uses a new token in the Secret, such as one from `fl server site invite
-  # --rejoin`. Never put the token itself here.
+  # Any new value restarts the pod, which then uses a new token in the Secret, such as one from `fl server site
+  # rejoin`. Never put the token itself here.
   revision: ""
 
 # Secret in which the site keeps its keys and certificates. Only the site's service account gets permission to write

@@ -143,7 +143,7 @@ def _manual_steps(then: Session, now: Session) -> Iterator[str]:
     known_keys = set(then.scalars(select(Key.sha256).where(Key.until_s.is_(None))))
     keys = now.execute(select(Site.id, Key.sha256).join(Key, Key.site == Site.number).where(Key.until_s.is_(None)))
     for site in sorted({site for site, key in keys if key not in known_keys}):
-        yield f"site {site} enrolled after the backup; it needs a token from fl server site invite [--rejoin]"
+        yield f"site {site} enrolled after the backup; it needs a token from fl server site invite or rejoin"
     known_users = set(then.scalars(select(User.name)))
     admins = select(User.name).where(User.role == "admin", User.disabled_s.is_(None))
     if (current := set(now.scalars(admins))) and not current & known_users:

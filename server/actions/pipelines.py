@@ -162,9 +162,7 @@ class PipelineActions:
             unfinished = (stored.execution_in_state(session, row, state) for state in stored.UNFINISHED)
             execution = views.find_execution(session, row, number) if number else next(filter(None, unfinished), None)
             if execution is None:
-                raise BusyError(
-                    f"pipeline {name} has no unfinished execution", hint=f"fl pipeline show --history {name}"
-                )
+                raise BusyError(f"pipeline {name} has no unfinished execution", hint=f"fl pipeline history {name}")
             reason = f"cancelled by {actor.who}"
             stored.finish_execution(session, execution, "cancelled", reason, actor, now_s=self._context.now())
             session.flush()
@@ -261,7 +259,7 @@ def _plan(name: str, row: Pipeline | None, checked: pipeline_checks.Checked, act
     if row.source and source and row.source != source:
         warnings.append(f"it was managed by {row.source}, whose next apply would overwrite it again")
     if row.is_suspended and row.suspended_reason != SUSPENDED_BY_DEFINITION:
-        warnings.append(f"it stays suspended until fl pipeline suspend --undo {name}: {row.suspended_reason}")
+        warnings.append(f"it stays suspended until fl pipeline resume {name}: {row.suspended_reason}")
     return Change(
         name=name,
         action="update" if differences else "unchanged",

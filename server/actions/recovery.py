@@ -153,7 +153,7 @@ def confirm(
     registry, home = actions.registrar.registry, actions.home
     pending = unconfirmed(registry, home)
     if pending is None:
-        raise ConfigError(f"no restore of {home.path} awaits confirmation", hint="fl server status --settings")
+        raise ConfigError(f"no restore of {home.path} awaits confirmation", hint="fl server show")
     for kind, names, known in (("site", (*revoke, *quarantine), pending.sites), ("user", disable, pending.users)):
         if wrong := sorted(set(names) - known.keys()):
             raise ConfigError(f"the restore has suspended no {kind} {wrong[0][:80]}", hint="fl server confirm")

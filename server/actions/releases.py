@@ -186,7 +186,7 @@ def still_in_canary_phase(alias: str, number: int) -> BusyError:
     """Return the error for a second release, which would make the canaries retain an unproven version."""
     return BusyError(
         f"{alias} v{number} is still in its canary phase",
-        hint=f"fl model release {alias} --continue, or fl model release --withdraw {alias}",
+        hint=f"fl model continue {alias}, or fl model withdraw {alias}",
     )
 
 

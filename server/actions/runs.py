@@ -554,7 +554,7 @@ def only_project(visible: Visible) -> str:
 def _may_not_submit_code(user: str, kind: str) -> MissingPermissionError:
     return MissingPermissionError(
         f"{user} does not have the permission to submit a {'Flower app' if kind == 'app' else 'custom task'}",
-        hint=f"ask an admin to run: fl server user role {user} --grant submit-code",
+        hint=f"ask an admin to run: fl server user grant {user} submit-code",
     )
 
 

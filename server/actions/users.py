@@ -136,7 +136,7 @@ class UserActions:
         with self.store.write() as session:
             user = find_user(session, name)
             if user.disabled_s is not None:
-                raise ConfigError(f"{name} is already disabled", hint=f"fl server user disable --undo {name}")
+                raise ConfigError(f"{name} is already disabled", hint=f"fl server user enable {name}")
             _check_not_last_admin(session, user)
             user.disabled_s = self.now()
             for token in session.scalars(
@@ -182,7 +182,7 @@ class UserActions:
         with self.store.write() as session:
             row = find_user(session, user)
             if row.disabled_s is not None:
-                raise ConfigError(f"{user} is disabled", hint=f"fl server user disable --undo {user}")
+                raise ConfigError(f"{user} is disabled", hint=f"fl server user enable {user}")
             token = AccessToken(
                 sha256=digest(secret), user=row.number, name=name[:64], created_s=now_s, expires_s=expires_s
             )
@@ -287,9 +287,7 @@ class UserActions:
                 session.add(user)
                 audit.append(session, actor, "user.add", user.name, after={"role": role, "projects": project_names})
             elif user.disabled_s is not None:
-                raise ConfigError(
-                    f"{user.name} is disabled at this centre", hint="ask an admin: fl server user disable --undo"
-                )
+                raise ConfigError(f"{user.name} is disabled at this centre", hint="ask an admin: fl server user enable")
             elif (user.role, json.loads(user.projects)) != (role, project_names):
                 before = {"role": user.role, "projects": json.loads(user.projects)}
                 user.role, user.projects = role, json.dumps(project_names)

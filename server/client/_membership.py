@@ -99,5 +99,5 @@ class RemoteSiteAdmin(Client):
         try:
             needs_signature = self.settings()["roster_needs_signature"]
         except FLError:  # the change itself has succeeded
-            return ["check whether the roster needs to be signed: fl server status --settings"]
+            return ["check whether the roster needs to be signed: fl server show"]
         return ["the roster needs to be signed: fl server roster sign"] if needs_signature else []

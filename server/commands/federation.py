@@ -44,7 +44,7 @@ Home = Annotated[Path | None, typer.Option(help="State directory of the federati
 def up(
     sites: NumSites = 3,
     task: Annotated[
-        str | None, typer.Option(help="Task whose data the sites get: a name (fl init --tasks), or a run file (.toml).")
+        str | None, typer.Option(help="Task whose data the sites get: a name (fl run tasks), or a run file (.toml).")
     ] = None,
     data: Annotated[
         Path | None, typer.Option(help="Dataset to partition, or a directory or table per site; default: the task's.")

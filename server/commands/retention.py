@@ -1,4 +1,4 @@
-"""``fl run delete``, ``fl model delete`` and ``fl run list --expired``."""
+"""``fl run delete``, ``fl model delete`` and ``fl run retention``."""
 
 from __future__ import annotations
 

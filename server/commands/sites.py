@@ -144,7 +144,7 @@ def _invite(
         create_token = admin.reinvite if is_rejoining else admin.invite
         _output_token(create_token(sites[0], hours), out, as_json)
     if not as_json:
-        command = f"fl server site invite {sites[0]} --rejoin --cluster KIND"
+        command = f"fl server site rejoin {sites[0]} --cluster KIND"
         console.say(f"for Kubernetes, replace this token with an invitation that has the chart and commands: {command}")
 
 
@@ -186,9 +186,7 @@ def approve(
     fingerprint: Annotated[
         str | None, typer.Option(help="The fingerprint from the site's owner; approves without a prompt if it matches.")
     ] = None,
-    refuse: Annotated[
-        str | None, typer.Option("--reject", "--refuse", metavar="REASON", help="Reject the site with this reason.")
-    ] = None,
+    refuse: Annotated[str | None, typer.Option("--reject", "--refuse", hidden=True)] = None,
     centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
@@ -206,6 +204,13 @@ def approve(
             confirmed = fingerprint or _confirmed_fingerprint(site, admin.waiting())
             lines = admin.approve(site, confirmed or "none")  # the centre explains why the site is not pending
             _print_lines(f"{site} is approved", lines)
+
+
+@app.command("reject")
+@administers
+def _reject(site: Site, reason: Reason, centre: Centre = Centre()) -> None:
+    """Reject a pending site; its token cannot be used again."""
+    approve(site, refuse=reason, **centre._asdict())
 
 
 def _list_waiting(known: list[enrolment.WaitingSite], as_json: bool) -> None:
@@ -309,10 +314,10 @@ def _error_row(error: SiteError) -> tuple[str, ...]:
 def quarantine(
     site: Site,
     reason: Reason = "",
-    release: Annotated[bool, typer.Option("--release", help="End the quarantine.")] = False,
+    release: Annotated[bool, typer.Option("--undo", "--release", hidden=True)] = False,
     centre: Centre = Centre(),
 ) -> None:
-    """Quarantine a site, or release it.
+    """Quarantine a site until fl server site release.
 
     From its next message on, a quarantined site receives no work, but it stays connected.
     """
@@ -321,6 +326,13 @@ def quarantine(
             _print_lines(f"{site} is active again", admin.end_quarantine(site))
         else:
             _print_lines(f"{site} is in quarantine", admin.quarantine(site, reason))
+
+
+@app.command("release")
+@administers
+def _release(site: Site, centre: Centre = Centre()) -> None:
+    """Release a site from quarantine."""
+    quarantine(site, release=True, **centre._asdict())
 
 
 @app.command()

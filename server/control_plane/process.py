@@ -1,4 +1,4 @@
-"""Assembles and runs the control plane process, or an additional API replica (``fl server up --api-only``).
+"""Assembles and runs the control plane process, or an additional API replica (``fl server api``).
 
 The control plane serves the API and the dashboard with uvicorn. Background threads run the scheduler, renew the TLS
 certificate, refresh the cached site status, record the fleet's history and send notifications. A replica only serves

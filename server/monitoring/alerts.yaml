@@ -72,7 +72,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Sites whose certificate expires within two days: {{ $value }}"
-          action: fl server site list; online sites renew automatically; after expiry, use fl server site invite --rejoin
+          action: fl server site list; online sites renew automatically; after expiry, use fl server site rejoin
 
       - alert: FedfleetBudgetsEnding
         expr: fedfleet_budgets_ending_sites > 0
@@ -197,7 +197,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The rollout of {{ $labels.alias }} is waiting for an operator"
-          action: "fl model release {{ $labels.alias }} --continue --project {{ $labels.project }}"
+          action: "fl model continue {{ $labels.alias }} --project {{ $labels.project }}"
 
       - alert: FedfleetReleaseFailed
         expr: fedfleet_serving_problem_sites{problem=~"failed|stranded"} > 0

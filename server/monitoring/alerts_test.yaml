@@ -48,7 +48,7 @@ tests:
           - exp_labels: {severity: warning}
             exp_annotations:
               summary: "Sites whose certificate expires within two days: 2"
-              action: fl server site list; online sites renew automatically; after expiry, use fl server site invite --rejoin
+              action: fl server site list; online sites renew automatically; after expiry, use fl server site rejoin
 
   - interval: 5m
     input_series:
@@ -168,7 +168,7 @@ tests:
           - exp_labels: {severity: warning, project: icu, alias: sepsis, state: waiting}
             exp_annotations:
               summary: The rollout of sepsis is waiting for an operator
-              action: fl model release sepsis --continue --project icu
+              action: fl model continue sepsis --project icu
       - {eval_time: 15m, alertname: FedfleetRolloutHalted}
       - {eval_time: 25h, alertname: FedfleetRolloutHalted}
       - eval_time: 26m

@@ -135,7 +135,7 @@ def _certificates_of_sites(session: Session, now_s: float) -> Iterator[Condition
             subject=site,
             since_s=is_due_s,
             summary=f"site {site}: its certificate {verb} at {clock(ends_s, now_s)} and was not renewed",
-            action="at the site: fl site status" if ends_s > now_s else f"fl server site invite --rejoin {site}",
+            action="at the site: fl site status" if ends_s > now_s else f"fl server site rejoin {site}",
         )
 
 

@@ -47,7 +47,7 @@ def describe(session: Session, row: Audit) -> tuple[Kind | None, str, str]:
         case "release.halt":
             return kind, f"the rollout of {name} is halted{reason}", action
         case "release.wait":
-            action = command("release", project, alias, "--continue")
+            action = command("continue", project, alias)
             return kind, f"the rollout of {name} is waiting for an operator{reason}", action
         case "release.complete":
             return kind, f"the rollout of {name} is complete{reason}", action

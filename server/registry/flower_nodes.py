@@ -72,9 +72,7 @@ def sync(registry: Registry, control: NodeControl) -> list[str]:
             except InputError as err:
                 node_id = _registered(control).get(key.sha256)  # by another process, a moment ago
                 if node_id is None:
-                    lines.append(
-                        f"{site.id} cannot be registered: {err.message}; fl server site invite --rejoin {site.id}"
-                    )
+                    lines.append(f"{site.id} cannot be registered: {err.message}; fl server site rejoin {site.id}")
                     continue
             lines.append(f"registered the node of {site.id}")
         if key.node_id != str(node_id):

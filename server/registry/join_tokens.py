@@ -35,7 +35,7 @@ def invite(it: Enrolment, site: str) -> JoinToken:
         if session.scalar(select(Site).where(Site.id == site)):
             raise ConfigError(
                 f"site {site} already exists",
-                hint=f"create a new token for it with fl server site invite --rejoin {site}",
+                hint=f"create a new token for it with fl server site rejoin {site}",
             )
         row = Site(id=site, state="invited", reason="", created_s=now_s, changed_s=now_s, report="")
         session.add(row)

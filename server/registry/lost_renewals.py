@@ -77,7 +77,7 @@ def _approved_site(session: Session, site: str, public: bytes) -> Site:
     row = session.scalar(select(Site).where(Site.id == site))
     key = session.get(Key, hashlib.sha256(public).hexdigest())
     if row is None or key is None or (key.site, key.kind) != (row.number, "transport"):
-        command = f"fl server site {'invite' if row is None else 'invite --rejoin'} {site}"
+        command = f"fl server site {'invite' if row is None else 'rejoin'} {site}"
         _warn_once(site, command)
         raise RefusedError(
             "this certificate was not issued by this centre's registry, or the centre was restored from a backup that "

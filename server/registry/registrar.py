@@ -50,7 +50,7 @@ def init_home(home: Home, config: ServerConfig, *, roster_authority: bytes | Non
         StorageError: If it cannot be written.
     """
     if home.config_file.exists():
-        raise ConfigError(f"{home.path} is already a centre's state directory", hint="fl server status --settings")
+        raise ConfigError(f"{home.path} is already a centre's state directory", hint="fl server show")
     home.path.mkdir(mode=0o700, parents=True, exist_ok=True)
     home.path.chmod(0o700)
     ca = TransportCA(home.ca)

@@ -5,7 +5,7 @@
     authority.pub    public half of the roster signing key; included in every join token
     authority.key    private half, only with ``fl server init --roster-key-here``; changes are then signed at once
     roster.json      the signed roster, which sites download
-    draft.roster     unsigned changes, for ``fl server roster --sign`` on the machine that has the key
+    draft.roster     unsigned changes, for ``fl server roster sign-file`` on the machine that has the key
     aggregator.key   the key with which the aggregator signs receipts
     min-version      after a restore, until the next roster: a version above any that sites may have seen
 """

@@ -301,9 +301,7 @@ class Registry:
         with self.store.write() as session:
             row = find(session, site)
             if row.state == "revoked":
-                raise ConfigError(
-                    f"{site} was revoked at {iso(row.changed_s)}", hint=f"fl server site invite --rejoin {site}"
-                )
+                raise ConfigError(f"{site} was revoked at {iso(row.changed_s)}", hint=f"fl server site rejoin {site}")
             self._change(session, row, "revoked", reason)
             message = f"{site} was revoked at {iso(self.now())}" + (f": {reason}" if reason else "")
             self.revoke_credentials(session, row, message)
@@ -421,7 +419,7 @@ def _add_counts(session: Session, counts: Mapping[tuple[int, str], Sequence[int]
 
 def rejoin_hint(site: str) -> str:
     """Return the hint that tells a site's owner how to enrol again."""
-    return f"ask the operator for a token: fl server site invite --rejoin {site}"
+    return f"ask the operator for a token: fl server site rejoin {site}"
 
 
 def _records(session: Session, *where: ColumnElement[bool]) -> list[SiteRecord]:

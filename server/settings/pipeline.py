@@ -94,7 +94,7 @@ class PipelineConfig:
     """Seconds after a scheduled time within which its execution may still start. Unset: no deadline."""
 
     suspend: bool = False
-    """Whether the pipeline is suspended. ``fl pipeline suspend --undo`` cannot override ``true``."""
+    """Whether the pipeline is suspended. ``fl pipeline resume`` cannot override ``true``."""
 
     min_new_data: Annotated[int | float | None, Range(above=0, at_most=1_000_000_000_000)] = None
     """Skip the execution unless the sites' data grew by this much since the last training: a fraction (``0.05``) or a

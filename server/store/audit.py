@@ -2,8 +2,8 @@
 
 Code that changes the store calls ``append`` in the same transaction, so neither the change nor its row exists without
 the other. ``verify`` recomputes the chain and names the first row that was altered, removed or inserted. Anyone with
-write access to the database can recompute the whole chain, so ``fl server audit --verify --expect-hash`` takes a chain
-value that ``--export`` printed and that was saved elsewhere (hash chaining as in Schneier and Kelsey, "Secure audit
+write access to the database can recompute the whole chain, so ``fl server audit verify --expect-hash`` takes a chain
+value that ``export`` printed and that was saved elsewhere (hash chaining as in Schneier and Kelsey, "Secure audit
 logs to support computer forensics", TISSEC 1999, without their forward-secure keys).
 """
 

@@ -87,7 +87,7 @@ def start_execution(
     if pipeline.is_suspended:
         raise BusyError(
             f"pipeline {pipeline.name} is suspended: {pipeline.suspended_reason}",
-            hint=f"fl pipeline suspend --undo {pipeline.name}",
+            hint=f"fl pipeline resume {pipeline.name}",
         )
     if running := execution_in_state(session, pipeline, "running"):
         raise BusyError(

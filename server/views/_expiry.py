@@ -115,13 +115,14 @@ def _tokens(session: Session, now_s: float, owners: Collection[str] | None) -> I
         token_id = token.sha256[:12]
         days = round((token.expires_s - token.created_s) / DAY_S)
         command = f"fl server user token {shlex.quote(user)}"
+        revoke = f"fl server user revoke-token {shlex.quote(user)} {token_id}"
         purpose = f" --for {shlex.quote(token.name)}" if token.name and token.name.isprintable() else ""
         yield Expiry(
             subject=f"token {token_id}",
             due_s=warning_time_s(token.created_s, token.expires_s),
             ends_s=token.expires_s,
             cause=f"an access token of {user} {describe_end(token.expires_s, now_s)}",
-            command=f"{command}{purpose} --days {days}; once it is in use: {command} --revoke {token_id}",
+            command=f"{command}{purpose} --days {days}; once it is in use: {revoke}",
         )
 
 

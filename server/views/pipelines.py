@@ -239,7 +239,7 @@ def find_execution(session: Session, owner: Pipeline, number: int) -> Execution:
     """Return a pipeline's execution; raises ``NotFoundError`` if it does not exist."""
     found = session.scalar(select(Execution).where(Execution.pipeline == owner.number, Execution.number == number))
     if found is None:
-        raise NotFoundError(f"pipeline {owner.name} has no execution {number}", hint="fl pipeline show --history NAME")
+        raise NotFoundError(f"pipeline {owner.name} has no execution {number}", hint="fl pipeline history NAME")
     return found
 
 

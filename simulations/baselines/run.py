@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from simulations.baselines.results import Baselines
 
 RUNS = "runs"
-"""The subdirectory with one journal per run, which ``fl sim compare --report`` reads as a sweep."""
+"""The subdirectory with one journal per run, which ``fl sim report`` reads as a sweep."""
 
 
 def compare_baselines(

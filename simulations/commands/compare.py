@@ -70,7 +70,7 @@ def compare(
     for concern in warnings[:MAX_WARNINGS]:
         console.say(f"{concern.level}: {concern.what}: {concern.why}")
     if len(warnings) > MAX_WARNINGS:
-        console.say(f"and {len(warnings) - MAX_WARNINGS} more, listed by fl sim compare --report")
+        console.say(f"and {len(warnings) - MAX_WARNINGS} more, listed by fl sim report")
     if plot is not None:
         from simulations.report.page import title_of
         from simulations.report.plot import write

@@ -1,4 +1,4 @@
-"""``fl run verify --parity``: replay a deployed run in the simulator and compare the model digests of each round."""
+"""``fl sim parity``: replay a deployed run in the simulator and compare the model digests of each round."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""``fl sim compare --report``: write the HTML report of simulations, and export their measurements."""
+"""``fl sim report``: write the HTML report of simulations, and export their measurements."""
 
 from __future__ import annotations
 

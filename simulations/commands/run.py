@@ -291,7 +291,7 @@ def _report_outcome(outcome: Outcome, repeats: Path | None, *, as_json: bool) ->
         console.say(f"the {what} is bit-identical to that of {repeats}")
     outcome.check()
     if repeats is not None and not is_same and not is_simulation(repeats):
-        console.say(f"the model differs from the deployed run; see fl run verify --parity {shlex.quote(str(repeats))}")
+        console.say(f"the model differs from the deployed run; see fl sim parity {shlex.quote(str(repeats))}")
     elif not is_same:
         raise ExpectationError(
             f"the {what} differs from that of {repeats}",

@@ -156,7 +156,7 @@ def _report_results(
             runs = "all runs" if len(group.sites) == len(warnings) else names(group.sites, 2)
             console.warn(f"{runs}: {group.message}")
         quoted = shlex.quote(str(directory))
-        more = f"fl run report {quoted}/RUN" if are_analyses else f"fl sim compare --report {quoted}"
+        more = f"fl run report {quoted}/RUN" if are_analyses else f"fl sim report {quoted}"
         console.say(f"for details: fl sim compare {quoted}, or {more}")
     for line in missed:
         console.say(f"missed: {line}")

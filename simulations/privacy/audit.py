@@ -1,4 +1,4 @@
-"""Empirical checks of a private run: ``fl run privacy --simulate`` (accuracy loss) and ``fl run privacy --audit``.
+"""Empirical checks of a private run: ``fl run privacy --simulate`` (accuracy loss) and ``fl run audit-privacy``.
 
 The audit is a membership inference attack. It inserts canary records and runs the deployed sites' code: clipping,
 noise, masking and the privacy ledger. Each canary has its own parameter, which no other record affects. A coin flip

@@ -1,4 +1,4 @@
-"""Render a comparison as a self-contained HTML page for ``fl sim compare --report``, styled like a run's report."""
+"""Render a comparison as a self-contained HTML page for ``fl sim report``, styled like a run's report."""
 
 from __future__ import annotations
 

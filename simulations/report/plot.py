@@ -83,9 +83,7 @@ def draw(comparison: Comparison, ending: str, *, dpi: int = 150) -> bytes:
     import matplotlib
 
     if comparison.metric is None or comparison.place is None:
-        raise ConfigError(
-            "the runs have no comparable metric to plot", hint="fl sim compare --report shows what was measured"
-        )
+        raise ConfigError("the runs have no comparable metric to plot", hint="fl sim report shows what was measured")
     settings = SETTINGS | {"svg.hashsalt": "fedfleet"}  # a fixed salt makes the SVG reproducible
     content = io.BytesIO()
     metadata = {"Date": None, "Creator": f"fedfleet {__version__}"} if ending == "svg" else {"Software": "fedfleet"}

@@ -1,4 +1,4 @@
-"""A ``World`` that replays a deployed run's journal, for ``fl run verify --parity``.
+"""A ``World`` that replays a deployed run's journal, for ``fl sim parity``.
 
 No seed determines which real sites are offline, late or failing. The journal records these outcomes, so the simulated
 sites can behave exactly as the real ones did, and only the model has to be recomputed.

@@ -59,7 +59,7 @@ def test_a_task_is_written_and_checked_as_the_page_says(session):
     _, task, data, *_ = pages.fences(page, "python")
     (session.directory / "wards.py").write_text(task)
     (session.directory / "run.toml").write_text(pages.fences(page, "toml")[0])
-    assert "name one with --data" in session.type("fl sim run --centralised run.toml")
+    assert "name one with --data" in session.type("fl sim train run.toml")
     exec(data, {})
     session.follow(page)
 

@@ -236,7 +236,7 @@ def test_a_restored_copy_of_the_ledger_stops_the_site_until_its_owner_decides(fe
     copy.rename(secagg)
     federation.fl(*run, "--dataset", "cohort", fails=True)
     assert "ledger" in federation.log("site-1", "--refused")[-1]["refusal"]
-    assert "fl site privacy --recover" in federation.fl("site", "privacy", site="site-1")
+    assert "fl site privacy recover" in federation.fl("site", "privacy", site="site-1")
 
     federation.fl("site", "privacy", "recover", "--reason", "restored a backup", site="site-1")
     federation.fl(*run, "--dataset", "cohort", fails=True)

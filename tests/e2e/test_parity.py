@@ -1,4 +1,4 @@
-"""Parity on real Flower processes: ``fl run verify --parity`` reproduces a deployed run bit for bit."""
+"""Parity on real Flower processes: ``fl sim parity`` reproduces a deployed run bit for bit."""
 
 from __future__ import annotations
 

@@ -105,11 +105,11 @@ def switch_off_lyon_for_eight_days(federation):
     assert gateway_handshake(federation, "lyon").startswith("UNAVAILABLE")  # refused by the running gateway's TLS
     assert gateway_handshake(federation, "berlin") == "accepted"
     federation.switch_on("lyon")
-    advice = "ask the operator to run fl server site invite --rejoin"
+    advice = "ask the operator to run fl server site rejoin"
     federation.wait(lambda: advice in federation.site_status("lyon").get("waits_for", ""), "the owner's warning")
     federation.check_no_restart()  # from here on, also of lyon
     warning = await_problems(federation, "lyon")["lyon"]
-    assert (warning.kind, warning.command) == ("expired", "fl server site invite --rejoin lyon")
+    assert (warning.kind, warning.command) == ("expired", "fl server site rejoin lyon")
     federation.enrol("lyon", warning.command)
     federation.settle()
 
@@ -182,6 +182,6 @@ def distribute_new_ca(federation, warning):
 
 
 def check_logs(federation):
-    federation.fl("fl server audit --verify")
+    federation.fl("fl server audit verify")
     for site in SITES:
-        federation.fl("fl site log --verify", site)
+        federation.fl("fl site log verify", site)

@@ -151,7 +151,7 @@ def test_an_app_that_exits_or_raises_ends_at_once_and_keeps_its_output(
     state = load_state(centre.home.runs / name)
     assert (done.returncode, state.sessions, state.ended.reason) == (int(bool(reason)), 1, reason or ""), done.stderr
     assert (centre.home.runs / name / FILES / "_app" / "history").exists()
-    assert ("fl model export --weights" in done.stderr) == bool(reason and value)
+    assert ("fl model download" in done.stderr) == bool(reason and value)
     with centre.client() as client:
         models = [load(b"".join(client.download(str(number))))["0"].item() for number in client.run(name).models]
     assert models == pytest.approx([value] if value else [])

@@ -126,7 +126,7 @@ def test_a_revoked_site_gets_the_reason_on_its_next_call(centre, gateway, home):
         hello(home, gateway)
     assert caught.value.code() == grpc.StatusCode.PERMISSION_DENIED
     assert "berlin was revoked" in caught.value.details()
-    assert "key lost; ask the operator for a token: fl server site invite --rejoin berlin" in caught.value.details()
+    assert "key lost; ask the operator for a token: fl server site rejoin berlin" in caught.value.details()
 
 
 def test_a_used_token_is_refused_and_yields_no_credentials(centre, gateway, home, tmp_path):

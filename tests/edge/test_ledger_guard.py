@@ -55,7 +55,7 @@ def test_a_restored_ledger_stops_work_until_the_owner_decides(home, budget, char
         assert_stopped(home)
         refuse(home, ledger_guard.ROLLED_BACK)
     assert len(entries(home, "rollback")) == 1
-    assert "fl site privacy --recover" in ledger_guard.alerts(home)[0]
+    assert "fl site privacy recover" in ledger_guard.alerts(home)[0]
 
     with raises_error(ConfigError, "reason_missing"):
         ledger_guard.resolve(home, "")

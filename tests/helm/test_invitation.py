@@ -178,7 +178,7 @@ def test_the_script_changes_nothing_at_another_site_or_after_the_expiry(invite, 
     assert "another release or site" in install(cluster, here / "invitation-a", INSTALLED="fl-site ab 1").stderr
     (cluster / "date").write_text(f"#!/bin/sh\necho {int(time.time()) + 25 * 3600}")
     (cluster / "date").chmod(0o755)
-    assert "invite a --rejoin --cluster k3s" in install(cluster, here / "invitation-a").stderr
+    assert "rejoin a --cluster k3s" in install(cluster, here / "invitation-a").stderr
     assert {call.split()[3] for call in (cluster / "calls").read_text().splitlines()} == {"get"}
 
 
@@ -201,7 +201,7 @@ def test_bad_input_creates_no_token_and_no_file(invite, here, centre):
         "a ../b --cluster k3s": "../b",
         "a b- --cluster k3s": "label",
         "a A --cluster k3s": "twice",
-        "a old --cluster k3s": "--rejoin",
+        "a old --cluster k3s": "fl server site rejoin",
         "a kept --cluster k3s": "invitation-kept",
         "a --cluster k3s --hours nan": "--hours",
         "a --cluster k3s --namespace x;y": "--namespace",
@@ -239,7 +239,7 @@ def test_a_full_disk_leaves_no_partial_invitation(invite, monkeypatch):
         raise StorageError("the disk is full")
 
     monkeypatch.setattr(_invitation, "write_atomic", refuse)
-    assert "--rejoin" in invite("a --cluster k3s", fails=True).err
+    assert "fl server site rejoin" in invite("a --cluster k3s", fails=True).err
     assert os.listdir() == ["images.yaml"]
 
 

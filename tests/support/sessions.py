@@ -45,7 +45,7 @@ PROGRAM = re.compile(r"(fl|hf|python|pip|helm|kubectl|echo|head|useradd|cp|mkdir
 
 SERVING = {
     "fl up": "ready at",
-    "fl server up --api-only": "the API is at",
+    "fl server api": "the API is at",
     "fl server up": "listening on",
     "fl site run": "are up",
     "fl model serve": "/v2/models/",

@@ -102,7 +102,7 @@ def apply(
         if known is not None and known.status in ("running", "paused"):
             raise InputError(
                 f"rollout {known.id} of {known.version} is {_status_text(known, held=True)}",
-                hint=f"continue it with fl fleet apply --resume {file}, or undo it with fl fleet rollback {file}",
+                hint=f"continue it with fl fleet resume {file}, or undo it with fl fleet rollback {file}",
             )
         session.store.unpause()
         state = begin(session.fleet, session.wanted, force=force)
@@ -150,7 +150,7 @@ def pause(file: File, home: Home = None) -> None:
     if state.status != "running":
         raise InputError(f"rollout {state.id} is {state.status}", hint=f"fl fleet status {file}")
     session.store.pause()
-    console.say(f"rollout {state.id} pauses after the sites in progress; continue with fl fleet apply --resume {file}")
+    console.say(f"rollout {state.id} pauses after the sites in progress; continue with fl fleet resume {file}")
 
 
 @app.command()
@@ -292,18 +292,18 @@ def _run_rollout(
     unapproved = state.of("waiting for approval")
     behind = state.of("deferred", "failed", "unhealthy")
     if state.status == "paused":
-        raise SitesError(f"rollout {state.id} is paused: {state.reason}", hint=f"fl fleet apply --resume {file}")
+        raise SitesError(f"rollout {state.id} is paused: {state.reason}", hint=f"fl fleet resume {file}")
     if behind:
         raise SitesError(
             f"{len(behind)} of {len(state.sites)} sites are not at {state.version}: {behind[0]} "
             f"{state.sites[behind[0]].status}: {state.sites[behind[0]].reason}",
-            hint=f"fl fleet apply --resume {file}",
+            hint=f"fl fleet resume {file}",
         )
     if unapproved:
         summary = f"{len(unapproved)} of {len(state.sites)} sites are waiting for approval"
         raise SitesError(
             f"{summary}: {unapproved[0]}: {state.sites[unapproved[0]].reason}",
-            hint=f"then fl fleet apply --resume {file}",
+            hint=f"then fl fleet resume {file}",
         )
 
 

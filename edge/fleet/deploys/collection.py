@@ -1,4 +1,4 @@
-"""What ``fl fleet doctor --logs`` collects on a host: pods, events, Helm history and systemd units, no secrets."""
+"""What ``fl fleet logs`` collects on a host: pods, events, Helm history and systemd units, no secrets."""
 
 from __future__ import annotations
 

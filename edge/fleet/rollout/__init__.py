@@ -263,9 +263,7 @@ class Rollout:
                 is_announced = True
                 self._say(f"wave {wave.name}: waiting for round {number} of {run} to close")
             if time.monotonic() - began > self.fleet.rollout.round_wait_s:
-                raise Paused(
-                    f"round {number} of {run} is still open; fl fleet apply --resume --force does not wait for it"
-                )
+                raise Paused(f"round {number} of {run} is still open; fl fleet resume --force does not wait for it")
             self._pause_if_asked()
             time.sleep(pause_s)
             open_now = self._open_rounds()
@@ -532,4 +530,4 @@ class Rollout:
 
     def _pause_if_asked(self) -> None:
         if self.store.is_pausing:
-            raise Paused("fl fleet apply --pause")
+            raise Paused("fl fleet pause")

@@ -99,7 +99,7 @@ class RolloutState:
 
     @property
     def unfinished(self) -> list[str]:
-        """Sites that ``fl fleet apply --resume`` would retry."""
+        """Sites that ``fl fleet resume`` would retry."""
         return self.of("deferred", "failed", "waiting for approval")
 
     def reopen(self) -> None:
@@ -154,9 +154,7 @@ class Store:
 
     def __init__(self, home: Path, fleet: str) -> None:
         self.directory = home / fleet
-        self.lock = Lock(
-            self.directory / "lock", hint="fl fleet status shows the rollout; fl fleet apply --pause pauses it"
-        )
+        self.lock = Lock(self.directory / "lock", hint="fl fleet status shows the rollout; fl fleet pause pauses it")
 
     @property
     def log(self) -> Path:

@@ -222,7 +222,7 @@ def _warn_of_codes(path: Path, column: str, codes: Sequence[str], count: int) ->
         f"{path}: column {column} holds {' or '.join(codes)} in {count:,} row{'s' * (count > 1)}, which looks like a "
         f"code for a missing value; set task.missing_values.{key} = [{', '.join(codes)}], or [] if the value is real",
         public=f"column {column} seems to hold a code for missing values, which is read as a real value; "
-        "list it in task.missing_values (fl data check --local at the site shows the code)",
+        "list it in task.missing_values (fl data inspect at the site shows the code)",
     )
 
 

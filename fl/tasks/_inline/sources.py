@@ -164,7 +164,7 @@ def _of_site(task: Any, site: Site, part: str) -> Any:
         return examples.subset(data, shards.partition(len(examples.dataset_of(data)), owner))
     if site.id in data:
         return data[site.id]
-    if site.id != "local":  # fl sim run --centralised uses all data
+    if site.id != "local":  # fl sim train uses all data
         raise TaskError(f"the task has no data for site {site.id}", hint=f"its sites are {', '.join(data)}")
     merged = functools.reduce(batches.concatenate, map(examples.dataset_of, data.values()))
     first, *others = data.values()

@@ -118,7 +118,7 @@ class Tabular(TabularData):
         if not math.isfinite(mae) and targets.abs().max().item() > MAX_SCALED_TARGET:
             raise TaskError(
                 f"training diverged, because {self.target} is far from 0",
-                hint="set task.target_mean and task.target_std to rough values; fl data check --local suggests some",
+                hint="set task.target_mean and task.target_std to rough values; fl data inspect suggests some",
                 public=True,
             )
         return {"mae": mae}

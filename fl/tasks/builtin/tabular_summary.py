@@ -1,4 +1,4 @@
-"""Summarises how the task ``tabular`` reads a site's table, for ``fl data check --local``."""
+"""Summarises how the task ``tabular`` reads a site's table, for ``fl data inspect``."""
 
 from __future__ import annotations
 

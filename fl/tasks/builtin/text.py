@@ -224,7 +224,7 @@ class Text(Task):
         if not self.classes:
             raise TaskError(
                 "cannot export this model: text generation is not supported, only classification",
-                hint="use fl model export --weights, and load the file with fl.load_model",
+                hint="use fl model download, and load the file with fl.load_model",
             )
         if not self.base.is_dir():
             raise TaskError(f"task.base: no folder {self.base}", hint="name a copy of the base model with --base DIR")

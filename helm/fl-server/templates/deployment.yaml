@@ -155,7 +155,7 @@ spec:
             - name: home
               mountPath: /var/lib/fedfleet
             {{- if .Values.backup.enabled }}
-            # For fl server backup --revocations, which compares the store with a backup.
+            # For fl server revocations, which compares the store with a backup.
             - name: backup
               mountPath: /backup
               readOnly: true

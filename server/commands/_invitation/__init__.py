@@ -76,9 +76,9 @@ class Invitations:
         """Raise ``ConfigError`` if a centre with these sites would refuse one of the invitations."""
         for site in self.sites:
             if self.is_rejoining and site not in existing:
-                raise ConfigError(f"there is no site {site}", hint="invite it without --rejoin")
+                raise ConfigError(f"there is no site {site}", hint="use fl server site invite")
             if not self.is_rejoining and site in existing:
-                raise ConfigError(f"site {site} already exists", hint="invite it again with --rejoin")
+                raise ConfigError(f"site {site} already exists", hint="use fl server site rejoin")
 
     def write(self, site: str, create_token: Callable[[str], JoinToken]) -> JoinToken:
         """Create a site's token, and write its invitation.
@@ -101,7 +101,7 @@ class Invitations:
                 with writing(target):
                     staged.rename(target)
             except StorageError as err:
-                raise StorageError(err.message, hint=f"the token of {site} is lost; invite it with --rejoin") from err
+                raise StorageError(err.message, hint=f"the token of {site} is lost; use fl server site rejoin") from err
         return token
 
     def _check_site(self, site: str) -> None:
@@ -127,7 +127,7 @@ class Invitations:
         )
         templates.filters["quote"] = shlex.quote
         namespace = self._namespace(token.site)
-        reinvite = f"fl server site invite {token.site} --rejoin --cluster {self._kind}"
+        reinvite = f"fl server site rejoin {token.site} --cluster {self._kind}"
         if namespace != _NAMESPACE:
             reinvite += f" --namespace {namespace}"
         if self._operator_values:

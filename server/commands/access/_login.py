@@ -81,7 +81,7 @@ def login(
 def logout() -> None:
     """Forget the remembered centre.
 
-    The token stays valid until it expires; revoke it with fl server user token NAME --revoke ID.
+    The token stays valid until it expires; revoke it with fl server user revoke-token NAME ID.
     """
     if not _login.exists():
         console.say("no centre is remembered")

@@ -1,4 +1,4 @@
-"""``fl server audit``: list, verify and export the audit log, through the API or directly from the store."""
+"""``fl server audit list``: list, verify and export the audit log, through the API or directly from the store."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 app = ConnectedGroup(help="List, verify and export the tamper-evident audit log.")
 
 VERIFY_HINT = (
-    "record the last chain hash outside the centre, and check it later with fl server audit --verify --expect-hash"
+    "record the last chain hash outside the centre, and check it later with fl server audit verify --expect-hash"
 )
 
 

@@ -75,16 +75,14 @@ def token(
     name: Name,
     purpose: Annotated[str, typer.Option("--for", help="The token's purpose.")] = "",
     days: Days = 90.0,
-    revoke: Annotated[
-        str | None, typer.Option(metavar="ID", help="Revoke this token; see fl server user list.")
-    ] = None,
+    revoke: Annotated[str | None, typer.Option(hidden=True)] = None,
     out: TokenOut = None,
     centre: Centre = Centre(),
     as_json: AsJson = False,
     *,
     as_login: _AsLogin = False,
 ) -> None:
-    """Create or revoke an access token.
+    """Create an access token.
 
     A new token is shown only once.
     """
@@ -97,6 +95,16 @@ def token(
             return
         new_token = admin.add_token(name, purpose, days)
     _output_token(name, new_token.secret, new_token.expires_s, out, as_json, login)
+
+
+@app.command("revoke-token")
+def _revoke_token(
+    name: Name,
+    token_id: Annotated[str, typer.Argument(metavar="ID", help="The token's id, from fl server user list.")],
+    centre: Centre = Centre(),
+) -> None:
+    """Revoke one of a user's access tokens."""
+    token(name, revoke=token_id, **centre._asdict())
 
 
 @app.command("list")

@@ -25,10 +25,9 @@ from fl.system.text import counted
 from server.commands._options import Centre, ConnectedGroup
 
 app = ConnectedGroup(
-    help="Sign and install the list of sites for secure aggregation.\n\nWithout a command, installs FILE.",
+    help="Sign and install the list of sites for secure aggregation.",
     no_args_is_help=True,
 )
-app.command()(offline.init)
 
 
 @app.command()
@@ -92,7 +91,7 @@ def fetch(
     with centre.site_admin() as admin:
         draft = parse_roster(admin.roster_state().draft.encode())
     write_atomic(file, draft.body() + b"\n")
-    console.say(f"wrote {file}; check its keys before you sign it: fl server roster --list --roster {file}")
+    console.say(f"wrote {file}; check its keys before you sign it: fl server roster show --roster {file}")
 
 
 def print_installed(roster: Roster, notes: list[str]) -> None:

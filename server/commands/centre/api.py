@@ -1,4 +1,4 @@
-"""``fl server up --api-only``: a replica of the API and dashboard for a control plane that runs elsewhere."""
+"""``fl server api``: a replica of the API and dashboard for a control plane that runs elsewhere."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def api(
     PostgreSQL store. Any replica can serve any request, and live events reach the clients of all replicas.
     Needs Linux.
     """
-    portable.require_linux("fl server up --api-only")
+    portable.require_linux("fl server api")
     if not beside.startswith(("https://", "http://")):
         raise ConfigError(f"--control-plane is {beside[:100]!r}, which is not a URL", hint="https://HOST:8444")
     from server.control_plane.process import run_api

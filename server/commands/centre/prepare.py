@@ -73,7 +73,7 @@ def prepare(
     if not where.config_file.exists():
         if (roster_authority is None) == (not roster_key_here):
             raise ConfigError(
-                "either --roster-authority KEY or --roster-key-here is needed", hint="fl server roster --init"
+                "either --roster-authority KEY or --roster-key-here is needed", hint="fl server roster init"
             )
         init_home(where, config, roster_authority=read_public_key(roster_authority) if roster_authority else None)
         console.say(f"created the centre's state directory in {where.path}")

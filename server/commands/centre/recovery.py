@@ -33,7 +33,7 @@ def print_rollback(pending: Unconfirmed, registrar: Registrar) -> None:
     if rows:
         console.print_table(["kind", "name", "until confirmed"], rows)
     for site in pending.withdrawn_join_tokens:
-        console.say(f"the unused join token of {site} is withdrawn: fl server site invite --rejoin {site}")
+        console.say(f"the unused join token of {site} is withdrawn: fl server site rejoin {site}")
     _print_roster_advice(registrar)
 
 

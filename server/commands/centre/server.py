@@ -42,6 +42,8 @@ app.command()(_login.login)
 app.command()(_login.logout)
 app.command()(_login.whoami)
 app.add_typer(_roster.app, name="roster")
+_notify = typer.Typer(help="List or test the notification recipients.")
+app.add_typer(_notify, name="notify")
 
 JournalsOption = Annotated[
     str, typer.Option(help="The journals to include, with their checkpoints: none, unfinished or all.")
@@ -63,7 +65,7 @@ def init(
     roster_authority: Annotated[
         str | None,
         typer.Option(
-            help="Public half of an external roster signing key (fl server roster --init): 64 hex digits, or a file."
+            help="Public half of an external roster signing key (fl server roster init): 64 hex digits, or a file."
         ),
     ] = None,
     roster_key_here: Annotated[
@@ -90,7 +92,7 @@ def init(
     if (roster_authority is None) == (not roster_key_here):
         raise ConfigError(
             "either --roster-authority KEY or --roster-key-here is needed",
-            hint="fl server roster --init, on another machine, prints KEY; a centre with the key could add sites",
+            hint="fl server roster init, on another machine, prints KEY; a centre with the key could add sites",
         )
     public = read_public_key(roster_authority) if roster_authority else None
     config = ServerConfig(
@@ -151,7 +153,7 @@ def show(centre: Centre = Centre(), as_json: AsJson = False) -> None:
 @_roster.app.command("install")
 @administers
 def roster(
-    file: Annotated[Path, typer.Argument(help="The roster, signed by fl server roster --sign.")],
+    file: Annotated[Path, typer.Argument(help="The roster, signed by fl server roster sign-file.")],
     centre: Centre = Centre(),
 ) -> None:
     """Install a roster that was signed elsewhere.
@@ -185,7 +187,7 @@ def rotate_ca(
     console.say(f"created CA {new_ca.number}: {new_ca.fingerprint}")
     if at_once:
         sites = [record.site for record in records if record.state in ("active", "quarantined")]
-        console.say(f"{counted(len(sites), 'site has', 'sites have')} to join again: fl server site invite --rejoin ID")
+        console.say(f"{counted(len(sites), 'site has', 'sites have')} to join again: fl server site rejoin ID")
     else:
         console.say(f"it signs the gateway's certificate from {iso(new_ca.serves_from_s)}; the old CA is then deleted")
     console.say("create a backup now, because earlier ones lack the new CA: fl server backup FILE")
@@ -327,18 +329,13 @@ def _revocations(
         console.warn(note)
 
 
-@app.command()
+@_notify.command("list")
 def notify(
-    is_trial: Annotated[
-        bool, typer.Option("--test", "--try", help="Send each recipient a test notification and show the response.")
-    ] = False,
+    is_trial: Annotated[bool, typer.Option("--test", "--try", hidden=True)] = False,
     home: HomeOption = None,
     as_json: AsJson = False,
 ) -> None:
-    """Show or test the notification recipients.
-
-    Lists each recipient with its undelivered notifications.
-    """
+    """List the recipients, with their undelivered notifications."""
     from server.notifications import delivery_status
 
     where = choose(home)
@@ -354,6 +351,12 @@ def notify(
         raise UnreachableError(
             f"could not deliver the test notification to {', '.join(missed)}", hint="check [[notify]] in server.toml"
         )
+
+
+@_notify.command("test")
+def _test_notifications(home: HomeOption = None, as_json: AsJson = False) -> None:
+    """Send each recipient a test notification, and show the response."""
+    notify(is_trial=True, home=home, as_json=as_json)
 
 
 def age(seconds: float | None) -> str:

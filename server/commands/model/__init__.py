@@ -251,5 +251,21 @@ app.command()(model_release.key)
 app.command()(model_release.release)
 app.command()(model_status.status)
 app.command()(model_release.withdraw)
+
+
+@app.command("continue")
+def _continue_rollout(
+    alias: model_release.Alias,
+    detach: Annotated[bool, typer.Option("--detach", "-d", help="Do not follow the rollout.")] = False,
+    centre: Centre = Centre(),
+    as_json: AsJson = False,
+    project: model_release.Project = None,
+) -> None:
+    """End a release's canary phase now, and roll it out to all sites."""
+    model_release.release(
+        alias, should_continue=True, detach=detach, as_json=as_json, project=project, **centre._asdict()
+    )
+
+
 app.command()(model_serve.serve)
 app.command("delete")(retention.delete_models)

@@ -1,4 +1,4 @@
-"""``fl model evaluate --gate`` and ``promote``: starts the runs of ``server.gates``, and prints the verdicts."""
+"""``fl model gate`` and ``promote``: starts the runs of ``server.gates``, and prints the verdicts."""
 
 from __future__ import annotations
 

@@ -97,9 +97,7 @@ def release(
     file: Annotated[
         Path | None, typer.Option(metavar="MODEL.onnx", help="An export of the alias's model; needs no torch.")
     ] = None,
-    should_continue: Annotated[
-        bool, typer.Option("--continue", help="End the canary phase now, and release to all sites.")
-    ] = False,
+    should_continue: Annotated[bool, typer.Option("--continue", hidden=True)] = False,
     retry: Annotated[bool, typer.Option("--retry", help="Release a model again that failed or was withdrawn.")] = False,
     detach: Annotated[bool, typer.Option("--detach", "-d", help="Do not follow the rollout.")] = False,
     password_file: PasswordFile = None,

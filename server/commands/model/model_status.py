@@ -95,5 +95,5 @@ def _show(serving: Serving, now_s: float) -> None:
     if newest is None:
         console.say(f"to release it: {command('release', project, alias, '--key', 'FILE')}")
     elif newest.state == "waiting":
-        proceed = command("release", project, alias, "--continue")
-        console.say(f"next: {proceed}, or {command('release --withdraw', project, alias)}")
+        proceed = command("continue", project, alias)
+        console.say(f"next: {proceed}, or {command('withdraw', project, alias)}")

@@ -388,7 +388,7 @@ def _check_result(serving: Serving, row: ReleaseRow) -> None:
     if row.state == "waiting":
         raise BusyError(
             f"{name} waits for your decision: {printable(row.reason)}",
-            hint=f"fl model release {row.alias} --continue, or fl model release --withdraw {row.alias}",
+            hint=f"fl model continue {row.alias}, or fl model withdraw {row.alias}",
         )
     if failed := [site.site for site in serving.sites if site.latest == row.number and site.state in SITE_FAILURES]:
         raise SitesError(f"{name} failed at {join_names(failed)}; the other sites keep it", hint=status)

@@ -236,7 +236,7 @@ def release(
     from server.commands.run.run_client import as_plain
 
     if watch and as_json:
-        raise ConfigError("--watch and --json exclude each other", hint="fl pipeline show --history NAME --json")
+        raise ConfigError("--watch and --json exclude each other", hint="fl pipeline history NAME --json")
     scope = pipeline_releaser.Scope(
         project=names.PROJECT.check(project),
         aliases=tuple(names.MODEL.check(alias) for alias in aliases or [DEFAULT_ALIAS]),

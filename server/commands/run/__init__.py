@@ -453,6 +453,14 @@ def _compatible_exit_status(centre: Centre) -> contextlib.AbstractContextManager
 
 
 app.command()(run_forecast.forecast)
+
+
+@app.command("backtest")
+def _backtest(project: Project = None, centre: Centre = Centre(), as_json: AsJson = False) -> None:
+    """Compare earlier forecasts with the runs' actual durations."""
+    run_forecast.forecast(backtest=True, project=project, as_json=as_json, **centre._asdict())
+
+
 app.command("delete")(retention.delete_runs)
 app.command()(retention.retention)
 app.command()(wheels)

@@ -1,4 +1,4 @@
-"""Implements ``fl run download --list`` and ``fl run download``."""
+"""Implements ``fl run files`` and ``fl run download``."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def _select(files: Sequence[RunFile], paths: Sequence[str], run: str) -> list[Ru
         found = [file for file in files if PurePosixPath(file.path).is_relative_to(path)]
         if all(file.skipped for file in found):
             what = f"file {printable(path)}" if paths else "files"
-            hint = f"fl run download --list {run} lists its files; --out sets the destination"
+            hint = f"fl run files {run} lists its files; --out sets the destination"
             if not files:
                 hint = "its ServerApp wrote none; fl model export writes the run's model"
             raise InputError(f"run {run} has no {what} to download", hint=hint)

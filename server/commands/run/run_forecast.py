@@ -28,9 +28,7 @@ MAX_OUTCOMES_SHOWN = 20
 @connected
 def forecast(
     file: Annotated[Path | None, typer.Argument(metavar="FILE.toml", help="A run file.")] = None,
-    backtest: Annotated[
-        bool, typer.Option("--backtest", help="Compare earlier forecasts with the runs' durations instead.")
-    ] = False,
+    backtest: Annotated[bool, typer.Option("--backtest", hidden=True)] = False,
     project: Project = None,
     sites: Labels = None,
     at: Annotated[
@@ -47,9 +45,9 @@ def forecast(
     The estimate comes from earlier runs of the same task. Without any, there is none.
     """
     if backtest and (file or overrides or sites or at or dataset):
-        raise ConfigError("--backtest takes no run file, --label, --at or --dataset", hint="fl run forecast --backtest")
+        raise ConfigError("--backtest takes no run file, --label, --at or --dataset", hint="fl run backtest")
     if not backtest and file is None:
-        raise ConfigError("a run file or --backtest is needed", hint="fl run forecast run.toml")
+        raise ConfigError("a run file is needed", hint="fl run forecast run.toml")
     check_exists(file)
     if file is not None and file.is_dir():
         raise ConfigError(

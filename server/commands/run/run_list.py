@@ -1,4 +1,4 @@
-"""Implements ``fl run list``, ``fl run tag`` and ``fl run tag --note`` on top of the control plane's API."""
+"""Implements ``fl run list``, ``fl run tag`` and ``fl run note`` on top of the control plane's API."""
 
 from __future__ import annotations
 

@@ -52,7 +52,7 @@ def _kept_model(run: RunDetail) -> str:
     """Say how to get the model of a Flower app that did not complete; empty for other runs."""
     if not run.row.is_app or run.row.state == "completed" or not run.models:
         return ""
-    return f"kept although the run did not complete: fl model export --weights {max(run.models)} model.safetensors"
+    return f"kept although the run did not complete: fl model download {max(run.models)} model.safetensors"
 
 
 def completion(run: RunRow) -> str:

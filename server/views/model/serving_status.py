@@ -175,7 +175,7 @@ def problems(serving: Serving, now_s: float) -> Iterator[ReleaseProblem]:
             since_s=newest.changed_s,
             count=1,
             cause=describe_rollout(newest, now_s),
-            command=show_status if is_halted else advise(command("release", project, alias, "--continue"), "open"),
+            command=show_status if is_halted else advise(command("continue", project, alias), "open"),
         )
     affected: dict[SiteProblem, list[ServingSite]] = defaultdict(list)
     for site in serving.sites:

@@ -51,7 +51,7 @@ def directory_of(home: Home, run: Run) -> Path:
     if not run.is_app:
         raise InputError(
             f"run {run.name} is not a Flower app, so it has no files",
-            hint="fl model export --weights returns its model, and fl run export its results",
+            hint="fl model download returns its model, and fl run export its results",
         )
     return _output_directory(home.runs / run.name)
 
@@ -131,7 +131,7 @@ def open_file(root: Path, path: str) -> tuple[BinaryIO, os.stat_result]:
                 return open(descriptor, "rb"), found
             os.close(descriptor)
     run = root.parent.name
-    raise NotFoundError(f"run {run} has no readable file {printable(path, 200)}", hint=f"fl run download --list {run}")
+    raise NotFoundError(f"run {run} has no readable file {printable(path, 200)}", hint=f"fl run files {run}")
 
 
 def chunks(file: BinaryIO, opened: os.stat_result) -> Iterator[bytes]:

@@ -201,9 +201,7 @@ def _unavailable(facts: Facts, now_s: float) -> SiteCondition | None:
         )
     if site.state == "revoked":
         description = f"revoked since {clock(site.changed_s, now_s)}{reason_suffix}"
-        return SiteCondition(
-            "revoked", "idle", description, advise(f"fl server site invite --rejoin {site.id}", "reinvite")
-        )
+        return SiteCondition("revoked", "idle", description, advise(f"fl server site rejoin {site.id}", "reinvite"))
     if site.state == "invited":
         ends_s = facts.token_expires_s
         if ends_s is not None and ends_s < now_s:
@@ -212,7 +210,7 @@ def _unavailable(facts: Facts, now_s: float) -> SiteCondition | None:
                 "invited",
                 "warn",
                 description,
-                advise(f"fl server site invite --rejoin {site.id}", "reinvite"),
+                advise(f"fl server site rejoin {site.id}", "reinvite"),
                 since_s=ends_s,
             )
         return SiteCondition("invited", "idle", "invited, has not joined yet")
@@ -227,7 +225,7 @@ def _unavailable(facts: Facts, now_s: float) -> SiteCondition | None:
             "expired",
             "bad",
             description,
-            advise(f"fl server site invite --rejoin {site.id}", "reinvite"),
+            advise(f"fl server site rejoin {site.id}", "reinvite"),
             since_s=facts.certificate[0],
         )
     if site.seen_s is None:

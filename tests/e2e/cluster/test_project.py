@@ -175,7 +175,7 @@ def test_a_simulated_project_gives_the_same_model_in_task_pods_after_one_approva
     assert [round_["survivors"] for round_ in result["rounds"]] == [len(SITES)] * ROUNDS
     model = str(result["models"][-1])
     researcher.run(*documented("fl model export MODEL", MODEL=model))
-    researcher.run(*documented("fl model export --weights", MODEL=model))
+    researcher.run(*documented("fl model download", MODEL=model))
 
     project = researcher.directory
     trained = load_file(project / "lesions.safetensors")

@@ -205,7 +205,7 @@ def test_on_a_host_one_command_brings_a_running_site_back(pod):
         site = dataclasses.replace(pod.home.site(), longest_backoff_s=0.2)
         channel = Channel(pod.home, site, on_message=print)
         task = asyncio.create_task(channel.run())
-        await until(lambda: "fl server site invite --rejoin" in channel.refused)
+        await until(lambda: "fl server site rejoin" in channel.refused)
         assert await asyncio.to_thread(cli.run, ["site", "join", token, "--home", str(pod.home.path)]) == 0
         await until(lambda: channel.connection is not None and not channel.refused)
         task.cancel()

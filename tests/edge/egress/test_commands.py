@@ -1,4 +1,4 @@
-"""``fl site log`` and ``fl site log --report``."""
+"""``fl site log`` and ``fl site report``."""
 
 import csv
 import io

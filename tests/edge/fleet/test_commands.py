@@ -75,7 +75,7 @@ def test_an_interrupted_rollout_must_be_resumed_before_a_new_one_starts(fleet, c
     assert run(["fleet", "apply", "fleet.yaml", "--without-centre"]) == 2
     said = capsys.readouterr().err
     assert f"rollout {found.id} of 0.3.1 is interrupted" in said
-    assert "fl fleet apply --resume fleet.yaml" in said
+    assert "fl fleet resume fleet.yaml" in said
 
 
 def test_a_rollout_resumes_only_with_the_same_desired_state(fleet, capsys):

@@ -367,7 +367,7 @@ def test_a_pause_lets_sites_in_progress_finish_and_resume_continues(fleet):
 
     hosts.stage = pausing
     state = roll(session, hosts)
-    assert (state.status, state.reason) == ("paused", "fl fleet apply --pause")
+    assert (state.status, state.reason) == ("paused", "fl fleet pause")
     assert [state.sites[name].status for name in ("s1", "s3", "s4")] == ["done", "staged", "waiting"]
     session.store.unpause()
     hosts.stage = stage

@@ -327,9 +327,7 @@ def test_a_certificate_for_another_key_is_rejected(tmp_path):
 def test_an_expired_certificate_gives_a_clear_error(tmp_path):
     home, authority, site = make_home(tmp_path / "site", ["127.0.0.1:9"])
     home.chain.write_bytes(authority.issue(site.node_key, uri="urn:fedfleet:site:site-1", days=0))
-    with pytest.raises(
-        RefusedError, match=r"this site's certificate expired on 20.* fl server site invite --rejoin ID"
-    ):
+    with pytest.raises(RefusedError, match=r"this site's certificate expired on 20.* fl server site rejoin ID"):
         credentials(home)
 
 

@@ -1,9 +1,10 @@
-"""The visible commands are few and consistent, and each earlier name still reaches the same code."""
+"""The visible commands are consistent, and each earlier name still reaches the same code."""
 
 import collections
 import json
 import os
 import pty
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -23,14 +24,13 @@ FL = str(Path(sys.executable).with_name("fl"))
 def shown(command=COMMANDS[""], path=""):
     """Yield each command that the help lists and that can be run."""
     below = {name: it for name, it in getattr(command, "commands", {}).items() if not it.hidden}
-    if not below or command._forms:
+    if not below or command.invoke_without_command:
         yield path.strip(), command
     for name, it in below.items():
         yield from shown(it, f"{path} {name}")
 
 
 SHOWN = dict(shown())
-FORMS = {f"{path} {flag}": form.command for path, it in SHOWN.items() for flag, form in it._forms.items()}
 
 
 def resolve(line, root=None):
@@ -56,7 +56,9 @@ def test_every_hidden_command_is_in_the_table():
     assert hidden == {*_aliases.COMMANDS, *_aliases.INTERNAL}
 
 
-@pytest.mark.parametrize("earlier", sorted(_aliases.COMMANDS.keys() - {"example copy", "example list", "version"}))
+@pytest.mark.parametrize(
+    "earlier", sorted(_aliases.COMMANDS.keys() - {"example copy", "example list", "sim check", "version"})
+)
 def test_an_earlier_name_and_its_successor_call_the_same_function(earlier):
     (old, _), (new, _) = resolve(earlier), resolve(_aliases.COMMANDS[earlier])
     assert (old.hidden, new.hidden) == (True, False)
@@ -72,19 +74,94 @@ def test_every_renamed_option_exists():
 
 def test_an_options_name_always_takes_the_same_kind_of_value():
     kinds = collections.defaultdict(set)
-    for command in {**SHOWN, **FORMS}.values():
+    for command in SHOWN.values():
         for it in command.params:
             if isinstance(it, click.Option) and not it.hidden:
                 is_number = it.type.name.startswith(("integer", "float"))
                 kinds[max(documented_names(it), key=len)].add("flag" if it.is_flag else ("text", "number")[is_number])
-        for flag, form in command._forms.items():
-            kinds[flag].add("text" if form.value else "flag")
     assert {name for name, found in kinds.items() if len(found) > 1} == set()
 
 
+def call_of(line, monkeypatch):
+    """Return the name and help of the command that a line would call, and its values."""
+    calls = []
+
+    def record(context, callback, /, **values):
+        if context.invoked_subcommand is None:
+            calls.append((context.command.name, context.command.help, values))
+
+    monkeypatch.setattr(click.Context, "invoke", record)
+    assert cli.run(line.split()) == 0
+    (call,) = calls
+    return call
+
+
+@pytest.mark.parametrize(("form", "registered"), _aliases.FORMS.items())
+def test_a_form_makes_the_same_call_as_its_subcommand(form, registered, monkeypatch):
+    arguments = []
+    options = []
+    for parameter in COMMANDS[registered].params:
+        if isinstance(parameter, click.Argument):
+            arguments.append(parameter.name)
+        elif parameter.required:
+            options += [parameter.opts[0], "text"]
+    path, _, option = form.partition(" --")
+    flag, _, value = option.partition(" ")
+    reordered = [arguments[-1], *arguments[:-1]] if value else arguments
+    earlier = " ".join([path, f"--{flag}", *reordered, *options])
+    visible = " ".join([_aliases.COMMANDS.get(registered, registered), *arguments, *options])
+    call = call_of(earlier, monkeypatch)
+    assert call == call_of(visible, monkeypatch)
+    assert call[0] == registered.split()[-1]
+
+
+@pytest.mark.parametrize(
+    ("earlier", "visible"),
+    [
+        ("server audit", "server audit list"),
+        ("server audit --user export", "server audit list --user export"),
+        ("server notify", "server notify list"),
+        ("server roster signed.roster", "server roster install signed.roster"),
+    ],
+)
+def test_a_group_that_was_a_command_takes_its_earlier_arguments(earlier, visible, monkeypatch):
+    assert call_of(earlier, monkeypatch) == call_of(visible, monkeypatch)
+
+
+def test_only_dry_run_selects_another_action_in_the_help_and_the_completion():
+    in_help = set()
+    in_completion = set()
+    for spelling in (*_aliases.FORMS, *_aliases.ACTION_OPTIONS):
+        path, _, option = spelling.partition(" --")
+        flag = f"--{option.split()[0]}"
+        command = COMMANDS[path]
+        context = click.Context(command, info_name=f"fl {path}")
+        if re.search(rf"{flag}(?![\w-])", command.get_help(context)):
+            in_help.add(spelling)
+        if flag in [item.value for item in command.shell_complete(context, "--")]:
+            in_completion.add(spelling)
+    assert in_help == in_completion == {"sim run --dry-run"}
+    assert set(_aliases.ACTION_OPTIONS.values()) <= SHOWN.keys()
+
+
+@pytest.mark.parametrize(
+    ("line", "note"),
+    [
+        ("fleet apply fleet.yaml --pause", "note: fl fleet apply --pause is now fl fleet pause"),
+        ("server notify --try", "note: --try is now fl server notify test"),
+        ("fleet pause fleet.yaml", ""),
+        ("sim run first-steps --dry-run", ""),
+    ],
+)
+def test_a_hidden_option_names_its_subcommand_on_a_terminal(line, note, monkeypatch, capsys):
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    call_of(line, monkeypatch)
+    assert click.unstyle(capsys.readouterr().err).strip() == note
+
+
 def test_no_form_hides_an_option_of_its_command():
-    for command in SHOWN.values():
-        assert command._forms.keys().isdisjoint(name for it in command.params for name in it.opts)
+    for command in COMMANDS.values():
+        assert command._forms.keys().isdisjoint(name for it in command.params if it.expose_value for name in it.opts)
 
 
 @pytest.mark.parametrize(
@@ -113,7 +190,8 @@ def test_an_option_selects_a_form_wherever_it_stands(line, name, arguments):
         ("run reprot", "did you mean 'report'?"),
         ("run ls", "did you mean 'list'?"),
         ("server stauts", "did you mean 'status'?"),
-        ("run stop --puase", "did you mean '--pause'?"),
+        ("run puase", "did you mean 'pause'?"),
+        ("run stop --puase", "hint: see fl run stop --help"),
         ("up --num-site 3", "did you mean '--num-sites'?"),
         ("up --num-supernodes 3", "did you mean '--num-sites'?"),
         ("run cancel", "did you mean 'stop'?"),
@@ -160,7 +238,7 @@ def test_an_example_parses_and_is_in_its_commands_help(example, capfd):
 
 
 def test_no_help_has_markup_or_the_names_of_clicks_types(capfd):
-    for path in {**SHOWN, **FORMS}:
+    for path in SHOWN:
         command, _ = resolve(path, COMMANDS[""])
         text = command.get_help(click.Context(command, info_name=f"fl {path}"))
         assert not [word for word in ("[dim]", "[/]", "RANGE", "╭", "Sentinel") if word in text], path
@@ -226,7 +304,7 @@ def completed(line, directory):
 
 def test_the_shell_completes_names_and_only_visible_commands(tmp_path):
     assert completed("fl s", tmp_path) == {"schema", "server", "sim", "site"}
-    assert completed("fl run stop --pa", tmp_path) == {"--pause"}
+    assert completed("fl run pa", tmp_path) == {"pause"}
     assert completed("fl sim run first", tmp_path) == {"first-steps"}
     assert completed("fl model show ", tmp_path) == completed("fl server site show ", tmp_path) == set()
     (tmp_path / "state/runs/20260101-digits").mkdir(parents=True)

@@ -140,7 +140,7 @@ def test_a_damaged_ledger_refuses_charges_until_the_owner_resets_it(path, harm):
     harm(path)
     with raises_error(RefusedError, "ledger_damaged") as refused:
         Ledger(path).charge(payment(4))
-    assert "fl site privacy --new" in refused.value.hint
+    assert "fl site privacy new" in refused.value.hint
     Ledger(path).begin("2999", "restored from nothing")
     Ledger(path).charge(payment(4))
     assert Ledger(path).read().data == "2999"

@@ -229,7 +229,7 @@ def test_a_server_whose_roster_lacks_an_invited_site_fails_before_any_request() 
     federation.settings["n_max"] = 5
     with raises_error(errors.RosterSiteError, "site_unknown", values=["site-9999"]) as caught:
         federation.new_server()
-    assert caught.value.hint == "fl server roster --add site-9999 KEY, then fl server roster --sign"
+    assert caught.value.hint == "fl server roster add site-9999 KEY, then fl server roster sign-file"
 
 
 def test_a_message_of_one_site_cannot_come_from_another() -> None:

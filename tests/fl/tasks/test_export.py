@@ -237,7 +237,7 @@ def test_a_model_above_two_gigabytes_is_refused_before_tracing():
     [
         ("tabular", TABLE | {"scale": {"age": [0, 1]}}, "standardised seen, stamp with", 'data.scale = "all"'),
         ("tabular", TABLE | {"shares": {"fever": [0.5]}}, "imputed ward with", 'data.scale = "all"'),
-        ("text", {"base": str(Path(__file__).parent)}, "text generation", "fl model export --weights"),
+        ("text", {"base": str(Path(__file__).parent)}, "text generation", "fl model download"),
         ("text", {"base": "/no/base", "classes": [0, 1]}, "no folder /no/base", "--base"),
         ("images", {"path": "/no/images"}, "task.classes is not set", "this folder"),
     ],

@@ -158,7 +158,7 @@ def test_the_commands_report_the_rollback_and_ask_before_they_confirm(lost, tmp_
         "lyon",
         "eve",
         "paused after round 0",
-        "fl server site invite --rejoin turin",
+        "fl server site rejoin turin",
         "fl server confirm",
     ):
         assert text in report

@@ -257,7 +257,7 @@ def test_every_state_has_a_status_and_the_run_id_does_not_change(centre):
 def test_a_submission_needs_the_operator_role_and_the_permission_to_submit_code(centre):
     for role, message in (
         ("viewer", "this requires operator"),
-        ("admin", "fl server user role admin --grant submit-code"),
+        ("admin", "fl server user grant admin submit-code"),
     ):
         response = call(centre.user(role, role), "start-run", submission())
         assert (response.status_code, message in response.json()["detail"]) == (403, True)

@@ -94,7 +94,7 @@ def test_a_waiting_rollout_exits_with_1_and_names_the_next_commands(fleet):
     exit_status, lines = fleet.fl("model status production")
     assert (exit_status, lines[-1]) == (
         1,
-        "next: fl model release production --continue, or fl model release --withdraw production",
+        "next: fl model continue production, or fl model withdraw production",
     )
     assert lines[0] == "production v1 is waiting for an operator: too little traffic during the soak at berlin, oslo"
 

@@ -317,7 +317,7 @@ def test_nobody_may_upload_code_by_default_and_only_an_admin_grants_it(centre):
     for who in ("bob", "ada"):
         with pytest.raises(RefusedError, match=f"{who} does not have the permission") as refusal:
             centre.fl(who, "run start custom.toml --detach")
-        assert refusal.value.hint == f"ask an admin to run: fl server user role {who} --grant submit-code"
+        assert refusal.value.hint == f"ask an admin to run: fl server user grant {who} submit-code"
     with pytest.raises(RefusedError, match="requires admin"):
         centre.fl("bob", "user grant bob submit-code")
     assert not centre.client("local").runs()

@@ -71,7 +71,7 @@ def test_a_site_is_added_once(fl):
     add(fl)
     output = fl("site", "add", "berlin", status=2)
     assert "site berlin already exists" in output.err
-    assert "fl server site invite --rejoin berlin" in output.err
+    assert "fl server site rejoin berlin" in output.err
 
 
 def test_an_operator_lists_pending_sites_and_approves_the_right_keys(fl, path):

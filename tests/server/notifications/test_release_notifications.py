@@ -62,7 +62,7 @@ def test_a_rollout_notifies_of_its_wait_its_completion_and_a_later_rollback_at_a
     fleet.wait(11)
     fleet.advance()
     ((kind, summary),) = fleet.received()
-    assert (kind, fleet.last["action"]) == ("release.waiting", "fl model release production --continue")
+    assert (kind, fleet.last["action"]) == ("release.waiting", "fl model continue production")
     assert summary.endswith("too little traffic during the soak at berlin, oslo")
     assert fleet.control_plane.client().post("/api/v1/releases/production/1/continue").status_code == 200
     fleet.report("lyon", 1, "active")

@@ -1,4 +1,4 @@
-"""``[[notify]]`` in ``server.toml``, and ``fl server notify``."""
+"""``[[notify]]`` in ``server.toml``, and ``fl server notify list``."""
 
 import json
 

@@ -63,7 +63,7 @@ def test_a_token_works_once(centre):
     thief = members.make_keys()
     with pytest.raises(RefusedError, match=f"was used at .* with the keys {joined.keys.public.fingerprint}") as caught:
         members.ask(centre, joined.token, thief)
-    assert "fl server site invite --rejoin berlin" in caught.value.message
+    assert "fl server site rejoin berlin" in caught.value.message
     what = [(what, words) for _, what, words in centre.registry.events("berlin")]
     assert what[-1][0] == "refused"
     assert centre.registry.show("berlin").fingerprint == joined.keys.public.fingerprint
@@ -296,7 +296,7 @@ def test_a_site_whose_certificate_expired_enrols_again_with_its_keys(centre):
     node_id = centre.registry.node_of("berlin")
     later(centre, 8 * DAY_S)
     with pytest.raises(
-        RefusedError, match=r"expired at .*; ask the operator for a token: fl server site invite --rejoin berlin"
+        RefusedError, match=r"expired at .*; ask the operator for a token: fl server site rejoin berlin"
     ):
         centre.site_of_certificate(joined.certificate)
     keys = dataclasses.replace(joined.keys, transport=members.make_keys().transport)

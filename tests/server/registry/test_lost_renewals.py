@@ -55,7 +55,7 @@ def test_an_approved_key_is_refused_under_another_name_ca_or_after_expiry(centre
     members.join(centre, "lyon")
     other_ca.create()
     for der, message in (
-        (lost(centre.ca, "lyon", berlin).der, "fl server site invite --rejoin lyon"),
+        (lost(centre.ca, "lyon", berlin).der, "fl server site rejoin lyon"),
         (lost(centre.ca, "turin", berlin).der, "predates this site's enrolment.*fl server site invite turin"),
         (lost(other_ca, "berlin", berlin).der, "not issued by this centre's registry$"),
         (berlin.token.certificate, "not issued by this centre's registry$"),

@@ -154,7 +154,7 @@ def test_a_sweep_runs_every_variant_with_every_seed_and_compares_them(
     assert len(set(models.values())) == 4
     assert [line.split()[:3] for line in captured.out.splitlines()[1:]] == [["epochs", "1", "2"], ["epochs", "2", "2"]]
     assert all(f"{name}: " in captured.err for name in names)
-    assert "for details: fl sim compare swept, or fl sim compare --report swept" in captured.err
+    assert "for details: fl sim compare swept, or fl sim report swept" in captured.err
     assert not list(Path("swept").glob("*.log"))
 
     # The models equal those of sequential runs in this process.

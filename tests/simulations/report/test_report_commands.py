@@ -1,4 +1,4 @@
-"""The ``fl sim compare --report`` and ``fl sim compare`` commands."""
+"""The ``fl sim report`` and ``fl sim compare`` commands."""
 
 from __future__ import annotations
 

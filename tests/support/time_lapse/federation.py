@@ -96,7 +96,7 @@ class Federation:
     def sign_roster(self):
         """Sign the centre's draft with the offline key, and install it."""
         shutil.copy(self.home.secagg / "draft.roster", self.folder)
-        self.fl("fl server roster --sign --roster draft.roster", home=None)
+        self.fl("fl server roster sign-file --roster draft.roster", home=None)
         self.fl("fl server roster draft.roster")
 
     def copy_authorities(self):
@@ -232,7 +232,7 @@ class Federation:
     # ---- setup ----
 
     def _init(self, options):
-        key = re.search("[0-9a-f]{64}", self.fl("fl server roster --init", home=None))[0]
+        key = re.search("[0-9a-f]{64}", self.fl("fl server roster init", home=None))[0]
         self.fl(f"fl server init --address {self.gateway} --listen {self.gateway} --roster-authority {key} {options}")
         config = tomllib.loads(self.home.config_file.read_text())
         config.setdefault("control", {})["listen"] = "127.0.0.1:0"

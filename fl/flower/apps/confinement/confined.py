@@ -254,5 +254,5 @@ class _Supervisor:
         return RunError(
             f"the app wrote more than {self._limits.disk_bytes:,} bytes, {self._limits.files:,} files or "
             f"{quotas.MAX_DEPTH} levels of directories, the limits of an uploaded app; any excess was deleted",
-            hint="keep fewer checkpoints; fl run download --list RUN lists the files that were kept",
+            hint="keep fewer checkpoints; fl run files RUN lists the files that were kept",
         )
