@@ -2,13 +2,17 @@
 
 python docs/make_screenshots.py [NAME …]
 
-Needs Chromium and the extra ``dev``. The store is filled with seeded sample data, dated today.
+Needs Chromium and the extra ``dev``. The README's screenshot, ``digits``, shows a real run at three local sites. The
+others show seeded sample data, dated today.
 """
 
 from __future__ import annotations
 
 import contextlib
 import io
+import os
+import re
+import subprocess
 import sys
 import tempfile
 import time
@@ -21,10 +25,12 @@ sys.path.insert(0, str(ROOT))
 from typing import Any  # noqa: E402
 
 from PIL import Image  # noqa: E402
+from playwright.sync_api import Browser  # noqa: E402
 from sqlalchemy import update  # noqa: E402
 
 from edge._console import users  # noqa: E402
 from fl import console  # noqa: E402
+from fl.system.processes import Group  # noqa: E402
 from server import web  # noqa: E402
 from server.store.tables import Site  # noqa: E402
 from tests.support import console_seeds, control_planes, history_seeds, seeded_details, seeds  # noqa: E402
@@ -32,7 +38,9 @@ from tests.support.browser import launched, served  # noqa: E402
 from tests.support.releases import NORTH, Fleet  # noqa: E402
 
 FOLDER = ROOT / "docs" / "screenshots"
+FL = [sys.executable, "-m", "fl.cli"]
 SHOTS: dict[str, tuple[str, str, int, int]] = {
+    "digits": ("/runs/1", "light", 1180, 840),
     "fleet": ("/", "light", 1180, 900),
     "history": ("/#history", "light", 1180, 900),
     "site": ("/sites/clinic-0006", "light", 1180, 900),
@@ -104,6 +112,25 @@ def owners_console(folder: Path) -> Iterator[tuple[str, str]]:
         yield f"{address} {users.add(home, 'officer')}", entry.id
 
 
+@contextlib.contextmanager
+def trained_federation(folder: Path) -> Iterator[str]:
+    """Train the digits example at three local sites; yield the dashboard's address and an access token."""
+    folder.mkdir()
+    log = folder / "up.log"
+    token_file = folder / "token"
+    home = ["--home", str(folder / "home")]
+    sites = ["--num-sites", "3", "--task", "digits", "--split", "dirichlet", "--alpha", "1.0"]
+    with Group(grace_s=15) as group:
+        group.start("fl up", [*FL, "up", *sites, *home], env=os.environ, log=log)
+        group.wait(lambda: "ready at" in log.read_text(), what="the federation", timeout_s=300, say=console.say)
+        (address,) = re.findall(r"the control plane is at (\S+)", log.read_text())
+        add_user = ["server", "user", "add", "ada", "--role", "admin", "--out", str(token_file)]
+        start_run = ["run", "start", "examples/digits/run.toml", "--set", "run.rounds=10"]
+        for command in (add_user, start_run):
+            subprocess.run([*FL, *command, *home], cwd=ROOT, check=True, timeout=600)
+        yield f"{address} {token_file.read_text().strip()}"
+
+
 def small(png: bytes) -> bytes:
     """Reduce an image to 256 colours: the 128 most frequent, and the 128 most frequent that are not grey.
 
@@ -120,35 +147,50 @@ def small(png: bytes) -> bytes:
     return out.getvalue()
 
 
+def capture(browser: Browser, name: str, login: str, study_id: str = "") -> None:
+    """Sign in with an address and an access token, and write one screenshot."""
+    address, token = login.split()
+    path, scheme, width, height = SHOTS[name]
+    path, _, element = path.format(study=study_id).partition("#")
+    with browser.new_context(
+        base_url=address,
+        color_scheme="dark" if scheme == "dark" else "light",
+        viewport={"width": width, "height": height},
+        ignore_https_errors=True,  # a local federation has its own CA
+    ) as context:
+        page = context.new_page()
+        page.goto(f"/sign-in?to={path}".replace("&", "%26"))
+        page.get_by_label("Access token").fill(token)
+        page.get_by_role("button", name="Sign in").click()
+        page.get_by_role("button", name="Sign out").wait_for()
+        page.wait_for_timeout(3000)  # parts that are fetched after the page
+        content = small((page.locator(f"#{element}") if element else page).screenshot())
+    assert len(content) <= MAX_BYTES, f"{name} has {len(content)} bytes"
+    (FOLDER / f"{name}.png").write_bytes(content)
+    console.say(f"docs/screenshots/{name}.png: {len(content) / 1000:.0f} KB")
+
+
 def main(names: list[str]) -> None:
     """Generate the named screenshots, or all of them."""
     FOLDER.mkdir(exist_ok=True)
-    with (
-        tempfile.TemporaryDirectory() as folder,
-        dashboard(control_plane := training_centre(Path(folder, "training"))) as training,
-        dashboard(serving_centre(Path(folder, "serving"))) as serving,
-        owners_console(Path(folder, "hospital")) as (site, study_id),
-        launched() as browser,
-    ):
-        for name in names or SHOTS:
-            address, token = {"releases": serving, "console": site}.get(name, training).split()
-            path, scheme, width, height = SHOTS[name]
-            keep_online(control_plane)
-            context = browser.new_context(
-                base_url=address, color_scheme=scheme, viewport={"width": width, "height": height}
-            )
-            page = context.new_page()
-            path, _, element = path.format(study=study_id).partition("#")
-            page.goto(f"/sign-in?to={path}".replace("&", "%26"))
-            page.get_by_label("Access token").fill(token)
-            page.get_by_role("button", name="Sign in").click()
-            page.get_by_role("button", name="Sign out").wait_for()
-            page.wait_for_timeout(1000)  # parts that are fetched after the page
-            content = small((page.locator(f"#{element}") if element else page).screenshot())
-            assert len(content) <= MAX_BYTES, f"{name} has {len(content)} bytes"
-            (FOLDER / f"{name}.png").write_bytes(content)
-            console.say(f"docs/screenshots/{name}.png: {len(content) / 1000:.0f} KB")
-            context.close()
+    names = names or list(SHOTS)
+    with tempfile.TemporaryDirectory() as folder:
+        if "digits" in names:
+            with trained_federation(Path(folder, "digits")) as login, launched() as browser:
+                capture(browser, "digits", login)
+        if "console" in names:
+            with owners_console(Path(folder, "hospital")) as (login, study_id), launched() as browser:
+                capture(browser, "console", login, study_id)
+        if "releases" in names:
+            with dashboard(serving_centre(Path(folder, "serving"))) as login, launched() as browser:
+                capture(browser, "releases", login)
+        training_names = [name for name in names if name not in ("digits", "console", "releases")]
+        if training_names:
+            control_plane = training_centre(Path(folder, "training"))
+            with dashboard(control_plane) as login, launched() as browser:
+                for name in training_names:
+                    keep_online(control_plane)
+                    capture(browser, name, login)
 
 
 if __name__ == "__main__":
