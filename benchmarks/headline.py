@@ -45,27 +45,24 @@ LABELS = {
     "default_buffers_download": "the first 500 MB at 150 ms and 1 Gbit/s with Linux's default buffers, down",
     "default_buffers_upload": "the same, up",
     "download_cpu_ratio": "CPU time of a download, at both ends",
-    "flare_deployed_ratio": "a round at two sites, against NVIDIA FLARE 2.9 deployed with TLS",
+    "flare_deployed_ratio": "a round with 1 GB at two sites, against NVIDIA FLARE 2.9 deployed with TLS",
     "flare_ratio": "the same, against its simulator without TLS",
-    "w1_vs_flower": "speed of a simulated round of a small MLP",
+    "w1_vs_flower": "a simulated round of a small MLP",
     "w1_vs_pfl": "the same",
-    "w2_vs_flower": "speed of a simulated round of a small CNN",
+    "w2_vs_flower": "a simulated round of a small CNN",
     "w2_vs_pfl": "the same",
     "large_fleet_ms": "the dashboard's overview with 10,000 sites and 5,000 runs, in its slowest time range",
 }
 
 
-def table(rows: Iterable[Row], *, with_targets: bool = True) -> str:
-    """Return the rows that have a label as a Markdown table; with the targets, the values that miss them are bold."""
+def table(rows: Iterable[Row]) -> str:
+    """Return the rows that have a label as a Markdown table."""
     by_name = {row.row: row for row in rows}
-    lines = [
-        "| measurement | fedfleet | baseline |" + " target |" * with_targets,
-        "|---|---|---|" + "---|" * with_targets,
-    ]
+    lines = ["| measurement | fedfleet | baseline | ratio |", "|---|---|---|---|"]
     for name, label in LABELS.items():
         if row := by_name.get(name):
-            value = f"{row.value:.3g}" if row.met or not with_targets else f"**{row.value:.3g}**"
-            lines.append(f"| {label} | {value} {row.unit} | {row.baseline} |" + f" {row.target} |" * with_targets)
+            ours, baseline, ratio = row.comparison or (f"{row.value:.3g} {row.unit}", row.baseline, "")
+            lines.append(f"| {label} | {ours} | {baseline} | {ratio} |")
     return "\n".join(lines) + "\n"
 
 
@@ -97,7 +94,7 @@ def main() -> int:
     if failed:
         print(f"failed: {', '.join(failed)}", file=sys.stderr)
     elif writes:
-        text = table(rows, with_targets=False)
+        text = table(rows)
         PAGE.write_text(TABLE.sub(lambda _: text, PAGE.read_text(encoding="utf-8")), encoding="utf-8")
     return int(bool(failed))
 

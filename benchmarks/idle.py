@@ -98,7 +98,9 @@ class Federation:
             value, before = getattr(after[part], field), getattr(self._before[part], field)
             unit += f" ({after[part].alone_mib:.0f} on its own machine)" if field == "mib" else ""
             baseline = f"{before:.0f} when awake" if before >= 10 else f"{before:.2f} when awake"
-            yield Row(f"idle_{part}_{field}", value, unit, baseline, "–", f"≤ {target}", value <= target)
+            ratio = f"{value / before:.2f} times as much" if before else ""
+            comparison = (f"{value:.3g} {unit}", baseline, ratio)
+            yield Row(f"idle_{part}_{field}", value, unit, baseline, "–", f"≤ {target}", value <= target, comparison)
         (command_s, run_s), (warm_command_s, warm_s) = self._run(), self._warm
         deadline_s, delay_s = RunConfig.from_dict(RUN).round.deadline_min_s, run_s - warm_s
         baseline = f"fl run start takes {command_s:.1f} s instead of {warm_command_s:.1f} s"

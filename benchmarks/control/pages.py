@@ -147,6 +147,7 @@ def _page(
         f"{cpu_ms:.0f} CPU-ms, {queries} queries, {size_kb:.0f} KB",
         f"≤ {most_ms:.0f} ms{f' and ≤ {most_kb:.0f} KB' if most_kb else ''} with {size}",
         value <= most_ms and size_kb <= (most_kb or size_kb),
+        comparison=(f"{value:.0f} ms", "an empty page", f"{value / empty_ms:.0f} times as long"),
     )
 
 

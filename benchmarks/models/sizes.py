@@ -88,7 +88,9 @@ def flare_ratio(quick: bool) -> list[Row]:
     rows = []
     for name, their_s in (("flare_deployed_ratio", deployed_s), ("flare_ratio", simulated_s)):
         ratio = round_s / their_s
-        rows.append(Row(name, ratio, f"of the time, {size // MB} MB", f"{their_s:.1f} s", "–", "≤ 1", ratio <= 1))
+        baseline = f"{their_s:.1f} s"
+        comparison = (f"{round_s:.1f} s", baseline, f"{ratio:.2f} times as long")
+        rows.append(Row(name, ratio, f"times as long, {size // MB} MB", baseline, "–", "≤ 1", ratio <= 1, comparison))
     memory = ours.memory.all_mib / theirs.all_mib
     unit = "of all processes' memory"
     return [*rows, Row("flare_memory_ratio", memory, unit, f"{theirs.all_mib} MiB", "–", "< 1", memory < 1)]

@@ -151,6 +151,11 @@ def transfer_cpu(quick: bool) -> Generator[Row]:
                 "–",
                 f"≤ {MAX_CPU_RATIO}",
                 ours / bare <= MAX_CPU_RATIO,
+                comparison=(
+                    f"{ours:.2f} CPU-s per GB",
+                    f"TLS, hashed and stored: {bare:.2f} CPU-s per GB",
+                    f"{ours / bare:.2f} times as much",
+                ),
             )
 
 
@@ -203,7 +208,12 @@ def default_buffers(quick: bool) -> Iterator[Row]:
     for direction, (ours, single) in _kernel_rates("default", quick).items():
         baseline, limit = f"{single:.0f} MB/s (one TLS connection)", f"{BITS_PER_S / 8 / MB:.0f} MB/s"
         target, is_met = f"≥ {MIN_DEFAULT_MB_PER_S}", ours >= MIN_DEFAULT_MB_PER_S
-        yield Row(f"default_buffers_{direction}", ours, "MB/s", baseline, limit, target, is_met)
+        comparison = (
+            f"{ours:.3g} MB/s",
+            f"one TLS connection: {single:.0f} MB/s",
+            f"{ours / single:.0f} times as fast",
+        )
+        yield Row(f"default_buffers_{direction}", ours, "MB/s", baseline, limit, target, is_met, comparison)
 
 
 def socket_buffers(quick: bool) -> Iterator[Row]:

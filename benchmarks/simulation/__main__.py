@@ -192,6 +192,7 @@ def _rows(name: str, quick: bool) -> Iterator[Row]:
                 f"the FLOPs alone {1e3 * arithmetic_s(name):.3g} ms, the best bare loop {limit_ms}",
                 f"≥ {target:g}",
                 value >= target,
+                comparison=(f"{ours_ms} ms", f"{label}: {theirs_ms} ms", f"{value:.3g} times as fast{spread}"),
             )
 
 

@@ -6,7 +6,7 @@ import argparse
 import dataclasses
 import json
 import sys
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 
 from tests.support.peers import MissingPeerError
 
@@ -16,7 +16,8 @@ class Row:
     """One measurement.
 
     ``baseline`` is the same work done by other software and ``limit`` the machine's bound, both measured in the same
-    run. ``target`` is a description, and ``met`` is whether ``value`` meets it.
+    run. ``target`` is a description, and ``met`` is whether ``value`` meets it. A headline row may have a
+    ``comparison``, with the cells of the performance page: fedfleet, the baseline and their ratio.
     """
 
     row: str
@@ -26,6 +27,7 @@ class Row:
     limit: str
     target: str
     met: bool
+    comparison: Sequence[str] = ()
 
 
 Measurement = Callable[[bool], Iterable[Row]]
@@ -59,7 +61,7 @@ def main(description: str, measurements: Iterable[Measurement], *, parts: Iterab
 
 def print_table(rows: list[Row]) -> None:
     """Print the rows as a Markdown table."""
-    columns = [field.name for field in dataclasses.fields(Row)]
+    columns = [field.name for field in dataclasses.fields(Row) if field.name != "comparison"]
     cells = [columns, *([_cell(getattr(row, column)) for column in columns] for row in rows)]
     widths = [max(len(line[i]) for line in cells) for i in range(len(columns))]
     lines = [
