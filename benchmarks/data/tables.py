@@ -115,7 +115,7 @@ def _measure(work: str, path: Path) -> tuple[float, float, int]:
 
 
 def _check_s(path: Path) -> float:
-    """Time ``fl task check`` on the table."""
+    """Time ``fl data inspect`` on the table."""
     run_file = path.with_name("run.toml")
     run_file.write_text(RUN_FILE)
     start = time.perf_counter()

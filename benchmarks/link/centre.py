@@ -98,7 +98,7 @@ def running(path: Path, sites: int) -> Iterator[Running]:
 
 
 def join(centre: Registrar, name: str) -> Site:
-    """Enrol a site as ``fl site add`` and ``fl site join`` do, without the network."""
+    """Enrol a site as ``fl server site invite`` and ``fl site join`` do, without the network."""
     token = join_tokens.invite(centre.enrolment, name)
     keys = Keys(
         transport=ec.generate_private_key(ec.SECP256R1()),

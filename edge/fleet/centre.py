@@ -74,7 +74,7 @@ class CentreCommand:
 
     def version(self) -> str:
         """See ``Centre``."""
-        # With a remembered centre, fl version describes only this machine.
+        # With a remembered centre, fl --version describes only this machine.
         if _remembered.is_used(self._config) and (version := self._describe().get("version")):
             return str(version)
         return str(self._run(["version", "--json"], home=False)["fedfleet"])

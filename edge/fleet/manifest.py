@@ -87,7 +87,7 @@ class Manifest:
     def __post_init__(self) -> None:
         if self.format != FORMAT:
             raise ConfigError(
-                f"the bundle has format {self.format}, this fl reads {FORMAT}", hint="use the fl version that built it"
+                f"the bundle has format {self.format}, this fl reads {FORMAT}", hint="use the release that built it"
             )
 
     def first(self, kind: Kind) -> File | None:

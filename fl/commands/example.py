@@ -1,4 +1,4 @@
-"""``fl example``: lists and copies the examples that are installed with fedfleet."""
+"""Lists and copies the examples that are installed with fedfleet, for ``fl init`` and its earlier names."""
 
 import contextlib
 import shutil

@@ -88,7 +88,7 @@ def _remedy(cause: str, paths: Sequence[RoundPath], config: Mapping[str, Any]) -
         case "stragglers" if table.get("linger_s") is None:
             return "round.linger_s", "set round.linger_s to limit the wait once the quorum has replied"
         case "stragglers" | "retries" | "unavailable":
-            return "", "fl run report and fl status show which sites are missing, and why"
+            return "", "fl run report and fl server status show which sites are missing, and why"
     return None
 
 

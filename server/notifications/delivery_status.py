@@ -1,4 +1,4 @@
-"""Implements ``fl server notify list``: reports each recipient's delivery status and sends test notifications."""
+"""Implements ``fl server notify``: reports each recipient's delivery status and sends test notifications."""
 
 from __future__ import annotations
 

@@ -100,7 +100,7 @@ def test_monitoring_sign_in_and_enrolment_work_as_the_pages_say(postgres, collec
     session.beside[-1].until("the control plane is at")
     # The page shows an idle centre's log, and a list of users without Carol.
     colleague = ["fl server user add carol", "cat carol.login"]
-    session.follow("docs/how-to/authentication.md", without=["fl server audit list", *colleague])
+    session.follow("docs/how-to/authentication.md", without=["fl server audit", *colleague])
     session.follow("docs/how-to/authentication.md#log-in")
     assert "carol" in session.prepare("fl server whoami")
     session.prepare("fl server logout")

@@ -1,1 +1,1 @@
-"""The ``fl server user`` and ``fl server audit list`` commands."""
+"""The ``fl server user`` and ``fl server audit`` commands."""

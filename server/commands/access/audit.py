@@ -1,4 +1,4 @@
-"""``fl server audit list``: list, verify and export the audit log, through the API or directly from the store."""
+"""``fl server audit``: list, verify and export the audit log, through the API or directly from the store."""
 
 from __future__ import annotations
 

@@ -121,10 +121,11 @@ def test_a_site_without_a_log_and_a_directory_that_is_no_site(fl, tmp_path):
 
 
 def test_every_view_reports_a_truncated_log_and_then_the_owners_decision(fl, home):
-    assert json.loads(fl("log", "--verify", "--json").out)["entries"] == 7
+    assert json.loads(fl("log", "verify", "--json").out)["entries"] == 7
     truncate(home)
     location = "000001.jsonl is truncated after entry 3"
     assert location in fl("log", "--verify", status=1).err
+    assert location in fl("log", "verify", status=1).err
     assert location in fl("log", "--format", "csv", status=1).err
     assert "the egress log was changed" in fl("log").err
     assert re.search(f"log incomplete.*{location}", words_of(report(fl, home)))

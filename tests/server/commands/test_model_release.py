@@ -122,12 +122,13 @@ def test_the_command_follows_the_rollout_until_it_waits(operator):
         operator.fl(f"{RELEASE} --canary region=south --soak 1m")
 
 
-def test_continue_needs_no_key_and_reports_a_site_that_failed(operator):
+@pytest.mark.parametrize("command", ["continue production", "release production --continue"])
+def test_continue_needs_no_key_and_reports_a_site_that_failed(operator, command):
     operator.fl(f"{RELEASE} --canary region=south --detach")
     operator.report("lyon", 1, "active")
     operator.between_polls(lambda: operator.report("oslo", 1, "active"), lambda: operator.report("berlin", 1, "failed"))
     with pytest.raises(SitesError, match="failed at berlin; the other sites keep it"):
-        operator.fl("release production --continue")
+        operator.fl(command)
     assert operator.serving().releases[0].state == "completed"
 
 

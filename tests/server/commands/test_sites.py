@@ -96,7 +96,7 @@ def test_an_operator_lists_pending_sites_and_approves_the_right_keys(fl, path):
 def test_an_operator_rejects_a_site(fl, path):
     token = add(fl)
     keys, _ = asks(path, token)
-    fl("site", "approve", "berlin", "--refuse", "who is this?")
+    fl("server", "site", "reject", "berlin", "--reason", "who is this?")
     assert asks(path, token, keys)[1].message == "who is this?"
 
 
@@ -107,7 +107,7 @@ def test_the_lifecycle_of_a_site_in_commands(fl, path):
     fl("site", "quarantine", "berlin", "--reason", "odd updates")
     (facts,) = json.loads(fl("site", "list", "--json").out)
     assert (facts["state"], facts["reason"], facts["node_id"]) == ("quarantined", "odd updates", 0)
-    fl("site", "quarantine", "berlin", "--release")
+    fl("server", "site", "release", "berlin")
     renamed = fl("site", "rename", "berlin", "potsdam")
     assert decode(renamed.out).new_keys
     assert "cannot connect until it joins again" in renamed.err

@@ -1,4 +1,4 @@
-"""``[[notify]]`` in ``server.toml``, and ``fl server notify list``."""
+"""``[[notify]]`` in ``server.toml``, and ``fl server notify``."""
 
 import json
 
@@ -131,7 +131,7 @@ def test_a_world_readable_password_file_is_refused_with_a_hint(home, fl, tmp_pat
         'email.to = ["a@example.org"]\nemail.sender = "b@example.org"\nemail.server = "127.0.0.1:1"\n'
         f'email.user = "fl"\nemail.password_file = "{open_to_all}"',
     )
-    status, out, err = fl("server", "notify", "--try", "--home", home.path)
+    status, out, err = fl("server", "notify", "test", "--home", home.path)
     assert status == 4
     assert f"{open_to_all} can be read by others; chmod 600 {open_to_all}" in out
     assert "could not deliver the test notification to email" in err

@@ -166,6 +166,7 @@ def test_no_page_or_status_offers_the_fingerprint_that_the_owner_must_give(contr
         ) in text, path
         assert "K7.Q" not in text
         assert "--release" not in text
+        assert "site release" not in text
 
 
 def test_the_centre_shows_policy_versions_and_names_the_sites_without_one(control_plane):
