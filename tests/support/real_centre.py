@@ -14,6 +14,7 @@ from typing import Any
 
 import tomli_w
 
+from fl.link.token import JoinToken
 from fl.system import ports
 from fl.system.files import write_atomic
 from fl.system.processes import Group, Restart
@@ -59,7 +60,7 @@ class RealCentre:
             gateway=GatewayConfig(listen=(address,), route=route),
             control=ControlConfig(**{"listen": "127.0.0.1:0", **(control or {})}),
         )
-        init_home(self.home, config, roster_authority=None)
+        self.initialise(config)
         self.log = folder / "up.log"
         self.up: subprocess.Popen[bytes]
         self.sites = Group()
@@ -70,6 +71,15 @@ class RealCentre:
         except BaseException:
             self.end()
             raise
+
+    def initialise(self, config: ServerConfig) -> None:
+        """Create the centre's state directory."""
+        init_home(self.home, config, roster_authority=None)
+
+    def invite(self, name: str) -> JoinToken:
+        """Return a join token for a new site."""
+        with contextlib.closing(Registrar(self.home)) as registrar:
+            return join_tokens.invite(registrar.enrolment, name)
 
     def start_sites(self, settings: dict[str, dict[str, Any]]) -> None:
         """Partition the digits among sites, and start them. ``settings`` has the arguments of ``start_site``."""
@@ -150,8 +160,7 @@ class RealCentre:
         """Invite and start a site, optionally with another interpreter or more keys of ``site.toml``."""
         site = self.folder / name
         (site / "data").mkdir(parents=True, exist_ok=True)
-        with contextlib.closing(Registrar(self.home)) as registrar:
-            invitation = join_tokens.invite(registrar.enrolment, name)
+        invitation = self.invite(name)
         token = dataclasses.replace(invitation, gateways=tuple(settings.get("gateways", invitation.gateways))).encode()
         facts = {
             "id": name,
