@@ -42,7 +42,7 @@ def test_the_simulator_uses_linux_features_only_through_the_portable_module():
         "up",
         "server up",
         "server gateway",
-        "server up --api-only --control-plane https://localhost:1",
+        "server api --control-plane https://localhost:1",
         "site run",
     ],
 )
