@@ -89,8 +89,10 @@ def _build_charts(out):
 def _build_images(out):
     command = [sys.executable, "-m", "fl.cli", "fleet", "images", *IMAGES, "--json"]
     done = subprocess.run(command, cwd=ROOT, stdout=subprocess.PIPE, text=True)  # stderr shows the progress
+    result = json.loads(done.stdout or "{}")
     if done.returncode:
-        print(done.stdout, end="", file=sys.stderr)  # with --json, the error is on stdout
-        raise ReleaseError("`fl fleet images` failed; fix the error above, and run `make release STEPS=images`")
-    for name, image in json.loads(done.stdout)["images"].items():
+        cause = result.get("error", f"`fl fleet images` ended with status {done.returncode}")
+        fix = result.get("hint") or "fix that, and run `make release STEPS=images`"
+        raise ReleaseError(f"{cause}; {fix}")
+    for name, image in result["images"].items():
         shutil.copyfile(image["archive"], out / f"fl-{name}-{__version__}.tar")

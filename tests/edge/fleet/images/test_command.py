@@ -88,7 +88,7 @@ def test_only_a_changed_input_builds_and_exports_again(images, docker, checkout,
 
 
 @pytest.mark.extended
-def test_make_release_collects_the_archives_and_pushes_nothing(docker, tmp_path, monkeypatch, capfd):
+def test_make_release_collects_the_archives_and_pushes_nothing(docker, tmp_path, monkeypatch):
     archives = artifacts.build("images", tmp_path / "dist")
     assert {path.name for path in archives} == {f"fl-{name}-{__version__}.tar" for name in artifacts.IMAGES}
     for path in archives:
@@ -97,9 +97,8 @@ def test_make_release_collects_the_archives_and_pushes_nothing(docker, tmp_path,
     assert calls(docker, "push") == []
 
     monkeypatch.setenv("FEDFLEET_BASE_IMAGE", "two words")
-    with pytest.raises(checks.ReleaseError, match="STEPS=images"):
+    with pytest.raises(checks.ReleaseError, match="'two words' is not an image reference; for example"):
         artifacts.build("images", tmp_path / "dist")
-    assert "two words" in capfd.readouterr().err
 
 
 def test_a_push_writes_the_digest_and_no_password_is_an_argument(images, docker, monkeypatch):
