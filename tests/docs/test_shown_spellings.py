@@ -47,7 +47,7 @@ def mentions(text):
 
 @pytest.mark.parametrize("pattern", ["*.md", *(f"{place}/**/*" for place in PLACES)])
 def test_texts_use_only_the_spellings_that_the_help_shows(pattern):
-    files = [file for file in pages.ROOT.glob(pattern) if file.suffix in SUFFIXES and file.name != "CHANGELOG.md"]
+    files = [file for file in pages.ROOT.glob(pattern) if file.suffix in SUFFIXES]
     used = [(file, mention) for file in files for mention in mentions(file.read_text(encoding="utf-8"))]
     hidden = [f"{file.relative_to(pages.ROOT)}: fl {mention}" for file, mention in used if not is_shown(mention)]
     assert used
