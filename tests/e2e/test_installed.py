@@ -1,5 +1,6 @@
 """The installed package works without the repository, in a directory that contains the user's own files."""
 
+import json
 import os
 import shutil
 from pathlib import Path
@@ -7,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from edge.fleet._images import recipe
-from tests.support.installed import installed, run
+from tests.support.installed import create_environment, installed, run
 from tests.support.pages import ROOT
 from tests.support.sessions import Beside
 from tests.support.wheels import build_wheel
@@ -90,6 +91,26 @@ def test_user_files_do_not_shadow_modules(install, folder):
         assert '"completed"' in out
     finally:
         federation.end()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("source", ["wheel", pytest.param("git", marks=pytest.mark.download)])
+def test_the_demo_runs_outside_the_checkout(source, folder, tmp_path_factory):
+    """The git URL installs the last commit, and pip downloads the build backend for it."""
+    if source == "git":
+        url = f"git+{ROOT.as_uri()}"  # without "fedfleet @", after which pip 24.0 requires a host
+        programs = create_environment(tmp_path_factory.mktemp("from-git"), url)
+    else:
+        programs = installed(tmp_path_factory.getbasetemp())
+    for package in recipe.PACKAGES:
+        origin = run(programs / "python", "-P", "-c", f"import {package}; print({package}.__file__)")
+        assert Path(origin.strip()).is_relative_to(programs.parent)
+
+    result = json.loads(run(programs / "fl", "demo", "--rounds", 2, "--home", "home", "--json"))
+
+    assert result["accuracy"] > 0.8
+    assert result["prediction"]["accuracy"] == pytest.approx(result["accuracy"])
+    assert Path(result["report"]).is_file()
 
 
 def test_a_program_finds_everything_under_fl(install, folder):
