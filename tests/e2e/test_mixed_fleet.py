@@ -1,5 +1,6 @@
-"""Sites of both routes and of an earlier release share a round, and a current site serves an earlier centre."""
+"""Sites of both routes and of every release share a round, and a current site serves an earlier centre."""
 
+import contextlib
 import json
 import os
 import subprocess
@@ -12,6 +13,8 @@ import numpy as np
 import pytest
 import tomli_w
 
+from edge.fleet import skew
+from fl import __version__
 from fl.journal import events
 from fl.journal.event_log import load_state, read
 from fl.system import ports
@@ -19,6 +22,7 @@ from fl.system.files import write_atomic
 from fl.system.processes import Group
 from server.local import shards
 from server.processes import gateway
+from server.registry.registrar import Registrar
 from tests.e2e.test_control_plane import model_of, undisturbed
 from tests.support import gates, old_release
 from tests.support.real_centre import RealCentre
@@ -41,25 +45,57 @@ def released(tmp_path_factory):
     return old_release.install(tmp_path_factory.mktemp("released"))
 
 
+def train_and_simulate(centre, config):
+    """Return the model of a run, and that of its simulation on the data of all sites."""
+    folder = centre.folder / f"reference-{len(list(centre.folder.glob('reference-*')))}"
+    folder.mkdir()
+    with centre.client() as client:
+        name = client.start_run(config=config)
+        centre.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the run")
+        assert client.run(name).row.state == "completed", load_state(centre.home.runs / name).ended
+    return model_of(centre.home.runs / name, 2), undisturbed(centre, config, folder)
+
+
+@pytest.mark.timeout(1800)
+def test_sites_of_every_release_share_plain_and_secure_rounds(tmp_path, monkeypatch, released):
+    monkeypatch.chdir(tmp_path)  # in the repository, the child processes of 43af465 would import the current source
+    sites = {
+        "site-1": {"python": old_release.install(tmp_path / "first", "43af465")},
+        "site-2": {"python": released},
+        "site-3": {"python": old_release.install(tmp_path / "third", "9738fb56")},
+        "site-4": {"python": old_release.install(tmp_path / "fourth", "aa465822")},
+        "site-5": {},
+    }
+    config = {**RUN, "round": {"min_online": len(sites), "quorum": 1.0}}
+    centre = RealCentre(tmp_path, sites=0)
+    try:
+        centre.start_sites(sites)
+        trained, simulated = train_and_simulate(centre, config)
+        assert trained == simulated
+
+        trained, simulated = train_and_simulate(centre, {**config, "secagg": {"weight_cap": 500}})
+        difference = np.frombuffer(trained, np.float32) - np.frombuffer(simulated, np.float32)
+        assert np.abs(difference).max() < 1e-6  # sites use stochastic rounding before masking
+
+        with contextlib.closing(Registrar(centre.home)) as registrar:
+            releases = [registrar.registry.show(site).release for site in sites]
+        assert releases == ["0.1.0", "0.1.0", "0.2.0", "0.3.0", __version__]
+        assert [release for release in releases if skew.problem(__version__, release)] == []
+    finally:
+        centre.end()
+
+
 def test_sites_of_both_routes_and_releases_share_rounds_and_a_revoked_site_drops_out(tmp_path, released):
     centre = RealCentre(tmp_path, sites=0)
-
-    def run(config):
-        folder = tmp_path / f"reference-{len(list(tmp_path.glob('reference-*')))}"
-        folder.mkdir()
-        with centre.client() as client:
-            name = client.start_run(config=config)
-            centre.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the run")
-            assert client.run(name).row.state == "completed", load_state(centre.home.runs / name).ended
-        return model_of(centre.home.runs / name, 2), undisturbed(centre, config, folder)
 
     try:
         assert gateway.is_ready(centre.home.path), "the control plane is the last to answer"
         counter = SuperLinkMessages(centre.home)
         centre.start_sites({"site-1": {}, "site-2": {"route": "superlink"}, "site-3": {"python": released}})
-        ours, theirs = run(RUN)
+        ours, theirs = train_and_simulate(centre, RUN)
         assert ours == theirs
-        ours, theirs = (np.frombuffer(model, np.float32) for model in run({**RUN, "secagg": {"weight_cap": 500}}))
+        models = train_and_simulate(centre, {**RUN, "secagg": {"weight_cap": 500}})
+        ours, theirs = (np.frombuffer(model, np.float32) for model in models)
         assert np.abs(ours - theirs).max() < 1e-6  # sites use stochastic rounding before masking
         with centre.home.connect() as control:
             names = {node.node_id: node.name for node in control.nodes()}
