@@ -58,7 +58,9 @@ def train_and_simulate(centre, config):
 
 @pytest.mark.timeout(1800)
 def test_sites_of_every_release_share_plain_and_secure_rounds(tmp_path, monkeypatch, released):
-    monkeypatch.chdir(tmp_path)  # in the repository, the child processes of 43af465 would import the current source
+    # The child processes of 43af465 import from the working directory, so it must not have the current source.
+    (tmp_path / "empty").mkdir()
+    monkeypatch.chdir(tmp_path / "empty")
     sites = {
         "site-1": {"python": old_release.install(tmp_path / "first", "43af465")},
         "site-2": {"python": released},
