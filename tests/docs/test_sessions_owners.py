@@ -6,7 +6,8 @@ import pytest
 
 from fl.errors import NotNowError
 from fl.protocol.operations import Initialise
-from tests.support import approvals, egress, pages
+from fl.system.ports import free_port
+from tests.support import approvals, egress, owner_console, pages
 from tests.support.sessions import READER, also_installed, steps
 
 POLICY = "docs/how-to/set-a-policy.md"
@@ -33,6 +34,17 @@ def test_a_study_is_reviewed_and_signed_as_the_page_says(session):
             home, approvals.a_request(first, {"name": "flowers:Flowers"}, tables={"secagg": {}}, bundle=bundle)
         )
     session.follow(APPROVALS)
+
+
+@also_installed
+def test_the_console_starts_as_the_page_says(session):
+    home = approvals.a_home(session.directory / ".fedfleet/site", pages.fences(APPROVALS, "toml")[0])
+    address = f"127.0.0.1:{free_port(reserve=True)}"
+    home.site_file.write_text(f'{home.site_file.read_text()}\n[console]\naddress = "{address}"\n')
+    session.follow("docs/how-to/use-the-owners-console.md")
+    with owner_console.client(f"http://{address}") as http:
+        assert "Sign out" in owner_console.sign_in(http, home).text
+        assert http.get("/static/review.css").status_code == 200
 
 
 @also_installed

@@ -48,6 +48,7 @@ SERVING = {
     "fl server api": "the API is at",
     "fl server up": "listening on",
     "fl site run": "are up",
+    "fl site console run": "the console is at",
     "fl model serve": "/v2/models/",
 }
 """Commands that run until Ctrl-C, each with the text that it prints when ready."""
