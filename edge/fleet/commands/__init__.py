@@ -61,6 +61,11 @@ def plan(
     plans = _plans(session, parallel)
     print_result([site_plan.to_dict() for site_plan in plans], lambda: _print_plans(plans, diff=diff), as_json=as_json)
     _warn_of_missing_policies(session)
+    _raise_unless_up_to_date(plans)
+
+
+def _raise_unless_up_to_date(plans: list[SitePlan]) -> None:
+    """End the command with a status other than 0, unless every site was queried and needs no change."""
     if rejected := [site_plan for site_plan in plans if site_plan.kind == "failed"]:
         first = rejected[0]
         raise SitesError(f"apply would fail at {len(rejected)} of {len(plans)} sites: {first.site}: {first.error}")
@@ -218,8 +223,13 @@ def status(
             console.say(f"rollout {state.id} is {text}" + (f": {state.reason}" if state.reason else ""))
         if plans:
             _print_plans(plans, diff=False)
-    if any(site_plan.is_changing for site_plan in plans):
-        raise typer.Exit(DIFFERENCES)
+    if not plans:
+        return
+    try:
+        _raise_unless_up_to_date(plans)
+    except (SitesError, UnreachableError) as error:
+        console.report_error(error)  # on stderr, so that --json prints one document
+        raise typer.Exit(error.exit_status) from None
 
 
 @app.command()
@@ -267,7 +277,7 @@ def _run_rollout(
     session.check_proxy_credentials()
     centre = None if without_centre else CentreCommand(session.fleet.centre)
     if centre is not None and (problem := skew.problem(centre.version(), session.fleet.release.version)):
-        raise InputError(problem, hint="upgrade the centre first, one minor version at a time")
+        raise InputError(problem, hint="upgrade the centre first, or set release.version to the centre's version")
     with (
         session.connect(executes=True, hold=[session.store.lock.fileno()]) as connections,
         live_progress(state) as (say, changed),

@@ -14,6 +14,7 @@ from edge.fleet.commands.session import open_fleet
 from edge.fleet.config import Fleet
 from edge.fleet.desired_state import wanted
 from edge.fleet.inventory import hosts, inventory_text, ssh_config, write_ssh_config
+from edge.fleet.rollout.plan import SitePlan, failed
 from edge.fleet.rollout.state import begin
 from edge.fleet.trust import HostKey, pin, pinned
 from fl import console
@@ -132,6 +133,20 @@ def test_each_sites_ssh_config_matches_the_combined_one(fleet):
     assert "Host c" not in Path(own["a"]).read_text()
     for name in ("a", "hub"):
         assert SSHConfig.from_path(own["a"]).lookup(name) == SSHConfig.from_path(whole).lookup(name)
+
+
+def test_only_a_fleet_that_is_known_to_be_up_to_date_has_status_0(fleet, capsys, monkeypatch):
+    current = SitePlan("a", "", "", "0.3.1", {}, (), "")
+    drifted = SitePlan("a", "", "", "0.3.1", {"helm": ["upgrade"]}, (), "")
+    offline = failed("b", "unreachable", "Could not connect")
+    broken = failed("b", "failed", "the disk is full")
+    cases = [([current], 0), ([drifted, offline], 2), ([current, offline], 3), ([current, broken], 3), ([offline], 4)]
+    for plans, expected in cases:
+        monkeypatch.setattr("edge.fleet.commands._plans", lambda *_, plans=plans: plans)
+        assert run(["fleet", "plan", "fleet.yaml"]) == expected
+        capsys.readouterr()
+        assert run(["fleet", "status", "fleet.yaml", "--drift", "--json"]) == expected
+        assert len(json.loads(capsys.readouterr().out)["drift"]) == len(plans)
 
 
 def test_a_plan_shows_progress_and_why_a_host_cannot_be_queried(fleet, capsys, monkeypatch):
