@@ -70,8 +70,9 @@ def show(
     The log has every reply and refusal that left this site, and the owner's decisions. Without a command, prints it.
     A complete export checks the hash chain, and exits with status 1 if the log has a gap that is not accepted.
     """
-    if context.invoked_subcommand:
-        context.obj = home
+    context.obj = home
+    calls_verify = context.invoked_subcommand == "verify"
+    if context.invoked_subcommand and not calls_verify:
         return 0
     from edge.egress import export
     from edge.egress.reader import Reader
@@ -85,8 +86,10 @@ def show(
         protection=protection,
         is_refused=refused,
     )
-    if verify and (selection != export.Selection() or last or output_format != Format.TABLE):
-        raise ConfigError("--verify checks the whole log, so it takes no filter or format", hint="fl site log verify")
+    if (verify or calls_verify) and (selection != export.Selection() or last or output_format != Format.TABLE):
+        raise ConfigError("verify checks the whole log, so it takes no filter or format", hint="fl site log verify")
+    if calls_verify:
+        return 0
     if as_json and output_format != Format.TABLE:
         raise ConfigError(f"--json and --format {output_format} exclude each other", hint="choose one")
     site = _open(home)
@@ -115,8 +118,9 @@ def _verify_log(context: typer.Context, home: HomeOption = None, as_json: AsJson
     """
     from edge.egress.reader import Reader
 
+    assert context.parent
     site = _open(home or context.obj)
-    return _verify(Reader(site.egress), as_json=as_json)
+    return _verify(Reader(site.egress), as_json=as_json or context.parent.params["as_json"])
 
 
 @log.command()

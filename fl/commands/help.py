@@ -185,7 +185,9 @@ class Group(_Layout, TyperGroup):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Parse the arguments, as those of the default subcommand if they name no other."""
         if args:
-            needs_default = args[0] not in (*self.commands, *ctx.help_option_names)
+            takes_arguments = any(isinstance(parameter, click.Argument) for parameter in self.params)
+            fits_default = takes_arguments or args[0].startswith("-")  # otherwise it is a mistyped subcommand
+            needs_default = fits_default and args[0] not in (*self.commands, *ctx.help_option_names)
         else:
             needs_default = not self.no_args_is_help and not ctx.resilient_parsing
         if self._default and needs_default:

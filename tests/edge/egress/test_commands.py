@@ -105,6 +105,7 @@ def test_the_csv_export_has_no_formulas(fl, home):
         ("--since 2026-02-01 --until 2026-01-01", "is after --until"),
         ("--protection noisy", "noised"),
         ("--verify --project xray", "takes no filter"),
+        ("--project xray verify", "takes no filter"),
     ],
 )
 def test_an_invalid_option_is_named(fl, options, error):
@@ -122,6 +123,7 @@ def test_a_site_without_a_log_and_a_directory_that_is_no_site(fl, tmp_path):
 
 def test_every_view_reports_a_truncated_log_and_then_the_owners_decision(fl, home):
     assert json.loads(fl("log", "verify", "--json").out)["entries"] == 7
+    assert json.loads(fl("log", "--json", "verify").out)["entries"] == 7
     truncate(home)
     location = "000001.jsonl is truncated after entry 3"
     assert location in fl("log", "--verify", status=1).err

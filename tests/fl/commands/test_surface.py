@@ -313,3 +313,9 @@ def test_the_shell_completes_names_and_only_visible_commands(tmp_path):
     assert cli.run(["server", "init", "--address", "fl.example.org:8443", "--roster-key-here", *home]) == 0
     assert cli.run(["server", "site", "invite", "berlin", *home]) == 0
     assert completed("fl server site show --home centre b", tmp_path) == {"berlin"}
+
+
+@pytest.mark.parametrize(("typed", "meant"), [("server audit verfy", "verify"), ("server notify tests", "test")])
+def test_a_mistyped_subcommand_is_not_passed_to_the_default_one(typed, meant, capsys):
+    assert cli.run(typed.split()) == 2
+    assert f"did you mean '{meant}'?" in capsys.readouterr().err
