@@ -40,7 +40,7 @@ def check(
     """Validate and explain a policy file, and warn about gaps.
 
     Includes the site's datasets and privacy budget. Exits with status 2 if the file is invalid, or if it refuses the
-    app given with --app.
+    app given with --app-digest.
     """
     from edge.egress import ledger_guard
     from edge.reports import _remaining_risks, dataset_check, policy_report, privacy

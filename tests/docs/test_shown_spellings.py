@@ -6,7 +6,7 @@ import pytest
 
 from fl.commands import _aliases
 from fl.commands.help import documented_names
-from tests.support import pages
+from tests.support import pages, walkthrough
 
 COMMANDS = pages.commands()
 PLACES = ("fl", "server", "edge", "simulations", "helm", "examples", "notebooks", "docs", "benchmarks")
@@ -52,6 +52,27 @@ def test_texts_use_only_the_spellings_that_the_help_shows(pattern):
     hidden = [f"{file.relative_to(pages.ROOT)}: fl {mention}" for file, mention in used if not is_shown(mention)]
     assert used
     assert not hidden, "\n".join(hidden)
+
+
+def test_no_help_names_a_hidden_option_of_its_own_command():
+    hidden = []
+    for path, command in COMMANDS.items():
+        if not is_shown(path) or path in _aliases.DEFAULTS:
+            continue
+        texts = [getattr(part, "help", "") or "" for part in (command, *command.params)]
+        flags = re.findall(r"--[a-z-]+", MENTION.sub("", "\n".join(texts)))
+        hidden += [f"{path} {flag}" for flag in flags if not is_shown(f"{path} {flag}")]
+    assert not hidden
+
+
+def test_the_cluster_test_expects_the_spellings_of_the_helm_tutorial():
+    """That test needs four clusters, so it would find a renamed command much later."""
+    source = (pages.ROOT / "tests/e2e/cluster_sites/tutorial.py").read_text()
+    scripts = [step.text for step in walkthrough.steps("docs/tutorials/deploy-with-helm.md") if not step.file]
+    starts = re.findall(r'page\.take\("([^"]+)"', source)
+    assert starts
+    for script, start in zip(scripts, starts, strict=True):
+        assert script.startswith(start)
 
 
 @pytest.mark.parametrize(

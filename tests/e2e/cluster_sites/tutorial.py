@@ -99,7 +99,7 @@ class Tutorial:
 
     def get_model(self):
         assert "accuracy" in self.operator.finish()
-        self.operator.run(self.page.take("fl model export"))
+        self.operator.run(self.page.take("fl model download"))
 
     def add_values(self, site_id, text):
         """Append to an owner's chart values."""
