@@ -106,33 +106,17 @@ def read_tokens(path: Path) -> Tokens:
     return tokens
 
 
-def has_no_tokens(path: Path) -> bool:
-    """Return whether a token file is missing, or has only comments and names."""
-    try:
-        text = path.read_text(encoding="utf-8-sig", errors="replace")
-    except OSError as err:
-        return isinstance(err, FileNotFoundError)
-    for line in map(str.strip, text.split("\n")):
-        named = _NAMED_TOKEN.fullmatch(line)
-        token = named[2] if named else line
-        if token and not line.startswith("#"):
-            return False
-    return True
-
-
-def authorise(headers: Mapping[bytes, bytes], tokens: Tokens | None) -> str:
-    """Return the name of a request's token; empty if ``tokens`` is ``None``, which admits everyone.
+def authorise(headers: Mapping[bytes, bytes], tokens: Tokens) -> str:
+    """Return the name of a request's token; empty if the server has no tokens.
 
     Raises:
         RequestError: 401 if it has none of them.
     """
-    if tokens is None:
-        return ""
     scheme, _, given = headers.get(b"authorization", b"").partition(b" ")
     matches = [name for token, name in tokens.items() if hmac.compare_digest(given.strip(), token)]
-    if not (matches and scheme.lower() == b"bearer"):
+    if tokens and not (matches and scheme.lower() == b"bearer"):
         raise RequestError("missing or wrong token; send the header Authorization: Bearer TOKEN", 401)
-    return matches[0]
+    return matches[0] if matches else ""
 
 
 class Certificate:

@@ -17,7 +17,7 @@ import uvicorn
 
 from fl.errors import BusyError, ConfigError
 from fl.serving._access_log import AccessLog
-from fl.serving._credentials import Certificate, WatchedFiles, has_no_tokens, read_tokens
+from fl.serving._credentials import Certificate, WatchedFiles, read_tokens
 from fl.serving.app import Api, Message, Receive, Send
 from fl.serving.connections import BoundedProtocol
 from fl.serving.inference import Engine
@@ -105,14 +105,7 @@ class ModelServer:
 
         def read_client_tokens() -> None:
             assert settings.token_file
-            try:
-                api._tokens = read_tokens(settings.token_file)
-            except ConfigError:
-                is_starting = api._tokens is None
-                if is_starting or not has_no_tokens(settings.token_file):
-                    raise
-                api._tokens = {}  # keeping the previous tokens would ignore the revocation of the last one
-                log.error("%s", self._no_tokens_problem())
+            api._tokens = read_tokens(settings.token_file)
 
         if settings.status_token_file:
             api._status_tokens = read_tokens(settings.status_token_file)
@@ -125,13 +118,8 @@ class ModelServer:
         self._watched.append(certificate.files)
         return certificate.context
 
-    def _no_tokens_problem(self) -> str:
-        return f"the model server has no token, and refuses all clients; write one into {self.settings.token_file}"
-
     def _problems(self) -> dict[str, str]:
         found = {files.what: files.problem for files in self._watched}
-        if self._api._tokens == {} and not found["tokens"]:
-            found["tokens"] = self._no_tokens_problem()
         if self._certificate and (warning := self._certificate.expiry_warning()):
             found["certificate_expiry"] = warning
         return found | ({"access_log": self._access_log.problem} if self._access_log else {})

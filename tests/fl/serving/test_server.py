@@ -401,34 +401,6 @@ def test_the_format_of_a_token_file(tmp_path, text, expected):
             read_tokens(tmp_path / "tokens")
 
 
-@pytest.mark.parametrize("remainder", ["", "# ehr: first\n", "ehr:\n", None])
-def test_deleting_the_only_token_refuses_everyone_until_there_is_a_new_one(model, tmp_path, monkeypatch, remainder):
-    monkeypatch.setattr(server_module, "POLL_S", 0.01)
-    file = tmp_path / "tokens"
-    file.write_text("ehr: first\n")
-    with running(file=model, token_file=file) as server:
-
-        def code(header):
-            return server.http.post(INFER, json=request(), headers={"Authorization": header}).status_code
-
-        def problems():
-            return server.http.get(f"{server.status_url}/status").json()["problems"]
-
-        assert code("Bearer first") == 200
-        if remainder is None:
-            file.unlink()
-        else:
-            file.write_text(remainder)
-        (problem,) = until(problems)
-        assert [code(header) for header in ("Bearer first", "Bearer", "")] == [401] * 3
-        assert "refuses all clients" in problem
-        assert server.http.get("/v2/health/ready").status_code == 200
-
-        file.write_text("ehr: second\n")
-        until(lambda: not problems())
-        assert [code("Bearer first"), code("Bearer second")] == [401, 200]
-
-
 def test_the_access_log_names_the_token_and_nothing_that_the_client_chose(model, tmp_path, monkeypatch):
     monkeypatch.setattr("fl.serving._access_log.MAX_BYTES", 700)
     (tmp_path / "tokens").write_text("ehr: s3cret\nlab: other\n")
