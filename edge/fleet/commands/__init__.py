@@ -223,6 +223,8 @@ def status(
             console.say(f"rollout {state.id} is {text}" + (f": {state.reason}" if state.reason else ""))
         if plans:
             _print_plans(plans, diff=False)
+    if any(site_plan.is_changing for site_plan in plans):
+        raise typer.Exit(DIFFERENCES)
     if not plans:
         return
     try:

@@ -147,6 +147,8 @@ def test_only_a_fleet_that_is_known_to_be_up_to_date_has_status_0(fleet, capsys,
         capsys.readouterr()
         assert run(["fleet", "status", "fleet.yaml", "--drift", "--json"]) == expected
         assert len(json.loads(capsys.readouterr().out)["drift"]) == len(plans)
+    monkeypatch.setattr("edge.fleet.commands._plans", lambda *_: [drifted, broken])
+    assert run(["fleet", "status", "fleet.yaml", "--drift"]) == 2
 
 
 def test_a_plan_shows_progress_and_why_a_host_cannot_be_queried(fleet, capsys, monkeypatch):
