@@ -94,6 +94,7 @@ def test_a_secure_simulation_and_its_report(tmp_path):
     assert "digits" in (tmp_path / "report.html").read_text()
 
 
+@pytest.mark.extended
 def test_a_sweep_in_several_processes(tmp_path):
     (tmp_path / "run.toml").write_text('[task]\nname = "digits"\n[run]\nrounds = 1\n[sweep]\nseeds = [1, 2]\n')
     fl("sim", "sweep", "run.toml", "--jobs", "2", "--out", "a", cwd=tmp_path)
@@ -106,6 +107,7 @@ def test_a_pool_of_workers(tmp_path):
     assert (tmp_path / "a/rounds/0001/model.safetensors").is_file()
 
 
+@pytest.mark.extended
 def test_a_flower_app(tmp_path):
     app = ROOT / "examples/legacy_app"
     fl("sim", "run", app, "--sites", "2", "--out", "a", cwd=tmp_path)

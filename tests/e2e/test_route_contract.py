@@ -19,7 +19,7 @@ from simulations.app import simulate_app
 from tests.support.plain_flower import run_on_flower
 from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
-from tests.support.routes import ROUTES, SuperLinkMessages
+from tests.support.routes import SuperLinkMessages
 from tests.support.uploads import needs_confinement
 
 pytestmark = pytest.mark.federation
@@ -27,12 +27,13 @@ pytestmark = pytest.mark.federation
 APP = Path(__file__).parent / "apps" / "contract"
 SITES = ("site-1", "site-2")
 SITE_OF = {"queued": "site-1", "bystander": "site-2", "uploaded": "site-2"}
+ROUTES = ["direct", pytest.param("superlink", marks=pytest.mark.extended)]
 GRIDS = [
     "flower-flower",
     "simulator-simulated",
     "direct-queued",
     pytest.param("direct-uploaded", marks=needs_confinement),
-    "superlink-queued",
+    pytest.param("superlink-queued", marks=pytest.mark.extended),
 ]
 """The fixture that runs the app, and the run's label."""
 UNAVAILABLE = {"code": ErrorCode.MESSAGE_UNAVAILABLE, "reason": MESSAGE_UNAVAILABLE_ERROR_REASON}

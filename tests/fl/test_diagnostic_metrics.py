@@ -93,6 +93,7 @@ def test_the_metrics_are_refused_with_differential_privacy():
 
 
 @pytest.mark.parametrize("secagg", [{}, {"secagg": {}}], ids=["plain", "masked"])
+@pytest.mark.extended
 def test_a_run_reports_its_confusion_matrix_and_calibration_curve(tmp_path, secagg):
     evaluation = {"metrics": ["sensitivity", "brier"], "centre_every": 1}
     tables = {"task": {"name": "digits"}, "run": {"rounds": 2}, "evaluation": evaluation}

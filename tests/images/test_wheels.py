@@ -88,6 +88,7 @@ def collect(tmp_path):
 @pytest.mark.parametrize(
     ("image", "torch"), [("site-torch", "2.13.0+cpu"), ("site-cuda", "2.13.0"), ("site-cuda12", "2.13.0+cu126")]
 )
+@pytest.mark.extended
 def test_an_image_gets_its_own_build_of_pytorch_the_extras_and_the_requirements(collect, image, torch):
     result, collected = collect(image, ["2.13.0", "2.13.0+cpu", "2.13.0+cu126", "2.14.0"])
     assert result.returncode == 0, result.stderr

@@ -99,6 +99,7 @@ def assert_nothing_lost(host, planted, notes):
 
 
 @pytest.mark.parametrize("distro", DISTROS)
+@pytest.mark.extended
 def test_an_owners_file_at_any_path_survives_a_rollout_and_a_removal(folder, distro):
     session = made.sandboxes(folder, {distro: DISTROS[distro]})
     host = session.host(distro, gpus=1)

@@ -137,6 +137,7 @@ def test_the_sites_pods_and_its_join_request_are_selected_without_the_model_serv
     assert fact_sets.joining(state)[0][1]["selector"] == selectors[Pods]
 
 
+@pytest.mark.extended
 def test_a_rollout_imports_the_image_and_creates_the_token_once(tmp_path):
     (tmp_path / "source").mkdir()
     made.image_archive(tmp_path / "source/serving.tar", layers=[b"onnxruntime"])

@@ -182,6 +182,7 @@ def test_a_gpu_runs_a_training_step_and_an_outer_product(make_site, conformance,
     assert "on cuda" in gpu["values"]["throughput"]
 
 
+@pytest.mark.extended
 def test_each_dataset_gets_the_pod_of_a_real_task_beside_a_running_one(pod_site, pods, conformance, tmp_path):
     data = tmp_path / "data"
     site = pod_site(volumes=[{"name": "data", "emptyDir": {}}], mounts={"data": str(data)})
@@ -234,6 +235,7 @@ def test_a_missing_gpu_fails_and_one_that_others_hold_is_not_checked(pod_site, p
         assert statuses(conformance(site)) == {"task": "ok", "network policy": "ok", "gpu": expected}
 
 
+@pytest.mark.extended
 def test_isolation_and_datasets_are_judged_on_the_node_with_the_gpu(pod_site, pods, conformance, tmp_path):
     def place(pod):
         pods.is_enforcing = not has_gpu(pod)

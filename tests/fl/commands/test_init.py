@@ -52,7 +52,7 @@ def follow(template, capsys, *options):
     [
         ("tabular", "--set run.rounds=2"),
         ("images", "--set run.rounds=1 --mode sequential"),
-        pytest.param("text", "--set run.rounds=1", marks=pytest.mark.download),
+        pytest.param("text", "--set run.rounds=1", marks=[pytest.mark.download, pytest.mark.extended]),
         ("time-series", "--set run.rounds=1"),
         ("study", ""),
         ("flower-app", "--set rounds=1 --workers 1"),

@@ -302,6 +302,7 @@ def completed(line, directory):
     return set(done.stdout.split())
 
 
+@pytest.mark.extended
 def test_the_shell_completes_names_and_only_visible_commands(tmp_path):
     assert completed("fl s", tmp_path) == {"schema", "server", "sim", "site"}
     assert completed("fl run pa", tmp_path) == {"pause"}

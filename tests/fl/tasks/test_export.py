@@ -128,6 +128,7 @@ def test_images_are_scored_as_at_the_centre(tmp_path, options):
 
 
 @pytest.mark.parametrize(("kind", "dtype"), [("Bert", "float32"), ("Llama", "bfloat16")])
+@pytest.mark.extended
 def test_texts_are_scored_as_at_the_centre_with_merged_adapters(tmp_path, kind, dtype):
     hf, tokenizers = pytest.importorskip("transformers"), pytest.importorskip("tokenizers")
     vocabulary = {word: n for n, word in enumerate(["<unk>", "</s>", "The", "café", "is", "open", "but", "not"])}

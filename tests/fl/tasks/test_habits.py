@@ -326,6 +326,7 @@ def by_class(site):
 
 @pytest.mark.parametrize("metric", [auroc, f1, needs_event, lambda outputs, targets: f1(outputs.neg_(), targets)])
 @pytest.mark.parametrize("batch_size", [4, 200])
+@pytest.mark.extended
 def test_a_metric_that_is_not_a_mean_covers_each_sites_whole_set(metric, batch_size):
     result = simulated(inline(evaluation=by_class, metrics={"own": metric}), 1, training__batch_size=batch_size)
     expected = [metric(result.model()(inputs).detach(), targets) for inputs, targets in TEST_SETS]

@@ -209,6 +209,7 @@ def test_readers_that_interfere_get_the_results_of_new_processes_and_one_warning
         ("ShufflesSharedArray", "ShufflesOwnArray"),
     ],
 )
+@pytest.mark.extended
 def test_readers_that_share_state_equal_independent_ones_wherever_the_process_ends(site, task, independent):
     def losses(name, *, stays, killed_before=None):
         one = site(name, stays=stays)

@@ -125,6 +125,7 @@ def test_a_site_that_has_not_trained_its_local_layers_is_not_in_the_evaluation(f
     ("condition", "kind", "count"),
     [("plain", events.UpdateLanded, 7), ("plain", events.SitePersonalised, 2), ("secure", events.Personalised, 1)],
 )
+@pytest.mark.extended
 def test_a_resumed_run_gives_the_same_models(finished, tmp_path, monkeypatch, method, condition, kind, count):
     directory, what, seen = tmp_path / "run", scenario(TABLES[method], CONDITIONS[condition]), []
 
@@ -256,6 +257,7 @@ def test_a_warm_start_from_an_incomplete_model_needs_the_same_local_layers_and_w
 
 @pytest.mark.parametrize("strategy", ["fedadam", "fedprox", "median", "scaffold", "flwr.serverapp.strategy:FedAvg"])
 @pytest.mark.parametrize("method", ["fedbn", "ditto"])
+@pytest.mark.extended
 def test_methods_combine_with_server_strategies(tmp_path, method, strategy):
     state = simulate(scenario(TABLES[method], {"strategy": {"name": strategy}}), tmp_path / "run")
     assert list(state.personalised.survivors) == SITES

@@ -54,6 +54,7 @@ def control_plane(tmp_path_factory, journal, store_backend):
     made.store.close()
 
 
+@pytest.mark.extended
 def test_the_journal_grows_by_the_same_few_lines_each_round(journal):
     lines = (journal / "events.jsonl").read_bytes().splitlines()
     half = len(lines) // 2

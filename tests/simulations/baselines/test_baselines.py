@@ -271,6 +271,7 @@ FEATURES = {
 
 
 @pytest.mark.parametrize("feature", FEATURES)
+@pytest.mark.extended
 def test_a_feature_of_the_federation_does_not_change_the_baselines(data, result, tmp_path, feature):
     found = compared(data[2].changed(FEATURES[feature]), tmp_path / "out")
     for arm in ("pooled", "local, mean"):

@@ -180,6 +180,7 @@ def test_a_sweep_runs_every_variant_with_every_seed_and_compares_them(
     assert "swept/epochs-1_seed-1 was started with a different [run] table" in " ".join(capfd.readouterr().err.split())
 
 
+@pytest.mark.extended
 def test_a_failed_or_crashed_run_is_reported_and_the_others_continue(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -195,6 +195,7 @@ def test_native_kernels_are_compiled_for_a_run_longer_than_a_second() -> None:
     assert not choice.plan.is_compiled
 
 
+@pytest.mark.extended
 def test_a_long_run_is_compiled_and_the_compile_time_is_logged(caplog: pytest.LogCaptureFixture) -> None:
     def convolved() -> nn.Module:
         return nn.Sequential(

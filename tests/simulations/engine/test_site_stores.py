@@ -171,6 +171,7 @@ def test_a_job_by_value_needs_no_access_to_the_sites_directory(tmp_path, monkeyp
 
 
 @pytest.mark.parametrize("method", ["custom", "scaffold", "fedbn", "ditto"])
+@pytest.mark.extended
 def test_masked_updates_in_workers_give_the_model_of_a_plain_run(method, tmp_path):
     plain = run(tmp_path / "plain", METHODS[method])
     state = run(tmp_path / "masked", METHODS[method], {"secagg": {}, "engine": POOL})
@@ -206,6 +207,7 @@ def test_a_16_bit_simulation_of_an_earlier_release_resumes_with_its_rounding_err
 
 
 @pytest.mark.parametrize("engine", [{"mode": "sequential"}, POOL], ids=["sequential", "pool"])
+@pytest.mark.extended
 def test_the_drivers_memory_holds_the_state_of_only_a_few_sites(engine, tmp_path):
     sites, size_bytes = 60, 1 << 20
     parts = history(padding=size_bytes), {"engine": engine, "evaluation": {"sites_every": 0}, "run": {"rounds": 2}}

@@ -341,6 +341,7 @@ def test_a_simulated_run_reads_gaps_and_unlisted_categories_and_masks_do_not_cha
 
 
 @BOTH_LOSSES
+@pytest.mark.extended
 def test_the_defaults_are_about_as_accurate_as_scikit_learn_in_107_sums(classes):
     from sklearn import datasets, ensemble, metrics
 

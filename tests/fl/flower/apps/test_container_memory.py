@@ -50,6 +50,7 @@ def start(tmp_path):
         assert container.oom_kills() == 0
 
 
+@pytest.mark.extended
 def test_only_the_run_that_fills_the_container_fails(start, tmp_path):
     bystander = start("bystander", APP, WAIT)
     waiting = tmp_path / "bystander" / "run" / FILES / "waiting"

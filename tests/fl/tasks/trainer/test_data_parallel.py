@@ -244,6 +244,7 @@ with _ranks.allowed(2), _ranks.started("cpu") as rank:
     assert "the first one is stuck" in done.stderr
 
 
+@pytest.mark.extended
 def test_the_selftest_compares_several_devices_with_one():
     check = selftest._parallel_check("cpu", 3)
     assert (check.status, check.values["count"]) == ("ok", 3)

@@ -206,6 +206,7 @@ def train(message, context):
     ("workers", "inside"),
     [(1, False), (2, False), (2, True)],
 )
+@pytest.mark.extended
 def test_ctrl_c_ends_the_run_and_its_workers(make_app, tmp_path, workers, inside):
     app = make_app("grid.send_and_receive(ask())", SLEEPING, f"directory = {str(tmp_path)!r}")
     process, pids = _start(app, workers, tmp_path, inside=inside)
