@@ -214,7 +214,7 @@ def test_the_cli_api_dashboard_notifications_and_metrics_agree_on_each_condition
         reasons = [error["reason"] for error in detail["errors"]]
         for part in (row["words"], *row["notes"], row["advice"], *reasons):
             assert part in shown, name
-            is_button = part == row["advice"] and re.fullmatch(r"fl server site (show|approve|invite)[^,;]*", part)
+            is_button = part == row["advice"] and re.fullmatch(r"fl server site (show|approve|rejoin)[^,;]*", part)
             assert is_button or part in page or sentence(part) in page, name
         assert f"{name} {row['label']}" in page
 
