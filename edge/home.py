@@ -52,6 +52,7 @@ from fl.config._bounds import NonNegative, NonNegativeInt, Positive, PositiveInt
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError
 from fl.system import state_directory
+from fl.system._loopback import is_loopback
 
 TASKS_LOG, PRIVATE_LOG = "tasks.log", "runner.log"
 DEFAULT_HOME = Path(".fedfleet/site")
@@ -138,7 +139,7 @@ class _ConsoleSettings:
                 code="conflict",
                 key="console.tls_key",
             )
-        if not _is_loopback(host) and not (self.tls_cert and self.url):
+        if not is_loopback(host) and not (self.tls_cert and self.url):
             raise ConfigError(
                 f"console.address {self.address} is not on loopback, so the console needs TLS and a URL",
                 hint="set console.tls_cert, console.tls_key and console.url, or use a tunnel to 127.0.0.1",
@@ -163,7 +164,7 @@ class _ConsoleSettings:
                 key="console.url",
             )
         host, _ = split_address(parts[2])
-        if parts[1] == "http" and (self.tls_cert or not _is_loopback(host)):
+        if parts[1] == "http" and (self.tls_cert or not is_loopback(host)):
             raise ConfigError(
                 f"console.url is {self.url}, must start with https://",
                 hint="http:// is only for a console on loopback without a certificate",
@@ -458,13 +459,6 @@ def split_address(address: str, default_port: int = DEFAULT_PORT) -> tuple[str, 
         hint = f"[{address}]:{default_port}" if _is_v6(address) else f"gateway.example.org:{default_port}"
         raise ConfigError(f"{address!r} is not a host:port address", hint=hint, code="invalid_address")
     return bare, int(port)
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return host == "localhost" or ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return False
 
 
 def _is_v6(text: str) -> bool:

@@ -15,8 +15,9 @@ from fastapi.responses import PlainTextResponse, RedirectResponse
 from starlette.requests import ClientDisconnect
 
 from edge._console import page, users, worker
-from edge.home import _is_loopback, split_address
+from edge.home import split_address
 from fl.errors import ConfigError
+from fl.system._loopback import is_loopback
 
 log = logging.getLogger(__name__)
 
@@ -83,7 +84,7 @@ def _is_own_host(request: Request) -> bool:
         host, _ = split_address(request.headers.get("host", "").lower())
     except (ConfigError, ValueError):
         return False
-    return _is_loopback(host) or host == urllib.parse.urlsplit(request.app.state.settings.base_url).hostname
+    return is_loopback(host) or host == urllib.parse.urlsplit(request.app.state.settings.base_url).hostname
 
 
 def _is_own_origin(request: Request, *, is_reading: bool) -> bool:

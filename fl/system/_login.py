@@ -7,7 +7,6 @@ a whole. The token therefore cannot be combined with another address. ``docs/ref
 from __future__ import annotations
 
 import dataclasses
-import ipaddress
 import json
 import os
 import re
@@ -15,6 +14,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from fl.errors import ConfigError
+from fl.system._loopback import is_loopback
 from fl.system.files import read_secret, write_atomic
 
 FORMAT = "fl-login/v1"
@@ -75,8 +75,7 @@ def check_url(url: str) -> None:
         host = parts.hostname or ""
         is_valid = bool(host.encode("idna")) and parts.port != 0 and not re.search(r"[@?#\s]", url)
         if parts.scheme != "https":
-            is_loopback = host == "localhost" or ipaddress.ip_address(host).is_loopback
-            is_valid = is_valid and parts.scheme == "http" and is_loopback
+            is_valid = is_valid and parts.scheme == "http" and is_loopback(host)
     except ValueError:
         is_valid = False
     if not (is_valid and url.isprintable()):
