@@ -85,7 +85,7 @@ def remove(home: Home, name: str) -> None:
 
 
 def read_all(home: Home) -> list[User]:
-    """Return the users in the order of their names. A damaged file lets nobody in."""
+    """Return the users in the order of their names. A damaged file authenticates nobody."""
     users = filter(None, map(_read, _directory(home).glob("*.json")))
     return sorted(users, key=lambda user: user.name.casefold())
 

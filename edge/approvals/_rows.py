@@ -136,7 +136,9 @@ def read(settings: Mapping[str, Any], site: Site, *, may_skip: Collection[str] |
             choose = source._chosen if isinstance(source, Images) else source._rows
             parts = {"training": choose(at, "training")[1], "evaluation": choose(at, "evaluation")[1]}
         for part, rows in parts.items():
-            label = (_TRAINING if part == "training" else "test set") + f" {fold}" * bool(holdout.folds)
+            label = _TRAINING if part == "training" else "test set"
+            if holdout.folds:
+                label += f" {fold}"
             found.sets[label] = used_N & np.isin(np.arange(len(used_N)), rows)
     return found
 

@@ -320,8 +320,8 @@ def _is_sorted(values: Sequence[Any]) -> bool:
     with contextlib.suppress(TypeError, ValueError):
         return all(float(first) < float(second) for first, second in itertools.pairwise(values))
     texts = [str(value) for value in values]
-    folded = ["".join(filter(str.isalnum, text.lower())) for text in texts]
-    return all(map(str.isascii, texts)) and texts == sorted(texts) and folded == sorted(set(folded))
+    sort_keys = ["".join(filter(str.isalnum, text.lower())) for text in texts]
+    return all(map(str.isascii, texts)) and texts == sorted(texts) and sort_keys == sorted(set(sort_keys))
 
 
 def _not(test: Expression) -> Expression:
