@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 from flwr.app import Message, RecordDict
 from flwr.serverapp import Grid
@@ -52,11 +52,11 @@ def await_sites(grid: Grid, journal: Journal) -> None:
             suspender.suspend("training_window", sites, until_s=opens_s, left_s=ends_s - now_s, online=len(sites))
             clock.sleep(min(WINDOW_POLL_S, opens_s - now_s))
 
-    def suspend(refusals: Mapping[str, str]) -> None:
+    for refusals, num_online in _probe_while_pending(grid, ends_s - clock.unix_time()):
         if (left_s := ends_s - clock.unix_time()) > 0:
-            suspender.suspend("approval", refusals, needed=len(refusals), left_s=left_s, refusals=refusals)
-
-    await_approvals(grid, ends_s - clock.unix_time(), suspend)
+            # A further site resumes the run, so that its owner sees the study before the others have decided.
+            needed = len(refusals)
+            suspender.suspend("approval", refusals, needed=needed, left_s=left_s, online=num_online, refusals=refusals)
 
 
 def await_approvals(
@@ -65,21 +65,36 @@ def await_approvals(
     on_pending: Callable[[Mapping[str, str]], None] = lambda refusals: None,
 ) -> None:
     """Wait until no online site is pending. ``on_pending`` receives their refusals after each round of probes."""
-    undecided = set(GatewayClient.from_environment(0).with_approvals())
-    began_s, pending, refusals = time.monotonic(), set[str](), dict[str, str]()
-    while undecided and time.monotonic() - began_s < timeout_s:
-        names = {node.node_id: node.name for node in grid.get_nodes() if node.name in undecided}
+    for refusals, _ in _probe_while_pending(grid, timeout_s):
+        on_pending(refusals)
+
+
+def _probe_while_pending(grid: Grid, timeout_s: float) -> Iterator[tuple[Mapping[str, str], int]]:
+    """After each round of probes, yield the pending sites' refusals, and the number of sites that were online."""
+    gateway = GatewayClient.from_environment(0)
+    began_s = time.monotonic()
+    asked: set[str] = set()
+    refusals: dict[str, str] = {}
+    while time.monotonic() - began_s < timeout_s:
+        were_pending = set(refusals)
+        undecided = were_pending | (set(gateway.with_approvals()) - asked)
+        if not undecided:
+            return
+        online = list(grid.get_nodes())
+        names = {node.node_id: node.name for node in online if node.name in undecided}
+        asked.update(names.values())
+        # A pending site that is slow to reply stays pending.
+        refusals = {site: refusals[site] for site in were_pending.intersection(names.values())}
         probes = [Message(RecordDict(), node, PROBE_MESSAGE_TYPE) for node in names]
-        undecided = pending & set(names.values())  # a pending site that is slow to reply stays pending
         for reply in grid.send_and_receive(probes, timeout=FIRST_REPLY_TIMEOUT_S) if probes else ():
             site = names.get(reply.metadata.src_node_id, "")
             if site and reply.has_error() and is_pending(reply.error.reason or ""):
-                undecided.add(site)
                 refusals[site] = one_line(reply.error.reason or "")
             else:
-                undecided.discard(site)
-        if undecided and undecided != pending:
-            console.say(f"waiting for approval by {', '.join(sorted(undecided))}")
-        if pending := undecided:
-            on_pending({site: refusals[site] for site in pending})
-            time.sleep(probe_interval_s(time.monotonic() - began_s))
+                refusals.pop(site, None)
+        if not refusals:
+            return
+        if refusals.keys() != were_pending:
+            console.say(f"waiting for approval by {', '.join(sorted(refusals))}")
+        yield refusals, len(online)
+        time.sleep(probe_interval_s(time.monotonic() - began_s))

@@ -144,9 +144,13 @@ def test_rejected_code_runs_after_a_trusted_publisher_signs_it(centre, fl, start
     assert "waiting for approval" not in output()
 
 
-def test_a_flower_app_starts_after_the_last_approval(centre, fl, start):
+def test_a_flower_app_starts_after_the_last_approval_and_asks_a_late_site_at_once(centre, fl, start):
     set_policies(centre)
+    centre.sites.suspend("site-3")
+    centre.wait(lambda: "site-3" not in online_nodes(centre.home), "the site to leave")
     process, output = start(ROOT / "tests/e2e/apps/mean")
+    await_pending(centre, "site-1, site-2")
+    centre.sites.resume("site-3")
     await_pending(centre, "site-1, site-2, site-3")
     for site in SITES:
         decide(centre, fl, site, "approve", "--until", "2999-01-01")
