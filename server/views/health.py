@@ -283,7 +283,7 @@ def _of_group(group: _groups.Group, now_s: float) -> Problem:
         level, cause = example.level, f"{cause}; {example.subject}: {example.cause}"
         command = example.command
         if not action_of(command):
-            command = re.sub(rf"(fl site \w+) {re.escape(example.subject)}\b", r"\1 ID", command)
+            command = re.sub(rf"(fl server site \w+) {re.escape(example.subject)}\b", r"\1 ID", command)
     return Problem(
         kind=group.kind,
         level=level,

@@ -9,7 +9,7 @@ from sqlalchemy import update
 
 from fl.journal import events
 from fl.journal.event_log import Journal, read
-from fl.link.report import RUN_OVER, SiteReport
+from fl.link.report import RUN_OVER, Refused, SiteReport
 from server.store.tables import Run, Site
 from server.views.health import list_problems, status
 from server.views.run.waits import waits
@@ -278,3 +278,11 @@ def test_a_run_without_an_open_round_waits_for_sites_only_if_too_few_are_online(
     with store.read() as session:
         (run,) = status(session, time.time()).runs
     assert (run.condition, run.level) == (("waiting_for_sites", "warn") if is_waiting else ("running", "good"))
+
+
+def test_the_advice_for_sites_that_refuse_alike_names_none_of_them(store):
+    report = SiteReport(refused=(Refused(reason="no such app", count=2, last_s=time.time(), run_id=7),))
+    with store.write() as session:
+        session.execute(update(Site).values(report=report.to_json()))
+    (row,) = (problem for problem in now(store).grouped if not problem.is_of_run)
+    assert row.command == "fl server site show ID, and ask its owner"
