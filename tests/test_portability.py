@@ -85,6 +85,7 @@ def test_the_limit_of_open_files_is_raised_even_if_the_hard_limit_is_refused(mon
     assert accepted == [10_240]
 
 
+@pytest.mark.extended
 def test_a_secure_simulation_and_its_report(tmp_path):
     shorter = ["--set", "run.rounds=2", "--set", "population.sites=4"]
     (tmp_path / "run.toml").write_text('[task]\nname = "digits"\n[secagg]\n')
@@ -101,6 +102,7 @@ def test_a_sweep_in_several_processes(tmp_path):
     assert len(list(tmp_path.glob("a/**/rounds/0001/model.safetensors"))) == 2
 
 
+@pytest.mark.extended
 def test_a_pool_of_workers(tmp_path):
     (tmp_path / "run.toml").write_text('[task]\nname = "digits"\n[run]\nrounds = 1\n')
     fl("sim", "run", "run.toml", "--mode", "pool", "--workers", "2", "--out", "a", cwd=tmp_path)

@@ -34,6 +34,7 @@ def test_every_example_is_run():
     assert {path.parent.name for path in EXAMPLES.glob("*/run.toml")} == {*REACHED, *elsewhere}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", REACHED)
 def test_an_example_learns(name, tmp_path, monkeypatch):
     monkeypatch.setattr(sys, "path", sys.path.copy())

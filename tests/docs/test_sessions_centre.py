@@ -17,6 +17,7 @@ CENTRE = ["docs/how-to/enrol-and-revoke-sites.md", "docs/how-to/run-a-centre.md#
 RECOVERY = "docs/how-to/back-up-and-restore.md"
 
 
+@pytest.mark.extended
 @also_installed
 def test_people_sign_in_as_the_page_says(session):
     session.type("fl server init --address fl.example.org:8443 --roster-key-here")

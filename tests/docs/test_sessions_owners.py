@@ -47,6 +47,7 @@ def test_the_console_starts_as_the_page_says(session):
         assert http.get("/static/review.css").status_code == 200
 
 
+@pytest.mark.extended
 @also_installed
 def test_a_policy_allows_what_the_page_says(session):
     _, policy, _, _, unversioned = pages.fences(POLICY, "toml")

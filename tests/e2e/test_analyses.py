@@ -155,6 +155,7 @@ def test_boosted_trees_survive_a_crash_of_the_centre_and_equal_their_simulation(
     assert found["evaluation"]["metrics"]["auroc"] > 0.55
 
 
+@pytest.mark.extended
 def test_a_private_survival_curve_is_near_the_exact_one_and_is_charged_once(centre, pooled, tmp_path):
     task = {"name": "kaplan_meier", "time": "months", "event": "ill", "step": 12, "until": 36}
     found = finish(centre, start(centre, tmp_path, {"task": task, "privacy": {"epsilon": 4.0}}))
@@ -170,6 +171,7 @@ def test_a_private_survival_curve_is_near_the_exact_one_and_is_charged_once(cent
     )  # 2 of 3 sites suffice
 
 
+@pytest.mark.extended
 def test_a_custom_analysis_is_submitted_with_its_module(centre, pooled, tmp_path):
     (tmp_path / "count.py").write_text(COUNT)
     found = finish(
@@ -178,6 +180,7 @@ def test_a_custom_analysis_is_submitted_with_its_module(centre, pooled, tmp_path
     assert found["tables"] == {"count": [{"ill": pooled.ill.sum()}]}
 
 
+@pytest.mark.extended
 def test_under_the_strict_preset_runs_that_aim_at_a_patient_wait_and_others_complete(centre, tmp_path):
     """Keep this test last: a site remembers that it has had a version 3 policy."""
     home, rows = Home(centre.folder / SITES[0]), table(0).assign(id=range(300), dx="lung")

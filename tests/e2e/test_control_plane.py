@@ -165,6 +165,7 @@ def test_a_run_resumes_after_the_whole_centre_is_killed(centre, tmp_path):
     assert model_of(centre.home.runs / name, 4) == undisturbed(centre, RUN, tmp_path)
 
 
+@pytest.mark.extended
 def test_a_hung_executor_is_restarted(centre):
     (stuck,) = centre.pids("flower-superexec")
     os.kill(stuck, signal.SIGSTOP)
@@ -175,6 +176,7 @@ def test_a_hung_executor_is_restarted(centre):
     assert centre.pids("flower-superexec") != [stuck]
 
 
+@pytest.mark.extended
 def test_runs_queue_pause_stop_and_resume(centre, tmp_path):
     first, gate = start_held(centre, RUN, tmp_path)
     with centre.client() as client:
@@ -195,6 +197,7 @@ def test_runs_queue_pause_stop_and_resume(centre, tmp_path):
     assert model_of(centre.home.runs / first, 4) == undisturbed(centre, RUN, tmp_path)
 
 
+@pytest.mark.extended
 def test_a_queued_flower_app_completes(centre):
     app = Path(__file__).parent / "apps" / "mean"
     argv = [program("fl"), "run", "start", "--app", str(app), "-c", "rounds=2", "--project", "xray", "--json"]
@@ -208,6 +211,7 @@ def test_a_queued_flower_app_completes(centre):
         assert client.verify_audit().holds
 
 
+@pytest.mark.extended
 def test_processes_are_killed_at_random_during_twenty_rounds(centre, tmp_path):
     chance = random.Random(20261126)
     config = {**RUN, "run": {**RUN["run"], "rounds": 20}}

@@ -60,11 +60,8 @@ def test_without_a_federation_the_hint_shows_how_to_start_one(tmp_path):
     assert f"fl up --home {tmp_path}" in done.stderr
 
 
-@pytest.mark.parametrize(
-    "how",
-    [signal.SIGKILL, signal.SIGINT, pytest.param(signal.SIGHUP, marks=pytest.mark.extended)],
-    ids=lambda how: how.name,
-)
+@pytest.mark.extended
+@pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGINT, signal.SIGHUP], ids=lambda how: how.name)
 def test_every_signal_cleans_up_and_the_state_directory_is_reusable(up, how):
     federation = up("--sites", "1", "--task", "digits")
     run = subprocess.Popen(
@@ -207,6 +204,7 @@ def test_a_run_file_is_run_and_recorded(running, tmp_path):
     assert "is complete" in again.stderr
 
 
+@pytest.mark.extended
 def test_a_stopped_run_is_resumed_where_it_ended(running, tmp_path):
     gate = gates.gates_of(running.home / "sites")["site-1"]
     gate.allow(0)
@@ -261,6 +259,7 @@ def test_a_locked_state_directory_is_refused_and_its_holder_named(running):
     assert running.process.poll() is None
 
 
+@pytest.mark.extended
 def test_a_killed_superlink_is_restarted_and_the_run_completes(running):
     argv = [FL, "run", "start", "--app", str(MEAN_APP), "-c", "rounds=2 pause-s=4", "--home", str(running.home)]
     earlier = set(running.home.glob("runs/*/events.jsonl"))
@@ -279,6 +278,7 @@ def test_a_killed_superlink_is_restarted_and_the_run_completes(running):
     assert "superlink was killed by SIGKILL, restarting" in running.log.read_text()
 
 
+@pytest.mark.extended
 def test_a_killed_site_is_restarted(running):
     site = running.home / "sites" / "site-1"
     before = {pid for pid, line in processes_of(site).items() if "site run" in line}

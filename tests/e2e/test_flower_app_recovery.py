@@ -23,7 +23,7 @@ from fl.journal.event_log import load_state, read
 from tests.support.up import FL, Up, fl, processes_of
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.federation
+pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 APP = Path(__file__).parent / "apps" / "durable"
 SITES = ("site-1", "site-2", "site-3")

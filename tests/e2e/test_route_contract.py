@@ -29,7 +29,7 @@ SITES = ("site-1", "site-2")
 SITE_OF = {"queued": "site-1", "bystander": "site-2", "uploaded": "site-2"}
 ROUTES = ["direct", pytest.param("superlink", marks=pytest.mark.extended)]
 GRIDS = [
-    "flower-flower",
+    pytest.param("flower-flower", marks=pytest.mark.extended),
     "simulator-simulated",
     "direct-queued",
     pytest.param("direct-uploaded", marks=needs_confinement),
@@ -151,7 +151,7 @@ def test_messages_take_the_configured_route(request, route):
         assert max(counts.values()) > 40
 
 
-@pytest.mark.parametrize("fixture", ["flower", "simulator", *ROUTES])
+@pytest.mark.parametrize("fixture", [pytest.param("flower", marks=pytest.mark.extended), "simulator", *ROUTES])
 def test_each_run_has_its_own_state_at_each_site(request, fixture):
     for label, run in request.getfixturevalue(fixture).runs.items():
         expected = {site: {"words": [f"{label} {site} {n}" for n in (0, 1)]} for site in SITES}

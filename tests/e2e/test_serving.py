@@ -170,6 +170,7 @@ def test_a_trained_model_is_exported_released_and_served(federation):
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("victim", VICTIMS)
 def test_a_release_survives_a_kill_at_each_step(federation, victim):
     before = federation.answering("site-1")
@@ -192,6 +193,7 @@ def test_a_release_survives_a_kill_at_each_step(federation, victim):
     assert set(answers) - {version} == ({before, 0} if victim == "server" else {before})
 
 
+@pytest.mark.extended
 def test_a_site_rolls_a_bad_release_back_while_the_centre_is_unreachable(federation):
     good = federation.answering("site-1")
     bad = federation.release(broken="nonfinite")

@@ -214,11 +214,13 @@ def test_introspection_finds_each_commands_options() -> None:
     assert options(known) == options(cli._command(cli._entries_for(["--help"])))
 
 
+@pytest.mark.extended
 def test_a_server_without_torch_has_all_its_commands() -> None:
     done = subprocess.run([sys.executable, "-c", SERVER_WITHOUT_TORCH], capture_output=True, text=True, timeout=110)
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("words", "offered"),
     [

@@ -25,6 +25,7 @@ class PodWithBackups(Pod):
         return [word.replace("=/backup", f"={self.directory / 'backup'}") for word in super().argv(container)]
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(300)
 def test_the_pod_writes_a_first_backup_and_restores_it_only_on_request(tmp_path):
     pod, key = PodWithBackups(tmp_path), tmp_path / "home" / "ca" / "0001.key"

@@ -73,6 +73,7 @@ def until(condition, within_s, process):
         time.sleep(0.2)
 
 
+@pytest.mark.extended
 def test_the_pod_of_the_chart_becomes_ready_and_shuts_down_gracefully(tmp_path):
     pod = Pod(tmp_path)
     done = pod.prepare()

@@ -179,6 +179,7 @@ def test_a_backup_does_not_migrate_the_store(postgres, tmp_path, monkeypatch):
         assert connection.exec_driver_sql("SELECT version_num FROM alembic_version").scalar() == "0001"
 
 
+@pytest.mark.extended
 def test_a_backup_fails_while_postgresql_is_unavailable(postgres, tmp_path, monkeypatch):
     monkeypatch.setenv(VARIABLE, postgres.database())
     centre = members.make_centre(tmp_path / "home")

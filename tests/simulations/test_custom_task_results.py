@@ -185,6 +185,7 @@ def test_a_corrected_table_makes_a_stored_result_stale(tmp_path):
     assert "stale: the data changed" in simulate(scenario_of("", task=task), tmp_path / "run").warnings[0]
 
 
+@pytest.mark.extended
 def test_a_sweep_compares_personalised_models_and_notices_an_edited_helper_module(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path)
     (tmp_path / "swept.py").write_text(SOURCE + "import swept_helper")

@@ -98,6 +98,7 @@ def test_exactly_the_key_without_effect_is_named(context, setting):
     assert without_effect(scenario_with(context, setting)) == [setting.partition("=")[0]]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("context", "setting"), SIMULATED)
 def test_a_key_with_a_warning_changes_neither_the_model_nor_its_evaluation(tmp_path, context, setting):
     plain = simulate(scenario_with(context), tmp_path / "plain", exact=True)

@@ -104,6 +104,7 @@ def test_a_run_that_is_resumed_asks_for_the_same_work(tmp_path: Path) -> None:
     assert simulate(scenario, tmp_path / "cut").model_digest == whole.model_digest
 
 
+@pytest.mark.extended
 def test_a_resumed_secure_run_requests_the_same_work(tmp_path: Path) -> None:
     scenario = Scenario.from_dict(SECURE)
     simulate(scenario, tmp_path / "whole")

@@ -145,6 +145,7 @@ def test_a_query_and_an_analysis_have_figures_and_no_rounds(tmp_path, monkeypatc
     assert "rounds" not in out
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("setting", "step"), [(it, step) for it in SETTINGS for step in ("data", "loss")[: 1 if "private" in it else 2]]
 )

@@ -127,6 +127,7 @@ def test_six_sites_are_hostile_whatever_the_seed() -> None:
         assert sum(world.attackers.of(name) is not None for name in world.population.names) == 6
 
 
+@pytest.mark.extended
 def test_the_secure_cohort_recovers_from_dropouts(tmp_path: Path) -> None:
     outcome_of(scenario("secure-cohort").changed(LESSONS["secure-cohort"].small), tmp_path / "run")
     sums = [record.event for record in read(tmp_path / "run") if isinstance(record.event, events.SumLanded)]

@@ -72,6 +72,7 @@ def test_a_cohorts_updates_are_either_all_in_memory_or_all_on_disk(
     assert [bool(event.digest) for event in landed if isinstance(event, events.UpdateLanded)] == [is_on_disk] * 6
 
 
+@pytest.mark.extended
 def test_a_run_stopped_after_any_event_resumes_to_the_same_model_and_survivors(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -128,6 +128,7 @@ def test_apply_summarises_the_initial_policy(tmp_path, monkeypatch, capsys):
     assert "custom code none" in output
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("words", [["plan"], ["apply", "--without-centre"]])
 def test_sites_without_a_policy_are_named(tmp_path, monkeypatch, capsys, words):
     (tmp_path / "policy.toml").write_text(SAFE_POLICY)

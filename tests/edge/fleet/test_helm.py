@@ -43,6 +43,7 @@ def test_helm_4_accepts_every_command_of_the_fleet():
     assert {refusal(program, words) for words in asked} == {""}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("version", ["3", "4"])
 def test_the_double_accepts_the_same_flags_as_its_helm_version(version):
     program = helm(version)

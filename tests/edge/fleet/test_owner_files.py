@@ -164,6 +164,7 @@ def test_an_owners_launch_configuration_that_would_override_the_ranges_is_refuse
     assert_refused_without_a_change(session, "launch", "stage", "/etc/microk8s.yaml")
 
 
+@pytest.mark.extended
 def test_an_owners_k3s_that_an_earlier_release_configured_keeps_working_and_is_not_removed(folder):
     session = made.sandboxes(folder, {"adopted": {}})
     host = session.host("adopted")

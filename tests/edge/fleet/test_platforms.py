@@ -87,6 +87,7 @@ def test_the_gpu_test_pod_has_the_groups_of_a_task_pod():
     assert pod["spec"]["securityContext"]["supplementalGroups"] == [44]
 
 
+@pytest.mark.extended
 def test_a_host_without_the_memory_controller_is_refused_and_diagnosed(tmp_path):
     made.sandbox_bundle(tmp_path)
     session = made.sandboxes(tmp_path, {"pi": {}})

@@ -56,6 +56,7 @@ def test_a_worker_that_exits_is_an_error_that_names_its_log(tmp_path):
         list(connections.each(["a"], "stage", parallel=1))
 
 
+@pytest.mark.extended
 def test_sites_with_failures_are_upgraded_rolled_back_and_resumed(tmp_path):
     """``benchmarks.fleet rollout_500`` has the full size."""
     sites = {

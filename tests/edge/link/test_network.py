@@ -91,6 +91,7 @@ def test_loss_of_5_percent_80_ms_and_1_mbit(tmp_path):
     asyncio.run(scenario())
 
 
+@pytest.mark.extended
 def test_a_long_partition_in_the_middle_of_an_upload(tmp_path):
     async def scenario():
         with Wire(delay_s=0.02, bits_per_s=2_000_000) as wire:
@@ -118,6 +119,7 @@ def test_a_long_partition_in_the_middle_of_an_upload(tmp_path):
     asyncio.run(scenario())
 
 
+@pytest.mark.extended
 def test_the_link_is_killed_in_the_middle_of_an_upload(tmp_path):
     async def scenario():
         with Wire(delay_s=0.02, bits_per_s=2_000_000) as wire:
@@ -141,6 +143,7 @@ def _pid(it):
     return read(it.home.status)["pid"]
 
 
+@pytest.mark.extended
 def test_the_gateway_is_replaced_in_the_middle_of_an_upload(tmp_path):
     async def scenario():
         with Wire(delay_s=0.02, bits_per_s=2_000_000) as wire:

@@ -132,6 +132,7 @@ def test_an_unknown_signer_is_refused_before_the_download_until_the_owner_pins_t
     serving_v1(it, scenario)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("change", "reason"),
     [
@@ -242,6 +243,7 @@ def test_a_signed_policy_allows_serving_only_with_its_signature(it):
     asyncio.run(scenario())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("is_noticed_early", [True, False])
 def test_a_full_model_volume_delays_a_release_until_space_is_freed(it, caplog, monkeypatch, is_noticed_early):
     it.models.mkdir(exist_ok=True)
@@ -354,6 +356,7 @@ def test_a_download_is_throttled_and_gives_way_to_a_runs_transfer(it, monkeypatc
     serving_v1(it, scenario)
 
 
+@pytest.mark.extended
 def test_a_download_resumes_after_the_gateway_restarts(it):
     async def scenario():
         it.allow(SLOW)
@@ -447,6 +450,7 @@ def test_only_a_site_with_the_assignment_can_download_a_release(it):
     assert refusal.value.code() is grpc.StatusCode.PERMISSION_DENIED
 
 
+@pytest.mark.extended
 def test_a_quarantine_stops_a_download_and_lifting_it_resumes(it):
     async def scenario():
         it.allow(SLOW)

@@ -162,6 +162,7 @@ def test_unreadable_files_are_described_without_their_names(tmp_path):
     assert "Jane" not in finding
 
 
+@pytest.mark.extended
 def test_an_assigned_gpu_is_checked_unless_it_is_busy(make_site, conformance, monkeypatch, tmp_path):
     site = make_site()
     monkeypatch.setenv("FEDFLEET_HAS_GPU", "1")
@@ -173,6 +174,7 @@ def test_an_assigned_gpu_is_checked_unless_it_is_busy(make_site, conformance, mo
         assert statuses(conformance(site)) == {"task": "ok", "gpu": "skipped"}
 
 
+@pytest.mark.extended
 def test_a_gpu_runs_a_training_step_and_an_outer_product(make_site, conformance, monkeypatch):
     for name, value in (standin_gpu.environment() | {"FEDFLEET_HAS_GPU": "1"}).items():
         monkeypatch.setenv(name, value)
@@ -198,6 +200,7 @@ def test_each_dataset_gets_the_pod_of_a_real_task_beside_a_running_one(pod_site,
     assert scans["spec"]["containers"][0]["volumeMounts"][-1]["subPath"] == "scans"
 
 
+@pytest.mark.extended
 def test_an_unenforced_policy_is_a_warning_until_a_pod_is_isolated(pod_site, pods, conformance):
     def is_warned():
         return any("not isolated" in warning for warning in status_now(Home(site.home))["warnings"])
@@ -224,6 +227,7 @@ def test_an_owner_can_refuse_tasks_in_pods_that_are_not_isolated(pod_site, pods,
     assert site.ask(bundle).content["answer"]["done"]
 
 
+@pytest.mark.extended
 def test_a_missing_gpu_fails_and_one_that_others_hold_is_not_checked(pod_site, pods, conformance):
     site = pod_site(**GPU)
     missing = conformance(site)["gpu"]
@@ -276,6 +280,7 @@ def test_a_gpu_behind_a_taint_is_busy_only_if_tasks_tolerate_it(sees_nodes, tole
     assert result.status == expected
 
 
+@pytest.mark.extended
 def test_the_test_gives_up_its_pod_for_a_real_task_that_has_no_room(pod_site, pods, conformance):
     site = pod_site()
     pods.refusal = lambda pod: "exceeded quota" if pods.pods else ""

@@ -87,6 +87,7 @@ def narrow(tmp_path_factory):
         yield make(memory_mib=300, time_s=6)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("how", "said"),
     [

@@ -141,6 +141,7 @@ runpy.run_module("edge.runner", run_name="__main__")
 """
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("step", "outcomes"),
     [
@@ -179,6 +180,7 @@ def task_process(site, run_id, name="digits"):
     return site.children(site.zygote())
 
 
+@pytest.mark.extended
 def test_only_built_in_tasks_of_one_run_share_a_process_until_the_run_ends(make_site):
     site = make_site()
     (first,) = task_process(site, 41)

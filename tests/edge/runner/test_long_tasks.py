@@ -180,6 +180,7 @@ runpy.run_module("edge.runner", run_name="__main__")
 """
 
 
+@pytest.mark.extended
 def test_an_orderly_stop_is_not_logged_as_a_failure_if_the_fork_servers_channel_closes_first(make_site):
     site = make_site(start=False)
     site.start(script=SLOW_EXIT)

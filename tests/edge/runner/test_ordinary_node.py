@@ -90,6 +90,7 @@ Oversight.reuse_key = "built-in"
         yield site, cgroup
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("at_import", "in_task"),
     [("", TOO_MUCH), (TOO_MUCH, "pass"), ("", f'subprocess.run([sys.executable, "-c", "{TOO_MUCH}"])')],

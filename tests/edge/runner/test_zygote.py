@@ -33,6 +33,7 @@ def threads_of(pid):
     return len(os.listdir(f"/proc/{pid}/task"))
 
 
+@pytest.mark.extended
 @pytest.mark.cold
 def test_torch_is_ready_in_a_process_with_one_thread_and_no_gpu(make_site):
     site = make_site(preload=("torch", "torch._dynamo"), threads=2)

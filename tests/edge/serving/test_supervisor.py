@@ -98,6 +98,7 @@ def test_the_server_follows_the_policy_needs_tokens_and_is_restarted_after_a_kil
     ]
 
 
+@pytest.mark.extended
 def test_a_model_that_kills_the_server_fails_and_the_active_version_returns(site, monkeypatch):
     (site.directory / "sitecustomize.py").write_text(CRASH_ON_VERSION_2)
     monkeypatch.setenv("PYTHONPATH", str(site.directory), prepend=os.pathsep)

@@ -105,6 +105,7 @@ def custom(**options):
     return lambda worker: dataclasses.replace(worker, task=task)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("question", "secure"),
     [("evaluation", False), ("vote", False), ("evaluation", True)],
@@ -143,6 +144,7 @@ def test_the_lineage_follows_warm_starts_and_copies(tmp_path):
     assert list(ask(tmp_path / "known", data, copy)["site_warnings"]) == ["a"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("secure", [False, True])
 def test_a_site_without_evaluation_examples_trains_and_does_not_distort_the_metrics(tmp_path, secure):
     data = write(tmp_path / "data", names="abcd")

@@ -231,6 +231,7 @@ def random_run(fleet, rng, faulty):
 SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.extended) for seed in range(1, 30))]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", SEEDS)
 def test_concurrent_runs_complete_with_every_healthy_site_in_every_round(tmp_path, seed):
     rng = random.Random(seed)

@@ -261,6 +261,7 @@ def test_each_difference_from_the_unmasked_run_is_reported_once_with_its_key(tmp
     assert all(part in warning for part in parts), warning
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("task", "target"), [("Sensors", None), ("Level", 0.45), ("Level", 8.0)])
 def test_scaffold_matches_its_unmasked_run_or_names_control_clip(tmp_path, caplog, task, target):
     config = run_file(task, rounds=4, target=target, strategy={"name": "scaffold"})

@@ -651,6 +651,7 @@ def accuracy(directory: Path, secagg: dict[str, object] | None = None) -> float:
     return state.rounds[DIGITS["run"]["rounds"]].evaluated["centre"].metrics["accuracy"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("section", "points"), [({}, 0.2), ({"profile": "packed16", "weight_cap": 300}, 0.5)], ids=["standard", "packed16"]
 )

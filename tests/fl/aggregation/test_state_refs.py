@@ -119,6 +119,7 @@ def test_a_site_that_is_not_sampled_keeps_its_state_for_many_rounds(tmp_path):
     assert max(gaps) > 5
 
 
+@pytest.mark.extended
 @MODES
 @pytest.mark.parametrize("last_round", [4, 8], ids=["recent backup", "old backup"])
 def test_a_run_continues_after_a_crash_and_from_a_backup(tmp_path, tables, last_round):

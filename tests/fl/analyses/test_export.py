@@ -180,6 +180,7 @@ def test_an_analysis_without_a_model_and_a_custom_one_are_refused_with_the_reaso
         from_journal(study.directory)
 
 
+@pytest.mark.extended
 def test_evaluation_and_export_do_not_import_torch(tmp_path):
     script = """
 import pathlib, sys

@@ -129,6 +129,7 @@ def test_one_extreme_cell_gives_the_optimum_or_names_the_column(family, seed, va
     np.testing.assert_allclose(column(estimates, "std_error"), errors, rtol=1e-6)
 
 
+@pytest.mark.extended
 def test_a_fit_fails_exactly_if_a_linear_program_finds_separation():
     from scipy.optimize import linprog
 

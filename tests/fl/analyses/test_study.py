@@ -222,6 +222,7 @@ def test_a_study_refuses_noise_and_a_test_set(table, keys):
         RunConfig.from_dict({"task": study(CURVE), table: keys})
 
 
+@pytest.mark.extended
 def test_a_site_without_matching_rows_contributes_zeros_unless_it_has_a_minimum(tmp_path, data):
     path = data["site-0"] / "t.csv"
     path.write_text(path.read_text().replace(",m,", ",f,"))

@@ -64,6 +64,7 @@ def test_a_template_runs_by_its_printed_commands(template, options, capsys):
     assert follow(template, capsys, *options.split())["status"] == "completed"
 
 
+@pytest.mark.extended
 def test_the_segmentation_template_learns(capsys):
     assert follow("segmentation", capsys, "--set", "run.rounds=3", "--mode", "sequential")["figures"]["dice"] > 0.8
 

@@ -198,6 +198,7 @@ for words in sys.argv[1:]:
 """
 
 
+@pytest.mark.extended
 def test_neither_schema_nor_init_imports_torch_flower_or_an_extra_for_sites(tmp_path):
     commands = ["init", "schema", *(f"schema {kind}" for kind in KINDS), "init segmentation", "init flower-app"]
     done = subprocess.run([sys.executable, "-c", PRINTING, *commands], cwd=tmp_path, capture_output=True, text=True)

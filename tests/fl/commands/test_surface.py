@@ -207,6 +207,7 @@ def test_a_mistake_gets_a_useful_hint_or_none(line, said, capfd):
     assert said in capfd.readouterr().err
 
 
+@pytest.mark.extended
 def test_an_earlier_name_adds_a_note_only_on_a_terminal():
     earlier, visible = (
         subprocess.run([FL, *words], capture_output=True, timeout=110)

@@ -174,6 +174,7 @@ def test_a_file_that_is_not_a_model_is_refused(model):
         load(model.with_name("absent.onnx"))
 
 
+@pytest.mark.extended
 def test_a_changed_byte_never_causes_another_kind_of_error(model):
     content, refused = model.read_bytes(), 0
     for position in range(len(content)):

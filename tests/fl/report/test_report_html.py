@@ -127,6 +127,7 @@ def grown(facts: Facts, num_rounds: int, num_sites: int) -> Facts:
     return dataclasses.replace(facts, rounds=rounds, sites=sites)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("num_rounds", "num_sites"),
     [(3, 5000), (1000, 100), (5000, 10)],

@@ -98,6 +98,7 @@ def test_the_masked_sum_is_the_plain_sum_under_any_dropouts(
     assert np.abs(result.mean_P - expected).max() <= federation.bound(result.survivors)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", [0, 1])
 @pytest.mark.parametrize(
     "count",

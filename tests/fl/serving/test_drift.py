@@ -147,6 +147,7 @@ def simulate(directory, seed, sites, windows, draw):
     return results
 
 
+@pytest.mark.extended
 def test_twenty_stable_features_of_mixed_kinds_raise_almost_no_false_alarm(tmp_path):
     def draw(random, is_baseline):
         kinds = {
@@ -163,6 +164,7 @@ def test_twenty_stable_features_of_mixed_kinds_raise_almost_no_false_alarm(tmp_p
     assert sum(map(bool, results)) == 0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("shift", "low", "high"), [(0.2, 0.0, 0.02), (0.5, 0.8, 0.95), (1.0, 1.0, 1.0)])
 def test_the_detection_rate_of_a_shift_in_standard_deviations(tmp_path, shift, low, high):
     def draw(random, is_baseline):

@@ -128,6 +128,7 @@ def paper(x, cohorts, *, steps=3, server_rate=1.0, momentum=0.0):
 MASKED = {"training": {"max_batches": 1}}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("tables", "options", "tolerance"),
     [

@@ -53,6 +53,7 @@ def test_a_fork_has_its_own_environment_and_exits_with_its_proxy(tmp_path, monke
             server.wait()
 
 
+@pytest.mark.extended
 def test_forks_have_their_own_name_and_random_numbers_in_a_long_path_after_a_crash(tmp_path, monkeypatch):
     path = tmp_path / ("deep" * 40) / "forks.sock"
     path.parent.mkdir()

@@ -46,6 +46,7 @@ def test_named_keys_give_the_result_of_pairs(overrides):
     assert outcome(named, overrides) == outcome(task_of(PAIRS, independent=True), overrides)
 
 
+@pytest.mark.extended
 def test_keys_are_selected_after_a_collate_function_in_workers():
     def crops(examples):
         def join(lists):

@@ -89,6 +89,7 @@ def test_columns_may_have_the_names_of_the_graphs_own_values(tmp_path):
     np.testing.assert_allclose(found["value"], trained(task)["0.weight"][0] + trained(task)["0.bias"], atol=1e-6)
 
 
+@pytest.mark.extended
 def test_the_file_is_repeatable_valid_and_has_no_local_path(tmp_path):
     task = create("tabular", TABLE | {"classes": [0, 1], "path": str(tmp_path / "all.csv"), "hidden": [4]})
     first, second = exported(task, tmp_path, "a.onnx"), exported(task, tmp_path, "b.onnx")
@@ -99,6 +100,7 @@ def test_the_file_is_repeatable_valid_and_has_no_local_path(tmp_path):
     assert not [text for text in (str(tmp_path), sys.prefix, ".py") if text.encode() in content]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [{}, {"network": "linear", "centred": True}])
 def test_digits_are_scored_as_at_the_centre(tmp_path, options):
     task = create("digits", options)
@@ -107,6 +109,7 @@ def test_digits_are_scored_as_at_the_centre(tmp_path, options):
     np.testing.assert_allclose(found["probabilities"], evaluated(task), atol=1e-5)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("options", [{}, {"channels": 1, "window": [0, 4095], "ground": "white", "group": "folder"}])
 def test_images_are_scored_as_at_the_centre(tmp_path, options):
     from PIL import Image
@@ -187,6 +190,7 @@ class Wards(Task):
         )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("has_examples", [True, False])
 def test_a_custom_task_with_a_frozen_layer_exports_through_its_serving_module(tmp_path, has_examples):
     task = Wards(has_examples=has_examples)

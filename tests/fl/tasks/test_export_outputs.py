@@ -223,6 +223,7 @@ def test_a_sites_own_scaling_imputation_and_clipping_are_exported(tmp_path):
     close(predict.load(tmp_path / "m.onnx").predict(frame.loc[held_out])["value"], expected)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("loss", "last", "width", "column"),
     [

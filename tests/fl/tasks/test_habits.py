@@ -254,6 +254,7 @@ def averaged():
     return torch.optim.swa_utils.AveragedModel(nn.Linear(6, 2))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("task", "overrides", "warning"),
     [
@@ -382,6 +383,7 @@ def test_a_loss_that_calls_forward_updates_batch_statistics_once():
     torch.testing.assert_close(simulated(Direct()).model().state_dict(), simulated(Normalised()).model().state_dict())
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("overrides", [{}, {"secagg": {}}])
 def test_probabilities_have_a_pooled_auroc(overrides):
     task = inline(lambda: nn.Sequential(nn.Linear(6, 1), nn.Sigmoid()), loss=nn.BCELoss())
@@ -413,6 +415,7 @@ class Graphs:
     y: torch.Tensor
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "loss", [functional.cross_entropy, lambda scores, batch: functional.cross_entropy(scores, batch.y)]
 )

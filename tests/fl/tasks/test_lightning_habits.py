@@ -107,6 +107,7 @@ def test_a_logged_auroc_is_labelled_but_an_accuracy_is_not():
     assert all(text in warning for text in ("the logged area", "mean of sites", "evaluation.metrics"))
 
 
+@pytest.mark.extended
 def test_unfreezing_in_one_epoch_names_the_form_that_works():
     class Once(Regression):
         def __init__(self):

@@ -88,6 +88,7 @@ def test_a_method_or_an_option_of_that_name_is_not_called_without_the_keyword():
         type("Own", (Plain,), {"evaluate": lambda self, model: {}}, evaluate=True)
 
 
+@pytest.mark.extended
 @MODES
 def test_one_graph_counts_as_its_stated_number_of_nodes(mode):
     nodes = {site: rows(site, count=count) for site, count in zip(SITES, (20, 200, 2000), strict=True)}

@@ -150,6 +150,7 @@ def test_the_pages_of_the_site_list_have_each_site_once(backends, limit):
         assert listed == [*SITES, "site2"]
 
 
+@pytest.mark.extended
 def test_extreme_values_in_a_journal_are_stored_and_shown(tmp_path, postgres):
     text = "a\0b"
     metrics = {"loss": math.nan, "accuracy": -math.inf, "tiny": 5e-324, text: 1.0, "long" * 50: 1.0}
@@ -175,6 +176,7 @@ def test_extreme_values_in_a_journal_are_stored_and_shown(tmp_path, postgres):
         assert_same_answers(centres, urls_of("extreme"))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("value", [str(2**31), str(2**63), "%00"])
 def test_no_parameter_of_a_get_route_makes_a_store_fail(backends, value):
     urls = []

@@ -92,6 +92,7 @@ def test_only_an_unknown_code_table_is_blamed_on_the_centres_release():
         RunConfig.from_dict({"task": {"name": "t:T"}, "code": {"file": []}})
 
 
+@pytest.mark.extended
 def test_what_the_model_needs_is_found(tmp_path):
     source = """import fl, torch
 def build():
@@ -106,6 +107,7 @@ task = fl.Task.from_datasets(build, lambda site: None)
     assert "run.initial_model" in caught.value.hint
 
 
+@pytest.mark.extended
 def test_files_that_are_sought_or_opened_by_native_code_are_named(tmp_path, capsys):
     source = """import fl, os, pathlib, safetensors.numpy
 list(pathlib.Path("conf").glob("*"))

@@ -92,6 +92,7 @@ def test_a_path_that_is_not_a_journal_is_not_looked_up_at_a_centre(fl):
     assert (status, "runs/none" in err, "control plane" in err) == (2, True, False)
 
 
+@pytest.mark.extended
 def test_a_run_file_that_a_program_simulated_is_marked_as_simulated(fl, tmp_path):
     simulate(RunConfig.from_dict({"task": {"name": "digits"}, "run": {"rounds": 1}}), tmp_path / "journal")
     manifest = json.loads(fl("model", "export", tmp_path / "journal", "a.onnx", "--json")[1])["manifest"]
@@ -169,6 +170,7 @@ class Weighted(Task):
 """
 
 
+@pytest.mark.extended
 def test_a_flower_apps_model_is_exported_with_a_task_that_the_user_names(fl, tmp_path, monkeypatch):
     play = app_runs.open_play(tmp_path)
     name = app_runs.submit(play, {"rounds": 2})

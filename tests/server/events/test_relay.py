@@ -115,6 +115,7 @@ def test_behind_pgbouncer_changes_are_relayed_or_watchers_reload_periodically(po
         assert listener.listening.is_set() == (mode == "session")
 
 
+@pytest.mark.extended
 def test_the_queue_stays_bounded_during_a_long_postgresql_outage(replicas, postgres, monkeypatch):
     monkeypatch.setattr("server.events.relay.MAX_QUEUED", 100)
     postgres.stop()

@@ -63,6 +63,7 @@ def test_thresholds_at_the_centre_are_refused():
         plan.plan(Gate.from_dict({"centre": BOUND}), planned(1, TASKS["gbdt"]), None)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("task", "change", "metric", "tables"),
     [

@@ -235,6 +235,7 @@ def stays(seed, in_hours=0):
 STAYS = {"target": "days", "classes": [], "columns": ["age"], "yes_no": [], "hidden": []}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("secagg", [False, True])
 def test_outliers_that_inflate_the_unit_of_the_loss_pass_no_threshold_and_no_vote(federation, secagg):
     tables = {"data": {"scale": "all"}, "holdout": {"file": "test.csv"}}

@@ -209,6 +209,7 @@ def is_back(site):
         return False
 
 
+@pytest.mark.extended
 def test_a_run_continues_after_superlink_is_killed(running, run):
     with player(running, running.pair[0]) as site:
         site.activate()

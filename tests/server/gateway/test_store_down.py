@@ -98,6 +98,7 @@ def gateways(monkeypatch):
     return made
 
 
+@pytest.mark.extended
 def test_a_hung_postgresql_fails_calls_and_readiness_but_not_liveness(postgres, centre, gateways, monkeypatch):
     stays, goes, new = (members.join(centre, site) for site in ("berlin", "potsdam", "halle"))
     health = f"127.0.0.1:{ports.free_port()}"

@@ -44,6 +44,7 @@ def centre(tmp_path):
     made.centre.close()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("kind", "metric"), [("cox", "c_index"), ("gbdt", "auroc")])
 def test_a_pipeline_fits_again_after_the_data_has_grown_and_promotes_the_model(centre, kind, metric):
     gate = {"sites": {metric: {"at_least": 0.55}}, "against": {metric: {"at_least": -0.1}}}

@@ -112,6 +112,7 @@ def test_a_submitted_run_has_the_warnings_and_failed_evaluations_of_its_sites(ce
     assert (printed.count(warning), printed.count(failure)) == (1, 1)
 
 
+@pytest.mark.extended
 def test_a_submitted_task_gives_its_model_and_the_tables_of_a_simulation(centre, ada, capsys):
     from slopes import task
 
@@ -137,6 +138,7 @@ def test_a_submitted_task_gives_its_model_and_the_tables_of_a_simulation(centre,
     assert torch.equal(ada.attach(run.name, code=".").model().weight, run.model().weight)
 
 
+@pytest.mark.extended
 def test_waiting_raises_the_reason_of_a_run_that_did_not_complete(centre, ada):
     stopped = ada.submit("run.toml", tags=["mine"], idempotency_key="once")
     assert ada.submit("run.toml", tags=["mine"], idempotency_key="once").name == stopped.name
@@ -212,6 +214,7 @@ def test_connecting_names_what_is_missing(laptop):
         fl.connect(".fedfleet")
 
 
+@pytest.mark.extended
 def test_an_uploaded_task_is_released_only_from_the_key_holders_identical_copy(centre, ada, laptop):
     ada.apply_pipelines(definitions(laptop))
     assert "slopes" not in sys.modules
@@ -299,6 +302,7 @@ def test_invalid_code_is_refused(centre, laptop, code):
         centre.apply(actor=ROOT, **definitions(laptop)["p"] | {"code": code})
 
 
+@pytest.mark.extended
 def test_a_project_is_gated_and_released_by_a_pipeline(centre, ada, laptop, own_imports, monkeypatch, tmp_path):
     task_projects.write(laptop, task_projects.FILES | {"settings/atlas.npy": bytes(3 << 20)})
     monkeypatch.syspath_prepend(laptop / "src")  # for the in-process sites

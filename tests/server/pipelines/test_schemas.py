@@ -51,6 +51,7 @@ def test_the_alias_stays_until_an_operator_has_declared_the_new_schema(centre):
     assert (execute(RUN).state, centre.alias()) == ("succeeded", 6)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["found categories", "glm"])
 def test_the_centre_derives_the_schema_that_the_export_has(centre, tmp_path, kind):
     task = {"name": "tabular", "target": "ill", "classes": ["no", "yes"], "columns": ["a", "ward"], "hidden": []}

@@ -115,6 +115,7 @@ def test_a_pipeline_without_training_records_the_deployed_models_accuracy(centre
     assert (centre.alias(), centre.pipeline().failures) == (1, 0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("moves", [1, stages.MAX_GATE_ATTEMPTS])
 def test_the_gate_is_repeated_if_the_alias_moves_meanwhile(centre, moves):
     others = train_models(centre, 2)
@@ -153,6 +154,7 @@ class Killed(BaseException):
     pass
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("store", ["sqlite", "postgresql"])
 def test_a_kill_before_and_after_every_commit_starts_nothing_twice(store, tmp_path, request, monkeypatch):
     if store == "postgresql":

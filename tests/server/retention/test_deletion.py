@@ -169,6 +169,7 @@ class Crash(BaseException):
     pass
 
 
+@pytest.mark.extended
 def test_a_crash_at_any_step_leaves_a_whole_run_or_one_that_the_worker_finishes_deleting(centre, monkeypatch):
     monkeypatch.setattr(purge, "BATCH_ROWS", 8)
     monkeypatch.setattr(purge, "PAUSE_S", 0)
@@ -332,6 +333,7 @@ def test_models_with_an_alias_and_their_ancestors_cannot_be_deleted_and_numbers_
     assert audited(centre, "model.delete") == [("tester", str(second)), ("tester", str(last))]
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(postgres.programs() is None, reason="PostgreSQL is not installed")
 def test_the_policy_deletes_runs_and_models_on_postgresql(centre, monkeypatch):
     monkeypatch.setattr(purge, "BATCH_ROWS", 8)

@@ -86,6 +86,7 @@ def test_the_thread_applies_a_changed_policy_and_audits_it_although_one_run_cann
     assert [row["subject"] for row in reversed(rows)] == ["failed", "query", "x1", "4", "5"]
 
 
+@pytest.mark.extended
 def test_disk_use_levels_off_with_the_policy_and_not_without(centre):
     def growing(days):
         """The directories and files that grow, and the tables that gain rows."""

@@ -159,6 +159,7 @@ def test_replies_of_secure_rounds_are_derived_from_the_sum(store, tmp_path):
     }
 
 
+@pytest.mark.extended
 def test_five_thousand_events_per_second_are_ingested(store, tmp_path):
     sites = tuple(f"site-{number:03}" for number in range(100))
     journal = a_journal(tmp_path, rounds=100, sites=sites)

@@ -12,7 +12,7 @@ from server.views.model.models import alias_history, find_alias
 from tests.support.schemas import STEPS, contents, file_of, load, migrate, shape
 
 
-@pytest.fixture(params=["sqlite", "postgres"])
+@pytest.fixture(params=["sqlite", pytest.param("postgres", marks=pytest.mark.extended)])
 def places(request, tmp_path):
     """A factory of empty databases."""
     if request.param == "postgres":
@@ -58,6 +58,7 @@ def test_a_store_of_any_release_is_migrated_without_data_loss(places, step):
     fresh.close()
 
 
+@pytest.mark.extended
 def test_migrations_are_applied_atomically(places, monkeypatch):
     """A migration that fails halfway leaves the store unchanged."""
     import alembic.op
@@ -87,6 +88,7 @@ def test_migrations_are_applied_atomically(places, monkeypatch):
     store.close()
 
 
+@pytest.mark.extended
 def test_an_alias_that_moved_between_projects_still_resolves_to_its_last_model(places):
     load("0006", place := places("released"))
     engine, metadata = place.engine(), sa.MetaData()

@@ -163,6 +163,7 @@ def test_a_backup_outlasts_the_deadlines_and_a_failure_names_its_source(
             copying.copy(source, target)
 
 
+@pytest.mark.extended
 def test_the_store_follows_a_failover_and_never_uses_a_standby(postgres, open_store, short_deadlines):
     name = postgres.database().rpartition("/")[2]
     bump(open_store(f"{postgres.address}/{name}"))
@@ -207,6 +208,7 @@ def test_the_store_works_through_pgbouncer_in_transaction_mode_and_leaves_no_ses
             assert session.scalar(text("SHOW statement_timeout")) == "0"
 
 
+@pytest.mark.extended
 def test_a_process_waits_for_a_stopped_server_but_not_for_a_missing_database(postgres, monkeypatch, caplog):
     monkeypatch.setattr(database, "RETRY_S", 0.05)
     place = from_url(postgres.database(), "the test")

@@ -226,6 +226,7 @@ def test_an_unreadable_report_does_not_keep_later_runs_from_being_summed(store, 
     assert "could not sum the resource usage of run a" in caplog.text
 
 
+@pytest.mark.extended
 def test_a_postgresql_outage_is_reported_and_the_store_reconnects(postgres):
     store = Store(from_url(postgres.database(), "the test"))
     with store.write() as session:

@@ -185,6 +185,7 @@ def test_every_condition_has_a_case():
     assert {case.condition for case in cases(0.0).values()} == set(typing.get_args(condition.Condition))
 
 
+@pytest.mark.extended
 def test_the_cli_api_dashboard_notifications_and_metrics_agree_on_each_condition(control_plane):
     client, expected = control_plane.client(), cases(0.0)
     listed = {row["id"]: row for row in client.get("/api/v1/sites").json()["sites"]["items"]}

@@ -137,6 +137,7 @@ def test_one_seed_or_a_diverged_one_gives_no_interval():
     assert Estimate.of([0.5, math.nan]).as_dict() == {"mean": None, "low": None, "high": None, "values": [0.5, None]}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("arm", ["federated", "pooled", "local east", "local west"])
 def test_each_arm_is_tested_on_the_same_rows_with_the_statistics_of_its_own_training_rows(data, result, arm):
     table = data[1]
@@ -185,6 +186,7 @@ def test_a_metric_that_is_undefined_at_a_site_is_left_out_of_the_site_mean(resul
     assert any("west" in note and "auroc" in note for note in result.notes)
 
 
+@pytest.mark.extended
 def test_the_command_prints_tables_csv_and_json_and_writes_a_page(data, result, capsys):
     command = ["sim", "baselines", str(data[0] / "run.toml"), "--seeds", "1-2", "--out", str(result.directory)]
     accuracy = result.arms["federated"]["all rows"]["accuracy"]
@@ -220,6 +222,7 @@ def test_the_command_prints_tables_csv_and_json_and_writes_a_page(data, result, 
     assert "<figcaption>f1</figcaption>" in (result.directory / "baselines.html").read_text()
 
 
+@pytest.mark.extended
 def test_a_held_out_site_contributes_nothing(data, tmp_path):
     _, table, scenario = data
     result = compared(scenario, tmp_path / "out", leave_one_site_out=True)
@@ -240,6 +243,7 @@ def test_a_held_out_site_contributes_nothing(data, tmp_path):
     assert result.arms["local, mean"]["all rows"]["loss"].mean == pytest.approx(expected)
 
 
+@pytest.mark.extended
 def test_cross_validation_tests_each_training_row_once_and_never_uses_the_test_set(data, tmp_path):
     _, table, scenario = data
     changed = table.assign(age=table["age"].where(table["part"] == "train", 500.0))
@@ -371,6 +375,7 @@ def test_regression_reports_errors_in_the_targets_unit_and_no_loss(data, tmp_pat
     assert 7 < result.arms["pooled"]["all rows"]["rmse"].mean < 12  # the column is noise with a deviation of 9
 
 
+@pytest.mark.extended
 def test_images_are_pooled_and_cross_validated(tmp_path):
     for number in range(40):
         file = tmp_path / "images" / ("dark", "light")[number % 2] / f"{number}.png"
@@ -382,6 +387,7 @@ def test_images_are_pooled_and_cross_validated(tmp_path):
     assert result.arms["pooled"]["all rows"]["auroc"].mean == 1
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", [CLASSIFY, WRITE])
 def test_adapters_of_a_language_model_are_compared(place, tmp_path, kind):  # noqa: F811
     result = compared(small({"name": "text", **options(place, **kind, group="who")}), tmp_path / "out")
@@ -403,6 +409,7 @@ def test_a_task_with_its_own_split_and_local_layers_is_compared_but_has_no_folds
         compare_baselines(scenario, tmp_path / "sites", leave_one_site_out=True, search_path=tmp_path)
 
 
+@pytest.mark.extended
 def test_an_arm_with_a_failed_run_is_not_reported(tmp_path, capsys, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("failing_split.py").write_text(OWN_SPLIT)

@@ -69,6 +69,7 @@ def test_the_result_does_not_depend_on_how_the_sites_get_their_rows(tmp_path, ta
     np.testing.assert_allclose(coefficients, np.polyfit(complete.x, complete.y, 1)[::-1], rtol=1e-9)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("secagg", [{}, {"secagg": {}}])
 def test_faults_delay_a_fit_without_changing_it(tmp_path, table, secagg):
     faults = {"faults": {"crash": 0.2, "dropout": 0.1}, "round": {"attempts": 30}}
@@ -90,6 +91,7 @@ def test_the_planned_noise_is_that_of_the_run(tmp_path, capfd, tables):
     assert json.loads(capfd.readouterr().out)["epsilon"] == 4.0
 
 
+@pytest.mark.extended
 def test_no_command_imports_torch_or_scipy_for_an_analysis():
     write({"task": CURVE, "privacy": {"epsilon": 4.0}, "secagg": {}, "population": {"data": "sites"}})
     commands = [["sim", "run", "run.toml"], ["task", "check", "run.toml"], ["site", "selftest", "--analyses-only"]]

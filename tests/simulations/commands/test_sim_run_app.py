@@ -140,6 +140,7 @@ def test_json_output_excludes_the_apps_own_output(capsys):
     assert "the mean is [2.5, 2.5, 2.5]" in reported.err
 
 
+@pytest.mark.extended
 def test_the_example_learns_the_same_with_any_number_of_workers(capsys):
     metrics = []
     for workers in ("1", "2"):

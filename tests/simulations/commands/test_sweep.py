@@ -203,6 +203,7 @@ def test_a_failed_or_crashed_run_is_reported_and_the_others_continue(
     assert "no data today" in Path("swept/how-fails.log").read_text()
 
 
+@pytest.mark.extended
 def test_invalid_runs_leave_no_journal_and_missed_expectations_are_reported(
     file: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -171,6 +171,7 @@ def test_a_wrong_engine_table_is_refused(table: dict[str, Any], message: str) ->
         Scenario.from_dict({"task": {"name": "digits"}, "run": {"rounds": 1}, "engine": table})
 
 
+@pytest.mark.extended
 def test_a_cohort_is_divided_evenly_among_the_processes_that_are_tried(monkeypatch: pytest.MonkeyPatch) -> None:
     def convolved() -> nn.Module:
         return nn.Sequential(nn.Conv2d(1, 8, 3, padding=1), nn.ReLU(), nn.Flatten(), nn.Linear(8 * 196, 3))

@@ -322,11 +322,19 @@ def assert_same(found: Any, expected: Any) -> None:
 FAST = [mode for mode in get_args(Mode) if mode != "sequential"]
 
 
+@pytest.fixture(scope="module")
+def sequential_results():
+    """The reference for each feature, which the tests of all engines share."""
+    return {}
+
+
 @pytest.mark.parametrize("mode", FAST)
 @pytest.mark.parametrize("name", FEATURES)
-def test_an_engine_computes_the_sequential_model_or_refuses(name: str, mode: Mode, load: Any, caplog: Any) -> None:
+def test_an_engine_computes_the_sequential_model_or_refuses(name, mode, load, caplog, sequential_results):
     feature = FEATURES[name]
-    expected = train(load(feature.code), engine("sequential"))
+    if name not in sequential_results:
+        sequential_results[name] = train(load(feature.code), engine("sequential"))
+    expected = sequential_results[name]
     if mode == "vectorised" and feature.reason:
         with pytest.raises(ConfigError, match=f"engine.mode is vectorised, which cannot .*{feature.reason}"):
             train(load(feature.code), engine(mode))

@@ -141,6 +141,7 @@ def test_every_engine_and_a_resumed_run_give_the_same_models_and_state(method, t
     assert len(json.loads((tmp_path / "trial" / choose.FILE).read_text())["seconds_a_site"]) == 2
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("method", ["custom", "scaffold", "fedbn", "ditto", "error feedback"])
 def test_parity_reproduces_a_run_with_state_and_leaves_none_behind(method, tmp_path):
     simulate(RunConfig.from_dict(tables({"round": {"cohort": 3}}, METHODS[method])), tmp_path / "run", sites=5)
@@ -181,6 +182,7 @@ def test_masked_updates_in_workers_give_the_model_of_a_plain_run(method, tmp_pat
     np.testing.assert_allclose(*(model_after(tmp_path / name, ROUNDS) for name in ("masked", "plain")), atol=1e-3)
 
 
+@pytest.mark.extended
 def test_a_site_that_drops_out_of_a_masked_sum_keeps_its_state(tmp_path):
     faults = {"faults": {"dropout": 0.15}, "round": {"attempts": 20, "quorum": 4}, "run": {"rounds": 6}}
     state = run(tmp_path / "run", history(), faults, {"secagg": {"profile": "packed16"}, "engine": POOL})

@@ -55,6 +55,7 @@ def test_both_paths_are_reproducible_and_have_the_guaranteed_noise(tmp_path, mod
         assert any((tmp_path / f"{exact}1").rglob("receipt.json")) == (exact and mode == "distributed")
 
 
+@pytest.mark.extended
 def test_whole_sites_take_turns_drop_out_and_learn_with_a_trusted_centre(tmp_path):
     privacy = {"epsilon": 20, "mode": "central", "protects": "site", "rounds_each": 4, "spare_rounds": 0}
     what = config(
@@ -89,6 +90,7 @@ def test_settings_that_every_site_would_refuse_are_rejected_before_the_run(tmp_p
     assert not (tmp_path / "run").exists()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("name", "mode"), [("secure-cohort", "distributed"), ("hospital-hours", "local")])
 def test_a_private_run_continues_despite_dropouts_and_closed_training_windows(tmp_path, name, mode):
     changes = {"run.rounds": 3, "training": {}, "sweep": {}, "privacy": {"epsilon": 4, "mode": mode, "max_dropouts": 2}}

@@ -11,6 +11,7 @@ from tests.fl.tasks.builtin.test_text import CLASSIFY, SITE, WRITE, options, pla
 from tests.fl.workflows.test_private import config
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", [{"base": "bert", **CLASSIFY}, WRITE])
 def test_adapters_learn_from_hidden_patients(place, tmp_path, kind):  # noqa: F811
     task = task_in(place, **kind)

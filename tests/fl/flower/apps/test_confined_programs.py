@@ -149,6 +149,7 @@ def test_too_many_or_too_deep_files_lose_only_the_excess(tmp_path, max_entries, 
     assert not quotas.exceeds([tmp_path], max_bytes=2**20, max_entries=max_entries)
 
 
+@pytest.mark.extended
 def test_the_files_of_earlier_starts_share_one_quota(tmp_path):
     directory = new_run(tmp_path / "run", bundle_of("pass"))
     paths = [directory / f"files.kept/{start}" / ("d/" * 8) / "model" for start in (1, 2, 3)]

@@ -63,6 +63,7 @@ def test_only_the_run_that_fills_the_container_fails(start, tmp_path):
     assert bystander.returncode == 0, output
 
 
+@pytest.mark.extended
 def test_an_app_may_use_most_of_the_container(start):
     app = start("app", APP, "block = b'x' * (1500 * 2**20); time.sleep(1)")
     _, output = app.communicate(timeout=300)

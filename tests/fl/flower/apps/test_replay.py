@@ -251,6 +251,7 @@ def test_a_refused_message_has_no_id_and_one_for_a_node_that_has_gone_gets_an_er
     assert app.run() == app.run() == ([False, True, True], [False, True])
 
 
+@pytest.mark.extended
 def test_an_app_that_calls_the_grid_from_a_thread_pool_resumes(tmp_path):
     def main(grid):
         def call(message):
@@ -266,6 +267,7 @@ def test_an_app_that_calls_the_grid_from_a_thread_pool_resumes(tmp_path):
     check_every_crash(tmp_path, main, lambda: Sites(5), patience_s=20)
 
 
+@pytest.mark.extended
 def test_a_legacy_app_resumes(tmp_path):
     def client(message, state):
         class Client(NumPyClient):

@@ -62,6 +62,7 @@ def contents(directory):
     return {str(path.relative_to(directory)): path.read_text() for path in directory.rglob("*") if path.is_file()}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("limit_bytes", "snapshots"), [(2**30, 0), (200_000, 1)])
 def test_crashes_do_not_change_an_apps_files(tmp_path, limit_bytes, snapshots):
     whole = Writer(tmp_path / "whole", limit_bytes=limit_bytes)

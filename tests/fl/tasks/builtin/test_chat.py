@@ -321,6 +321,7 @@ def test_options_that_contradict_each_other_are_refused(options, words):
         create("text", {"base": "model"} | options)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("tables", [{}, {"privacy": {"epsilon": 8.0}}])
 def test_both_factors_are_trained_on_chat_data_with_secure_aggregation(base, tmp_path, tables):
     task = {"name": "text", "base": str(base), "path": str(write(tmp_path / "t.jsonl", ROWS)), "text": "messages"}

@@ -80,6 +80,7 @@ def test_only_fine_tuning_uploads_the_base(tmp_path, fine_tune):
     assert sent == ({"head", "backbone"} if fine_tune else {"head"})
 
 
+@pytest.mark.extended
 def test_the_export_passes_its_verification_and_needs_the_base(tmp_path):
     save(tmp_path)
     task = Images(base=tmp_path, classes=CLASSES, size=16, channels=1)

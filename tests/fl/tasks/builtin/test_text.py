@@ -215,6 +215,7 @@ def test_the_example_trains_with_a_trainer(place, more):
     assert after["loss"] < before["loss"] / 2
 
 
+@pytest.mark.extended
 def test_a_resumed_run_is_bit_identical_and_a_masked_run_is_close(place, tmp_path):
     def run(name, progress=None, **tables):
         tables |= {"task": {"name": "text", **options(place, **CLASSIFY)}, "run": {"rounds": 2}}
@@ -327,6 +328,7 @@ def one_round(place, directory, initial_model=None, tables=(), **more):
     return simulate(Scenario.from_dict(tables), directory, exact=True)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("tables", [{}, {"privacy": {"epsilon": 8.0}, "secagg": {}}])
 def test_a_run_warns_of_a_discarded_classifier(place, tmp_path, tables):
     assert "task.keep_head" in str(one_round(place, tmp_path / "run", None, tables, base="classifier").data_warnings)

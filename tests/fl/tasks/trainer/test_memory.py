@@ -213,6 +213,7 @@ def child():
     return {**json.loads(done.stdout), "log": done.stderr}
 
 
+@pytest.mark.extended
 @pytest.mark.skipif(sys.platform != "linux", reason="limits of address space are Linux's")
 def test_a_real_lack_of_memory_is_survived_with_the_same_update(child):
     names: dict = {}

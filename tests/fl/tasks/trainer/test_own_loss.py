@@ -210,6 +210,7 @@ def simulated(directory, model, overrides, **functions):
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("overrides", "members"),
     [

@@ -214,6 +214,7 @@ def test_a_cache_and_a_connection_of_its_own_keep_the_workers():
     assert loaded(Rows(read, cache={}, database=None)) == ([1] * 32, [])
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("fault", "obstacle"),
     [
@@ -412,6 +413,7 @@ def test_each_rank_has_workers():
     np.testing.assert_allclose(result.update["weight"], expected.update["weight"], atol=1e-6)
 
 
+@pytest.mark.extended
 def test_a_simulation_uses_the_workers_of_a_divided_loader(tmp_path):
     def simulate(name, read, num_workers):
         training = DataLoader(Rows(read, 48), 4, shuffle=True, num_workers=num_workers)

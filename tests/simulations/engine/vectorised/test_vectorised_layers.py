@@ -250,6 +250,7 @@ def test_a_compiled_first_convolution_matches_sequential_training(
         assert executor.problem is None
 
 
+@pytest.mark.extended
 def test_a_compiled_model_matches_sequential_training() -> None:
     task = MadeUp(make=Inline, sizes=(10, 10, 10))
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)
