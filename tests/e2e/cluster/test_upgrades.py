@@ -14,7 +14,7 @@ from tests.support.cluster.sites import helm
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900), pytest.mark.extended]
 
-RELEASED = "9738fb56"
+RELEASED = "aa465822"
 TOLERATIONS = {"tolerations": [{"key": "spot", "operator": "Exists", "effect": "NoSchedule"}]}
 SERVER = chart_values.merged(
     chart_values.of_cases("fl-server", "pipelines", "control", "api", "every-option"),

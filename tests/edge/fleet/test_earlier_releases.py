@@ -1,0 +1,87 @@
+"""Today's ``fl fleet`` with the bundles, charts and command lines of earlier releases. The hosts are doubles."""
+
+import shlex
+import subprocess
+import types
+
+import pytest
+import yaml
+
+from edge.fleet import _conformance
+from edge.fleet.commands.session import open_fleet
+from edge.fleet.rollout import Rollout
+from edge.fleet.rollout.state import begin
+from fl import __version__
+from tests.support import charts, old_release
+from tests.support.fleet import made
+from tests.support.fleet.fake_centre import FakeCentre
+from tests.support.installed import run
+
+pytestmark = [pytest.mark.extended, pytest.mark.cold]
+
+VERSIONS = {"43af465": "0.1.0", "47a502a": "0.1.0", "9738fb56": "0.2.0", "aa465822": "0.3.0"}
+SITES = {
+    "plain": {},
+    "data": {"data": [{"name": "scans", "path": "/srv/scans"}]},
+    "gpu": {"gpu": {"count": 1}},
+    "own-cluster": {"distro": "existing", "kubernetes": {"kubeconfig": "/etc/kubernetes/admin.conf"}},
+}
+
+
+@pytest.fixture(scope="module", params=VERSIONS)
+def release(request, tmp_path_factory):
+    """An installed release, and the bundle that it built from its own chart."""
+    commit = request.param
+    folder = tmp_path_factory.mktemp(commit)
+    fl = [old_release.install(folder / "environment", commit), "-P", "-m", "fl.cli"]
+    source = made.bundle_source(folder / "source", version=VERSIONS[commit])
+    chart = source.with_name("chart.tgz")
+    run("git", "archive", "--prefix=fl-site/", "-o", chart, f"{commit}:helm/fl-site", cwd=old_release.ROOT)
+    run(*fl, "fleet", "bundle", "build", source, "--out", folder / "bundle")
+    return types.SimpleNamespace(fl=fl, version=VERSIONS[commit], chart=chart, bundle=folder / "bundle")
+
+
+def open_with(release, folder, sites):
+    values = made.fleet_values(sites, release={"version": release.version, "bundle": str(release.bundle)})
+    (folder / "fleet.yaml").write_text(yaml.safe_dump(values))
+    session = open_fleet(folder / "fleet.yaml", home=folder / "home")
+    made.FakeSession.natures = {}
+    return made.FakeSession(session.fleet, session.wanted, session.store, made.WORKER)
+
+
+def roll_out(session):
+    state = begin(session.fleet, session.wanted, force=False)
+    centre = FakeCentre(session, version=session.fleet.release.version)
+    with session.store.lock, session.connect(executes=True) as connections:
+        Rollout(session.fleet, session.wanted, state, session.store, connections, centre, say=print).run()
+    return state.counts()
+
+
+@pytest.mark.parametrize("site", SITES)
+def test_the_released_chart_accepts_the_generated_values(release, site, tmp_path):
+    desired = open_with(release, tmp_path, SITES).wanted[site]
+    options = ("--kube-version", "1.34.3", "--values", "-")
+    rendered = run(charts.tools.program(), "template", "fl-site", release.chart, *options, input=desired.values)
+    (deployment,) = (body for body in yaml.safe_load_all(rendered) if body and body["kind"] == "Deployment")
+    container = deployment["spec"]["template"]["spec"]["containers"][0]
+    assert container["image"].endswith(desired.images[0].digest)
+    # The health gate finds the site by these two.
+    assert container["name"] == "site"
+    assert deployment["metadata"]["labels"]["app.kubernetes.io/component"] == "site"
+
+
+def test_the_health_gate_understands_a_site_without_the_conformance_test(release, tmp_path):
+    desired = open_with(release, tmp_path, SITES).wanted["plain"]
+    arguments = _conformance.command(desired, checks_gpu=True).partition(" -- fl ")[2]
+    done = subprocess.run([*release.fl, *shlex.split(arguments)], capture_output=True, text=True, check=False)
+    verdict = _conformance.read_verdict(done.stdout.splitlines(), done.stderr.splitlines())
+    assert verdict.outcome == "unavailable", verdict.summary
+
+
+def test_a_released_bundle_is_installed_upgraded_and_installed_again(release, tmp_path):
+    sites = {"plain": {}}
+    assert roll_out(open_with(release, tmp_path, sites)) == {"done": 1}
+    upgrade = made.fake_fleet(tmp_path, sites, release={"version": __version__, "bundle": "bundle"})
+    assert roll_out(upgrade) == {"done": 1}
+    assert roll_out(open_with(release, tmp_path, sites)) == {"done": 1}
+    assert len(made.site_state(upgrade, "plain")["revisions"]) == 3
