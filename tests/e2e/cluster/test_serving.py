@@ -27,9 +27,9 @@ from tests.support.post import Certificate
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900), pytest.mark.extended]
 
-SITE, NAMESPACE, TASKS = "oslo", "fl-system-oslo", "fl-tasks-oslo"
+SITE, NAMESPACE, TASKS = "graz", "fl-system-graz", "fl-tasks-graz"
 NAME, SERVERS = "site-fl-site-serving", "app.kubernetes.io/component=serving"
-VOLUMES = ("oslo-home", "oslo-models")
+VOLUMES = ("graz-home", "graz-models")
 ROWS = {"age": [35.0, 61.0, 80.0], "crp": [12.0, 190.0, 40.0]}
 RUN = """
 [run]
@@ -48,7 +48,7 @@ epochs = 10
 [round]
 min_online = 1
 quorum = 1
-sites = ["oslo"]
+sites = ["graz"]
 """
 
 
@@ -158,7 +158,7 @@ class ServingSite:
 
 
 def write_table():
-    directory = STATE / "volumes" / "oslo-data"
+    directory = STATE / "volumes" / "graz-data"
     directory.mkdir(parents=True, exist_ok=True)
     age, crp = np.random.default_rng(0).uniform((18, 0), (90, 200), (400, 2)).T
     lines = [f"{a:.0f},{c:.1f},{'yes' if c + a > 150 else 'no'}\n" for a, c in zip(age, crp, strict=True)]
