@@ -44,13 +44,13 @@ def ended(journal):
     return load_state(journal)
 
 
-def check(journal, *survivors):
+def check(journal, *survivors, status="completed"):
     state = ended(journal)
-    assert state.status == "completed", state.ended
+    assert state.status == status, state.ended
     rounds = [state.rounds[number + 1] for number in range(len(survivors))]
     assert [(len(entry.opened), len(entry.closed.survivors)) for entry in rounds] == [(1, n) for n in survivors]
     assert rounds[-1].evaluated["sites"].metrics["loss"] == pytest.approx(POOLED_LOSS, abs=1e-3)
-    return state
+    return rounds
 
 
 def test_the_last_secure_evaluation_includes_the_slow_site(start):
@@ -63,11 +63,16 @@ def test_a_slow_site_that_fails_in_the_first_round_trains_in_the_second(start, m
 
 
 @both_modes
-def test_a_run_waits_while_its_sites_train_for_another(start, mode):
-    short = start(6, {"small_s": 2.0, "large_s": 2.0}, **mode)
-    wait_until(lambda: load_state(short).committed_rounds, 200)
-    check(start(1, {"small_s": 40.0, "large_s": 40.0}), 4)
-    rounds = check(short, *[4] * 6).rounds.values()
+def test_a_run_waits_while_its_sites_train_for_another(home, start, mode):
+    short = start(1000, {"small_s": 2.0, "large_s": 2.0}, **mode)  # it must outlast the other run's submission
+    try:
+        wait_until(lambda: load_state(short).committed_rounds, 200)
+        check(start(1, {"small_s": 40.0, "large_s": 40.0}), 4)
+        last = max(6, load_state(short).committed_rounds + 1)
+        wait_until(lambda: load_state(short).committed_rounds > last, 280)  # by then, the last one is evaluated
+    finally:
+        fl("run", "stop", short.name, home=home)
+    rounds = check(short, *[4] * last, status="stopped")
     assert any(
         event.waited_s > entry.opened[0].deadline_s
         for entry in rounds
