@@ -8,13 +8,10 @@ import pytest
 import yaml
 
 from edge.fleet import _conformance
-from edge.fleet.commands.session import open_fleet
-from edge.fleet.rollout import Rollout
-from edge.fleet.rollout.state import begin
 from fl import __version__
 from tests.support import charts, old_release
 from tests.support.fleet import made
-from tests.support.fleet.fake_centre import FakeCentre
+from tests.support.fleet.fake_centre import roll
 from tests.support.installed import run
 
 pytestmark = [pytest.mark.extended, pytest.mark.cold]
@@ -42,19 +39,7 @@ def release(request, tmp_path_factory):
 
 
 def open_with(release, folder, sites):
-    values = made.fleet_values(sites, release={"version": release.version, "bundle": str(release.bundle)})
-    (folder / "fleet.yaml").write_text(yaml.safe_dump(values))
-    session = open_fleet(folder / "fleet.yaml", home=folder / "home")
-    made.FakeSession.natures = {}
-    return made.FakeSession(session.fleet, session.wanted, session.store, made.WORKER)
-
-
-def roll_out(session):
-    state = begin(session.fleet, session.wanted, force=False)
-    centre = FakeCentre(session, version=session.fleet.release.version)
-    with session.store.lock, session.connect(executes=True) as connections:
-        Rollout(session.fleet, session.wanted, state, session.store, connections, centre, say=print).run()
-    return state.counts()
+    return made.fake_session(folder, sites, release={"version": release.version, "bundle": str(release.bundle)})
 
 
 @pytest.mark.parametrize("site", SITES)
@@ -80,8 +65,8 @@ def test_the_health_gate_understands_a_site_without_the_conformance_test(release
 
 def test_a_released_bundle_is_installed_upgraded_and_installed_again(release, tmp_path):
     sites = {"plain": {}}
-    assert roll_out(open_with(release, tmp_path, sites)) == {"done": 1}
+    assert roll(open_with(release, tmp_path, sites)).counts() == {"done": 1}
     upgrade = made.fake_fleet(tmp_path, sites, release={"version": __version__, "bundle": "bundle"})
-    assert roll_out(upgrade) == {"done": 1}
-    assert roll_out(open_with(release, tmp_path, sites)) == {"done": 1}
+    assert roll(upgrade).counts() == {"done": 1}
+    assert roll(open_with(release, tmp_path, sites)).counts() == {"done": 1}
     assert len(made.site_state(upgrade, "plain")["revisions"]) == 3

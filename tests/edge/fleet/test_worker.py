@@ -4,23 +4,12 @@ import json
 
 import pytest
 
-from edge.fleet.rollout import Rollout
 from edge.fleet.rollout.plan import planned
-from edge.fleet.rollout.state import begin
 from fl.errors import ProcessError
 from tests.support.fleet import made
-from tests.support.fleet.fake_centre import FakeCentre
+from tests.support.fleet.fake_centre import FakeCentre, roll
 
 pytestmark = pytest.mark.timeout(600)
-
-
-def roll(session, centre=None, state=None):
-    state = state or begin(session.fleet, session.wanted, force=False)
-    with session.store.lock, session.connect(executes=True) as connections:
-        said = []
-        centre = centre or FakeCentre(session, version=session.fleet.release.version)
-        Rollout(session.fleet, session.wanted, state, session.store, connections, centre, say=said.append).run()
-    return state
 
 
 def test_the_first_rollout_installs_a_site_and_the_second_changes_nothing(tmp_path):

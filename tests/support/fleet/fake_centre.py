@@ -3,6 +3,8 @@
 import json
 
 from edge.fleet.centre import CentreSiteStatus
+from edge.fleet.rollout import Rollout
+from edge.fleet.rollout.state import begin
 
 
 class FakeCentre:
@@ -35,3 +37,13 @@ class FakeCentre:
     def smoke(self, run_file, sites, timeout_s):
         self.smokes.append(run_file)
         return self.smoke_result
+
+
+def roll(session, centre=None, state=None):
+    """Run a rollout, by default a new one with a fake centre, and return its state."""
+    state = state or begin(session.fleet, session.wanted, force=False)
+    with session.store.lock, session.connect(executes=True) as connections:
+        said = []
+        centre = centre or FakeCentre(session, version=session.fleet.release.version)
+        Rollout(session.fleet, session.wanted, state, session.store, connections, centre, say=said.append).run()
+    return state

@@ -108,6 +108,11 @@ def fake_fleet(folder, sites, *, natures=None, **changes):
     """Create a fleet of fake sites with its bundle. A second call with another version upgrades it."""
     version = changes.get("release", {}).get("version", "0.3.1")
     bundle.build(bundle_source(folder / "source", version=version), folder / "bundle")
+    return fake_session(folder, sites, natures=natures, **changes)
+
+
+def fake_session(folder, sites, *, natures=None, **changes):
+    """Create a fleet of fake sites whose bundle exists."""
     (folder / "fleet.yaml").write_text(yaml.safe_dump(fleet_values(sites, **changes)))
     FakeSession.natures = natures or {}
     session = open_fleet(folder / "fleet.yaml", home=folder / "home")
