@@ -220,8 +220,11 @@ def test_a_site_in_standby_that_stops_or_dies_goes_offline(it):
     it.wait(lambda: all(it.centre.sites.children[site].lives == 2 for site in ("site-1", "site-3")), "the restarts")
     for site in ("site-1", "site-3"):
         it.wait((it.centre.folder / site / "runner.standby").exists, f"the standby of {site}")
+    it.wait(it.centre.home._standby.exists, "the standby of SuperLink")
     it.centre.sites.stop("site-1", timeout_s=60)
-    assert it.nodes()["site-1"] == "offline"
+    # The site does not wait for SuperLink to start, but this query does. A lease would last for at least 30 s more.
+    assert it.nodes()["site-2"] == "online"
+    it.wait(lambda: it.nodes()["site-1"] == "offline", "the deactivation", timeout_s=10)
     it.centre.sites.suspend("site-3")
     it.wait(lambda: it.client.site("site-3").row.label == "offline", "the dead site")
     assert it.client.site("site-2").row.condition == "ready"

@@ -109,6 +109,7 @@ class Calls:
         self._uploads = Uploads(config, superlink, nodes, counters, self.notices, spool, self.router.lost)
         self._downloads = Downloads(superlink, nodes, counters)
         self._activations: dict[int, asyncio.Task[tuple[int, bytes]]] = {}
+        self._deactivations: dict[int, asyncio.Task[tuple[int, bytes]]] = {}
         self._activation_slots = asyncio.Semaphore(MAX_CONCURRENT_ACTIVATIONS)
         self._handlers = {
             "activate-node": self._activate,
@@ -232,6 +233,9 @@ class Calls:
         return status, body
 
     async def _start_lease(self, node: Node, call: link.FleetCall, request: Any) -> tuple[int, bytes]:
+        deactivation = self._deactivations.get(node.node_id)
+        if deactivation is not None:  # if it reached SuperLink later, it would end the new lease
+            await asyncio.wait([deactivation])
         async with self._activation_slots:
             interval_s = self.leases.interval_s
             activation = fleet.activate(request.public_key, interval_s)
@@ -247,8 +251,15 @@ class Calls:
 
     async def _deactivate(self, node: Node, call: link.FleetCall, request: Any) -> tuple[int, bytes]:
         node.has_left, node.is_deactivated, node.online_until = True, True, float("-inf")
+        # A deactivation outlives its call, because a stopping site does not wait for SuperLink to leave standby.
+        node_id = node.node_id
+        task = self._deactivations.get(node_id)
+        if task is None:
+            task = asyncio.create_task(self._superlink.call(call.method, call.body, call.signature, call.headers))
+            self._deactivations[node_id] = task
+            task.add_done_callback(lambda _: self._deactivations.pop(node_id))
         try:
-            return await self._superlink.call(call.method, call.body, call.signature, call.headers)
+            return await asyncio.shield(task)
         finally:
             self.router.check_node(node)
 

@@ -313,3 +313,31 @@ def test_an_activation_outlives_its_call_and_the_retry_collects_the_result(centr
     )
     app.submit(site)
     assert app.outcome().code == messages.NODE_UNAVAILABLE
+
+
+def test_a_deactivation_outlives_its_call_and_precedes_the_next_activation(centre, site, monkeypatch):
+    gateway = centre.gateway.gateway
+    may_deactivate = threading.Event()
+    answered = []
+
+    async def slow_superlink(method, *_):
+        if method == "deactivate-node":
+            await asyncio.to_thread(may_deactivate.wait, 120)
+        answered.append(method)
+        return 200, fleet.activated(site.node_id)
+
+    def start_call(method, body):
+        return site.stub.Call.future(link.FleetCall(method=method, body=body, signature=site.site.signature()))
+
+    monkeypatch.setattr(gateway._superlink, "call", slow_superlink)
+    node = gateway.nodes.by_id(site.node_id)
+    abandoned = start_call("deactivate-node", fleet.deactivate(site.node_id))
+    wait_until(lambda: node.is_deactivated)
+    abandoned.cancel()
+    wait_until(lambda: not node.calls)
+
+    activation = start_call("activate-node", fleet.activate(site.site.node_public_key, 30))
+    wait_until(lambda: not node.is_deactivated)
+    may_deactivate.set()
+    assert activation.result().status == 200
+    assert answered == ["deactivate-node", "activate-node"]
