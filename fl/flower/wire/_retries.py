@@ -7,6 +7,9 @@ of SuperLink would then end the ServerApp, or the executor and with it every Ser
 Nor does Flower retry after status 500, which SuperLink returns while its database is locked or its disk is full. That
 ends the thread of the heartbeats, and the run a minute later. Other calls are not all safe to repeat after that status.
 
+The executor signs each poll with the time, so SuperLink refuses the poll with status 401 if the clock steps meanwhile.
+Flower then ends the executor. A retry has a new signature, so only a wrong secret is refused repeatedly.
+
 ``python -m fl.flower.wire._retries SCRIPT ARGUMENT…`` runs one of Flower's programs with this patch.
 """
 
@@ -22,19 +25,35 @@ import httpx
 
 from fl.flower.wire.lease import HEARTBEAT
 
+ACQUIRE_TASK = "/v1/runtime/acquire-task"
+MAX_POLL_RETRIES = 4
+
 
 def retry_cut_connections() -> None:
     """Patch the HTTP clients that Flower creates in this process from now on."""
     module: Any = importlib.import_module("flwr.supercore.retry.http_retry")
     original = module.RetryInvoker
 
-    def invoker(*, should_giveup: Callable[[Exception], bool], **options: Any) -> Any:
+    def invoker(
+        *, should_giveup: Callable[[Exception], bool], on_success: Callable[[Any], None], **options: Any
+    ) -> Any:
+        poll_retries = 0
+
+        def note_success(state: Any) -> None:
+            nonlocal poll_retries
+            poll_retries = 0
+            on_success(state)
+
         def is_final(err: Exception) -> bool:
+            nonlocal poll_retries
+            if _is_refused_poll(err) and poll_retries < MAX_POLL_RETRIES:
+                poll_retries += 1
+                return False
             if _is_cut(err) or _is_failed_heartbeat(err):
                 return False
             return should_giveup(err)
 
-        return original(should_giveup=is_final, **options)
+        return original(should_giveup=is_final, on_success=note_success, **options)
 
     module.RetryInvoker = invoker
 
@@ -48,6 +67,12 @@ def _is_cut(err: Exception) -> bool:
 
 def _is_failed_heartbeat(err: Exception) -> bool:
     return isinstance(err, httpx.HTTPStatusError) and err.response.is_server_error and err.request.url.path == HEARTBEAT
+
+
+def _is_refused_poll(err: Exception) -> bool:
+    if not isinstance(err, httpx.HTTPStatusError):
+        return False
+    return err.response.status_code == httpx.codes.UNAUTHORIZED and err.request.url.path == ACQUIRE_TASK
 
 
 if __name__ == "__main__":

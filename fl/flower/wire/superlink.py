@@ -20,10 +20,11 @@ from starlette.middleware import Middleware
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from fl.flower.wire import _migration
+from fl.flower.wire._retries import ACQUIRE_TASK
 
 LONG_POLL_S = 5.0
 """Well below the executor's timeout of 30 s, and within the time that SuperLink gets to shut down."""
-START_RUN, ACQUIRE_TASK = "/v1/control/start-run", "/v1/runtime/acquire-task"
+START_RUN = "/v1/control/start-run"
 
 
 def main() -> None:

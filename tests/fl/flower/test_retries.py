@@ -1,6 +1,7 @@
-"""Which TLS failures Flower's HTTP clients retry once they are patched."""
+"""Which failures Flower's HTTP clients retry once they are patched."""
 
 import contextlib
+import signal
 import socket
 import ssl
 import threading
@@ -9,7 +10,8 @@ import httpx
 import pytest
 from flwr.supercore.retry import http_retry
 
-from fl.flower.wire._retries import retry_cut_connections
+from fl.flower.wire._retries import ACQUIRE_TASK, MAX_POLL_RETRIES, retry_cut_connections
+from fl.flower.wire.lease import HEARTBEAT
 from server.flower import certificates
 
 TRIES = 3
@@ -70,3 +72,37 @@ def test_a_cut_connection_is_retried_and_a_wrong_certificate_is_not(answer, time
     retry_cut_connections()
     with serving(certificates.create(tmp_path / "server"), answer) as url:
         assert tries(url, certificates.create(tmp_path / "other").ca, timeout_s) == expected
+
+
+@pytest.fixture
+def invoker(monkeypatch):
+    """A patched invoker, for which Flower's SIGINT to its own process raises ``InterruptedError``."""
+
+    def interrupt(*_):
+        raise InterruptedError
+
+    monkeypatch.setattr(http_retry, "RetryInvoker", http_retry.RetryInvoker)
+    retry_cut_connections()
+    patched = http_retry.make_simple_http_retry_invoker()
+    patched.wait_function = lambda seconds: None
+    previous = signal.signal(signal.SIGINT, interrupt)
+    yield patched
+    signal.signal(signal.SIGINT, previous)
+
+
+def refused_call(path, times):
+    """Return a call that gets status 401 this many times, and then succeeds."""
+    request = httpx.Request("POST", f"https://127.0.0.1{path}")
+    statuses = iter([401] * times + [200])
+    return lambda: httpx.Response(next(statuses), request=request).raise_for_status()
+
+
+def test_the_executor_survives_any_number_of_clock_steps(invoker):
+    for _ in range(3):
+        assert invoker.invoke(refused_call(ACQUIRE_TASK, MAX_POLL_RETRIES)).is_success
+
+
+@pytest.mark.parametrize(("path", "times"), [(ACQUIRE_TASK, MAX_POLL_RETRIES + 1), (HEARTBEAT, 1)])
+def test_a_wrong_secret_or_a_revoked_token_still_ends_the_process(invoker, path, times):
+    with pytest.raises(InterruptedError):
+        invoker.invoke(refused_call(path, times))
