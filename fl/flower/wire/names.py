@@ -148,7 +148,7 @@ PRIVATE: Mapping[str, str] = {
     "flwr.supercore.protobuf.constants:PROTOBUF_STREAM_MEDIA_TYPE": "",
     "flwr.supercore.protobuf.framing:frame_message": "(message)",
     "flwr.supercore.retry.http_retry:RetryInvoker": (
-        "(wait_gen_factory, recoverable_exceptions, max_tries, max_time, should_giveup)"
+        "(wait_gen_factory, recoverable_exceptions, max_tries, max_time, on_success, should_giveup)"
     ),
     "flwr.supercore.retry.retry_invoker:random": "uniform",
     "flwr.supercore.run:Run.create_empty": "(run_id)",
