@@ -24,6 +24,8 @@ def test_words_are_compared_and_figures_are_not():
     assert compared("round 1: accuracy 0.91, 3 sites\n", "round 1:   accuracy 0.93, 4 sites\n") == {}
     assert compared("round 1: accuracy 0.91, 3 sites\n", "round 1: accuracy 0.61, 3 sites\n") is None
     assert compared("round 1: 3 sites\n", "round 1: 3 nodes\n") is None
+    assert compared("connected for 2.4 s\n", "connected for 1 min 08 s\n") == {}
+    assert compared("connected for 2.4 s\n", "connected for 2.4 days\n") is None
     assert compared("12ab34cd 12ab34cd\n", "99ff0000 99ff0000\n") == {"12ab34cd": "99ff0000"}
     assert compared("12ab34cd 12ab34cd\n", "99ff0000 99ff0001\n") is None
     assert compared("…\nkey 12ab-34cd of …\n", "a\nb\nkey 99ff-0000 of berlin\n") == {"12ab-34cd": "99ff-0000"}

@@ -29,7 +29,11 @@ NAMES = {
 }
 """Patterns of generated values that a later command may use."""
 
-FIGURES = {"time": r"\d{4}-\d\d-\d\d[T ][\d:.]+(?:Z|\+00:00)?|\b\d\d:\d\d:\d\d\b", "number": r"\d+(?:\.\d+)?"}
+FIGURES = {
+    "time": r"\d{4}-\d\d-\d\d[T ][\d:.]+(?:Z|\+00:00)?|\b\d\d:\d\d:\d\d\b",
+    "duration": r"(?:\d+ min )?\d+(?:\.\d+)? s\b",
+    "number": r"\d+(?:\.\d+)?",
+}
 
 VARIES = re.compile("|".join(f"(?P<{name}>{pattern})" for name, pattern in (NAMES | FIGURES).items()))
 ACCURACY = re.compile(r"(?<=accuracy )\d\.\d+")
