@@ -585,14 +585,19 @@ SHAREGPT = {"human": "Doe", "function_call": json.dumps(CALL), "observation": "7
     ],
 )
 def test_tool_turns_in_each_format_have_the_tokens_and_mask_of_transformers(base, tmp_path, name, messages):
+    from pyarrow import parquet
     from transformers import AutoTokenizer
 
     other = with_call(tool_calls=[{"function": {"name": "time", "arguments": {"zone": 1}}}])
     path = write_rows(tmp_path / name, [{"messages": messages, "tools": [SCHEMA]}, {"messages": other, "tools": None}])
     task = chat_task(with_template(base, tmp_path, WITH_TOOLS), path, tools_column="tools", max_tokens=256)
     tokens, targets = first_example(task)
+    tools = [SCHEMA]
+    if name.endswith(".parquet"):  # the tokens follow the file's order of keys, and pyarrow 17 writes them sorted
+        tools = parquet.read_table(path)["tools"][0].as_py()
+        assert tools == [SCHEMA]
     theirs = AutoTokenizer.from_pretrained(task.base).apply_chat_template(
-        USES_TOOL[: len(messages)], tools=[SCHEMA], return_assistant_tokens_mask=True
+        USES_TOOL[: len(messages)], tools=tools, return_assistant_tokens_mask=True
     )
     assert tokens.tolist() == theirs["input_ids"]
     assert (targets >= 0).tolist() == theirs["assistant_masks"]
