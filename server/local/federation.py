@@ -32,7 +32,7 @@ from fl.config import check_range, to_dict
 from fl.config._bounds import Port, Range, check_bounds
 from fl.config.names import MODEL, PROJECT, SITE
 from fl.console import human_seconds
-from fl.errors import BusyError, ConfigError
+from fl.errors import BusyError, ConfigError, StorageError
 from fl.flower.wire.names import PROGRAMS
 from fl.link.serving_report import MAX_MODELS
 from fl.link.token import JoinToken
@@ -40,7 +40,7 @@ from fl.policy.analyses import AnalysisPolicy
 from fl.protocol.site_names import NumberedSiteNames
 from fl.serving.release import HEX_256
 from fl.system import fork_server, portable, ports, state_directory
-from fl.system.files import write_atomic
+from fl.system.files import Lock, write_atomic
 from fl.system.processes import Group, Restart, environment, python
 from server._revision import REVISION, revision_lock
 from server.home import Home
@@ -261,11 +261,12 @@ class LocalFederation:
         if url := os.environ.pop(STORE_URL, None):  # that store belongs to another centre
             stack.callback(os.environ.__setitem__, STORE_URL, url)
         self.runs.mkdir(exist_ok=True)
+        names = list(self.config.names or NumberedSiteNames(self.config.sites))
+        stack.callback(self._wait_for_sites_to_exit, names)  # runs after the group has closed
         self._group = stack.enter_context(Group(grace_s=GRACE_S, hold=[lock.fileno()]))
         self._group.erase(home / FEDERATION)
         if self.config.shares_imports:
             self._start_forks(stack)
-        names = list(self.config.names or NumberedSiteNames(self.config.sites))
         joining = self._init_centre(f"{supervisor.HOST}:{port}", names)
         for number, name in enumerate(names):
             self._start_site(name, number, joining[name])
@@ -370,6 +371,18 @@ class LocalFederation:
         self._group.start(
             name, fork_server.forked_command(argv), env=os.environ, log=home / "site.log", restart=Restart()
         )
+
+    def _wait_for_sites_to_exit(self, names: list[str]) -> None:
+        """Wait for the processes of any site that was killed because it stopped too slowly.
+
+        They are in the site's own group, whose watchdog ends them and holds the site's lock until then.
+        """
+        deadline = time.monotonic() + GRACE_S
+        for name in names:
+            lock = Lock(self._site_home(name) / "lock")
+            with contextlib.suppress(StorageError):  # a site that never started has no directory
+                while lock.is_held() and time.monotonic() < deadline:
+                    time.sleep(TICK_S)
 
     def _reserve_model_server(self, name: str) -> str:
         """Return a distinct address for a site's model server."""

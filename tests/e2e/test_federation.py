@@ -84,6 +84,15 @@ def test_every_signal_cleans_up_and_the_state_directory_is_reusable(up, how):
     assert [run["status"] for run in listed] == ["stopped"]
 
 
+@pytest.mark.extended
+def test_a_site_that_stops_too_slowly_leaves_no_process(up):
+    federation = up("--sites", "1")
+    supervisor = int((federation.home / "sites/site-1/lock").read_text())
+    os.kill(supervisor, signal.SIGSTOP)
+    assert federation.end(signal.SIGINT) == 0
+    assert processes_of(federation.home) == {}
+
+
 def test_an_interrupt_during_startup_leaves_nothing(tmp_path):
     home = tmp_path / "home"
     process = subprocess.Popen([FL, "up", "--home", str(home)], stderr=subprocess.DEVNULL)
