@@ -26,6 +26,7 @@ from fl.system import _liveness, _process_states, watchdog
 from fl.system._backoff import backoff_s
 from fl.system._handles import Closing, open_descriptor
 from fl.system._hangs import Answers, Hang, Probe, StoppedProcesses
+from fl.system._interrupts import deferred_interrupts
 from fl.system.logs import log_rotation
 
 MAX_LOG_BYTES = 32 * 1024 * 1024
@@ -274,6 +275,11 @@ class Group(Closing):
 
     def close(self) -> None:
         """Terminate all processes of the group and remove the registered paths, before returning."""
+        # If Ctrl-C ended the wait, the caller would release its lock, and the watchdog would erase a successor's files.
+        with deferred_interrupts():
+            self._close()
+
+    def _close(self) -> None:
         assert self._watchdog.stdin is not None
         self._watchdog.stdin.close()
         self._watchdog.send_signal(signal.SIGCONT)  # in case it was stopped

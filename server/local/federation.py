@@ -40,6 +40,7 @@ from fl.policy.analyses import AnalysisPolicy
 from fl.protocol.site_names import NumberedSiteNames
 from fl.serving.release import HEX_256
 from fl.system import fork_server, portable, ports, state_directory
+from fl.system._interrupts import deferred_interrupts
 from fl.system.files import Lock, write_atomic
 from fl.system.processes import Group, Restart, environment, python
 from server._revision import REVISION, revision_lock
@@ -372,6 +373,7 @@ class LocalFederation:
             name, fork_server.forked_command(argv), env=os.environ, log=home / "site.log", restart=Restart()
         )
 
+    @deferred_interrupts()
     def _wait_for_sites_to_exit(self, names: list[str]) -> None:
         """Wait for the processes of any site that was killed because it stopped too slowly.
 
@@ -381,7 +383,10 @@ class LocalFederation:
         for name in names:
             lock = Lock(self._site_home(name) / "lock")
             with contextlib.suppress(StorageError):  # a site that never started has no directory
-                while lock.is_held() and time.monotonic() < deadline:
+                while lock.is_held():
+                    if time.monotonic() > deadline:
+                        self._say(f"some processes of {name} are still stopping; wait for them before you start again")
+                        break
                     time.sleep(TICK_S)
 
     def _reserve_model_server(self, name: str) -> str:

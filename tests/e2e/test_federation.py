@@ -6,6 +6,7 @@ import shutil
 import signal
 import socket
 import subprocess
+import time
 import tomllib
 from pathlib import Path
 
@@ -91,6 +92,24 @@ def test_a_site_that_stops_too_slowly_leaves_no_process(up):
     os.kill(supervisor, signal.SIGSTOP)
     assert federation.end(signal.SIGINT) == 0
     assert processes_of(federation.home) == {}
+
+
+@pytest.mark.extended
+def test_repeated_interrupts_do_not_shorten_the_shutdown(up):
+    federation = up("--sites", "1")
+    supervisor = int((federation.home / "sites/site-1/lock").read_text())
+    os.kill(supervisor, signal.SIGSTOP)
+
+    def interrupt_until_unlocked():
+        federation.process.send_signal(signal.SIGINT)
+        time.sleep(0.3)
+        return not (federation.home / "lock").exists() or federation.process.poll() is not None
+
+    wait_until(interrupt_until_unlocked, timeout_s=60)
+    assert set(processes_of(federation.home)) <= {federation.process.pid}
+    assert secrets_of(federation.home) == []
+    up("--sites", "1")
+    assert secrets_of(federation.home)
 
 
 def test_an_interrupt_during_startup_leaves_nothing(tmp_path):

@@ -215,6 +215,27 @@ def test_a_background_job_of_a_script_can_be_stopped(number):
         signal.signal(signal.SIGHUP, before[1])
 
 
+INTERRUPTS_ITS_PARENT = """
+import os, signal, sys, time
+signal.signal(signal.SIGTERM, lambda *_: os.kill(os.getppid(), int(sys.argv[1])))
+print("ready", flush=True)
+time.sleep(600)
+"""
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_an_interrupt_waits_until_the_group_has_closed(tmp_path, number):
+    log = tmp_path / "log"
+    with processes.interrupt_on_signals(), processes.Group(grace_s=2.0) as group:
+        group.start("slow", [sys.executable, "-S", "-c", INTERRUPTS_ITS_PARENT, str(int(number))], env={}, log=log)
+        process = group.children["slow"].process
+        wait_until(lambda: "ready" in log.read_text())
+        with pytest.raises(KeyboardInterrupt):
+            group.close()
+        assert process.poll() == -signal.SIGKILL
+        assert signal.getsignal(number) is signal.default_int_handler
+
+
 def test_the_error_for_a_crashed_child_does_not_quote_a_private_log(tmp_path):
     with processes.Group() as group:
         argv = [sys.executable, "-S", "-c", "raise SystemExit('a patient')"]
