@@ -169,7 +169,9 @@ def full(folder):
 
 
 def test_a_stopped_site_is_waited_for_with_the_true_count_of_replies(it):
-    with stopped(processes_of_site(it.centre.folder / "site-1")):
+    home = it.centre.folder / "site-1"
+    supervisor = psutil.Process(int((home / "lock").read_text()))  # it would replace the others after a minute
+    with stopped([supervisor]), stopped(processes_of_site(home)):
         replies = "2 of 3 sites answered, waits for site-1"
         it.wait(lambda: all(replies in row.words for row in it.rows()), "the other replies")
         assert re.search(f"{STAGE}, {replies}", it.rows()[1].words)
