@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import datetime
+import shlex
 import sys
 from pathlib import Path
 from typing import Annotated, Literal
@@ -174,7 +175,7 @@ def upgrade(
         _history.remember(state.policy, max(before, version))
     console.say(f"wrote {target}" + (f"; the old policy is in {backup}" if backup else ""))
     if signer is None and signatures.signature_path(path).exists():
-        console.warn(f"the new policy is not signed yet: fl site policy sign {target} --key FILE")
+        console.warn(f"the new policy is not signed yet: fl site policy sign {shlex.quote(str(target))} --key FILE")
     return print_json(target, text)
 
 

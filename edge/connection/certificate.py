@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import shlex
 import stat
 import time
 from pathlib import Path
@@ -61,7 +62,7 @@ def read_key(path: Path) -> ec.EllipticCurvePrivateKey:
     with reading(path, hint="fl site join TOKEN"):
         data, mode = path.read_bytes(), stat.S_IMODE(path.stat().st_mode)
     if mode & 0o077:
-        raise ConfigError(f"the private key {path} is open to other users", hint=f"chmod 600 {path}")
+        raise ConfigError(f"the private key {path} is open to other users", hint=f"chmod 600 {shlex.quote(str(path))}")
     for load in (serialization.load_pem_private_key, serialization.load_ssh_private_key):
         with contextlib.suppress(ValueError, TypeError):
             key = load(data, password=None)

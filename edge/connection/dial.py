@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import codecs
 import os
+import shlex
 import stat
 import urllib.parse
 from typing import Any
@@ -82,7 +83,7 @@ def proxy_login(site: SiteFile) -> bytes:
     with reading(path):
         login, mode = path.read_bytes().removeprefix(codecs.BOM_UTF8).strip(), stat.S_IMODE(path.stat().st_mode)
     if mode & 0o077:
-        raise ConfigError(f"{path} is open to other users", hint=f"chmod 600 {path}")
+        raise ConfigError(f"{path} is open to other users", hint=f"chmod 600 {shlex.quote(str(path))}")
     if b":" not in login or b"\n" in login:
         raise ConfigError(f"{path} has no user:password", hint="write one line, without quotes or URL encoding")
     return login

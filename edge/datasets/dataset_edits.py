@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import re
+import shlex
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -80,7 +81,7 @@ def add(
     if before is None and site.data_dir is not None and name != DEFAULT_DATASET:
         notes.append(
             "runs that name no dataset are now refused; to keep offering data_dir: "
-            f"fl site dataset add {DEFAULT_DATASET} {site.data_dir}"
+            f"fl site dataset add {DEFAULT_DATASET} {shlex.quote(str(site.data_dir))}"
         )
     if site.task != SiteTask() and "task" not in table:
         notes.append(f"[task] in site.toml does not apply to this dataset; to copy it, use --mapping {home.site_file}")

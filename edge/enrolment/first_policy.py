@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import select
+import shlex
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -101,7 +102,7 @@ def summarise(home: Home, say: Callable[[str], None], *, is_installed: bool) -> 
     elif _has_policy(home):
         say(f"{IGNORED}; {home.policy} stays in force:")
     else:
-        say(f"{IGNORED}; to use the strict policy: fl site policy template strict > {home.policy}")
+        say(f"{IGNORED}; to use the strict policy: fl site policy template strict > {shlex.quote(str(home.policy))}")
         return
     try:
         policy, offered = current(home.policy), policy_report.offered_data(home)

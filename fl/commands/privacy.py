@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -124,7 +125,10 @@ def _plan_analysis(config: RunConfig, file: Path, sites: int, examples: int, *, 
     from fl.tasks import registry
 
     if trial:
-        raise ConfigError("--simulate compares training runs", hint=f"fl sim run {file} shows an analysis with noise")
+        raise ConfigError(
+            "--simulate compares training runs",
+            hint=f"fl sim run {shlex.quote(str(file))} shows an analysis with noise",
+        )
     terms, task = terms_of(config), registry.create(config.task["name"], options(config.task))
     assert terms
     assert isinstance(task, Analysis)

@@ -6,6 +6,7 @@ the file by that key. ``cryptography`` is imported on use, because most tasks do
 
 from __future__ import annotations
 
+import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -52,7 +53,7 @@ def check_signature(path: Path, key: Ed25519PublicKey, context: bytes = SIGNING_
     from cryptography.exceptions import InvalidSignature
 
     signed = signature_path(path)
-    hint = f"the owner signs it: fl site policy sign {path} --key FILE"
+    hint = f"the owner signs it: fl site policy sign {shlex.quote(str(path))} --key FILE"
     try:
         key.verify(bytes.fromhex(signed.read_text(encoding="ascii").strip()), context + path.read_bytes())
     except FileNotFoundError as err:

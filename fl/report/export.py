@@ -7,6 +7,7 @@ import datetime
 import itertools
 import json
 import re
+import shlex
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
@@ -70,7 +71,7 @@ def write_files(
             cause = "its result has nothing to write in that format" if facts.result else "it has no result"
             raise ConfigError(
                 f"no {' or '.join(formats)} file can be written for the analysis {facts.run.name}: {cause}",
-                hint=f"fl run show {facts.run.directory}",
+                hint=f"fl run show {shlex.quote(facts.run.directory)}",
             )
     elif facts.kind.has_result:
         figures = RESULT_FORMATS[facts.kind].figures(facts.result) if facts.result else {}

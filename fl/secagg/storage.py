@@ -6,6 +6,7 @@ This is the only module of the package that accesses files.
 from __future__ import annotations
 
 import os
+import shlex
 import stat
 from pathlib import Path
 
@@ -47,7 +48,9 @@ def read_identity(path: Path, name: str, password: bytes | None = None) -> Ident
     data = _read(path)
     if os.name == "posix" and stat.S_IMODE(path.stat().st_mode) & 0o077:
         raise ConfigError(
-            f"the private key {path} is accessible to other users", hint=f"chmod 600 {path}", code="key_exposed"
+            f"the private key {path} is accessible to other users",
+            hint=f"chmod 600 {shlex.quote(str(path))}",
+            code="key_exposed",
         )
     try:
         key = serialization.load_pem_private_key(data, password)

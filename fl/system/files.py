@@ -8,6 +8,7 @@ import errno
 import fcntl
 import os
 import secrets
+import shlex
 from collections.abc import Iterator
 from pathlib import Path
 from typing import BinaryIO
@@ -80,7 +81,7 @@ def read_secret(path: Path) -> str:
     except (OSError, UnicodeDecodeError) as err:
         raise ConfigError(f"cannot read the secret in {path}: {getattr(err, 'strerror', None) or err}") from err
     if mode & 0o077:
-        raise ConfigError(f"{path} can be read by others", hint=f"chmod 600 {path}")
+        raise ConfigError(f"{path} can be read by others", hint=f"chmod 600 {shlex.quote(str(path))}")
     if not text:
         raise ConfigError(f"{path} is empty", hint="write the secret into it")
     return text

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import shlex
 from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -79,7 +80,10 @@ def from_journal(directory: Path) -> TrainedModel:
     if state.measured and state.measured.question == "analysis" and not state.final_model:
         raise JournalError(f"the analysis in {directory} has estimates, but no model that predicts", hint=NO_MODEL_HINT)
     if not (state.created and state.model_digest and (number or state.final_model)):
-        raise JournalError(f"the run in {directory} has no trained model", hint=f"fl run report {directory} shows why")
+        raise JournalError(
+            f"the run in {directory} has no trained model",
+            hint=f"fl run report {shlex.quote(str(directory))} shows why",
+        )
     path = checkpoint.model_path(directory, number)
     if not is_intact(path, state.model_digest):
         raise JournalError(f"{path} does not match its digest in the journal", hint="restore it from a backup")

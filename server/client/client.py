@@ -15,6 +15,7 @@ from __future__ import annotations
 import functools
 import json
 import os
+import shlex
 import time
 from collections.abc import Callable, Generator
 from pathlib import Path
@@ -99,7 +100,7 @@ class Client(RunMethods, ModelMethods, FileMethods, AdminMethods, ForecastMethod
             client = cls(at or facts["url"], facts["token"], ca=ca, name=name)
         except FileNotFoundError as err:
             raise UnreachableError(
-                f"no control plane is running in {home}", hint=f"fl server up --home {home}"
+                f"no control plane is running in {home}", hint=f"fl server up --home {shlex.quote(str(home))}"
             ) from err
         except (OSError, ValueError, KeyError) as err:
             raise UnreachableError(f"cannot read {home / CONTROL}: {err}") from err

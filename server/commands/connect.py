@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shlex
 import socket
 from collections.abc import Iterator
 from pathlib import Path
@@ -155,11 +156,10 @@ def _not_running(home: Path | None) -> UnreachableError:
     missing = ": no such directory" if home is not None and not home.exists() else ""
     is_starting = any(map(discovery._is_locked, {where, home or discovery.choose_home(None)}))
     hint = "it is still starting or stopping; wait until it prints that it is ready" if is_starting else None
+    command = f"{begin} --home {shlex.quote(str(where))}"
     if hint is None and home is None and _login.exists():
-        hint = (
-            f"{begin} --home {where}; the remembered centre is not used, because {_login.selector()} selects this one"
-        )
-    return UnreachableError(f"no federation is running in {where}{missing}", hint=hint or f"{begin} --home {where}")
+        hint = f"{command}; the remembered centre is not used, because {_login.selector()} selects this one"
+    return UnreachableError(f"no federation is running in {where}{missing}", hint=hint or command)
 
 
 def _is_listening(file: Path) -> bool:

@@ -6,6 +6,7 @@ import contextlib
 import functools
 import importlib
 import importlib.util
+import shlex
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -258,7 +259,7 @@ def _records(federation: LocalFederation, journal: Path, *, tick: Callable[[], N
                 with contextlib.suppress(UnreachableError):  # while the control plane restarts
                     row = client.run(journal.name).row
                     if row.state in ("failed", "stopped"):
-                        raise RunError(f"run {row.name} {row.words}", hint=f"fl run report {journal}")
+                        raise RunError(f"run {row.name} {row.words}", hint=f"fl run report {shlex.quote(str(journal))}")
 
 
 def _live_refresher(live: Live, federation: LocalFederation, state: RunState) -> Callable[[], None]:

@@ -6,6 +6,7 @@ import dataclasses
 import json
 import math
 import os
+import shlex
 import sys
 import time
 from pathlib import Path
@@ -433,7 +434,7 @@ def _output_token(token: JoinToken, out: Path | None, as_json: bool) -> None:
         console.say("send it as you would a password; at the site: fl site join - --policy strict")
         console.out.print(line, markup=False, soft_wrap=True)
     else:
-        command = f"fl site join @{out.name} --policy strict"
+        command = f"fl site join @{shlex.quote(out.name)} --policy strict"
         console.say(f"wrote {out}; send it as you would a password; at the site: {command}")
 
 

@@ -14,6 +14,7 @@ import functools
 import json
 import logging
 import secrets
+import shlex
 import socket
 import ssl
 import threading
@@ -256,7 +257,9 @@ class Certificate:
         elif config.control.certificate_file and config.control.key_file:
             self.files = (config.control.certificate_file, config.control.key_file)
             if self.files[1].stat().st_mode & 0o077:
-                raise ConfigError(f"{self.files[1]} can be read by others", hint=f"chmod 600 {self.files[1]}")
+                raise ConfigError(
+                    f"{self.files[1]} can be read by others", hint=f"chmod 600 {shlex.quote(str(self.files[1]))}"
+                )
 
     @property
     def authorities(self) -> Path | None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import shlex
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -56,7 +57,7 @@ def submit(control: Control, journal: Path, *, secagg: Path | None = None, besid
 def resume(control: Control, journal: Path, *, secagg: Path | None = None) -> Submitted:
     """Resume a run that is neither complete (``JournalError``) nor running (``BusyError``)."""
     if load_state(journal).status == "completed":
-        raise JournalError(f"the run of {journal} is complete", hint=f"fl run report {journal}")
+        raise JournalError(f"the run of {journal} is complete", hint=f"fl run report {shlex.quote(str(journal))}")
     for run in control.runs():
         if journal_of(run, journal.resolve().parent.parent) == journal.resolve() and not run.is_finished:
             try:  # Flower needs a minute to notice a dead ServerApp; the journal's lock shows it at once
@@ -82,7 +83,10 @@ def follow(control: Control, submitted: Submitted, *, tick: Callable[[], None]) 
     if end_event is None or end_event.status != "completed":
         reason = end_event.reason if end_event else (run.details if run else "") or "its ServerApp ended"
         status = end_event.status if end_event else run.state if run else "failed"
-        raise RunError(f"run {submitted.journal.name} {status}: {reason}", hint=f"fl run resume {submitted.journal}")
+        raise RunError(
+            f"run {submitted.journal.name} {status}: {reason}",
+            hint=f"fl run resume {shlex.quote(str(submitted.journal))}",
+        )
 
 
 def follow_log(control: Control, run_id: int, write: Callable[[str], object]) -> FlowerRun:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 import time
 from collections.abc import Mapping
 from pathlib import Path
@@ -71,7 +72,7 @@ def read(home: Path) -> Mapping[str, Any]:
         UnreachableError: If no federation is running in this state directory.
         JournalError: If the file is of a newer version.
     """
-    not_running = UnreachableError(f"no federation is running in {home}", hint=f"fl up --home {home}")
+    not_running = UnreachableError(f"no federation is running in {home}", hint=f"fl up --home {shlex.quote(str(home))}")
     try:
         facts = json.loads((home / FEDERATION).read_text(encoding="utf-8"))
     except FileNotFoundError as err:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import shlex
 from collections.abc import Sequence
 from typing import Any
 
@@ -51,7 +52,9 @@ def fitted(trials: Sequence[Trial]) -> list[Fitted]:
         if trial.facts.result
     ]
     if not found:
-        raise ConfigError("none of the analyses has a result", hint=f"fl run show {trials[0].directory}")
+        raise ConfigError(
+            "none of the analyses has a result", hint=f"fl run show {shlex.quote(str(trials[0].directory))}"
+        )
     return found
 
 

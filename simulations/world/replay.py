@@ -7,6 +7,7 @@ sites can behave exactly as the real ones did, and only the model has to be reco
 from __future__ import annotations
 
 import dataclasses
+import shlex
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
@@ -82,7 +83,8 @@ class Deployed:
             )
         if tables.get(SIMULATION):  # an empty table marks a simulated run file, which has a deployment's sites
             raise JournalError(
-                f"{directory} is the journal of a simulation", hint=f"fl sim run {directory} repeats and compares it"
+                f"{directory} is the journal of a simulation",
+                hint=f"fl sim run {shlex.quote(str(directory))} repeats and compares it",
             )
         config = RunConfig.from_dict(tables)
         if not config.kind.has_rounds:

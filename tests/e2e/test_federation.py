@@ -61,6 +61,12 @@ def test_without_a_federation_the_hint_shows_how_to_start_one(tmp_path):
     assert f"fl up --home {tmp_path}" in done.stderr
 
 
+def test_a_hint_quotes_a_path_for_the_shell(tmp_path):
+    home = tmp_path / "my home"
+    done = fl("run", "start", "--app", MEAN_APP, home=home)
+    assert f"fl up --home '{home}'" in done.stderr
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGINT, signal.SIGHUP], ids=lambda how: how.name)
 def test_every_signal_cleans_up_and_the_state_directory_is_reusable(up, how):

@@ -216,7 +216,9 @@ def _public_key(key: Path) -> str:
     text = read_text(file) if file.exists() else openssh.run("ssh-keygen", "-y", "-P", "", "-f", key).stdout
     match = re.match(r"\S+ AAAA\S+", text)
     if match is None:
-        raise InputError(f"--signing-key {key} has no SSH public key", hint=f"ssh-keygen -y -f KEY > {file}")
+        raise InputError(
+            f"--signing-key {key} has no SSH public key", hint=f"ssh-keygen -y -f KEY > {shlex.quote(str(file))}"
+        )
     return match[0]
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import concurrent.futures
 import contextlib
 import dataclasses
+import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -64,6 +65,10 @@ def plan(
     _raise_unless_up_to_date(plans)
 
 
+def _quoted(path: Path) -> str:
+    return shlex.quote(str(path))
+
+
 def _raise_unless_up_to_date(plans: list[SitePlan]) -> None:
     """End the command with a status other than 0, unless every site was queried and needs no change."""
     if rejected := [site_plan for site_plan in plans if site_plan.kind == "failed"]:
@@ -100,14 +105,17 @@ def apply(
     from edge.fleet.rollout.state import begin
 
     if rejoin and (not names or without_centre):
-        raise InputError("--rejoin needs --site and the centre", hint=f"fl fleet apply {file} --site ID --rejoin")
+        raise InputError(
+            "--rejoin needs --site and the centre", hint=f"fl fleet apply {_quoted(file)} --site ID --rejoin"
+        )
     session = open_session(file, home, names, labels)
     with session.store.lock:
         known = session.store.load()
         if known is not None and known.status in ("running", "paused"):
             raise InputError(
                 f"rollout {known.id} of {known.version} is {_status_text(known, held=True)}",
-                hint=f"continue it with fl fleet resume {file}, or undo it with fl fleet rollback {file}",
+                hint=f"continue it with fl fleet resume {_quoted(file)}, "
+                f"or undo it with fl fleet rollback {_quoted(file)}",
             )
         session.store.unpause()
         state = begin(session.fleet, session.wanted, force=force)
@@ -131,7 +139,9 @@ def resume(
     with session.store.lock:
         state = _latest_rollout(session)
         if state.status in ("stopped", "rolled back") or (state.status == "completed" and not state.unfinished):
-            raise InputError(f"rollout {state.id} is {state.status}", hint=f"fl fleet apply {file} starts a new one")
+            raise InputError(
+                f"rollout {state.id} is {state.status}", hint=f"fl fleet apply {_quoted(file)} starts a new one"
+            )
         session = dataclasses.replace(
             open_session(file, home, tuple(state.sites)), store=session.store
         )  # keep the store that holds the lock
@@ -153,9 +163,9 @@ def pause(file: File, home: Home = None) -> None:
     session = open_session(file, home)
     state = _latest_rollout(session)
     if state.status != "running":
-        raise InputError(f"rollout {state.id} is {state.status}", hint=f"fl fleet status {file}")
+        raise InputError(f"rollout {state.id} is {state.status}", hint=f"fl fleet status {_quoted(file)}")
     session.store.pause()
-    console.say(f"rollout {state.id} pauses after the sites in progress; continue with fl fleet resume {file}")
+    console.say(f"rollout {state.id} pauses after the sites in progress; continue with fl fleet resume {_quoted(file)}")
 
 
 @app.command()
@@ -191,7 +201,7 @@ def rollback(
             reporter.report(state, "rollback")
     _report(state, as_json=as_json)
     if not done:
-        raise SitesError("not every site could be rolled back", hint=f"fl fleet status {file}")
+        raise SitesError("not every site could be rolled back", hint=f"fl fleet status {_quoted(file)}")
 
 
 @app.command()
@@ -300,22 +310,22 @@ def _run_rollout(
         reporter.report(state, "end")
     _report(state, as_json=as_json)
     if state.status in ("stopped", "rolled back"):
-        raise RunError(f"rollout {state.id}: {state.reason}", hint=f"fl fleet status {file}")
+        raise RunError(f"rollout {state.id}: {state.reason}", hint=f"fl fleet status {_quoted(file)}")
     unapproved = state.of("waiting for approval")
     behind = state.of("deferred", "failed", "unhealthy")
     if state.status == "paused":
-        raise SitesError(f"rollout {state.id} is paused: {state.reason}", hint=f"fl fleet resume {file}")
+        raise SitesError(f"rollout {state.id} is paused: {state.reason}", hint=f"fl fleet resume {_quoted(file)}")
     if behind:
         raise SitesError(
             f"{len(behind)} of {len(state.sites)} sites are not at {state.version}: {behind[0]} "
             f"{state.sites[behind[0]].status}: {state.sites[behind[0]].reason}",
-            hint=f"fl fleet resume {file}",
+            hint=f"fl fleet resume {_quoted(file)}",
         )
     if unapproved:
         summary = f"{len(unapproved)} of {len(state.sites)} sites are waiting for approval"
         raise SitesError(
             f"{summary}: {unapproved[0]}: {state.sites[unapproved[0]].reason}",
-            hint=f"then fl fleet resume {file}",
+            hint=f"then fl fleet resume {_quoted(file)}",
         )
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 import sys
 import time
 from collections.abc import Mapping
@@ -91,7 +92,9 @@ def fetch(
     with centre.site_admin() as admin:
         draft = parse_roster(admin.roster_state().draft.encode())
     write_atomic(file, draft.body() + b"\n")
-    console.say(f"wrote {file}; check its keys before you sign it: fl server roster show --roster {file}")
+    console.say(
+        f"wrote {file}; check its keys before you sign it: fl server roster show --roster {shlex.quote(str(file))}"
+    )
 
 
 def print_installed(roster: Roster, notes: list[str]) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -45,7 +46,7 @@ def check(to: str, out: Path | None) -> None:
             "--out cannot be used with --format mlflow", hint="set the destination with MLFLOW_TRACKING_URI"
         )
     if to == "csv" and out is not None and out.is_dir():
-        raise ConfigError(f"{out} is a directory", hint=f"--out {out}/runs.csv")
+        raise ConfigError(f"{out} is a directory", hint=f"--out {shlex.quote(str(out))}/runs.csv")
     if to == "tensorboard" and out is not None and out.is_file():
         raise ConfigError(f"{out} is a file, but TensorBoard needs a directory")
 

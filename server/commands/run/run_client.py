@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import shlex
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -186,7 +187,7 @@ def _follow(
             if not as_json:
                 console.print_text(str(analysis))
         if journal := _journal(row, journals):
-            console.say(f"for an HTML report: fl run report {journal}")
+            console.say(f"for an HTML report: fl run report {shlex.quote(str(journal))}")
         elif run.models and row.state == "completed":
             console.say(f"for the final model: fl model show {max(run.models)}")
     if as_json:
