@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import time
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any
@@ -25,6 +26,13 @@ RETRY_FOR_S = 20.0
 CALL_S = 10.0
 MAX_MESSAGE_CHARS = 400
 _TRANSIENT = (429, 500, 502, 503, 504)
+_FORBIDDEN_HINTS = {
+    r"cannot \w+ resource": "helm upgrade the site's chart: it creates the Role that the runner needs",
+    "failed quota": "set what this ResourceQuota requires in the chart's tasks.resources",
+    r"(usage|ratio) per (Container|Pod)": "keep the chart's tasks.resources within the namespace's LimitRange",
+    "security context constraint": "set the chart's podSecurity.assignedIds, or ids that the constraint allows",
+}
+"""The fix for each pattern in the message of a refusal by the API server."""
 
 
 class Cluster:
@@ -183,8 +191,14 @@ def _translate_errors() -> Iterator[None]:
             raise BusyError(f"the namespace's quota is exhausted: {message}") from err
         if err.status == 401:
             raise RefusedError(f"the cluster does not recognise the runner's service account: {message}") from err
-        hint = "helm upgrade the site's chart: it creates the Role that the runner needs" if err.status == 403 else None
+        hint = _hint_for_forbidden(message) if err.status == 403 else None
         raise RefusedError(f"the cluster refuses: {message}", hint=hint) from err
+
+
+def _hint_for_forbidden(refusal: str) -> str:
+    """Return the fix for status 403, which RBAC shares with all admission controllers."""
+    hints = (hint for pattern, hint in _FORBIDDEN_HINTS.items() if re.search(pattern, refusal))
+    return next(hints, "adapt the chart's tasks values to this rule, or ask the cluster's administrator")
 
 
 def _message(err: ApiException) -> str:

@@ -10,10 +10,12 @@ retried. A pod that fails because of its image, memory or deadline would fail ag
 from __future__ import annotations
 
 import dataclasses
+import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from edge.runner.pods.spec import TASK
+from edge.status.devices import is_gpu
 from fl.system._formatting import one_line
 
 MAX_MESSAGE_CHARS = 400
@@ -69,6 +71,15 @@ class PodProblem:
         """Whether the pod waits for a node, a queue or the quota."""
         return self.is_waiting and not self.is_image
 
+    @property
+    def lacks_only_gpu(self) -> bool:
+        """Whether the scheduler or the quota names a GPU, and nothing that a pod without one could hold."""
+        lacking = re.findall(r"Insufficient ([\w./-]*\w)", self.detail)
+        lacking += re.findall(r"Too many pods|ReadWriteOncePod", self.detail)
+        for requested in re.findall(r"requested: (\S+)", self.detail):
+            lacking += re.findall(r"(?:requests\.)?([^,=]+)=", requested)
+        return bool(lacking) and all(map(is_gpu, lacking))
+
 
 def diagnose(pod: Mapping[str, Any] | None) -> PodProblem | None:
     """Return a pod's problem, or ``None`` if it has none.
@@ -87,9 +98,11 @@ def diagnose(pod: Mapping[str, Any] | None) -> PodProblem | None:
         return dataclasses.replace(disruption, is_resource_kill=status.get("reason") == "Evicted")
     if pod.get("metadata", {}).get("deletionTimestamp"):
         return PodProblem("its pod was deleted", is_lost=True)
-    if status.get("phase") == "Failed":
+    # A sidecar keeps the pod in the phase Running after the task's container has ended.
+    terminated = _terminated(status)
+    if status.get("phase") == "Failed" or terminated.get("exitCode") or terminated.get("reason") == "OOMKilled":
         return _failed(status)
-    if status.get("phase") == "Succeeded":
+    if status.get("phase") == "Succeeded" or terminated:
         return PodProblem("its pod exited unexpectedly", is_lost=True)
     return _waiting(status)
 
@@ -120,10 +133,7 @@ def _failed(status: Mapping[str, Any]) -> PodProblem:
     if reason.startswith("OutOf"):
         # The kubelet rejected the pod, because another pod used the resources after scheduling.
         return PodProblem("its node no longer had enough resources", _detail(status.get("message")), is_lost=True)
-    for container in _container(status):
-        terminated = container.get("state", {}).get("terminated")
-        if not terminated:
-            continue
+    if terminated := _terminated(status):
         if terminated.get("reason") == "OOMKilled":
             return PodProblem("its pod exceeded the site's memory limit (OOMKilled)", is_resource_kill=True)
         description = f"its pod's process exited with status {terminated.get('exitCode')}"
@@ -155,6 +165,11 @@ def _waiting(status: Mapping[str, Any]) -> PodProblem | None:
 def _container(status: Mapping[str, Any]) -> Sequence[Mapping[str, Any]]:
     """Return the status of the task container."""
     return [container for container in status.get("containerStatuses") or () if container.get("name") == TASK]
+
+
+def _terminated(status: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return how the task container has ended; empty if it has not."""
+    return next((container.get("state", {}).get("terminated") or {} for container in _container(status)), {})
 
 
 def _detail(message: str | None) -> str:

@@ -24,6 +24,9 @@ SECRET_DIRECTORY = "/run/fedfleet"  # noqa: S105
 WORK_DIRECTORY = "/work"
 TASK = "task"
 STOP_WITHIN_S = 5
+_IMAGE_HOME = Path("/var/lib/fedfleet")
+"""A directory of the images that only ``_IMAGE_USER`` and group 0 may enter."""
+_IMAGE_USER = 10001
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -96,6 +99,10 @@ def pod(config: PodConfig, wanted: PodParameters, owner: Owner) -> dict[str, Any
         "containers": [_container(config, wanted, mounts)],
         "volumes": _volumes(config, wanted, mounts),
     }
+    if _IMAGE_HOME in Path(wanted.home).parents and _ids(config).get("runAsUser") != _IMAGE_USER:
+        # Another user reaches the state directory only if a volume covers the image's directory above it.
+        spec["volumes"].append({"name": "home-parent", "emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}})
+        spec["containers"][0]["volumeMounts"].insert(0, {"name": "home-parent", "mountPath": str(_IMAGE_HOME)})
     optional = {
         "runtimeClassName": config.runtime_class,
         "priorityClassName": config.priority_class,
@@ -106,6 +113,8 @@ def pod(config: PodConfig, wanted: PodParameters, owner: Owner) -> dict[str, Any
     }
     spec |= {key: value for key, value in optional.items() if value}
     metadata = _metadata(config, wanted, owner)
+    # kubectl drain refuses a pod without a controller. The runner does replace an evicted pod.
+    metadata["ownerReferences"][0]["controller"] = True
     if config.annotations:
         metadata["annotations"] = dict(config.annotations)
     return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}

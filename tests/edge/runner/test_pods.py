@@ -1,5 +1,7 @@
 """Task pods without a cluster: the manifest, the interpretation of pod status, and the runner's endpoint."""
 
+import contextlib
+import dataclasses
 import hashlib
 import json
 import os
@@ -19,18 +21,20 @@ from flwr.app import Message
 from edge.runner import clientapp
 from edge.runner.pods import failures, secagg_files, spec
 from edge.runner.pods.client import RunnerClient
+from edge.runner.pods.cluster import Cluster
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.endpoint import Endpoint, Job
 from edge.runner.pods.spec import Owner, PodParameters
 from fl.arrays import Layout, flat_blocks, write_arrays
 from fl.config import load
-from fl.errors import ConfigError, StorageError
+from fl.errors import ConfigError, RefusedError, StorageError
 from fl.flower import records
 from fl.flower.wire import messages
 from fl.flower.wire.superlink_route.runtime import Task
 from fl.link import task_file
 from fl.privacy.ledger import FILE, Charge, Ledger
 from fl.protocol.port import Request
+from tests.support.local_pods import LocalPods
 from tests.support.supernode import app_of
 
 IMAGE = "registry.example/fl-site@sha256:" + "0" * 64
@@ -75,7 +79,35 @@ def test_a_pod_is_restricted_and_has_no_service_account_token():
     assert not {"hostNetwork", "hostPID", "hostIPC"} & set(spec)
     assert spec["activeDeadlineSeconds"] == 100
     assert spec["restartPolicy"] == "Never"
-    assert made()["metadata"]["ownerReferences"][0]["uid"] == "uid-1"
+    assert made()["metadata"]["ownerReferences"] == [OWNER.reference() | {"controller": True}]
+
+
+@pytest.mark.parametrize(("keys", "is_covered"), [({}, False), ({"user": 1500}, True), ({"assigned_ids": True}, True)])
+def test_another_user_need_not_enter_the_images_private_directory(keys, is_covered):
+    wanted = dataclasses.replace(WANTED, home="/var/lib/fedfleet/site")
+    (task,) = spec.pod(load(PodConfig, {"image": IMAGE, **keys}), wanted, OWNER)["spec"]["containers"]
+    paths = [mount["mountPath"] for mount in task["volumeMounts"]]
+    assert wanted.home in paths
+    assert ("/var/lib/fedfleet" in paths) == is_covered
+
+
+@pytest.mark.parametrize(
+    ("message", "hint"),
+    [
+        ('User "a" cannot create resource "pods" in API group "" in the namespace "b"', "creates the Role"),
+        ("failed quota: team: must specify limits.cpu for: task", "ResourceQuota requires in the chart's tasks.res"),
+        ("maximum memory usage per Container is 1Gi, but limit is 4Gi", "LimitRange"),
+        ('admission webhook "validation.gatekeeper.sh" denied the request', "cluster's administrator"),
+    ],
+)
+def test_the_hint_of_a_forbidden_pod_fits_the_rule_that_forbids_it(tmp_path, monkeypatch, message, hint):
+    with contextlib.closing(LocalPods(tmp_path / "pods")) as server:
+        server.refusal = lambda pod: f'pods "x" is forbidden: {message}'
+        monkeypatch.setenv("KUBECONFIG", str(server.kubeconfig))
+        monkeypatch.delenv("KUBERNETES_SERVICE_HOST", raising=False)
+        with contextlib.closing(Cluster("tasks")) as cluster, pytest.raises(RefusedError) as refusal:
+            cluster.create_pod(made())
+    assert hint in refusal.value.hint
 
 
 def test_the_token_is_in_the_pods_secret_and_not_in_its_manifest():
@@ -237,6 +269,15 @@ def test_a_pod_failure_is_described_and_classified(pod, words, kind):
 )
 def test_a_starting_or_running_pod_has_no_problem(pod):
     assert failures.diagnose(pod) is None
+
+
+@pytest.mark.parametrize(("reason", "code"), [("OOMKilled", 137), ("Error", 1), ("Completed", 0)])
+def test_a_sidecar_does_not_hide_the_end_of_the_task(reason, code):
+    ended = {"terminated": {"reason": reason, "exitCode": code}}
+    alone = failures.diagnose(state(phase="Failed" if code else "Succeeded", **container(**ended)))
+    for name, other, expected in (("task", "proxy", alone), ("proxy", "task", None)):
+        statuses = [{"name": other, "state": {"running": {}}}, {"name": name, "state": ended}]
+        assert failures.diagnose(state(phase="Running", containerStatuses=statuses)) == expected
 
 
 @pytest.fixture
