@@ -11,7 +11,17 @@ from typing import Any
 from edge.runner.outcome import Outcome
 from edge.runner.pods import _heartbeats, _jobs, _timing, failures
 from edge.runner.pods._launcher import Launcher
-from edge.runner.pods._pod import FailedError, Kind, LostError, NeedsGpuError, Pod, PodTask, RevertedError, SilentError
+from edge.runner.pods._pod import (
+    FailedError,
+    Kind,
+    LostError,
+    NeedsGpuError,
+    Pod,
+    PodTask,
+    RevertedError,
+    SilentError,
+    node_of,
+)
 from edge.runner.pods._pool import Pool
 from edge.runner.pods.endpoint import Job
 from edge.runner.pods.failures import PodProblem
@@ -41,7 +51,7 @@ class Monitor:
         is_raised = self._sizer.exceeds(requests, self._config.requests)
         within_s = self._resize_within_s if is_raised else self._start_within_s
         try:
-            return self._pool.start(task, kind, requests, lambda call: self._await_quota(call, task, kind, within_s))
+            return self._pool.start(task, kind, requests, lambda call: self._await_quota(call, task, within_s))
         except (RefusedError, FailedError) as err:
             if requests == self._config.requests or (isinstance(err, FailedError) and not is_raised):
                 raise
@@ -53,7 +63,7 @@ class Monitor:
         requests = self._sizer.small_requests() if kind is Kind.SMALL else self._config.requests
         within_s = self._start_within_s
         try:
-            return self._pool.start(task, kind, requests, lambda call: self._await_quota(call, task, kind, within_s))
+            return self._pool.start(task, kind, requests, lambda call: self._await_quota(call, task, within_s))
         except RefusedError as err:
             if kind is Kind.SMALL:  # a LimitRange may forbid small requests
                 return self._start_cpu_pod(task, Kind.CPU)
@@ -61,7 +71,7 @@ class Monitor:
                 raise
             raise NeedsGpuError("it was refused", err.message) from err
 
-    def _await_quota(self, call: Callable[[], Any], task: PodTask, kind: Kind, within_s: float) -> Any:
+    def _await_quota(self, call: Callable[[], Any], task: PodTask, within_s: float) -> Any:
         while True:
             try:
                 return call()
@@ -70,8 +80,7 @@ class Monitor:
                 waited_s = time.monotonic() - task.began
                 if waited_s > within_s:
                     raise FailedError(f"the task waited {waited_s:.0f} s for a pod", err.message) from err
-                if waited_s > min(_timing.GIVE_WAY_AFTER_S, within_s / 2):
-                    self._pool.make_room(kind)
+                self._make_room(None, self.problem, waited_s)
                 until = time.monotonic() + _timing.QUOTA_RETRY_S
                 while time.monotonic() < until:
                     task.beat()
@@ -106,7 +115,7 @@ class Monitor:
                 self._check_heartbeat(pod)
                 continue
             if found and found.get("status", {}).get("phase", "Pending") == "Pending":
-                self._check_pending(pod, task, problem, now - pod.created_at)
+                self._check_pending(pod, task, problem, node_of(found))
             image_bad_since = (image_bad_since or now) if problem is not None and problem.is_image else None
             within_s = self._start_within_s
             is_over = now - offered > within_s
@@ -123,12 +132,22 @@ class Monitor:
             raise FailedError(outcome.failure)
         return outcome
 
-    def _check_pending(self, pod: Pod, task: PodTask, problem: PodProblem | None, waited_s: float) -> None:
+    def _make_room(self, pod: Pod | None, problem: PodProblem | None, waited_s: float, node: str = "") -> None:
+        """Have an idle pod give way to a new one, if that can help."""
+        if problem is not None and (problem.is_image or problem.lacks_only_gpu):
+            return
+        after_s = min(_timing.GIVE_WAY_AFTER_S, self._start_within_s / 4)
+        # Every pod passes through a queue, and a brief shortage must not cost another run its GPU.
+        is_urgent = problem is not None and not (self._config.queue or self._config.has_gpu)
+        if is_urgent or waited_s > after_s:
+            self._pool.make_room(pod, every_s=after_s, node=node)
+
+    def _check_pending(self, pod: Pod, task: PodTask, problem: PodProblem | None, node: str) -> None:
         """Make room for a pending pod, and give up a CPU pod that the cluster does not start."""
+        waited_s = time.monotonic() - pod.created_at
         # No status shows the wait for a volume. A mere slow start of a CPU pod must not cost another run its GPU.
-        may_need_room = pod.kind is Kind.FULL or task.is_check or (problem is not None and problem.lacks_room)
-        if may_need_room and waited_s > min(_timing.GIVE_WAY_AFTER_S, self._start_within_s / 4):
-            self._pool.make_room(pod.kind)
+        if pod.kind is Kind.FULL or task.is_check or problem is not None:
+            self._make_room(pod, problem, waited_s, node)
         if pod.kind is Kind.FULL or task.is_check or self._config.queue:  # a GPU pod would queue for longer
             return
         if waited_s > min(_timing.CPU_POD_WITHIN_S, self._start_within_s / 2):

@@ -5,8 +5,9 @@ from __future__ import annotations
 import dataclasses
 import enum
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
+from typing import Any
 
 from edge.runner.clientapp import App
 from edge.runner.pods import _timing
@@ -114,6 +115,10 @@ class Pod:
     has_gpu: bool
     sized_for: str
     """The run whose recommended requests it has, if any."""
+    runs: set[str] = dataclasses.field(default_factory=set)
+    """The runs that have used it, until they are released."""
+    awaits_run: bool = False
+    """Whether it has only checked an app's requirements, for a run that is about to start."""
     kept_for: set[str] = dataclasses.field(default_factory=set)
     """The runs for which it keeps a process or its GPU, or awaits the stages of secure aggregation."""
     created_at: float = dataclasses.field(default_factory=time.monotonic)
@@ -131,3 +136,8 @@ class Pod:
         """Whether it has stopped calling the runner, which even an idle pod does every 20 s."""
         last_request_at = self.session.last_request_at
         return last_request_at is not None and time.monotonic() - last_request_at > _timing.HEARTBEAT_TIMEOUT_S
+
+
+def node_of(found: Mapping[str, Any] | None) -> str:
+    """Return the node of a pod from the API server, or an empty string until it is scheduled."""
+    return str((found or {}).get("spec", {}).get("nodeName") or "")

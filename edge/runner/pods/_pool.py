@@ -1,22 +1,27 @@
 """Decides which pod takes a task, and how long the pod executor's pods stay.
 
-The *main* pod has the configured resources. At a site with a GPU, a *CPU pod* beside it takes the tasks that need no
-GPU, unless their run holds the main pod anyway.
+Each run keeps its pod while other runs take their turns, and runs with the same app and data share one. Idle pods give
+way, one at a time, when a new pod has no room. A site with a GPU has at most one pod with it. *CPU pods* beside that
+one take the tasks that need no GPU, unless their run holds the GPU anyway.
 
 A pod's requests are fixed, and a busy pod stays warm for days. If ``sizing`` chooses other requests, a *replacement*
-therefore starts next to the main pod, and takes over at the start of a round.
+therefore starts next to it, and takes over at the start of a round.
 """
 
 from __future__ import annotations
 
+import math
 import time
 
 from edge.runner.pods import _timing, failures
 from edge.runner.pods._launcher import Launcher, Submit
-from edge.runner.pods._pod import Kind, Pod, PodTask
+from edge.runner.pods._pod import Kind, Pod, PodTask, node_of
 from edge.runner.pods.config import DEFAULT_IDLE_S
 from edge.runner.pods.sizing import Requests, Sizer
 from fl.errors import FLError, RefusedError
+
+MAX_PODS = 8
+"""The bound in a namespace without a quota."""
 
 
 class Pool:
@@ -26,61 +31,92 @@ class Pool:
         self._launcher = launcher
         self._config = launcher.config
         self._sizer = sizer
-        self.main: Pod | None = None
-        self.cpu_pod: Pod | None = None
+        self.pods: list[Pod] = []
+        """All pods, oldest first. The list is never changed in place, so a loop over it may delete pods."""
         self.replacement: Pod | None = None
-
-    @property
-    def pods(self) -> list[Pod]:
-        return [pod for pod in (self.main, self.cpu_pod, self.replacement) if pod]
+        self._replaced: Pod | None = None
+        self._deleted_at = -math.inf
+        """Monotonic time of the last deletion, until a newer pod has taken the room."""
 
     @property
     def holds_gpu(self) -> bool:
         """Whether a GPU pod is running, and so is neither pending nor lost."""
-        pod = self.main
-        return pod is not None and pod.has_gpu and pod.session.last_request_at is not None and not pod.is_silent
+        return any(pod.has_gpu and pod.session.last_request_at is not None and not pod.is_silent for pod in self.pods)
 
     def warm_pod(self, task: PodTask, kind: Kind) -> Pod | None:
         """Return the idle pod that should take a task, if there is one."""
         if task.is_check:  # a pod that has run the app could put data into the report
             return None
         self._resize(task)
-        main = self._if_usable(self.main, task)
-        if kind is Kind.FULL or (main and task.run in main.kept_for and self.holds_gpu):
-            return main
-        cpu_pod = self._if_usable(self.cpu_pod, task)
-        return cpu_pod if cpu_pod and cpu_pod.kind >= kind else None
+        full_pod = self._find(task, Kind.FULL)
+        if kind is Kind.FULL or (full_pod and task.run in full_pod.kept_for and self.holds_gpu):
+            return full_pod
+        return self._find(task, kind, Kind.CPU)
 
-    def _if_usable(self, pod: Pod | None, task: PodTask) -> Pod | None:
-        """Return the pod if it has the task's app and dataset, and enough lifetime left."""
-        if pod is None or pod.workload != task.workload or pod.is_silent:
-            return None
-        return pod if time.monotonic() + self._launcher.time_s < pod.dies_at else None
+    def _find(self, task: PodTask, *kinds: Kind) -> Pod | None:
+        """Return a pod with the task's app and dataset: the run's own, or else the newest."""
+        usable = [pod for pod in self.pods if pod is not self.replacement and self._is_usable(pod)]
+        matching = [pod for pod in usable if pod.kind in kinds and pod.workload == task.workload]
+        return max(matching, key=lambda pod: (task.run in pod.runs, pod.created_at), default=None)
+
+    def _is_usable(self, pod: Pod) -> bool:
+        return not pod.is_silent and time.monotonic() + self._launcher.time_s < pod.dies_at
 
     def start(self, task: PodTask, kind: Kind, requests: Requests, submit: Submit) -> Pod:
-        """Create a pod in the place of the main pod or the CPU pod."""
-        if kind is not Kind.FULL:
-            self.delete(self.cpu_pod)
-            self.cpu_pod = self._launcher.create(task, kind, requests, submit)
-            return self.cpu_pod
-        self.delete(self.main)
-        # Only a small pod stays beside a GPU pod, and only if that one will not take the later stages itself.
-        if self.cpu_pod and (self.cpu_pod.kind is Kind.CPU or self._config.idle_timeout_s):
-            self.delete(self.cpu_pod)
-        self.main = self._launcher.create(task, kind, requests, submit)
-        return self.main
+        """Create a pod, in the place of those that no other run needs."""
+        for pod in [pod for pod in self.pods if self._is_superseded(pod, task, kind)]:
+            self.delete(pod)
+        if len(self.pods) >= MAX_PODS:
+            self.delete(min(self.pods, key=self._worth))
+        pod = self._launcher.create(task, kind, requests, submit)
+        self.pods = [*self.pods, pod]
+        return pod
 
-    def make_room(self, kind: Kind) -> None:
-        """Delete the idle pod, whose quota, room on the node or ReadWriteOnce volume a pending pod may need."""
-        idle_pod = self.cpu_pod if kind is Kind.FULL else self.main
-        if idle_pod:
-            self._launcher.say(f"deleting the idle pod {idle_pod.name}, because the task's pod is still pending")
-            self.delete(idle_pod)
+    def _is_superseded(self, pod: Pod, task: PodTask, kind: Kind) -> bool:
+        if pod.has_gpu:
+            return kind is Kind.FULL
+        if pod is self.replacement or self._serves_another_run(pod, task):
+            return False
+        if kind is Kind.FULL and pod.kind is Kind.SMALL:
+            # A dedicated GPU's pod takes the later stages itself, unless runs take turns on the GPU.
+            is_alone = not any(self._serves_another_run(other, task) for other in self.pods)
+            return is_alone and bool(self._config.idle_timeout_s)
+        return True
+
+    def _serves_another_run(self, pod: Pod, task: PodTask) -> bool:
+        awaits_another_run = pod.awaits_run and pod.workload.app != task.workload.app
+        return self._is_usable(pod) and (awaits_another_run or bool(pod.runs - {task.run}))
+
+    def _worth(self, pod: Pod) -> tuple[bool, bool, bool, float]:
+        """Return the sort key by which idle pods give way."""
+        return pod.has_gpu, bool(pod.kept_for), bool(pod.runs), pod.free_at or 0.0
+
+    def make_room(self, pending: Pod | None, *, every_s: float, node: str = "") -> None:
+        """Delete one idle pod, whose quota, room on a node or ReadWriteOnce volume a new pod may need.
+
+        Args:
+            pending: The new pod, if it exists.
+            every_s: How long an earlier deletion has to free the room.
+            node: The new pod's node, if it has one. Only a pod on another node can then hold its volume.
+        """
+        if time.monotonic() - self._deleted_at < every_s:
+            return
+        for pod in sorted(self.pods, key=self._worth):
+            if pod is pending or (node and node_of(self._launcher.read(pod)) in ("", node)):
+                continue
+            self._launcher.say(f"deleting the idle pod {pod.name}, because the task's pod is still pending")
+            self.delete(pod)
+            return
 
     def note_use(self, pod: Pod, task: PodTask, *, keeps_process: bool) -> None:
         """Record that a pod is free again, and whether the task's run has a reason to keep it."""
+        if not pod.runs:
+            self._deleted_at = -math.inf
         pod.free_at = time.monotonic()
-        awaits_stages = pod is self.cpu_pod and task.step is not None and task.step.is_secure
+        pod.awaits_run = task.is_check
+        if task.run:
+            pod.runs.add(task.run)
+        awaits_stages = pod.kind is not Kind.FULL and task.step is not None and task.step.is_secure
         if pod.has_gpu:
             for run in pod.kept_for - {task.run}:
                 pod.session.release(run)
@@ -93,6 +129,7 @@ class Pool:
         for pod in self.pods:
             released = {kept for kept in pod.kept_for if run in (None, kept)}
             pod.kept_for -= released
+            pod.runs = set() if run is None else pod.runs - {run}
             if pod.has_gpu and not pod.kept_for:
                 self.delete(pod)
                 continue
@@ -110,31 +147,33 @@ class Pool:
                 self.delete(pod)
 
     def _idle_timeout_s(self, pod: Pod) -> float:
-        if pod is self.main and (pod.has_gpu or self._config.idle_s is not None):
+        if pod.kind is Kind.FULL and (pod.has_gpu or self._config.idle_s is not None):
             return self._config.idle_timeout_s
         if pod.kept_for:
             return self._config.idle_s or _timing.KEPT_IDLE_S
         return DEFAULT_IDLE_S
 
     def delete(self, pod: Pod | None) -> None:
-        """Delete a pod, and the main pod's replacement with it."""
+        """Delete a pod, and its replacement with it."""
         if pod is None or pod not in self.pods:
             return
-        if pod is self.main:
+        if pod is self._replaced:
             self.delete(self.replacement)
-            self.main = None
-        elif pod is self.cpu_pod:
-            self.cpu_pod = None
-        else:
+            self._replaced = None
+        elif pod is self.replacement:
             self.replacement = None
+        self.pods = [other for other in self.pods if other is not pod]
+        self._deleted_at = time.monotonic()
         self._launcher.delete(pod)
 
     def _resize(self, task: PodTask) -> None:
         """Start a replacement for a warm pod whose requests are outdated, and switch to it at the start of a round."""
-        pod = self._if_usable(self.main, task)
+        pod = self._find(task, Kind.FULL)
         step = task.step
         now = time.monotonic()
         if pod is None or step is None or self._config.has_gpu:  # a replacement would need a second GPU
+            return
+        if self.replacement and pod is not self._replaced:  # one pod is replaced at a time
             return
         pod.used_at = {run: at for run, at in pod.used_at.items() if now - at < self._config.idle_timeout_s}
         is_shared = bool((pod.used_at.keys() | pod.kept_for) - {step.run})
@@ -146,14 +185,17 @@ class Pool:
             pod.outdated_at = now
             try:
                 self.replacement = self._launcher.create(task, Kind.FULL, wanted)
+                self._replaced = pod
+                self.pods = [*self.pods, self.replacement]
             except FLError as err:
                 self._launcher.say(f"the pod {pod.name} gets no replacement with other requests: {err.message}")
                 if isinstance(err, RefusedError) and wanted != self._config.requests:
                     self._sizer.revert(step.run, "the cluster refused a pod with the recommended ones")
         elif step.starts_round and self.replacement and self._is_ready(self.replacement):
-            self.main, self.replacement = self.replacement, None
-            self.main.used_at = pod.used_at
-            self._launcher.delete(pod)
+            self.replacement.used_at = pod.used_at
+            self.replacement.runs = pod.runs
+            self.replacement = None
+            self.delete(pod)
         elif step.starts_round and now - pod.outdated_at > _timing.RESIZE_WITHIN_S:
             # There is no room for two pods. A smaller pod fits in the place of this one, unless it must queue again.
             # The stages of a secure round have short deadlines, so such a round does not wait for a pod to start.

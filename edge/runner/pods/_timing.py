@@ -16,7 +16,7 @@ WARM_LIFE_S = 30 * 86400.0
 KEPT_IDLE_S = 12 * 3600.0
 """How long a CPU pod waits for a run that still needs it, in case the site misses the run's end."""
 GIVE_WAY_AFTER_S = 10.0
-"""How long a new pod is pending before the site's idle pod is deleted. A previous pod has terminated by then."""
+"""How long a new pod is pending before a further idle pod is deleted. A previous pod has terminated by then."""
 CPU_POD_WITHIN_S = 40.0
 """How long a GPU site's CPU pod may be pending. A GPU pod can then still meet a secure stage's default deadline."""
 CPU_POD_RETRY_S = 1800.0

@@ -265,8 +265,9 @@ class PodExecutor:
 
     def settle(self) -> None:
         """After a task, keep the pod warm, or delete it to free its GPU."""
-        if not self._config.idle_timeout_s:
-            self._pool.delete(self._pool.main)
+        for pod in self._pool.pods:
+            if pod.kind is Kind.FULL and not self._config.idle_timeout_s:
+                self._pool.delete(pod)
 
     def release(self, *, run: str | None = None) -> None:
         """End the process and free the GPU that are kept for a run, if any; by default, for all runs."""

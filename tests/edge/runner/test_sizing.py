@@ -232,8 +232,8 @@ class Site:
         )
         write_message(folder / "received", "a" * 64)
 
-    def attempt(self, step, **options):
-        app, folder = SimpleNamespace(task="", project=None, digest="a" * 64, bundle=b""), self.home.path
+    def attempt(self, step, app="a", **options):
+        app, folder = SimpleNamespace(task="", project=None, digest=app * 64, bundle=b""), self.home.path
         outcome = self.executor.run(app, folder / "received", folder / "answered", beat=list, step=step, **options)
         self.executor.settle()
         if (pod := self.executor._pool.replacement) and self.cluster.statuses[pod.name].get("phase"):
