@@ -28,7 +28,9 @@ def check_requirements(pip: str) -> None:
     result = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
     if result.returncode and not result.stdout:
         sys.exit("images: error: pip could not check the packages; its message is above")
-    conflicts = [line for line in result.stdout.splitlines() if normalise(line.partition(" ")[0]) in used]
+    # A wheel with an unknown internal tag works; see package.sh.
+    unmet = [line for line in result.stdout.splitlines() if not line.endswith(" is not supported on this platform")]
+    conflicts = [line for line in unmet if normalise(line.partition(" ")[0]) in used]
     if conflicts:
         sys.exit(f"images: error: {' '.join(conflicts)} Change BASE or REQUIREMENTS.")
 

@@ -10,6 +10,14 @@ home=/opt/fedfleet
 export PYTHONDONTWRITEBYTECODE=1 PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore PIP_NO_CACHE_DIR=1
 site=$home/lib/$(python3 -c 'import sys; print("python%d.%d" % sys.version_info[:2])')/site-packages
 
+# Fail on a missing or conflicting requirement. pip also reports a wheel with an unknown internal tag, which it has
+# nevertheless installed: nvidia-cusparselt-cu13 0.8.1 for arm64 has manylinux2014_sbsa.
+check_requirements() { # grep's options for further lines to ignore
+    report=$($home/bin/python /mnt/checker/pip check) && return
+    # If pip itself has failed, the report is one empty line, which also fails.
+    ! printf '%s\n' "$report" | grep -v -e ' is not supported on this platform$' "$@" >&2
+}
+
 case $1 in
 build)
     python3 -m venv --without-pip $home
@@ -29,11 +37,11 @@ check)
     if [ "$IMAGE" = serving ]; then
         # The image omits most of fedfleet's dependencies, so remove the programs that need them.
         rm -r "$site/server" "$site/edge" "$site/simulations" $home/bin/fl
-        if $home/bin/python /mnt/checker/pip check | grep -v '^fedfleet .* which is not installed' >&2; then exit 1; fi
+        check_requirements -e '^fedfleet .* which is not installed'
     elif [ "$IMAGE" = site-jetson ]; then
         $home/bin/python /mnt/context/check_jetson.py /mnt/checker/pip
     else
-        $home/bin/python /mnt/checker/pip check >&2
+        check_requirements
     fi
     # For the SBOM, which build.sh generates.
     "$home/bin/python" - >$home/packages.json <<'PYTHON'
