@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
+import logging
 import time
 from collections.abc import Collection, Mapping
 from pathlib import Path
@@ -37,6 +38,8 @@ from server.store.tables import AccessToken, Audit, Key, Run, Site, Token, Use, 
 
 if TYPE_CHECKING:
     from server.actions import Actions
+
+_log = logging.getLogger(__name__)
 
 REASON = "the centre was restored from a backup; its operator must run fl server confirm"
 """The reason of the sites and runs that ``restore`` has suspended; ``confirm`` finds them by it."""
@@ -199,6 +202,7 @@ def _end_started_apps(home: Home, store: Store, actor: Actor) -> None:
                 )
                 run.state, run.reason, run.flower_run = "failed", snapshot.RESTORED, None
                 count_run_failure(session)
+                _log.warning("run %s failed: %s", run.name, run.reason)
                 run.changed_s = run.finished_s = time.time()
 
 

@@ -24,7 +24,8 @@ Invariants:
 * At most one ServerApp writes a journal, because a run is started only while its journal's lock is free.
 * No run state exists only in memory. It is all in the store and the journals, so the controller can be killed at any
   time.
-* A crash fails a run only if it happens ``MAX_CRASHES`` times without progress, such as a round or a sum.
+* A crash fails a run only if it happens ``MAX_CRASHES`` times without progress, such as a round or a sum. A
+  submission that fails with a server error or a failed write counts as a crash.
 * A full disk is not a crash. The run is restarted when there is space, and fails after ``round.wait_s`` without any.
 """
 
@@ -44,7 +45,7 @@ from sqlalchemy import exists, select
 from sqlalchemy.orm import Session
 
 from fl.errors import BusyError, FLError, InputError, JournalError, StorageError, UnreachableError
-from fl.flower.wire.control import Control, FlowerRun
+from fl.flower.wire.control import Control, FlowerRun, _FailedError
 from fl.journal import _live, events
 from fl.journal.app_run import AppRun, discard_replay
 from fl.journal.event_log import Journal
@@ -81,6 +82,7 @@ KILL_AFTER_S = 30.0
 MAX_CRASHES = 6
 """A run fails after this many crashes without progress in between."""
 FIRST_DELAY_S, LONGEST_DELAY_S = 1.0, 60.0
+_SUPERLINK_ERRORS = (UnreachableError, _FailedError)
 
 # Building a statement takes longer than executing it, and every tick needs these.
 _ACTIVE_RUNS = select(Run).where(Run.state.in_(ACTIVE)).order_by(Run.number)
@@ -209,6 +211,7 @@ class Controller:
 
         Raises:
             UnreachableError: If SuperLink does not respond. Journals are still ingested.
+            FLError: Likewise, if SuperLink responds with a server error.
             StorageError: If the store cannot be written.
         """
         self._rollouts.tick()  # first, because rollouts do not need SuperLink
@@ -218,27 +221,27 @@ class Controller:
             active = session.scalars(_ACTIVE_RUNS).all() if has_active else []
         for number in self._watched.keys() - {run.number for run in active}:
             del self._watched[number]
-        unreachable: UnreachableError | None = None
+        superlink_error: FLError | None = None
         try:
             self._submissions.apps.stop_orphans()
-        except UnreachableError as err:
+        except _SUPERLINK_ERRORS as err:
             self._submissions.disconnect()
-            unreachable = err
+            superlink_error = err
         for run in active:
             try:
                 self._step(run)
             except JournalError as err:
                 self.transitions.move(run, "fail", err.message)
-            except UnreachableError as err:
+            except _SUPERLINK_ERRORS as err:
                 self._submissions.disconnect()
-                unreachable = err
+                superlink_error = err
         if active or has_open_uses:
             self.transitions.tidy_uses()
         may_start = has_queued or any(run.state != "running" for run in active)
         if may_start or has_suspended:
             self._suspended.poll()
-        if unreachable:
-            raise unreachable
+        if superlink_error:
+            raise superlink_error
         if may_start:
             self._start_next()
 
@@ -467,12 +470,13 @@ class Controller:
             return
         try:
             flower_run_id, digest = self._submissions.submit(run, watched.app)
-        except UnreachableError as err:
+        except _SUPERLINK_ERRORS as err:
             self._submissions.disconnect()
             self._handle_crash(run, watched, err.message)
             return
         except FLError as err:
-            if isinstance(err, StorageError) and (watched.app or _space.is_full(self.home.path)):
+            # Space may be free again by now, and a library may report a full disk as any kind of error.
+            if isinstance(err, StorageError) or _space.is_full(self.home.path):
                 self._handle_crash(run, watched, err.message)
             else:
                 self.transitions.move(run, "fail", err.message)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 import time
 from collections.abc import Callable, Collection, Mapping
 from typing import Any, cast
@@ -23,6 +24,8 @@ from server.store.audit import Actor
 from server.store.rows import invalidate_standing
 from server.store.tables import Round, RoundReply, Run, Site, Use
 from server.store.tables.runs import OUTSTANDING
+
+_log = logging.getLogger(__name__)
 
 CONTROLLER_ACTOR = Actor(who="fl", via="controller")
 MAX_APP_REASON_CHARS = 2000
@@ -100,6 +103,8 @@ class Transitions:
             if to == "failed":
                 count_run_failure(session)
             then(session, row)
+        if to == "failed":
+            _log.warning("run %s failed: %s", run.name, printable(reason, MAX_APP_REASON_CHARS))
         run.state, run.reason = to, reason
         for key, value in changes.items():
             setattr(run, key, value)

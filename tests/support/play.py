@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import datetime
 
 from sqlalchemy import select
 
 from fl.errors import UnreachableError
-from fl.flower.wire.control import FlowerRun
+from fl.flower.wire.control import FlowerRun, _FailedError
 from fl.journal import events
 from fl.journal.event_log import Journal
 from server.actions import Actions
@@ -19,6 +20,7 @@ from server.store.tables import Run
 from tests.support import members
 
 ADA = Actor(who="ada", via="web")
+SERVER_ERROR = _FailedError("cannot start the run: the SuperLink failed with status 500")
 RUN_FILE = '[task]\nname = "digits"\n[run]\nname = "trial"\nrounds = 2\n'
 
 
@@ -51,6 +53,19 @@ class PlayedSuperLink:
     def finish(self, number, how, details=""):
         changes = {"status": "finished", "sub_status": how, "details": details}
         self.known[number] = dataclasses.replace(self.known[number], **changes)
+
+    @contextlib.contextmanager
+    def failing(self, method, error, before=None):
+        """Make a method raise an error, after it has called ``before`` with its arguments."""
+
+        def fail(*arguments):
+            if before:
+                before(*arguments)
+            raise error
+
+        setattr(self, method, fail)
+        yield
+        delattr(self, method)
 
     def alive(self):
         return [number for number, run in self.known.items() if not run.is_finished]

@@ -6,13 +6,13 @@ import subprocess
 
 import pytest
 
-from fl.errors import StorageError
+from fl.errors import InputError, StorageError
 from fl.journal import _live
 from fl.system.files import storage_error
 from server.scheduler.loop import MAX_CRASHES
 from server.views.run.runs import run_row
 from server.views.run.waits import waits
-from tests.support.play import Play
+from tests.support.play import SERVER_ERROR, Play
 
 
 @pytest.fixture
@@ -53,6 +53,17 @@ def test_runs_start_and_continue_when_there_is_space(play):
     play.ballast.unlink()
     play.tick()
     assert [condition(play, run) for run in (name, queued)] == ["starting"] * 2
+
+
+@pytest.mark.parametrize("error", [SERVER_ERROR, InputError("cannot start the run: cannot store the bundle")])
+def test_a_run_waits_if_the_disk_fills_during_its_submission(play, error):
+    name = play.submit()
+    with play.superlink.failing("start_run", error, before=lambda *_: play.ballast.write_bytes(bytes(7 << 19))):
+        play.tick(20, every_s=10.0)
+    assert condition(play, name) == "waiting_for_space"
+    play.ballast.unlink()
+    play.tick()
+    assert (play.run(name).state, play.run(name).lives) == ("starting", 2)
 
 
 def test_a_run_fails_when_the_disk_stays_full(play):
