@@ -9,6 +9,11 @@ INSTALLED := .venv/.installed
 # Some images disable the bytecode cache, so every process that the demo and the tests start would recompile everything.
 unexport PYTHONDONTWRITEBYTECODE
 
+# Creates a virtual environment, or completes one. A failed venv leaves links to its Python, which the next would keep.
+environment = $(1)/bin/python -m pip --version >/dev/null 2>&1 || \
+	{ echo "$(PYTHON) -m venv $(1)"; rm -f $(1)/bin/python $(1)/bin/python3*; $(PYTHON) -m venv $(1); } || \
+	{ echo "make: cannot create $(1); on Debian and Ubuntu, install python3-venv, then repeat this command" >&2; exit 2; }
+
 .DEFAULT_GOAL := help
 .PHONY: help install demo docs test test-required test-extended test-all test-cluster test-host times mutants soak flower lint format types headline benchmarks charts release proto constraints clean
 
@@ -20,7 +25,7 @@ install: $(INSTALLED)  ## create .venv and install fedfleet with its development
 $(INSTALLED): pyproject.toml constraints.txt
 	@test -n "$(PYTHON)" || { echo "make: Python 3.11 or newer is needed; name it: make PYTHON=/path/to/python3.12" >&2; exit 2; }
 	@echo "==> installing fedfleet into .venv with $$($(PYTHON) --version); torch is the largest part"
-	test -x $(BIN)/python || $(PYTHON) -m venv .venv
+	@$(call environment,.venv)
 	$(BIN)/python .ci/install.py
 	@touch $(INSTALLED)
 	@echo "==> installed; next time this is skipped"
@@ -122,7 +127,7 @@ release: $(INSTALLED)  ## check a release and build it in dist/, or run some ste
 	$(BIN)/python -m tests.support.releasing $(strip $(call option,TAG,tag) $(STEPS))
 
 proto:  ## generate fl/link/*_pb2* from link.proto, in a separate environment
-	test -x .fedfleet/proto/bin/python || $(PYTHON) -m venv .fedfleet/proto
+	@$(call environment,.fedfleet/proto)
 	.fedfleet/proto/bin/python -m pip install --disable-pip-version-check -q grpcio-tools==1.81.1 mypy-protobuf==5.1.0
 	PATH=.fedfleet/proto/bin:$$PATH .fedfleet/proto/bin/python -m grpc_tools.protoc -I. --python_out=. --grpc_python_out=. \
 		--mypy_out=. --mypy_grpc_out=. fl/link/link.proto

@@ -38,15 +38,22 @@ def settings_for_uv(listed: str) -> dict[str, str]:
 def main() -> int:
     """Install, and return the installer's exit status."""
     wanted = ["-c", "constraints.txt", "-e", f".[{sys.argv[1] if sys.argv[1:] else 'dev'}]"]
-    listed = subprocess.run([*PIP, "config", "list"], capture_output=True, text=True, check=True).stdout
-    environment = {**settings_for_uv(listed), **os.environ, "VIRTUAL_ENV": sys.prefix}
+    settings = subprocess.run([*PIP, "config", "list"], capture_output=True, text=True)
+    if settings.returncode:
+        cause = " ".join((settings.stderr + settings.stdout).split())
+        sys.stderr.write(f"install: error: pip does not work in {sys.prefix}: {cause}\n")
+        sys.stderr.write("install: hint: correct pip's configuration, or run make clean install\n")
+        return 2
+    environment = {**settings_for_uv(settings.stdout), **os.environ, "VIRTUAL_ENV": sys.prefix}
     uv = Path(sys.executable).with_name("uv")
     has_uv = not subprocess.run([*PIP, "install", "-q", "--no-compile", "-c", "constraints.txt", "uv"]).returncode
-    sys.stdout.write("==> downloading and unpacking the packages, which takes about a minute\n")
+    sys.stdout.write(
+        "==> installing the packages; torch's default build for Linux includes CUDA, a download of about 3 GB\n"
+    )
     sys.stdout.flush()
-    if has_uv and not subprocess.run([uv, "pip", "install", "--quiet", *wanted], env=environment).returncode:
+    if has_uv and not subprocess.run([uv, "pip", "install", *wanted], env=environment).returncode:
         return 0
-    sys.stdout.write("==> uv failed; using pip, which takes a few minutes\n")
+    sys.stdout.write("==> uv failed; using pip, which is slower\n")
     sys.stdout.flush()
     # Compiling all 20,000 files would take a minute or two; Python compiles them on first import instead.
     return subprocess.run([*PIP, "install", "--no-compile", "--progress-bar", "on", *wanted]).returncode
