@@ -2,7 +2,6 @@
 
 from fl.system import _user_packages
 from fl.system.deprecation import _add_lookup
-from simulations.engine.cuda import use_nvml_check
 from simulations.run import Progress, simulate
 from simulations.scenario import Scenario
 
@@ -10,4 +9,3 @@ __all__ = ["Progress", "Scenario", "simulate"]
 
 _add_lookup(globals())
 _user_packages.extend_path(__name__, __path__)
-use_nvml_check()  # before a task or an app selects its device

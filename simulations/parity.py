@@ -22,6 +22,7 @@ from fl.journal.event_log import Journal
 from fl.journal.state import RunState
 from fl.protocol.port import _SPLIT_CATEGORIES, Reply
 from fl.runfile import RunConfig
+from fl.system import _nvml_check
 from fl.system.text import counted
 from fl.tasks._sent_base.local import with_local_base
 from fl.tasks.base import Site
@@ -102,6 +103,7 @@ class Parity:
             )
 
 
+@_nvml_check.enabled()
 def prove(
     run: Path,
     directory: Path,

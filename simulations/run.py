@@ -29,6 +29,7 @@ from fl.runfile import RunConfig
 from fl.runfile._effects import with_task_directions
 from fl.runfile._tables import plain
 from fl.runfile._written import written_of
+from fl.system import _nvml_check
 from fl.system.extras import import_torch
 from fl.tasks._inline.naming import MEMORY
 from fl.tasks._outline import of_task
@@ -79,6 +80,7 @@ _DEFAULT_SITES = _Default(_arguments.DEFAULT_SITES)
 
 
 @_interrupt.quiet
+@_nvml_check.enabled()
 def simulate(
     what: Task | type[Task] | Path | str | Mapping[str, Any] | Scenario | RunConfig,
     directory: Path | str | None = None,

@@ -12,9 +12,6 @@ from edge.runner.warm import threads
 
 # Must run before NumPy is imported, which would otherwise start one thread per core.
 original_threads = threads.limit_to_one()
-# Make torch.cuda.is_available() use NVML. An app may call it at import, and an initialised CUDA driver cannot be
-# used after a fork.
-os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
 # Each task allocates its tensors in new memory, so let torch request huge pages for tensors of 2 MB or more.
 if os.path.isdir("/sys/kernel/mm/transparent_hugepage"):
     os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
@@ -28,7 +25,7 @@ from edge.runner.warm.zygotes import ZygoteGoneError, Zygotes  # noqa: E402
 from edge.runner.wheelhouse.supply import Supply  # noqa: E402
 from fl import console  # noqa: E402
 from fl.errors import FLError  # noqa: E402
-from fl.system import _liveness, state_directory  # noqa: E402
+from fl.system import _liveness, _nvml_check, state_directory  # noqa: E402
 
 
 def main() -> int:
@@ -42,6 +39,7 @@ def main() -> int:
     except FLError as err:
         console.report_error(err)
         return err.exit_status
+    _nvml_check.enable()
     fork_and_serve(functools.partial(_run, arguments, site), original_threads)
     return 1
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Literal
 from edge.status import probe
 from fl.console import human_bytes
 from fl.errors import FLError
-from fl.system import installing
+from fl.system import _cuda_probe, installing
 from fl.system.extras import import_torch
 
 if TYPE_CHECKING:
@@ -89,7 +89,7 @@ def _checks(require_gpu: bool) -> Iterator[Check]:
     gpus, problem = probe.nvidia_gpus()
     if gpus:
         yield Check("driver", "ok", f"NVIDIA {gpus[0]['driver']}", values={"version": gpus[0]["driver"]})
-    device = build.device
+    device = "cuda" if _cuda_probe.examine().without_kernels else build.device  # its checks explain the problem
     if device == "cpu":
         cause, fix = _explain_missing_gpu(build, gpus, problem)
         if require_gpu or gpus:
@@ -156,7 +156,7 @@ def _cuda_checks(build: TorchBuild, gpus: Sequence[Mapping[str, Any]]) -> Iterat
     try:
         selftest.run_kernel("cuda")
     except RuntimeError as err:
-        if "no kernel image" in str(err) or "invalid device function" in str(err):
+        if any(phrase in str(err) for phrase in _cuda_probe.NO_KERNEL_ERRORS):
             cause = f"this build of torch has no kernels for {capability}, only for {' '.join(gpu.architectures)}"
             yield Check("kernels", "failed", cause, _IMAGE_FIX)
         else:

@@ -8,7 +8,12 @@ VARIABLE = "FEDFLEET_HAS_GPU"
 """Set to 1 in a task pod that requests a GPU, and by the site's chart in mode ``warm``."""
 
 UNUSABLE = "the site gave the task a GPU that torch cannot use, so it runs on a CPU; at the site: fl site conformance"
-"""A warning that depends on no record."""
+DRIVER_FAILS = "the GPU's driver is too old for this build of torch or does not start, so the task runs on a CPU"
+NO_KERNELS = "this build of torch has no kernels for the GPU, so the task runs on a CPU"
+WARNINGS = (UNUSABLE, DRIVER_FAILS, NO_KERNELS)
+"""The warnings about an unusable GPU. They depend on no record."""
+LOG_PREFIX = "computing on the CPU instead of the GPU"
+"""Starts the longer form of these warnings in the site's log."""
 
 
 def is_assigned() -> bool:

@@ -28,6 +28,8 @@ def demo(
         bool, typer.Option("--no-secagg", help="Disable secure aggregation: faster, but the centre sees each update.")
     ] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print the result as JSON.")] = False,
+    *,
+    device: Annotated[str, typer.Option(help="Device to train on: auto, cuda, xpu, mps or cpu.")] = "auto",
 ) -> None:
     """Run a demo of federated versus centralised training.
 
@@ -40,7 +42,7 @@ def demo(
     memory.raise_gc_threshold()
     with console.busy("importing Flower and torch"):
         from server.commands.demo_run import run_demo
-    result = run_demo(sites=sites, rounds=rounds, seed=seed, home=home, secagg=not no_secagg)
+    result = run_demo(sites=sites, rounds=rounds, seed=seed, home=home, secagg=not no_secagg, device=device)
     memory.skip_gc_at_exit()
     fork_server.skip_torch_finalizers()
     print_result(result, lambda: _print(result), as_json=as_json)

@@ -36,6 +36,7 @@ from fl.system import installing
 from fl.system.processes import interrupt_on_signals
 from fl.system.text import counted
 from fl.tasks import registry
+from fl.tasks.trainer.device import choose
 from server.client import Client
 from server.commands import progress
 from server.commands.federation import site_table
@@ -55,18 +56,20 @@ EXPORT_MODULES = ("torch._dynamo", "fl.tasks.export", "onnxscript")
 """Importing these takes half of the export's time, so the baseline's thread does it early."""
 
 
-def run_demo(*, sites: int, rounds: int, seed: int, home: Path, secagg: bool) -> dict[str, Any]:
+def run_demo(*, sites: int, rounds: int, seed: int, home: Path, secagg: bool, device: str = "auto") -> dict[str, Any]:
     """Start a federation, train on it, train a centralised baseline, and predict with the exported model.
 
     Returns:
         A JSON-serialisable summary.
 
     Raises:
-        ConfigError: If there are too few sites for secure aggregation.
+        ConfigError: If there are too few sites for secure aggregation, or the device is unavailable.
         RunError: If the run ends without a model.
     """
     began = time.monotonic()
-    config = run_config(sites=sites, rounds=rounds, seed=seed, secagg=secagg)
+    config = run_config(sites=sites, rounds=rounds, seed=seed, secagg=secagg, device=device)
+    if device not in ("auto", "cpu"):
+        choose(device)  # refuses a missing device before any process starts
     data = ShardsConfig(task=TASK, split=SPLIT, seed=seed)
     federation_config = FederationConfig(home=home, sites=sites, data=data, shares_imports=True)
     with interrupt_on_signals(), _background_baseline(config) as central, contextlib.ExitStack() as stack:
@@ -123,7 +126,7 @@ def _can_export() -> bool:
     return all(importlib.util.find_spec(name) for name in EXPORT_PACKAGES)
 
 
-def run_config(*, sites: int, rounds: int, seed: int, secagg: bool) -> RunConfig:
+def run_config(*, sites: int, rounds: int, seed: int, secagg: bool, device: str = "auto") -> RunConfig:
     """Return the demo's run configuration.
 
     Raises:
@@ -138,7 +141,7 @@ def run_config(*, sites: int, rounds: int, seed: int, secagg: bool) -> RunConfig
     tables: dict[str, Any] = {
         "task": {"name": TASK},
         "run": {"name": "demo", "rounds": rounds, "seed": seed},
-        "training": TRAINING,
+        "training": {**TRAINING, "device": device},
         "round": {"min_online": sites},
         # The centre's held-out digits, which no site receives, also evaluate the centralised baseline.
         "evaluation": {"sites_every": 0, "centre_every": 1},

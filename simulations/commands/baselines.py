@@ -14,6 +14,7 @@ from fl.commands._options import AsCsv, AsJson
 from fl.config import unknown
 from fl.errors import ConfigError
 from fl.report.formatting import names, plural
+from fl.system import _nvml_check
 from fl.system.files import timestamped_path
 from simulations import sources
 from simulations.commands._options import Overrides, Source
@@ -29,6 +30,7 @@ MAX_SITES = 8
 MAX_WARNINGS = 10
 
 
+@_nvml_check.enabled()
 def baselines(
     what: Source,
     out: Annotated[

@@ -14,6 +14,7 @@ from fl.flower.strategy_factory import _preview_warnings, create_aggregator
 from fl.report.formatting import names
 from fl.report.summary import group_by_message
 from fl.runfile import options
+from fl.system import _nvml_check
 from fl.tasks import registry
 from simulations import _effects, _site_count, sources
 from simulations._inputs import Inputs
@@ -22,6 +23,7 @@ from simulations.sources import Source
 from simulations.world.simulated import build
 
 
+@_nvml_check.enabled()
 def check(
     what: Annotated[
         str,

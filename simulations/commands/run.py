@@ -22,6 +22,7 @@ from fl.errors import ConfigError, FLError
 from fl.journal.app_run import AppRun
 from fl.journal.event_log import EVENTS, load_state
 from fl.report.summary import NewWarnings, group_by_message
+from fl.system import _nvml_check
 from fl.system.files import check_exists
 from fl.workflows.analytics import RESULT
 from simulations import _more_rounds, sources
@@ -52,6 +53,7 @@ class Backend(enum.StrEnum):
     RAY = "ray"
 
 
+@_nvml_check.enabled()
 def run(
     what: Annotated[
         str,

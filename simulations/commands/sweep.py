@@ -16,6 +16,7 @@ from fl.commands._options import AsJson
 from fl.errors import ConfigError, FLError, UnreachableError
 from fl.report.formatting import names, plural, undefined_phrases
 from fl.report.summary import MAX_MESSAGES, group_by_message
+from fl.system import _nvml_check
 from fl.system.files import timestamped_path
 from simulations import sources
 from simulations._sweep import run_variants
@@ -30,6 +31,7 @@ class SweepError(FLError):
     """Some runs of a sweep failed; the others completed."""
 
 
+@_nvml_check.enabled()
 def sweep(
     what: Source,
     out: Annotated[

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from fl.arrays import Layout
 from fl.errors import TaskError
+from fl.system import _cuda_probe
 from fl.system.portable import cpu_count
 from fl.tasks.base import Task
 from fl.tasks.trainer.device import choose, suppress_unused_gpus_warning
@@ -175,9 +176,7 @@ class ExecutorFactory:
     def processors(self) -> int:
         """Return how many processes can train at once without competing for cores or GPUs."""
         if self.device.type == "cuda":
-            import torch
-
-            return torch.cuda.device_count()
+            return max(1, _cuda_probe.count_usable())
         if self.device.type != "cpu":
             return 1
         return max(1, cores() // self.training.cpu_threads)

@@ -22,7 +22,6 @@ from edge.runner.warm import threads
 
 # Must run before NumPy is imported: see ``edge.runner.__main__``.
 given = threads.limit_to_one()
-os.environ.setdefault("PYTORCH_NVML_BASED_CUDA_CHECK", "1")
 
 from edge.runner import clientapp  # noqa: E402
 from edge.runner.clientapp import App, AppError  # noqa: E402
@@ -43,6 +42,7 @@ from fl import console, disclosure  # noqa: E402
 from fl.errors import ConfigError, StorageError  # noqa: E402
 from fl.link import task_file  # noqa: E402
 from fl.privacy.ledger import ANSWERS  # noqa: E402
+from fl.system import _nvml_check  # noqa: E402
 from fl.tasks._sent_base.cache import Cache  # noqa: E402
 from fl.worker.state_store import DirectoryStore  # noqa: E402
 
@@ -238,6 +238,7 @@ def main() -> int:
     os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
     log = AgentLog(options.work)
     log.capture_output()
+    _nvml_check.enable()
     fork_and_serve(functools.partial(_serve, options, log), given)
     return 0
 

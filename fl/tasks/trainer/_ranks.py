@@ -23,7 +23,7 @@ from collections.abc import Collection, Iterator
 from typing import NoReturn
 
 from fl.errors import TaskError
-from fl.system import portable
+from fl.system import _cuda_probe, portable
 from fl.system.processes import describe_status
 from fl.tasks.trainer.device import choose
 
@@ -129,13 +129,13 @@ def _size(device_name: str) -> int:
     import torch
 
     if device == "cuda":
-        size = min(size or sys.maxsize, torch.cuda.device_count())
+        size = min(size or sys.maxsize, max(1, _cuda_probe.count_usable()))
     if size == 1:
-        _explain("only one GPU is visible")
+        _explain("only one GPU is visible and usable")
     elif device != "cuda" and (size == ALL_GPUS or device != "cpu"):
         _explain(f"the device is {device}")
-    elif device == "cuda" and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
-        _explain("the task has used CUDA before its training began")
+    elif not _cuda_probe.can_train_in_fork(device):
+        _explain("the task has used CUDA before its training began, or has run a backward pass")
     elif not (torch.distributed.is_available() and (device == "cpu" or torch.distributed.is_nccl_available())):
         _explain("this build of torch lacks torch.distributed or NCCL")
     else:

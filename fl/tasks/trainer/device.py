@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import dataclasses
 import logging
 from typing import TYPE_CHECKING, Literal
 
 from fl.config import unknown
 from fl.data import data_warnings
 from fl.errors import ConfigError
-from fl.system import _assigned_gpu
+from fl.system import _assigned_gpu, _cuda_probe
 from fl.system.extras import require
 
 if TYPE_CHECKING:
@@ -23,7 +24,7 @@ _warns_of_unused_gpus = True
 
 
 def choose(name: str) -> torch.device:
-    """Resolve a device name.
+    """Resolve a device name. ``auto`` skips a GPU that cannot compute, with a warning.
 
     Args:
         name: ``auto``, or one of ``PREFERENCE``.
@@ -40,10 +41,13 @@ def choose(name: str) -> torch.device:
     if name == "cpu":  # looking for GPUs may initialise their driver
         return torch.device(name)
     devices = available()
+    problem = None if "cuda" in devices else _cuda_problem()
     if name == "auto":
-        if devices[0] == "cpu" and _assigned_gpu.is_assigned():
-            data_warnings.warn(_assigned_gpu.UNUSABLE, public=_assigned_gpu.UNUSABLE)
+        if devices[0] == "cpu":
+            _warn_of_cpu(problem)
         return torch.device(devices[0])
+    if name == "cuda" and problem:
+        raise ConfigError(f"training.device is cuda, but {problem.cause}", hint=problem.fix, public=True)
     if name not in devices:
         raise ConfigError(
             f"training.device is {name}, but this machine has no such device",
@@ -58,12 +62,43 @@ def available() -> list[str]:
     import torch
 
     is_available = {
-        "cuda": torch.cuda.is_available(),
+        "cuda": torch.cuda.device_count() > 0 and _cuda_problem() is None,
         "xpu": torch.xpu.is_available(),
         "mps": torch.backends.mps.is_available(),
         "cpu": True,
     }
     return [name for name in PREFERENCE if is_available[name]]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _CudaProblem:
+    cause: str
+    fix: str
+    public_warning: str
+
+
+def _cuda_problem() -> _CudaProblem | None:
+    """Return why the GPU that ``cuda`` stands for cannot compute, if there is one."""
+    import torch
+
+    findings = _cuda_probe.examine()
+    if findings.driver_error:
+        cause = f"the GPU's driver does not work with torch {torch.__version__}: {findings.driver_error}"
+        return _CudaProblem(cause, "update the driver, or install a build of torch for it", _assigned_gpu.DRIVER_FAILS)
+    index = torch.cuda.current_device() if torch.cuda.is_initialized() else 0  # type: ignore[no-untyped-call]
+    if gpu := findings.without_kernels.get(index):
+        cause = f"torch {torch.__version__} has no kernels for the GPU ({gpu})"
+        fix = "install a build of torch for this GPU, or select another with CUDA_VISIBLE_DEVICES"
+        return _CudaProblem(cause, fix, _assigned_gpu.NO_KERNELS)
+    return None
+
+
+def _warn_of_cpu(problem: _CudaProblem | None) -> None:
+    if problem:
+        public = _assigned_gpu.UNUSABLE if _assigned_gpu.is_assigned() else problem.public_warning
+        data_warnings.warn(f"{_assigned_gpu.LOG_PREFIX}, because {problem.cause}; {problem.fix}", public=public)
+    elif _assigned_gpu.is_assigned():
+        data_warnings.warn(_assigned_gpu.UNUSABLE, public=_assigned_gpu.UNUSABLE)
 
 
 def warn_of_unused_gpus(device: torch.device) -> None:

@@ -28,7 +28,7 @@ from fl.flower.wire.messages import identity
 from fl.flower.wire.simulation import SUPERLINK_NODE_ID, Run, run_with_ray
 from fl.protocol.site_names import NumberedSiteNames
 from fl.seeding import derive
-from fl.system import random_state
+from fl.system import _nvml_check, random_state
 from fl.system.portable import thread_names
 from simulations.engine import cuda
 from simulations.engine.flower import keys, project, site_log
@@ -52,6 +52,7 @@ class TooFewClientsError(ConfigError):
     """A strategy waits for more clients than the simulation has."""
 
 
+@_nvml_check.enabled()
 def run_app(
     app: Path | tuple[ServerApp, ClientApp],
     *,

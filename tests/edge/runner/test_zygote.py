@@ -7,6 +7,7 @@ import pytest
 
 from edge.runner.warm import limits
 from edge.status.usage import FILE
+from tests.support import standin_gpu
 from tests.support.supernode import app_of
 from tests.support.waiting import wait_until
 
@@ -65,3 +66,25 @@ def test_a_task_uses_the_gpu_and_leaves_it_free(make_site, at_import):
     wait_until(lambda: not any(limits.holds_gpu(pid) for pid in pids))
     assert ("imported again in each task" in site.log.read_text()) == ("zeros" in at_import)
     assert (site.home / FILE).exists()
+
+
+SELECTS_DEVICE = """
+import torch
+DEVICE = "cuda" if torch.cuda.is_available() else "cpu"
+@app.train()
+def train(message, context):
+    weight = torch.ones((), device=DEVICE, requires_grad=True)
+    weight.backward()
+    return reply(message, device=weight.grad.device.type)
+"""
+
+
+@pytest.mark.extended
+@pytest.mark.cold
+@pytest.mark.parametrize(("driver", "device"), [("12040", "cpu"), ("13000", "cuda")])
+def test_an_app_finds_a_gpu_at_import_only_if_the_driver_works(make_site, monkeypatch, driver, device):
+    for name, value in (standin_gpu.environment() | {"STANDIN_DRIVER": driver}).items():
+        monkeypatch.setenv(name, value)
+    site = make_site(preload=("torch",))
+    assert site.ask(app_of(SELECTS_DEVICE)).content["answer"]["device"] == device
+    assert "imported again" not in site.log.read_text()

@@ -1,14 +1,18 @@
 """A stand-in GPU, on which the code for CUDA runs with the CPU build of torch.
 
 That build has CUDA's dispatch key, autocast rules and autograd, but no allocator or kernels. ``standin.cpp`` supplies
-host memory and redirects each kernel to its CPU implementation; ``startup/sitecustomize.py`` emulates ``torch.cuda``.
+host memory and redirects each kernel to its CPU implementation; ``startup/sitecustomize.py`` emulates the runtime.
+torch's own code counts the devices, decides whether CUDA is available, and initialises it.
 The product needs no change, and child processes inherit the stand-in.
 
 Like CUDA, it rejects mixed devices, ``.numpy()``, CPU generators, allocations over its capacity, use after a fork, and
 every call after a device-side assert. A copy counts as a synchronisation unless it is non-blocking and pinned.
 ``torch.cuda.standin(name).value`` reads or sets the variables at the top of ``standin.cpp``.
 
-It says nothing about speed, cuDNN, determinism, ``torch.compile``, CUDA graphs or drivers. Its kernels and errors are
+``STANDIN_DRIVER`` is the newest CUDA that the driver supports, such as 12040, and ``STANDIN_CAPABILITY`` the GPUs'
+compute capabilities, such as ``8.0,6.1``. The build is that of torch 2.13 for CUDA 13.0.
+
+It says nothing about speed, cuDNN's kernels, determinism, ``torch.compile`` or CUDA graphs. Its kernels and errors are
 synchronous, and all its GPUs are device 0 and use the CPU's random generator.
 """
 
@@ -47,6 +51,7 @@ def library():
         if not built.exists():
             partial = built.with_suffix(".partial")
             options = ["-std=c++20", "-O0", "-w", "-shared", "-fPIC", f"-I{torch}/include", f"-L{torch}/lib"]
+            options.append("-Wl,-soname,libnvidia-ml.so.1")
             subprocess.run(["g++", source, "-o", partial, *options, "-lc10", "-ltorch_cpu"], check=True, timeout=600)
             partial.rename(built)
     return built

@@ -29,6 +29,15 @@ std::atomic<long> allocated_bytes{0}, peak_bytes{0}, capacity_bytes{8L << 30};
 std::atomic<long> synchronisations{0}, async_copies{0}, kernels{0};
 std::atomic<long> driver_pid{0};    // the process that initialised the driver
 std::atomic<long> has_asserted{0};  // a device-side assert has failed, and every later call fails too
+std::atomic<long> has_kernels{1};
+
+// This library is also libnvidia-ml.so.1. NVML lists the GPUs whatever the driver's version.
+int nvmlInit() { return 0; }
+int nvmlDeviceGetCount_v2(int* count) {
+  const char* gpus = std::getenv("STANDIN_GPUS");
+  *count = gpus ? std::atoi(gpus) : 1;
+  return 0;
+}
 }
 
 static void check_process() {
@@ -135,6 +144,7 @@ static thread_local int kernel_depth = 0;  // the copies that the CPU fallback m
 // Checks the devices of an operator's arguments, and runs its CPU kernel.
 static void run_kernel(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
   check_context();
+  TORCH_CHECK(has_kernels, "CUDA error: no kernel image is available for execution on the device");
   const auto& name = op.schema().name();
   const auto& parameters = op.schema().arguments();
   auto arguments = torch::jit::last(stack, parameters.size());

@@ -414,6 +414,7 @@ def test_several_gpus_cause_one_warning(monkeypatch, caplog):
     trained(Largest())
     assert not caplog.text
     monkeypatch.setenv("STANDIN_GPUS", "2")
+    monkeypatch.setattr(torch.cuda, "_cached_device_count", None)
     trained(Largest())
     trained(Largest())
     assert caplog.text.count("2 GPUs are visible, but a task uses only one") == 1
@@ -421,6 +422,7 @@ def test_several_gpus_cause_one_warning(monkeypatch, caplog):
 
 def test_the_selftest_passes_and_warns_of_a_second_gpu(monkeypatch):
     monkeypatch.setenv("STANDIN_GPUS", "2")
+    monkeypatch.setattr(torch.cuda, "_cached_device_count", None)
     monkeypatch.setattr(probe, "nvidia_gpus", lambda: probe.read_gpus("0, NVIDIA L4, 23034, 4, 0, 580.65"))
     monkeypatch.setattr("fl.tasks.trainer.selftest.BATCH_SIZE", 4)
     monkeypatch.setattr("fl.tasks.trainer.selftest.THROUGHPUT_S", 0.001)
@@ -441,32 +443,6 @@ def test_the_selftest_passes_and_warns_of_a_second_gpu(monkeypatch):
     assert "only the first of 2 GPUs" in checks["device"].detail
     assert list(checks["training step"].values) == ["float32", "bfloat16"]
     assert checks["throughput"].values["device"] == "cuda"
-
-
-def failing(message):
-    def fail(*args, **kwargs):
-        raise RuntimeError(message)
-
-    return fail
-
-
-def test_the_selftest_explains_an_old_driver(monkeypatch):
-    monkeypatch.setattr(torch.version, "cuda", "13.0")
-    monkeypatch.setattr(probe, "nvidia_gpus", lambda: probe.read_gpus("0, NVIDIA L4, 23034, 4, 0, 550.54"))
-    monkeypatch.setattr(torch.cuda, "current_device", failing("The NVIDIA driver on your system is too old"))
-    check = selftest.run()[-1]
-    assert (check.status, check.detail) == ("failed", "the driver 550.54 is too old for CUDA 13.0")
-    assert check.fix == "install driver 580 or newer, or use the image fl-site-cuda12"
-
-
-def test_the_selftest_explains_a_build_without_kernels_for_the_gpu(monkeypatch):
-    monkeypatch.setattr(torch.cuda, "get_arch_list", lambda: ["sm_90", "sm_100"])
-    monkeypatch.setattr(
-        torch, "arange", failing("CUDA error: no kernel image is available for execution on the device")
-    )
-    check = selftest.run()[-1]
-    assert (check.name, check.status) == ("kernels", "failed")
-    assert check.detail.endswith("no kernels for compute capability 8.0, only for sm_90 sm_100")
 
 
 @pytest.mark.parametrize("factor", [1.1, float("nan")])

@@ -5,30 +5,57 @@ import importlib.machinery
 import os
 import sys
 import types
+import warnings
+
+BUILT_FOR = 13000
 
 
 class Runtime:
     """The state of the CUDA runtime. The rules for forks follow the docstrings of ``torch.cuda`` 2.13."""
 
-    def __init__(self, library):
+    def __init__(self, library, architectures):
+        self.architectures = architectures
         self.library = library
         self.driver_pid = self.variable("driver_pid")
-        self.context_pid = None
+        self.torch_pid = None
+        self.has_warned = False
         self.device = 0
 
     def variable(self, name):
         return ctypes.c_long.in_dll(self.library, name)
 
-    def is_available(self):
-        if os.environ.get("PYTORCH_NVML_BASED_CUDA_CHECK") != "1":
-            self.driver_pid.value = self.driver_pid.value or os.getpid()
-        return True
+    def start_driver(self):
+        """Return the error of ``cudaGetDeviceCount``, as c10 words it, or an empty string."""
+        version = int(os.environ.get("STANDIN_DRIVER", BUILT_FOR))
+        if version < BUILT_FOR:
+            return f"The NVIDIA driver on your system is too old (found version {version}). Please update it."
+        self.driver_pid.value = self.driver_pid.value or os.getpid()
+        return "" if self.driver_pid.value == os.getpid() else "CUDA error: initialization error"
+
+    def count_devices(self):
+        self.torch_pid = self.torch_pid or os.getpid()
+        error = self.start_driver()
+        if "too old" in error:  # a fork inherits c10's count, so that has no error
+            if not self.has_warned:
+                self.has_warned = True
+                warnings.warn(f"CUDA initialization: {error}", stacklevel=2)
+            return 0
+        return 0 if os.environ.get("CUDA_VISIBLE_DEVICES") == "" else int(os.environ.get("STANDIN_GPUS", "1"))
 
     def initialise(self):
-        self.driver_pid.value = self.driver_pid.value or os.getpid()
-        if self.driver_pid.value != os.getpid():
-            raise RuntimeError("Cannot re-initialize CUDA in forked subprocess (stand-in)")
-        self.context_pid = os.getpid()
+        self.torch_pid = self.torch_pid or os.getpid()
+        if error := self.start_driver():
+            raise RuntimeError(error)
+        if not self.count_devices():
+            raise RuntimeError("No CUDA GPUs are available")
+        gpu = self.properties(0)
+        compatible = range(10 * gpu.major, 10 * gpu.major + gpu.minor + 1)
+        self.variable("has_kernels").value = any(number in compatible for number in self.architectures)
+
+    def properties(self, index):
+        capabilities = os.environ.get("STANDIN_CAPABILITY", "8.0").split(",")
+        major, minor = map(int, capabilities[index % len(capabilities)].split("."))
+        return types.SimpleNamespace(name="stand-in", uuid="0", major=major, minor=minor, total_memory=8 << 30)
 
     def set_device(self, device):
         self.device = getattr(device, "index", device)
@@ -52,23 +79,29 @@ class Runtime:
 def patch_cuda(torch, runtime):
     def initialising(function):
         def call(*args, **kwargs):
-            runtime.initialise()
+            torch.cuda._lazy_init()
             return function(*args, **kwargs)
 
         return call
 
-    properties = types.SimpleNamespace(name="stand-in", uuid="0", major=8, minor=0, total_memory=8 << 30)
+    def get_accelerator():  # starts the driver without torch's knowledge (pytorch/pytorch#190708)
+        return torch.device("cpu" if runtime.start_driver() else "cuda")
+
+    vars(torch._C).update(
+        _cuda_getDeviceCount=runtime.count_devices,
+        _cuda_init=runtime.initialise,
+        _cuda_getArchFlags=lambda: " ".join(f"sm_{number}" for number in runtime.architectures),
+        _cuda_getCurrentRawStream=lambda index: 0,
+        _get_accelerator=get_accelerator,
+    )
     vars(torch.cuda).update(
         standin=runtime.variable,
-        _lazy_init=runtime.initialise,
-        is_available=runtime.is_available,
-        is_initialized=lambda: runtime.context_pid == os.getpid(),
-        device_count=lambda: int(os.environ.get("STANDIN_GPUS", "1")),
+        _cudart=types.SimpleNamespace(),
+        _is_in_bad_fork=lambda: runtime.torch_pid not in (None, os.getpid()),
+        _get_device_properties=runtime.properties,
         current_device=initialising(lambda: runtime.device),
         set_device=initialising(runtime.set_device),
         synchronize=initialising(runtime.synchronize),
-        get_device_properties=initialising(lambda device=None: properties),
-        get_device_capability=initialising(lambda device=None: (properties.major, properties.minor)),
         is_bf16_supported=initialising(lambda including_emulation=True: os.environ.get("STANDIN_BF16", "1") == "1"),
         mem_get_info=initialising(runtime.memory_info),
         max_memory_allocated=lambda device=None: runtime.variable("peak_bytes").value,
@@ -94,7 +127,7 @@ class TorchFinder:
             ctypes.CDLL(os.path.join(spec.submodule_search_locations[0], "lib", "libtorch_cpu.so"))
             library = ctypes.CDLL(os.environ["STANDIN_LIBRARY"])
             execute(torch)
-            patch_cuda(torch, Runtime(library))
+            patch_cuda(torch, Runtime(library, sorted(torch.cuda.PYTORCH_RELEASES_CODE_CC["13.0"]["x86_64"])))
 
         spec.loader.exec_module = exec_module
         return spec
