@@ -25,6 +25,7 @@ from fl.config import load, read_toml
 from fl.errors import ConfigError
 from fl.policy import _history
 from fl.privacy.ledger import FILE, HEAD, is_ledger_file, ledger_paths
+from fl.system._modes import restore_modes
 from fl.system.files import write_atomic
 
 EGRESS_HEAD = "egress-head.json"
@@ -207,6 +208,8 @@ def enrol(
     from fl.link.token import decode
 
     home.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    if changed := restore_modes(home.path):
+        say(f"made {len(changed)} files private again that the volume's group could write")
     requested = read_toml(settings) if settings is not None else None
     is_emptied = not store.read()
     hint = "create a token at the centre with fl server site {}, and put it into the Secret that the chart names"

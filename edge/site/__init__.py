@@ -29,6 +29,7 @@ from fl.policy import _history
 from fl.policy.signatures import PINNED
 from fl.policy.templates import FIRST_POLICY
 from fl.system import fork_server, ports
+from fl.system._modes import restore_modes
 from fl.system.files import Lock, write_atomic
 from fl.system.logs import log_stream
 from fl.system.logs.log_stream import CombinedLog
@@ -82,10 +83,13 @@ def run(home: Home, *, say: Callable[[str], None], log: CombinedLog | None = Non
             log.say(f"{site.id}: {line}", level="warning")
 
     with Lock(home.path / "lock", hint="another process runs this site") as lock:
+        restored = [*restore_modes(home.keys), *restore_modes(home.secagg)]
         prepare(home)
         if log is not None:
             log.fields = {"site": site.id}
             site_log.follow(log, home)
+        if keys := sorted(path.name for path in restored if path.suffix == ".key"):
+            warn(f"made keys private again that their group could read and write: {', '.join(keys)}")
         for warning in policy_report.warnings(home):
             warn(warning)
         model_server = Supervisor(home, warn=warn, say=lambda line: say(f"{site.id}: {line}"), hold=[lock.fileno()])

@@ -146,7 +146,9 @@ class CombinedLog:
         if event is None or entry.skip(event):
             return
         is_repeat = last and (last.message, last.traceback) == (event.message, event.traceback)
-        if entry.skips_repeats and last and is_repeat and 0 <= event.at_s - last.at_s < REPEAT_AFTER_S:
+        # The supervisor reports every exit of a process, so each report needs its cause beside it.
+        may_skip = entry.skips_repeats and not event.message.startswith("fl: error:")
+        if may_skip and last and is_repeat and 0 <= event.at_s - last.at_s < REPEAT_AFTER_S:
             return
         entry.last = event
         self.emit(event)

@@ -13,6 +13,7 @@ from fl import config as configs
 from fl.config.toml import parse_toml, read_text
 from fl.errors import ConfigError, FLError
 from fl.secagg.storage import read_public_key
+from fl.system._modes import restore_modes
 from fl.system.files import write_atomic
 from server.commands.centre import server
 from server.commands.centre.recovery import print_rollback
@@ -64,6 +65,8 @@ def prepare(
     ControlPlaneConfig.of(config)  # validates the control plane's tables too
     if restore and backups is None:
         raise ConfigError("--restore needs --backups DIR")
+    if where.config_file.exists() and (changed := restore_modes(where.path)):
+        console.say(f"made {len(changed)} files private again that the volume's group could write")
     if backups and where.config_file.exists():
         _back_up_before_upgrade(where, backups, journals)
     if backups and not where.config_file.exists() and (file := _chosen_backup(backups, restore, where)):

@@ -91,6 +91,14 @@ def pod(centre, tmp_path, monkeypatch):
     return pod
 
 
+def test_a_site_connects_after_the_kubelet_has_applied_another_fs_group(pod):
+    for path in pod.home.path.rglob("*"):
+        if not path.is_symlink():
+            path.chmod(path.stat().st_mode | 0o660)
+    assert "files private again" in pod.start(None)
+    assert pod.connect().startswith("connected")
+
+
 @needs_squid
 def test_the_charts_proxy_and_addresses_apply_to_enrolment(centre, tmp_path):
     pod, login = Pod(centre, tmp_path), tmp_path / "login"

@@ -132,6 +132,16 @@ def test_an_uncaught_exception_with_its_cause_is_one_event(followed):
     assert "ZeroDivisionError" in event["error.stack_trace"]
 
 
+def test_the_cause_of_every_exit_is_written(files):
+    lines = []
+    combined = CombinedLog(lines.append, as_json=False)
+    combined.follow("link", files[0], skips_repeats=True)
+    for exits in (1, 2, 3):
+        files[0].write_text("fl: error: the key is open\nfl: hint: chmod 600\n" * exits)
+        combined.poll()
+    assert ["the key is open fl: hint: chmod 600" in line for line in lines] == [True] * 3
+
+
 def test_only_consecutive_repeats_are_skipped(files):
     lines = []
     combined = CombinedLog(lines.append, as_json=True)

@@ -216,7 +216,10 @@ def test_prepare_restores_only_into_an_empty_directory_and_only_on_request(lost,
     assert "from " + str(backups / "fedfleet-2.backup") in prepare("--restore", "latest")
     assert (home.config().addresses, (home.runs / RUN).is_dir()) == (("fl.example.org:8443",), True)
     assert cli.run(["server", "confirm", "--yes", "--revoke", "lyon", "--home", str(home.path)]) == 0
+    for key in home.path.rglob("*.key"):
+        key.chmod(0o660)  # as the kubelet does for another fsGroup
     assert "nothing was restored" in prepare("--restore", "fedfleet-1.backup")
+    assert {key.stat().st_mode & 0o777 for key in home.path.rglob("*.key")} == {0o600}
     with contextlib.closing(Registrar(home)) as centre:
         assert centre.registry.show("lyon").state == "revoked"
 
