@@ -10,6 +10,7 @@ import typer
 from edge.commands.options import HomeOption, home_of
 from fl import console
 from fl.config.toml import read_text
+from fl.errors import RefusedError
 
 app = typer.Typer(help="Run a site, and control what leaves it.", no_args_is_help=True)
 
@@ -83,12 +84,22 @@ def check_cluster(
     """Check the runner's Kubernetes RBAC permissions.
 
     Run this inside the cluster. The service account must be able to create task pods in their namespace and nothing
-    elsewhere. Exits with status 2 if a permission is missing, or if the cluster does not enforce RBAC.
+    elsewhere. Exits with status 2 if a permission is missing, if the cluster does not enforce RBAC, or if the task
+    pods' patch is invalid.
     """
+    from edge.runner.pods._launcher import sample_pod
     from edge.runner.pods.cluster import Cluster
     from edge.runner.pods.config import PodConfig
     from edge.runner.pods.executor import check_permissions
 
     config = PodConfig.from_file(pods)
-    check_permissions(Cluster(config.namespace), config)
+    pod = sample_pod(config)
+    cluster = Cluster(config.namespace)
+    check_permissions(cluster, config)
+    if config.patch:
+        try:
+            cluster.validate_pod(pod)
+        except RefusedError as err:
+            hint = err.hint or "correct the chart's tasks.podPatch, or patch in pods.toml"
+            raise RefusedError(f"a task pod with the patch cannot be created: {err.message}", hint=hint) from err
     console.say(f"the runner may create task pods in namespace {config.namespace}")

@@ -50,10 +50,11 @@ egress: {type: array, items: {type: object, additionalProperties: true}, default
 logFormat: {type: string, enum: ["", text, json], default: "", description: "Format of the logs on stdout: `json` is one object per event, for ELK or Loki. Empty: the program's default."}
 podSecurity:
   type: object
-  description: User and group IDs of all pods. Choose them at installation, because the keys in an existing volume are readable only by the user that wrote them.
+  description: User and group IDs of all pods. Choose the user at installation, because the keys in an existing volume are readable only by the user that wrote them.
   properties:
     assignedIds: {type: boolean, default: false, description: "Set no IDs, so that the cluster assigns them, as OpenShift's `restricted-v2` SCC requires."}
     runAsUser: {type: integer, minimum: 1, maximum: 2147483647, default: 10001, description: "User ID, unless `assignedIds` is set."}
     runAsGroup: {type: integer, minimum: 0, maximum: 2147483647, default: 10001, description: "Primary group ID, unless `assignedIds` is set."}
     fsGroup: {type: integer, minimum: 1, maximum: 2147483647, default: 10001, description: "Group that owns the volumes, unless `assignedIds` is set."}
+    supplementalGroups: {type: array, items: {type: integer, minimum: 1, maximum: 2147483647}, default: [], description: "Further group IDs, for data that only a group may read."}
 tcpBufferMiB: {type: integer, minimum: 0, maximum: 1024, default: 0, description: "Limit of the pod's TCP buffers (sysctls `net.ipv4.tcp_rmem` and `tcp_wmem`), in MiB; 64 fills 1 Gbit/s at 200 ms. 0 keeps the node's limits. Ignored before Kubernetes 1.32. The node's kubelet and the namespace's Pod Security version must also be 1.32 or newer."}

@@ -312,7 +312,7 @@ priorityClassName: ""
 # Annotations of the pod.
 podAnnotations: {}
 
-# User and group IDs of all pods. Choose them at installation, because the keys in an existing volume are readable
+# User and group IDs of all pods. Choose the user at installation, because the keys in an existing volume are readable
 # only by the user that wrote them.
 podSecurity:
   # Set no IDs, so that the cluster assigns them, as OpenShift's `restricted-v2` SCC requires.
@@ -323,6 +323,8 @@ podSecurity:
   runAsGroup: 10001
   # Group that owns the volumes, unless `assignedIds` is set.
   fsGroup: 10001
+  # Further group IDs, for data that only a group may read.
+  supplementalGroups: []
 
 # Limit of the pod's TCP buffers (sysctls `net.ipv4.tcp_rmem` and `tcp_wmem`), in MiB; 64 fills 1 Gbit/s at 200 ms. 0
 # keeps the node's limits. Ignored before Kubernetes 1.32. The node's kubelet and the namespace's Pod Security version

@@ -90,7 +90,7 @@ properties:
         description: Namespace of the task pods. The site's identity Secret is never in it.
         properties:
           name: {type: string, minLength: 1, maxLength: 63, default: fl-tasks, description: "Name of the namespace; sites in the same cluster need one each."}
-          create: {type: boolean, default: true, description: "Create the namespace, with the restricted Pod Security Standard."}
+          create: {type: boolean, default: true, description: "Create the namespace, with the restricted Pod Security Standard. `helm uninstall` then deletes it, unless the values name a Secret in it. Set `false` for a namespace that exists."}
       image:
         common: image
         description: Image of the task pods, with torch and everything else that apps import. `fl-site-torch` trains on CPUs; NVIDIA GPUs need `fl-site-cuda`, `fl-site-cuda12` (older drivers and GPUs) or `fl-site-jetson`.
@@ -99,11 +99,11 @@ properties:
       imagePullSecrets: {common: imagePullSecrets, description: "Names of image pull Secrets in the task namespace."}
       prePull: {type: boolean, default: false, description: "Pull the image in advance on every eligible node, with a DaemonSet. Its pods count towards `tasks.quota`: raise `pods` by the number of nodes."}
       idleSeconds: {type: [number, "null"], minimum: 0, default: null, description: "How long a pod waits for the next task of the same app and dataset. With a GPU, a positive value dedicates it to a run, also in mode `warm`; unset: 0. Without a GPU, unset: 60, or until the run ends if the pod keeps its process."}
-      startSeconds: {type: number, exclusiveMinimum: 0, default: 600, description: "Maximum time that a task waits for its pod to start, including scheduling and the image pull."}
+      startSeconds: {type: number, exclusiveMinimum: 0, default: 600, description: "Maximum time that a task waits for its pod to start, including the image pull. With the default, a wait for a GPU, room on a node, a quota or a queue does not count, and the run waits instead (`docs/how-to/long-rounds.md`). Any other value limits those waits too."}
       pullSeconds: {type: number, exclusiveMinimum: 0, default: 120, description: "Maximum time for which the image pull may keep failing."}
       retries: {type: integer, minimum: 0, default: 2, description: "Number of retries after a task's pod is evicted or deleted."}
       port: {type: integer, minimum: 1024, maximum: 65535, default: 9443, description: "Port at which task pods reach the runner, over TLS. They test their NetworkPolicy on the next port."}
-      resources: {common: resources, defaults: {requests: {cpu: "1", memory: 1Gi}, limits: {memory: 4Gi}}}
+      resources: {common: resources, description: "Requests and limits of a task. The default memory limit rises to a higher request.", defaults: {requests: {cpu: "1", memory: 1Gi}, limits: {memory: 4Gi}}}
       autoSize: {type: boolean, default: false, description: "After three rounds of a run, give its pods the CPU and memory requests that `fl site status` recommends. A request never exceeds its limit or, without a limit, its value in `resources.requests`."}
       scratchMiB: {type: integer, minimum: 16, default: 2048, description: "Ephemeral storage for a task's files, in MiB."}
       sharedMemoryMiB: {type: integer, minimum: 1, default: 256, description: "Size of `/dev/shm` for torch's loader workers, in MiB, also in mode `warm`. Its used part counts towards the pod's memory."}
@@ -112,6 +112,7 @@ properties:
       env: {common: env}
       nodeSelector: {common: nodeSelector}
       tolerations: {common: tolerations}
+      podPatch: {type: object, propertyNames: {enum: [metadata, spec]}, additionalProperties: {type: object}, default: {}, description: "Further `metadata` and `spec` of every task pod, such as `affinity`, `schedulerName` or `runtimeClassName`. The task's container is named `task`. The patch can only add; the site does not start with one that conflicts with its own settings."}
       kueueQueue: {type: string, default: "", description: "Kueue's LocalQueue in which task pods wait; empty uses none."}
       priority:
         type: object
@@ -126,7 +127,7 @@ properties:
         description: ResourceQuota for all task pods together.
         properties:
           enabled: {type: boolean, default: true, description: "Create the ResourceQuota."}
-          hard: {type: object, additionalProperties: {type: [string, number]}, default: {pods: "4", secrets: "20", requests.cpu: "8", requests.memory: 32Gi, limits.memory: 64Gi}, description: "The quota. With a GPU, `requests.NAME` is added for it."}
+          hard: {type: object, additionalProperties: {type: [string, number]}, default: {pods: "4", secrets: "20", requests.cpu: "8", requests.memory: 32Gi, limits.memory: 64Gi}, description: "The quota. With a GPU, `requests.NAME` is added for it. A default that one task pod exceeds grows by that pod's need."}
       limitRange:
         type: object
         description: LimitRange with defaults for containers in the task namespace.
@@ -204,6 +205,7 @@ properties:
         name: {type: string, pattern: "^[a-z0-9]([-_a-z0-9]{0,61}[a-z0-9])?$", description: "The name that a run gives in `run.dataset`. A run that names no dataset gets the one called `default`."}
         volume: {type: string, description: "Name of the entry of `data` that holds the dataset."}
         subPath: {type: string, description: "The dataset's directory or file, relative to that volume; unset: the whole volume."}
+        secret: {type: string, pattern: "^[a-z0-9]([-.a-z0-9]{0,251}[a-z0-9])?$", description: "Mode `pod`: name of a Secret in the task namespace. Only the tasks that were admitted for this dataset get its keys, as files in `/run/secrets/dataset`."}
         description: {type: string, maxLength: 200, description: "One line for researchers. The centre can read it."}
         columns: {type: array, items: {type: string, minLength: 1}, description: "The columns that a run may use, as run files name them; unset: `data.columns` of the policy, or all."}
         idColumn: {type: string, minLength: 1, description: "The column that identifies a person; unset: `data.id_column` of the policy."}

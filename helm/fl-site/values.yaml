@@ -139,7 +139,8 @@ tasks:
   namespace:
     # Name of the namespace; sites in the same cluster need one each.
     name: "fl-tasks"
-    # Create the namespace, with the restricted Pod Security Standard.
+    # Create the namespace, with the restricted Pod Security Standard. `helm uninstall` then deletes it, unless the
+    # values name a Secret in it. Set `false` for a namespace that exists.
     create: true
   # Image of the task pods, with torch and everything else that apps import. `fl-site-torch` trains on CPUs; NVIDIA
   # GPUs need `fl-site-cuda`, `fl-site-cuda12` (older drivers and GPUs) or `fl-site-jetson`.
@@ -163,7 +164,9 @@ tasks:
   # How long a pod waits for the next task of the same app and dataset. With a GPU, a positive value dedicates it to a
   # run, also in mode `warm`; unset: 0. Without a GPU, unset: 60, or until the run ends if the pod keeps its process.
   idleSeconds: null
-  # Maximum time that a task waits for its pod to start, including scheduling and the image pull.
+  # Maximum time that a task waits for its pod to start, including the image pull. With the default, a wait for a GPU,
+  # room on a node, a quota or a queue does not count, and the run waits instead (`docs/how-to/long-rounds.md`). Any
+  # other value limits those waits too.
   startSeconds: 600
   # Maximum time for which the image pull may keep failing.
   pullSeconds: 120
@@ -171,7 +174,7 @@ tasks:
   retries: 2
   # Port at which task pods reach the runner, over TLS. They test their NetworkPolicy on the next port.
   port: 9443
-  # Resource requests and limits of the container.
+  # Requests and limits of a task. The default memory limit rises to a higher request.
   resources:
     # Resource requests.
     requests: {"cpu": "1", "memory": "1Gi"}
@@ -195,6 +198,10 @@ tasks:
   nodeSelector: {}
   # Tolerations of the pod.
   tolerations: []
+  # Further `metadata` and `spec` of every task pod, such as `affinity`, `schedulerName` or `runtimeClassName`. The
+  # task's container is named `task`. The patch can only add; the site does not start with one that conflicts with its
+  # own settings.
+  podPatch: {}
   # Kueue's LocalQueue in which task pods wait; empty uses none.
   kueueQueue: ""
   # Priority of task pods relative to other pods.
@@ -211,7 +218,8 @@ tasks:
   quota:
     # Create the ResourceQuota.
     enabled: true
-    # The quota. With a GPU, `requests.NAME` is added for it.
+    # The quota. With a GPU, `requests.NAME` is added for it. A default that one task pod exceeds grows by that pod's
+    # need.
     hard: {"pods": "4", "secrets": "20", "requests.cpu": "8", "requests.memory": "32Gi", "limits.memory": "64Gi"}
   # LimitRange with defaults for containers in the task namespace.
   limitRange:
@@ -473,7 +481,7 @@ priorityClassName: ""
 # Annotations of the pod.
 podAnnotations: {}
 
-# User and group IDs of all pods. Choose them at installation, because the keys in an existing volume are readable
+# User and group IDs of all pods. Choose the user at installation, because the keys in an existing volume are readable
 # only by the user that wrote them.
 podSecurity:
   # Set no IDs, so that the cluster assigns them, as OpenShift's `restricted-v2` SCC requires.
@@ -484,6 +492,8 @@ podSecurity:
   runAsGroup: 10001
   # Group that owns the volumes, unless `assignedIds` is set.
   fsGroup: 10001
+  # Further group IDs, for data that only a group may read.
+  supplementalGroups: []
 
 # Limit of the pod's TCP buffers (sysctls `net.ipv4.tcp_rmem` and `tcp_wmem`), in MiB; 64 fills 1 Gbit/s at 200 ms. 0
 # keeps the node's limits. Ignored before Kubernetes 1.32. The node's kubelet and the namespace's Pod Security version

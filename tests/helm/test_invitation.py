@@ -142,6 +142,17 @@ def test_an_invitation_installs_a_strict_site(invite, here, cluster, centre, kin
     check_commands(readme)
 
 
+def test_only_the_owner_patches_task_pods(invite, here, cluster):
+    (here / "patch.yaml").write_text("tasks: {podPatch: {spec: {schedulerName: other}}}")
+    assert "tasks.podPatch" in invite("a --cluster k3s --values patch.yaml", fails=True).err
+    invitation = here / invite("clinic-5 --cluster k3s --values images.yaml").out.strip()
+    shutil.copy(charts.HELM / "fl-site/ci/managed.yaml", invitation / "fl-site.yaml")
+    result = install(cluster, invitation)
+    assert (result.returncode, result.stderr) == (0, "")
+    for expected in ('heart = "heart-db"', "[patch.spec]", "groups = [2000, "):
+        assert expected in (cluster / "manifests").read_text()
+
+
 def test_running_it_again_applies_the_owners_examples_and_tests_the_site(invite, here, cluster):
     facts = json.loads(invite("a b --cluster k3s --values images.yaml --namespace fl-{site} --out new --json").out)
     assert [(entry["site"], "token" in entry) for entry in facts] == [("a", False), ("b", False)]

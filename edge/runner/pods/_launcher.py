@@ -48,6 +48,9 @@ class Launcher:
     is_isolated: bool | None = None
     """The result of the latest pod's probe."""
 
+    def __post_init__(self) -> None:
+        sample_pod(self.config, str(self.home))  # an invalid patch fails the runner's start, and not each task
+
     def create(self, task: PodTask, kind: Kind, requests: Requests, submit: Submit = lambda call: call()) -> Pod:
         """Create a pod and its Secret."""
         workload = task.workload
@@ -64,6 +67,7 @@ class Launcher:
             home=str(self.home),
             life_s=lifetime_s,
             dataset_path=workload.dataset_path,
+            dataset=workload.access.dataset if workload.dataset_path else "",
             model_dirs=workload.access.model_dirs,
             wheelhouse=self.wheelhouse,
             home_mib=secagg_files._volume_mib(Home(self.home).secagg),
@@ -146,6 +150,19 @@ class Launcher:
             self.say(f"the pod {pod.name} cannot be deleted: {err.message}")
         finally:
             self.cluster.tick = tick
+
+
+def sample_pod(config: PodConfig, home: str = "/var/lib/fedfleet/site") -> dict[str, Any]:
+    """Return the manifest of a pod with every mount, to validate the owner's patch.
+
+    Raises:
+        ConfigError: If the patch conflicts with what the runner depends on.
+    """
+    dataset = next(iter(config.dataset_secrets), "")
+    parameters = PodParameters(name="fl-task", site="", digest="", address="", home=home, life_s=1, dataset=dataset)
+    manifest = spec.pod(config, parameters, Owner("", "", ""))
+    del manifest["metadata"]["ownerReferences"]
+    return manifest
 
 
 def find_owner(cluster: Cluster, config: PodConfig) -> Owner:

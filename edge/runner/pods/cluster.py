@@ -66,6 +66,11 @@ class Cluster:
         """
         return self._object("POST", path_of(self.namespace, "pods"), pod)
 
+    def validate_pod(self, pod: Mapping[str, Any]) -> None:
+        """Submit a pod as a dry run. Since 1.25, the API server then refuses the unknown fields that it would drop."""
+        with contextlib.suppress(BusyError):
+            self._object("POST", path_of(self.namespace, "pods"), pod, dryRun="All", fieldValidation="Strict")
+
     def create_secret(self, secret: Mapping[str, Any]) -> None:
         """Create a Secret.
 

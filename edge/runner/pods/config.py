@@ -58,7 +58,9 @@ class PodConfig:
     the run's end if the pod keeps the run's process."""
 
     start_within_s: Positive = 600.0
-    """Maximum wait for a pod to start, including scheduling, a free GPU and the image pull."""
+    """Maximum wait for a pod to start, including the image pull. With the default, a wait for a GPU, room on a node, a
+    quota or a queue does not count, and [the run waits](../how-to/long-rounds.md) instead. Any other value limits
+    those waits too."""
 
     pull_within_s: Positive = 120.0
     """Maximum time for which the image pull may keep failing."""
@@ -127,8 +129,8 @@ class PodConfig:
     """Ignore `user`, `group` and `fs_group`, so that the cluster assigns the ids, as OpenShift requires."""
 
     groups: tuple[int, ...] = ()
-    """Supplemental group ids, needed for AMD and Intel device files. Find them with `stat -c %g /dev/dri/render*` on
-    the node."""
+    """Supplemental group ids, for data that only a group may read, and for AMD and Intel device files
+    (`stat -c %g /dev/dri/render*` on the node)."""
 
     labels: Mapping[str, str] = dataclasses.field(default_factory=dict)
     """Additional labels of the pod."""
@@ -138,6 +140,13 @@ class PodConfig:
 
     env: Mapping[str, str] = dataclasses.field(default_factory=dict)
     """Environment variables of the pod. Do not put secrets here: anyone who may view pods can read them."""
+
+    dataset_secrets: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    """A Secret in the namespace for a named dataset: dataset = Secret. Only the tasks that were admitted for that
+    dataset get its keys, as files in `/run/secrets/dataset`."""
+
+    patch: Mapping[str, Any] = dataclasses.field(default_factory=dict)
+    """Further `metadata` and `spec` of every task pod, in Kubernetes' format. It [can only add](#the-patch)."""
 
     allow_without_rbac: bool = False
     """Run even if the cluster does not enforce RBAC, as on MicroK8s before `microk8s enable rbac`."""
@@ -152,6 +161,9 @@ class PodConfig:
         check_bounds(self)
         for group in self.groups:
             check_range("groups", group, at_least=1)
+        for dataset, secret in self.dataset_secrets.items():
+            if not dataset or not re.fullmatch(r"[a-z0-9]([-.a-z0-9]{0,251}[a-z0-9])?", secret):
+                raise ConfigError(f"dataset_secrets.{dataset} must map a dataset's name to the name of a Secret")
         names = [volume.get("name") for volume in self.volumes]
         if missing := set(self.mounts) - set(names):
             raise ConfigError(f"mounts names {min(missing)!r}, which is not one of the volumes")

@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from edge.runner.pods import _patch
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.datasets import Mount, mounts_for
 from fl.system import _assigned_gpu
@@ -24,6 +25,7 @@ SECRET_DIRECTORY = "/run/fedfleet"  # noqa: S105
 WORK_DIRECTORY = "/work"
 TASK = "task"
 STOP_WITHIN_S = 5
+_DATASET_SECRET_MOUNT = {"name": "dataset-secret", "mountPath": "/run/secrets/dataset", "readOnly": True}
 _IMAGE_HOME = Path("/var/lib/fedfleet")
 """A directory of the images that only ``_IMAGE_USER`` and group 0 may enter."""
 _IMAGE_USER = 10001
@@ -64,6 +66,8 @@ class PodParameters:
     """The owner's directory of wheels, which the pod mounts as well if it is on a volume."""
     home_mib: int = 16
     """The size of the in-memory volume at ``home``."""
+    dataset: str = ""
+    """The named dataset for which the pod's tasks were admitted, and whose Secret it gets."""
 
 
 def selector(site: str) -> str:
@@ -77,9 +81,11 @@ def pod(config: PodConfig, wanted: PodParameters, owner: Owner) -> dict[str, Any
     Guarantees:
         The pod meets the *restricted* Pod Security Standard: non-root, unprivileged, no capabilities, default seccomp
         profile, read-only root file system. It mounts no service account token, and is stopped after ``life_s``.
+        What the owner's patch adds is left to the namespace's Pod Security admission.
 
     Raises:
         RefusedError: If the dataset is on none of the volumes.
+        ConfigError: If the owner's patch conflicts with the manifest.
     """
     shared = (*wanted.model_dirs, *([str(wanted.wheelhouse)] if wanted.wheelhouse else []))
     mounts = mounts_for(config.mounts, wanted.dataset_path, shared)
@@ -103,6 +109,10 @@ def pod(config: PodConfig, wanted: PodParameters, owner: Owner) -> dict[str, Any
         # Another user reaches the state directory only if a volume covers the image's directory above it.
         spec["volumes"].append({"name": "home-parent", "emptyDir": {"medium": "Memory", "sizeLimit": "1Mi"}})
         spec["containers"][0]["volumeMounts"].insert(0, {"name": "home-parent", "mountPath": str(_IMAGE_HOME)})
+    if secret_name := config.dataset_secrets.get(wanted.dataset):
+        source = {"secretName": secret_name, "defaultMode": 0o440}
+        spec["volumes"].append({"name": _DATASET_SECRET_MOUNT["name"], "secret": source})
+        spec["containers"][0]["volumeMounts"].append(dict(_DATASET_SECRET_MOUNT))
     optional = {
         "runtimeClassName": config.runtime_class,
         "priorityClassName": config.priority_class,
@@ -117,7 +127,7 @@ def pod(config: PodConfig, wanted: PodParameters, owner: Owner) -> dict[str, Any
     metadata["ownerReferences"][0]["controller"] = True
     if config.annotations:
         metadata["annotations"] = dict(config.annotations)
-    return {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}
+    return _patch.apply({"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": spec}, config)
 
 
 def secret(config: PodConfig, wanted: PodParameters, owner: Owner, files: Mapping[str, bytes]) -> dict[str, Any]:

@@ -22,7 +22,7 @@ tolerations: [{key: spot, operator: Equal, value: "true", effect: NoSchedule}]
 affinity: {nodeAffinity: {requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms: [{matchExpressions: [{key: pool, operator: Exists}]}]}}}
 priorityClassName: centre
 podAnnotations: {example.org/note: centre}
-podSecurity: {runAsUser: 1000650000, runAsGroup: 0, fsGroup: 1000650000}
+podSecurity: {supplementalGroups: [2000], runAsUser: 1000650000, runAsGroup: 0, fsGroup: 1000650000}
 tcpBufferMiB: 64
 logFormat: json
 env: {TZ: Europe/Berlin, OTEL_EXPORTER_OTLP_ENDPOINT: "http://collector.example.org:4318", HTTPS_PROXY: "http://proxy.example.org:3128"}

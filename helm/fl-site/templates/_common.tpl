@@ -105,7 +105,16 @@ would be empty. Argument: dict root, component, hasClaim (whether the chart crea
 {{- toJson $ids -}}
 {{- end }}
 
-{{/* Security contexts for the restricted Pod Security Standard: one for pods, one for containers. */}}
+{{/* A pod's supplemental groups, as JSON. Argument: the root, or dict Values, extraGroups. */}}
+{{- define "fl.groups" -}}
+{{- $groups := list -}}
+{{- range concat ((default dict .Values.podSecurity).supplementalGroups | default list) (.extraGroups | default list) -}}
+{{- $groups = append $groups (int64 .) -}}
+{{- end -}}
+{{- uniq $groups | toJson -}}
+{{- end }}
+
+{{/* Security contexts for the restricted Pod Security Standard: one for pods, with optional extraGroups, one for containers. */}}
 {{- define "fl.podSecurity" -}}
 {{- $ids := include "fl.podIds" . | fromJson -}}
 runAsNonRoot: true
@@ -113,6 +122,9 @@ runAsNonRoot: true
 {{- if hasKey $ids $key }}
 {{ $key }}: {{ get $ids $key | int64 }}
 {{- end }}
+{{- end }}
+{{- with include "fl.groups" . | fromJsonArray }}
+supplementalGroups: {{ toJson . }}
 {{- end }}
 # Preserve file modes: keys are 0600 and are rejected if others can read them.
 fsGroupChangePolicy: OnRootMismatch

@@ -86,16 +86,12 @@ WaitForFirstConsumer claim would then stay Pending.
 
 {{- define "site.hasGpu" -}}{{- if and (gt (int .Values.gpu.count) 0) (ne .Values.gpu.mode "none") }}true{{ end }}{{- end }}
 
-{{/* Resource limits for running tasks, including the device plugin's GPU resource. */}}
-{{- define "site.taskLimits" -}}
-{{- $limits := dict -}}
-{{- range $name, $amount := .Values.tasks.resources.limits -}}
-{{- $_ := set $limits $name (toString $amount) -}}
-{{- end -}}
-{{- if and (include "site.hasGpu" .) (eq .Values.gpu.mode "devicePlugin") -}}
-{{- $_ := set $limits .Values.gpu.resourceName (toString .Values.gpu.count) -}}
-{{- end -}}
-{{- toJson $limits -}}
+{{/* Names of the owner's Secrets in the task namespace, as JSON. */}}
+{{- define "site.taskSecrets" -}}
+{{- $names := .Values.tasks.imagePullSecrets | default list -}}
+{{- range .Values.datasets }}{{ $names = append $names .secret }}{{ end -}}
+{{- range .Values.data }}{{ $names = append $names (default dict .csi).nodePublishSecret }}{{ end -}}
+{{- compact $names | uniq | toJson -}}
 {{- end }}
 
 {{/* Resources of the site's container, with the memory of the console and the notifier. */}}
@@ -121,13 +117,11 @@ WaitForFirstConsumer claim would then stay Pending.
 
 {{/* A Kubernetes quantity of memory in MiB, rounded up. */}}
 {{- define "site.mebibytes" -}}
-{{- $units := dict "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 -}}
-{{- $unit := regexFind "[A-Za-z]*$" (toString .) -}}
-{{- $number := toString . | trimSuffix $unit | float64 -}}
-{{- if not (and $number (hasKey $units $unit)) -}}
+{{- $bytes := include "site.quantity" . | float64 -}}
+{{- if or (not $bytes) (hasSuffix "m" (toString .)) -}}
 {{- fail (printf "resources has the memory %v, to which console and notify cannot add theirs: use a form such as 1536Mi" .) -}}
 {{- end -}}
-{{- divf (mulf $number (get $units $unit)) 1048576 | ceil | int64 -}}
+{{- divf $bytes 1048576 | ceil | int64 -}}
 {{- end }}
 
 {{- define "site.hasDatasets" -}}{{- if kindIs "slice" .Values.datasets }}true{{ end }}{{- end }}
@@ -237,8 +231,12 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- $_ := set $toml "allow_without_rbac" $v.runner.allowWithoutRbac -}}
 {{- if include "site.hasGpu" . -}}
 {{- $_ := set $toml "runtime_class" $v.gpu.runtimeClassName -}}
-{{- with $v.gpu.groups }}{{ $groups := list }}{{ range . }}{{ $groups = append $groups (int .) }}{{ end }}{{ $_ := set $toml "groups" $groups }}{{ end -}}
 {{- end -}}
+{{- $groups := list -}}
+{{- range include "fl.groups" (dict "Values" $v "extraGroups" (and (include "site.hasGpu" .) $v.gpu.groups)) | fromJsonArray -}}
+{{- $groups = append $groups (int64 .) -}}
+{{- end -}}
+{{- with $groups }}{{ $_ := set $toml "groups" . }}{{ end -}}
 {{- $ids := include "fl.podIds" . | fromJson -}}
 {{- if not $ids }}{{ $_ := set $toml "assigned_ids" true }}{{ end -}}
 {{- /* Defaults are left out, so that a site image of an earlier release still accepts the file. */ -}}
@@ -277,6 +275,10 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- with $mounts }}{{ $_ := set $toml "mounts" . }}{{ end -}}
 {{- with $t.labels }}{{ $_ := set $toml "labels" . }}{{ end -}}
 {{- with $t.annotations }}{{ $_ := set $toml "annotations" . }}{{ end -}}
+{{- $secrets := dict -}}
+{{- range $v.datasets }}{{ if .secret }}{{ $_ := set $secrets .name .secret }}{{ end }}{{ end -}}
+{{- with $secrets }}{{ $_ := set $toml "dataset_secrets" . }}{{ end -}}
+{{- with $t.podPatch }}{{ $_ := set $toml "patch" . }}{{ end -}}
 {{- $env := merge dict $t.env -}}
 {{- with $v.logFormat }}{{ $env = merge $env (dict "FEDFLEET_LOG_FORMAT" .) }}{{ end -}}
 {{- with $env }}{{ $_ := set $toml "env" . }}{{ end -}}
@@ -325,6 +327,9 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- if and .Values.tasks.autoSize (not (include "site.isPod" .)) -}}
 {{- fail "tasks.autoSize needs runner.mode pod: in mode warm, tasks run in the site's own pod" -}}
 {{- end -}}
+{{- if and .Values.tasks.podPatch (not (include "site.isPod" .)) -}}
+{{- fail "tasks.podPatch needs runner.mode pod: in mode warm, tasks run in the site's own pod" -}}
+{{- end -}}
 {{- range $app, $image := .Values.tasks.appImages -}}
 {{- if not (include "site.isPod" $) }}{{ fail "tasks.appImages needs runner.mode pod: use wheelhouse in mode warm" }}{{ end -}}
 {{- if not (regexMatch "^([0-9a-f]{64}|[^/ ]+/[^/ ]+)$" $app) -}}
@@ -338,6 +343,9 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- range .Values.datasets -}}
 {{- if has .name $datasets }}{{ fail (printf "datasets has two entries named %q" .name) }}{{ end -}}
 {{- $datasets = append $datasets .name -}}
+{{- if and .secret (not (include "site.isPod" $)) -}}
+{{- fail (printf "the secret of dataset %s needs runner.mode pod: in mode warm, the tasks of all datasets could read it" .name) -}}
+{{- end -}}
 {{- if not (has .volume $names) -}}
 {{- fail (printf "the volume of dataset %s is %q, which is not an entry of data: use one of %v" .name .volume $names) -}}
 {{- end -}}

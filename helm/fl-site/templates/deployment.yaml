@@ -43,10 +43,8 @@ spec:
       enableServiceLinks: false
       terminationGracePeriodSeconds: 30
       securityContext:
-        {{- include "fl.podSecurity" . | nindent 8 }}
-        {{- if and (not $isPod) (include "site.hasGpu" .) .Values.gpu.groups }}
-        supplementalGroups: {{ toJson .Values.gpu.groups }}
-        {{- end }}
+        {{- $gpuGroups := and (not $isPod) (include "site.hasGpu" .) .Values.gpu.groups }}
+        {{- include "fl.podSecurity" (dict "Values" .Values "extraGroups" $gpuGroups) | nindent 8 }}
         {{- with include "fl.tcpBuffers" . }}
         {{- . | nindent 8 }}
         {{- end }}

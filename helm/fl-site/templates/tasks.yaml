@@ -12,9 +12,16 @@ metadata:
     pod-security.kubernetes.io/enforce: restricted
     pod-security.kubernetes.io/audit: restricted
     pod-security.kubernetes.io/warn: restricted
+  {{- if include "site.taskSecrets" . | fromJsonArray }}
+  # The owner's Secrets would be deleted with the namespace.
+  annotations:
+    {{- include "fl.keep" . | nindent 4 }}
+  {{- end }}
 {{- end }}
 ---
 # Task pods run as this account without its token. It also owns them, so deleting it deletes them.
+{{- /* Helm shows no notes for a subchart or for helm template. */}}
+{{- include "site.boundsNotes" . | replace "\n" "\n# " }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -103,7 +110,7 @@ metadata:
     {{- include "fl.labels" (dict "root" $ "component" "tasks") | nindent 4 }}
 spec:
   hard:
-    {{- range $what, $amount := .hard }}
+    {{- range $what, $amount := include "site.quota" $ | fromJson }}
     {{ $what }}: {{ $amount | toString | quote }}
     {{- end }}
     {{- if and (include "site.hasGpu" $) (eq $.Values.gpu.mode "devicePlugin") }}

@@ -169,7 +169,7 @@ def test_a_task_runs_in_a_pod_and_the_next_of_its_app_in_the_same(make_site, kub
     # A task's output can contain records, so it stays out of the cluster's logs.
     assert "the app says hello" in site.log.read_text()
     assert "the app says hello" not in kube.logs(TASKS, first["host"])
-    # Another app has a pod of its own, and the former one's is gone.
+    # Another app has a pod of its own, and the former one's goes after its idle time.
     third = answer_of(site.ask(app_of(ECHO + "\n# another")))
     assert third["host"] != first["host"]
     kube.wait(lambda: kube.get("Pod", first["host"], TASKS) is None, "removal of the former app's pod", 60, [TASKS])

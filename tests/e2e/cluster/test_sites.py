@@ -13,8 +13,10 @@ def test_a_run_survives_the_deletion_of_a_task_pod_and_of_all_pods_of_a_site(fle
         for number, namespaces in enumerate((["fl-tasks-berlin"], ["fl-tasks-turin", "fl-system-turin"]), 1):
             run.reach(number)
             for namespace in namespaces:
-                (pod,) = fleet.kube.pods(namespace, "app.kubernetes.io/component in (site, task)")
-                fleet.kube.delete("Pod", pod["metadata"]["name"], namespace, grace_s=0)
+                pods = fleet.kube.pods(namespace, "app.kubernetes.io/component in (site, task)")
+                assert pods
+                for pod in pods:  # an earlier Flower app's pod may still be idle
+                    fleet.kube.delete("Pod", pod["metadata"]["name"], namespace, grace_s=0)
         run.finish()
 
 
