@@ -10,7 +10,7 @@ import dataclasses
 import hashlib
 import shutil
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 from edge.runner.clientapp import App
@@ -39,8 +39,10 @@ class WorkingCopies:
         self._end_processes = end_processes
         self._copies: OrderedDict[str, _Copy] = OrderedDict()
 
-    def for_run(self, app: App, run: str) -> App:
+    def for_run(self, app: App, run: str, *, in_use: Collection[str] = ()) -> App:
         """Return the app as a run uses it. A copy's ``digest`` has a suffix, so that it gets its own zygote.
+
+        The copies whose digests are ``in_use`` by a kept process do not make room for it.
 
         Raises:
             OSError: If the copy cannot be written.
@@ -52,8 +54,9 @@ class WorkingCopies:
         if name in self._copies and not self._copies[name].is_intact():
             self._delete(name, "a task has changed the project's files, which are now restored")
         if name not in self._copies:
-            if len(self._copies) >= MAX_COPIES:
-                self._delete(next(iter(self._copies)), f"{MAX_COPIES} other runs of projects are more recent")
+            for older in list(self._copies):
+                if len(self._copies) >= MAX_COPIES and older not in in_use:
+                    self._delete(older, f"{MAX_COPIES} other runs of projects are more recent")
             self._copies[name] = _create(app, name)
         self._copies.move_to_end(name)
         return self._copies[name].app

@@ -179,7 +179,7 @@ class Executor:
         gpu_idle_s = math.inf if may_keep_gpu else self._idle_s
         self._make_room(step, reuse_key)
         try:
-            app = self._copies.for_run(app, step.run)
+            app = self._copies.for_run(app, step.run, in_use=self._apps_in_use())
         except OSError as err:
             return Outcome(describe_write_error(err), "", 0.0, 0, used_gpu=False)
         self._zygotes.use_packages(app, packages)
@@ -259,6 +259,9 @@ class Executor:
         if len(others) > self._zygotes.max_apps:
             self._say(f"run {others[0]} is released: more than warm_apps other runs have a process")
             self.release(run=others[0])
+
+    def _apps_in_use(self) -> set[str]:
+        return {process.app.digest for process in self._waiting.processes().values()}
 
     def _end_processes(self, app: App, reason: str) -> None:
         for run, process in self._waiting.processes().items():
@@ -355,7 +358,7 @@ class Executor:
                 beat()
 
         for attempt in itertools.count(1):
-            zygote = self._zygotes.zygote(app, tick)
+            zygote = self._zygotes.zygote(app, tick, in_use=self._apps_in_use())
             beat()
             parent_end, child_end = Channel.pair()
             key = "" if zygote is self._base else reuse_key

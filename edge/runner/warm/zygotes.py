@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import select
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from edge.runner._app_directory import import_roots
@@ -80,7 +80,7 @@ class Zygotes:
     Args:
         base: Channel to the base process.
         preload: Modules that the base process imports first.
-        most: Maximum number of app zygotes.
+        most: Maximum number of app zygotes, unless more have a kept process.
         say: Callback for log messages.
     """
 
@@ -114,13 +114,14 @@ class Zygotes:
         if app.digest in self._cached:
             self._discard(app.digest, reason)
 
-    def zygote(self, app: App, tick: Callable[[int], None]) -> Channel:
+    def zygote(self, app: App, tick: Callable[[int], None], *, in_use: Collection[str] = ()) -> Channel:
         """Return the process that forks the app's next task: its zygote, or the base if none is kept.
 
         Args:
             app: The app.
             tick: Called periodically while waiting, with the awaited process id or 0. An exception from it aborts the
                 wait and kills that process.
+            in_use: The digests of the apps that have a kept process, which would end with its zygote.
 
         Raises:
             ZygoteGoneError: If the base process has exited.
@@ -139,7 +140,9 @@ class Zygotes:
             self._discard(app.digest, f"{imports} cannot be preloaded: {cached.problem}")
             self._lazy_imports[app.digest].exclude(cached.culprit, app)
             cached = None
-        cached = cached or self._start(app, tick)
+        if cached is None:
+            cached = self._start(app, tick)
+            self._trim({app.digest, *in_use})
         if cached is None:
             return self.base
         self.touch(app)
@@ -225,10 +228,12 @@ class Zygotes:
                 self._cold[app.digest] = problem
             return self._start(app, tick)
         cached = self._cached[app.digest] = _CachedZygote(parent_end)
-        while len(self._cached) > self.max_apps:
-            _, oldest = self._cached.popitem(last=False)
-            oldest.channel.close()
         return cached
+
+    def _trim(self, in_use: Collection[str]) -> None:
+        for digest in list(self._cached):
+            if len(self._cached) > self.max_apps and digest not in in_use:
+                self._cached.pop(digest).channel.close()
 
     def _discard(self, digest: str, reason: str) -> None:
         self._say(f"the zygote of app {digest[:8]} was discarded: {reason}")

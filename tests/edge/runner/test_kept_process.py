@@ -142,6 +142,17 @@ def test_alternating_runs_each_keep_a_process_until_they_end(site):
     assert second.pid() == pids[0][1]
 
 
+def test_a_process_stays_unless_more_than_warm_apps_other_runs_have_one(make_site):
+    site = make_site()
+    runs = [Run(site, f"APP = {number}") for number in range(5)]
+    pids = [run.pid() for run in runs[:4]]
+    assert [run.pid() for run in runs[:4]] == pids
+    runs[4].pid()
+    wait_until(lambda: sum(map(psutil.pid_exists, pids)) == 3)
+    assert site.log.read_text().count("more than warm_apps other runs") == 1
+    assert "zygote was discarded" not in site.log.read_text()
+
+
 def test_on_the_superlink_route_the_centres_answer_ends_the_process(site):
     site.route = "superlink"
     run = Run(site)

@@ -127,6 +127,9 @@ def test_only_recent_runs_keep_a_copy_and_a_changed_copy_is_restored(tmp_path):
     (second.directory / "width.txt").write_text("70")
     assert (copies.for_run(app, "1").directory / "width.txt").read_text() == "3"
     assert ended == [first, second]
+    for run in range(MAX_COPIES):
+        copies.for_run(app, f"later {run}", in_use={second.digest})
+    assert second.directory.exists()
 
 
 @pytest.mark.parametrize(("dependencies", "is_builtin"), [("[]", True), ('["tool"]', False)])
