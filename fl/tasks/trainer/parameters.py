@@ -157,6 +157,8 @@ def update(model: nn.Module, arrays: Arrays) -> dict[str, F32]:
 def load_model(task: Task, arrays: Arrays | Path | str, local: Arrays | None = None) -> nn.Module:
     """Build a task's model on the CPU and load a run's parameters into it.
 
+    During a site's request, a kept model is reused instead. Its parameters may still be on a GPU, so call ``to``.
+
     Args:
         task: The task, with the options of that run.
         arrays: The parameters, or their safetensors file.

@@ -386,11 +386,17 @@ def sum_of_tensors(
     owners_N = np.arange(len(inputs)) if patients is None else np.asarray(patients)
     if not 0 < len(inputs) == len(targets) or owners_N.shape != (len(inputs),):
         raise TaskError("clipped_sum needs records, and one target and patient for each", public=True)
-    records = Records(TensorDataset(inputs, targets), np.unique(owners_N, return_inverse=True)[1])
     names = trainable_names(model)
-    with deterministic(secrets.randbits(63), inputs.device, torch.get_num_threads()):
+    device = _supported_device(model, inputs.device)
+    with deterministic(secrets.randbits(63), device, torch.get_num_threads()), contextlib.ExitStack() as stack:
+        if device != inputs.device:
+            stack.callback(model.to, inputs.device)
+            model.to(device)
+            inputs = inputs.to(device)
+            targets = targets.to(device)
+        records = Records(TensorDataset(inputs, targets), np.unique(owners_N, return_inverse=True)[1])
         check_model(loss, model, records.dataset)
-        return RecordSum(clipped_sum(model, loss, records, names, clip, inputs.device), len(records), names)
+        return RecordSum(clipped_sum(model, loss, records, names, clip, device), len(records), names)
 
 
 def clipped_update(
@@ -694,13 +700,27 @@ def _prepared(
 ) -> Iterator[tuple[nn.Module, torch.device]]:
     """Load and check the model, move it to its device, and keep computation deterministic within the context."""
     device = choose(training.device)
-    with deterministic(seed, device, training.cpu_threads), memory.explain_out_of_memory(device):
-        model = parameters.load_model(task, arrays)
-        check_model(task, model, dataset)
-        # Reseed, so that later randomness does not depend on how the model was built. A failed GPU cannot be seeded.
-        (torch.default_generator if device.type == "cpu" else torch).manual_seed(seed)
-        with seeds.own_generators([*loaders.augmenting(dataset), model], seed):
+    with deterministic(seed, device, training.cpu_threads):
+        with memory.explain_out_of_memory(device):
+            model = parameters.load_model(task, arrays)
+            if list(model.buffers()):  # the check then runs the model, and a kept one may still be on its GPU
+                model.cpu()
+            check_model(task, model, dataset)
+        device = _supported_device(model, device)
+        with (
+            deterministic(seed, device, training.cpu_threads),  # again, because building the model draws numbers
+            memory.explain_out_of_memory(device),
+            seeds.own_generators([*loaders.augmenting(dataset), model], seed),
+        ):
             yield model.to(device), device
+
+
+def _supported_device(model: nn.Module, device: torch.device) -> torch.device:
+    """Return the CPU for a recurrent model, because ``torch.func`` fails with cuDNN (pytorch/pytorch#103161)."""
+    if device.type == "cpu" or not any(isinstance(layer, nn.RNNBase | nn.RNNCellBase) for layer in model.modules()):
+        return device
+    data_warnings.log_once("[privacy] computes on the CPU, because the model has a recurrent layer")
+    return torch.device("cpu")
 
 
 def check_model(task: Task | Loss, model: nn.Module, dataset: Dataset[Any]) -> None:

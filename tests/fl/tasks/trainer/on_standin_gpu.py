@@ -19,6 +19,7 @@ from edge.status import probe, selftest
 from fl.arrays import vector_of
 from fl.data import data_warnings
 from fl.errors import TaskError
+from fl.protocol import operations
 from fl.tasks import Site, Task, TrainingConfig, create
 from fl.tasks._data import loaders
 from fl.tasks._kept import run
@@ -26,6 +27,8 @@ from fl.tasks.trainer import device, optimisers, per_example, prefetch
 from fl.tasks.trainer._workers import pool
 from fl.tasks.trainer.loop import evaluate, initial_arrays, train
 from fl.tasks.trainer.measurements import LOGGING_INTERVAL
+from fl.worker.privacy import PrivateSite
+from tests.support import policy_site
 from tests.support.kept_site import KeptSite
 from tests.support.tasks import Largest, examples
 
@@ -374,6 +377,44 @@ def test_private_sums_match_the_cpu():
     arguments = task, initial_arrays(task, 1), SITE
     on_gpu, on_cpu = (per_example.clipped_update(*arguments, config(it), clip=0.1, seed=1) for it in ("cuda", "cpu"))
     assert on_gpu.vector == pytest.approx(on_cpu.vector, abs=1e-5)
+
+
+def test_a_kept_pretrained_model_gives_the_private_replies_of_a_new_process(builtin, tmp_path, monkeypatch):
+    monkeypatch.setattr(PrivateSite, "_random", lambda self, request, purpose: bytes(32))
+
+    def replies(stays):
+        site = KeptSite(tmp_path / str(stays), {"name": "text", **builtin["text"][1]}, stays=stays, device="cuda")
+        (site.home / "privacy.key").write_bytes(bytes(32))
+        model = site.initial_model()
+        for name in "ab":
+            reply = site.ask(operations.Train(), 1, model, privacy=policy_site.privacy(name))
+            yield reply.metrics, vector_of(reply.arrays).tolist()
+
+    assert list(replies(stays=True)) == list(replies(stays=False))
+
+
+class Recurrent(nn.Module):
+    def __init__(self, kind):
+        super().__init__()
+        self.layer = kind(1, 3, batch_first=True)
+
+    def forward(self, inputs):
+        return self.layer(inputs.unsqueeze(-1))[0][:, -1]
+
+
+@pytest.mark.parametrize("kind", [nn.LSTM, nn.GRU, nn.RNN])
+def test_private_sums_of_a_recurrent_model_match_the_cpu_despite_cudnn(monkeypatch, kind):
+    monkeypatch.setattr(torch.backends.cudnn, "is_acceptable", lambda tensor: tensor.is_cuda)
+    monkeypatch.setattr(torch.cuda, "device_of", contextlib.nullcontext)
+    task = fl.Task.from_datasets(lambda: Recurrent(kind), Largest().train_data)
+    np.testing.assert_equal(private_sums(task, "cuda"), private_sums(task, "cpu"))
+    model = Recurrent(kind)
+    inputs, targets = examples(8).tensors
+    expected = per_example.sum_of_tensors(model, task.loss, inputs, targets, 1.0, None)
+    on_gpu = per_example.sum_of_tensors(model.cuda(), task.loss, inputs.cuda(), targets.cuda(), 1.0, None)
+    assert expected.vector.any()
+    assert on_gpu.vector == pytest.approx(expected.vector)
+    assert all(parameter.is_cuda for parameter in model.parameters())
 
 
 @dataclasses.dataclass(frozen=True)
