@@ -16,11 +16,20 @@ SECURE_TOLERANCE = 1e-5
 """Allows for stochastic rounding. A lost round or site changes a parameter by over 1e-3."""
 
 
+def check_state(client, name):
+    """Ask the centre, because a failure in the scheduler is not in the run's journal."""
+    run = client.run(name)
+    if run.row.state != "completed":
+        yield f"it is {run.row.state} at the centre: {run.reason or run.row.words}"
+
+
 def check_result(kind, journal, twin):
     """Compare a run with its undisturbed twin, as far as docs/reference/journal.md promises."""
     ended = load_state(journal).ended  # also verifies the hash chain
-    if ended is None or ended.status != "completed":
-        yield f"it did not complete: {ended}"
+    if ended is None:
+        yield "it did not complete: its journal has no end"
+    elif ended.status != "completed":
+        yield f"it did not complete, but {ended.status}: {ended.reason}"
     elif kind == "analysis":
         if _estimates(journal) != _estimates(twin):
             yield "its estimates differ from the twin's"

@@ -131,5 +131,8 @@ def _check_all(federation, workloads, prometheus, faults, problems):
         problems.check(f"processes of {host}", leaks.check_idle_processes, federation.processes, host, until=until)
     with problems.catching("audit log"), federation.client() as client:
         problems.check("audit log", checks.check_audit, client, journals)
+    with problems.catching("run states"), federation.client() as client:
+        for journal in journals:
+            problems.check(journal.name, checks.check_state, client, journal.name, until=until)
     leaks.expire_files(federation)
     problems.check("files", leaks.check_files, folder, leaks.EXPIRING, until=time.monotonic() + CLEAN_UP_S)
