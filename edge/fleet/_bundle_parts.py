@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import fl
-from edge.fleet import _images
+from edge.fleet import _images, _versions
 from edge.fleet._bundle_file import (
     CUDA_IMAGES,
     BundleSource,
@@ -177,9 +177,20 @@ def open_catalogue(source: Path, mirror: str | None, ca: Path | None) -> Iterato
 def add_all(catalogue: Catalogue, source: Path) -> None:
     """Add the downloads of all of a bundle file's architectures to a catalogue."""
     spec = read(source)
+    warn_of_versions(spec)
     with tempfile.TemporaryDirectory() as scratch:
         for architecture in listed(spec.architecture):
             Parts(spec, source, architecture, catalogue, Path(scratch))
+
+
+def warn_of_versions(spec: BundleSource) -> None:
+    """Warn if the bundle gets a Kubernetes version that is no longer supported."""
+    versions = []
+    if spec.k3s or "k3s" in listed(spec.distro):
+        versions.append(("k3s", spec.k3s.version if spec.k3s else publishers.K3S_VERSION))
+    if "microk8s" in listed(spec.distro):
+        versions.append(("microk8s", spec.channel))
+    _versions.warn_of_unsupported(versions)
 
 
 def check_engine(spec: BundleSource, architecture: str, engine: str | None, base: str | None) -> None:

@@ -8,11 +8,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Literal
 from urllib.parse import urlsplit
 
-from edge.fleet import _architectures, _pins, distros, preflight, tools
+from edge.fleet import _architectures, _bundle_checks, _pins, distros, preflight, tools
 from edge.fleet.config import Fleet
 from edge.fleet.config.proxy_config import Proxy
 from edge.fleet.config.site_config import Site
-from edge.fleet.desired_state import chart_values
+from edge.fleet.desired_state import DesiredState, chart_values
 from edge.fleet.distros import microk8s
 from edge.fleet.gate import devices_of, fact_value, gpus
 from edge.fleet.gpu import nvidia
@@ -55,11 +55,15 @@ def findings(
     *,
     now: datetime.datetime,
     architectures: Mapping[str, Sequence[str]] | None = None,
+    desired: DesiredState | None = None,
 ) -> list[Finding]:
-    """Run all checks on a site's facts. ``architectures`` are those of its desired state."""
+    """Run all checks on a site's facts. ``architectures`` and ``desired`` add those that depend on its bundle."""
     checks = (_system, _preflight, _clock, _resources, _network, _data, _certificates, _gpu, _cluster, _versions)
     results = [finding for check in checks for finding in check(fleet, site, answers, now)]
     results += _images(site, answers)
+    for name, words, fix in _bundle_checks.problems(desired, answers) if desired else ():
+        results = [finding for finding in results if (finding.check, finding.level) != (name, "ok")]
+        results.append(Finding(name, "problem", words, fix))
     os = fact_value(answers, "OsRelease")
     if os and (mismatch := _architectures.mismatch(architectures or {}, os["arch"])):
         results.append(Finding("architecture", "problem", *mismatch))

@@ -10,7 +10,7 @@ from edge.fleet.deploys import _ownership, _renewal, k3s_files, tcp
 from edge.fleet.deploys.site import PLUGIN, placement_facts, preflight_facts
 from edge.fleet.desired_state import IDENTITY_SECRET, JOIN_SECRET, POLICY, DesiredState
 from edge.fleet.distros import k3s
-from edge.fleet.facts import _pins, certificates, cluster, gpu, network, release, runtime, system
+from edge.fleet.facts import _pins, _system_images, certificates, cluster, gpu, network, release, runtime, system
 from edge.fleet.facts.survey import Part
 from edge.fleet.operations import gpu_test
 from edge.fleet.operations.gpu import RUNTIME_MARKER
@@ -39,6 +39,7 @@ def survey(wanted: DesiredState) -> list[Part]:
         parts += [(cluster.K3sState, {})]
     elif site.distro == "microk8s":
         parts += [(cluster.SnapState, {"snap": "microk8s"}), (cluster.MicroK8sState, {})]
+        parts += [(_system_images.SystemImages, {"addons": " ".join(site.kubernetes.addons)})]
     if site.gpu.count:
         parts += [(gpu.NvidiaGpus, {}), (gpu.ContainerToolkit, {}), (system.BootId, {})]
     if wanted.has_release:

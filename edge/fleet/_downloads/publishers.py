@@ -18,6 +18,7 @@ from fl.config.yaml import parse_generated
 from fl.errors import InputError
 
 K3S_VERSION: Final = "v1.34.1+k3s1"
+"""For a bundle file without ``k3s``. It must not change; see ``edge.fleet._versions``."""
 HELM_VERSION: Final = "v4.1.4"
 TOOLKIT_VERSION: Final = "1.20.2-1"
 PLUGIN_VERSION: Final = "0.20.0"
@@ -67,7 +68,7 @@ def plugin_chart(catalogue: Catalogue) -> Remote:
 
 
 def microk8s_images(channel: str) -> list[str]:
-    """The references of the system images (canonical/microk8s, ``build-scripts/images.txt``)."""
+    """The references of the system images in ``microk8s.IMAGE_TAGS``."""
     names = microk8s.system_images(channel)
     return [f"registry.k8s.io/{name}" if name.startswith("pause:") else f"docker.io/{name}" for name in names]
 

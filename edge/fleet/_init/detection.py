@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from edge.fleet import preflight
+from edge.fleet import _versions, preflight
 from edge.fleet._init.openssh import Contact
 from edge.fleet.config.site_config import Site
 from edge.fleet.distros import existing, k3s, microk8s
@@ -43,6 +43,8 @@ class Host:
     cpus: int
     distro: str
     kubernetes: dict[str, str] = dataclasses.field(default_factory=dict)
+    installed_version: str = ""
+    """The K3s version or MicroK8s channel that a fleet has installed."""
     cluster: str
     """Equal for hosts that manage the same cluster."""
     gpu: dict[str, int] = dataclasses.field(default_factory=dict)
@@ -97,6 +99,7 @@ def _detect_cluster(host: Host, answers: Answers, kubeconfigs: Sequence[str]) ->
     for distro in OWN_KUBECONFIGS:
         if distro in fact_value(answers, "InstalledParts"):
             host.distro = distro
+            host.installed_version = _installed_version(distro, answers)
             host.warnings.append(f"a fleet has installed {distro} here: copy any kubernetes keys from its fleet file")
             return True
     for kubeconfig in kubeconfigs:
@@ -112,14 +115,26 @@ def _detect_cluster(host: Host, answers: Answers, kubeconfigs: Sequence[str]) ->
     return False
 
 
+def _installed_version(distro: str, answers: Answers) -> str:
+    version = _versions.installed_version(distro, answers)
+    if distro == "k3s" or not version:
+        return version
+    # A snap that was installed from a file tracks no channel.
+    track = ".".join(map(str, _versions.minor(version)))
+    return f"{max(track, min(microk8s.IMAGE_TAGS), key=numbers)}/stable"
+
+
 def _plan_cluster(host: Host, answers: Answers, gateway: Mapping[str, Any]) -> None:
     """Choose address ranges that the host does not use, and warn of the preflight checks that still fail."""
     for ranges in _RANGES:
-        site = load(Site, {"id": "host", "host": host.contact.host, "distro": host.distro, "kubernetes": ranges})
+        kubernetes = {**ranges, "channel": _versions.NEW_FLEET["microk8s"]}
+        site = load(Site, {"id": "host", "host": host.contact.host, "distro": host.distro, "kubernetes": kubernetes})
         problems = preflight.problems(site, answers, {"gateway": gateway})
         if all(check != "cidr" for check, _, _ in problems):
             break
     host.kubernetes = dict(ranges)
+    if cgroup := _versions.cgroup_problem(host.distro, _versions.NEW_FLEET[host.distro], answers):
+        problems.append(("cgroup-v1", *cgroup))
     host.warnings += [f"{finding}; fix before the rollout: {fix}" for _, finding, fix in problems]
 
 

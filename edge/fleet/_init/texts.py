@@ -6,12 +6,14 @@ import dataclasses
 import json
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from edge.fleet import _versions
 from edge.fleet._init.detection import OWN_KUBECONFIGS, Host
 from edge.fleet._init.host_list import is_ip_address
+from edge.fleet.skew import numbers
 from fl import __version__
 from fl.config.yaml import parse_generated
 
@@ -59,6 +61,10 @@ def bundle_file(hosts: Sequence[Host]) -> str:
         f"distro: {_inline(distros if len(distros) > 1 else distros[0])}",
         f"architecture: {hosts[0].architecture}",
     ]
+    if "k3s" in distros:
+        lines.append(f"k3s: {{version: {_inline(_kubernetes_version('k3s', hosts))}}}")
+    if "microk8s" in distros:
+        lines.append(f"channel: {_kubernetes_version('microk8s', hosts)}  # as kubernetes.channel in the fleet file")
     if versions := sorted({host.gpu["cuda"] for host in hosts if host.gpu}):
         lines += ["gpu: true", f"cuda: {versions}  # the newest that each host's driver and GPUs support"]
     return "\n".join(lines) + "\n"
@@ -114,14 +120,23 @@ sites:{_items(entries, 2)}
 """
 
 
+def _kubernetes_version(distro: str, hosts: Iterable[Host]) -> str:
+    """Return the version for new fleets, unless a fleet has installed another on these hosts."""
+    installed = [host.installed_version for host in hosts if host.distro == distro and host.installed_version]
+    return max(installed, key=numbers, default=_versions.NEW_FLEET[distro])
+
+
 def _entries(sites: Mapping[str, Host]) -> list[dict[str, Any]]:
     cluster_sizes = Counter(host.cluster for host in sites.values())
     seen = set()
     namespaces = {"fl-system", "fl-tasks"}
+    channel = _kubernetes_version("microk8s", sites.values())
     entries = []
     for name, host in sites.items():
         entry: dict[str, Any] = {"id": name, "host": host.contact.host, "distro": host.distro}
         entry |= {"kubernetes": host.kubernetes, "ssh": _ssh(host), "gpu": host.gpu}
+        if host.distro == "microk8s":
+            entry["kubernetes"] = {"channel": channel, **host.kubernetes}
         tasks: dict[str, Any] = {}
         if cluster_sizes[host.cluster] > 1:
             entry["namespace"] = _reserve(f"fl-{slug(name)}", namespaces)

@@ -62,6 +62,7 @@ def plan(
     plans = _plans(session, parallel)
     print_result([site_plan.to_dict() for site_plan in plans], lambda: _print_plans(plans, diff=diff), as_json=as_json)
     _warn_of_missing_policies(session)
+    session._warn_of_versions()
     _raise_unless_up_to_date(plans)
 
 
@@ -124,6 +125,7 @@ def apply(
         if not as_json:
             _print_initial_policies(session)
         _warn_of_missing_policies(session)
+        session._warn_of_versions()
         _run_rollout(session, state, file, "begin", as_json=as_json, without_centre=without_centre)
 
 

@@ -60,6 +60,7 @@ def build(
             file, directory, key=key, architecture=architecture, mirror=mirror, ca=ca, engine=engine, base=base
         )
         summaries.append(_summary(directory, manifest))
+    _bundle_parts.warn_of_versions(spec)
     facts, lines = zip(*summaries, strict=True)
     print_result(facts[0] if len(facts) == 1 else {"bundles": facts}, "\n".join(lines), as_json=as_json)
     if key is None:

@@ -119,6 +119,7 @@ def doctor(
     except UnreachableError as error:
         console.say(f"the gateway's certificate is not verified: {error.message}")
         arguments = {}
+    session._warn_of_versions()
     answers = run_on_sites(session, "examine", parallel, arguments, executes=False)
     now = datetime.datetime.now(datetime.UTC)
     found = {
@@ -127,6 +128,7 @@ def doctor(
             session.wanted[answer.site].site,
             answer.result,
             now=now,
+            desired=session.wanted[answer.site],
             architectures=session.wanted[answer.site].architectures,
         )
         for answer in answers

@@ -157,8 +157,10 @@ class KubernetesConfig:
     """IPv4 range for Services, fixed when the cluster is created. Unset: ``10.43.0.0/16`` on K3s, ``10.152.183.0/24``
     on MicroK8s."""
 
-    ignore_preflight: tuple[Literal["os", "route", "selinux", "cidr", "firewall"], ...] = ()
-    """Preflight checks that must not block the installation of the cluster."""
+    ignore_preflight: tuple[
+        Literal["os", "route", "selinux", "cidr", "firewall", "sudo", "cgroup-v1", "disk", "images"], ...
+    ] = ()
+    """Preflight checks that must not block a rollout."""
 
     def __post_init__(self) -> None:
         ranges = [_network(key, getattr(self, key)) for key in ("pod_cidr", "service_cidr") if getattr(self, key)]

@@ -12,7 +12,18 @@ from pyinfra import logger
 from pyinfra.api.deploy import deploy
 from pyinfra.context import host
 
-from edge.fleet import _architectures, _smoke_data, _task_gpus, gate, placement, preflight, task_images, tools
+from edge.fleet import (
+    _architectures,
+    _bundle_checks,
+    _disk_space,
+    _smoke_data,
+    _task_gpus,
+    gate,
+    placement,
+    preflight,
+    task_images,
+    tools,
+)
 from edge.fleet.config import serving_config
 from edge.fleet.config.proxy_config import read_credentials
 from edge.fleet.deploys import _gpu_pod, _ownership, _renewal, k3s_files, tcp
@@ -23,11 +34,23 @@ from edge.fleet.distros.microk8s import snap_name
 from edge.fleet.facts.cluster import K3sState, Nodes, SecretDigest, SnapState, Storage
 from edge.fleet.facts.gpu import NvidiaGpus
 from edge.fleet.facts.host_setup import HostSetup
-from edge.fleet.facts.release import HelmRelease, Images, InstalledParts
+from edge.fleet.facts.release import Blobs, HelmRelease, Images, InstalledParts
 from edge.fleet.facts.survey import Part
-from edge.fleet.facts.system import BootId, FileOf, OsRelease
+from edge.fleet.facts.system import BootId, CgroupVersion, DiskOf, FileOf, OsRelease
 from edge.fleet.gpu import nvidia
-from edge.fleet.operations import bundle, enrolment, files, gpu, helm, images, k3s, kube, microk8s, proxy
+from edge.fleet.operations import (
+    _system_images,
+    bundle,
+    enrolment,
+    files,
+    gpu,
+    helm,
+    images,
+    k3s,
+    kube,
+    microk8s,
+    proxy,
+)
 from edge.fleet.operations.command import FactError, read_fact, read_facts
 
 PLUGIN = nvidia.PLUGIN
@@ -44,11 +67,17 @@ def host_desired_state() -> DesiredState:
 
 
 def preflight_facts(desired: DesiredState) -> list[Part]:
-    """Return the facts that ``edge.fleet.preflight`` needs."""
+    """Return the facts that the preflight checks need."""
+    space: list[Part] = [
+        (DiskOf, {"path": tools.HOME}),
+        (DiskOf, {"path": _disk_space.image_store(desired)}),
+        (Blobs, {}),
+        (Images, {"ctr": desired.distro.ctr}),
+    ]
     if desired.site.distro == "existing":
-        return []
+        return space
     cluster: Part = (K3sState, {}) if desired.site.distro == "k3s" else (SnapState, {"snap": "microk8s"})
-    return [(OsRelease, {}), (HostSetup, {}), cluster]
+    return [(OsRelease, {}), (HostSetup, {}), cluster, (CgroupVersion, {}), *space]
 
 
 def placement_facts(desired: DesiredState) -> list[Part]:
@@ -197,11 +226,11 @@ def _check_host(desired: DesiredState, requires_task_image: bool) -> None:
                 raise FactError(problem)
             logger.warning(problem)
     answers = read_facts(preflight_facts(desired))
-    if not preflight.is_installed(answers):
-        for check, finding, fix in preflight.problems(config, answers, values):
-            if check != "cgroup":  # without the controllers, Kubernetes cannot start at all
-                fix += f" (or add {check} to kubernetes.ignore_preflight)"
-            raise FactError(f"{finding}; fix: {fix}")
+    problems = [] if preflight.is_installed(answers) else preflight.problems(config, answers, values)
+    for check, finding, fix in problems + _bundle_checks.problems(desired, answers):
+        if check != "cgroup":  # without the controllers, Kubernetes cannot start at all
+            fix += f" (or add {check} to kubernetes.ignore_preflight)"
+        raise FactError(f"{finding}; fix: {fix}")
     has_started = config.distro == "k3s" and desired.has_release and read_fact(FileOf, path=k3s_host.CREDENTIALS)
     if has_started and (problem := preflight.changed_cidr(config, answers)):
         raise FactError(problem)
@@ -302,6 +331,10 @@ def _microk8s(desired: DesiredState) -> None:
     )
     microk8s.held(name="cluster: hold refreshes")
     _images(desired)  # first, because air-gapped MicroK8s is not ready until its system images are imported
+    # After the first release, only plan warns, because the owner may have replaced a system image.
+    is_new = read_fact(FileOf, path=f"{tools.HOME}/values-{desired.site.release_name}.yaml") is None
+    if snaps and is_new and "images" not in kubernetes.ignore_preflight:
+        _system_images.present(name="image: check MicroK8s' system images", addons=" ".join(kubernetes.addons))
     microk8s.running(name="cluster: start MicroK8s")
     microk8s.addons(name="cluster: enable add-ons", addons=desired.site.kubernetes.addons)
     kube.ready(name="cluster: wait for the cluster", kubectl=desired.kubectl)

@@ -1,7 +1,7 @@
 """The paths, units and commands of MicroK8s as set up by its snap.
 
-Checked against ``snap/snapcraft.yaml``, ``snap/hooks``, ``scripts`` and ``microk8s-resources`` of tag v1.34
-and the main branch. Commands use absolute paths, because Debian's sudo does not search ``/snap/bin``.
+Checked against ``snap/snapcraft.yaml``, ``snap/hooks``, ``scripts`` and ``microk8s-resources`` of the tags v1.34
+and v1.36. Commands use absolute paths, because Debian's sudo does not search ``/snap/bin``.
 """
 
 from __future__ import annotations
@@ -44,12 +44,12 @@ OWN_IMAGES: Final = (
 """System images that it needs with the default add-ons. The snap contains none."""
 
 IMAGE_TAGS: Final = {
-    "1.34": ("v3.29.3", "v3.29.3", "v3.29.3", "1.12.3", "1.5.0", "1.28.4", "3.10"),
+    "1.34": ("v3.29.3", "v3.29.3", "v3.29.3", "1.12.3", "1.6.0", "1.28.4", "3.10"),
     "1.35": ("v3.29.3", "v3.29.3", "v3.29.3", "1.13.1", "1.6.0", "1.28.4", "3.10"),
     "1.36": ("v3.29.3", "v3.29.3", "v3.29.3", "1.14.3", "1.6.0", "1.28.4", "3.10"),
 }
-"""The tags of ``OWN_IMAGES`` by track, from ``build-scripts/images.txt``. That file lags behind the add-ons: for 1.36
-it lists CoreDNS 1.13.1, but the add-on deploys 1.14.3 (canonical/microk8s#5578)."""
+"""The tags of ``OWN_IMAGES`` by track, from the manifests in canonical/microk8s and microk8s-core-addons in June 2026.
+``build-scripts/images.txt`` lags behind them. A channel moves, so a rollout also reads the manifests on the host."""
 
 
 def system_images(channel: str) -> tuple[str, ...]:
@@ -115,6 +115,6 @@ MICROK8S: Final = Distro(
     authority=f"{DATA}/certs/ca.crt",
     nvidia_handler="nvidia-container-runtime",
     containerd=f"cat {CONTAINERD}",
-    checked_version="1.34",
+    checked_version="1.36",
 )
 RENEW_AUTHORITY: Final = _renewal("ca.crt")

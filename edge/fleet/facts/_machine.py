@@ -42,6 +42,7 @@ def parts(kubectls: list[str], directories: list[str]) -> list[Part]:
         (Machine, {}),
         (system.OsRelease, {}),
         (host_setup.HostSetup, {}),
+        (system.CgroupVersion, {}),
         (system.BootId, {}),
         (system.TextOf, {"path": tools.SIGNERS}),
         (release.InstalledParts, {}),

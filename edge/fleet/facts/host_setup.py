@@ -36,6 +36,8 @@ class Setup:
     """``cluster-cidr`` and ``service-cidr``, where the K3s configuration sets them."""
     missing_controllers: tuple[str, ...] = dataclasses.field(default=(), kw_only=True)
     """The cgroup v2 controllers that Kubernetes needs and the kernel has not enabled."""
+    has_sudo_rs: bool = dataclasses.field(default=False, kw_only=True)
+    """Whether ``sudo`` is sudo-rs, as on Ubuntu 25.10 and later."""
 
 
 class HostSetup(FactBase[Setup | None]):
@@ -52,6 +54,7 @@ class HostSetup(FactBase[Setup | None]):
             "firewall-cmd --state >/dev/null && firewall-cmd --get-active-zones | sed 's/^/firewalld /'",
             "grep -qx 1 /sys/fs/selinux/enforce && [ ! -f /usr/share/selinux/packages/k3s.pp ] && echo selinux",
             "sed 's/^/controllers /' /sys/fs/cgroup/cgroup.controllers",
+            "sudo --version 2>&1 | grep '^sudo-rs '",
         ]
         return f"{{ {'; '.join(lines)}; }} 2>/dev/null; true"
 
@@ -76,4 +79,5 @@ class HostSetup(FactBase[Setup | None]):
             lacks_selinux_policy="selinux" in found,
             k3s_cidrs={key: found[f"{key}:"][0] for key in ("cluster-cidr", "service-cidr") if f"{key}:" in found},
             missing_controllers=tuple(name for name in _CONTROLLERS if name not in controllers),
+            has_sudo_rs="sudo-rs" in found,
         )

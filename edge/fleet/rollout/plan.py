@@ -1,4 +1,4 @@
-"""Build the output of ``fl fleet plan`` from a host's facts and pyinfra's dry run. Does no I/O."""
+"""Build the output of ``fl fleet plan`` from a host's facts and pyinfra's dry run."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import difflib
 from collections.abc import Mapping
 from typing import Any
 
-from edge.fleet import _pins, gate, placement, skew
+from edge.fleet import _disk_space, _pins, _versions, gate, placement, skew
 from edge.fleet.centre import CentreSiteStatus
 from edge.fleet.config.dataset_config import describe_changes
 from edge.fleet.desired_state import DesiredState
@@ -113,7 +113,7 @@ def _warnings(
         found.append(f"the release is {release['status']}: helm was interrupted; apply rolls it back first")
     if centre and (warning := skew.problem(centre, desired.version)):
         found.append(warning)
-    system_images = microk8s.system_images(desired.site.kubernetes.channel) if desired.first("snap") else ()
+    system_images = _system_images(answers, desired) if desired.first("snap") else ()
     plugin_images = (f"{nvidia.PLUGIN_IMAGE}:",) if desired.first("gpu-chart") else ()
     for title, names in (("MicroK8s", system_images), ("NVIDIA's device plugin", plugin_images)):
         if absent := [name.removesuffix(":") for name in names if not _is_bundled(name, desired)]:
@@ -127,12 +127,18 @@ def _warnings(
             found.append(f"the proxy's Secret {desired.proxy.secret} is missing: set proxy.credentials_file")
     for finding, fix in _pins.superseded(gate.fact_value(answers, "PinnedImages") or {}, desired.distro.ctr):
         found.append(f"{finding}: {fix}")
-    disk = gate.fact_value(answers, "DiskOf")
-    missing = sum(size for name, size in desired.blobs.items() if name not in (gate.fact_value(answers, "Blobs") or {}))
-    # Allow for the blobs and for the images unpacked from them.
-    if disk is not None and disk["free_mib"] < 3 * missing >> 20:
-        found.append(f"{disk['free_mib']} MiB are free, about {3 * missing >> 20} are needed")
+    found += [finding for finding, _ in _disk_space.shortages(desired, answers)]
+    if warning := _versions.upgrade_warning(desired, answers):
+        found.append(warning)
     return found
+
+
+def _system_images(answers: Mapping[str, Any], desired: DesiredState) -> tuple[str, ...]:
+    """Return the images that MicroK8s still needs. Until it is installed, only those of its track are known."""
+    if deployed := gate.fact_value(answers, "SystemImages"):
+        imported = gate.fact_value(answers, "Images") or {}
+        return tuple(name for name in deployed if name not in imported)
+    return microk8s.system_images(desired.site.kubernetes.channel)
 
 
 def _is_bundled(name: str, desired: DesiredState) -> bool:

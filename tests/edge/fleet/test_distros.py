@@ -11,6 +11,7 @@ import pytest
 import yaml
 
 from edge.fleet import gate
+from edge.fleet._downloads import publishers
 from tests.support.fleet import made
 
 pytestmark = [pytest.mark.timeout(600), pytest.mark.extended]  # all tests share one slow rollout
@@ -36,10 +37,14 @@ SITES = {
     "other-base": {"distro": "microk8s", "kubernetes": {"channel": "1.33/stable"}},
     "no-snapd": {"distro": "microk8s"},
     "stopped": {"distro": "microk8s"},
+    "moved-channel": {"distro": "microk8s"},
+    "moved-channel-online": {"distro": "microk8s"},
     "no-kernels": {"gpu": {"count": 1}},
     "no-task-image": {"values": {"tasks": None}},
 }
 NATURES = {
+    "moved-channel": {"provisioner": "next"},
+    "moved-channel-online": {"provisioner": "next", "internet": True},
     "stopped": {"start_fails": True},
     "k3s": {"programs": {"usr/local/bin/helm": "v3.19.0"}},
     "k3s-gpu": {"gpus": 2, "old_image": True},
@@ -56,6 +61,7 @@ NATURES = {
     },
 }
 REFUSED = {
+    "moved-channel": "MicroK8s needs docker.io/cdkbot/hostpath-provisioner:next, which the bundle lacks",
     "stopped": "start MicroK8s: MicroK8s did not start",
     "no-driver": "no GPU detected: no nvidia-smi; install NVIDIA's driver 550 or newer",
     "old-driver": "NVIDIA's driver is 470.256.02, but 550 is required",
@@ -142,8 +148,7 @@ def snap(folder, name):
     return {"file": f"{name}_{revision}.snap", "assertion": f"{name}_{revision}.assert"}
 
 
-MICROK8S_IMAGES = ("docker.io/calico/cni:v3.29", "docker.io/calico/node:v3.29", "docker.io/coredns/coredns:1.12",
-                   "docker.io/cdkbot/hostpath-provisioner:1.5", "registry.k8s.io/pause:3.10")  # fmt: skip
+MICROK8S_IMAGES = [name for name in publishers.microk8s_images("1.34/stable") if "busybox" not in name]
 
 
 def own_image(folder, reference):

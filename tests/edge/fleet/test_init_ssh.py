@@ -132,7 +132,11 @@ def test_aliases_a_jump_host_ipv6_gpus_and_architectures_are_detected(net):
     assert (porto.host, porto.ssh.jump, porto.ssh.key_file) == (gpu.address, f"fleet@{bastion.address}", net.key)
     assert (porto.gpu.count, porto.gpu.cuda) == (2, 12)
     assert fleet("fleet-arm64.yaml").site(arm.name).host == "fd23:3::2"
-    assert read_yaml(Path("bundle-arm64.yaml")) == {"distro": "microk8s", "architecture": "arm64"}
+    assert read_yaml(Path("bundle-arm64.yaml")) == {
+        "distro": "microk8s",
+        "architecture": "arm64",
+        "channel": "1.36/stable",
+    }
     assert result["next_steps"][-1] == "fl fleet apply fleet-arm64.yaml"
 
 

@@ -116,8 +116,9 @@ class Scenario:
         path.write_text(yaml.safe_dump(fleet, sort_keys=False))
         self._sites = Fleet.from_dict(fleet, beside=self._directory).sites
         if options.bundle_extra:
-            with (self._directory / "bundle.yaml").open("a") as file:
-                file.write(options.bundle_extra.read_text())
+            path = self._directory / "bundle.yaml"
+            extra = yaml.safe_load(options.bundle_extra.read_text()) or {}
+            path.write_text(yaml.safe_dump(yaml.safe_load(path.read_text()) | extra, sort_keys=False))
         self.shell.run("tail -n +1 fleet.yaml bundle.yaml", quiet=True)
         if self._sites[0].distro != options.distro:
             raise StepError("the host already has Kubernetes; take a new host, or pass DISTRO=existing")

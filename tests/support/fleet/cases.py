@@ -18,12 +18,23 @@ from pyinfra.api.inventory import Inventory
 from pyinfra.api.state import State
 from pyinfra.context import ctx_host, ctx_state
 
-from edge.fleet.facts import _pins, certificates, cluster, gpu, host_setup, network, release, runtime, system
+from edge.fleet.facts import (
+    _pins,
+    _system_images,
+    certificates,
+    cluster,
+    gpu,
+    host_setup,
+    network,
+    release,
+    runtime,
+    system,
+)
 from edge.fleet.facts.survey import name_of
 from edge.fleet.operations.command import FACT_CACHE
 
 CASES = Path(__file__).parents[2] / "edge" / "fleet" / "cases"
-MODULES = (_pins, certificates, cluster, gpu, host_setup, network, release, runtime, system)
+MODULES = (_pins, _system_images, certificates, cluster, gpu, host_setup, network, release, runtime, system)
 
 
 def each(kind):

@@ -16,7 +16,8 @@ discard errors. If the directory ``DOUBLES_PARSERS`` has the real ctr, kubectl o
 A host is configured in ``nature.json``: ``internet``, ``gpus``, ``driver``, ``knows_nvidia`` (a containerd that
 is not the fleet's), ``approval``, ``sick``, ``helm_s``, ``helm_fails``, ``capability``, ``cuda_error``,
 ``storage_class`` (the default one of an existing cluster), ``checks`` (the conformance test's results), ``old_image``
-(one without that test), ``start_fails``, ``first_boot``. All calls are recorded in ``log``.
+(one without that test), ``start_fails``, ``first_boot``, ``provisioner`` (the tag in MicroK8s' add-on).
+All calls are recorded in ``log``.
 ``DOUBLES_ROOT`` is the host's root, if that is a folder.
 """
 
@@ -31,7 +32,9 @@ ROOT = os.environ.get("DOUBLES_ROOT", "")
 HOME = f"{ROOT}/var/lib/doubles"
 K3S = f"{ROOT}/var/lib/rancher/k3s"
 MICROK8S = f"{ROOT}/var/snap/microk8s/current"
-OWN_IMAGES = ("calico/cni", "calico/node", "coredns/coredns", "cdkbot/hostpath-provisioner", "pause")
+CALICO = [f"docker.io/calico/{name}:v3.29.3" for name in ("cni", "node", "kube-controllers")]
+PAUSE = "registry.k8s.io/pause:3.10"
+COREDNS_TAGS = {"1.34": "1.12.3", "1.35": "1.13.1", "1.36": "1.14.3"}
 PLUGIN_LABELS = ("nvidia.com/gpu.present=true", "feature.node.kubernetes.io/pci-10de.present=true")
 HELM_FLAGS = {
     "3": "--install --atomic --wait --timeout --history-max --description --kubeconfig -n -f -o --max --template "
@@ -59,7 +62,13 @@ GRAMMAR = {
     "k3s": {"--version": ""},
     "microk8s": {"start": "", "enable": "NAME", "status": "--wait-ready --timeout= --format="},
     "containerd": {"config dump": ""},
-    "ctr": {"version": "", "images ls": "", "images import": "FILE", "images label": "NAME LABEL"},
+    "ctr": {
+        "version": "",
+        "images ls": "",
+        "images import": "FILE",
+        "images pull": "NAME --hosts-dir=",
+        "images label": "NAME LABEL",
+    },
     "kubectl": {
         "get": "NAME... -o= -l= --ignore-not-found --sort-by=",
         "apply": "-f= --server-side --force-conflicts",
@@ -294,7 +303,8 @@ def snap(words):
             return fail("error: no matching snaps installed")
         entry = state["snaps"][names[0]]
         print("Name      Version  Rev   Tracking       Publisher   Notes")
-        print(f"{names[0]}  v1.34.1  {entry['revision']}  {entry['channel']}  canonical✓  {entry['notes']}")
+        version = f"v{state.get('track', '1.34')}.1"
+        print(f"{names[0]}  {version}  {entry['revision']}  {entry['channel']}  canonical✓  {entry['notes']}")
     elif command == "ack":
         state["acked"] += re.findall(r"^snap-name: (\S+)", read(names[0]), re.MULTILINE)
     elif command == "wait system seed.loaded":
@@ -350,8 +360,22 @@ def install_snap(state, what, flags):
         os.makedirs(f"{ROOT}/snap/bin", exist_ok=True)
         if not os.path.lexists(f"{ROOT}/snap/bin/microk8s"):
             os.symlink(os.path.realpath(sys.argv[0]), f"{ROOT}/snap/bin/microk8s")
-        write(f"{MICROK8S}/args/containerd-template.toml", "[runtimes.runc]\n[runtimes.nvidia-container-runtime]\n")
+        state["track"] = found.get("track") or (channel[:4] if channel[:4] in COREDNS_TAGS else "1.34")
+        write_manifests(state["track"])
     return 0
+
+
+def write_manifests(track):
+    """The files in which the snap's hooks name images, with the tags of its source and of microk8s-core-addons."""
+    runtimes = "[runtimes.runc]\n[runtimes.nvidia-container-runtime]\n"
+    write(f"{MICROK8S}/args/containerd-template.toml", f'  sandbox_image = "{PAUSE}"\n{runtimes}')
+    write(f"{MICROK8S}/args/containerd-env", "")
+    write(f"{MICROK8S}/args/cni-network/cni.yaml", "".join(f"  image: {name}\n" for name in CALICO))
+    addons = f"{ROOT}/var/snap/microk8s/common/addons/core/addons"
+    write(f"{addons}/dns/coredns.yaml", f"  image: coredns/coredns:{COREDNS_TAGS[track]}\n")
+    provisioner = f"  image: cdkbot/hostpath-provisioner:{nature('provisioner', '1.6.0')}\n"
+    helper = "  env:\n    - name: BUSYBOX_IMAGE\n      value: busybox:1.28.4\n"
+    write(f"{addons}/hostpath-storage/storage.yaml", provisioner + helper)
 
 
 # ---- the cluster ----
@@ -424,8 +448,7 @@ def microk8s_status(state, flags):
 
 def is_microk8s_ready(state):
     """A node is ready when Calico runs on it, whose image the snap does not hold."""
-    images = " ".join(state["images"])
-    has_images = all(f"{name}:" in images for name in OWN_IMAGES)
+    has_images = all(name in state["images"] for name in (*CALICO, PAUSE))
     return "microk8s" in state["active"] and (has_images or nature("internet", True))
 
 
@@ -609,6 +632,11 @@ def ctr(words, default_namespace="default"):
             print(f"{name} application/vnd.oci.image.manifest.v1+json {found} 1.0 MiB linux/amd64 {label}")
     elif command == "images label":
         state.setdefault("image_labels", {})[names[0]] = names[1]
+        save(state)
+    elif command == "images pull":
+        if not nature("internet", True):
+            return fail(f'ctr: failed to resolve reference "{names[0]}": dial tcp: lookup failed')
+        state["images"][names[0]] = f"sha256:{'0' * 64}"
         save(state)
     elif command == "images import":
         import io

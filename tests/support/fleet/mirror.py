@@ -15,6 +15,7 @@ import gzip
 import hashlib
 import http.server
 import io
+import itertools
 import json
 import tarfile
 import threading
@@ -29,17 +30,19 @@ from tests.support.fleet.made import image_archive
 DOUBLES = Path(__file__).parent / "doubles.py"
 ARCHITECTURES = ("amd64", "arm64")
 K3S = "github.com/k3s-io/k3s/releases/download/v1.34.1+k3s1"
+NEW_K3S = "github.com/k3s-io/k3s/releases/download/v1.36.5+k3s1"
 ROOT_KEY = "-CvQKAwRQ5h3Ffn10FILJoEZUXOv6km9FwA80-Rcj-f-6jadQ89VRswHNiEB9Lxk"
 IMAGES = (
     "registry-1.docker.io/v2/calico/cni:v3.29.3",
     "registry-1.docker.io/v2/calico/kube-controllers:v3.29.3",
     "registry-1.docker.io/v2/calico/node:v3.29.3",
-    "registry-1.docker.io/v2/cdkbot/hostpath-provisioner:1.5.0",
+    "registry-1.docker.io/v2/cdkbot/hostpath-provisioner:1.6.0",
     "registry-1.docker.io/v2/coredns/coredns:1.12.3",
     "registry-1.docker.io/v2/library/busybox:1.28.4",
     "registry.k8s.io/v2/pause:3.10",
     "nvcr.io/v2/nvidia/k8s-device-plugin:v0.20.0",
 )
+NEW_COREDNS = "registry-1.docker.io/v2/coredns/coredns:1.14.3"
 TOKEN_SERVICES = {"registry-1.docker.io": "auth.docker.io/token", "nvcr.io": "nvcr.io/proxy_auth"}
 TOOLKIT = {
     "libnvidia-container1": "",
@@ -139,13 +142,15 @@ class Mirror:
         self._tls = tls
         self._publish_installer_and_chart()
         for architecture in ARCHITECTURES:
-            self.publish_k3s(architecture, DOUBLES.read_bytes() + f"# {architecture}\n".encode())
+            program = DOUBLES.read_bytes() + f"# {architecture}\n".encode()
+            self.publish_k3s(architecture, program)
+            self.publish_k3s(architecture, program.replace(b"v1.34.1+k3s1", b"v1.36.5+k3s1"), NEW_K3S)
             self.publish_helm(architecture, {f"linux-{architecture}/helm": Path(helm).read_bytes()})
             self._publish_toolkit(architecture)
         self.publish_snap("snapd", 25202)
         self.publish_snap("core22", 2133)
         self.publish_snap("microk8s", 8511)
-        for image in IMAGES:
+        for image in (*IMAGES, NEW_COREDNS):
             self.publish_image(image)
 
     def __enter__(self):
@@ -176,17 +181,17 @@ class Mirror:
 
     def publish_snap(self, name, first_revision):
         """Release consecutive revisions: stable for amd64 and arm64, and then edge."""
-        track, base = ("1.34", "core22") if name == "microk8s" else ("latest", None)
+        tracks, base = (["1.34", "1.36"], "core22") if name == "microk8s" else (["latest"], None)
         snap_id = sha256(name.encode())[:32]
         self._assert("account-key/store", {"account-id": "canonical"}, key=ROOT_KEY)
         self._assert("account/uploader", {"account-id": "uploader"})
         declaration = {"snap-id": snap_id, "snap-name": name, "publisher-id": "canonical"}
         self._assert(f"snap-declaration/16/{snap_id}", declaration)
         releases = []
-        channels = [(risk, architecture) for risk in ("stable", "edge") for architecture in ARCHITECTURES]
-        for revision, (risk, architecture) in enumerate(channels, first_revision):
+        channels = itertools.product(tracks, ("stable", "edge"), ARCHITECTURES)
+        for revision, (track, risk, architecture) in enumerate(channels, first_revision):
             path = f"api.snapcraft.io/api/v1/snaps/download/{snap_id}_{revision}.snap"
-            self.files[path] = json.dumps({"name": name, "revision": revision, "base": base}).encode()
+            self.files[path] = json.dumps({"name": name, "revision": revision, "base": base, "track": track}).encode()
             digest = hashlib.sha3_384(self.files[path]).digest()
             headers = {"snap-id": snap_id, "snap-revision": revision, "developer-id": "uploader"}
             self._assert(f"snap-revision/{base64.urlsafe_b64encode(digest).decode()}", headers)
@@ -222,9 +227,10 @@ class Mirror:
         self.files[f"api.snapcraft.io/v2/assertions/{path}"] = f"{head}\nc2lnbmF0dXJl\n".encode()
 
     def _publish_installer_and_chart(self):
-        installer = "raw.githubusercontent.com/k3s-io/k3s/v1.34.1+k3s1/install.sh"
-        self.files[installer] = INSTALL_SH.encode()
-        self.files[f"{installer}.sha256sum"] = f"{sha256(INSTALL_SH.encode())}  install.sh\n".encode()
+        for release in (K3S, NEW_K3S):
+            installer = f"raw.githubusercontent.com/k3s-io/k3s/{release.rpartition('/')[2]}/install.sh"
+            self.files[installer] = INSTALL_SH.encode()
+            self.files[f"{installer}.sha256sum"] = f"{sha256(INSTALL_SH.encode())}  install.sh\n".encode()
         charts = []
         for version in ("0.20.1", "0.20.0"):
             path = f"nvidia.github.io/k8s-device-plugin/stable/nvidia-device-plugin-{version}.tgz"

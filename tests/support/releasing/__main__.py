@@ -1,12 +1,13 @@
 """Check a release and build it in dist/. The first step that fails ends the run."""
 
 import argparse
+import datetime
 import sys
 
 from tests.support.pages import ROOT
 from tests.support.releasing import artifacts, checks
 
-STEPS = ("tree", "version", "changelog", "interfaces", "wheel", "charts", "images")
+STEPS = ("tree", "version", "pins", "changelog", "interfaces", "wheel", "charts", "images")
 
 
 def run_step(step, tag):
@@ -16,6 +17,8 @@ def run_step(step, tag):
         case "version":
             checks.check_versions(ROOT)
             checks.check_tag(ROOT, tag)
+        case "pins":
+            checks.check_pins(datetime.datetime.now(datetime.UTC).date())
         case "changelog":
             checks.check_changelog(ROOT)
         case "interfaces":

@@ -1,4 +1,4 @@
-"""The checks of a release's sources. Each takes the root of a checkout, and changes nothing."""
+"""The checks of a release's sources. They change nothing."""
 
 import datetime
 import re
@@ -6,6 +6,7 @@ import subprocess
 import sys
 import tomllib
 
+from edge.fleet import _versions
 from tests.support import interfaces
 
 CHART_VERSIONS = (r"^version: (\S+)", r"^appVersion: (\S+)")
@@ -21,6 +22,8 @@ VERSION_PATTERNS = {
 UPGRADE = "Before you upgrade"
 ROLES = ("Everyone", "Researchers", "Site owners", "Operators", "Contributors")
 SECTIONS = (UPGRADE, "Check your earlier results", *ROLES)
+MIN_SUPPORT_DAYS = 90
+MAX_PIN_AGE_DAYS = 120
 RECORD = "tests/fl/released_interfaces.txt"
 
 
@@ -43,6 +46,18 @@ def git(root, *arguments):
 
 def read_version(root):
     return tomllib.loads((root / "pyproject.toml").read_text())["project"]["version"]
+
+
+def check_pins(today):
+    """The Kubernetes versions of new fleets must be recent, and stay supported for a while."""
+    fix = "update edge/fleet/_versions.py from the publishers' release notes"
+    for version in _versions.NEW_FLEET.values():
+        end = _versions.END_OF_LIFE.get(_versions.minor(version))
+        if end is None or (end - today).days < MIN_SUPPORT_DAYS:
+            raise ReleaseError(f"the end of life of {version} is {end or 'unknown'}; {fix}")
+    age_days = (today - _versions.K3S_RELEASED).days
+    if age_days > MAX_PIN_AGE_DAYS:
+        raise ReleaseError(f"K3s {_versions.NEW_FLEET['k3s']} is {age_days} days old; {fix}")
 
 
 def check_tree(root):

@@ -1,0 +1,121 @@
+"""New fleets get a supported Kubernetes, and existing ones keep theirs with a warning."""
+
+import datetime
+
+import pytest
+import yaml
+
+from edge.fleet import _bundle_checks, _bundle_file, _versions, bundle, preflight
+from edge.fleet._init import texts
+from edge.fleet.facts.host_setup import HostSetup
+from edge.fleet.facts.survey import plain
+from edge.fleet.rollout import plan
+from fl import cli
+from tests.edge.fleet.test_distros import snap
+from tests.edge.fleet.test_init import GATEWAY, detected, fleet_of
+from tests.support.fleet import made
+from tests.support.fleet.mirror import Mirror
+from tests.support.fleet.sandbox import Sandbox
+from tests.support.pages import ROOT
+from tests.support.releasing import checks
+
+
+def microk8s_site(folder, **kubernetes):
+    bundle.build(made.bundle_source(folder, snaps=[snap(folder, "microk8s")]), folder / "bundle")
+    return made.fake_session(folder, {"a": {"distro": "microk8s", "kubernetes": kubernetes}}).wanted["a"]
+
+
+def written_versions(hosts, folder):
+    (folder / "bundle.yaml").write_text(texts.bundle_file(hosts))
+    spec = _bundle_file.read(folder / "bundle.yaml")
+    sites = fleet_of(hosts, folder).sites
+    assert {site.kubernetes.channel for site in sites if site.distro == "microk8s"} == {spec.channel}
+    return {"k3s": spec.k3s.version, "microk8s": spec.channel}
+
+
+def test_init_and_the_example_name_the_versions_for_new_fleets(tmp_path):
+    assert written_versions([detected("a"), detected("b", distro="microk8s")], tmp_path) == _versions.NEW_FLEET
+    example = yaml.safe_load((ROOT / "examples/fleet/bundle.yaml").read_text())
+    assert {"k3s": example["k3s"]["version"], "microk8s": example["channel"]} == _versions.NEW_FLEET
+
+
+def test_init_keeps_the_versions_that_a_fleet_has_installed(tmp_path):
+    hosts = [
+        detected("a", InstalledParts=["k3s"], K3sState={"version": "v1.34.1+k3s1"}),
+        detected("b", InstalledParts=["microk8s"], SnapState={"version": "v1.34.1", "tracking": "-"}),
+        detected("c"),
+    ]
+    assert written_versions(hosts, tmp_path) == {"k3s": "v1.34.1+k3s1", "microk8s": "1.34/stable"}
+
+
+def test_a_bundle_file_without_versions_keeps_its_own_with_a_warning(tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("FEDFLEET_CACHE", str(tmp_path / "cache"))
+    (tmp_path / "bundle.yaml").write_text("distro: [k3s, microk8s]\n")
+    with Mirror() as mirror:
+        assert cli.run(["fleet", "bundle", "urls", str(tmp_path / "bundle.yaml"), "--mirror", mirror.url]) == 0
+    output = capsys.readouterr()
+    assert "/download/v1.34.1" in output.out
+    assert "microk8s 1.34/stable" in (tmp_path / "bundle.lock").read_text()
+    assert "K3s v1.34.1+k3s1 is past" in output.err
+    assert "MicroK8s 1.34/stable is past" in output.err
+
+
+def test_a_fleet_file_without_a_channel_keeps_its_own_with_one_warning(tmp_path, capsys):
+    made.fake_fleet(tmp_path, {name: {"distro": "microk8s"} for name in "ab"})._warn_of_versions()
+    assert capsys.readouterr().err.count("MicroK8s 1.34/stable is past") == 1
+
+
+def test_a_version_is_supported_until_its_end_of_life():
+    versions = ["1.9/stable", "1.35-strict/stable", "v1.36.5+k3s1", "latest/edge", "1.99/stable", ""]
+    today = datetime.date(2027, 3, 1)
+    assert [version for version in versions if _versions.is_unsupported(version, today)] == versions[:2]
+
+
+@pytest.mark.parametrize(("age_days", "message"), [(121, "121 days old"), (400, "end of life")])
+def test_a_release_refuses_old_pins(age_days, message):
+    checks.check_pins(_versions.K3S_RELEASED)
+    with pytest.raises(checks.ReleaseError, match=message):
+        checks.check_pins(_versions.K3S_RELEASED + datetime.timedelta(age_days))
+
+
+@pytest.mark.parametrize(
+    ("output", "channel", "is_refused"),
+    [
+        ("sudo-rs 0.2.8", "1.34/stable", True),
+        ("sudo-rs 0.2.8 >&2", "1.33-strict/stable", True),
+        ("sudo-rs 0.2.8", "1.35/stable", False),
+        ("sudo-rs 0.2.8", "latest/edge", False),
+        ("Sudo version 1.9.13p3", "1.34/stable", False),
+    ],
+)
+def test_sudo_rs_needs_microk8s_1_35(tmp_path, output, channel, is_refused):
+    host = Sandbox(tmp_path / "host")
+    host.file("/usr/bin/sudo").write_text(f"#!/bin/sh\necho {output}\n")
+    host.file("/usr/bin/sudo").chmod(0o755)
+    _, lines = host.run(HostSetup().command())
+    answers = {"HostSetup()": plain(HostSetup().process(lines))}
+    problems = preflight.problems(microk8s_site(tmp_path, channel=channel).site, answers, {"gateway": GATEWAY})
+    assert any(check == "sudo" for check, _, _ in problems) == is_refused
+
+
+@pytest.mark.parametrize(
+    ("kubernetes", "installed", "is_refused"),
+    [
+        ({}, "", False),
+        ({"channel": "1.36/stable"}, "", True),
+        ({"channel": "1.35/stable"}, "v1.34.1", True),
+        ({"channel": "1.35/stable"}, "v1.35.0", False),
+        ({"channel": "1.36/stable", "ignore_preflight": ["cgroup-v1"]}, "", False),
+    ],
+)
+def test_a_host_with_cgroup_v1_does_not_get_a_kubelet_that_refuses_it(tmp_path, kubernetes, installed, is_refused):
+    answers = {"CgroupVersion()": 1, "SnapState()": {"version": installed}}
+    assert bool(_bundle_checks.problems(microk8s_site(tmp_path, **kubernetes), answers)) == is_refused
+
+
+def test_a_plan_warns_of_a_skipped_version_and_of_the_images_that_the_host_names(tmp_path):
+    answers = {"SnapState()": {"version": "v1.34.1"}, "SystemImages()": ["a/b:1", "a/c:2"], "Images()": {"a/b:1": "x"}}
+    desired = microk8s_site(tmp_path, channel="1.36/stable")
+    images, upgrade = plan.planned(desired, {"answers": answers, "changes": []}, "").warnings
+    assert "not its image a/c:2:" in images
+    assert "not v1.34.1 to 1.36/stable" in upgrade
