@@ -1,4 +1,4 @@
-"""Memory cgroups for processes that stand in for containers. They are children of this process's own cgroup."""
+"""Memory cgroups for processes that stand in for containers."""
 
 import contextlib
 import os
@@ -9,12 +9,18 @@ from tests.support.waiting import wait_until
 
 
 def _parent():
-    """This process's memory cgroup, if it may have children with their own memory accounting."""
+    """The nearest cgroup, from this process's own upwards, in which it can create one with a memory limit."""
     paths = dict(line.split(":", 2)[1:] for line in Path("/proc/self/cgroup").read_text().splitlines())
-    directory = Path(f"/sys/fs/cgroup/memory{paths['memory']}" if "memory" in paths else f"/sys/fs/cgroup{paths['']}")
-    controllers = directory / "cgroup.subtree_control"
-    is_usable = os.access(directory, os.W_OK) and (not controllers.exists() or "memory" in controllers.read_text())
-    return directory if is_usable else None
+    if "memory" in paths:
+        directory = Path(f"/sys/fs/cgroup/memory{paths['memory']}")
+        return directory if os.access(directory, os.W_OK) else None
+    # In version 2, a cgroup with processes cannot give its children controllers, unless it is the root.
+    own = Path(paths.get("", "/"))
+    for path in (own, *own.parents):
+        controllers = Path(f"/sys/fs/cgroup{path}/cgroup.subtree_control")
+        if os.access(controllers, os.W_OK) and "memory" in controllers.read_text().split():
+            return controllers.parent
+    return None
 
 
 def available():

@@ -25,15 +25,7 @@ if [ -e "$STATE/hosts" ] && read -r net bridge forwards folder <"$STATE/hosts"; 
     sysctl -qw "net.ipv4.ip_forward=$forwards"
 fi
 
-for controller in /sys/fs/cgroup/*/; do
-    group=$controller/$CGROUP
-    [ -d "$group" ] || continue
-    for _ in $(seq 50); do
-        find "$group" -depth -type d -exec rmdir {} + 2>/dev/null && break
-        sleep 0.1
-    done
-    [ ! -d "$group" ] || say "cannot remove $group: processes are left in it: $(cat "$group"/cgroup.procs | tr '\n' ' ')"
-done
+bash "$here/cgroup.sh" remove
 
 (
     flock 9

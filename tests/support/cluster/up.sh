@@ -39,16 +39,7 @@ mkdir -p "$STATE"/{logs,cni,etcd,kubelet,containerd}
 "$python" "$here/pki.py" "$STATE/pki" --node "$NODE" --address "$INNER" --service "$API_SERVICE" \
     --worker "$VM_NODE" "$VM_ADDRESS"
 
-# A control group of version 1 hands no processors to the groups made below it until they are named.
-for controller in /sys/fs/cgroup/*/; do
-    [ -e "$controller/cgroup.procs" ] || continue
-    mkdir -p "$controller/$CGROUP"
-    for file in cpuset.cpus cpuset.mems; do
-        [ ! -e "$controller/$file" ] || cat "$controller/$file" >"$controller/$CGROUP/$file"
-    done
-    # All pods together would weigh as much as one process of this machine, and start slower the busier it is.
-    [ ! -e "$controller/$CGROUP/cpu.shares" ] || echo 4096 >"$controller/$CGROUP/cpu.shares"
-done
+bash "$here/cgroup.sh" create
 
 fill() {
     sed -e "s|@STATE@|$STATE|g" -e "s|@CGROUP@|$CGROUP|g" -e "s|@PODS@|$PODS|g" -e "s|@INNER@|$INNER|g" \

@@ -1,7 +1,7 @@
 apiVersion: kubelet.config.k8s.io/v1beta1
 kind: KubeletConfiguration
 cgroupDriver: cgroupfs
-# It must exist, with its processors named: up.sh makes it.
+# It must exist; cgroup.sh creates it.
 cgroupRoot: /@CGROUP@
 failSwapOn: false
 clusterDomain: cluster.local
