@@ -11,6 +11,8 @@ TIMES = "times"
 """In an update's report: the seconds of each of ``TASK_PARTS``."""
 PROCESS = "process"
 """In an update's report: a ``Process``."""
+IS_RESUMED = "is_resumed"
+"""In an update's report: the site may have begun its work for an earlier request, so the latency may be too short."""
 QUEUED_S = "queued_s"
 """In an update's report, from the centre: the part of ``waited_s`` before the site was free for the request."""
 

@@ -192,6 +192,8 @@ class Attempt:
             )
         state.headers, state.model = request.headers, request.model
         self.ledger.set_subjects(config, model.subjects)
+        if model.on_accepted:
+            model.on_accepted(config, cohort.sites, model.digest)
         update = model.train()
         masked, side = self._masked(cohort, neighbours, update, model.noise_key)
         message = MaskedInput(site=site, digest=vector_digest(masked), side=side, sharers=sharers_hash(sharers)).signed(

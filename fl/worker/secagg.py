@@ -26,7 +26,7 @@ from fl.protocol.operations import asks_for_update
 from fl.protocol.port import EVALUATION, NOT_FINITE, Failure, Reply, Request
 from fl.protocol.release import Release
 from fl.secagg import _flags
-from fl.secagg.config import schema_hash
+from fl.secagg.config import RoundConfig, schema_hash
 from fl.secagg.driver import SiteFiles, answer
 from fl.secagg.local import LocalModel, LocalUpdate
 from fl.secagg.policy import SitePolicy
@@ -55,6 +55,11 @@ class SecureSite:
     def ledger(self) -> Path:
         """The path of the secure aggregation ledger."""
         return self.directory / LEDGER
+
+    def _derive_key(self, site: str, purpose: bytes) -> bytes:
+        """Derive the key that encrypts one kind of this site's stored secrets from its identity key."""
+        secret = read_identity(self.directory / IDENTITY, site).key.private_bytes_raw()
+        return HKDF(algorithm=SHA256(), length=32, salt=None, info=purpose).derive(secret)
 
     def policy(self) -> SitePolicy:
         """Load the owner's secure aggregation policy.
@@ -104,6 +109,7 @@ def answer_securely(
     noise_key: bytes | None = None,
     *,
     policy: SitePolicy | None = None,
+    on_accepted: Callable[[RoundConfig, tuple[str, ...], bytes], None] | None = None,
 ) -> Reply:
     """Answer one stage. If the protocol refuses it, the reply's ``release`` has the reason.
 
@@ -118,6 +124,7 @@ def answer_securely(
         terms: The privacy terms, if ``train`` returns a private sum.
         noise_key: See ``LocalModel``.
         policy: The owner's policy, if the caller has already read it.
+        on_accepted: See ``LocalModel``.
 
     Raises:
         FLError: If a file is missing or training fails; no reply was produced.
@@ -151,8 +158,10 @@ def answer_securely(
             subjects=subjects,
             terms=terms,
             noise_key=noise_key,
+            on_accepted=on_accepted,
         )
-    reply, session = answer(files, payload, sealed=sealed, state_key=_sealing_key(files), model=model)
+    state_key = secure._derive_key(site, b"fedfleet sealed session")
+    reply, session = answer(files, payload, sealed=sealed, state_key=state_key, model=model)
     if not reply.refused and reply.receipt is None:  # a refusal or a receipt ends the session
         memory["session"] = session
     if not reply.refused and reply.vector is None:
@@ -171,12 +180,6 @@ def _model_digest(arrays: Arrays) -> bytes:
     if isinstance(arrays, VectorArrays):  # ``vector_of`` would copy it
         return vector_digest(arrays.vector_P)
     return vector_digest(vector_of(arrays))
-
-
-def _sealing_key(files: SiteFiles) -> bytes:
-    """Derive the key that encrypts this site's stored sessions from its identity key."""
-    secret = read_identity(files.key, files.site).key.private_bytes_raw()
-    return HKDF(algorithm=SHA256(), length=32, salt=None, info=b"fedfleet sealed session").derive(secret)
 
 
 def _store_receipt(directory: Path, request: Request, receipt: bytes) -> None:

@@ -32,6 +32,7 @@ from fl.policy.request_checks import Rule
 from fl.privacy.ledger import note_unprotected
 from fl.protocol._causes import Cause, with_cause
 from fl.protocol._texts import redacted
+from fl.protocol._time_parts import IS_RESUMED
 from fl.protocol.operations import CheckData, Operation, computes, operation_of, privacy_terms
 from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.release import Release
@@ -47,11 +48,13 @@ from fl.tasks.site import use_site
 from fl.tasks.training import TrainingConfig
 from fl.updates import LocalUpdate, Step, at_site
 from fl.worker import releases, site_state
+from fl.worker._update_slot import Offer
 from fl.worker.compute import compute, training_config_for
 from fl.worker.job import Job, Result
 from fl.worker.state_store import StateStore, StoredAnswers
 
 if TYPE_CHECKING:
+    from fl.worker._kept_update import KeptUpdate
     from fl.worker.error_feedback import ErrorFeedback
     from fl.worker.privacy import PrivateSite
     from fl.worker.secagg import SecureSite
@@ -167,7 +170,7 @@ class Worker:
         private.ledger.answer_cache = StoredAnswers(self.store) if self.store else None
         return private
 
-    def _release(self, job: Job, rule: Rule) -> Result:
+    def _release(self, job: Job, rule: Rule, kept: KeptUpdate | None = None) -> Result:
         """The result that may leave the site. A private answer that was already charged is not computed again."""
         if rule.releases and job.stored_answer:
             job.release = releases.of_stored_answer(job)
@@ -177,7 +180,7 @@ class Worker:
             use_site(job.private.site if job.private else job.site),
             disclosure._adding_locations(is_allowed=not request_checks.hides_records(job)),
         ):
-            exact = compute(job)
+            exact = kept.result(job, compute) if kept else compute(job)
         request_checks.check_result(job, rule, exact)
         result = self._post_process(job, rule, exact)
         if versions:
@@ -214,9 +217,11 @@ class Worker:
         """Answer one stage of secure aggregation."""
         from fl.worker.secagg import answer_securely  # imports cryptography, which other runs do not need
 
+        kept = self._kept_update(job, rule)
+
         def compute_update(_: Arrays) -> LocalUpdate:
             """Called in the stage ``mask``, once the protocol has accepted the server's message."""
-            update = _as_update(self._release(job, rule))
+            update = _as_update(self._release(job, rule, kept))
             if rule.is_query and not job.private:
                 return dataclasses.replace(update, vector_P=update.vector_P.astype(np.float32))
             rounder = self.rounder(job.request) if rule.is_update and not job.private else None
@@ -231,7 +236,7 @@ class Worker:
             subjects = () if job.private else job.query.subjects_at(job.site)
         terms = job.private.terms if job.private else None
         noise_key = job.private.noise_key(request) if job.private else None
-        return answer_securely(
+        reply = answer_securely(
             self.site.id,
             job.secure,
             request,
@@ -242,7 +247,25 @@ class Worker:
             terms,
             noise_key,
             policy=job.policy.secagg,
+            on_accepted=kept.accept if kept else None,
         )
+        if kept and reply.release and reply.release.refusal:  # the update itself may be the cause
+            kept.erase()
+        elif kept and kept.is_reused:
+            reply = dataclasses.replace(reply, report={**reply.report, IS_RESUMED: True})
+        return reply
+
+    def _kept_update(self, job: Job, rule: Rule) -> KeptUpdate | None:
+        """Return the place for a masked training's result, if the runner offers one. A private sum is never kept."""
+        if self.store is None or job.private or not (rule.is_update and computes(job.request)):
+            return None
+        offer = Offer.read(self.store)
+        if offer is None:
+            return None
+        from fl.worker._kept_update import KeptUpdate  # imports cryptography, which other runs do not need
+
+        assert job.secure
+        return KeptUpdate(self.store, offer, job.secure._derive_key(self.site.id, b"fedfleet kept update"))
 
     def _failure(self, request: Request, err: Exception, job: Job | None) -> Failure:
         code = "refused" if isinstance(err, PolicyError) else "task_failed"

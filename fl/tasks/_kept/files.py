@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import hashlib
 import os
 import stat
+from collections.abc import Iterator
 from pathlib import Path
 
 MAX_ENTRIES = 500_000
@@ -39,21 +41,42 @@ class WatchedFiles:
         self._files: dict[str, int] = {}
         self._directories: dict[str, int] = {}
         by_type = collections.defaultdict(list)
-        visited = set()
-        paths = [self._root]
-        for path in paths:
-            status = _status(path)
+        for path, status in _walk(self._root):
             if status is None or not stat.S_ISDIR(status.st_mode):
                 self._files[path] = _stamp(status)
                 by_type[os.path.splitext(path)[1]].append(path)  # Path takes longer than stat
-            elif (status.st_dev, status.st_ino) not in visited:
-                visited.add((status.st_dev, status.st_ino))
+            else:
                 self._directories[path] = _stamp(status)
-                with contextlib.suppress(OSError), os.scandir(path) as entries:  # the reader reports it
-                    paths += sorted(entry.path for entry in entries)[: MAX_ENTRIES - len(paths)]
         # A table of labels, and the directories that show new files, come before many images.
         groups = sorted([list(self._directories), *by_type.values()], key=len)
         self._order = [path for group in groups for path in group]
+
+
+def metadata_digest(root: Path) -> str | None:
+    """Return a digest of the names, sizes and times of all files below a path; ``None`` if there are too many.
+
+    It omits inodes, which some network file systems assign anew at each mount.
+    """
+    digest = hashlib.sha256()
+    for count, (path, status) in enumerate(_walk(str(root)), start=1):
+        if count >= MAX_ENTRIES:
+            return None
+        if status and not stat.S_ISDIR(status.st_mode):
+            digest.update(repr((path, status.st_size, status.st_mtime_ns, status.st_ctime_ns)).encode())
+    return digest.hexdigest()
+
+
+def _walk(root: str) -> Iterator[tuple[str, os.stat_result | None]]:
+    """Yield the first ``MAX_ENTRIES`` paths, breadth first. A directory that has several paths is entered once."""
+    visited = set()
+    paths = [root]
+    for path in paths:
+        status = _status(path)
+        yield path, status
+        if status and stat.S_ISDIR(status.st_mode) and (status.st_dev, status.st_ino) not in visited:
+            visited.add((status.st_dev, status.st_ino))
+            with contextlib.suppress(OSError), os.scandir(path) as entries:  # the reader reports it
+                paths += sorted(entry.path for entry in entries)[: MAX_ENTRIES - len(paths)]
 
 
 def _status(path: str) -> os.stat_result | None:
