@@ -41,6 +41,8 @@ class SiteRequest:
     """The fraction done, in tenths, if the site reports it."""
     busy_with: int = 0
     """For a queued request: the run that has the site; 0 if that is unknown."""
+    waits_for: str = ""
+    """For a request that is queued in the site's cluster instead: a key of ``fl.protocol._room.AWAITED``."""
 
 
 def save(root: Path, requests: Iterable[SiteRequest], now_s: float) -> None:

@@ -210,6 +210,7 @@ def _replay_config(config: RunConfig, state: RunState) -> RunConfig:
         linger_s=None,
         wait_s=0.0,
         owner_wait_s=0.0,
+        outage_wait_s=None,
         rejoin_s=0.0,
         min_online=1,
         open_for_s=None,

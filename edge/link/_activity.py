@@ -26,6 +26,7 @@ from edge.link.direct.exchange import Exchange
 from edge.link.status import Status
 from edge.link.superlink.endpoint import Endpoint
 from edge.spool import _kept_replies, datagrams
+from edge.status import _pending_pod
 from fl.errors import RefusedError
 from fl.link import link_pb2 as link
 from fl.protocol._activity import State
@@ -90,6 +91,7 @@ class ActivityReporter:
         self._running = link.RequestState(
             message_id=str(notification["heartbeat"]),
             state=State.WORKING if notification.get("is_working") else State.STARTING,
+            waits_for=_pending_pod.read(self._home).by_task,
         )
         if notification.get("tenths") in range(11):
             self._running.tenths = int(notification["tenths"])
@@ -123,7 +125,7 @@ class ActivityReporter:
         if now >= self._sampled_at + INTERVAL_S:
             self._sampled = self._running
             self._sampled_at = now
-        news = connection.since_s, self._sampled_at, self._reviewed, states
+        news = connection.since_s, self._sampled_at, self._reviewed, self._running.waits_for, states
         if news == self._sent and not quiet_runs:
             return
         report = self._encode(states, kept)
@@ -134,7 +136,8 @@ class ActivityReporter:
         self._sent = news
         for run_id in quiet_runs:
             continues = run_id not in answer.unwanted and run_id not in answer.suspended
-            datagrams.send(self._home.runner_socket, {"quiet_run": run_id, "continues": continues})
+            notification = {"quiet_run": run_id, "continues": continues, "has_ended": run_id in answer.unwanted}
+            datagrams.send(self._home.runner_socket, notification)
         for run_id in answer.unwanted:
             self._intake.cancel_orphans(run_id)
         for entry in kept:
@@ -153,6 +156,8 @@ class ActivityReporter:
         report = link.ActivityReport()
         for message_id, state in states.items():
             request = report.requests.add(message_id=message_id, state=state)
+            if self._intake.task_of(message_id) == self._running.message_id:
+                request.waits_for = self._running.waits_for
             if self._intake.task_of(message_id) == self._sampled.message_id and self._sampled.HasField("tenths"):
                 request.tenths = self._sampled.tenths
         for run_id in self._intake.orphaned_runs():

@@ -25,7 +25,7 @@ from edge.home import Home, SiteFile
 from edge.link import _upkeep
 from edge.link._site_status import Failure, LinkStatus, OutboxStatus, UsageToday
 from edge.spool import _standby
-from edge.status import _isolation, crashes, devices
+from edge.status import _isolation, _pending_pod, crashes, devices
 from fl.errors import FLError
 from fl.link import link_pb2, waits
 from fl.link.envelope import DIRECT_PROTOCOL
@@ -35,6 +35,7 @@ from fl.link.serving_report import ServedModel
 from fl.policy.reloading import _lost_version
 from fl.policy.site_tables import MIB
 from fl.protocol._causes import Cause, has_cause, with_cause
+from fl.protocol._room import AWAITED
 from fl.system import disk
 from fl.system._clock import Jumps
 from fl.system.files import write_atomic
@@ -221,6 +222,10 @@ class Status:
             return with_cause(f"{self.outbox.size_bytes >> 10} KiB of replies to reach the centre", Cause.AWAITS_UPLOAD)
         if time.time() - self.node_seen_s > 60:
             return with_cause("the SuperNode to call", Cause.AWAITS_SUPERNODE)
+        pod = _pending_pod.read(self.home)
+        awaited = pod.by_task or pod.by_reservation
+        if private and awaited in AWAITED:  # the centre shows this with the run, because the site itself is healthy
+            return f"{AWAITED[awaited]}, for a task's pod"
         found = devices.read(self.home, self.site)
         return f"devices that the cluster lacks: {found.problem}" if found is not None and found.problem else ""
 
@@ -307,6 +312,7 @@ class Status:
             approval_ends_s=_upkeep.approval_ends_s(self.home, time.time()),
             disk_bytes=self._disk_bytes(),
             clock_ahead_s=-round(self.centre.channel.clock_offset_s),
+            lacks_room=bool(_pending_pod.read(self.home).by_reservation),
             lacks_task_isolation=_isolation.is_unenforced(self.home, self.site),
         )
 

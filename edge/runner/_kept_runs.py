@@ -30,6 +30,7 @@ from fl.policy import reloading, site_checks
 REVIEW_EVERY_S = 1.0
 ASK_EVERY_S = 5.0
 ASK_DIRECT_EVERY_S = 60.0
+ASK_POSTPONED_EVERY_S = 15.0
 UNCONFIRMED_S = 300.0
 """How long a run is kept on the SuperLink route if the centre does not confirm it, as one before 0.4.0 cannot."""
 STORE_EVERY_S = 10.0
@@ -60,6 +61,16 @@ class _Run:
     """The time of the first question without an answer. None is asked while another run's task runs."""
 
 
+@dataclasses.dataclass(slots=True, kw_only=True)
+class _Postponed:
+    """A run for which a pod is pending. Unlike a process, that pod stays while the run is suspended."""
+
+    run_id: int
+    oversight: Oversight
+    cancel: Callable[[], None]
+    ask_at: float = 0.0
+
+
 class KeptRuns:
     """The runs for which the executor may keep a process, a pod or a GPU.
 
@@ -79,6 +90,7 @@ class KeptRuns:
         self._notifications = notifications
         self._say = say
         self._runs: dict[str, _Run] = {}
+        self._postponed: dict[str, _Postponed] = {}
         self._not_kept: dict[str, str] = {}
         self._gpu_run = ""
         self._shown: tuple[str, dict[str, str]] = "", {}
@@ -113,6 +125,10 @@ class KeptRuns:
                     asked_at=now,
                 )
 
+    def note_postponed(self, task: Task, step: RunStep, oversight: Oversight, cancel: Callable[[], None]) -> None:
+        """Have ``cancel`` called when the run of a postponed task ends, or may no longer use the site."""
+        self._postponed[step.run] = _Postponed(run_id=task.run_id, oversight=oversight, cancel=cancel)
+
     def gpu_left_s(self, at_admission_s: float | None) -> float | None:
         """Return a task's GPU budget, of which a GPU that was held during its download has used a part."""
         if at_admission_s is None:
@@ -141,17 +157,28 @@ class KeptRuns:
     def review(self) -> None:
         """Release what may not be kept any longer. Call often, but not while a task runs."""
         self._count_held_time()
-        if self._runs and time.monotonic() >= self._review_at:
+        if (self._runs or self._postponed) and time.monotonic() >= self._review_at:
             self._review_at = time.monotonic() + REVIEW_EVERY_S
             site_reason = self._site_reason()
             for name, run in list(self._runs.items()):
                 if reason := site_reason or self._run_reason(run):
                     self._release(name, reason)
+            self._review_postponed(is_closed=bool(site_reason))
             self._notifications.continuing_runs.clear()
+            self._notifications.ended_runs.clear()
         shown = "" if self._held_since is None else self._gpu_run, dict(self._not_kept)
         if shown != self._shown:
             self._shown = shown
             _kept.write(self._home, *shown)
+
+    def _review_postponed(self, *, is_closed: bool) -> None:
+        for name, run in list(self._postponed.items()):
+            if is_closed or run.run_id in self._notifications.ended_runs or run.oversight.is_withdrawn():
+                del self._postponed[name]
+                run.cancel()
+            elif time.monotonic() >= run.ask_at:
+                run.ask_at = time.monotonic() + ASK_POSTPONED_EVERY_S
+                datagrams.send(self._home.link_socket, {"quiet_run": run.run_id})
 
     def _site_reason(self) -> str:
         """Return why the site does no work now, or an empty string."""

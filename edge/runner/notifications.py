@@ -41,6 +41,8 @@ class Notifications:
         """The monotonic time of that delivery; ``None`` once the runner has handled it."""
         self.continuing_runs: dict[int, bool] = {}
         """The centre's answers to whether the quiet runs continue, until the runner has read them."""
+        self.ended_runs: set[int] = set()
+        """Those of them that will not resume by themselves."""
         self._missing = "", ""
         """The digest of a file that the link failed to download, and the reason."""
 
@@ -53,6 +55,8 @@ class Notifications:
                 self.last_run, self.delivered_at = notification.get("run"), time.monotonic()
             if "quiet_run" in notification:
                 self.continuing_runs[notification["quiet_run"]] = bool(notification.get("continues"))
+                if notification.get("has_ended"):
+                    self.ended_runs.add(notification["quiet_run"])
             if "missing" in notification:
                 self._missing = str(notification["missing"]), str(notification.get("reason"))
 

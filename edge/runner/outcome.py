@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -27,6 +27,8 @@ class Outcome:
     """Why the process of a task with a ``reuse_key`` does not stay; empty if it does. For the site's owner only."""
     needs_idle_s: bool = dataclasses.field(default=False, kw_only=True)
     """Whether the process cannot stay unless the owner sets ``idle_s``."""
+    cancel_reservation: Callable[[], None] | None = dataclasses.field(default=None, kw_only=True, compare=False)
+    """Set if the task was postponed for lack of room. Call it when the run no longer needs the pending pod."""
 
 
 class MessageCancelledError(Exception):

@@ -19,6 +19,7 @@ from edge.home import Home, SiteFile
 from edge.request import SiteRequest
 from edge.runner import _logged_study, _reply_texts, _reuse, clientapp, site_state
 from edge.runner._kept_reply import MESSAGE_TYPES, KeptReply
+from edge.runner._kept_update import UpdateKeeper
 from edge.runner.app_state import AppState
 from edge.runner.app_state_store import Store
 from edge.runner.clientapp import App
@@ -36,6 +37,7 @@ from fl.policy import reloading, site_checks
 from fl.privacy.ledger import note_unprotected
 from fl.protocol._sent_base import needs_base
 from fl.protocol.approval import is_pending
+from fl.protocol.operations import privacy_terms
 from fl.protocol.release import Release
 from fl.protocol.study import DEFAULT_DATASET, Study
 from fl.tasks._sent_base.description import Description
@@ -174,22 +176,39 @@ class Oversight:
 
     def kept_reply(self, configs: Mapping[str, bytes]) -> KeptReply | None:
         """Return the place for an admitted task's reply; ``None`` unless a resumed run file could use it."""
-        assert self._admission
         request = self._request
         if request.job is None or not request.study.run or request.message_type not in MESSAGE_TYPES:
             return None
         if request.job.request.phase != request.message_type:  # a stage of secure aggregation
             return None
+        work = work_of(self._task.message, self._task.message_id, configs)
+        return KeptReply(self._home, request, self._key_of(work))
+
+    def update_keeper(self, configs: Mapping[str, bytes], step: RunStep) -> UpdateKeeper | None:
+        """Return the place for an admitted task's update; ``None`` unless it is a masked training without noise."""
+        job = self._request.job
+        if job is None or not (self._request.study.run and step.is_secure and step.trains):
+            return None
+        if privacy_terms(job.request) is not None:
+            return None
+        record = dict(messages.config_record(self._task.message_id, configs, "request") or {})
+        record["job"] = repr(dataclasses.replace(job, request=dataclasses.replace(job.request, attempt=0)))
+        work = messages.attachment_digest(self._task.message), repr(sorted(record.items()))
+        return UpdateKeeper(self._home, self._request, self._key_of(work))
+
+    def _key_of(self, work: tuple[str, ...]) -> str:
+        """Return a digest of some work, and of all else that its task would be given."""
+        assert self._admission
+        request = self._request
         inputs = {
-            "work": work_of(self._task.message, self._task.message_id, configs),
+            "work": work,
             "app": request.app_digest,
             "study": request.study.to_json(),
             "dataset": self._admission.dataset.name,
             "node_config": self._node_config,  # has the dataset's path, its column names and its restrictions
             "policy": [_digest_of(path) for path in (self._home.policy, self._home.secagg / self._home.policy.name)],
         }
-        key = hashlib.sha256(json.dumps(inputs, sort_keys=True).encode()).hexdigest()
-        return KeptReply(self._home, request, key)
+        return hashlib.sha256(json.dumps(inputs, sort_keys=True).encode()).hexdigest()
 
     def site_state(self, configs: Mapping[str, bytes]) -> TaskState | None:
         """Return the site state that an admitted task may use; ``None`` unless it belongs to a run file."""

@@ -9,7 +9,7 @@ from edge.request import SiteRequest
 from fl.errors import ConfigError
 from fl.flower.node import STAGE_RECORD
 from fl.flower.wire import messages
-from fl.protocol import operations
+from fl.protocol import _room, operations
 
 _STAGE_RECORDS = (STAGE_RECORD, "secaggplus_configs")
 """The records that name the stage in a Flower app's messages: of fedfleet's protocol, and of Flower's SecAgg+."""
@@ -39,6 +39,8 @@ class RunStep:
     """Whether it is a ping that the runner answers, with the bundle's unmet requirements."""
     is_cpu_only: bool = False
     """Whether it runs built-in code that never uses a GPU, such as a data check or a query without a model."""
+    awaits_room: bool = False
+    """Whether its run waits if the site postpones it; see ``fl.protocol._room``."""
 
     @classmethod
     def of(cls, request: SiteRequest, message_id: str, configs: Mapping[str, bytes]) -> RunStep:
@@ -50,11 +52,13 @@ class RunStep:
             stage, number = next((str(record.get("stage", "")) for record in records if record), ""), None
         is_training_round = request.message_type.partition(".")[0] == "train" and number != 0
         operation = _operation(request)
+        record = messages.config_record(message_id, configs, "request") if request.job else None
         return cls(
             run=request.study.run or str(request.run_id),
             round=number,
             starts_round=is_training_round and stage in _FIRST_STAGES,
             trains=is_training_round and stage in _TRAINING_STAGES,
+            awaits_room=bool(record and record.get(_room.AWAITS_ROOM)),
             is_secure=bool(stage),
             is_ping=isinstance(operation, operations.Ping),
             asks_requirements=isinstance(operation, operations.Ping) and operation.with_requirements,

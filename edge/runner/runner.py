@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import NoReturn, Protocol
 
 from edge.home import PRIVATE_LOG, TASKS_LOG, Home
-from edge.runner import clientapp
+from edge.runner import _kept_update, clientapp
 from edge.runner._idleness import Idleness
 from edge.runner._kept_reply import KeptReply
 from edge.runner._kept_runs import KeptRuns
@@ -228,6 +228,7 @@ class Runner:
                 source.abandon(claimed.task, RESTARTED)
                 self._say(f"run {claimed.task.run_id}: the interrupted task was abandoned: {err}")
         self._record.clear()
+        _kept_update.clear_slots(self._home)
         # Do not reuse unpacked apps, because one app may have modified the files of another.
         shutil.rmtree(work, ignore_errors=True)
         self._apps.mkdir(mode=0o700, parents=True)
@@ -301,6 +302,7 @@ class Runner:
                 site_state = oversight.site_state(configs)
                 step = oversight.run_step(configs)
                 self._kept = oversight.kept_reply(configs)
+                keeper = oversight.update_keeper(configs, step)
                 if self._repeat_reply(task, oversight, state):
                     return "answered a repeated request with the stored reply"
                 if state:
@@ -325,10 +327,13 @@ class Runner:
         if failure := self._await_files(source, task, oversight, site_state):
             return failure
         self._heartbeat.shares_progress = oversight.shares_progress
-        self._heartbeat.is_resumable = bool(self._kept or state) and not step.is_secure
+        self._heartbeat.is_resumable = bool(keeper) if step.is_secure else bool(self._kept or state)
+        if job and job.request.stage == "unmask":
+            _kept_update.erase(self._home, step.run)
+        offered = keeper.offered(site_state) if keeper and site_state else contextlib.nullcontext(site_state)
         gpu_left_s = self._kept_runs.gpu_left_s(gpu_left_s)
         self._timer.lap("starting")
-        with self._kept_runs.running(task, step, oversight):
+        with self._kept_runs.running(task, step, oversight), offered as task_state:
             outcome = self._executor.run(
                 app,
                 self._received,
@@ -338,11 +343,13 @@ class Runner:
                 dataset_path=mount,
                 reuse_key=oversight.reuse_key,
                 keep_loaded=oversight.reuse.is_requested,
-                state=site_state,
+                state=task_state,
                 step=step,
                 on_progress=self._heartbeat.note_progress,
             )
-        if step.needs_data and not step.is_ping:
+        if outcome.cancel_reservation:
+            self._kept_runs.note_postponed(task, step, oversight, outcome.cancel_reservation)
+        elif step.needs_data and not step.is_ping:
             self._kept_runs.explain(step.run, oversight.reuse.obstacle or outcome.not_kept)
         self._timer.note_execution(outcome, step, oversight.reuse)
         return self._accept(source, task, outcome, oversight, state)
@@ -405,7 +412,7 @@ class Runner:
         self._has_raised = bool(outcome.raised)
         oversight.is_from_app = not outcome.failure
         full_error = ": ".join(filter(None, (outcome.failure, outcome.detail))) or outcome.raised
-        if full_error:
+        if full_error and not outcome.cancel_reservation:
             notification = {"failed": full_error[:MAX_FAILURE_CHARS], "run": task.run_id}
             datagrams.send(self._home.link_socket, notification)
         if outcome.failure:

@@ -11,6 +11,8 @@ tasks:
   retries: 5
   # Long enough for the autoscaler to add a node and pull the image.
   startSeconds: 900
+  # If other workloads still fill the nodes after that time, the run waits instead of failing.
+  waitForRoom: true
   # Smaller requests fit more pods on a node.
   autoSize: true
 

@@ -8,12 +8,10 @@ from collections.abc import Iterator
 
 from fl.journal import events
 from fl.journal.state import RoundState, RunState
-from fl.protocol._time_parts import QUEUED_S
+from fl.protocol._time_parts import IS_RESUMED, QUEUED_S
 
 REPLIES = 5
 """How many of a site's latest replies count."""
-IS_RESUMED = "is_resumed"
-"""In an update's report: the site may have begun before the centre restarted, so ``waited_s`` may be too short."""
 OVERDUE = "overdue"
 """The failure code of a site that was still working at ``round.deadline_max_s``."""
 

@@ -135,6 +135,9 @@ class ReplyWindow(Window):
         self._observed_s = 0.0
         self._longest_s = 0.0
         self._linger_ends_s = math.inf
+        self._num_interrupted = 0
+        self.outlasts_outages = False
+        """Whether sites finish their work although an outage has ended the attempt, because they keep the result."""
         self.has_cut_off = False
         """Whether a site was still working or queued at a limit."""
 
@@ -169,7 +172,8 @@ class ReplyWindow(Window):
     @property
     def _is_in_vain(self) -> bool:
         """Whether too few sites are left for a stage of secure aggregation, which then discards all replies."""
-        return self._is_stage and self._shortfall > len(self._waiting)
+        num_returning = self._num_interrupted if self.outlasts_outages else 0
+        return self._is_stage and self._shortfall > len(self._waiting) + num_returning
 
     def end_after(self, seconds: float) -> None:
         """Close the window at the latest ``seconds`` after the first call, whatever the sites are doing."""
@@ -190,7 +194,8 @@ class ReplyWindow(Window):
         yield from self._exchange.replies(request, asked, self, **options)
         if self._transport is None or not self._is_automatic:
             return
-        if self._is_in_vain:
+        is_short_stage = self._is_stage and not self._rules.follows_work  # it cannot wait for an earlier training
+        if self._is_in_vain or (is_short_stage and self._shortfall > 0):
             self._transport._withdraw(self._waiting)
         failures = {site: failure for site in sorted(self._waiting) if (failure := self._cut_off(site))}
         self.has_cut_off = bool(failures)
@@ -274,6 +279,8 @@ class ReplyWindow(Window):
         own_s = elapsed_s - self.queued_s(reply.site)
         self._longest_s = max(self._longest_s, own_s)
         if reply.failure:
+            if reply.site in self._exchange._outages.interrupted:
+                self._num_interrupted += 1
             return
         is_slow = self._shortfall > 0 and own_s > self._rules.common_s
         if is_slow and elapsed_s > self._site_due_s(reply.site, is_needed=False):

@@ -6,6 +6,9 @@ The same holds for a site whose owner has not yet approved the run. Before its f
 the decisions of all such sites, so that its result does not depend on which owner was quickest. Later it waits for
 them only if it has too few sites.
 
+A run that has started waits for days if it needs sites that are offline or lack room in their clusters; see
+``_outages``.
+
 Under the scheduler, each of these waits suspends the run instead; see ``suspension``.
 
 A site with a full disk is waited for like an offline site. The gateway takes its node offline as soon as the site
@@ -23,6 +26,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from typing import Any
 
 from fl.aggregation import cohort
+from fl.aggregation._outages import Outages
 from fl.aggregation._wait_rule import (
     Availability,
     Decision,
@@ -40,6 +44,7 @@ from fl.aggregation.suspension import Suspender
 from fl.errors import TooFewSitesError
 from fl.journal import _reconnecting, events
 from fl.journal.event_log import Journal
+from fl.protocol import _room
 from fl.protocol._causes import Cause, with_cause
 from fl.protocol.approval import is_pending
 from fl.protocol.hours import WINDOW_CHANGED, Spans, first_overlap_s, next_s
@@ -114,6 +119,7 @@ class Waiter(abc.ABC):
         self._not_reconnected = _reconnecting.take_absent(journal.directory, log.info)
         """The sites that the scheduler has waited for in vain, so that the run does not wait again."""
         self._suspender = Suspender(journal)
+        self._outages = Outages(journal, self._suspender, self._timeouts.outage_s)
         last = journal.state.last_suspension
         self._offline_until_s = last.resume_by_s if last and last.cause == Obstacle.SITES else 0.0
 
@@ -126,9 +132,15 @@ class Waiter(abc.ABC):
         return Window(self.journal.clock, length_s)
 
     def online(self) -> Sequence[str]:
-        """Return the online sites, sorted, and restricted to ``round.sites`` if that is set."""
+        """Return the online sites, sorted, within ``round.sites`` if that is set, and without those lacking room."""
         online = self.sites.online()
+        if lacking_room := self._outages.lacking_room:
+            online = [site for site in online if site not in lacking_room]
         return [site for site in online if site in self._only] if self._only else online
+
+    def _online_without_room(self) -> set[str]:
+        lacking_room = self._outages.lacking_room
+        return lacking_room.keys() & self.sites.online() if lacking_room else set()
 
     def _explain_minimum(self, available: int) -> str:
         """Return a clause for an error that names the strategy, if it needs more sites than are available."""
@@ -157,7 +169,7 @@ class Waiter(abc.ABC):
             needed: The number of sites to wait for; by default that of a round.
 
         Raises:
-            TooFewSitesError: If there are too few for longer than ``round.wait_s`` or ``round.owner_wait_s``.
+            TooFewSitesError: If there are too few for longer than the limit of the obstacle.
         """
         offline_timeout = self.offline_timeout()
         owner_timeout = self.training_window_timeout()
@@ -172,6 +184,9 @@ class Waiter(abc.ABC):
             window_timeout = offline_timeout if self._timeouts.is_shared else owner_timeout
             window_left_s = window_timeout.left_s
             requirement = self._requirement(survey, needed, offline_timeout, owner_timeout, window_left_s)
+            absent = self._absent(survey, requirement.needed, without, among)
+            if absent:
+                requirement = dataclasses.replace(requirement, offline_left_s=self._outages.left_s())
             decision = decide(survey.availability, requirement, now_s)
 
             needs_approval = isinstance(decision, Wait) and decision.obstacle is Obstacle.APPROVAL
@@ -179,10 +194,14 @@ class Waiter(abc.ABC):
             self.approvals.hold(held_for, requirement.approval_left_s)
             if isinstance(decision, Proceed):
                 return survey.ready
+            if isinstance(decision, Fail) and absent and decision.obstacle is Obstacle.SITES:
+                raise self._outages.error(purpose, len(survey.ready), requirement.needed, absent)
             if isinstance(decision, Fail):
                 raise self._too_few(purpose, decision, survey, requirement.needed, offline_timeout.passed_s)
 
             awaited = _describe(decision, survey, requirement.needed)
+            if absent:
+                awaited += f": {_room.describe(absent)}"
             if awaited != last_logged and not needs_approval:  # a hold logs itself
                 log.info("%s: waiting for %s", purpose, awaited)
                 last_logged = awaited
@@ -192,9 +211,57 @@ class Waiter(abc.ABC):
                 left_s = requirement.approval_left_s if needs_approval else window_left_s
                 self._pause_for_owners(decision, survey, requirement.needed, left_s, needs_overlap=not ahead_s)
                 continue
+            if decision.obstacle is Obstacle.SITES and absent:
+                self._pause_for_outage(survey, requirement.needed, absent, offline_timeout.passed_s)
+                continue
             if decision.obstacle is Obstacle.SITES:
                 self.suspend_for_offline_sites(offline_timeout, survey.num_online)
             self._sleep(self.journal.clock.poll_s)
+
+    def _absent(
+        self, survey: _Survey, needed: int, without: Exclusions, among: Collection[str] | None
+    ) -> dict[str, str]:
+        """Return the sites in an outage with the reasons, if the run lacks sites and their return would be enough."""
+        shortfall = needed - len(survey.ready) - len(survey.opens_s)
+        if shortfall <= 0:
+            return {}
+        absent = self._outages.absent(self.sites.online(), among)
+        for site in without(sorted(absent)):
+            absent.pop(site, None)
+        return absent if len(absent) >= shortfall else {}
+
+    def _pause_for_outage(self, survey: _Survey, needed: int, absent: Mapping[str, str], waited_s: float) -> None:
+        """Suspend the run until enough of the absent sites are back, or sleep until they are worth checking again."""
+        left_s = self._outages.left_s()
+        may_reconnect = waited_s < SUSPEND_OFFLINE_AFTER_S and not absent.keys() <= self._online_without_room()
+        if left_s and not may_reconnect:
+            self.suspend(
+                "sites",
+                absent,
+                needed=needed - len(survey.ready) - len(survey.opens_s),
+                left_s=left_s,
+                is_counted=False,
+                online=survey.num_online,
+                refusals=absent,
+            )
+        # A simulation waits in place for days of simulated time, so its checks become rarer.
+        pause_s = min(waited_s / OFFLINE_WAIT_S, left_s)
+        self._sleep(max(self.journal.clock.poll_s, pause_s))
+
+    def _is_outage(self, sites: Collection[str], *, needed: int = 1) -> bool:
+        """Return whether a request has failed because of an outage at ``needed`` of these sites, within its limit."""
+        return self._outages.explains(sites, self.sites.online(), max(1, needed))
+
+    def _await_room(self, purpose: str, sites: Collection[str], *, needed: int = 1) -> bool:
+        """Wait until ``needed`` of these sites no longer lack room. Return false if fewer do, or after the limit."""
+        lacking_room = self._outages.lacking_room.keys() & sites
+        if len(lacking_room) < max(1, needed):
+            return False
+        try:
+            self.await_sites(purpose, among=lacking_room, needed=max(1, needed))
+        except TooFewSitesError:
+            return False
+        return True
 
     def _requirement(
         self, survey: _Survey, needed: int | None, offline_timeout: Window, owner_timeout: Window, window_left_s: float
@@ -218,7 +285,7 @@ class Waiter(abc.ABC):
         num_online = len(online)
         if among is not None:
             online = sorted(set(among).intersection(online))
-        self.approvals.probe(online)
+        self.approvals.probe(online, also=self._online_without_room())
         excluded = without(online)
         closed = self.closed(ahead_s)
         ready = online
@@ -239,7 +306,8 @@ class Waiter(abc.ABC):
     def _returning(self, sites: Collection[str], online: Collection[str]) -> list[str]:
         """Return those of ``sites`` that are offline, unless the scheduler has already waited for them."""
         self._not_reconnected = {site for site in self._not_reconnected if site not in online}
-        return [site for site in sites if site not in online and site not in self._not_reconnected]
+        not_expected = self._not_reconnected | self._outages.lacking_room.keys()
+        return [site for site in sites if site not in online and site not in not_expected]
 
     def _pause_for_owners(
         self, wait: Wait, survey: _Survey, needed: int, left_s: float, *, needs_overlap: bool
@@ -305,6 +373,8 @@ class Waiter(abc.ABC):
         if until_s and isinstance(self.sites, ReportsTrainingWindows):  # sites that were not asked may open later
             needed, now_s = options.get("needed", 1), self.journal.clock.unix_time()
             until_s = max(until_s, first_overlap_s(self.sites.hours(), sites, needed, least_s=0.0, now_s=now_s) or 0.0)
+        if options.get("online", -1) >= 0:  # the scheduler counts all connected sites
+            options["online"] += len(self._online_without_room())
         self._suspender.suspend(cause, sites, until_s=until_s, start_left_s=start_left_s, **options)
 
     def offline_timeout(self) -> Window:
@@ -488,10 +558,14 @@ class Waiter(abc.ABC):
     def await_hours(self, purpose: str, sites: Collection[str], patience: Window, *, needed: int = 1) -> bool:
         """Wait until the training windows of ``needed`` of these sites open, or the owner of a pending one decides.
 
+        Sites that lack room in their clusters are waited for too, within the limit of an outage.
+
         Returns:
-            False if none of them is in either state, or if none becomes available before ``patience`` ends.
+            False if none of them is in such a state, or if none becomes available before ``patience`` ends.
         """
         clock = self.journal.clock
+        if self._await_room(purpose, sites, needed=needed):
+            return True
         if self.approvals.pending(sites):
             return self._await_any_decision(sites, patience)
         waiting = self.closed().keys() & sites

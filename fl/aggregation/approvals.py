@@ -79,10 +79,11 @@ class Approvals:
             now_s - sent_s < FIRST_REPLY_TIMEOUT_S for site, sent_s in self._sent_s.items() if site not in pending
         )
 
-    def probe(self, online: Collection[str]) -> None:
-        """Send the probes that are due, without waiting for the replies."""
+    def probe(self, online: Collection[str], *, also: Collection[str] = ()) -> None:
+        """Send the probes that are due to the pending sites and to ``also``, without waiting for the replies."""
         now_s = self._journal.clock.monotonic()
-        self._send([site for site in self.pending(online) if self._due_s.get(site, -math.inf) <= now_s])
+        sites = sorted({*self.pending(online), *also})
+        self._send([site for site in sites if self._due_s.get(site, -math.inf) <= now_s])
 
     def next_probe_s(self) -> float:
         """Return the seconds until the next probe is due."""

@@ -181,6 +181,7 @@ class Exchange(Waiter):
     def _handle_other(self, reply: Reply) -> bool:
         """Process the reply to a probe or to an earlier request; return whether it counts for the open round."""
         replied_to = reply.request
+        self._outages.note_room(reply)
         if replied_to == PROBE:
             self.approvals.on_probe_reply(reply)
             if reply.failure and reply.failure.until_s is not None:
@@ -198,7 +199,9 @@ class Exchange(Waiter):
             raise StorageError(f"cannot write the sites' replies: the disk of {directory} is full")
 
     def _classify(self, reply: Reply) -> Reply:
-        """Give a failure to write its own code, so that it counts neither as a refusal nor as a crash."""
+        """Give a lack of room or disk space its own code, so that it counts neither as a refusal nor as a crash."""
+        if reply.failure and has_cause(reply.failure.reason, Cause.NO_ROOM):
+            return dataclasses.replace(reply, failure=dataclasses.replace(reply.failure, code=Cause.NO_ROOM.value))
         if reply.failure is None or not has_cause(reply.failure.reason, Cause.DISK_FULL):
             self._lacking_space.discard(reply.site)
             return reply
@@ -258,6 +261,7 @@ class Exchange(Waiter):
                         waiting.discard(reply.site)
                 elif reply.site in waiting:
                     waiting.discard(reply.site)
+                    self._outages.note_reply(reply)
                     window._on_reply(reply)
                     self._note_reply(reply)
                     yield self._classify(reply), window.passed_s

@@ -18,7 +18,7 @@ from fl.journal import checkpoint, events, spool
 from fl.journal.checkpoint import BlockAggregator
 from fl.journal.participation import LINGERED
 from fl.protocol._causes import Cause, with_cause
-from fl.protocol._time_parts import QUEUED_S
+from fl.protocol._time_parts import IS_RESUMED, QUEUED_S
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import Train
 from fl.protocol.port import MixesReleases, Reply
@@ -200,7 +200,7 @@ class PlainCollector:
 
 def _with_timing(reply: Reply, queued_s: float, *, is_resumed: bool) -> Reply:
     """Add to a reply's report what the centre knows about its latency. A site cannot set these keys."""
-    timing = {QUEUED_S: queued_s, _history.IS_RESUMED: is_resumed}
+    timing = {QUEUED_S: queued_s, IS_RESUMED: is_resumed}
     if not any(timing.values()) and timing.keys().isdisjoint(reply.report):
         return reply
     return dataclasses.replace(reply, report={**reply.report, **timing})

@@ -5,8 +5,9 @@ are five stages, each with one request and one reply per site: keys, shares, mas
 agreement on the survivors, and unmasking.
 
 If the server crashes before all masked updates have arrived, it starts a new attempt with fresh keys; nothing was
-revealed. After that point every accepted message is written to disk before the next is read, so that a restarted server
-resumes the same attempt, because sites reveal shares only once per round.
+revealed, and sites mask the updates that they have kept. After that point every accepted message is written to disk
+before the next is read, so that a restarted server resumes the same attempt, because sites reveal shares only once per
+round.
 
 An attempt that is abandoned after its unmask messages were sent is therefore *spent*: the next attempt uses a later
 round number towards the sites, and a different seed. Receipts use the sites' round numbers. The same applies
@@ -43,6 +44,7 @@ from fl.metrics import pooled, undefined_in
 from fl.metrics.diagnostic import Tables
 from fl.protocol import private_sum
 from fl.protocol._causes import Cause, has_cause
+from fl.protocol._time_parts import IS_RESUMED
 from fl.protocol.port import EVALUATION, NOT_FINITE, Failure, Reply, Request
 from fl.runfile import RunConfig
 from fl.secagg import _flags
@@ -391,7 +393,7 @@ class _Attempt(SessionCallbacks):
         self._latency_s: dict[str, float] = {}
         """The latency of each accepted reply of this stage, in order of arrival."""
         self._own_s: dict[str, float] = {}
-        """The latency of each site's latest reply, without the time in its queue."""
+        """The latency of each site's latest reply, without the time in its queue. A kept update has none."""
         self.stage = ""
         """The stage whose requests were sent last."""
         self._published_at = 0.0
@@ -417,6 +419,8 @@ class _Attempt(SessionCallbacks):
                 self._collector._withheld.update(_flags.metric_names(reply.report.get(_flags.WITHHELD)))
                 self._reply = reply, waited_s
                 self._own_s[reply.site] = round(waited_s - window.queued_s(reply.site), 3)
+                if reply.report.get(IS_RESUMED):
+                    del self._own_s[reply.site]
                 yield reply  # the session checks it, and ``on_reply`` runs before this loop continues
             if is_mask_stage and linger_s is not None and self._has_quorum():
                 window.end_after(linger_s)
@@ -441,7 +445,9 @@ class _Attempt(SessionCallbacks):
         if stage not in ("agree", "unmask"):
             needed = max(needed, self._opened.quorum)
         if stage == "mask":
-            return ReplyWindow(exchange, common_s, history_of=_history.of_training, needed=needed)
+            window = ReplyWindow(exchange, common_s, history_of=_history.of_training, needed=needed)
+            window.outlasts_outages = not self._collector.terms
+            return window
         section = self._collector.section
         return ReplyWindow.for_stage(exchange, section, common_s, history_of=_history.of_training, needed=needed)
 
@@ -488,6 +494,7 @@ class _Attempt(SessionCallbacks):
             raise TooFewSurvivorsError(f"{sites_are} left after {stage}, quorum is {opened.quorum}")
         table = self._collector.config.round
         needs_latencies = stage == "mask" and (table.work == "equal_time" or table.deadline_s == "auto")
+        timed = sorted(self._latency_s.keys() & self._own_s.keys())
         self._collector.journal.append(
             events.StageClosed(
                 round=opened.round,
@@ -495,7 +502,7 @@ class _Attempt(SessionCallbacks):
                 stage=stage,
                 sites=session.asked,
                 waited_s=max(self._latency_s.values(), default=0.0),
-                each_s={site: self._own_s[site] for site in sorted(self._latency_s)} if needs_latencies else {},
+                each_s={site: self._own_s[site] for site in timed} if needs_latencies else {},
             )
         )
         self._latency_s = {}

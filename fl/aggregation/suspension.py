@@ -17,6 +17,7 @@ from pathlib import Path
 from fl.journal import events
 from fl.journal.event_log import Journal
 from fl.journal.state import RunState
+from fl.protocol import _room
 from fl.protocol.approval import is_pending
 from fl.system._formatting import format_utc
 from fl.system.files import write_atomic
@@ -56,6 +57,8 @@ def describe(event: events.RunSuspended) -> str:
         pending = [site for site, reason in event.reasons.items() if is_pending(reason)]
         return f"waiting for approval by {pending[0] if len(pending) == 1 else f'{len(pending)} sites'}"
     if event.cause == "sites":
+        if event.reasons:
+            return f"waiting for more sites: {_room.describe(event.reasons)}"
         return "waiting for more sites to come online"
     return f"waiting for the sites' training windows, until {format_utc(event.until_s)}"
 
@@ -99,7 +102,7 @@ class Suspender:
             start_left_s: The rest of the wait for approvals before the first round, if there was one.
             overlap_s: For how long the sites' training windows must overlap.
             online: The number of online sites, if a further site may end the wait too; otherwise -1.
-            refusals: The refusals of pending sites that the journal does not have.
+            refusals: The reasons of pending or absent sites that the journal does not have.
 
         Raises:
             SuspendedError: If the run was suspended.
@@ -108,7 +111,7 @@ class Suspender:
         if not self.is_enabled or min(until_s - now_s if until_s else math.inf, left_s or math.inf) < MIN_SUSPENSION_S:
             return
         reasons, opens_s = {site: (refusals or {}).get(site, "") for site in sorted(sites)}, dict[str, float]()
-        for site in reasons.keys() & state.waits.keys():
+        for site in reasons.keys() & state.waits.keys() if cause != "sites" else ():
             wait = state.waits[site]
             if is_pending(wait.reason):
                 reasons[site] = wait.reason

@@ -102,6 +102,7 @@ class GridSites:
         keep_loaded: The run file's ``run.keep_loaded``, sent with each request.
         await_space: Calls the check of the centre's disk space, and may repeat it while it fails.
         base: The base model that the run sends.
+        awaits_room: Whether sites may postpone a task for lack of room, sent with each request.
     """
 
     mixes_releases = True
@@ -121,7 +122,9 @@ class GridSites:
         keep_loaded: bool | None = None,
         await_space: Callable[[Callable[[], None]], None] = lambda check: check(),
         base: _sent_base.SentBase | None = None,
+        awaits_room: bool = False,
     ) -> None:
+        self._awaits_room = awaits_room
         self._state_of, self._min_cell, self._await_space = state_of, min_cell, await_space
         self._rounding, self._digest_of, self._deadline_of = rounding, digest_of, deadline_of
         self.grid, self._task, self._training = DirectGrid.of(grid), task, training
@@ -307,6 +310,7 @@ class GridSites:
                     min_cell=self._min_cell,
                     num_rounds=self._num_rounds,
                     keep_loaded=self._keep_loaded,
+                    awaits_room=self._awaits_room,
                     state=state,
                     sent_base=self._base.description.encode() if self._base else "",
                 )

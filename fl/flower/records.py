@@ -27,6 +27,7 @@ from fl.config import load
 from fl.config._task_specs import spec_of
 from fl.config.names import printable
 from fl.errors import ConfigError, FLError
+from fl.protocol._room import AWAITS_ROOM
 from fl.protocol.port import CAPABILITIES, Failure, Reply, Request
 from fl.protocol.rounding import Rounding
 from fl.protocol.site_state import StateRef
@@ -86,6 +87,7 @@ def encode_job(
     num_rounds: int = 0,
     keep_loaded: bool | None = None,
     sent_base: str = "",
+    awaits_room: bool = False,
 ) -> RecordDict:
     """Encode a job as the content of a message.
 
@@ -101,6 +103,7 @@ def encode_job(
         num_rounds: The run's number of rounds. Sites before 0.4.0 ignore it.
         keep_loaded: The run file's ``run.keep_loaded``. Sites before 0.4.0 ignore it.
         sent_base: The description of the base model that the run sends, if any.
+        awaits_room: Whether the run waits for a site that postpones the task. Sites up to 0.4.0 ignore it.
     """
     fields = dataclasses.asdict(job)
     split_categories = fields["task"].pop(_SPLIT_CATEGORIES, None) if spec_of(job.task).has_split_categories else None
@@ -113,6 +116,8 @@ def encode_job(
         request[_NUM_ROUNDS] = num_rounds
     if keep_loaded is not None:
         request[_KEEP_LOADED] = keep_loaded
+    if awaits_room:
+        request[AWAITS_ROOM] = True
     if sent_base:
         request[_SENT_BASE] = sent_base
     if files:

@@ -37,6 +37,7 @@ from fl.journal import _live, checkpoint, events, spool
 from fl.journal.event_log import Journal, load_config
 from fl.report.scaling import scaling_warning
 from fl.runfile import RunConfig, _effects
+from fl.runfile._timeouts import Timeouts
 from fl.system import state_directory
 from fl.system.logs import log_records
 from fl.tasks import _sent_base
@@ -92,6 +93,7 @@ def main(grid: Grid, context: Context) -> None:
             keep_loaded=config.run.keep_loaded,
             await_space=partial(capacity._await_space, directory, config.round.wait_s),
             base=base,
+            awaits_room=bool(config.kind.step) and Timeouts.of(config.round).outage_s is not None,
         )
         journal.recycle = sites.recycle
         engine_type = ENGINES.get(config.kind, Engine)

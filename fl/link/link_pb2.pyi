@@ -817,21 +817,25 @@ class RequestState(_message.Message):
     MESSAGE_ID_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     TENTHS_FIELD_NUMBER: _builtins.int
+    WAITS_FOR_FIELD_NUMBER: _builtins.int
     message_id: _builtins.str
     state: _builtins.str
     """queued, starting, working, or silent if the runner does not respond"""
     tenths: _builtins.int
     """the fraction done; only without secure aggregation and differential privacy"""
+    waits_for: _builtins.str
+    """what the task's pod waits for in its cluster: gpu, node, quota or queue"""
     def __init__(
         self,
         *,
         message_id: _builtins.str = ...,
         state: _builtins.str = ...,
         tenths: _builtins.int | None = ...,
+        waits_for: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_tenths", b"_tenths", "tenths", b"tenths"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tenths", b"_tenths", "message_id", b"message_id", "state", b"state", "tenths", b"tenths"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tenths", b"_tenths", "message_id", b"message_id", "state", b"state", "tenths", b"tenths", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__tenths: _TypeAlias = _typing.Literal["tenths"]  # noqa: Y015
     _WhichOneofArgType__tenths: _TypeAlias = _typing.Literal["_tenths", b"_tenths"]  # noqa: Y015

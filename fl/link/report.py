@@ -156,6 +156,8 @@ class SiteReport:
     """The site's clock minus the centre's; 0 from a site that does not report it."""
     approval_ends_s: float = dataclasses.field(default=0.0, kw_only=True)
     """When the approval of a study in use expires, on the site's clock, if that is soon; otherwise 0."""
+    lacks_room: bool = dataclasses.field(default=False, kw_only=True)
+    """Whether the site has postponed a task, whose pod still waits; see ``fl.protocol._room``."""
     duplicate: tuple[str, float] | None = dataclasses.field(default=None, kw_only=True)
     """Added by the gateway: the address of a second machine with this site's identity, and since when it is refused."""
 
@@ -215,6 +217,7 @@ def from_json(text: str) -> SiteReport:
         values["clock_ahead_s"] = int(values.get("clock_ahead_s", 0))
         if abs(values["clock_ahead_s"]) >= MAX_UNIX_TIME_S:
             raise ValueError("clock_ahead_s is out of range")
+        values["lacks_room"] = bool(values.get("lacks_room"))
         values["runs_projects"] = bool(values.get("runs_projects"))
         values["checks_requirements"] = bool(values.get("checks_requirements"))
         if values.get("has_policy_file") is not None:

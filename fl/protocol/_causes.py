@@ -28,6 +28,8 @@ class Cause(enum.StrEnum):
     DECIDED = enum.auto()
     TRAINING_WINDOW = enum.auto()
     DISK_FULL = enum.auto()
+    NO_ROOM = enum.auto()
+    """The task's pod waits for something that others use; see ``fl.protocol._room``."""
     RANGES = enum.auto()
     """The policy refuses the clipping ranges of secure aggregation."""
     RESTARTED = enum.auto()

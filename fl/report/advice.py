@@ -42,6 +42,7 @@ ADVICE = {
     "message_lost": "check the site's SuperNode: it took too long to fetch its message, or was restarted",
     "no_examples": "add training data at the site, or remove the site from the federation",
     "no_parameters": "check the task: its model has no parameters",
+    "no_room": "ask the site's owner when its cluster will have room for the task's pod",
     "not_finite": "lower training.learning_rate, and check the site's data for missing or infinite values",
     "not_on_roster": "run fl server roster sign where the roster signing key is; restart the run",
     "overdue": "check in the site's log that the task makes progress; if it does, raise round.deadline_max_s",

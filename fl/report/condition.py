@@ -50,6 +50,7 @@ FIRST_STEPS = {
     "not_on_roster": "add the sites to the roster",
     "no_examples": "add data at the sites",
     "disk_full": "free up disk space at the sites",
+    "no_room": "ask the sites' owners for room in their clusters",
     "overdue": "find out why the tasks exceeded round.deadline_max_s",
     "task_crashed": "check the sites' logs and memory",
 }

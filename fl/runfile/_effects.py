@@ -304,7 +304,7 @@ ALWAYS = {
     "run": "name rounds seed initial_model send_frozen send_base purpose site_state",
     "training": "device metrics personalisation",
     "personalisation": "method",
-    "round": "deadline_grows cohort min_online quorum attempts wait_s owner_wait_s work encoding sites",
+    "round": "deadline_grows cohort min_online quorum attempts wait_s owner_wait_s outage_wait_s work encoding sites",
     "evaluation": "centre_every directions split",
     "holdout": "fraction column values since file folder folds fold",
     "secagg": "profile suite clip_grows l2_clip max_dropout_fraction",

@@ -1,4 +1,4 @@
-"""Resolves ``round.wait_s`` and ``round.owner_wait_s`` into the timeouts of a run's waits."""
+"""Resolves ``round.wait_s``, ``owner_wait_s`` and ``outage_wait_s`` into the timeouts of a run's waits."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ import dataclasses
 from fl.runfile.sections import RoundConfig
 
 OFFLINE_WAIT_S = 300.0
-"""The default wait for offline sites and for disk space."""
+"""The default wait for offline sites before the first round, and for disk space."""
+OUTAGE_WAIT_S = 8 * 86_400.0
+"""The default wait of a run that has started for the sites that it needs."""
 TRAINING_WINDOW_WAIT_S = 8 * 86_400.0
 """The default wait for approvals and training windows."""
 
@@ -20,15 +22,20 @@ class Timeouts:
     owner_s: float
     is_shared: bool = False
     """Whether all waits count towards one timeout, because only ``wait_s`` is set."""
+    outage_s: float | None = None
+    """The limit of an outage; ``None`` if it has none of its own, and is handled like any other lack of sites."""
 
     @classmethod
     def of(cls, config: RoundConfig) -> Timeouts:
         """Return a run's timeouts. A stored run file has every key, so a ``wait_s`` of 300 counts as unset."""
+        outage_s = config.outage_wait_s
+        if outage_s is None and config.wait_s == OFFLINE_WAIT_S:
+            outage_s = OUTAGE_WAIT_S
         if config.owner_wait_s is not None:
-            return cls(config.wait_s, config.owner_wait_s)
+            return cls(config.wait_s, config.owner_wait_s, outage_s=outage_s)
         if config.wait_s == OFFLINE_WAIT_S:
-            return cls(OFFLINE_WAIT_S, TRAINING_WINDOW_WAIT_S)
-        return cls(config.wait_s, config.wait_s, is_shared=True)
+            return cls(OFFLINE_WAIT_S, TRAINING_WINDOW_WAIT_S, outage_s=outage_s)
+        return cls(config.wait_s, config.wait_s, is_shared=True, outage_s=outage_s)
 
     @property
     def owner_key(self) -> str:

@@ -23,6 +23,7 @@ USED_KEYS: Mapping[str, tuple[str, ...]] = {
         "attempts",
         "wait_s",
         "owner_wait_s",
+        "outage_wait_s",
         "rejoin_s",
         "deadline_s",
         "deadline_min_s",

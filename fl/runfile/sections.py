@@ -111,8 +111,8 @@ class RoundConfig:
     """Maximum attempts per round before the run fails. Received updates are kept from one attempt to the next."""
 
     wait_s: NonNegative = 300.0
-    """Seconds to wait for enough online sites before the run fails. Unless ``owner_wait_s`` is set, a non-default
-    value also limits the wait for approvals and training windows."""
+    """Seconds to wait for enough online sites before the first round. A non-default value is also the default of
+    ``outage_wait_s`` and ``owner_wait_s``."""
 
     rejoin_s: NonNegative = 60.0
     """Seconds to wait, when a round opens, for sites that replied in the previous round and are now offline. After a
@@ -132,6 +132,10 @@ class RoundConfig:
     owner_wait_s: NonNegative | None = None
     """Seconds to wait for the owners' approvals and the sites' training windows. Unset: 8 days, or ``wait_s`` if that
     is not the default."""
+
+    outage_wait_s: NonNegative | None = None
+    """Seconds for which a run that has started waits for the sites that it needs, while they are offline or wait for a
+    GPU, a quota or a queue. Unset: 8 days, or ``wait_s`` if that is not the default."""
 
     work: Literal["epochs", "equal_time"] | None = None
     """Amount of local training. ``epochs`` (the default) trains ``training.epochs`` everywhere. ``equal_time`` gives

@@ -19,6 +19,7 @@ from fl.config import share_or_count
 from fl.errors import TooFewSitesError
 from fl.journal import expected_sites
 from fl.protocol._causes import Cause, with_cause
+from fl.protocol._room import OFFLINE as OFFLINE
 from fl.protocol.operations import CheckData
 from fl.protocol.port import Failure, Reply
 from fl.secagg.parameters import MIN_SITES
@@ -27,8 +28,6 @@ from fl.workflows._retry import CohortPolicy
 from fl.workflows.workflow import Result, Runner, State, Step, Workflow
 
 log = logging.getLogger(__name__)
-
-OFFLINE = with_cause("is not online", Cause.OFFLINE)
 
 
 class FixedCohortRunner(Runner):
@@ -115,6 +114,8 @@ class FixedCohortRunner(Runner):
             return available
 
         def is_excused(asked: Sequence[str], max_wait: Window) -> bool:
+            if exchange._is_outage(asked):
+                return True
             # A site outside its training window, or without approval, is waited for and has not failed.
             return bool(refusals or (excluded.keys() & asked & exchange.closed().keys() and max_wait.left_s))
 
@@ -131,7 +132,8 @@ class FixedCohortRunner(Runner):
 
     def _absent(self, sites: Sequence[str], available: set[str]) -> dict[str, str]:
         closed, waits = self._exchange.closed(), self._journal.state.waits
-        return {site: waits[site].reason if site in closed else OFFLINE for site in sites if site not in available}
+        reasons = self._exchange._outages.lacking_room | {site: waits[site].reason for site in closed}
+        return {site: reasons.get(site, OFFLINE) for site in sites if site not in available}
 
     def _error(
         self, number: int, reasons: Mapping[str, str], sites: Sequence[str], cause: str = ""

@@ -237,6 +237,7 @@ class FinalStep:
         offline_wait = exchange.window(
             min(timeouts.offline_s, OFFLINE_WAIT_S) if timeouts.is_shared else timeouts.offline_s
         )
+        lacking_room = exchange._outages.lacking_room
         while pending:
             online = pending.intersection(exchange.online())
             if asked := online - exchange.closed().keys():
@@ -245,15 +246,15 @@ class FinalStep:
                     pending.discard(reply.site)
                     failures.pop(reply.site, None)
                     yield reply
-                failed.update((asked & pending) - exchange.closed().keys())
+                failed.update((asked & pending) - exchange.closed().keys() - lacking_room.keys())
                 pending -= {site for site in asked if failed[site] >= table.attempts}
-            elif not exchange.await_hours(PURPOSE, online, max_wait):
+            elif not exchange.await_hours(PURPOSE, online | (pending & lacking_room.keys()), max_wait):
                 if online == pending or not offline_wait.left_s:
                     break
                 self._journal.clock.sleep(min(OFFLINE_POLL_S, offline_wait.left_s))
         for site in pending:
             wait = self._state.waits.get(site) if site in exchange.closed() else None
-            failures[site] = wait.reason if wait else "is not online"
+            failures[site] = wait.reason if wait else lacking_room.get(site, "is not online")
 
     def _attempt(
         self, operation: Operation, attempt: int, sites: set[str], failures: dict[str, str], model: Path | None

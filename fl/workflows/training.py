@@ -12,7 +12,7 @@ selected once per run, as a ``fl.workflows.modes.Mode``.
 
 Each method first checks the journal for work that is already done. After a crash the run therefore resumes at the
 exact point, and only requests the replies that it does not have. Every wait is bounded: by the deadlines of
-``fl.aggregation._reply_window``, and by ``round.wait_s`` if too few sites are online.
+``fl.aggregation._reply_window``, and by the limits of ``fl.runfile._timeouts`` if there are too few sites.
 
 Invariants: an event's files are on disk before the event; the model does not depend on the order of replies; no single
 site's reply or failure ends a run.
@@ -294,6 +294,8 @@ class Engine(BaseEngine):
                     candidates.append((*spooled, f"site {site}"))
                     if is_agreed or len(candidates) == MAX_BASE_CANDIDATES or not base_of(dict(spooled[0].entries)):
                         return candidates[-1]
+            if site in self.exchange._outages.lacking_room:
+                continue
             if site not in self.exchange.closed() or not max_wait.left_s:
                 refused.add(site)
 
@@ -312,7 +314,7 @@ class Engine(BaseEngine):
         log.info("round %d committed: %s", number, _format_metrics(committed.metrics))
 
     def _collect_updates(self, number: int) -> None:
-        """Make attempts until one reaches its quorum. Those that lack a window, approval or space are not counted."""
+        """Make attempts until one reaches its quorum. An outage or a lack of a window, approval or space is free."""
         entry = self.state.round(number)
         failed_attempts = 0
         owner_wait = None  # starts when the first attempt is abandoned
@@ -356,6 +358,11 @@ class Engine(BaseEngine):
             if depends_on_owners and owner_wait.left_s:
                 continue  # _open_round waits for the training windows and approvals
             shortfall = opened.quorum - max(answered, max_survivors)
+            if resumed and self.config.secagg and not collected.stage:  # the centre has restarted
+                continue
+            unanswered = [site for site in opened.cohort if site not in survivors]
+            if self.exchange._is_outage(unanswered, needed=shortfall):
+                continue  # _open_round waits for the sites
             waited_for_space = self.exchange.await_space(entry.failed, space_wait, needed=shortfall)
             if not waited_for_space:  # a full disk does not use up an attempt
                 failed_attempts += 1
@@ -502,7 +509,8 @@ class Engine(BaseEngine):
         max_wait = self.exchange.training_window_timeout()
         while True:
             closed = self.exchange.closed()
-            pending = set(evaluation.opened.cohort).difference(evaluation.landed, evaluation.failed)
+            failed = [site for site, failure in evaluation.failed.items() if failure.code != Cause.NO_ROOM]
+            pending = set(evaluation.opened.cohort).difference(evaluation.landed, failed)
             asked = pending - closed.keys()
             with ArrayFile(checkpoint.model_path(self.journal.directory, number)) as model:
                 if asked:
@@ -528,29 +536,34 @@ class Engine(BaseEngine):
             )
         self._record_evaluation(number, "sites", num_examples, len(landed), metrics, undefined, tables)
 
-    def _await_last_evaluation(self, number: int, *, needed: int) -> None:
+    def _await_last_evaluation(self, number: int, *, needed: int) -> Sequence[str]:
         """Wait for the sites as before a round, and free the stragglers, whose updates no round can use."""
         sites = self.exchange.sites
         closed = self.state.round(number).closed
         if closed and isinstance(sites, ReportsActivity) and self.config.round.deadline_s == "auto":
             sites._withdraw(set(closed.missing))
-        self.exchange.await_sites("the last evaluation", returning=self._last_survivors(number + 1), needed=needed)
+        returning = self._last_survivors(number + 1)
+        return self.exchange.await_sites("the last evaluation", returning=returning, needed=needed)
 
     def _evaluate_last(self, number: int) -> None:
         """Evaluate the last model with a masked query, because no further round carries its metrics."""
         assert self.config.secagg
         runner = analytics.Analytics(self.exchange, self.config, self.credentials, linger_s=self.config.round.linger_s)
-        answers = analytics.Participation()
         classes = len(self.state.classes.counts) if self.state.classes else 0
         file, names = checkpoint.model_path(self.journal.directory, number), self.config.secagg.metrics
-        try:
-            self.mode.await_cohort(number, self._round_length_s(number + 1), lambda sites: {})
-            self._await_last_evaluation(number, needed=self.exchange.minimum)
-            runner.find_ready(answers, None)
-            found = runner.evaluate(file, names, answers, classes=classes)
-        except TooFewSitesError as err:  # the model is still valid
-            self.exchange.warn(f"the last model was not evaluated at the sites: {err.message}")
-            return
+        while True:
+            answers = analytics.Participation()
+            asked: Sequence[str] = ()
+            try:
+                self.mode.await_cohort(number, self._round_length_s(number + 1), lambda sites: {})
+                asked = self._await_last_evaluation(number, needed=self.exchange.minimum)
+                runner.find_ready(answers, None)
+                found = runner.evaluate(file, names, answers, classes=classes)
+                break
+            except TooFewSitesError as err:
+                if not self.exchange._is_outage(asked):  # the model is still valid
+                    self.exchange.warn(f"the last model was not evaluated at the sites: {err.message}")
+                    return
         metrics = {name: math.nan if value is None else value for name, value in found["metrics"].items()}
         undefined, tables = found.get("undefined", {}), load(Tables, found.get("tables", {}))
         self._record_evaluation(number, "sites", found["rows"], len(answers.sites), metrics, undefined, tables)

@@ -134,6 +134,8 @@ class Runner:
         def is_excused(sites: Sequence[str], max_wait: Window) -> bool:
             if await_hours:
                 return exchange.await_hours(purpose, sites, max_wait)
+            if exchange._is_outage(sites):
+                return True
             return bool(exchange.closed().items() - closed_before.items() and max_wait.left_s)
 
         def on_failure(_sites: Sequence[str], err: TooFewSitesError, failures: int) -> None:

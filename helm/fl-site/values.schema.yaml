@@ -99,7 +99,8 @@ properties:
       imagePullSecrets: {common: imagePullSecrets, description: "Names of image pull Secrets in the task namespace."}
       prePull: {type: boolean, default: false, description: "Pull the image in advance on every eligible node, with a DaemonSet. Its pods count towards `tasks.quota`: raise `pods` by the number of nodes."}
       idleSeconds: {type: [number, "null"], minimum: 0, default: null, description: "How long a pod waits for the next task of the same app and dataset. With a GPU, a positive value dedicates it to a run, also in mode `warm`; unset: 0. Without a GPU, unset: 60, or until the run ends if the pod keeps its process."}
-      startSeconds: {type: number, exclusiveMinimum: 0, default: 600, description: "Maximum time that a task waits for its pod to start, including the image pull. With the default, a wait for a GPU, room on a node, a quota or a queue does not count, and the run waits instead (`docs/how-to/long-rounds.md`). Any other value limits those waits too."}
+      startSeconds: {type: number, exclusiveMinimum: 0, default: 600, description: "Maximum time that a task waits for its pod to start, including scheduling and the image pull."}
+      waitForRoom: {type: [boolean, "null"], default: null, description: "Whether a pod that then still waits for a GPU, room on a node, a quota or a queue stays pending, and its run waits (`docs/how-to/long-rounds.md`). Otherwise the task fails. Unset: if `startSeconds` is the default."}
       pullSeconds: {type: number, exclusiveMinimum: 0, default: 120, description: "Maximum time for which the image pull may keep failing."}
       retries: {type: integer, minimum: 0, default: 2, description: "Number of retries after a task's pod is evicted or deleted."}
       port: {type: integer, minimum: 1024, maximum: 65535, default: 9443, description: "Port at which task pods reach the runner, over TLS. They test their NetworkPolicy on the next port."}

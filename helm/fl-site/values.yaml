@@ -164,10 +164,11 @@ tasks:
   # How long a pod waits for the next task of the same app and dataset. With a GPU, a positive value dedicates it to a
   # run, also in mode `warm`; unset: 0. Without a GPU, unset: 60, or until the run ends if the pod keeps its process.
   idleSeconds: null
-  # Maximum time that a task waits for its pod to start, including the image pull. With the default, a wait for a GPU,
-  # room on a node, a quota or a queue does not count, and the run waits instead (`docs/how-to/long-rounds.md`). Any
-  # other value limits those waits too.
+  # Maximum time that a task waits for its pod to start, including scheduling and the image pull.
   startSeconds: 600
+  # Whether a pod that then still waits for a GPU, room on a node, a quota or a queue stays pending, and its run waits
+  # (`docs/how-to/long-rounds.md`). Otherwise the task fails. Unset: if `startSeconds` is the default.
+  waitForRoom: null
   # Maximum time for which the image pull may keep failing.
   pullSeconds: 120
   # Number of retries after a task's pod is evicted or deleted.

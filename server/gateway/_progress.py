@@ -7,6 +7,7 @@ import time
 
 from fl.link import link_pb2 as link
 from fl.protocol._activity import State
+from fl.protocol._room import AWAITED
 
 SILENT_AFTER_S = 30.0
 """Three of a site's report intervals."""
@@ -27,6 +28,7 @@ class Progress:
     started_s: float | None = None
     working_s: float | None = None
     busy_with: int = 0
+    waits_for: str = ""
 
     def note_report(self, report: link.RequestState) -> None:
         """Apply a site's report, which is untrusted."""
@@ -35,6 +37,7 @@ class Progress:
         if (self.reported, report.state) != (State.WORKING, State.STARTING):
             self.reported = State(report.state)
         self.reported_at = time.monotonic()
+        self.waits_for = report.waits_for if report.waits_for in AWAITED else ""
         if report.HasField("tenths"):
             self.fraction = max(self.fraction or 0.0, min(report.tenths, 10) / 10)
 

@@ -85,10 +85,10 @@ class RequestStates:
         age_s = time.monotonic() - self._written_at
         if age_s < WRITE_EVERY_S:
             return
-        summary: list[object] = [
-            (message.message_id, message.progress.state, message.progress.fraction, message.progress.busy_with)
-            for _, message in listed
-        ]
+        summary: list[object] = []
+        for _, message in listed:
+            shown = message.progress
+            summary.append((message.message_id, shown.state, shown.fraction, shown.busy_with, shown.waits_for))
         if summary != self._written or (listed and age_s >= _activity.REFRESH_S - WRITE_EVERY_S):
             _activity.save(self._root, [_describe(site, message) for site, message in listed], time.time())
             self._written = summary
@@ -150,17 +150,20 @@ def _waiting_state(node: Node, run_id: int, busy_with: int | None) -> State:
 def _describe(site: str, message: Unanswered) -> _activity.SiteRequest:
     head = message.envelope.head if isinstance(message, DirectMessage) else message.head
     progress = message.progress
+    # Only the status calls this queued. The run's deadlines continue, so that a quorum does not wait for the site.
+    waits_for = progress.waits_for if progress.state in ACTIVE else ""
     return _activity.SiteRequest(
         site=site,
         run_id=message.run_id,
         message_type=message.message_type if isinstance(message, DirectMessage) else messages.type_of(head),
         round=messages.round_of(head),
         stage=message.stage if isinstance(message, DirectMessage) else "",
-        state=progress.state or State.SILENT,
+        state=State.QUEUED if waits_for else progress.state or State.SILENT,
         submitted_s=progress.submitted_s,
         started_s=progress.started_s,
         working_s=progress.working_s,
         since_s=progress.since_s,
         fraction=progress.fraction,
         busy_with=progress.busy_with,
+        waits_for=waits_for,
     )

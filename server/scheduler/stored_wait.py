@@ -24,6 +24,8 @@ class StoredWait:
     """When enough training windows are open; for other causes, when the wait times out."""
     is_over: bool = False
     """Whether the run now only needs a slot."""
+    outage: str = ""
+    """Which sites are offline, and what others wait for in their clusters."""
 
     def to_json(self) -> str:
         """Serialise the wait."""

@@ -13,6 +13,7 @@ from collections.abc import Collection, Mapping
 from fl.aggregation._wait_rule import Availability, Decision, Requirement, Wait, decide
 from fl.journal.events import RunSuspended
 from fl.link.report import SiteReport
+from fl.protocol import _room
 from fl.protocol._causes import Cause, has_cause
 from fl.protocol.approval import is_pending, pending_study
 from fl.protocol.hours import Spans, is_window_refusal, next_s
@@ -65,7 +66,11 @@ class WaitCondition:
         self.reopened = sorted(event.opens_s.keys() - set(closed))
         decision = self._decide(spans, len(undecided), now_s)
         is_over = self._has_further_site(fleet) or not isinstance(decision, Wait)
-        cause = "approval" if undecided else "training_window" if spans else "sites"
+        cause = "approval" if undecided else "training_window"
+        absent = {}
+        if event.cause == "sites" or not spans:
+            cause = "sites"
+            absent = {site: event.reasons[site] if site in fleet.online else _room.OFFLINE for site in closed}
         until_s = event.resume_by_s or None
         if isinstance(decision, Wait) and cause == "training_window":
             until_s = decision.until_s
@@ -77,6 +82,7 @@ class WaitCondition:
             since_s=event.since_s,
             until_s=None if is_over else until_s,
             is_over=is_over or (may_time_out and 0 < event.resume_by_s <= now_s),
+            outage=_room.describe(absent),
         )
 
     def _decide(self, spans: Mapping[str, Spans | None], pending: int, now_s: float) -> Decision:
@@ -84,6 +90,8 @@ class WaitCondition:
         event = self.event
         if not spans:
             return decide(Availability(), Requirement(needed=1, offline_left_s=FOREVER_S), now_s)
+        if event.cause == "sites":
+            return decide(Availability(hours=spans), Requirement(needed=event.needed, offline_left_s=FOREVER_S), now_s)
         requirement = Requirement(
             needed=event.needed,
             overlap_s=event.overlap_s,
@@ -96,6 +104,9 @@ class WaitCondition:
     def _availability(self, site: str, fleet: FleetSnapshot) -> Spans | None:
         """Return when a site is expected to accept the run's requests; ``None`` for always."""
         report, reason, now_s = fleet.reports.get(site, SiteReport()), self.event.reasons[site], fleet.now_s
+        if self.event.cause == "sites":
+            lacks_room = report.lacks_room and has_cause(reason, Cause.NO_ROOM)
+            return None if self._accept(site, site in fleet.online and not lacks_room, now_s) else ()
         has_new_policy = report.policy_changed_s > self._suspended_s
         if is_pending(reason):
             is_listed = report.has_approvals and pending_study(reason) in (report.pending_studies or ())

@@ -16,6 +16,7 @@ from sqlalchemy.orm import Session
 
 from fl.journal._live import STAGE_NAMES
 from fl.protocol._activity import State
+from fl.protocol._room import AWAITED
 from fl.report.formatting import seconds
 from server import _activity
 from server._activity import SiteRequest
@@ -172,6 +173,8 @@ def _doing(request: SiteRequest, newest: Round | None, busy_with: str, suffix: s
         work = "a masked sum" if request.stage == "mask" else "a request"
     work += suffix
     match request.state:
+        case State.QUEUED if request.waits_for:
+            return f"waiting for {AWAITED[request.waits_for]}{suffix}, queued"
         case State.QUEUED:
             return f"busy with run {busy_with}, queued" if busy_with else "busy with another run, queued"
         case State.BEHIND:

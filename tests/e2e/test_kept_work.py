@@ -8,6 +8,7 @@ import subprocess
 import time
 from pathlib import Path
 
+import numpy as np
 import pytest
 import tomli_w
 
@@ -16,6 +17,7 @@ from edge.spool import _kept_replies
 from fl.journal.event_log import load_state
 from fl.privacy.ledger import Ledger, ledger_path
 from server import _activity
+from tests.fl.workflows.test_training import final_model
 from tests.support.egress import entries, findings
 from tests.support.local_pods import LocalPods
 from tests.support.real_centre import RealCentre
@@ -228,12 +230,37 @@ def test_a_private_update_is_charged_once(centre, tmp_path):
         assert ["epsilon" in entry for entry in run.logged(site)] == [True, False, True]
 
 
-def test_a_secure_round_does_not_wait_for_the_training_of_its_dead_attempt(centre, tmp_path):
-    run = HeldRun(centre, tmp_path, "Fit", [1], secagg={"clip": 1.0, "weight_cap": 600})
+@pytest.mark.parametrize("strategy", ["fedavg", "scaffold"])
+def test_a_secure_round_masks_the_training_of_its_dead_attempt_again(centre, tmp_path, strategy):
+    tables = {
+        "secagg": {"clip": 1.0, "weight_cap": 600},
+        "strategy": {"name": strategy},
+        "training": {"max_batches": 5},
+    }
+    run = HeldRun(centre, tmp_path / "interrupted", "BuiltInLoop", [2], **tables)
+    run.await_working(2)
+    run.release(2, [LOCAL])
+    centre.wait(lambda: _kept_replies.entries(Home(centre.folder / LOCAL)), "the end of one training")
+    centre.kill_part("flwr-serverapp")
+    run.await_working(2, [IN_POD], is_resumed=True)
+    run.release(2)
+    state = run.finish()
+    assert (run.calls(), len(state.round(2).opened), state.data_warnings) == ([[1, 2, 3]] * 3, 2, {})
+    for site in SITES:
+        assert not list((centre.folder / site).glob("kept-replies/*.masked"))
+
+    undisturbed = HeldRun(centre, tmp_path / "undisturbed", "BuiltInLoop", [2], **tables)
+    undisturbed.release(2)
+    undisturbed.finish()
+    np.testing.assert_allclose(final_model(run.journal), final_model(undisturbed.journal), atol=1e-5)
+
+
+def test_a_private_secure_round_does_not_wait_for_the_training_of_its_dead_attempt(centre, tmp_path):
+    run = HeldRun(centre, tmp_path, "BuiltInLoop", [1], secagg={}, privacy={"epsilon": 1.0})
     run.await_working(1)
     centre.kill_part("flwr-serverapp")
     run.release(1, [ON_SUPERLINK])  # that route cannot cancel a task
-    centre.wait(lambda: run.calls() == [[1, 1]] * 3, "the second attempt")
+    centre.wait(lambda: run.calls()[:2] == [[1, 1]] * 2, "the second attempt")
     run.release(1)
     assert len(run.finish().round(1).opened) == 2
 

@@ -58,10 +58,18 @@ class _Message:
     pending: fleet.PendingMessage
     task: asyncio.Task[None]
     work: tuple[str, ...]
+    stage: str
+    """The stage of a secure round, if any."""
     is_in_inbox: bool = False
     is_orphan: bool = False
     continues: str = ""
     """The orphan that does this message's work."""
+
+    def repeats(self, earlier: _Message) -> bool:
+        """Return whether it asks for the same work, or opens a secure attempt that may use that work's update."""
+        if (earlier.stage, self.stage) == ("mask", "advertise"):
+            return messages.round_of(earlier.pending.head) == messages.round_of(self.pending.head)
+        return earlier.work == self.work
 
 
 class Intake:
@@ -189,7 +197,7 @@ class Intake:
         self._status.set_direct_run(pending.run_id, is_busy=True)
         task = asyncio.create_task(self._handle(pending, envelope, is_in_inbox=is_in_inbox))
         work = work_of(envelope.head, pending.message_id, envelope.objects)
-        self._messages[pending.message_id] = _Message(pending, task, work)
+        self._messages[pending.message_id] = _Message(pending, task, work, "" if envelope.is_query else envelope.stage)
         self._status.has_requests.set()
 
     def _forget(self, message_id: str) -> None:
@@ -272,7 +280,7 @@ class Intake:
             if not name or _kept_replies.run_name(home, earlier.pending.run_id) != name:
                 continue
             self.interrupt(earlier_id)
-            if earlier.work == message.work and earlier.is_orphan:
+            if message.repeats(earlier) and earlier.is_orphan:
                 message.continues = earlier_id
             elif not messages.type_of(message.pending.head).startswith("query"):  # a probe precedes the repetition
                 self.cancel(earlier_id)

@@ -13,6 +13,7 @@ from edge.runner.config import Limits
 from edge.runner.outcome import Outcome
 from edge.runner.pods import _base_files, secagg_files, state_files
 from edge.runner.pods._pod import PodTask
+from edge.runner.pods.config import PodConfig
 from edge.runner.pods.endpoint import Job
 from fl.data.access import DataAccess
 from fl.flower import records
@@ -20,10 +21,13 @@ from fl.flower.wire import messages
 from fl.link import task_file
 from fl.protocol.port import Request
 from fl.system import _task_times
+from fl.worker._update_slot import OFFER, UPDATE, Offer
 
 MAX_REPORTED = 1e9
 """Upper bound of the numbers that a pod reports, in seconds or MiB."""
 MAX_TEXT_CHARS = 4000
+SCRATCH_PER_KEPT_BYTE = 8
+"""The scratch space holds a kept update twice, beside the model, the masked vector and installed packages."""
 _PARTS = ("starting", *typing.get_args(_task_times.Part))
 
 
@@ -96,6 +100,23 @@ class Jobs:
         """Delete the copies of the site's keys and state."""
         for name in ("secagg.out", "secagg.in", "state.out", "state.in"):
             (self.work / name).unlink(missing_ok=True)
+
+
+def limit_kept_update(task: PodTask, config: PodConfig, *, may_train: bool) -> None:
+    """Adapt the runner's offer to keep the task's update to a pod; see ``fl.worker._update_slot``."""
+    if task.state is None or (offer := Offer.read(task.state.store)) is None:
+        return
+    if task.workload.access.dataset in config.dataset_secrets:  # no file shows whether a database has changed
+        task.state.store.delete(OFFER)
+        task.state.store.delete(UPDATE)
+        return
+    max_bytes = min(offer.max_bytes, config.scratch_mib * 2**20 // SCRATCH_PER_KEPT_BYTE)
+    Offer(max_bytes=max_bytes, may_train=may_train).write(task.state.store)
+
+
+def has_kept_update(task: PodTask) -> bool:
+    """Return whether the task probably only has to mask the update of an earlier attempt."""
+    return task.state is not None and (task.state.store.path / UPDATE).exists()
 
 
 def outcome_of(job: Job, task: PodTask) -> Outcome:

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from edge.home import Home
 from edge.runner.outcome import Outcome
 from edge.runner.pods import _heartbeats, _jobs, _timing, failures
 from edge.runner.pods._launcher import Launcher
@@ -16,6 +17,7 @@ from edge.runner.pods._pod import (
     Kind,
     LostError,
     NeedsGpuError,
+    NoRoomError,
     Pod,
     PodTask,
     RevertedError,
@@ -23,10 +25,12 @@ from edge.runner.pods._pod import (
     node_of,
 )
 from edge.runner.pods._pool import Pool
+from edge.runner.pods._shortages import Shortages
 from edge.runner.pods.endpoint import Job
 from edge.runner.pods.failures import PodProblem
 from edge.runner.pods.sizing import Sizer
 from edge.runner.warm import _progress
+from edge.status import _pending_pod
 from fl.errors import BusyError, RefusedError
 
 
@@ -42,6 +46,23 @@ class Monitor:
         self._start_within_s = min(self._config.start_within_s, launcher.time_s)
         self._resize_within_s = min(_timing.RESIZE_WITHIN_S, self._start_within_s / 2)
         self.problem: PodProblem | None = None
+        self.shortages = Shortages(launcher.cluster, launcher.config)
+        self._awaited = ""
+
+    def _note_problem(self, task: PodTask, kind: Kind, problem: PodProblem | None) -> str:
+        """Record what keeps a task's pod from running. If the task may wait for that, return what it is."""
+        self.problem = problem
+        if task.step is None:  # a check or a conformance test
+            return ""
+        awaited = self.shortages.awaited(problem, kind)
+        self.show_wait(awaited)
+        return awaited if task.step.awaits_room and self._config._waits_for_room else ""
+
+    def show_wait(self, awaited: str) -> None:
+        """Have the site report what the current task waits for, if anything."""
+        if awaited != self._awaited:
+            self._awaited = awaited
+            _pending_pod.update(Home(self._launcher.home), by_task=awaited)
 
     def start_pod(self, task: PodTask, kind: Kind) -> Pod:
         """Create the pod for a task, waiting for quota if necessary."""
@@ -51,9 +72,9 @@ class Monitor:
         is_raised = self._sizer.exceeds(requests, self._config.requests)
         within_s = self._resize_within_s if is_raised else self._start_within_s
         try:
-            return self._pool.start(task, kind, requests, lambda call: self._await_quota(call, task, within_s))
-        except (RefusedError, FailedError) as err:
-            if requests == self._config.requests or (isinstance(err, FailedError) and not is_raised):
+            return self._pool.start(task, kind, requests, lambda call: self._await_quota(call, task, kind, within_s))
+        except (RefusedError, FailedError, NoRoomError) as err:
+            if requests == self._config.requests or not (is_raised or isinstance(err, RefusedError)):
                 raise
             self._say(f"no pod with the recommended requests: {getattr(err, 'detail', err)}")
             self._sizer.revert(task.run, "the cluster refused a pod with the recommended ones")
@@ -63,7 +84,7 @@ class Monitor:
         requests = self._sizer.small_requests() if kind is Kind.SMALL else self._config.requests
         within_s = self._start_within_s
         try:
-            return self._pool.start(task, kind, requests, lambda call: self._await_quota(call, task, within_s))
+            return self._pool.start(task, kind, requests, lambda call: self._await_quota(call, task, kind, within_s))
         except RefusedError as err:
             if kind is Kind.SMALL:  # a LimitRange may forbid small requests
                 return self._start_cpu_pod(task, Kind.CPU)
@@ -71,13 +92,15 @@ class Monitor:
                 raise
             raise NeedsGpuError("it was refused", err.message) from err
 
-    def _await_quota(self, call: Callable[[], Any], task: PodTask, within_s: float) -> Any:
+    def _await_quota(self, call: Callable[[], Any], task: PodTask, kind: Kind, within_s: float) -> Any:
         while True:
             try:
                 return call()
             except BusyError as err:
-                self.problem = PodProblem("its pod exceeds the quota", err.message, is_waiting=True)
+                awaited = self._note_problem(task, kind, failures._of_quota(err))
                 waited_s = time.monotonic() - task.began
+                if waited_s > within_s and awaited:
+                    raise NoRoomError(awaited, err.message) from err
                 if waited_s > within_s:
                     raise FailedError(f"the task waited {waited_s:.0f} s for a pod", err.message) from err
                 self._make_room(None, self.problem, waited_s)
@@ -99,13 +122,15 @@ class Monitor:
             task.beat()
             if job._heartbeats.is_running:
                 report_progress()
+            if job.taken_at is not None:
+                self.shortages.largest_started = max(self.shortages.largest_started, pod.kind)
             now = time.monotonic()
             if job.outcome is not None or now < poll_at:
                 continue
             poll_at = now + (_timing.POLL_STARTING_S if job.taken_at is None else _timing.POLL_RUNNING_S)
             found = self._launcher.read(pod, has_task=job.taken_at is not None)
             problem = failures.diagnose(found)
-            self.problem = problem
+            awaited = self._note_problem(task, pod.kind, problem)
             self._check_requests(pod, task, problem, now - offered)
             if problem is not None and not problem.is_waiting:
                 raise (LostError if problem.is_lost else FailedError)(problem.summary, problem.detail)
@@ -118,7 +143,11 @@ class Monitor:
                 self._check_pending(pod, task, problem, node_of(found))
             image_bad_since = (image_bad_since or now) if problem is not None and problem.is_image else None
             within_s = self._start_within_s
-            is_over = now - offered > within_s
+            if problem and awaited:
+                pod.note_unscheduled()
+                if now - offered > within_s:
+                    raise NoRoomError(awaited, problem.detail)
+            is_over = now - max(offered, pod.unscheduled_at) > within_s
             if problem is not None and image_bad_since and now - image_bad_since > self._config.pull_within_s:
                 raise FailedError(problem.summary, problem.detail)
             if is_over:
@@ -195,7 +224,9 @@ class Monitor:
             if pod.sized_for and outcome.failure:
                 raise RevertedError
         is_success = not (outcome.failure or outcome.raised)
-        step = dataclasses.replace(task.step, trains=task.step.trains and is_success)
+        step = dataclasses.replace(
+            task.step, trains=task.step.trains and is_success and not _jobs.has_kept_update(task)
+        )
         memory_mib = _jobs.number(report.get("memory_mib"))
         cpu_s = _jobs.number(report.get("cpu_s"))
         self._sizer.record(step, pod.requests, memory_mib=memory_mib, cpu_s=cpu_s, busy_s=now - job.taken_at)

@@ -17,6 +17,7 @@ from edge.runner.run_step import RunStep
 from edge.runner.task_state import TaskState
 from edge.runner.warm import _progress
 from fl.data.access import DataAccess
+from fl.protocol import _room
 
 
 class PodError(Exception):
@@ -37,6 +38,14 @@ class SilentError(LostError):
 
 class FailedError(PodError):
     """The task failed, and a retry in another pod would fail too."""
+
+
+class NoRoomError(PodError):
+    """Others use what the task's pod needs, so the task is postponed."""
+
+    def __init__(self, awaited: str, detail: str = "") -> None:
+        super().__init__(_room.reason_for(awaited), detail)
+        self.awaited = awaited
 
 
 class RevertedError(Exception):
@@ -78,6 +87,8 @@ class PodTask:
     """Monotonic time at which the executor received it."""
     is_check: bool = False
     """Whether it only checks the app's requirements."""
+    only_masks: bool = False
+    """Whether it may only mask a kept update, and fails if it would have to train."""
     gpu_left_s: float | None = None
     reuse_key: str = ""
     keep_loaded: bool = False
@@ -122,6 +133,8 @@ class Pod:
     kept_for: set[str] = dataclasses.field(default_factory=set)
     """The runs for which it keeps a process or its GPU, or awaits the stages of secure aggregation."""
     created_at: float = dataclasses.field(default_factory=time.monotonic)
+    unscheduled_at: float = 0.0
+    """Monotonic time at which it last waited for room that others use."""
     free_at: float | None = None
     """Monotonic time at which its last task was done."""
     used_at: dict[str, float] = dataclasses.field(default_factory=dict)
@@ -130,6 +143,12 @@ class Pod:
     """Monotonic time since which other requests are wanted."""
     has_called: bool = False
     """Whether the executor has seen its first request."""
+
+    def note_unscheduled(self) -> None:
+        """Start its lifetime again, because Kubernetes counts ``activeDeadlineSeconds`` only on a node."""
+        now = time.monotonic()
+        self.dies_at += now - max(self.created_at, self.unscheduled_at)
+        self.unscheduled_at = now
 
     @property
     def is_silent(self) -> bool:

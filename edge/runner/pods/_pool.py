@@ -34,6 +34,8 @@ class Pool:
         self.pods: list[Pod] = []
         """All pods, oldest first. The list is never changed in place, so a loop over it may delete pods."""
         self.replacement: Pod | None = None
+        self.reserved: Pod | None = None
+        """The pod of a postponed task. ``_reservation`` decides how long it stays."""
         self._replaced: Pod | None = None
         self._deleted_at = -math.inf
         """Monotonic time of the last deletion, until a newer pod has taken the room."""
@@ -49,7 +51,8 @@ class Pool:
             return None
         self._resize(task)
         full_pod = self._find(task, Kind.FULL)
-        if kind is Kind.FULL or (full_pod and task.run in full_pod.kept_for and self.holds_gpu):
+        is_for_run = full_pod and (task.run in full_pod.kept_for or full_pod is self.reserved)
+        if kind is Kind.FULL or (is_for_run and self.holds_gpu):
             return full_pod
         return self._find(task, kind, Kind.CPU)
 
@@ -130,7 +133,7 @@ class Pool:
             released = {kept for kept in pod.kept_for if run in (None, kept)}
             pod.kept_for -= released
             pod.runs = set() if run is None else pod.runs - {run}
-            if pod.has_gpu and not pod.kept_for:
+            if pod.has_gpu and not pod.kept_for and pod is not self.reserved:
                 self.delete(pod)
                 continue
             for name in released:
@@ -140,7 +143,7 @@ class Pool:
         """Delete the pods that have been idle for too long, are lost, or are near their deadline."""
         now = time.monotonic()
         for pod in self.pods:
-            if pod.free_at is None:
+            if pod.free_at is None or pod is self.reserved:
                 continue
             is_idle = now - pod.free_at >= self._idle_timeout_s(pod)
             if is_idle or pod.is_silent or now > pod.dies_at - _timing.GRACE_S:
@@ -157,6 +160,8 @@ class Pool:
         """Delete a pod, and its replacement with it."""
         if pod is None or pod not in self.pods:
             return
+        if pod is self.reserved:
+            self.reserved = None
         if pod is self._replaced:
             self.delete(self.replacement)
             self._replaced = None

@@ -5,6 +5,9 @@ from __future__ import annotations
 TICK_S = 0.2
 POLL_STARTING_S, POLL_RUNNING_S = 1.0, 2.0
 QUOTA_RETRY_S = 2.0
+POLL_RESERVED_S = 5.0
+RESERVED_FOR_S = 180.0
+"""How long the pod of a postponed task waits for its run once it is scheduled. A suspended run resumes in seconds."""
 HEARTBEAT_TIMEOUT_S = 60.0
 """A pod without a heartbeat for this long counts as lost, because its node or the network has failed."""
 GRACE_S = 300.0

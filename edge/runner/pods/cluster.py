@@ -126,6 +126,12 @@ class Cluster:
             return None
         return list(answer.get("items") or ())
 
+    def _version(self) -> tuple[int, int]:
+        """Return the major and minor version of Kubernetes, or zeros if it is unknown."""
+        answer = self._object("GET", "/version", retry_for_s=0)
+        match = re.match(r"v(\d+)\.(\d+)", answer.get("gitVersion", ""))
+        return (int(match[1]), int(match[2])) if match else (0, 0)
+
     def may(self, verb: str, resource: str, *, namespace: str | None = None) -> bool:
         """Return whether an action is permitted, using a SelfSubjectAccessReview.
 

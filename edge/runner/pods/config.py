@@ -14,6 +14,7 @@ from fl.config._bounds import NonNegative, NonNegativeInt, Port, Positive, Posit
 from fl.errors import ConfigError
 
 DEFAULT_IDLE_S = 60.0
+_DEFAULT_START_S = 600.0
 _NAME = re.compile(r"[a-z0-9]([-a-z0-9]{0,61}[a-z0-9])?")
 
 
@@ -57,10 +58,12 @@ class PodConfig:
     frees the GPU after each task; a positive value dedicates the GPU to a run. Without a GPU it defaults to 60, or to
     the run's end if the pod keeps the run's process."""
 
-    start_within_s: Positive = 600.0
-    """Maximum wait for a pod to start, including the image pull. With the default, a wait for a GPU, room on a node, a
-    quota or a queue does not count, and [the run waits](../how-to/long-rounds.md) instead. Any other value limits
-    those waits too."""
+    start_within_s: Positive = _DEFAULT_START_S
+    """Maximum time that a task waits for its pod to start, including scheduling and the image pull."""
+
+    wait_for_room: bool | None = None
+    """Whether a pod that then still waits for a GPU, room on a node, a quota or a queue stays pending, and [its run
+    waits](../how-to/long-rounds.md#outages). Otherwise the task fails. Unset: if `start_within_s` is the default."""
 
     pull_within_s: Positive = 120.0
     """Maximum time for which the image pull may keep failing."""
@@ -181,6 +184,13 @@ class PodConfig:
         if self.idle_s is not None:
             return self.idle_s
         return 0.0 if self.has_gpu else DEFAULT_IDLE_S
+
+    @property
+    def _waits_for_room(self) -> bool:
+        """The chart always writes ``start_within_s``, so its default counts as unset."""
+        if self.wait_for_room is not None:
+            return self.wait_for_room
+        return self.start_within_s == _DEFAULT_START_S
 
     def for_app(self, digest: str, name: str, *, task: str = "") -> PodConfig:
         """Return the configuration with the image that the owner has chosen for an app, or for its custom task."""

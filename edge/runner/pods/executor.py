@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import functools
 import itertools
 import os
 import time
@@ -30,6 +31,7 @@ from edge.runner.pods._pod import (
     Kind,
     LostError,
     NeedsGpuError,
+    NoRoomError,
     Pod,
     PodTask,
     RevertedError,
@@ -37,6 +39,7 @@ from edge.runner.pods._pod import (
     Workload,
 )
 from edge.runner.pods._pool import Pool
+from edge.runner.pods._reservation import Reservation
 from edge.runner.pods.cluster import Cluster
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.devices import DeviceWatch
@@ -139,6 +142,7 @@ class PodExecutor:
         self._config = launcher.config
         self._pool = Pool(launcher, self._sizer)
         self._monitor = Monitor(launcher, self._pool, self._sizer)
+        self._reservation = Reservation(launcher, self._pool, self._monitor.shortages)
 
     def sibling(self, cluster: Cluster, config: PodConfig, work: Path, *, is_isolated: bool | None) -> PodExecutor:
         """Return an executor for another thread, whose pods use the same ports but get none of the site's keys.
@@ -159,7 +163,7 @@ class PodExecutor:
     @property
     def holds_gpu(self) -> bool:
         """Whether a pod holds a GPU between tasks."""
-        return bool(self._config.idle_timeout_s) and self._pool.holds_gpu
+        return bool(self._config.idle_timeout_s or self._pool.reserved) and self._pool.holds_gpu
 
     @property
     def problem(self) -> PodProblem | None:
@@ -266,7 +270,7 @@ class PodExecutor:
     def settle(self) -> None:
         """After a task, keep the pod warm, or delete it to free its GPU."""
         for pod in self._pool.pods:
-            if pod.kind is Kind.FULL and not self._config.idle_timeout_s:
+            if pod.kind is Kind.FULL and not self._config.idle_timeout_s and pod is not self._pool.reserved:
                 self._pool.delete(pod)
 
     def release(self, *, run: str | None = None) -> None:
@@ -277,6 +281,7 @@ class PodExecutor:
         """Between tasks, check the devices, and delete a pod that is idle for too long or near its deadline."""
         self._devices.look()
         self._pool.delete_expired()
+        self._reservation.review()
 
     def close(self) -> None:
         """Delete the pods and stop the endpoint."""
@@ -294,20 +299,27 @@ class PodExecutor:
             if not task.is_check:
                 embed_objects(task.received)
             return self._in_smallest_pod(dataclasses.replace(task, workload=workload))
+        except NoRoomError as err:
+            cancel = functools.partial(self._reservation.cancel, task.run)
+            return dataclasses.replace(_without_answer(str(err), err.detail, task.began), cancel_reservation=cancel)
         except FailedError as err:
             return _without_answer(str(err), err.detail, task.began)
         except FLError as err:
             return _without_answer(disclosure.public(err), disclosure.private(err), task.began)
         finally:
             self._cluster.tick = lambda: None
+            self._monitor.show_wait("")
 
     def _in_smallest_pod(self, task: PodTask) -> Outcome:
         """Run a task that needs no GPU without one, unless the cluster or the app does not allow that."""
         # A ping may fail where the key stages do not, because they do not import a run file's task.
         key = task.workload.app.digest, bool(task.step and task.step.is_ping)
         is_gpu_only = time.monotonic() < self._gpu_only_until.get(key, 0.0) and not task.is_check
+        _jobs.limit_kept_update(task, self._config, may_train=True)
         if is_gpu_only or not self._config.has_gpu:
             return self._with_retries(task, Kind.FULL)
+        if _jobs.has_kept_update(task) and (outcome := self._mask_kept_update(task)):
+            return outcome
         try:
             return self._with_retries(task, task.kind)
         except NeedsGpuError as err:
@@ -317,6 +329,15 @@ class PodExecutor:
         if not _jobs.has_app_failed(outcome, task.answered):
             self._gpu_only_until[key] = time.monotonic() + _timing.CPU_POD_RETRY_S
         return outcome
+
+    def _mask_kept_update(self, task: PodTask) -> Outcome | None:
+        """Answer without waiting for the GPU again; ``None`` if the task has to train after all."""
+        _jobs.limit_kept_update(task, self._config, may_train=False)
+        try:
+            return self._with_retries(dataclasses.replace(task, only_masks=True), Kind.CPU)
+        except NeedsGpuError:
+            _jobs.limit_kept_update(task, self._config, may_train=True)
+            return None
 
     def _with_retries(self, task: PodTask, kind: Kind) -> Outcome:
         attempt = 0
@@ -340,14 +361,22 @@ class PodExecutor:
                 self._jobs.clear()
 
     def _attempt(self, task: PodTask, kind: Kind) -> Outcome:
+        self._reservation.check(task, kind)
         job = self._jobs.create(task)
         job.needs_isolation = self._config.require_network_policy
         if kind is Kind.FULL and not self._config.idle_timeout_s:  # keeping data would only cost memory
             job.order["reuse_key"] = ""
         warm_pod = self._pool.warm_pod(task, kind)
-        pod = warm_pod or self._monitor.start_pod(task, kind)
+        try:
+            pod = warm_pod or self._monitor.start_pod(task, kind)
+        except NoRoomError as err:
+            self._reservation.begin(task, kind, None, err.awaited)
+            raise
         try:
             outcome = self._run_job(pod, job, task)
+        except NoRoomError as err:
+            self._reservation.begin(task, pod.kind, pod, err.awaited)
+            raise
         except MessageCancelledError:
             # The pod kills the task at its next heartbeat. It is kept, because a site whose pods start more
             # slowly than a round ends would otherwise never take part.
@@ -363,6 +392,7 @@ class PodExecutor:
         self._say(f"the task started in the {start_kind} pod {pod.name} after {job.taken_at - task.began:.2f} s")
         may_stay = bool(task.reuse_key) and pod.session.keeps_processes
         self._pool.note_use(pod, task, keeps_process=may_stay and not (outcome.failure or outcome.not_kept))
+        self._reservation.note_use(pod, task)
         needs_idle_s = not self._config.idle_timeout_s and task.kind is not Kind.CPU
         outcome = dataclasses.replace(outcome, needs_idle_s=needs_idle_s)
         if task.reuse_key and needs_idle_s and kind is Kind.FULL:
@@ -379,7 +409,8 @@ class PodExecutor:
             outcome = self._monitor.wait_for_outcome(pod, job, task)
             self._monitor.record_usage(pod, job, task, outcome)
             # The app may use CUDA at import. Nothing has been stored yet, so a retry is as safe as after a lost pod.
-            if pod.kind is not Kind.FULL and task.kind is Kind.SMALL and _jobs.has_app_failed(outcome, task.answered):
+            is_tentative = task.only_masks or (pod.kind is not Kind.FULL and task.kind is Kind.SMALL)
+            if is_tentative and _jobs.has_app_failed(outcome, task.answered):
                 raise NeedsGpuError("the app failed in it", outcome.failure or outcome.raised)
             self._jobs.store(job, task)
             return outcome

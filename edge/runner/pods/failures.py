@@ -16,6 +16,7 @@ from typing import Any
 
 from edge.runner.pods.spec import TASK
 from edge.status.devices import is_gpu
+from fl.errors import BusyError
 from fl.system._formatting import one_line
 
 MAX_MESSAGE_CHARS = 400
@@ -65,6 +66,8 @@ class PodProblem:
     """Whether the shorter timeout for image pulls applies."""
     is_resource_kill: bool = False
     """Whether node pressure or a lack of memory ended the pod, which its requests make more or less likely."""
+    is_queued: bool = dataclasses.field(default=False, kw_only=True)
+    """Whether a scheduling gate holds the pod, as Kueue's does."""
 
     @property
     def lacks_room(self) -> bool:
@@ -116,6 +119,10 @@ def describe_wait(pod: Mapping[str, Any] | None) -> PodProblem:
     return PodProblem("it was still being created" if "waiting" in names or not names else "it did not call the runner")
 
 
+def _of_quota(refusal: BusyError) -> PodProblem:
+    return PodProblem("its pod exceeds the quota", refusal.message, is_waiting=True)
+
+
 def _disruption(status: Mapping[str, Any]) -> PodProblem | None:
     """Return the disruption that terminated a pod, or ``None``."""
     for condition in status.get("conditions") or ():
@@ -145,7 +152,7 @@ def _waiting(status: Mapping[str, Any]) -> PodProblem | None:
     for condition in status.get("conditions") or ():
         if condition.get("type") == "PodScheduled" and condition.get("status") == "False":
             if condition.get("reason") == "SchedulingGated":
-                return PodProblem("its pod waits in a queue of the cluster", is_waiting=True)
+                return PodProblem("its pod waits in a queue of the cluster", is_waiting=True, is_queued=True)
             return PodProblem("no node can take its pod", _detail(condition.get("message")), is_waiting=True)
     for container in _container(status):
         state = container.get("state", {}).get("waiting") or {}

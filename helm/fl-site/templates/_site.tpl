@@ -221,6 +221,7 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- $_ := set $toml "port" (int $t.port) -}}
 {{- if not (kindIs "invalid" $t.idleSeconds) }}{{ $_ := set $toml "idle_s" (float64 $t.idleSeconds) }}{{ end -}}
 {{- $_ := set $toml "start_within_s" (float64 $t.startSeconds) -}}
+{{- if not (kindIs "invalid" $t.waitForRoom) }}{{ $_ := set $toml "wait_for_room" $t.waitForRoom }}{{ end -}}
 {{- $_ := set $toml "pull_within_s" (float64 $t.pullSeconds) -}}
 {{- $_ := set $toml "retries" (int $t.retries) -}}
 {{- $_ := set $toml "scratch_mib" (int $t.scratchMiB) -}}

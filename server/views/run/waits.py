@@ -14,6 +14,7 @@ from sqlalchemy.orm import Session
 
 from fl.config import load
 from fl.journal import _live, _reconnecting
+from fl.protocol import _room
 from fl.protocol._activity import State
 from fl.protocol.approval import is_pending
 from fl.system.text import counted
@@ -78,7 +79,7 @@ class Waits:
     is_for_space: bool = False
     """Whether the run waits for disk space at the centre, instead of for sites."""
     queued: int = 0
-    """The number of awaited sites that are busy with another run."""
+    """The number of awaited sites that are busy with another run, or wait for room in their clusters."""
     delay: Delay | None = None
     """Set if an attempt of the round was abandoned, or the round takes far longer than usual."""
 
@@ -118,7 +119,7 @@ def _for_requests(run: Run, requests: Mapping[str, SiteRequest]) -> Waits:
     """Return the wait for requests that no round records, such as queries and masked evaluations."""
     sites = sorted(requests)
     busy = _busy_sites(requests, sites)
-    words = f"waits for {format_site_names(sites)}{_busy_words(busy, sites)}"
+    words = f"waits for {format_site_names(sites)}{_busy_words(requests, sites)}"
     since_s = min(request.submitted_s for request in requests.values())
     return dataclasses.replace(_held_up(run, words, sites, since_s, None), is_held_up=False, queued=len(busy))
 
@@ -127,8 +128,11 @@ def _busy_sites(requests: Mapping[str, SiteRequest], sites: Sequence[str]) -> li
     return [site for site in sites if site in requests and requests[site].state is State.QUEUED]
 
 
-def _busy_words(busy: Sequence[str], sites: Sequence[str]) -> str:
+def _busy_words(requests: Mapping[str, SiteRequest], sites: Sequence[str]) -> str:
     """Say which of the awaited sites are busy. The other run is not named, because all users get the same text."""
+    busy = _busy_sites(requests, sites)
+    if reasons := {site: _room.reason_for(requests[site].waits_for) for site in busy if requests[site].waits_for}:
+        return f" ({_room.describe(reasons)})"
     if not busy:
         return ""
     if len(busy) == len(sites):
@@ -187,7 +191,11 @@ def _suspended(session: Session, now_s: float, run: Run, wait: StoredWait) -> Wa
         return _for_approval(run, wait.sites, wait.since_s, wait.until_s, wait.num_sites)
     if wait.cause == "training_window":
         return _for_windows(now_s, run, wait.sites, wait.since_s, wait.until_s, wait.num_sites)
-    return _for_offline_sites(now_s, run, wait.since_s, wait.until_s, _without_space(session, now_s, run))
+    full = _without_space(session, now_s, run)
+    for_sites = _for_offline_sites(now_s, run, wait.since_s, wait.until_s, full)
+    if not wait.outage or full.issuperset(wait.sites):
+        return for_sites
+    return dataclasses.replace(for_sites, words=f"{for_sites.words}; {wait.outage}", sites=wait.sites)
 
 
 def _is_online(now_s: float) -> ColumnElement[bool]:
@@ -307,7 +315,7 @@ def _for_replies(session: Session, now_s: float, run: Run, released_s: float) ->
         is_fixed = phase != "evaluate" and _has_fixed_deadline(session, run, requests, available.intersection(sites))
         until_s = newest.until_s if is_fixed else None
         transfers = _slow_transfers(session, now_s, sites)
-        awaited = f"waits for {format_site_names(sites)}{_busy_words(busy, sites)}{_until(until_s, now_s)}"
+        awaited = f"waits for {format_site_names(sites)}{_busy_words(requests, sites)}{_until(until_s, now_s)}"
         parts = awaited, transfers, _LOST * is_lost
         return Waits(
             words="; ".join(filter(None, parts)),
@@ -400,6 +408,7 @@ def _for_sites(session: Session, now_s: float, run: Run, newest: Round | None, r
         return None  # a query may need fewer sites than a round
     from fl.aggregation.cohort import min_sites_online  # imported late: clients do not need the engine
     from fl.runfile import RoundConfig
+    from fl.runfile._timeouts import Timeouts
     from fl.secagg.parameters import MIN_SITES
 
     config = load(RoundConfig, run.run_file.get("round", {}), table="round")
@@ -418,7 +427,10 @@ def _for_sites(session: Session, now_s: float, run: Run, newest: Round | None, r
         missing = sorted(set(cohort) - online)[:MAX_SITES_IN_QUERY]
         lost_s = session.scalar(select(func.min(_UNAVAILABLE_SINCE_S)).where(Site.id.in_(missing)))
         since_s = max(since_s, summary.get("summed_s", 0.0), min(lost_s or 0.0, now_s))
-    return _for_offline_sites(now_s, run, since_s, since_s + config.wait_s, full | _without_space(session, now_s, run))
+    limit_s = Timeouts.of(config).outage_s
+    if limit_s is None or full or not (newest or cohort):
+        limit_s = config.wait_s
+    return _for_offline_sites(now_s, run, since_s, since_s + limit_s, full | _without_space(session, now_s, run))
 
 
 def _for_offline_sites(now_s: float, run: Run, since_s: float, until_s: float | None, full: set[str]) -> Waits:

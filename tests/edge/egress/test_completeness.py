@@ -30,7 +30,7 @@ FIELDS = {
     requirements.Report: "| unmet cannot_start unchecked",
     requirements.Unmet: "| index kind detail",
     SiteReport: "serving refused | version waits_for run_id outbox_bytes given_up bytes_left transfer_ends_s gpu_left_s"
-    " approval_ends_s has_policy_file duplicate lacks_task_isolation clock_ahead_s runs_projects"
+    " approval_ends_s has_policy_file duplicate lacks_task_isolation clock_ahead_s runs_projects lacks_room"
     " bytes_per_day gpu_s_per_day budgets_reset_s certificate_ends_s hours facts policy_version datasets has_approvals"
     " checks_requirements pending ledger_marks pending_studies policy_changed_s crashes disk_bytes lost_policy_version",
     Refused: "reason | count last_s run_id until_s",
@@ -48,7 +48,7 @@ FIELDS = {
 LINK_FIELDS = {
     "HelloRequest": "| version flower protocol clock_s instance reports_activity",
     "ActivityReport": "| requests kept",
-    "RequestState": "| message_id state tenths",  # like a reply's arrival, they show how long the work takes
+    "RequestState": "| message_id state tenths waits_for",  # like a reply's arrival, they show the work's duration
     "KeptWork": "| run run_id is_running",
     "FleetCall": "body | method signature headers hold_s",
     "Signature": "| public_key timestamp signature",

@@ -170,6 +170,9 @@ class ScriptedCluster:
     def allocatable(self, selector):
         return None
 
+    def _version(self):
+        return 1, 34
+
     def warnings(self, name):
         return []
 

@@ -21,7 +21,8 @@ NEUTRAL_TABLES = {
     "decay_rounds max_gradient_norm class_weights metrics personalisation",
     "personalisation": "method local_layers ditto_lambda epochs learning_rate",
     "round": "cohort min_online over_selection quorum linger_s deadline_s deadline_min_s deadline_max_s "
-    "deadline_grows deadline_factor attempts wait_s owner_wait_s rejoin_s open_for_s work count_late encoding sites",
+    "deadline_grows deadline_factor attempts wait_s owner_wait_s outage_wait_s rejoin_s "
+    "open_for_s work count_late encoding sites",
     "evaluation": "sites_every cohort centre_every metrics best_by directions split",
     "secagg": "profile suite clip clip_grows l2_clip weight_cap metrics max_dropout_fraction stage_deadline_s",
     "privacy": "epsilon delta protects mode clip max_dropouts spare_rounds metric_limits rounds_each question_epsilon",

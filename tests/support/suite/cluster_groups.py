@@ -24,6 +24,7 @@ GROUPS = {
         "test_project",
         "test_managed",
         "test_owners",
+        "test_shared_machines",
     ),
     "fleet": ("test_fleet",),
     "pods": ("test_pods", "test_gpus", "test_apis", "test_upgrades"),

@@ -1,0 +1,126 @@
+"""A run that has started waits for sites that are offline or lack room, on a simulated clock."""
+
+import numpy as np
+import pytest
+
+from fl.aggregation import suspension
+from fl.errors import TooFewSitesError
+from fl.journal.event_log import Journal
+from fl.link.report import SiteReport
+from fl.protocol import _room
+from fl.protocol.port import Failure
+from server.scheduler.wait_conditions import FleetSnapshot, WaitCondition
+from tests.fl.workflows.test_training import final_model
+from tests.support.rounds.secure_simulator import run_securely, secure_config, secure_simulator, secure_sites
+from tests.support.rounds.simulator import run_config
+
+DAY_S = 86_400.0
+FAILURES = {
+    "offline": Failure(code="site_lost", reason="the node is unavailable"),
+    "gpu": Failure(code="task_crashed", reason=_room.reason_for("gpu")),
+}
+
+
+class Federation:
+    """Sites of which ``site-3`` has an outage of each given length, whenever it is asked to train for round 2."""
+
+    def __init__(self, folder, cause, lengths_s, *, sites=3, is_secure=True, **table):
+        self.credentials, self.sites = secure_simulator(folder / "keys", secure_sites(sites))
+        self.time = self.sites.time
+        self.journal = folder / "run"
+        self.config = secure_config(3, round=table) if is_secure else run_config(3, round={"quorum": 3, **table})
+        self._cause = cause
+        self._lengths_s = list(lengths_s)
+        self._back_s = 0.0
+        self.sites.sites["site-3"].fail = self._fail
+        self.sites.online = self._online
+        Journal.create(self.journal, self.config.to_dict(), clock=self.time.clock).close()
+
+    def _online(self):
+        is_away = self._cause == "offline" and self.time.now_s < self._back_s
+        return [site for site in self.sites.sites if not (is_away and site == "site-3")]
+
+    def _fail(self, request):
+        if self.time.now_s >= self._back_s and request.round == 2 and request.stage in ("", "mask") and self._lengths_s:
+            self._back_s = self.time.now_s + self._lengths_s.pop(0)
+        return FAILURES[self._cause] if self.time.now_s <= self._back_s else None
+
+    def run(self):
+        return run_securely(self.journal, self.sites, self.config, self.credentials if self.config.secagg else None)
+
+    def suspend(self):
+        suspension.permit(self.journal)
+        return self.run().suspended
+
+
+@pytest.mark.parametrize("is_secure", [False, True])
+@pytest.mark.parametrize("cause", FAILURES)
+def test_each_outage_costs_one_attempt_that_is_not_counted(tmp_path, cause, is_secure):
+    undisturbed = Federation(tmp_path / "a", cause, [], is_secure=is_secure)
+    undisturbed.run()
+    federation = Federation(tmp_path / "b", cause, [360, DAY_S, 700, 360], is_secure=is_secure, attempts=1)
+    state = federation.run()
+    assert (state.status, len(state.round(2).opened), state.training.absent) == ("completed", 5, {})
+    np.testing.assert_allclose(final_model(federation.journal), final_model(undisturbed.journal), atol=1e-6)
+
+
+@pytest.mark.parametrize(
+    ("cause", "table", "limit_s"),
+    [
+        ("offline", {}, 8 * DAY_S),
+        ("gpu", {"owner_wait_s": 5.0}, 8 * DAY_S),
+        ("offline", {"wait_s": 301.0}, 301),
+        ("gpu", {"wait_s": 5.0, "outage_wait_s": 900.0}, 900),
+        ("offline", {"outage_wait_s": 0.0}, 0),
+    ],
+)
+def test_an_outage_has_a_limit_of_its_own(tmp_path, cause, table, limit_s):
+    federation = Federation(tmp_path, cause, [9 * DAY_S], **table)
+    began_s = federation.time.now_s
+    with pytest.raises(TooFewSitesError, match="round 2: 2 sites online, 3 needed"):
+        federation.run()
+    assert limit_s < federation.time.now_s - began_s < limit_s + 30
+
+
+def test_a_site_that_refuses_is_not_waited_for_like_one_that_is_offline(tmp_path):
+    federation = Federation(tmp_path, "offline", [])
+    refusal = Failure(code="refused", reason="no")
+    federation.sites.sites["site-1"].fail = lambda request: refusal if request.round == 2 else None
+    with pytest.raises(TooFewSitesError, match="after 300 s; without site-1"):
+        federation.run()
+
+
+def test_a_task_that_keeps_restarting_its_site_ends_the_run(tmp_path):
+    with pytest.raises(TooFewSitesError, match="in 6 attempts"):
+        Federation(tmp_path, "offline", [0] * 100).run()
+
+
+def test_a_quorum_continues_without_a_site_that_lacks_room_and_names_it(tmp_path):
+    state = Federation(tmp_path, "gpu", [DAY_S], sites=4).run()
+    assert [len(state.round(number).opened) for number in (1, 2, 3)] == [1, 1, 1]
+    assert "site-3" not in state.round(3).opened[0].cohort
+    assert state.training.absent["site-3"].code == "no_room"
+
+
+@pytest.mark.parametrize(("cause", "words"), [("offline", "is offline"), ("gpu", "waits for a free GPU")])
+def test_a_suspended_run_keeps_its_limit_and_continues_when_the_site_reports_its_return(tmp_path, cause, words):
+    federation = Federation(tmp_path, cause, [2 * DAY_S])
+    first = federation.suspend()
+    federation.time.sleep(DAY_S)
+    second = federation.suspend()  # it was resumed in vain
+    assert second.resume_by_s == pytest.approx(first.resume_by_s, abs=0.01)
+
+    now_s = federation.time.clock.wall()
+    condition = WaitCondition(second, now_s, None)
+
+    def check(*, lacks_room):
+        reports = {"site-3": SiteReport(lacks_room=lacks_room)}
+        online = frozenset(federation.sites.online())
+        return condition.check(FleetSnapshot(now_s=now_s + 3600, reports=reports, online=online, gone=frozenset()))
+
+    wait = check(lacks_room=cause == "gpu")
+    assert (wait.is_over, wait.cause, wait.outage) == (False, "sites", f"site-3 {words}")
+    federation.time.sleep(DAY_S)
+    assert check(lacks_room=False).is_over
+    suspension.permit(federation.journal)
+    assert len(federation.run().round(2).opened) == 2
