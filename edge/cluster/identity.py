@@ -208,8 +208,8 @@ def enrol(
     from fl.link.token import decode
 
     home.path.mkdir(mode=0o700, parents=True, exist_ok=True)
-    if changed := restore_modes(home.path):
-        say(f"made {len(changed)} files private again that the volume's group could write")
+    if restore_modes(home.path):
+        say("made the files private again that the volume's group could write")
     requested = read_toml(settings) if settings is not None else None
     is_emptied = not store.read()
     hint = "create a token at the centre with fl server site {}, and put it into the Secret that the chart names"

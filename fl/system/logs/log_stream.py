@@ -107,6 +107,9 @@ class CombinedLog:
     def say(self, message: str, *, part: str = "fl", level: str = "info") -> None:
         """Write one message, by default on behalf of ``fl`` itself."""
         self.emit(Event(part=part, level=level, message=message))
+        if level == "warning":  # every exit of a process is reported, so its cause must not be skipped as a repeat
+            for entry in self._followed.values():
+                entry.last = None
 
     def emit(self, event: Event) -> None:
         """Write one event."""
@@ -146,9 +149,7 @@ class CombinedLog:
         if event is None or entry.skip(event):
             return
         is_repeat = last and (last.message, last.traceback) == (event.message, event.traceback)
-        # The supervisor reports every exit of a process, so each report needs its cause beside it.
-        may_skip = entry.skips_repeats and not event.message.startswith("fl: error:")
-        if may_skip and last and is_repeat and 0 <= event.at_s - last.at_s < REPEAT_AFTER_S:
+        if entry.skips_repeats and last and is_repeat and 0 <= event.at_s - last.at_s < REPEAT_AFTER_S:
             return
         entry.last = event
         self.emit(event)

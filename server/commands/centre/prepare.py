@@ -65,8 +65,8 @@ def prepare(
     ControlPlaneConfig.of(config)  # validates the control plane's tables too
     if restore and backups is None:
         raise ConfigError("--restore needs --backups DIR")
-    if where.config_file.exists() and (changed := restore_modes(where.path)):
-        console.say(f"made {len(changed)} files private again that the volume's group could write")
+    if where.config_file.exists() and restore_modes(where.path):
+        console.say("made the files private again that the volume's group could write")
     if backups and where.config_file.exists():
         _back_up_before_upgrade(where, backups, journals)
     if backups and not where.config_file.exists() and (file := _chosen_backup(backups, restore, where)):

@@ -139,7 +139,8 @@ def test_the_cause_of_every_exit_is_written(files):
     for exits in (1, 2, 3):
         files[0].write_text("fl: error: the key is open\nfl: hint: chmod 600\n" * exits)
         combined.poll()
-    assert ["the key is open fl: hint: chmod 600" in line for line in lines] == [True] * 3
+        combined.say("link exited with status 2", level="warning")
+    assert ["the key is open fl: hint: chmod 600" in line for line in lines] == [True, False] * 3
 
 
 def test_only_consecutive_repeats_are_skipped(files):
