@@ -38,6 +38,12 @@ def run_in_vm(work, *commands):
     subprocess.run([*namespaces, "bash", script, work, ROOT, sys.prefix, sys.base_prefix], check=True)
 
 
+def test_this_python_finds_its_shared_libraries_in_the_virtual_machine(tmp_path):
+    modules = "bz2, ctypes, lzma, pyexpat, sqlite3, ssl, zlib"
+    run_in_vm(tmp_path, f'{PYTHON} -c "import {modules}" 2>"$WORK/errors"')
+    assert (tmp_path / "errors").read_text() == ""
+
+
 def test_no_call_reaches_a_right_that_the_oldest_accepted_abi_lacks(tmp_path):
     run_in_vm(
         tmp_path,

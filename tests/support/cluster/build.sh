@@ -68,6 +68,8 @@ fetch_containerd() {
 
 make_vm_root() {
     local packages=linux-image-cloud-amd64,apparmor,containerd,runc,containernetworking-plugins,iproute2,iptables,catatonit
+    # run_in_vm.sh uses this machine's Python. Unless it is conda's, it needs the system's SQLite, Expat and others.
+    packages+=,libpython3.11
     exec 9>"$VM_ROOT.lock"
     flock 9
     [ "$(cat "$VM_ROOT/complete" 2>/dev/null)" != "$packages" ] || return 0
