@@ -8,6 +8,7 @@ import re
 import shutil
 import subprocess
 
+import numpy as np
 import pytest
 import yaml
 
@@ -53,7 +54,7 @@ def create_volumes(kube):
         directory = VOLUMES / "tables" / name
         directory.mkdir(mode=0o750, parents=True)
         os.chown(directory, 0, 2000)
-        (directory / "rows.csv").write_text("age\n50\n")
+        np.savez(directory / "digits.npz", images=np.ones((100, 8, 8)), labels=np.arange(100) % 10)
     (VOLUMES / "home").mkdir()
     kube.apply(f"""
 apiVersion: v1
@@ -103,10 +104,16 @@ def pods(managed, kube, centre):
             process = stack.enter_context(centre.start_fl(log, "run", "start", log.with_suffix(".toml")))
             stack.callback(process.kill)
             stack.callback(stop, centre, log)
-        kube.wait(lambda: all("round 3: " in log.read_text() for log in logs), "three rounds", 400, [SYSTEM, TASKS])
+        kube.wait(lambda: all(map(has_three_rounds, logs)), "three rounds", 400, [SYSTEM, TASKS])
     found = kube.pods(TASKS, TASK_PODS)
     mounts = [(mount, pod) for pod in found for mount in pod["spec"]["containers"][0]["volumeMounts"]]
     return {mount["subPath"]: pod["metadata"]["name"] for mount, pod in mounts if "subPath" in mount}
+
+
+def has_three_rounds(log):
+    output = log.read_text()
+    assert "fl: error" not in output
+    return bool(re.search(r"^round ([3-9]|[\d,]{2,}): 1 site", output, re.MULTILINE))
 
 
 def stop(centre, log):
