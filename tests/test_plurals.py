@@ -19,6 +19,7 @@ ALLOWED = {
     "edge/reports/report_sections.html: overview.studies | length - 1 studies",
     "edge/fleet/bundle.py: len(manifests) images",
     "edge/fleet/facts/release.py: ctr images",
+    "edge/fleet/operations/_system_images.py: MICROK8S.ctr images",
     "edge/fleet/operations/images.py: ctr images",
     "edge/link/direct/direct_outbox.py: failures attempts",
     "edge/link/outbox.py: failures attempts",

@@ -1,5 +1,6 @@
 """The soak's schedule is reproducible, and its checks find planted faults."""
 
+import contextlib
 import re
 import shutil
 
@@ -9,7 +10,8 @@ from safetensors.numpy import load_file, save_file
 from fl.journal import events
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import Journal, load_state
-from tests.support import egress, journals
+from server.client import Client
+from tests.support import control_planes, egress, journals
 from tests.support.soak import checks, leaks, monitoring, schedule
 from tests.support.soak.__main__ import describe_failure
 from tests.support.soak.runner import Problems
@@ -61,6 +63,17 @@ def test_an_unfinished_run_and_a_lost_round_are_found(run, twin, tmp_path):
     journals.cut(run, -1)
     assert any(checks.check_result("plain", run, twin))
     assert any(checks.check_result("private", journals.journal(tmp_path / "short", rounds=2), twin))
+
+
+def test_a_run_that_failed_in_the_scheduler_is_reported_with_its_reason(tmp_path):
+    centre = control_planes.create(tmp_path)
+    with centre.store.write() as session:
+        session.add(control_planes.a_run("bad", state="failed", reason="status 500"))
+        session.add(control_planes.a_run("good", state="completed"))
+    client = Client("https://fl.example.org", control_planes.LOCAL_TOKEN, transport=centre.client()._transport)
+    with contextlib.closing(centre.store), client:
+        assert list(checks.check_state(client, "bad")) == ["it is failed at the centre: status 500"]
+        assert not any(checks.check_state(client, "good"))
 
 
 def test_a_charge_that_the_site_or_the_centre_lacks_is_found(run, tmp_path):

@@ -372,6 +372,8 @@ def write_manifests(track):
     write(f"{MICROK8S}/args/containerd-env", "")
     write(f"{MICROK8S}/args/cni-network/cni.yaml", "".join(f"  image: {name}\n" for name in CALICO))
     addons = f"{ROOT}/var/snap/microk8s/common/addons/core/addons"
+    if os.path.exists(addons):  # snap/hooks/configure clones them only once
+        return
     write(f"{addons}/dns/coredns.yaml", f"  image: coredns/coredns:{COREDNS_TAGS[track]}\n")
     provisioner = f"  image: cdkbot/hostpath-provisioner:{nature('provisioner', '1.6.0')}\n"
     helper = "  env:\n    - name: BUSYBOX_IMAGE\n      value: busybox:1.28.4\n"
