@@ -27,15 +27,16 @@ def retrain(
     server: str = "https://fl-server.fl-system:8444",
     access_dir: str = ACCESS_DIR,
     key_file: str = f"{KEY_DIR}/release.key",
+    code: dict = {},  # noqa: B006  # kfp stores the default in the pipeline's specification
 ) -> None:
     """Retrain a federated model, and release it if it passes the gate."""
     centre = {"server": server, "access_dir": access_dir, "project": project}
-    trained = train(run_file=run_file, idempotency_key=dsl.PIPELINE_JOB_ID_PLACEHOLDER, **centre)
+    trained = train(run_file=run_file, code=code, idempotency_key=dsl.PIPELINE_JOB_ID_PLACEHOLDER, **centre)
     configure(trained)
     promoted = promote(model=trained.output, alias=alias, gate_file=gate_file, **centre)
     configure(promoted)
     with dsl.If(promoted.output == True, name="passed"):  # noqa: E712  # kfp builds the condition from ==
-        released = release(model=trained.output, alias=alias, key_file=key_file, **centre)
+        released = release(model=trained.output, alias=alias, key_file=key_file, code=code, **centre)
         configure(released)
         kubernetes.use_secret_as_volume(released, "fl-release-key", KEY_DIR)
 

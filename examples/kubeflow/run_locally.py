@@ -16,7 +16,11 @@ parser.add_argument("--access-dir", required=True, help="directory with the file
 parser.add_argument("--key", required=True, help="the release key")
 parser.add_argument("--run", type=Path, default=HERE / "run.toml", help="the run file")
 parser.add_argument("--gate", type=Path, default=HERE / "gate.toml", help="the gate file")
+parser.add_argument("--code", nargs="+", default=[], help="a custom task's files, relative to the run file")
 args = parser.parse_args()
+for name in args.code:
+    if not (args.run.parent / name).is_file():
+        parser.error(f"--code {name} is not a file in {args.run.parent}")
 server = args.server or json.loads(Path(".fedfleet/server/control.json").read_text())["url"]
 
 with tempfile.TemporaryDirectory() as outputs:
@@ -24,6 +28,7 @@ with tempfile.TemporaryDirectory() as outputs:
     components.load_component_from_file(args.pipeline)(
         run_file=args.run.read_text(encoding="utf-8-sig"),
         gate_file=args.gate.read_text(encoding="utf-8-sig"),
+        code={name: (args.run.parent / name).read_text(encoding="utf-8-sig") for name in args.code},
         server=server,
         access_dir=args.access_dir,
         key_file=args.key,

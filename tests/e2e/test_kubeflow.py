@@ -9,12 +9,36 @@ import yaml
 from server.client import Client
 from tests.support import kubeflow
 from tests.support.kubeflow import EXAMPLE
+from tests.support.real_centre import RealCentre
 from tests.support.sessions import Session, steps
 
 pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 
 PAGE = "docs/how-to/automate-retraining.md#use-kubeflow-pipelines"
+
+CUSTOM_TASK = {
+    "run.toml": 'run.rounds = 1\ntask.name = "signs:Signs"\ntraining = {learning_rate = 0.5, epochs = 3}\n[code]\n',
+    "nets/line.py": "import torch\ndef line():\n    return torch.nn.Linear(1, 2, bias=False)\n",
+    "signs.py": """
+from dataclasses import dataclass
+import torch
+from fl import Task
+from fl.tasks import ServingModule
+from nets.line import line
+
+@dataclass(frozen=True)
+class Signs(Task):
+    def model(self):
+        return line()
+    def train_data(self, site):
+        x = torch.linspace(-3, 3, 200).reshape(-1, 1)  # 'größer' than "0" is class 1
+        return torch.utils.data.TensorDataset(x, (x[:, 0] > 0).long())
+    evaluation_data = train_data
+    def serving_module(self, model):
+        return ServingModule.from_example(model, torch.zeros(1))
+""",
+}
 
 
 def test_no_task_is_cached_and_only_the_release_has_the_signing_key(tmp_path):
@@ -57,4 +81,32 @@ def test_a_model_that_passes_the_gate_is_released_and_one_that_fails_is_not(tmp_
             assert aliases == {1: ("production",), 2: (), 3: ()}, log
             assert [row.number for row in client.serving("production").releases] == [release.number]
     finally:
+        session.end()
+
+
+def test_a_custom_task_is_trained_and_released_from_the_text_of_its_files(tmp_path, monkeypatch):
+    for name, text in CUSTOM_TASK.items():
+        (tmp_path / "task" / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / "task" / name).write_text(text)
+    session = Session(tmp_path, monkeypatch)
+    centre = RealCentre(tmp_path)
+    try:
+        url = json.loads((centre.home.path / "control.json").read_text())["url"]
+        python = f"{kubeflow.python()} -B"
+        session.prepare("mkdir access && cp server/control/authorities.pem access/ca.crt && fl model key release.key")
+        session.prepare("fl server user add kfp --role operator --grant submit-code --out access/token --home server")
+        session.prepare(f"{python} {EXAMPLE}/pipeline.py pipeline.yaml")
+        options = f"--server {url} --access-dir access --key release.key --run task/run.toml"
+        session.prepare(f"{python} {EXAMPLE}/run_locally.py pipeline.yaml {options} --code signs.py nets/line.py")
+
+        # A retry has the same files in another temporary directory.
+        session.prepare("cp -r task retry")
+        options = f"--server {url} --ca access/ca.crt --token-file access/token --idempotency-key same"
+        first = subprocess.check_output(f"fl run start {tmp_path}/task/run.toml {options} --json".split())
+        second = subprocess.check_output(f"fl run start {tmp_path}/retry/run.toml {options} --json".split())
+        assert json.loads(first)["model"] == json.loads(second)["model"] == 2
+        with centre.client() as client:
+            assert [release.model for release in client.serving("production").releases] == [1]
+    finally:
+        centre.end()
         session.end()
