@@ -34,7 +34,6 @@ EXEMPT = {
     "edge/connection/diagnosis.py": 3,
     "edge/fleet/doctor.py": 1,
     "edge/runner/pods/cluster.py": 1,
-    "edge/status/selftest.py": 1,
     "server/scheduler/loop.py": 1,
     "simulations/engine/vectorised/executor.py": 1,
     # A type hint or a dictionary
@@ -45,8 +44,9 @@ EXEMPT = {
     "fl/system/logs/log_events.py": 1,
     "fl/system/logs/log_stream.py": 1,
     "edge/site/site_log.py": 2,
-    # A constant that the same process wrote, so that rewording it changes nothing
+    # A constant that the same installation wrote, so that rewording it changes nothing
     "fl/data/tables/reader.py": 1,
+    "server/commands/demo_run.py": 1,
     "server/gates/verdicts.py": 1,
     "simulations/privacy/private_cohort.py": 1,
     # A value by which stored rows are selected; test_causes.py fixes it

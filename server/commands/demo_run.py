@@ -32,7 +32,7 @@ from fl.report.facts.gather import gather
 from fl.report.summary import summarise
 from fl.runfile import RunConfig
 from fl.secagg.parameters import MIN_SITES
-from fl.system import installing
+from fl.system import _assigned_gpu, installing
 from fl.system.processes import interrupt_on_signals
 from fl.system.text import counted
 from fl.tasks import registry
@@ -220,6 +220,8 @@ def _watch(federation: LocalFederation, journal: Path) -> RunState:
         with console.busy("the sites are training"):
             for record in _records(federation, journal, tick=federation.poll):
                 state.apply(record)
+                if _is_gpu_warning(record):  # the baseline has printed it, for the same GPU
+                    continue
                 if (line := progress.line(record)) is not None and not isinstance(record.event, events.RunEnded):
                     console.say(line)
         console.say(_outcome(journal, state))
@@ -234,6 +236,11 @@ def _watch(federation: LocalFederation, journal: Path) -> RunState:
     if summarise(state, load_config(journal), journal).failure_lines():
         console.warn(_outcome(journal, state))
     return state
+
+
+def _is_gpu_warning(record: Record) -> bool:
+    warnings = record.event.warnings if isinstance(record.event, events.DataChecked) else ()
+    return bool(warnings) and all(warning.endswith(_assigned_gpu.WARNINGS) for warning in warnings)
 
 
 def _outcome(journal: Path, state: RunState) -> str:
