@@ -24,6 +24,7 @@ from fl.report.formatting import (
 )
 from fl.report.render.view import headline_metric
 from fl.report.summary import MAX_MESSAGES, RunSummary, SiteMessage, undefined_hint
+from fl.system import _assigned_gpu
 
 DEGRADATION_THRESHOLD = 0.05
 """A note is shown if the last evaluation is worse than the best round's by more than this fraction."""
@@ -136,12 +137,14 @@ def summary_concerns(summary: RunSummary) -> Iterator[Concern]:
     for warning in summary.run_warnings:
         yield Concern(level="warning", what="Warning about the run", why=warning)
     for group in summary.data_warnings[:MAX_MESSAGES]:
+        step = "To see the values in its data, run at the site: fl data inspect; before 0.4.0: fl task check"
+        if group.message in _assigned_gpu.WARNINGS:
+            step = "To test its GPU, run at the site: fl site conformance; for a simulation: fl site selftest"
         yield Concern(
             level="warning",
             what=f"Site warning from {names(group.sites)}",
             why=group.message,
-            do="The site's log has the details. To see the values in its data, run at the site: "
-            "fl data inspect; before 0.4.0: fl task check",
+            do=f"The site's log has the details. {step}",
         )
     if (more := len(summary.data_warnings) - MAX_MESSAGES) > 0:
         yield Concern(level="warning", what=plural(more, "more data warning"), why="fl run show --json lists all")

@@ -41,8 +41,6 @@ def with_requests(shown: Timeline, activity: Activity, now_s: float) -> Timeline
 
 def request_periods(site: SiteActivity, now_s: float) -> Iterator[Period]:
     """Yield the states that an open request has passed through."""
-    if site.state == "answered":  # the time of its reply to a secure stage is not recorded
-        yield "answered", now_s, now_s
     if site.submitted_s is None or site.since_s is None:
         return
     earlier = (("queued", site.submitted_s), ("starting", site.started_s), ("working", site.working_s))

@@ -333,6 +333,8 @@ def _lane(shown: Timeline, site: SiteSpans, worst: str, current: SiteActivity | 
     for span in site.spans:
         is_evaluated = span.phase == "evaluate" and span.outcome == "landed"
         key = "evaluated" if is_evaluated else KEYS.get(span.outcome, "spare")
+        if span.to_s is None and current and current.state == "answered":  # a secure stage has no time of reply
+            key = "answered"
         periods.append((key, span.from_s, span.to_s or now_s))
         if in_queue_s := queued_s(span.report):
             periods.append(("queued", span.from_s, span.from_s + in_queue_s))

@@ -14,6 +14,7 @@ from sqlalchemy import select, update
 from fl.journal import _live, events
 from fl.journal.event_log import Clock, Journal
 from fl.protocol._activity import State
+from fl.system import _assigned_gpu
 from server import _activity, web
 from server.client import Client
 from server.commands.run import _activity as terminal
@@ -197,6 +198,18 @@ def test_a_secure_round_shows_its_attempts_and_stages_and_estimates_from_each_si
     assert bars_of(page, "Attempt 1") == [("failed", 0, 250)]
     assert bars_of(page, "Attempt 2") == [("folding", 250, 150), ("folding", 400, 100), ("working", 500, 500)]
     assert "key exchange 5 min 00 s, share exchange 3 min 20 s, masked updates " in page
+    assert bars_of(page, "oslo")[-1] == ("answered", 250, 750)
+    assert "<td>0 B</td>" not in page.partition('class="timeline"')[2].partition("</table>")[0]
+
+
+@pytest.mark.parametrize("warning", _assigned_gpu.WARNINGS)
+def test_the_next_step_for_an_unusable_gpu_is_a_test_of_the_gpu(make, warning):
+    centre = make()
+    centre.record(9500, events.DataChecked(site="oslo", warnings=(warning,)))
+    centre.play(1, 9000, 1000)
+    page = centre.web.get("/runs/own").text
+    assert "To test its GPU" in page
+    assert "fl data inspect" not in page
 
 
 def test_a_run_behind_another_runs_long_task_says_so_and_is_a_problem_until_it_continues(make):
