@@ -46,15 +46,15 @@ class Prices:
     def cost(
         self, *, energy_j: float | None, gpu_s: float | None, cpu_s: float | None, size_bytes: float | None
     ) -> float | None:
-        """Return the total cost in ``currency``, or ``None`` if no price is set. Unknown amounts count as zero."""
-        if not self.is_set:
-            return None
-        return (
-            self.kwh * (energy_j or 0.0) / J_PER_KWH
-            + self.gpu_hour * (gpu_s or 0.0) / 3600
-            + self.cpu_hour * (cpu_s or 0.0) / 3600
-            + self.gib * (size_bytes or 0.0) / GIB
+        """Return the cost of the known amounts in ``currency``; ``None`` if no amount that has a price is known."""
+        parts = (
+            (self.kwh, energy_j, J_PER_KWH),
+            (self.gpu_hour, gpu_s, 3600),
+            (self.cpu_hour, cpu_s, 3600),
+            (self.gib, size_bytes, GIB),
         )
+        costs = [price * amount / unit for price, amount, unit in parts if price and amount is not None]
+        return sum(costs) if costs else None
 
 
 NO_PRICES = Prices()

@@ -10,9 +10,10 @@ import dataclasses
 from collections.abc import Sequence
 from typing import Any
 
-from sqlalchemy import func, select
+from sqlalchemy import Subquery, case, func, select
 from sqlalchemy.orm import Session
 
+from fl.report import _cost
 from fl.report.prices import NO_PRICES, Prices
 from server.store import _usage
 from server.store.tables import Counter, RoundReply, Run, Site
@@ -29,7 +30,7 @@ class Amount:
     """Number of ``trainings`` whose energy was measured."""
     trainings: int
     gpu_s: float
-    """Seconds for which trainings held a GPU."""
+    """Seconds for which trainings held a GPU. This and ``wall_s`` are 0 if unknown; see ``time_coverage``."""
     cpu_s: float | None
     """Seconds of processor time; ``None`` if no site reported it."""
     wall_s: float
@@ -40,12 +41,22 @@ class Amount:
     """Network traffic to the sites: models, the app bundle and protocol overhead, of which a report counts only the
     models. ``None`` if the gateway has no complete count."""
     cost: float | None
-    """In ``currency``; ``None`` without prices."""
+    """In ``currency``; ``None`` without prices, or if no amount that has a price is known."""
     currency: str
+    cost_note: str = ""
+    """What ``cost`` covers, or why it is unknown; empty without prices."""
+    time_coverage: str = ""
+    """Whether ``all``, ``some`` or ``none`` of the sites and runs have reported their training time."""
+
+    @property
+    def _cost_text(self) -> str:
+        return _cost.describe(self.cost, self.currency, self.cost_note, has_time=self._has_time)
 
     @property
     def _has_time(self) -> bool:
         """Whether ``wall_s`` is known. Sites report no time for a Flower app, or under secure aggregation."""
+        if self.time_coverage:  # an earlier centre omits it
+            return self.time_coverage != "none"
         return bool(self.wall_s or not (self.trainings or self.up_bytes))
 
 
@@ -74,7 +85,8 @@ class UsageRow:
 
 def of_run(session: Session, run: Run, prices: Prices = NO_PRICES) -> Amount:
     """Return a run's resource usage so far."""
-    trained = session.execute(_usage.sums(session.get_bind().dialect.name).where(RoundReply.run == run.number)).one()
+    sums = _usage.sums(session.get_bind().dialect.name).where(RoundReply.run == run.number)
+    trained = session.execute(select(*_totals(sums.group_by(RoundReply.site).subquery()))).one()
     counted = session.execute(
         select(func.sum(Counter.up_bytes), func.sum(Counter.down_bytes)).where(
             Counter.run_id == (run.flower_run or "none")
@@ -111,7 +123,7 @@ def usage(
     number = find_run(session, run, visible).number if run else None
     parts = _usage.by_run_and_site(session, run=number, site=site)
     key = {"run": Run.name, "site": parts.c.site, "project": Run.project}[by]
-    query = select(*(func.sum(parts.c[name]) for name in _usage.COLUMNS), key.label("name"))
+    query = select(*_totals(parts), key.label("name"))
     query = query.join_from(parts, Run, Run.number == parts.c.run).group_by(key)
     found: Sequence[Any] = session.execute(restrict(query, visible)).all()
     counts: dict[str, int] = {}
@@ -120,12 +132,35 @@ def usage(
         if site:
             sums = sums.where(Site.id == site)
         counts = {name: int(down) for name, down in session.execute(sums)}
-    rows = [UsageRow(str(row.name), _amount(row[:7], counts.get(str(row.name)), prices)) for row in found]
+    rows = [UsageRow(str(row.name), _amount(row[:-1], counts.get(str(row.name)), prices)) for row in found]
     return tuple(sorted(rows, key=lambda row: (-row.amount.wall_s, row.name))[:limit])
 
 
+def _totals(parts: Subquery) -> list[Any]:
+    """Sum the usage of sites in runs. Also count those without any report, and those with unmeasured GPU energy."""
+    lacks_energy = (parts.c.gpu_s > 0) & (parts.c.measured < parts.c.trainings)
+    return [
+        *(func.sum(parts.c[name]) for name in _usage.COLUMNS),
+        func.count() - func.count(parts.c.wall_s),
+        func.sum(case((lacks_energy, 1), else_=0)),
+    ]
+
+
 def _amount(sums: Sequence[Any], down: int | None, prices: Prices) -> Amount:
-    energy_j, measured, trainings, gpu_s, cpu_s, wall_s, up = sums
+    energy_j, measured, trainings, gpu_s, cpu_s, wall_s, up, unreported, unmeasured = sums
+    coverage = "some" if unreported else "all"
+    if wall_s is None:
+        coverage = "none"
+        gpu_s = None
+    cost, cost_note = _cost.Usage(
+        energy_j=energy_j,
+        gpu_s=gpu_s,
+        cpu_s=cpu_s,
+        up_bytes=None if up is None else int(up),
+        down_bytes=down,
+        lacks_reports=bool(unreported),
+        lacks_energy=bool(unmeasured),
+    ).priced(prices)
     return Amount(
         energy_j=energy_j,
         measured=int(measured or 0),
@@ -135,6 +170,8 @@ def _amount(sums: Sequence[Any], down: int | None, prices: Prices) -> Amount:
         wall_s=wall_s or 0.0,
         up_bytes=int(up or 0),
         down_bytes=down,
-        cost=prices.cost(energy_j=energy_j, gpu_s=gpu_s, cpu_s=cpu_s, size_bytes=int(up or 0) + (down or 0)),
+        cost=cost,
+        cost_note=cost_note,
+        time_coverage=coverage,
         currency=prices.currency,
     )

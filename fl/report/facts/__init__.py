@@ -307,7 +307,7 @@ class SiteSummary:
         samples_per_s: Median training throughput.
         peak_memory_bytes: Maximum over all rounds.
         energy_j, cpu_s: Totals.
-        gpu_s: Total training time on a GPU.
+        gpu_s: Total training time on a GPU; 0 if unknown, in which case ``device`` is ``None``.
         sent_bytes: Bytes sent to the site.
         received_bytes: Bytes received from the site.
         last_reason: Reason for the most recent missing reply, if any.
@@ -372,7 +372,8 @@ class Facts:
         config: The resolved run file, with one key per table.
         environment: Package versions and machine of the server that started the run.
         prices: The prices used to compute ``cost``.
-        cost: Cost of the run in ``prices.currency``; ``None`` without prices.
+        cost: Cost of the run in ``prices.currency``; ``None`` without prices, or if it is unknown.
+        cost_note: What ``cost`` covers, or why it is unknown.
         summary: The best round, sites that never trained, undefined metrics and data warnings.
         preliminary: A Flower app's other requests before its first round.
         initial_metrics: A Flower app's evaluation of its initial model at the centre.
@@ -388,6 +389,7 @@ class Facts:
     environment: dict[str, Any]
     prices: Prices = NO_PRICES
     cost: float | None = None
+    cost_note: str = ""
     summary: RunSummary = dataclasses.field(default_factory=RunSummary)
     preliminary: tuple[Answer, ...] = ()
     initial_metrics: dict[str, float] = dataclasses.field(default_factory=dict)

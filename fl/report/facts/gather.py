@@ -23,6 +23,7 @@ from fl.journal.app_run import AppRun
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import read
 from fl.journal.state import Record, RunState
+from fl.report import _cost
 from fl.report.facts import Answer, Facts, Outcome, Place, Reason, Round, Run, Session, SiteSummary
 from fl.report.facts.history import History, final_outcomes, with_run_time
 from fl.report.prices import GPUS, NO_PRICES, Prices
@@ -60,6 +61,7 @@ def gather(directory: Path, records: Sequence[Record] | None = None, *, prices: 
     sites = _sites(rounds)
     initial = state.rounds[0].evaluated.get("centre") if 0 in state.rounds else None
     summary = summarise(state, config, directory)
+    cost, cost_note = _usage(sites, answers).priced(prices)
     return Facts(
         run=_run(directory, created, config, state, history, timed),
         rounds=rounds,
@@ -73,13 +75,28 @@ def gather(directory: Path, records: Sequence[Record] | None = None, *, prices: 
         summary=summary,
         result=read_result(directory, state) if kind_of(config).has_result and state.measured else None,
         prices=prices,
-        cost=prices.cost(
-            energy_j=sum(site.energy_j or 0.0 for site in sites),
-            gpu_s=sum(site.gpu_s for site in sites),
-            cpu_s=sum(site.cpu_s or 0.0 for site in sites),
-            size_bytes=sum(site.sent_bytes + site.received_bytes for site in sites),
-        ),
+        cost=cost,
+        cost_note=cost_note,
     )
+
+
+def _usage(sites: Sequence[SiteSummary], answers: Sequence[Answer]) -> _cost.Usage:
+    trained = [answer for answer in answers if answer.phase == "train" and answer.outcome == "answered"]
+    reporting = {answer.site for answer in trained if answer.wall_s is not None}
+    return _cost.Usage(
+        energy_j=_known_sum([site.energy_j for site in sites]),
+        gpu_s=sum(site.gpu_s for site in sites) if reporting else None,
+        cpu_s=_known_sum([site.cpu_s for site in sites]),
+        up_bytes=sum(site.received_bytes for site in sites) if sites else None,
+        down_bytes=sum(site.sent_bytes for site in sites) if sites else None,
+        lacks_reports=len(reporting) < len(sites),
+        lacks_energy=any(answer.device in GPUS and answer.energy_j is None for answer in trained),
+    )
+
+
+def _known_sum(amounts: Sequence[float | None]) -> float | None:
+    known = [amount for amount in amounts if amount is not None]
+    return sum(known) if known else None
 
 
 def _run(

@@ -143,7 +143,10 @@ def tiles(facts: Facts) -> list[Tile]:
     if energy:
         found.append(Tile("GPU energy", formatting.energy(sum(energy)), f"at {formatting.plural(len(energy), 'site')}"))
     if facts.cost is not None:
-        found.append(Tile("cost", f"{facts.cost:.2f} {facts.prices.currency}", _prices(facts.prices)))
+        caption = "; ".join(filter(None, [_prices(facts.prices), facts.cost_note]))
+        found.append(Tile("cost", f"{facts.cost:.2f} {facts.prices.currency}", caption))
+    elif facts.cost_note:
+        found.append(Tile("cost", "unknown", facts.cost_note))
     return found
 
 

@@ -102,7 +102,9 @@ def fetch_run(client: Client | JournalRuns, reference: str | RunDetail) -> track
             at_s = _time(rounds[number]) if number in rounds else began_s
             scalars.append(trackers.Scalar(number, at_s, f"{metric}/{place}", math.nan if value is None else value))
     last, used = max(rounds, default=0), detail.usage
-    usage = {"energy_j": used.energy_j, "cpu_s": used.cpu_s, "gpu_s": used.gpu_s, f"cost_{used.currency}": used.cost}
+    gpu_s = used.gpu_s if used._has_time else None
+    texts = {TAGS: " ".join(row.tags), NOTE: row.note, "cost_note": used.cost_note}
+    usage = {"energy_j": used.energy_j, "cpu_s": used.cpu_s, "gpu_s": gpu_s, f"cost_{used.currency}": used.cost}
     scalars += _scalars(usage, "used", last, _time(rounds[last]) if rounds else began_s)
     scalars += _scalars(_figures(client, detail), "result", 0, row.finished_s or began_s)
     return trackers.ExportedRun(
@@ -115,7 +117,7 @@ def fetch_run(client: Client | JournalRuns, reference: str | RunDetail) -> track
             "project": row.project,
             "submitted_by": row.submitted_by,
             "fedfleet": __version__,
-            **{key: text for key, text in ((TAGS, " ".join(row.tags)), (NOTE, row.note)) if text},
+            **{key: text for key, text in texts.items() if text},
         },
         scalars=scalars,
     )

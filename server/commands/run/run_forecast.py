@@ -12,6 +12,7 @@ from fl.commands._options import AsJson, Overrides
 from fl.commands._output import print_result
 from fl.config.names import printable
 from fl.errors import ConfigError
+from fl.report._cost import describe as describe_cost
 from fl.report.formatting import energy, seconds, size
 from fl.system.files import check_exists
 from fl.system.text import counted
@@ -102,9 +103,8 @@ def _energy(estimate: Estimate, num_sites: int) -> str:
 
 
 def _cost(estimate: Estimate) -> str:
-    if estimate.cost is None:
-        return "unknown: server.toml has no [prices]"
-    return f"{estimate.cost:.2f} {estimate.currency}" + (", for traffic only" if estimate.gpu_s is None else "")
+    text = describe_cost(estimate.cost, estimate.currency, estimate.cost_note, has_time=estimate.gpu_s is not None)
+    return text or "unknown: server.toml has no [prices]"
 
 
 def _limit(site: LimitingSite) -> str:

@@ -159,8 +159,8 @@ def usage_rows(amount: Amount) -> list[tuple[str, str]]:
             else f", measured in {amount.measured} of {amount.trainings} trainings"
         )
         rows.append(("energy", formatting.energy(amount.energy_j) + part))
-    if amount.cost is not None:
-        rows.append(("cost", f"{amount.cost:.2f} {amount.currency}"))
+    if amount._cost_text:
+        rows.append(("cost", printable(amount._cost_text)))
     return rows
 
 

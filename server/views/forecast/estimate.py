@@ -15,6 +15,7 @@ from sqlalchemy.orm import Session
 
 from fl.aggregation import cohort
 from fl.errors import ConfigError
+from fl.report import _cost
 from fl.report.formatting import names
 from fl.report.prices import NO_PRICES, Prices
 from fl.runfile import RunConfig
@@ -110,6 +111,16 @@ def forecast(
     )
     up_bytes = round(statistics.fmean(trial.up_bytes for trial in trials))
     down_bytes = round(statistics.fmean(trial.down_bytes for trial in trials))
+    energy_S, gpu_S, _ = resources_S3.T
+    cost, cost_note = _cost.Usage(
+        energy_j=energy_j,
+        gpu_s=gpu_s,
+        cpu_s=cpu_s,
+        up_bytes=up_bytes,
+        down_bytes=down_bytes,
+        lacks_reports=bool(np.isnan(gpu_S).any()),
+        lacks_energy=bool(np.isnan(energy_S[gpu_S > 0]).any()),
+    ).priced(prices)
     estimate = Estimate(
         duration_s=duration_s,
         low_s=low_s,
@@ -122,7 +133,8 @@ def forecast(
         energy_sites=int(np.count_nonzero(~np.isnan(resources_S3[:, 0]))),
         gpu_s=gpu_s,
         cpu_s=cpu_s,
-        cost=prices.cost(energy_j=energy_j, gpu_s=gpu_s, cpu_s=cpu_s, size_bytes=up_bytes + down_bytes),
+        cost=cost,
+        cost_note=cost_note,
         currency=prices.currency,
         limiting_sites=_limiting_sites(sites, past, trials, config.run.rounds - rounds_done),
     )

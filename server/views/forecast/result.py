@@ -46,8 +46,10 @@ class Estimate:
     """This and ``cpu_s`` are ``None`` if the earlier runs have no resource reports."""
     cpu_s: float | None = None
     cost: float | None = None
-    """In ``currency``; ``None`` without prices."""
+    """In ``currency``; ``None`` without prices, or if no amount that has a price is known."""
     currency: str = ""
+    cost_note: str = ""
+    """What ``cost`` covers, or why it is unknown; empty without prices."""
     limiting_sites: tuple[LimitingSite, ...] = ()
 
 

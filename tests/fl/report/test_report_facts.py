@@ -239,8 +239,9 @@ def test_the_cost_of_a_run_is_computed_from_energy_time_and_traffic(tmp_path: Pa
     facts = gather(directory, prices=read_prices(file))
     assert facts.cost == pytest.approx(10 * (0.01 * 0.5 + 0.01 * 2.0 + 0.005 * 0.2))
     assert [(tile.value, tile.caption) for tile in tiles(facts) if tile.label == "cost"] == [
-        ("0.26 CHF", "0.5 per kWh, 2 per GPU-hour, 0.2 per core-hour")
+        ("0.26 CHF", f"0.5 per kWh, 2 per GPU-hour, 0.2 per core-hour; {facts.cost_note}")
     ]
+    assert facts.cost_note == "for completed training only; omits evaluation and idle time"
     assert gather(directory).cost is None
     file.write_text("[prices]\nkwh = -1.0\n")
     with pytest.raises(ConfigError, match=r"prices\.kwh"):

@@ -20,7 +20,7 @@ from server.store.tables import Event, RoundReply, Run, Site
 from server.store.tables._usage import UsageSum
 from server.views.site.fleet import fleet
 from server.views.site.history_recorder import Recorder
-from server.views.usage import usage
+from server.views.usage import of_run, usage
 from tests.support.control_planes import a_reply
 from tests.support.ingest import a_journal, take_all
 
@@ -195,6 +195,7 @@ def test_usage_adds_the_stored_sums_of_inactive_runs_to_the_replies_of_the_other
             amounts = {row.name: dataclasses.astuple(row.amount)[:7] for row in usage(session, **query)}
             expected = {name: [count * value for value in one_reply] for name, count in replies.items()}
             assert json.loads(json.dumps(amounts)) == expected, query
+        assert of_run(session, session.get_one(Run, 1)) == usage(session, run="a")[0].amount
 
 
 def test_a_runs_usage_sums_never_outlast_a_change_of_its_replies(store, tmp_path):

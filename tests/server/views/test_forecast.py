@@ -338,7 +338,8 @@ def test_the_commands_and_the_run_page_show_forecasts(centre, monkeypatch, tmp_p
     centre.change_sites(seen_s=(now_s := time.time()) + HOUR_S)
     shown = fl("forecast", str(file))
     assert shown.startswith("duration 8 min 55 s (80 % interval: ")
-    assert "8.3 Wh, measured at 2 of 3 sites cost 0.45 EUR limited by west (slow): adds 5 min 00 s" in shown
+    assert "8.3 Wh, measured at 2 of 3 sites cost 0.45 EUR, for completed training only; omits " in shown
+    assert "idle time limited by west (slow): adds 5 min 00 s" in shown
     number = centre.start(config_of(), now_s)
     recorder.ForecastRecorder(centre.store).tick(now_s)
     assert "completes in about" in fl("show", "run-2")
