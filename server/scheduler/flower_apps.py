@@ -11,9 +11,11 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from fl.errors import FLError, InputError, UnreachableError
+from fl.errors import FLError, InputError, StorageError, UnreachableError
+from fl.flower.wire.control import _FailedError
 from fl.journal.app_run import BUNDLE as BUNDLE
 from fl.journal.app_run import FILES as FILES
+from server.scheduler import _space
 from server.scheduler.app_submissions import AppSubmissions, find_flower_run
 from server.scheduler.transitions import Transitions
 from server.store.tables import Run
@@ -22,6 +24,7 @@ if TYPE_CHECKING:
     from fl.flower.wire.control import Control, FlowerRun
 
 CHECK_INTERVAL_S = 1.0
+_RETRY_S = 10.0
 
 
 class Apps:
@@ -47,6 +50,8 @@ class Apps:
         self._transitions, self._superlink, self._now = transitions, superlink, now
         self._submissions = AppSubmissions(transitions.store, runs, folders, superlink)
         self._checked_s: dict[int, float] = {}
+        self._failed_s: dict[int, list[float]] = {}
+        """The times of each run's consecutive failed submissions."""
 
     def step(self, run: Run) -> None:
         """Reconcile an active app's state with SuperLink.
@@ -79,6 +84,9 @@ class Apps:
         Raises:
             UnreachableError: If SuperLink does not respond. The app's state is unchanged.
         """
+        failed_s = self._failed_s.get(run.number, []) if run.state == "interrupted" else []
+        if failed_s and abs(self._now() - failed_s[-1]) < _RETRY_S:
+            return
         self._superlink().runs()
         if not self._transitions.move(run, "start", lives=run.lives + 1, flower_run=None):
             return
@@ -86,9 +94,14 @@ class Apps:
             started = self._submissions.submit(run)
         except UnreachableError as err:
             self._transitions.move(run, "died", err.message)
+        except (_FailedError, StorageError) as err:  # as on a full disk
+            failed_s = self._failed_s[run.number] = [*failed_s, self._now()]
+            has_timed_out = failed_s[-1] - failed_s[0] >= _space.wait_s(run)
+            self._transitions.move(run, "fail" if has_timed_out else "died", err.message)
         except FLError as err:
             self._transitions.move(run, "fail", err.message)
         else:
+            self._failed_s.pop(run.number, None)
             self._transitions.set(run, flower_run=str(started))
 
     def _end(self, run: Run, found: FlowerRun | None) -> None:

@@ -22,7 +22,7 @@ from server.views.run.runs import run_row
 from server.views.run.waits import waits
 from tests.support import control_planes
 from tests.support.app_runs import open_play, submit
-from tests.support.play import ADA
+from tests.support.play import ADA, SERVER_ERROR
 
 
 @pytest.fixture
@@ -389,3 +389,12 @@ def test_the_status_says_what_an_app_waits_for(play):
     row = row_after(cause="replay")
     assert (row.level, row.words.partition(", ")[2]) == ("good", "replaying its recorded rounds")
     assert row_after().waits is None
+
+
+@pytest.mark.parametrize(("minutes", "state"), [(2, "starting"), (7, "failed")])
+def test_an_app_without_a_journal_outlasts_a_short_server_error(play, minutes, state):
+    name = without_journal(play)
+    with play.superlink.failing("start_run", SERVER_ERROR):
+        play.tick(minutes, every_s=60)
+    play.tick(every_s=60)
+    assert play.run(name).state == state
