@@ -325,6 +325,7 @@ def _check_supported(site: Site, policy: str | None, chart_defaults: Mapping[str
         ("a policy with a version", _has_version(policy), "datasets"),
         ("wheelhouse or app_images", bool(site.wheelhouse or site.app_images), "wheelhouse"),
         ("auto_size", site.auto_size, "tasks.autoSize"),
+        ("a dataset's secret", any(dataset.secret for dataset in site.datasets or ()), "tasks.podPatch"),
         ("serving.enabled", site.is_serving, "serving"),
     ):
         if is_used and value not in known:

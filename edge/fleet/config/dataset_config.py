@@ -16,6 +16,7 @@ _CHART_KEYS = {
     "value_map": "valueMap",
     "missing_values": "missingValues",
 }
+_POD_KEYS = ("name", "volume", "sub_path", "secret")
 _MAPPING_KEYS = ("rename", "value_map", "missing_values", "header")
 
 
@@ -31,6 +32,9 @@ class DatasetConfig:
 
     sub_path: str | None = None
     """The dataset's directory or file, relative to that entry's path. Unset: the whole directory."""
+
+    secret: str | None = None
+    """Name of a Secret in the task namespace. Only this dataset's tasks get its keys, in ``/run/secrets/dataset``."""
 
     description: str | None = None
     """One line for researchers. The centre can read it."""
@@ -70,9 +74,7 @@ class DatasetConfig:
             raise ConfigError(f"sub_path of dataset {self.name} is {self.sub_path!r}, must be relative, without ..")
         # Validate with the site's own loader, so that a mistake is found before any host is changed.
         given = self._given()
-        table = {
-            key: value for key, value in given.items() if key not in ("name", "volume", "sub_path", *_MAPPING_KEYS)
-        }
+        table = {key: value for key, value in given.items() if key not in (*_POD_KEYS, *_MAPPING_KEYS)}
         task = {key: given[key] for key in _MAPPING_KEYS if key in given}
         datasets.from_table(self.name, table | {"path": f"/data/{sub_path}", "task": task})
 
