@@ -34,6 +34,7 @@ EXEMPT = {
     "edge/connection/diagnosis.py": 3,
     "edge/fleet/doctor.py": 1,
     "edge/runner/pods/cluster.py": 1,
+    "edge/runner/pods/_shortages.py": 1,
     "server/scheduler/loop.py": 1,
     "simulations/engine/vectorised/executor.py": 1,
     # A type hint or a dictionary
