@@ -104,7 +104,7 @@ properties:
       pullSeconds: {type: number, exclusiveMinimum: 0, default: 120, description: "Maximum time for which the image pull may keep failing."}
       retries: {type: integer, minimum: 0, default: 2, description: "Number of retries after a task's pod is evicted or deleted."}
       port: {type: integer, minimum: 1024, maximum: 65535, default: 9443, description: "Port at which task pods reach the runner, over TLS. They test their NetworkPolicy on the next port."}
-      resources: {common: resources, description: "Requests and limits of a task. The default memory limit rises to a higher request.", defaults: {requests: {cpu: "1", memory: 1Gi}, limits: {memory: 4Gi}}}
+      resources: {common: resources, description: "Requests and limits of a task. The default memory limit rises to a higher request; `4096Mi` does not.", defaults: {requests: {cpu: "1", memory: 1Gi}, limits: {memory: 4Gi}}}
       autoSize: {type: boolean, default: false, description: "After three rounds of a run, give its pods the CPU and memory requests that `fl site status` recommends. A request never exceeds its limit or, without a limit, its value in `resources.requests`."}
       scratchMiB: {type: integer, minimum: 16, default: 2048, description: "Ephemeral storage for a task's files, in MiB."}
       sharedMemoryMiB: {type: integer, minimum: 1, default: 256, description: "Size of `/dev/shm` for torch's loader workers, in MiB, also in mode `warm`. Its used part counts towards the pod's memory."}
@@ -128,7 +128,7 @@ properties:
         description: ResourceQuota for all task pods together.
         properties:
           enabled: {type: boolean, default: true, description: "Create the ResourceQuota."}
-          hard: {type: object, additionalProperties: {type: [string, number]}, default: {pods: "4", secrets: "20", requests.cpu: "8", requests.memory: 32Gi, limits.memory: 64Gi}, description: "The quota. With a GPU, `requests.NAME` is added for it. A default that one task pod exceeds grows by that pod's need."}
+          hard: {type: object, additionalProperties: {type: [string, number]}, default: {pods: "4", secrets: "20", requests.cpu: "8", requests.memory: 32Gi, limits.memory: 64Gi}, description: "The quota. With a GPU, `requests.NAME` is added for it. A default that one task pod exceeds grows by that pod's need; to keep it, use another unit, such as `8000m` or `32768Mi`."}
       limitRange:
         type: object
         description: LimitRange with defaults for containers in the task namespace.

@@ -175,7 +175,7 @@ tasks:
   retries: 2
   # Port at which task pods reach the runner, over TLS. They test their NetworkPolicy on the next port.
   port: 9443
-  # Requests and limits of a task. The default memory limit rises to a higher request.
+  # Requests and limits of a task. The default memory limit rises to a higher request; `4096Mi` does not.
   resources:
     # Resource requests.
     requests: {"cpu": "1", "memory": "1Gi"}
@@ -220,7 +220,7 @@ tasks:
     # Create the ResourceQuota.
     enabled: true
     # The quota. With a GPU, `requests.NAME` is added for it. A default that one task pod exceeds grows by that pod's
-    # need.
+    # need; to keep it, use another unit, such as `8000m` or `32768Mi`.
     hard: {"pods": "4", "secrets": "20", "requests.cpu": "8", "requests.memory": "32Gi", "limits.memory": "64Gi"}
   # LimitRange with defaults for containers in the task namespace.
   limitRange:

@@ -1,6 +1,7 @@
 """The charts in a cluster that others manage: as dependencies, with groups, Secrets, a patch and large tasks."""
 
 import json
+import re
 import shutil
 import subprocess
 
@@ -80,12 +81,36 @@ def test_default_bounds_grow_until_a_task_fits(requested, limit, raised):
         (r"tasks.quota.hard.requests\.cpu=500m", "needs 1 of requests.cpu with a quota of 500m"),
         (r"tasks.quota.hard.limits\.cpu=4", "set tasks.resources.limits.cpu"),
         ("tasks.resources.limits.memory=512Mi", "requests 1Gi of memory with a limit of 512Mi"),
+        ("tasks.resources.requests.memory=2000000000,tasks.quota.hard.memory=1G", "needs 2000000000 of memory"),
         ("tasks.limitRange.max.memory=2Gi", "raise tasks.limitRange.max.memory"),
     ],
 )
 def test_the_owners_own_bound_stays_and_gets_a_warning(values, words):
     assert words in notes("fl-site", values)
     assert words in charts.text("fl-site", "minimal", NEWEST, "--set", values)
+
+
+def test_a_default_bound_in_another_unit_stays():
+    hard = {"requests.cpu": "8000m", "requests.memory": "32768Mi", "limits.memory": "68719476736", "secrets": "20"}
+    values = ["tasks.quota.hard." + key.replace(".", r"\.") + f"={amount}" for key, amount in hard.items()]
+    values += [f"tasks.resources.{one}" for one in ("requests.cpu=16", "requests.memory=99Gi", "limits.memory=4096Mi")]
+    values += [f"tasks.imagePullSecrets[{index}]=registry-{index}" for index in range(21)]
+    documents = render("fl-site", ",".join(values))
+    assert only(documents, "ResourceQuota")["spec"]["hard"] == hard | {"pods": "4"}
+    assert config_file(documents, "pods.toml")["limits"] == {"memory": "4096Mi"}
+
+
+@pytest.mark.parametrize(
+    ("chart", "key"),
+    [
+        ("fl-site", "tasks.podPatch.spec.tolerations"),
+        ("fl-site", "tasks.podPatch.spec.containers[0].env"),
+        ("fl-server", "settings.gateway.listen"),
+    ],
+)
+def test_a_null_in_a_list_is_refused_by_its_key(chart, key):
+    with pytest.raises(charts.RefusedError, match=re.escape(f"{key}[0] is null")):
+        manifests(chart, "minimal", NEWEST, "--set-json", f"{key}=[null]")
 
 
 def test_a_fleet_file_passes_the_groups_the_secret_and_the_patch(tmp_path):

@@ -27,6 +27,22 @@ _RESERVED = {
 }
 """Why a patch may not have the keys that match each pattern."""
 
+_DEFAULTS: dict[str, Any] = {
+    "spec.hostNetwork": False,
+    "spec.hostPID": False,
+    "spec.hostIPC": False,
+    "spec.shareProcessNamespace": False,
+    "spec.nodeName": "",
+    "spec.serviceAccount": "",
+    "spec.resourceClaims": [],
+    "spec.resources": {},
+    "spec.containers[task].resources": {},
+    "spec.containers[task].securityContext.procMount": "Default",
+}
+"""Values of reserved keys that mean the same as leaving them out."""
+_INHERITED = ("runAsUser", "runAsGroup", "seccompProfile")
+"""What a container takes from the pod's security context."""
+
 
 def apply(manifest: dict[str, Any], config: PodConfig) -> dict[str, Any]:
     """Return the manifest with the owner's patch.
@@ -36,13 +52,24 @@ def apply(manifest: dict[str, Any], config: PodConfig) -> dict[str, Any]:
     """
     patch = _as_json(config.patch)
     entries = list(_entries(patch, ""))
-    for key, _ in entries:
+    harmless = _harmless_values(manifest)
+    for key, value in entries:
+        if value == harmless.get(key) and type(value) is type(harmless[key]):
+            continue
         for pattern, reason in _RESERVED.items():
             if re.fullmatch(pattern, key):
                 raise _error(key, reason)
     patched: dict[str, Any] = _merge(manifest, patch, "")
     _check_references(entries, manifest, config)
     return patched
+
+
+def _harmless_values(manifest: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values that a patch may have at reserved keys, because they change nothing."""
+    spec = manifest["spec"]
+    inherited = {name: value for name, value in spec["securityContext"].items() if name in _INHERITED}
+    context = inherited | spec["containers"][0]["securityContext"]
+    return _DEFAULTS | dict(_entries(context, "spec.containers[task].securityContext"))
 
 
 def _check_references(entries: list[tuple[str, Any]], manifest: Mapping[str, Any], config: PodConfig) -> None:
@@ -81,6 +108,8 @@ def _extend(own: list[Any], added: list[Any], key: str) -> list[Any]:
     positions = {_name(item): index for index, item in enumerate(own) if _name(item)}
     items = list(own)
     for item in added:
+        if item in own:
+            continue
         name = _name(item)
         if name not in positions:
             items.append(item)

@@ -266,3 +266,18 @@ matchLabels:
 {}
 {{- end -}}
 {{- end }}
+
+{{/* Fails for a null in a list, for which toToml would return its error as the text. Argument: list of key and value. */}}
+{{- define "fl.refuseNullItems" -}}
+{{- $key := first . -}}
+{{- $value := last . -}}
+{{- if kindIs "map" $value -}}
+{{- range $name, $item := $value }}{{ include "fl.refuseNullItems" (list (printf "%s.%s" $key $name) $item) }}{{ end -}}
+{{- else if kindIs "slice" $value -}}
+{{- range $index, $item := $value -}}
+{{- $itemKey := printf "%s[%d]" $key $index -}}
+{{- if kindIs "invalid" $item }}{{ fail (printf "%s is null: remove that item, or give it a value" $itemKey) }}{{ end -}}
+{{- include "fl.refuseNullItems" (list $itemKey $item) -}}
+{{- end -}}
+{{- end -}}
+{{- end }}

@@ -27,6 +27,7 @@
 {{- if $v.control.oidc.caKey -}}
 {{- $_ := set $toml "oidc" (dict "ca_file" "/run/fedfleet/oidc-ca.pem") -}}
 {{- end -}}
+{{- include "fl.refuseNullItems" (list "settings" $v.settings) -}}
 {{- $toml = mergeOverwrite $toml (deepCopy $v.settings) -}}
 {{- regexReplaceAll "(?m) = (-?[0-9]+)[.]0$" (toToml $toml) " = ${1}" | trim -}}
 {{- end }}

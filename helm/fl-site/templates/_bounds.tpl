@@ -44,6 +44,7 @@ the owner's decision, so it only gets a warning.
 {{- if and .enabled (include "site.isPod" $) }}{{ $limits = merge $limits (default dict .default) (default dict .max) }}{{ end -}}
 {{- end -}}
 {{- range $name, $amount := $limits }}{{ $_ := set $needs (printf "limits.%s" $name) $amount }}{{ end -}}
+{{- range $key, $amount := $needs }}{{ $_ := set $needs $key (toString $amount) }}{{ end -}}
 {{- toJson $needs -}}
 {{- end }}
 
@@ -59,6 +60,8 @@ the owner's decision, so it only gets a warning.
 {{- $_ := set $hard $key (printf "%d%s" $count $unit) -}}
 {{- end -}}
 {{- end -}}
+{{- /* fromJson would turn an integer into a float, which prints with an exponent. */ -}}
+{{- range $key, $amount := $hard }}{{ $_ := set $hard $key (toString $amount) }}{{ end -}}
 {{- toJson $hard -}}
 {{- end }}
 

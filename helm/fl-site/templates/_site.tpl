@@ -279,6 +279,7 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- $secrets := dict -}}
 {{- range $v.datasets }}{{ if .secret }}{{ $_ := set $secrets .name .secret }}{{ end }}{{ end -}}
 {{- with $secrets }}{{ $_ := set $toml "dataset_secrets" . }}{{ end -}}
+{{- include "fl.refuseNullItems" (list "tasks.podPatch" $t.podPatch) -}}
 {{- with $t.podPatch }}{{ $_ := set $toml "patch" . }}{{ end -}}
 {{- $env := merge dict $t.env -}}
 {{- with $v.logFormat }}{{ $env = merge $env (dict "FEDFLEET_LOG_FORMAT" .) }}{{ end -}}

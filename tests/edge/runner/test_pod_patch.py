@@ -43,6 +43,16 @@ def test_a_patch_adds_and_changes_nothing_else():
     """)
 
 
+def test_a_patch_may_state_what_already_holds():
+    expected = patched("{}")
+    defaults = {"hostNetwork": False, "hostPID": False, "hostIPC": False, "nodeName": "", "resourceClaims": []}
+    expected["spec"] |= defaults
+    context = expected["spec"]["containers"][0]["securityContext"]
+    context |= {"runAsUser": 10001, "seccompProfile": {"type": "RuntimeDefault"}}
+    task = {"name": "task", "resources": {}, "securityContext": context}
+    assert patched(json.dumps({"spec": {**defaults, "containers": [task]}})) == expected
+
+
 @pytest.mark.parametrize(
     ("text", "key"),
     [
@@ -60,6 +70,10 @@ def test_a_patch_adds_and_changes_nothing_else():
         ("spec: {volumes: [{name: a, persistentVolumeClaim: {claimName: records}}]}", "claimName"),
         ("spec: {containers: [{name: main, env: []}]}", "containers[main]"),
         ("spec: {initContainers: [{name: a, image: b, volumeMounts: [{name: home}]}]}", "volumeMounts[home].name"),
+        ("spec: {hostPID: 0}", "hostPID"),
+        (TASK("securityContext: {runAsUser: 0}"), "runAsUser"),
+        (TASK("securityContext: {runAsNonRoot: false}"), "runAsNonRoot"),
+        (TASK("securityContext: {seccompProfile: {type: Unconfined}}"), "seccompProfile"),
         (TASK("args: [a]"), "args"),
         (TASK("image: other"), "image"),
         (TASK("env: [{name: HOME, value: /}]"), "env[HOME]"),
