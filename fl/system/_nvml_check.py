@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
@@ -29,6 +29,14 @@ def enable() -> None:
         sys.meta_path.insert(0, _finder)
 
 
+def enable_if_right() -> None:
+    """Use the check in the user's own code too, but only once torch is imported and the driver is known to start."""
+    if _lasting_finder not in sys.meta_path:
+        sys.meta_path.insert(0, _lasting_finder)
+    if sys.modules.get("torch"):
+        _set_if_right()
+
+
 @contextlib.contextmanager
 def enabled() -> Iterator[None]:
     """Use the check only in a block or a decorated function, because the process is the user's."""
@@ -45,6 +53,29 @@ def enabled() -> Iterator[None]:
             enable()
         elif _finder in sys.meta_path:
             sys.meta_path.remove(_finder)
+        if _lasting_finder in sys.meta_path:
+            enable_if_right()
+
+
+def _set_if_right() -> None:
+    if VARIABLE not in os.environ and _has_driver():
+        findings = _cuda_probe.examine_in_fork()
+        if findings and not findings.driver_error:
+            os.environ[VARIABLE] = "1"
+
+
+def _has_driver() -> bool:
+    """Return whether torch may find a GPU's driver. This saves other machines the probe's fork."""
+    import ctypes
+
+    torch: Any = sys.modules["torch"]
+    if not hasattr(torch._C, "_cuda_getDeviceCount"):
+        return False
+    try:
+        ctypes.CDLL("libnvidia-ml.so.1")
+    except OSError:
+        return bool(torch.version.hip)
+    return True
 
 
 def _disable_if_wrong() -> None:
@@ -57,7 +88,10 @@ def _disable_if_wrong() -> None:
 
 
 class _TorchFinder:
-    """An entry of ``sys.meta_path`` that calls ``_disable_if_wrong`` at the end of torch's import."""
+    """An entry of ``sys.meta_path`` that calls a function at the end of torch's import."""
+
+    def __init__(self, on_import: Callable[[], None]) -> None:
+        self._on_import = on_import
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         if name != "torch":
@@ -71,10 +105,11 @@ class _TorchFinder:
             def exec_module(module: ModuleType) -> None:
                 execute(module)
                 if module.__name__ == name:
-                    _disable_if_wrong()
+                    self._on_import()
 
             spec.loader.exec_module = exec_module  # type: ignore[method-assign]
         return spec
 
 
-_finder = _TorchFinder()
+_finder = _TorchFinder(_disable_if_wrong)
+_lasting_finder = _TorchFinder(_set_if_right)

@@ -9,7 +9,7 @@ import torch
 import fl
 from edge.status import probe, selftest
 from fl.errors import ConfigError
-from fl.system import _nvml_check
+from fl.system import _cuda_probe, _nvml_check
 from fl.tasks.trainer import _ranks
 from fl.tasks.trainer.device import choose
 from simulations.engine.process import run_in_child
@@ -22,6 +22,13 @@ FAULTS = [
     (OLD_GPU, "no kernels for the GPU"),
     (("STANDIN_CAPABILITY", "13.0"), "no kernels for the GPU"),
 ]
+
+
+@pytest.fixture(autouse=True)
+def unexamined_driver(monkeypatch):
+    """Importing the simulator has examined the driver that the tests replace."""
+    monkeypatch.delenv(_nvml_check.VARIABLE, raising=False)
+    monkeypatch.setattr(_cuda_probe, "_known", {})
 
 
 def forked(test):
@@ -40,7 +47,7 @@ def test_a_simulation_trains_on_the_cpu_and_warns_once(monkeypatch, caplog, tmp_
     assert cause in logged
     (warning,) = run.warnings
     assert "runs on a CPU" in warning
-    assert _nvml_check.VARIABLE not in os.environ
+    assert (_nvml_check.VARIABLE in os.environ) == (fault != OLD_DRIVER)
     assert torch.cuda.is_available() == (fault != OLD_DRIVER)
 
 
