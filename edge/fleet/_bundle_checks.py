@@ -12,6 +12,7 @@ from edge.fleet.desired_state import DesiredState
 def problems(desired: DesiredState, answers: Mapping[str, Any]) -> list[tuple[str, str, str]]:
     """Return the name, the finding and the fix of each failed check that the site does not ignore."""
     failed = [("disk", finding, fix) for finding, fix in _disk_space.shortages(desired, answers)]
-    if cgroup := _versions.cgroup_problem(desired.site.distro, _versions.desired_version(desired), answers):
+    version = _versions.resulting_version(desired, answers)
+    if cgroup := _versions.cgroup_problem(desired.site.distro, version, answers):
         failed.append(("cgroup-v1", *cgroup))
     return [problem for problem in failed if problem[0] not in desired.site.kubernetes.ignore_preflight]

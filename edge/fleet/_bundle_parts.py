@@ -116,10 +116,13 @@ class Parts:
             file = snaps.find(self._catalogue, name, channel, self._architecture)
             assertion = self._scratch / f"{name}.assert"
             assertion.write_bytes(snaps.assertions(self._catalogue, file))
-            yield from self._snap(file, assertion)
+            yield from self._snap(file, assertion, channel if name == microk8s.SNAP else "")
 
-    def _snap(self, file: Path | Download | Remote, assertion: Path | Download) -> Iterator[FilePart]:
-        part = self._part("snap-assertion", assertion)
+    def _snap(
+        self, file: Path | Download | Remote, assertion: Path | Download, channel: str = ""
+    ) -> Iterator[FilePart]:
+        # The snap's own version is its revision, and earlier releases would refuse a new key in the manifest.
+        part = self._part("snap-assertion", assertion, channel)
         yield part
         content = (
             self._catalogue.read(_remote(assertion)) if isinstance(assertion, Download) else part.path.read_bytes()

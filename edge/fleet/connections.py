@@ -17,6 +17,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any
 
+from fl import console
 from fl.errors import ProcessError
 from fl.system.processes import Group, python
 
@@ -143,6 +144,8 @@ class Connections:
                 site = busy.get(message["id"], "")
                 if "step" in message:
                     step(site, message["step"])
+                elif warning := message.get("warning"):
+                    console.warn(f"{site}: {warning}")
                 elif site:
                     del busy[message.pop("id")]
                     yield Answer(site=site, **message)

@@ -9,6 +9,7 @@ from typing import Any, Literal
 from urllib.parse import urlsplit
 
 from edge.fleet import _architectures, _bundle_checks, _pins, distros, preflight, tools
+from edge.fleet._versions import with_bundled_channel
 from edge.fleet.config import Fleet
 from edge.fleet.config.proxy_config import Proxy
 from edge.fleet.config.site_config import Site
@@ -58,6 +59,7 @@ def findings(
     desired: DesiredState | None = None,
 ) -> list[Finding]:
     """Run all checks on a site's facts. ``architectures`` and ``desired`` add those that depend on its bundle."""
+    site = with_bundled_channel(desired) if desired else site
     checks = (_system, _preflight, _clock, _resources, _network, _data, _certificates, _gpu, _cluster, _versions)
     results = [finding for check in checks for finding in check(fleet, site, answers, now)]
     results += _images(site, answers)

@@ -34,7 +34,7 @@ class File:
     name: str
     """Its name before it was bundled."""
     version: str = ""
-    """Its version, where it has one."""
+    """Its version, where it has one. A snap has its revision, and MicroK8s' assertion the channel, if known."""
     sha256: str
     """Its digest."""
     size_bytes: int

@@ -1,8 +1,9 @@
 """The worker process that holds the SSH connections and runs pyinfra's API under gevent, one greenlet per site.
 
 ``edge.fleet.connections`` starts it and exchanges JSON lines with it over a Unix socket: a request ``{"id", "site",
-"do", …}``, progress messages ``{"id", "step"}`` and a result ``{"id", "ok", …}``. Each site's operations run in order
-in its own greenlet, so a slow site delays no other. pyinfra's own loop would wait for all sites after each operation.
+"do", …}``, messages ``{"id", "step"}`` or ``{"id", "warning"}``, and a result ``{"id", "ok", …}``. Each site's
+operations run in order in its own greenlet, so a slow site delays no other. pyinfra's own loop would wait for all sites
+after each operation.
 """
 
 from gevent import monkey
@@ -34,7 +35,7 @@ from pyinfra.api.state import BaseStateCallback, State  # noqa: E402
 from pyinfra.connectors import util as connectors  # noqa: E402
 from pyinfra.context import ctx_host, ctx_state  # noqa: E402
 
-from edge.fleet import _conformance, _task_gpus, fact_sets, gate, placement  # noqa: E402
+from edge.fleet import _conformance, _task_gpus, _versions, fact_sets, gate, placement  # noqa: E402
 from edge.fleet.config.proxy_config import read_credentials  # noqa: E402
 from edge.fleet.deploys import _gpu_pod, collection, removal, site  # noqa: E402
 from edge.fleet.desired_state import DesiredState  # noqa: E402
@@ -54,6 +55,7 @@ HOST_KEY = ("host key error", "No host key for")
 CONNECTION_ERRORS = (TimeoutError, OSError, SSHException, EOFError)
 STEP, ON_STEP = "fedfleet_step", "fedfleet_tell"
 """Keys in ``host.connector_data`` for the current operation's name and the progress callback."""
+_ON_WARNING = "fedfleet_warn"
 
 FINAL_ACTIONS = ("plan", "examine", "collect", "remove", "detect")
 """Actions after which a host's connection is closed, because no further request follows."""
@@ -147,6 +149,7 @@ class Worker:
         with busy, ctx_host.use(host):  # one request per host at a time, because pyinfra keeps state on the host
             number = request["id"]
             host.connector_data[ON_STEP] = lambda step: self._send({"id": number, "step": step})
+            host.connector_data[_ON_WARNING] = lambda warning: self._send({"id": number, "warning": warning})
             host.connector_data[STEP] = "the survey"
             began = time.monotonic()
             earlier_operations = set(self.state.ops[host])
@@ -192,6 +195,8 @@ class Worker:
     def _stage(self, host: Host) -> dict[str, Any]:
         answers = self._survey(host)
         desired = DesiredState.from_dict(host.data.get("fedfleet"))
+        if warning := _versions.upgrade_warning(desired, answers):
+            host.connector_data[_ON_WARNING](warning)
         before = {"good_revision": gate.good_revision(answers, desired), "is_enrolled": gate.is_enrolled(answers)}
         return self._run(host, site.stage, requires_task_image=True) | before
 

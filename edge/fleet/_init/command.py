@@ -74,10 +74,7 @@ def write_fleet(directory: Path, options: Options, *, as_json: bool) -> None:
     files["allowed_signers"] = f"fleet {public_key}\n"
     key = shlex.quote(str(options.signing_key.absolute())) if options.signing_key else SIGNING_KEY
     steps = [] if directory.resolve() == Path.cwd() else [f"cd {shlex.quote(str(directory))}"]
-    architectures = sorted({host.architecture for host in sites.values()})
-    for architecture in architectures:  # a bundle serves one architecture, and a fleet file has one bundle
-        suffix = f"-{architecture}" if len(architectures) > 1 else ""
-        members = {name: host for name, host in sites.items() if host.architecture == architecture}
+    for suffix, members in texts.by_file_suffix(sites).items():
         files[f"bundle{suffix}.yaml"] = texts.bundle_file(list(members.values()))
         files[f"fleet{suffix}.yaml"] = texts.fleet_file(members, settings, suffix)
         out = f" --out bundle{suffix}" if suffix else ""

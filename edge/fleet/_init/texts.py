@@ -53,6 +53,22 @@ def by_site_id(hosts: Sequence[Host]) -> dict[str, Host]:
     return sites
 
 
+def by_file_suffix(sites: Mapping[str, Host]) -> dict[str, dict[str, Host]]:
+    """Group the sites that can share a bundle, and thus a fleet file.
+
+    A bundle has one architecture, and one version of each distribution. No host may skip a minor version to reach it.
+    """
+    groups: dict[str, dict[str, Host]] = {}
+    for name, host in sites.items():
+        peers = [other for other in sites.values() if other.architecture == host.architecture]
+        suffix = f"-{host.architecture}" if len(peers) < len(sites) else ""
+        installed = host.installed_version
+        if installed and _versions.minor_distance(installed, _kubernetes_version(host.distro, peers)) > 1:
+            suffix += "".join(f"-{number}" for number in _versions.minor(installed))
+        groups.setdefault(suffix, {})[name] = host
+    return dict(sorted(groups.items()))
+
+
 def bundle_file(hosts: Sequence[Host]) -> str:
     """Return the bundle file for hosts of one architecture."""
     distros = sorted({host.distro for host in hosts})

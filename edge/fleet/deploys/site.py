@@ -18,6 +18,7 @@ from edge.fleet import (
     _disk_space,
     _smoke_data,
     _task_gpus,
+    _versions,
     gate,
     placement,
     preflight,
@@ -77,7 +78,7 @@ def preflight_facts(desired: DesiredState) -> list[Part]:
     if desired.site.distro == "existing":
         return space
     cluster: Part = (K3sState, {}) if desired.site.distro == "k3s" else (SnapState, {"snap": "microk8s"})
-    return [(OsRelease, {}), (HostSetup, {}), cluster, (CgroupVersion, {}), *space]
+    return [(OsRelease, {}), (HostSetup, {}), cluster, (InstalledParts, {}), (CgroupVersion, {}), *space]
 
 
 def placement_facts(desired: DesiredState) -> list[Part]:
@@ -214,7 +215,7 @@ def roll_back(revision: int | None) -> None:
 
 def _check_host(desired: DesiredState, requires_task_image: bool) -> None:
     """Raise ``FactError`` if the site cannot work on this host. Runs before anything is uploaded or installed."""
-    config, values = desired.site, desired.parsed_values
+    config, values = _versions.with_bundled_channel(desired), desired.parsed_values
     _ownership.check_cluster(desired)
     os = read_fact(OsRelease)
     if os and (mismatch := _architectures.mismatch(desired.architectures, os.arch)):
@@ -321,12 +322,13 @@ def _microk8s(desired: DesiredState) -> None:
     channel, has_cidrs = kubernetes.channel, kubernetes.pod_cidr or kubernetes.service_cidr
     assertions = [file.sha256 for file in desired.files if file.kind == "snap-assertion"]
     snaps = {snap_name(file.name): file for file in desired.files if file.kind == "snap"}
+    prerequisites = microk8s_host.prerequisite_snaps(_versions.desired_version(desired))
     microk8s.installed(
         name="cluster: install MicroK8s",
         channel=channel,
         snaps=list(zip(assertions, (file.sha256 for file in snaps.values()), strict=True)),
         revision=snaps[microk8s_host.SNAP].version if microk8s_host.SNAP in snaps else "",
-        missing=[name for name in microk8s_host.prerequisite_snaps(channel) if name not in snaps],
+        missing=[name for name in prerequisites if name not in snaps],
         launch_configuration=microk8s_host.launch_configuration(**preflight.cidrs(desired.site)) if has_cidrs else "",
     )
     microk8s.held(name="cluster: hold refreshes")

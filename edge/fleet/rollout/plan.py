@@ -120,7 +120,9 @@ def _warnings(
             listed = f"image{'s' if len(absent) > 1 else ''} {', '.join(absent)}"
             found.append(f"the bundle has {title}, but not its {listed}: the host needs internet access")
     if system_images and system_images[0].endswith(":"):
-        found.append(f"the image tags of MicroK8s {desired.site.kubernetes.channel} are unknown and were not checked")
+        found.append(
+            f"the image tags of MicroK8s {_versions.desired_version(desired)} are unknown and were not checked"
+        )
     if desired.has_release:
         found += filter(None, (placement.node_name(desired, answers)[1], placement.persistence(desired, answers)[1]))
         if not desired.site.proxy.credentials_file and gate.fact_value(answers, "SecretDigest") == "":
@@ -138,7 +140,7 @@ def _system_images(answers: Mapping[str, Any], desired: DesiredState) -> tuple[s
     if deployed := gate.fact_value(answers, "SystemImages"):
         imported = gate.fact_value(answers, "Images") or {}
         return tuple(name for name in deployed if name not in imported)
-    return microk8s.system_images(desired.site.kubernetes.channel)
+    return microk8s.system_images(_versions.desired_version(desired))
 
 
 def _is_bundled(name: str, desired: DesiredState) -> bool:

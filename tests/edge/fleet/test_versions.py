@@ -10,8 +10,9 @@ from edge.fleet._init import texts
 from edge.fleet.facts.host_setup import HostSetup
 from edge.fleet.facts.survey import plain
 from edge.fleet.rollout import plan
-from fl import cli
+from fl import __version__, cli
 from tests.edge.fleet.test_distros import snap
+from tests.edge.fleet.test_downloads import mirror, project  # noqa: F401
 from tests.edge.fleet.test_init import GATEWAY, detected, fleet_of
 from tests.support.fleet import made
 from tests.support.fleet.mirror import Mirror
@@ -51,13 +52,16 @@ def test_init_keeps_the_versions_that_a_fleet_has_installed(tmp_path):
 def test_a_bundle_file_without_versions_keeps_its_own_with_a_warning(tmp_path, monkeypatch, capsys):
     monkeypatch.setenv("FEDFLEET_CACHE", str(tmp_path / "cache"))
     (tmp_path / "bundle.yaml").write_text("distro: [k3s, microk8s]\n")
-    with Mirror() as mirror:
-        assert cli.run(["fleet", "bundle", "urls", str(tmp_path / "bundle.yaml"), "--mirror", mirror.url]) == 0
+    with Mirror() as server:
+        assert cli.run(["fleet", "bundle", "urls", str(tmp_path / "bundle.yaml"), "--mirror", server.url]) == 0
     output = capsys.readouterr()
     assert "/download/v1.34.1" in output.out
     assert "microk8s 1.34/stable" in (tmp_path / "bundle.lock").read_text()
     assert "K3s v1.34.1+k3s1 is past" in output.err
     assert "MicroK8s 1.34/stable is past" in output.err
+    assert "to the latest v1.35 release" in output.err
+    assert "to 1.35/stable" in output.err
+    assert "1.36" not in output.err
 
 
 def test_a_fleet_file_without_a_channel_keeps_its_own_with_one_warning(tmp_path, capsys):
@@ -119,3 +123,53 @@ def test_a_plan_warns_of_a_skipped_version_and_of_the_images_that_the_host_names
     images, upgrade = plan.planned(desired, {"answers": answers, "changes": []}, "").warnings
     assert "not its image a/c:2:" in images
     assert "not v1.34.1 to 1.36/stable" in upgrade
+
+
+def test_init_separates_the_hosts_that_would_skip_a_version():
+    versions = {"a": "v1.34.1+k3s1", "b": "v1.35.2+k3s1", "c": "v1.36.1+k3s1"}
+    sites = {name: detected(name, InstalledParts=["k3s"], K3sState={"version": versions[name]}) for name in versions}
+    groups = texts.by_file_suffix(sites | {"d": detected("d")})
+    assert {suffix: list(hosts) for suffix, hosts in groups.items()} == {"": ["b", "c", "d"], "-1-34": ["a"]}
+    assert versions["a"] in texts.bundle_file(list(groups["-1-34"].values()))
+    assert versions["c"] in texts.bundle_file(list(groups[""].values()))
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("target", "advice"), [("v1.36.5+k3s1", "v1.35"), ("v1.33.1+k3s1", "v1.34")])
+def test_a_rollout_warns_of_an_unsupported_step_before_its_first_operation(tmp_path, capsys, target, advice):
+    outputs = []
+    for version in ("v1.34.1+k3s1", target):
+        made.sandbox_bundle(tmp_path, k3s={"version": version, "binary": "k3s", "install": "install.sh"})
+        session = made.sandboxes(tmp_path, {"a": {"kubernetes": {"ignore_preflight": ["cgroup-v1"]}}})
+        session.host("a")
+        assert "minor version" not in "".join(outputs)
+        outputs.clear()
+        with session.connect(executes=True) as connections:
+            (answer,) = connections.each(
+                "a", "stage", parallel=1, step=lambda *_: outputs.append(capsys.readouterr().err)
+            )
+        assert answer.ok, answer.error
+    assert f"not v1.34.1+k3s1 to {target}: set k3s.version in the bundle file to the latest {advice} " in outputs[0]
+
+
+def test_the_checks_use_the_channel_of_the_bundles_snap(project, tmp_path, capsys):  # noqa: F811
+    project.write(distro="microk8s", channel="1.34/stable")
+    project.build()
+    site = {"distro": "microk8s", "kubernetes": {"channel": "1.36/stable"}}
+    session = made.fake_session(tmp_path, {"a": site}, release={"version": __version__, "bundle": "bundle"})
+    desired = session.wanted["a"]
+    session._warn_of_versions()
+    assert "MicroK8s 1.34/stable is past" in capsys.readouterr().err
+    assert _bundle_checks.problems(desired, {"CgroupVersion()": 1}) == []
+    assert "not v1.36.0 to 1.34/stable" in _versions.upgrade_warning(desired, {"SnapState()": {"version": "v1.36.0"}})
+    answers = {"HostSetup()": plain(HostSetup().process(["sudo-rs 0.2.8"]))}
+    problems = preflight.problems(_versions.with_bundled_channel(desired), answers, {"gateway": GATEWAY})
+    assert "sudo" in [check for check, _, _ in problems]
+
+
+@pytest.mark.parametrize(("revision", "parts"), [("8511", ["microk8s"]), ("8000", [])])
+def test_a_snap_that_stays_is_not_checked_as_an_upgrade(tmp_path, revision, parts):
+    desired = microk8s_site(tmp_path, channel="1.36/stable")
+    answers = {"SnapState()": {"version": "v1.34.1", "revision": revision}, "InstalledParts()": parts}
+    assert _versions.upgrade_warning(desired, answers) == ""
+    assert _bundle_checks.problems(desired, answers | {"CgroupVersion()": 1}) == []
