@@ -19,15 +19,21 @@ from fl.aggregation.suspension import Suspender
 from fl.console import human_seconds
 from fl.errors import TooFewSitesError
 from fl.journal.event_log import Journal
+from fl.journal.events import ReplyFailed
 from fl.protocol import _room
 from fl.protocol._causes import Cause, has_cause, with_cause
-from fl.protocol.port import Reply
+from fl.protocol.port import Failure, Reply
 from fl.system.text import counted
 
 MAX_BRIEF_OUTAGES = 3
 """How many attempts in a row are excused although their sites are already back. A task that kills its site looks the
 same, and nothing would delay its repetition."""
 _LOST = ("site_lost", "session_lost")
+
+
+def is_interruption(failure: Failure | ReplyFailed) -> bool:
+    """Return whether a request has failed because its site was offline, restarted or lacked room."""
+    return failure.code in _LOST or has_cause(failure.reason, Cause.RESTARTED, Cause.NO_ROOM)
 
 
 class Outages:
@@ -47,7 +53,7 @@ class Outages:
         self._progress = (0, 0)
         self._num_brief = 0
         self.interrupted: set[str] = set()
-        """The sites whose latest request has failed because they were offline, restarted or lacked room."""
+        """The sites whose latest request has ended in an interruption."""
         last = journal.state.last_suspension
         reasons = last.reasons if last else {}
         self.lacking_room = {site: reason for site, reason in reasons.items() if has_cause(reason, Cause.NO_ROOM)}
@@ -56,11 +62,7 @@ class Outages:
     def note_reply(self, reply: Reply) -> None:
         """Record an awaited reply."""
         self.note_room(reply)
-        failure = reply.failure
-        is_interrupted = failure and (
-            failure.code in _LOST or has_cause(failure.reason, Cause.RESTARTED, Cause.NO_ROOM)
-        )
-        if is_interrupted and self._limit_s is not None:
+        if reply.failure and is_interruption(reply.failure) and self._limit_s is not None:
             self.interrupted.add(reply.site)
         else:
             self.interrupted.discard(reply.site)

@@ -252,13 +252,14 @@ class Waiter(abc.ABC):
         """Return whether a request has failed because of an outage at ``needed`` of these sites, within its limit."""
         return self._outages.explains(sites, self.sites.online(), max(1, needed))
 
-    def _await_room(self, purpose: str, sites: Collection[str], *, needed: int = 1) -> bool:
-        """Wait until ``needed`` of these sites no longer lack room. Return false if fewer do, or after the limit."""
-        lacking_room = self._outages.lacking_room.keys() & sites
-        if len(lacking_room) < max(1, needed):
+    def _await_outage(self, purpose: str, sites: Collection[str], *, needed: int = 1) -> bool:
+        """Wait until ``needed`` of these sites are back. Return false if fewer had an outage, or after the limit."""
+        if not (sites and self._is_outage(sites, needed=needed)):
             return False
+        absent = self._outages.absent(self.sites.online(), sites)
+        awaited = self._outages.interrupted.intersection(sites).union(absent)
         try:
-            self.await_sites(purpose, among=lacking_room, needed=max(1, needed))
+            self.await_sites(purpose, among=awaited, needed=max(1, needed))
         except TooFewSitesError:
             return False
         return True
@@ -347,6 +348,9 @@ class Waiter(abc.ABC):
         if failure.obstacle is Obstacle.TRAINING_WINDOW:
             timeout_s = self._timeouts.owner_s
             hint = "wait for the training windows, then fl run resume; or raise round.owner_wait_s for the next run"
+        elif ready + len(survey.excluded) >= needed:
+            timeout_s = self._timeouts.offline_s
+            hint = "the sites are online but excluded; fix that cause with their owners, then fl run resume"
         else:
             timeout_s = self._timeouts.offline_s
             hint = "bring sites online, then fl run resume; or raise round.wait_s for the next run"
@@ -564,7 +568,7 @@ class Waiter(abc.ABC):
             False if none of them is in such a state, or if none becomes available before ``patience`` ends.
         """
         clock = self.journal.clock
-        if self._await_room(purpose, sites, needed=needed):
+        if self._await_outage(purpose, self._outages.lacking_room.keys() & sites, needed=needed):
             return True
         if self.approvals.pending(sites):
             return self._await_any_decision(sites, patience)

@@ -408,6 +408,8 @@ class _Attempt(SessionCallbacks):
         is_mask_stage = request.stage == "mask"
         log.info("round %d, %s: sending to %d sites", opened.round, request.stage, len(asked))
         window = self._window(request.stage)
+        # After a restart of the centre, the first stage waits for the training of the interrupted attempt.
+        window.outlasts_outages = request.stage in ("advertise", "mask") and not self._collector.terms
         linger_s = exchange.config.linger_s
         self.stage = request.stage
         self._published_at = exchange.journal.clock.monotonic()
@@ -445,9 +447,7 @@ class _Attempt(SessionCallbacks):
         if stage not in ("agree", "unmask"):
             needed = max(needed, self._opened.quorum)
         if stage == "mask":
-            window = ReplyWindow(exchange, common_s, history_of=_history.of_training, needed=needed)
-            window.outlasts_outages = not self._collector.terms
-            return window
+            return ReplyWindow(exchange, common_s, history_of=_history.of_training, needed=needed)
         section = self._collector.section
         return ReplyWindow.for_stage(exchange, section, common_s, history_of=_history.of_training, needed=needed)
 

@@ -315,7 +315,7 @@ class RunState:
                 self.round(event.round).evaluation = EvaluationState(event)
             case events.EvaluationLanded() as event if evaluation := self.round(event.round).evaluation:
                 evaluation.landed[event.site] = event
-                if not self.is_app:  # a site that lacked room is asked again
+                if not self.is_app:  # a site is asked again after an outage
                     evaluation.failed.pop(event.site, None)
             case events.Evaluated() as event:
                 self.round(event.round).evaluated[event.at] = event

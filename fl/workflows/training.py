@@ -31,6 +31,7 @@ from typing import TYPE_CHECKING, Any
 
 from fl import seeding
 from fl.aggregation import _history, cohort, data_checks
+from fl.aggregation._outages import is_interruption
 from fl.aggregation._reply_window import BUSY, ReplyWindow
 from fl.aggregation.overrides import strategy_options
 from fl.aggregation.transport import list_reasons
@@ -361,7 +362,8 @@ class Engine(BaseEngine):
             if resumed and self.config.secagg and not collected.stage:  # the centre has restarted
                 continue
             unanswered = [site for site in opened.cohort if site not in survivors]
-            if self.exchange._is_outage(unanswered, needed=shortfall):
+            # One outage can end a secure attempt before the other sites have answered.
+            if self.exchange._is_outage(unanswered, needed=1 if self.config.secagg else shortfall):
                 continue  # _open_round waits for the sites
             waited_for_space = self.exchange.await_space(entry.failed, space_wait, needed=shortfall)
             if not waited_for_space:  # a full disk does not use up an attempt
@@ -507,19 +509,25 @@ class Engine(BaseEngine):
         seed = seeding.derive(self.config.run.seed, "evaluate", number)
         request = Evaluate().request(round=number, attempt=1, seed=seed)
         max_wait = self.exchange.training_window_timeout()
+        quorum = share_or_count(self.config.round.quorum, len(evaluation.opened.cohort))
         while True:
             closed = self.exchange.closed()
-            failed = [site for site, failure in evaluation.failed.items() if failure.code != Cause.NO_ROOM]
+            failed = [site for site, failure in evaluation.failed.items() if not is_interruption(failure)]
             pending = set(evaluation.opened.cohort).difference(evaluation.landed, failed)
             asked = pending - closed.keys()
             with ArrayFile(checkpoint.model_path(self.journal.directory, number)) as model:
                 if asked:
                     self.exchange.sites.ask(sorted(asked), request, model)
-            needed = share_or_count(self.config.round.quorum, len(evaluation.opened.cohort)) - len(evaluation.landed)
+            needed = quorum - len(evaluation.landed)
             common_s = evaluation.opened.deadline_s
             window = ReplyWindow(self.exchange, common_s, history_of=_history.of_evaluation, needed=needed)
             for reply, waited_s in window.replies(request, asked):
                 self.exchange.process_reply(reply, waited_s, partial(self._store_evaluation, waited_s))
+            shortfall = quorum - len(evaluation.landed)
+            if number == self.config.run.rounds and shortfall > 0:  # no later evaluation makes up for this one
+                missing = pending.difference(evaluation.landed)
+                if self.exchange._await_outage("the last evaluation", missing, needed=shortfall):
+                    continue
             if evaluation.landed or not self.exchange.await_hours(f"evaluation {number}", pending, max_wait):
                 break  # one reply is enough; do not wait a day for other training windows
         landed = [evaluation.landed[site] for site in sorted(evaluation.landed)]

@@ -8,6 +8,7 @@ from fl.errors import TooFewSitesError
 from fl.journal.event_log import Journal
 from fl.link.report import SiteReport
 from fl.protocol import _room
+from fl.protocol._activity import State
 from fl.protocol.port import Failure
 from server.scheduler.wait_conditions import FleetSnapshot, WaitCondition
 from tests.fl.workflows.test_training import final_model
@@ -28,7 +29,10 @@ class Federation:
         self.credentials, self.sites = secure_simulator(folder / "keys", secure_sites(sites))
         self.time = self.sites.time
         self.journal = folder / "run"
-        self.config = secure_config(3, round=table) if is_secure else run_config(3, round={"quorum": 3, **table})
+        self.config = run_config(3, round={"quorum": 3, **table}, evaluation={"sites_every": 3})
+        if is_secure:
+            self.config = secure_config(3, round=table)
+        self.fails_at = lambda request: request.round == 2 and request.stage in ("", "mask")
         self._cause = cause
         self._lengths_s = list(lengths_s)
         self._back_s = 0.0
@@ -41,7 +45,7 @@ class Federation:
         return [site for site in self.sites.sites if not (is_away and site == "site-3")]
 
     def _fail(self, request):
-        if self.time.now_s >= self._back_s and request.round == 2 and request.stage in ("", "mask") and self._lengths_s:
+        if self.time.now_s >= self._back_s and self.fails_at(request) and self._lengths_s:
             self._back_s = self.time.now_s + self._lengths_s.pop(0)
         return FAILURES[self._cause] if self.time.now_s <= self._back_s else None
 
@@ -93,6 +97,46 @@ def test_a_site_that_refuses_is_not_waited_for_like_one_that_is_offline(tmp_path
 def test_a_task_that_keeps_restarting_its_site_ends_the_run(tmp_path):
     with pytest.raises(TooFewSitesError, match="in 6 attempts"):
         Federation(tmp_path, "offline", [0] * 100).run()
+
+
+def test_an_outage_is_not_counted_although_the_other_sites_have_not_answered(tmp_path):
+    federation = Federation(tmp_path, "offline", [DAY_S], attempts=1)
+    for site in ("site-1", "site-2"):
+        federation.sites.sites[site].silent_at.add((2, 1, "mask"))
+    assert federation.run().status == "completed"
+
+
+@pytest.mark.parametrize("stage", ["advertise", "mask"])
+def test_the_other_sites_finish_their_training_although_an_outage_has_ended_the_attempt(tmp_path, stage):
+    federation = Federation(tmp_path, "offline", [DAY_S])
+    federation.fails_at = lambda request: (request.round, request.stage) == (2, stage)
+    sites = federation.sites
+    ask = sites.ask
+    withdrawn = []
+
+    def ask_slow_site(names, request, *arguments):
+        sites.sites["site-1"].delay_s = 1000 if federation.fails_at(request) else 1
+        ask(names, request, *arguments)
+
+    sites.ask = ask_slow_site
+    sites._states = lambda names: dict.fromkeys(names, State.WORKING)
+    sites._withdraw = withdrawn.extend
+    assert (federation.run().status, withdrawn) == ("completed", [])
+
+
+@pytest.mark.parametrize("cause", FAILURES)
+@pytest.mark.parametrize(("quorum", "num_evaluated"), [(2, 2), (3, 3)])
+def test_the_last_evaluation_waits_for_its_quorum(tmp_path, cause, quorum, num_evaluated):
+    federation = Federation(tmp_path, cause, [DAY_S], is_secure=False, quorum=quorum)
+    federation.fails_at = lambda request: request.phase == "evaluate"
+    last = federation.run().round(3)
+    assert (last.evaluated["sites"].sites, len(last.evaluation.failed)) == (num_evaluated, 3 - num_evaluated)
+
+
+def test_the_sites_own_limit_on_attempts_applies_and_is_named(tmp_path):
+    with pytest.raises(TooFewSitesError, match="max_attempts = 8") as raised:
+        Federation(tmp_path, "offline", [100] * 8).run()
+    assert "their owners" in raised.value.hint
 
 
 def test_a_quorum_continues_without_a_site_that_lacks_room_and_names_it(tmp_path):
