@@ -55,7 +55,7 @@ class WatchedFiles:
 def metadata_digest(root: Path) -> str | None:
     """Return a digest of the names, sizes and times of all files below a path; ``None`` if there are too many.
 
-    It omits inodes, which some network file systems assign anew at each mount.
+    It omits inodes, which some network file systems change at each mount.
     """
     digest = hashlib.sha256()
     for count, (path, status) in enumerate(_walk(str(root)), start=1):

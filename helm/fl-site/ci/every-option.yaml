@@ -21,6 +21,7 @@ tasks:
   prePull: true
   idleSeconds: 30
   startSeconds: 300
+  waitForRoom: true
   pullSeconds: 60
   retries: 1
   port: 9444

@@ -28,6 +28,7 @@ class Runner:
         self.site = site
         self.now_s = time.monotonic()
         self.continuing_runs = {}
+        self.ended_runs = set()
         (site.home.path / "runner").mkdir()
         site.home.policy.parent.mkdir(exist_ok=True)
         site.home.policy.write_text("[limits]\ngpu_minutes_per_day = 60")
@@ -98,3 +99,18 @@ def test_a_silent_pod_is_deleted_because_its_gpu_is_no_longer_counted(runner, mo
     runner.train()
     monkeypatch.setattr(_timing, "HEARTBEAT_TIMEOUT_S", -1.0)
     assert not runner.has_pod_after(2)
+
+
+@pytest.mark.parametrize("cause", ["ended", "withdrawn"])
+def test_a_pending_pod_outlasts_a_suspension_but_not_the_run_or_its_approval(runner, cause):
+    cancelled = []
+    oversight = SimpleNamespace(is_withdrawn=bool)
+    runner.kept.note_postponed(SimpleNamespace(run_id=RUN_ID), training(1), oversight, lambda: cancelled.append(True))
+    runner.has_pod_after(86_400, continues=False)
+    assert not cancelled
+    if cause == "ended":
+        runner.ended_runs.add(RUN_ID)
+    else:
+        oversight.is_withdrawn = lambda: True
+    runner.has_pod_after(2)
+    assert cancelled == [True]

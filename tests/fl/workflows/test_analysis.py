@@ -112,7 +112,8 @@ def test_a_site_that_is_lost_without_a_reply_is_not_waited_for_until_the_deadlin
     replies = study.sites.replies
     study.sites.replies = lambda timeout_s: (reply for reply in replies(timeout_s) if not reply.failure)
     check_failed(study, TooFewSitesError, "site-2: is not online")
-    assert 360 <= study.sites.time.now_s <= 480  # round.rejoin_s and round.wait_s, polled once a minute
+    # round.rejoin_s and the 8 days of round.outage_wait_s, polled once a minute
+    assert 60 <= study.sites.time.now_s - 8 * 86_400 <= 180
 
 
 def test_a_site_that_stays_away_fails_the_fit_and_resuming_starts_again(tmp_path):
