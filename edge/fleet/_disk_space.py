@@ -36,8 +36,8 @@ _IMAGE_STORES = {
 
 
 def image_store(desired: DesiredState) -> str:
-    """Return the default directory of the site's containerd."""
-    return _IMAGE_STORES.get(desired.distro.kubeconfig, "/var/lib/containerd")
+    """Return the default directory of the site's containerd, or the fleet's own if the distribution is unknown."""
+    return _IMAGE_STORES.get(desired.distro.kubeconfig, tools.HOME)
 
 
 def shortages(desired: DesiredState, answers: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
@@ -51,7 +51,9 @@ def shortages(desired: DesiredState, answers: Mapping[str, Any]) -> Iterator[tup
     for name, size_bytes in desired.blobs.items():
         if blobs.get(name) != size_bytes:
             needed_bytes[home["mount"]] += max(0, size_bytes - blobs.get(f"{name}.part", 0))
-    if installed_bytes := _file_bytes(desired, answers, blobs) + _image_bytes(desired, answers, blobs):
+    installed_bytes = _file_bytes(desired, answers, blobs) + _image_bytes(desired, answers, blobs)
+    is_store_known = desired.distro.kubeconfig in _IMAGE_STORES  # another distribution may use another disk
+    if installed_bytes and is_store_known:
         reserve_mib = int(K3S_RESERVE * store["size_mib"]) if desired.site.distro == "k3s" else RESERVE_MIB
         needed_bytes[store["mount"]] += installed_bytes + reserve_mib * MIB
     for mount, disk in {home["mount"]: home, store["mount"]: store}.items():

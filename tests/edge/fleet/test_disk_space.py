@@ -90,3 +90,13 @@ def test_a_gpu_image_is_not_uploaded_to_a_host_with_10_gib(session):
         (answer,) = connections.each(["a"], "stage", parallel=1)
     assert re.search(r"10240 MiB are free on /, about 116\d\d are needed", answer.error)
     assert not host.file("/var/lib/fedfleet/blobs").exists()
+
+
+def test_only_the_upload_counts_if_the_clusters_image_store_is_unknown(session):
+    desired = session.wanted["a"]
+    kubernetes = dataclasses.replace(desired.site.kubernetes, kubeconfig="/root/.kube/config")
+    desired = dataclasses.replace(
+        desired, site=dataclasses.replace(desired.site, distro="existing", kubernetes=kubernetes)
+    )
+    assert list(_disk_space.shortages(desired, {DISK: disk(2000)}))
+    assert not list(_disk_space.shortages(desired, {DISK: disk(3000)}))
