@@ -79,11 +79,19 @@ class KeptRuns:
         executor: Keeps them.
         notifications: Has the centre's answers.
         say: Callback for log messages.
+        uses_pods: Whether tasks run in pods. Every run then keeps its pod until it is released.
     """
 
     def __init__(
-        self, home: Home, executor: _Executor, notifications: Notifications, say: Callable[[str], None]
+        self,
+        home: Home,
+        executor: _Executor,
+        notifications: Notifications,
+        say: Callable[[str], None],
+        *,
+        uses_pods: bool = False,
     ) -> None:
+        self._uses_pods = uses_pods
         self._home = home
         self._inbox = Inbox(home)
         self._executor = executor
@@ -116,7 +124,8 @@ class KeptRuns:
                 self._unstored_gpu_s += self._executor.gpu_s
             self._count_held_time()
             # A GPU site keeps a CPU pod for the stages of a secure run. A cancelled task's pod may get its GPU later.
-            if oversight.reuse_key or oversight.reuse.obstacle or holds_gpu or step.is_secure or is_cancelled:
+            may_keep = self._uses_pods or oversight.reuse_key or holds_gpu or step.is_secure or is_cancelled
+            if may_keep or oversight.reuse.obstacle:
                 self._runs[step.run] = _Run(
                     run_id=task.run_id,
                     is_direct=not task.token,

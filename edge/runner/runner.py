@@ -158,7 +158,8 @@ class Runner:
         self._executor = executor
         self._notifications = Notifications(home)
         self._heartbeat = self._notifications.heartbeat
-        self._kept_runs = KeptRuns(home, executor, self._notifications, self._say)
+        uses_pods = self._site.pods is not None
+        self._kept_runs = KeptRuns(home, executor, self._notifications, self._say, uses_pods=uses_pods)
         self._bases = SentBases(home, self._notifications, self._received)
         self._inbox = InboxSource(home, self._site, self._notifications)
         self._supernode = SuperNodeSource(home, runtime_api, self._notifications, self._record, self._say)

@@ -32,7 +32,7 @@ class Runner:
         (site.home.path / "runner").mkdir()
         site.home.policy.parent.mkdir(exist_ok=True)
         site.home.policy.write_text("[limits]\ngpu_minutes_per_day = 60")
-        self.kept = _kept_runs.KeptRuns(site.home, site.executor, self, print)
+        self.kept = _kept_runs.KeptRuns(site.home, site.executor, self, print, uses_pods=True)
 
     def train(self, beat=list):
         app = SimpleNamespace(task="", project=None, digest="a" * 64, bundle=b"")
@@ -114,3 +114,11 @@ def test_a_pending_pod_outlasts_a_suspension_but_not_the_run_or_its_approval(run
         oversight.is_withdrawn = lambda: True
     runner.has_pod_after(2)
     assert cancelled == [True]
+
+
+def test_the_pod_of_an_ended_run_is_replaced_although_it_kept_no_process(make_site, cluster):
+    runner = Runner(make_site())
+    runner.train()
+    assert runner.has_pod_after(0, continues=False)
+    runner.site.attempt(training(1, "next"), app="b")
+    assert list(cluster.statuses) == cluster.served[-1:]
