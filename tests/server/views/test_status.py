@@ -140,7 +140,8 @@ def test_a_run_waits_as_soon_as_too_few_sites_remain_and_a_site_that_works_again
     assert change(store, journal, lost, offline=["oslo"]).condition == "waiting_for_sites"
     abandoned = events.RoundAbandoned(round=1, attempt=1, because="", landed=0, quorum=3)
     run = change(store, journal, abandoned, offline=["oslo"])
-    assert (run.condition, run.waits.until_s - run.waits.since_s) == ("waiting_for_sites", pytest.approx(300))
+    assert run.condition == "waiting_for_sites"
+    assert run.waits.until_s - run.waits.since_s == pytest.approx(8 * 86_400, abs=3e-4)
     assert run.waits.since_s <= time.time()
     run = change(store, journal, attempt(2))
     assert (run.condition, run.missing_sites) == ("retrying", ())
@@ -167,7 +168,7 @@ def test_an_analysis_waits_from_its_last_sum_or_from_the_later_loss_of_a_site(st
     with store.read() as session:
         (wait,) = waits(session, summed_s + 25, session.query(Run).all()).values()
     since_s = summed_s + max(0, lost_after_s)
-    assert (wait.since_s, wait.until_s) == (since_s, since_s + 300)
+    assert (wait.since_s, wait.until_s) == (since_s, since_s + 8 * 86_400)
 
 
 def test_a_transfer_that_the_owners_limits_delay_is_shown_with_its_end(store, journal):
