@@ -128,6 +128,8 @@ class Pod:
     """The run whose recommended requests it has, if any."""
     runs: set[str] = dataclasses.field(default_factory=set)
     """The runs that have used it, until they are released."""
+    has_worked: bool = False
+    """Whether a run has used it for more than pings."""
     awaits_run: bool = False
     """Whether it has only checked an app's requirements, for a run that is about to start."""
     kept_for: set[str] = dataclasses.field(default_factory=set)

@@ -87,6 +87,8 @@ class Pool:
         return True
 
     def _serves_another_run(self, pod: Pod, task: PodTask) -> bool:
+        if task.is_check and pod.workload == task.workload and not pod.has_worked:
+            return False  # a check has no run, and follows the probes for its own run's approval
         awaits_another_run = pod.awaits_run and pod.workload.app != task.workload.app
         return self._is_usable(pod) and (awaits_another_run or bool(pod.runs - {task.run}))
 
@@ -117,6 +119,8 @@ class Pool:
             self._deleted_at = -math.inf
         pod.free_at = time.monotonic()
         pod.awaits_run = task.is_check
+        if task.step and not task.step.is_ping:
+            pod.has_worked = True
         if task.run:
             pod.runs.add(task.run)
         awaits_stages = pod.kind is not Kind.FULL and task.step is not None and task.step.is_secure

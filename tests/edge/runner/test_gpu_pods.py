@@ -204,3 +204,12 @@ def test_only_valid_times_leave_a_pod_and_its_start_is_added(make_site, cluster)
     times = dict(make_site().attempt(training(1)).times)
     assert times.pop("starting") > 1.0
     assert times == {"training": 2.5, "loading": 0.0}
+
+
+@pytest.mark.parametrize(("step", "num_pods"), [(PING, 1), (training(1), 2)])
+def test_the_check_of_requirements_replaces_a_pod_that_has_only_answered_probes(make_site, cluster, step, num_pods):
+    site = make_site()
+    site.attempt(step, reuse_key="key")
+    app = SimpleNamespace(task="", project=None, digest="a" * 64, bundle=b"")
+    site.executor.check_requirements(app, site.home.path / "received", beat=list)
+    assert len(cluster.statuses) == num_pods
