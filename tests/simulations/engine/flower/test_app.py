@@ -303,7 +303,7 @@ def test_without_the_extra_the_ray_backend_names_it(make_app, monkeypatch):
     monkeypatch.setitem(sys.modules, "ray", None)
     with pytest.raises(ConfigError, match="needs Ray, which is not installed") as raised:
         simulate_app(make_app("pass", ECHO), sites=2, backend="ray")
-    assert raised.value.hint == "pip install 'flwr[simulation]<1.43,>=1.41'"
+    assert raised.value.hint == "pip install 'flwr[simulation]<=1.42.0,>=1.41'"
 
 
 def test_importing_the_function_imports_neither_flower_nor_torch():
