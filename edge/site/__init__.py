@@ -25,6 +25,7 @@ from edge.serving.supervisor import Supervisor
 from edge.site import site_log
 from edge.site._standby import Standby
 from edge.status.crashes import CrashLog
+from fl.flower.wire._versions import require_supported_flower
 from fl.policy import _history
 from fl.policy.signatures import PINNED
 from fl.policy.templates import FIRST_POLICY
@@ -50,10 +51,12 @@ def main(home: Home, token: str | None, policy: str | None = None) -> None:
     """Enrol if a join token is given, and run the site with its log on stdout, in ``FEDFLEET_LOG_FORMAT``.
 
     Raises:
+        ConfigError: If the installed Flower is not supported.
         FLError: As ``join_first`` and ``run``. With JSON logs, it is logged and becomes ``SystemExit`` instead.
     """
     as_json = log_stream.requested_format() == "json"
     with log_stream.open_log(sys.stdout, as_json=as_json, logs_errors=as_json) as log:
+        require_supported_flower()
         if token is not None:
             join_first(home, token, say=log.say, policy=policy)
         run(home, say=log.say, log=log)

@@ -10,6 +10,7 @@ import typer
 
 from fl import console
 from fl.commands._output import print_result
+from fl.flower.wire._versions import require_supported_flower
 from fl.system import fork_server, memory, portable
 from fl.system.text import counted
 from server.commands._options import NumSites
@@ -37,6 +38,7 @@ def demo(
     Then exports the model and predicts with it. Needs Linux.
     """
     portable.require_linux("fl demo", "fl sim run first-steps simulates a federation on any computer")
+    require_supported_flower()
     home = choose_home(home)
     console.say(f"starting a SuperLink and {counted(sites, 'site')} in {home}")
     memory.raise_gc_threshold()

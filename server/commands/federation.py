@@ -21,6 +21,7 @@ from rich.table import Table
 from fl import console
 from fl.commands._options import Overrides
 from fl.errors import ConfigError, UnreachableError
+from fl.flower.wire._versions import require_supported_flower
 from fl.system import portable
 from fl.system.files import check_exists
 from fl.system.processes import interrupt_on_signals
@@ -84,6 +85,7 @@ def up(
     take precedence. Needs Linux.
     """
     portable.require_linux("fl up", "fl sim run FILE.toml simulates a federation on any computer")
+    require_supported_flower()
     check_exists(data)
     opt_ins = _serving_options(serve_key, serve_model) | {"analyses": tuple(allow_analysis or ())}
     home = choose_home(home)

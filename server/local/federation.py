@@ -33,6 +33,7 @@ from fl.config._bounds import Port, Range, check_bounds
 from fl.config.names import MODEL, PROJECT, SITE
 from fl.console import human_seconds
 from fl.errors import BusyError, ConfigError, StorageError
+from fl.flower.wire._versions import require_supported_flower
 from fl.flower.wire.names import PROGRAMS
 from fl.link.serving_report import MAX_MODELS
 from fl.link.token import JoinToken
@@ -203,6 +204,7 @@ class LocalFederation:
 
     def __enter__(self) -> LocalFederation:
         portable.require_linux("a local federation")
+        require_supported_flower()
         with contextlib.ExitStack() as stack:
             self._start(stack)
             self._ends = stack.pop_all()

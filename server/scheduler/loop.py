@@ -445,7 +445,7 @@ class Controller:
         _live.unmark_full(journal)
         self._wake_up.announce(run, watched.app)  # before the first call of SuperLink, which waits for its start
         if run.number in self._held and self._reconnection.holds(run, watched.app):
-            return  # without listing the runs at every tick, because Flower 1.41 then cleans up each finished one
+            return  # without listing the runs at every tick, because Flower 1.42 then cleans up each finished one
         control = self._superlink()
         for flower_run in self._submissions.unfinished(run):  # Flower may still list the run as running or pending
             with contextlib.suppress(InputError):

@@ -4,12 +4,14 @@ import subprocess
 import sys
 
 import pytest
+from packaging.version import Version
 
 from fl.arrays import ArrayFile
+from fl.flower.wire import database
 from fl.journal.checkpoint import model_path
 from fl.runfile import RunConfig
 from simulations import simulate
-from tests.support import flower_versions
+from tests.support import flower_versions, old_release
 from tests.support.real_centre import RealCentre
 
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(1000), pytest.mark.extended]
@@ -19,6 +21,18 @@ RUN = {
     "task": {"name": "digits", "network": "mlp"},
     "round": {"min_online": 2, "quorum": 1.0},
 }
+START = """
+import pathlib, sys
+from fl.flower.wire._migration import migrate
+path = pathlib.Path(sys.argv[1])
+migrate(path)
+"""
+SEND = f"""{START}
+from tests.support.superlink_state import SuperLink
+superlink = SuperLink(path)
+superlink.send()
+superlink.given()
+"""
 
 
 @pytest.fixture(scope="module")
@@ -54,3 +68,22 @@ def test_a_run_across_two_versions_ends_with_the_model_of_its_simulation(tmp_pat
         (tmp_path / "data" / site).symlink_to(tmp_path / site / "data")
     simulate(RunConfig.from_dict(RUN), tmp_path / "simulated", sites=2, data=tmp_path / "data", exact=True)
     assert model_of(centre.home.runs / name) == model_of(tmp_path / "simulated")
+
+
+def test_superlinks_database_survives_an_upgrade_and_the_documented_step_allows_going_back(tmp_path, other):
+    pythons = {Version(flower_versions.installed()): sys.executable, Version(flower_versions.other()): other}
+    old, new = pythons[min(pythons)], pythons[max(pythons)]
+    path = tmp_path / "superlink" / "state.db"
+    path.parent.mkdir()
+
+    def run(python, code):
+        subprocess.run([python, "-c", code, path], cwd=flower_versions.ROOT, check=True)
+
+    run(old, SEND)
+    run(new, START)
+    assert len(database.run_configs(path)) == 1
+    assert database.release(path, (), replies=True) == database.Released(messages=1)
+
+    subprocess.run(["sh", "-ec", old_release.documented_step("flower")], cwd=tmp_path, check=True)
+    run(old, SEND)
+    assert len(database.run_configs(path)) == 1

@@ -15,11 +15,13 @@ import venv
 from importlib.metadata import version
 from pathlib import Path
 
+from fl.flower.wire import _versions
+
 ROOT = Path(__file__).parents[2]
-KNOWN = ("1.41.0", "1.42.0")
+KNOWN = _versions.SUPPORTED
 """Those that ``pyproject.toml`` allows."""
 
-ASKED = "FEDFLEET_FLOWER"
+ASKED = _versions.TRIAL_ENV_VAR
 """Version to try a round with, in the environment of the tests."""
 
 CONTRACT = (

@@ -26,7 +26,7 @@ from server.store import Store
 
 
 class SuperLinkNodes:
-    """SuperLink's list of nodes as flwr 1.41 keeps it: a key cannot be reused, even after unregistering."""
+    """SuperLink's list of nodes as flwr 1.42 keeps it: a key cannot be reused, even after unregistering."""
 
     def __init__(self):
         self.known, self.names, self.keys_ever, self.reachable = {}, {}, set(), True

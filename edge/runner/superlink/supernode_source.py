@@ -155,7 +155,7 @@ class SuperNodeSource:
         objects never arrive. It may also have received the message several times, and created a task for each.
 
         Such a task must be finished. If it expired, the SuperNode would send its error reply in place of the reply to
-        the current message, which would then stay unsent until another message arrived (Flower 1.41).
+        the current message, which would then stay unsent until another message arrived (Flower 1.42).
         """
         self.beat()
         if self._notifications.last_run not in (None, task.run_id):

@@ -8,7 +8,7 @@ from pathlib import Path
 from fl.flower.wire.database import opened
 
 TASK_LEASE = timedelta(seconds=120)
-"""A minute for SuperLink to start, and the minute that it allows between two heartbeats (flwr 1.41)."""
+"""A minute for SuperLink to start, and the minute that it allows between two heartbeats (flwr 1.42)."""
 
 
 def extend_node_leases(database: Path, seconds: float) -> None:

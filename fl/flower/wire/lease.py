@@ -1,6 +1,6 @@
 """Sends heartbeats for a ServerApp's SuperLink task while the ServerApp's process is still importing Flower.
 
-SuperLink reassigns a task after 30 s without a heartbeat (flwr 1.41). Importing Flower takes seconds of CPU time, so on
+SuperLink reassigns a task after 30 s without a heartbeat (flwr 1.42). Importing Flower takes seconds of CPU time, so on
 a busy machine Flower's own first heartbeat can be too late, and each failed start then delays the next. This module
 therefore imports nothing from Flower.
 """

@@ -67,7 +67,7 @@ def intercept_output(
         flush: Called at the end of the run; returns the last text to upload.
         on_run: Called before the app is installed, with the run's ID, app ID, bundle digest and run config overrides.
         is_context_needed: Called at the end of the run; returns whether SuperLink should store the final context for
-            the next run of the series. It does so after it has marked the run as finished (flwr 1.41), even if the run
+            the next run of the series. It does so after it has marked the run as finished (flwr 1.42), even if the run
             has been deleted in between.
     """
     cli: Any = importlib.import_module("flwr.superlink.cli.flwr_serverapp")

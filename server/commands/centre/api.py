@@ -9,6 +9,7 @@ from typing import Annotated
 import typer
 
 from fl.errors import ConfigError
+from fl.flower.wire._versions import require_supported_flower
 from fl.system import portable, state_directory
 from fl.system.processes import interrupt_on_signals
 from server.commands.centre.server import HomeOption
@@ -37,6 +38,7 @@ def api(
     Needs Linux.
     """
     portable.require_linux("fl server api")
+    require_supported_flower()
     if not beside.startswith(("https://", "http://")):
         raise ConfigError(f"--control-plane is {beside[:100]!r}, which is not a URL", hint="https://HOST:8444")
     from server.control_plane.process import run_api

@@ -9,6 +9,7 @@ from typing import Annotated
 
 import typer
 
+from fl.flower.wire._versions import require_supported_flower
 from fl.system import portable
 from server.home import choose
 
@@ -24,6 +25,7 @@ def gateway(
     SuperLink must have been started from the same state directory. Needs Linux.
     """
     portable.require_linux("fl server gateway")
+    require_supported_flower()
     from fl.system.processes import python
     from server.processes.gateway import ENVIRONMENT
 

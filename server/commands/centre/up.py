@@ -12,6 +12,7 @@ import typer
 from fl import console
 from fl.commands._options import AsJson
 from fl.config import unknown
+from fl.flower.wire._versions import require_supported_flower
 from fl.system import portable
 from fl.system.logs import log_stream
 from fl.system.processes import Group, interrupt_on_signals
@@ -58,6 +59,7 @@ def up(home: _Home = None, log: Log = "auto", as_json: AsJson = False) -> None:
         interrupt_on_signals(),
         contextlib.ExitStack() as stack,
     ):
+        require_supported_flower()
         where = choose(home)
         combined_log.state_dir = where.root
         config = ControlPlaneConfig.of(where.config())  # validate everything before any process starts

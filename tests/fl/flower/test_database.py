@@ -80,10 +80,31 @@ def test_a_corrupt_database_gives_a_one_line_error(tmp_path):
         database.release(tmp_path / "state.db", (), replies=True)
 
 
-def test_flowers_tables_have_the_columns_that_are_used(superlink):
-    with sqlite3.connect(superlink.path) as db:
-        for table, columns in TABLES.items():
-            assert set(columns.split()) <= {row[1] for row in db.execute(f"PRAGMA table_info({table})")}, table
+def missing_columns(path):
+    used = {f"{table}.{column}" for table, columns in TABLES.items() for column in columns.split()}
+    query = "SELECT m.name || '.' || c.name FROM sqlite_master m, pragma_table_info(m.name) c"
+    with contextlib.closing(sqlite3.connect(path)) as db:
+        return sorted(used - {name for (name,) in db.execute(query)})
+
+
+def test_flowers_tables_have_the_columns_that_are_used(made):
+    missing = missing_columns(made)
+    assert not missing, f"SuperLink's database lacks {', '.join(missing)}"
+
+
+@pytest.mark.parametrize(
+    ("change", "named"),
+    [
+        ("DROP TABLE message_ins", "message_ins.dst_node_id"),
+        ("DROP TABLE message_res", "message_res.delivered_at"),
+        ("ALTER TABLE task RENAME active_until TO lease", "task.active_until"),
+    ],
+)
+def test_the_contract_names_a_table_or_column_that_is_gone(made, tmp_path, change, named):
+    path = shutil.copyfile(made, tmp_path / "state.db")
+    with contextlib.closing(sqlite3.connect(path)) as db:
+        db.execute(change)
+    assert named in missing_columns(path)
 
 
 @pytest.fixture
