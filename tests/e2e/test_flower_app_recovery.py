@@ -23,7 +23,7 @@ from fl.journal.event_log import load_state, read
 from tests.support.up import FL, Up, fl, processes_of
 from tests.support.waiting import wait_until
 
-pytestmark = [pytest.mark.federation, pytest.mark.extended]
+pytestmark = pytest.mark.federation
 
 APP = Path(__file__).parent / "apps" / "durable"
 SITES = ("site-1", "site-2", "site-3")
@@ -122,6 +122,7 @@ def expected(secret, rounds):
     return model
 
 
+@pytest.mark.extended
 def test_an_uninterrupted_run_is_recorded_and_registered(federation, tmp_path):
     run = Run(federation, tmp_path, "strategy", ["sending"], rounds=3)
     with run.at_gate(1):
@@ -136,7 +137,9 @@ def test_an_uninterrupted_run_is_recorded_and_registered(federation, tmp_path):
     wait_until(lambda: not (run.journal / "replay").exists())
 
 
-@pytest.mark.parametrize("victim", VICTIMS)
+@pytest.mark.parametrize(
+    "victim", [pytest.param(name, marks=() if name == "serverapp" else pytest.mark.extended) for name in VICTIMS]
+)
 def test_a_kill_at_each_step_does_not_change_the_model(federation, tmp_path, victim):
     run = Run(federation, tmp_path, "strategy", STEPS, rounds=4)
     for number in (1, 2, 3):
@@ -148,6 +151,7 @@ def test_a_kill_at_each_step_does_not_change_the_model(federation, tmp_path, vic
     assert commits == [1, 2, 3, 4]
 
 
+@pytest.mark.extended
 def test_a_kill_of_each_of_a_sites_processes_does_not_change_the_model(federation, tmp_path):
     run = Run(federation, tmp_path, "strategy", ["training"] * len(PARTS_OF_A_SITE), rounds=4)
     for number, victim in enumerate(PARTS_OF_A_SITE, start=1):
@@ -158,6 +162,7 @@ def test_a_kill_of_each_of_a_sites_processes_does_not_change_the_model(federatio
 
 
 @pytest.mark.parametrize("loop", ["own", "legacy"])
+@pytest.mark.extended
 def test_other_kinds_of_app_resume(federation, tmp_path, loop):
     run = Run(federation, tmp_path, loop, ["aggregating", "training"], rounds=3)
     for number in (1, 2):
@@ -167,6 +172,7 @@ def test_other_kinds_of_app_resume(federation, tmp_path, loop):
     assert [run.trained(site) for site in SITES] == [[1, 2, 3]] * 3
 
 
+@pytest.mark.extended
 def test_an_app_with_secure_aggregation_resumes_and_records_no_sites_result(federation, tmp_path):
     run = Run(federation, tmp_path, "secure", ["aggregating", "training"], rounds=3)
     for number in (1, 2):
@@ -179,6 +185,7 @@ def test_an_app_with_secure_aggregation_resumes_and_records_no_sites_result(fede
     assert events.UpdateLanded not in kinds
 
 
+@pytest.mark.extended
 def test_an_app_that_depends_on_the_clock_stops_where_it_diverges(federation, tmp_path):
     run = Run(federation, tmp_path, "clock", ["aggregating"], rounds=2)
     with run.at_gate(1):
@@ -190,6 +197,7 @@ def test_an_app_that_depends_on_the_clock_stops_where_it_diverges(federation, tm
     assert run.trained("site-1") == [1]
 
 
+@pytest.mark.extended
 def test_a_paused_app_continues_where_it_was(federation, tmp_path):
     run = Run(federation, tmp_path, "strategy", ["sending", "training"], rounds=3)
     with run.at_gate(1):
@@ -203,6 +211,7 @@ def test_a_paused_app_continues_where_it_was(federation, tmp_path):
     assert "Traceback" not in log, log
 
 
+@pytest.mark.extended
 def test_a_full_disk_interrupts_a_run_without_changing_its_model(federation, tmp_path):
     def cancelled(site):
         return (federation.home / "sites" / site / "site.log").read_text().count("train task was cancelled")

@@ -40,7 +40,15 @@ def test_a_migration_creates_the_same_schema_as_when_it_was_released(places, ste
     then.dispose()
 
 
-@pytest.mark.parametrize("step", STEPS)
+@pytest.mark.parametrize(
+    ("places", "step"),
+    [
+        *(("sqlite", step) for step in STEPS),
+        ("postgres", STEPS[0]),  # which passes through every migration
+        *(pytest.param("postgres", step, marks=pytest.mark.extended) for step in STEPS[1:]),
+    ],
+    indirect=["places"],
+)
 def test_a_store_of_any_release_is_migrated_without_data_loss(places, step):
     load(step, released := places("released"))
     engine = released.engine()
