@@ -15,7 +15,7 @@ environment = $(1)/bin/python -m pip --version >/dev/null 2>&1 || \
 	{ echo "make: cannot create $(1); on Debian and Ubuntu, install python3-venv, then repeat this command" >&2; exit 2; }
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo docs test test-required test-extended test-all test-cluster test-host times mutants soak flower lint format types headline benchmarks charts release proto constraints clean
+.PHONY: help install demo docs test test-required test-extended test-report test-all test-cluster test-host times mutants soak flower lint format types headline benchmarks charts release proto constraints clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "make %-14s %s\n", $$1, $$2}'
@@ -52,8 +52,12 @@ test: $(INSTALLED)  ## run quick tests of every package, and a secure federation
 test-required:  ## run the required tier, as CI does
 	@bash .ci/run
 
-test-extended:  ## run the tests that CI leaves out, or some parts: make test-extended PARTS="kernel sites"
-	@bash .ci/run install $(or $(PARTS),extended)
+test-extended:  ## run the tests that CI leaves out, or some parts: make test-extended PARTS="kernel sites" RESUME=1
+	$(if $(filter-out 0 1,$(RESUME)),$(error RESUME is "$(RESUME)"; use 1 to continue, or 0 to start again))
+	@bash .ci/run $(if $(filter 1,$(RESUME)),--resume) install $(or $(PARTS),extended)
+
+test-report: $(INSTALLED)  ## print where each part last passed, and its slowest tests: make test-report PARTS=slow SLOWEST=20
+	@bash .ci/run --report $(PARTS)
 
 test-all:  ## run both tiers
 	@bash .ci/run required extended
@@ -70,8 +74,9 @@ test-host: $(INSTALLED)  ## follow the fleet tutorial on a disposable host: make
 		$(call option,FINGERPRINT,fingerprint) $(call option,SSH_KEY,ssh-key) $(call option,BUNDLE_EXTRA,bundle-extra) \
 		$(call option,REPORT,report) $(call option,KEEP,keep) $(call option,YES,yes))
 
-times:  ## print the durations of the required tier's slowest tests
-	PYTEST_ADDOPTS=--durations=100 HYPOTHESIS_PROFILE=fedfleet bash .ci/run install test suite
+times:  ## run the required tests, and print the durations of the slowest
+	HYPOTHESIS_PROFILE=fedfleet bash .ci/run install test suite
+	SLOWEST=100 bash .ci/run --report test suite
 
 mutants: $(INSTALLED)  ## check that the tests catch random faults: make mutants SEED=2 COUNT=30
 	$(BIN)/python -m tests.support.mutation $(if $(SEED),--seed $(SEED)) $(if $(COUNT),--count $(COUNT))
@@ -79,7 +84,7 @@ mutants: $(INSTALLED)  ## check that the tests catch random faults: make mutants
 soak: $(INSTALLED)  ## apply random faults to a real federation, as root: make soak SEED=2 FAULTS=30 STORE=postgresql
 	$(BIN)/python -m tests.support.soak $(if $(SEED),--seed $(SEED)) $(if $(FAULTS),--faults $(FAULTS)) $(if $(STORE),--store $(STORE))
 
-flower: $(INSTALLED)  ## test another version of Flower: make flower VERSION=1.42.0
+flower: $(INSTALLED)  ## test another version of Flower: make flower VERSION=1.41.0
 	$(BIN)/python -m tests.support.flower_versions $(VERSION)
 
 lint: $(INSTALLED)  ## run ruff, the import contracts, mypy --strict and codespell
@@ -87,7 +92,7 @@ lint: $(INSTALLED)  ## run ruff, the import contracts, mypy --strict and codespe
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports
 	$(BIN)/mypy
-	$(BIN)/mypy -p tests.support.suite -p tests.support.mutation
+	$(BIN)/mypy -p tests.support.suite -p tests.support.record -p tests.support.mutation
 	$(BIN)/codespell fl server edge simulations docs benchmarks examples README.md ARCHITECTURE.md CONTRIBUTING.md CHANGELOG.md SECURITY.md
 
 format: $(INSTALLED)  ## format the code and apply ruff's fixes

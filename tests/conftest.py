@@ -8,6 +8,7 @@ import pytest
 from hypothesis import settings
 
 pytest_plugins = [f"tests.support.suite.{name}" for name in ("processes", "tiers", "hangs", "cluster_groups")]
+pytest_plugins.append("tests.support.record.plugin")
 
 os.environ["ORT_DISABLE_TELEMETRY"] = "1"  # onnxruntime reads it on import; child processes inherit it
 os.environ["MLFLOW_DISABLE_TELEMETRY"] = "true"

@@ -15,7 +15,37 @@ jobs:
       fail-fast: false
       matrix:
         # All parts but gpu, because these runners have none.
-        part: [slow, federations, cluster, kernel, sites, host, flower, lowest, newest, benchmarks, workflows]
+        part:
+          - slow-docs
+          - slow-training
+          - slow-rounds
+          - slow-analyses
+          - slow-simulation
+          - slow-centre
+          - slow-postgresql
+          - slow-site
+          - slow-fleet
+          - slow-packages
+          - slow-tools
+          - federations-docs
+          - federations-training
+          - federations-uploads
+          - federations-apps
+          - federations-routes
+          - federations-outages
+          - federations-site
+          - federations-centre
+          - federations-releases
+          - federations-soak
+          - cluster
+          - kernel
+          - sites
+          - host
+          - flower
+          - lowest
+          - newest
+          - benchmarks
+          - workflows
     uses: ./.github/workflows/make.yml
     with:
       target: test-extended

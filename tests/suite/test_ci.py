@@ -1,19 +1,16 @@
 """The real ``.ci/run`` on a short list of tests, and the hosted workflows that call it."""
 
-import os
 import re
-import shutil
 import subprocess
-import sys
 
 import psutil
 import pytest
 import yaml
 
+from tests.support.checkout import Checkout
 from tests.support.pages import ROOT
-from tests.support.suite import hangs, processes, tiers
+from tests.support.suite import tiers
 
-STAGES = dict(re.findall(r"^(REQUIRED|EXTENDED)=\((.*)\)", (ROOT / ".ci/run").read_text(), re.MULTILINE))
 HANG = "pathlib.Path('pid').write_text(str(os.getpid())); time.sleep(600)"
 
 
@@ -22,18 +19,11 @@ def run_ci(tmp_path):
     """Run the stage ``suite`` on a passing test and one with a given body. Returns the status and the output."""
 
     def run(body, *, test_limit_s=600, **variables):
-        shutil.copytree(ROOT / ".ci", tmp_path / ".ci")
-        shutil.copy(ROOT / "pyproject.toml", tmp_path)
-        (tmp_path / ".venv").symlink_to(sys.prefix)
-        (tmp_path / "tests").mkdir()
-        (tmp_path / "tests/quick.txt").touch()
-        source = f"import os, pathlib, time, pytest\ndef test_a(): pass\ndef test_b(): {body}\n"
-        (tmp_path / "tests/test_short.py").write_text(source)
-        plugins = ["xdist", "timeout", "rerunfailures", processes.__name__, tiers.__name__, hangs.__name__]
-        options = f"--disable-plugin-autoload -p {' -p '.join(plugins)} --timeout={test_limit_s}"
-        env = {**os.environ, "CI": "true", "PYTHONPATH": str(ROOT), "PYTEST_ADDOPTS": options, **variables}
-        done = subprocess.run(["bash", tmp_path / ".ci/run", "suite"], env=env, capture_output=True, text=True)
-        return done.returncode, done.stdout
+        checkout = Checkout(tmp_path)
+        checkout.write(
+            "tests/test_short.py", f"import os, pathlib, time, pytest\ndef test_a(): pass\ndef test_b(): {body}\n"
+        )
+        return checkout.run("suite", options=f"--timeout={test_limit_s}", **variables)
 
     return run
 
@@ -68,11 +58,17 @@ def test_a_tier_that_runs_out_of_time_fails_and_ends_its_tests(run_ci, tmp_path)
     assert not psutil.pid_exists(int((tmp_path / "pid").read_text()))
 
 
+def stages_of(tier):
+    definitions = re.findall(r"^[A-Z]+=\(.*\)$", (ROOT / ".ci/run").read_text(), re.MULTILINE)
+    script = "\n".join([*definitions, f'echo "${{{tier}[@]}}"'])
+    return subprocess.check_output(["bash", "-c", script], text=True).split()
+
+
 def test_each_part_is_a_stage_of_its_tier():
-    assert set(tiers.REQUIRED) <= set(STAGES["REQUIRED"].split())
-    assert set(tiers.EXTENDED) <= set(STAGES["EXTENDED"].split())
+    assert set(tiers.REQUIRED) <= set(stages_of("REQUIRED"))
+    assert set(tiers.EXTENDED) <= set(stages_of("EXTENDED"))
 
 
 def test_the_scheduled_workflow_runs_every_extended_part_that_needs_no_gpu():
     workflow = yaml.safe_load((ROOT / ".github/workflows/extended.yml").read_text())
-    assert [*workflow["jobs"]["extended"]["strategy"]["matrix"]["part"], "gpu"] == STAGES["EXTENDED"].split()
+    assert [*workflow["jobs"]["extended"]["strategy"]["matrix"]["part"], "gpu"] == stages_of("EXTENDED")

@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from tests.support.pages import ROOT
-from tests.support.suite import tiers
+from tests.support.suite import subjects, tiers
 
 PRELUDE = """
 import pathlib, subprocess, sys, time
@@ -33,7 +33,7 @@ def project(tmp_path):
             (tmp_path / "tests" / name).parent.mkdir(parents=True, exist_ok=True)
             (tmp_path / "tests" / name).write_text(PRELUDE + textwrap.dedent(source))
         (tmp_path / "pytest.ini").write_text("[pytest]\ntimeout = 600\n")
-        (tmp_path / "tests/quick.txt").write_text("tests/test_quick.py\n")
+        (tmp_path / "tests/quick.txt").write_text("tests/docs/test_quick.py\n")
         (tmp_path / "ran").write_text("")
         own = [f"tests.support.suite.{name}" for name in ("processes", "tiers", "hangs", "cluster_groups")]
         plugins = [f"-p{name}" for name in ("xdist", "timeout", "rerunfailures", *own)]
@@ -50,17 +50,47 @@ def marked(name, *markers, body="pass"):
     return f"{decorators}def test_{name}(attempt): {body}\n"
 
 
-@pytest.mark.parametrize("part", [*tiers.REQUIRED, *tiers.EXTENDED])
+@pytest.mark.parametrize("part", dict.fromkeys(map(subjects.family_of, [*tiers.REQUIRED, *tiers.EXTENDED])))
 def test_each_test_runs_in_exactly_one_part(project, part):
     files = {
-        "test_quick.py": marked("test") + marked("slow", "extended") + marked("gpu", "gpu"),
-        "test_other.py": marked("suite", "federation") + marked("federations", "federation", "extended"),
+        "docs/test_quick.py": marked("test") + marked("slow", "extended") + marked("gpu", "gpu"),
+        "docs/test_other.py": marked("suite", "federation") + marked("federations", "federation", "extended"),
         "e2e/cluster/test_centre.py": marked("charts", "cluster") + marked("cluster", "cluster", "extended"),
         "e2e/cluster_kernel/test_b.py": marked("kernel", "cluster", "extended('kernel')"),
         "e2e/cluster_sites/test_c.py": marked("sites", "cluster", "extended('sites')"),
         "e2e/cluster_host/test_d.py": marked("host", "cluster", "extended('host')"),
     }
     assert project(files, f"--part={part}")[2] == [f"test_{part}"]
+
+
+@pytest.mark.parametrize(
+    ("group", "expected"),
+    [
+        ("slow-site", ["test_site"]),
+        ("slow-fleet", ["test_fleet"]),
+        ("slow-centre", ["test_store[sqlite]"]),
+        ("slow-postgresql", ["test_store[postgresql]"]),
+        ("federations-routes", ["test_route"]),
+    ],
+)
+def test_a_group_has_the_tests_of_its_subject_and_imports_no_other(project, group, expected):
+    stores = "@pytest.mark.parametrize('store', ['sqlite', 'postgresql'])\ndef test_store(store): pass"
+    files = {
+        "edge/link/test_a.py": marked("site", "extended") + marked("route", "extended", "federation"),
+        "edge/fleet/test_b.py": marked("fleet", "extended") + marked("required"),
+        "server/test_c.py": f"@pytest.mark.extended\n{stores}",
+        "docs/test_d.py": "raise ImportError",
+    }
+    status, _, ran = project(files, f"--part={group}")
+    assert (status, ran) == (0, expected)
+
+
+@pytest.mark.parametrize("family", subjects.FAMILIES)
+def test_each_path_of_a_group_exists_and_is_listed_once(family):
+    paths = [path for group, own in subjects.PATHS.items() if subjects.family_of(group) == family for path in own]
+    assert len(paths) == len(set(paths))
+    for path in paths:
+        assert (ROOT / "tests" / path).is_dir() or (ROOT / "tests" / f"{path}.py").is_file(), path
 
 
 def test_cluster_tests_that_share_a_centre_run_in_order_in_one_worker(project, tmp_path):
@@ -81,13 +111,15 @@ def test_cluster_tests_that_share_a_centre_run_in_order_in_one_worker(project, t
         (["guarantee", "gpu"], "neither flaky nor extended"),
         (["cluster"], "no stage would run it"),
         (["extended('kernel')"], "no stage would run it"),
+        (["extended", "federation"], "add its file to a group of [federations]"),
+        (["extended('slow-docs')"], "a marker cannot select a group"),
         (["flaky"], "flaky needs a reason"),
         (["guarantee", "flaky(reason='a race')"], "neither flaky nor extended"),
         (["guarantee", "extended"], "neither flaky nor extended"),
     ],
 )
 def test_markers_that_would_hide_a_test_or_its_failure_are_refused(project, markers, problem):
-    status, output, ran = project({"test_a.py": marked("a", *markers)}, "-m", "not cluster")
+    status, output, ran = project({"fl/test_a.py": marked("a", *markers)}, "-m", "not cluster")
     assert (status, ran) == (pytest.ExitCode.INTERRUPTED, [])
     assert problem in output
 

@@ -10,6 +10,7 @@ import pytest
 
 TIMEOUT_SETTINGS = pytest.StashKey[Any]()
 PROCESS = os.getpid()
+INTERRUPTED = "interrupted"
 
 
 def end_what_was_started(number: int, frame: object) -> None:
@@ -48,7 +49,7 @@ class RunningTests:
 
     def pytest_keyboard_interrupt(self) -> None:
         for nodeid, location in self._locations.items():
-            report = pytest.TestReport(nodeid, location, {}, "failed", "interrupted", "call")
+            report = pytest.TestReport(nodeid, location, {}, "failed", INTERRUPTED, "call")
             self._config.hook.pytest_runtest_logreport(report=report)
 
 
