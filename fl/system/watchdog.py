@@ -29,6 +29,8 @@ def members(group: int) -> list[int]:
         if not name.isdigit() or int(name) == os.getpid():
             continue
         try:
+            if os.getpgid(int(name)) != group:  # much cheaper than reading the file
+                continue
             with open(f"/proc/{name}/stat", "rb") as file:
                 # pid (name) state parent group ...: the name may contain anything, including brackets.
                 state, _, process_group = file.read().rpartition(b") ")[2].split()[:3]
