@@ -72,3 +72,21 @@ def test_a_server_exits_once_it_is_idle_and_the_next_caller_starts_another(start
         assert facts["warm"]
         process.communicate(b"0\n")
         server.wait(60)
+
+
+ENDING = """
+import atexit, sys, threading
+atexit.register(print, "exit handler", end="")
+threading.Thread(target=lambda: (threading.main_thread().join(), print("thread"))).start()
+"""
+
+
+@pytest.mark.parametrize(
+    ("last_line", "status"), [("pass", 0), ("sys.exit()", 0), ("sys.exit(3)", 3), ("sys.exit('text')", 1), ("1 / 0", 1)]
+)
+def test_a_fork_ends_after_its_threads_and_exit_handlers(start, tmp_path, last_line, status):
+    (tmp_path / "probe.py").write_text(f"print('[]', flush=True); input(){ENDING}{last_line}")
+    for forked in (False, True):
+        process, _ = start(forked=forked)
+        assert process.communicate(b"\n")[0] == b"thread\nexit handler"
+        assert process.returncode == status

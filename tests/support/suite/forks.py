@@ -3,14 +3,15 @@
 Imports are most of a federation's CPU time. ``install`` replaces ``subprocess.Popen``, in the tests and in every forked
 program. A command that ``PROGRAMS`` lists is forked from ``fl.system.fork_server``; any other starts as usual. A fork
 has its own PID, command line, environment, streams, limits, process group and exit status, and receives real signals.
-It differs from a cold start in three ways: its modules are loaded, its parent is not the caller, and it shares its hash
-seed with other forks. A test that depends on one of these has the marker ``cold``.
+It differs from a cold start in four ways: its modules are loaded, its parent is not the caller, it shares its hash seed
+with other forks, and it does not free its objects at exit. A test that depends on one of these has the marker ``cold``.
 
 As a script, this file is the fork server. It may run in another environment, so it imports nothing from ``tests``.
 """
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import ctypes
 import dataclasses
@@ -36,25 +37,29 @@ from typing import Any
 _TORCH = "torch torch._dynamo fl.tasks.* fl.tasks.trainer.*"
 _COMMANDS = (
     "fl.commands.* server.commands.*.* edge.commands.* server.client.* server.local.* edge.site "
-    "edge.enrolment.identity alembic httpcore"
+    "edge.enrolment.identity fl.flower.wire.control alembic httpcore"
 )
 _ENGINE = "fl.workflows.* fl.aggregation.* fl.strategies.* fl.analyses.* fl.report.*.*"
 _RUNNER = "edge.runner.warm.* edge.runner.runner fl.flower.client_app fl.flower.wire.bundles fl.worker.* httpcore"
 _UVICORN = "uvloop uvicorn.protocols.http.auto uvicorn.protocols.websockets.auto anyio._backends._asyncio httpcore"
 _SUPERLINK = "flwr.supercore.routers.runtime flwr.superlink.routers.control flwr.superlink.routers.fleet.router"
+_GATEWAY = "server.commands.centre.* server.gateway.process server.gateway.* fl.flower.wire.control httpcore"
+_CONTROL_PLANE = f"server.control_plane.* server.api.* server.web.* alembic {_UVICORN} {_ENGINE}"
 PROGRAMS = {
-    r"fl server gateway": "server.commands.centre.* server.gateway.process server.gateway.*",
+    r"fl server gateway": _GATEWAY,
     r"fl (sim|demo|task|model|example) ": f"{_COMMANDS} {_ENGINE} {_TORCH} simulations.commands.* sklearn.datasets",
     r"fl (?!fleet)": f"{_COMMANDS} {_ENGINE} server.actions.* server.views.*.* sklearn.datasets",
     r"edge\.link": f"edge.link.process {_UVICORN}",
     r"edge\.runner(\.pod_agent| .*--preload torch)": f"{_RUNNER} edge.runner.pods.agent {_TORCH}",
     r"edge\.runner": _RUNNER,
-    r"server\.control_plane": f"server.control_plane.* server.api.* server.web.* alembic {_UVICORN} {_ENGINE}",
+    r"server\.control_plane": _CONTROL_PLANE,
     r"server\.flower\.superlink\.requeue": f"fl.flower.wire.superlink {_SUPERLINK} {_UVICORN}",
     r"flower-supernode|flwr-clientapp": f"flwr.supernode.cli flwr.supercore.routers.runtime {_UVICORN}",
     r"flower-superexec|fl\.flower\.wire\._retries": "flwr.supercore.cli httpcore",
     r"flwr ": "flwr.cli.app",
-    r"fork_server\.py serve$": f"{_RUNNER} {_TORCH} {_SUPERLINK} {_UVICORN} edge.commands.* edge.link.process alembic",
+    r"fork_server\.py serve$": (
+        f"{_RUNNER} {_TORCH} {_SUPERLINK} {_GATEWAY} {_CONTROL_PLANE} edge.commands.* edge.link.process"
+    ),
     r"fork_server\.py serve fl": f"fl.flower.serverapp_process fl.flower.server_app httpcore {_ENGINE} {_TORCH}",
 }
 """The modules to preload, by the start of the command. ``package.*`` includes its modules; ``.*.*``, theirs too."""
@@ -329,5 +334,27 @@ def _serve() -> None:
     fork_server._run([python, *argv] if argv[0] == "-P" else [python, "-P", *argv])
 
 
+def _main() -> None:
+    status: object = "unknown"
+
+    @atexit.register  # first, so that it runs after the program's threads and all other exit handlers
+    def exit_without_freeing() -> None:
+        """Freeing the modules copies most of the server's memory, which costs more than a short command."""
+        if not isinstance(status, int):
+            return
+        with contextlib.suppress(OSError, ValueError):  # Python then reports the stream's error as usual
+            sys.stdout.flush()
+            sys.stderr.flush()
+            ctypes.CDLL(None).fflush(None)
+            os._exit(status)
+
+    try:
+        _serve()
+    except SystemExit as stop:
+        status = 0 if stop.code is None else stop.code
+        raise
+    status = 0
+
+
 if __name__ == "__main__":
-    _serve()
+    _main()
