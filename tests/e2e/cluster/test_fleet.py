@@ -147,8 +147,9 @@ def egress_log(hospitals):
     return json.loads(hospitals.as_owner("berlin", "log", "--json"))
 
 
-def task_pod(hospitals, site):
-    (pod,) = hospitals.kube.pods(f"fl-{site}-tasks", f"app.kubernetes.io/managed-by={MANAGED_BY}")
+def task_pod(hospitals, site, *, besides=None):
+    pods = hospitals.kube.pods(f"fl-{site}-tasks", f"app.kubernetes.io/managed-by={MANAGED_BY}")
+    (pod,) = [pod for pod in pods if pod["metadata"]["name"] != besides]
     return pod
 
 
@@ -288,10 +289,13 @@ def test_the_example_ends_with_secure_rounds_in_task_pods_that_mount_one_dataset
         assert pod["spec"]["containers"][0]["image"].startswith("registry.example.org/fl-site-torch")
         assert visible_data(hospitals, pod) == ["/data/records/sepsis/patients.csv"]
 
+    # The gateway ends a run after five seconds, so its pod may stay beside the next run's for its idle time.
+    earlier_name = task_pod(hospitals, "berlin")["metadata"]["name"]
     text = (hospitals.folder / "secure.toml").read_text().replace('dataset = "sepsis"', 'dataset = "sepsis-icu"')
     (hospitals.folder / "icu.toml").write_text(text.replace("rounds = 2", "rounds = 1"))
     assert "run completed: 1 of 1 round" in hospitals.run("fl run start icu.toml")
-    assert visible_data(hospitals, task_pod(hospitals, "berlin")) == ["/data/records/icu/patients.csv"]
+    new_pod = task_pod(hospitals, "berlin", besides=earlier_name)
+    assert visible_data(hospitals, new_pod) == ["/data/records/icu/patients.csv"]
     assert "sepsis-icu" in hospitals.as_owner("berlin", "dataset", "list")
 
 
