@@ -27,8 +27,14 @@ _parse = functools.lru_cache(maxsize=256)(parse)
 
 def built_in_option(task: object, key: str) -> Any:
     """Return an option, or ``None`` if a custom class declares it, because that class gives it its own meaning."""
-    owner = next((cls for cls in type(task).__mro__ if key in inspect.get_annotations(cls)), object)
-    return getattr(task, key) if owner.__module__.startswith("fl.") else None
+    task_class: type = type(task)
+    return getattr(task, key) if _is_built_in(task_class, key) else None
+
+
+@functools.lru_cache(maxsize=256)
+def _is_built_in(task_class: type, key: str) -> bool:
+    owner = next((cls for cls in task_class.__mro__ if key in inspect.get_annotations(cls)), object)
+    return owner.__module__.startswith("fl.")
 
 
 class _OwnAttribute:
