@@ -69,10 +69,25 @@ def pytest_make_collect_report(collector):
     return report
 
 
+@pytest.fixture(scope="session", autouse=True)
+def one_git_status(pytestconfig):
+    """Ask git about this checkout once, and not for each of thousands of journals. Other directories are not cached."""
+    from fl.journal import environment
+
+    git_state = environment.git_state
+    root = pytestconfig.rootpath
+    own_state = git_state(root)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(environment, "git_state", lambda path: own_state if path == root else git_state(path))
+        yield
+
+
 @pytest.fixture(scope="module", autouse=True)
 def small_heap():
     """Hide earlier modules' objects from the full collections that Flower's strategies and the model server force."""
-    gc.collect()
+    from fl.system.memory import release_free_memory
+
+    release_free_memory()  # the cost of a fork grows with the worker's memory
     gc.freeze()
 
 
