@@ -209,26 +209,29 @@ def first_sentence(cls: type, field: str) -> str | None:
 
 def field_docs(cls: type) -> dict[str, str]:
     """Return the docstring of each field of a config class, for hints and the reference pages."""
-    return dict(_field_docs(cls))
+    docs: dict[str, str] = {}
+    for base in reversed(cls.__mro__):
+        docs |= _own_field_docs(base)
+    return docs
 
 
 @functools.cache
-def _field_docs(cls: type) -> dict[str, str]:
+def _own_field_docs(cls: type) -> dict[str, str]:
+    """Cached for each base class, because finding a class's source parses its whole module."""
     import ast
     import inspect
     import textwrap
 
-    docs: dict[str, str] = {}
-    for base in reversed(cls.__mro__):
-        try:
-            tree = ast.parse(textwrap.dedent(inspect.getsource(base)))
-        except (OSError, TypeError):
-            continue
-        body = typing.cast(ast.ClassDef, tree.body[0]).body
-        for statement, after in itertools.pairwise(body):
-            match statement, after:
-                case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(doc))):
-                    docs[name] = inspect.cleandoc(doc)
+    try:
+        tree = ast.parse(textwrap.dedent(inspect.getsource(cls)))
+    except (OSError, TypeError):
+        return {}
+    docs = {}
+    body = typing.cast(ast.ClassDef, tree.body[0]).body
+    for statement, after in itertools.pairwise(body):
+        match statement, after:
+            case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(doc))):
+                docs[name] = inspect.cleandoc(doc)
     return docs
 
 
