@@ -132,6 +132,8 @@ def test_the_tree_follows_the_content_of_all_files_that_git_does_not_ignore(chec
     ("action", "options", "status", "repeated"),
     [
         ("os.kill(os.getpid(), 9)", {}, 1, ALL[2:]),
+        ("raise KeyboardInterrupt", {}, 1, ALL[2:]),
+        ("request.config.add_cleanup(lambda: 1 / 0)", {}, 1, ALL),
         ("os._exit(1)", {"WORKERS": "1"}, 1, ALL[2:]),
         ("request.addfinalizer(lambda: 1 / 0)", {}, 1, ["b1", "b2"]),
         ("pytest.skip('no browser')", {"CI": ""}, 0, ["b1", "b2"]),
@@ -160,6 +162,24 @@ def test_a_later_failure_cancels_a_pass_also_after_it_is_fixed_on_another_tree(c
     started(checkout, "--resume")
     assert f"intermittent, or fixed by an edit: {B1}" in report(checkout)
     checkout.git("restore", ".")
+    assert started(checkout, "--resume") == ["b1", "b2"]
+
+
+@pytest.mark.extended
+def test_a_pass_on_a_tree_that_changed_during_the_run_clears_no_failure(checkout):
+    checkout.write("state/b1", "assert False")
+    started(checkout, status=1)
+    checkout.write("state/a1", "pathlib.Path('source.py').write_text('edited')")
+    started(checkout)
+    assert f"failing: {B1}" in report(checkout)
+
+
+@pytest.mark.extended
+def test_a_test_that_uses_up_its_parts_time_is_a_failure(checkout):
+    started(checkout)
+    checkout.write("state/b1", "os.kill(os.getppid(), 14); time.sleep(600)")  # timeout(1) takes SIGALRM as its limit
+    started(checkout, status=1)
+    assert f"failing: {B1}" in report(checkout)
     assert started(checkout, "--resume") == ["b1", "b2"]
 
 

@@ -14,7 +14,7 @@ from tests.support.record.report import describe_part, describe_problems
 from tests.support.record.tree import CHANGED, current_tree, describe_commit
 
 RESULTS = {0: "passed", 77: "unavailable", 124: "out of time", 137: "out of time"}
-"""By the exit status of a stage. Any other is a failure."""
+"""By the exit status of a stage. Any other is a failure or an interruption."""
 
 
 def begin(part: str, *, resume: bool) -> None:
@@ -39,13 +39,19 @@ def begin(part: str, *, resume: bool) -> None:
 def end(directory: Path, *, status: int, seconds: float, last_line: str) -> None:
     """Store the result of a stage, and print why it does not count if it is incomplete."""
     attempt = Attempt.load(directory)
-    attempt.result = RESULTS.get(status, "failed")
+    if status in RESULTS:
+        attempt.result = RESULTS[status]
+    elif attempt.result != "interrupted":
+        attempt.result = "failed"
     attempt.duration_s = seconds
     if current_tree(Path.cwd()) != attempt.tree:
         attempt.caveat = CHANGED
     if attempt.result == "passed" and attempt.caveat:
         attempt.result = "incomplete"
         print(f", but is recorded as incomplete: {attempt.caveat}")
+    if attempt.result == "out of time":
+        names = [case.name for case in attempt.cases] or [attempt.part]
+        attempt.cases = [Case(name, "failed", detail="the part ran out of time, or was killed") for name in names]
     if attempt.result == "failed":
         outcomes = [case.outcome for result in attempt.load_files() for case in result.cases]
         if "failed" not in outcomes:

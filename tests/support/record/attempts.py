@@ -51,14 +51,14 @@ class Attempt:
     commit: str
     started: str
     result: str = "unfinished"
-    """Later ``passed``, ``failed``, ``incomplete``, ``unavailable`` or ``out of time``."""
+    """Later ``passed``, ``failed``, ``incomplete``, ``interrupted``, ``unavailable`` or ``out of time``."""
     caveat: str = ""
     """Why it cannot count as a pass, even if no test fails."""
     duration_s: float = 0.0
     resumed_files: list[str] = field(default_factory=list)
     """The test files that it leaves out, because they passed earlier on its tree."""
     cases: list[Case] = field(default_factory=list)
-    """A failure outside the tests, if there is one."""
+    """The tests that were running when it was stopped, or a failure outside the tests."""
 
     @property
     def part(self) -> str:

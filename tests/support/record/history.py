@@ -6,6 +6,7 @@ from collections import defaultdict
 from dataclasses import dataclass
 
 from tests.support.record.attempts import Attempt, Case, FileResult, directories_of, file_of
+from tests.support.record.tree import CHANGED
 
 
 @dataclass(frozen=True)
@@ -17,7 +18,7 @@ class Recovery:
 
     @property
     def is_on_one_tree(self) -> bool:
-        return self.failed.tree == self.passed.tree
+        return self.failed.tree == self.passed.tree and self.failed.caveat != CHANGED
 
 
 class History:
@@ -56,17 +57,24 @@ class History:
             self._apply_file(attempt, result)
         for case in attempt.cases:
             self._apply_case(attempt, case)
+        if attempt.result == "failed" and self.failures.get(attempt.part) is attempt:
+            # Any of its files may have caused a failure outside the tests.
+            self._passed_files[attempt.tree] -= {result.path for result in results}
         if attempt.result != "passed":
             return
         self._passed_trees.add(attempt.tree)
-        self._apply_case(attempt, Case(attempt.part))
+        for name in list(self.failures):
+            if "::" not in name and not name.endswith(".py"):  # the part itself, or a directory's conftest.py
+                self._apply_case(attempt, Case(name))
         files = {result.path for result in results} | set(attempt.resumed_files)
         self.latest = {path: result for path, result in self.latest.items() if path in files}
         self._remove([name for name in self.failures if file_of(name) not in files])
 
     def _apply_file(self, attempt: Attempt, result: FileResult) -> None:
+        is_tree_known = result.has_passed or attempt.caveat != CHANGED
         for case in result.cases:
-            self._apply_case(attempt, case)
+            if is_tree_known or case.outcome == "failed":
+                self._apply_case(attempt, case)
         earlier = self.latest.get(result.path)
         if result.has_passed or earlier is None or len(result.cases) >= len(earlier.cases):
             self.latest[result.path] = result
@@ -85,7 +93,10 @@ class History:
             self._passed_trees.discard(attempt.tree)
             self._passed_files[attempt.tree].discard(file_of(case.name))
         elif case.outcome == "passed" and case.name in self.failures:
-            self.recoveries[case.name] = Recovery(self.failures.pop(case.name), attempt)
+            recovery = Recovery(self.failures.pop(case.name), attempt)
+            earlier = self.recoveries.get(case.name)
+            if earlier is None or recovery.is_on_one_tree or not earlier.is_on_one_tree:
+                self.recoveries[case.name] = recovery
 
     def _remove(self, names: list[str]) -> None:
         for name in names:

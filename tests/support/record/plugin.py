@@ -89,6 +89,7 @@ class Recorder:
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if report.longrepr == hangs.INTERRUPTED:
+            self._attempt.cases.append(Case(report.nodeid, "skipped", detail=hangs.INTERRUPTED))
             return
         if str(report.outcome) == "rerun":
             self._running.pop(report.nodeid, None)
@@ -104,6 +105,12 @@ class Recorder:
             self._add(case)
         if report.when == "teardown":
             self._finish(self._running.pop(report.nodeid))
+
+    @pytest.hookimpl(trylast=True)
+    def pytest_keyboard_interrupt(self, excinfo: pytest.ExceptionInfo[BaseException]) -> None:
+        if excinfo.type is KeyboardInterrupt:  # pytest and xdist raise subclasses to stop after a failure
+            self._attempt.result = "interrupted"
+            self._attempt.save()
 
     def pytest_sessionfinish(self, exitstatus: int) -> None:
         for path, result in self._results.items():
@@ -147,7 +154,8 @@ class Recorder:
 
     def _stop_counting(self, reason: str) -> None:
         self._counts_files = False
-        self._add_caveat(reason)
+        self._attempt.caveat = reason
+        self._attempt.save()
 
     def _add_caveat(self, reason: str) -> None:
         if not self._attempt.caveat:
