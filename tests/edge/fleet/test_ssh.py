@@ -284,17 +284,22 @@ def test_a_wrong_host_key_is_refused_and_nothing_is_sent(fleet):
     assert it.fl("apply", "fleet.yaml").returncode == 0
 
 
-def test_a_refused_sudo_and_a_full_disk_fail_their_sites_only(fleet):
+@pytest.mark.parametrize(
+    ("ignored", "reason"), [([], "0 MiB are free on /var/lib/fedfleet"), (["disk"], "No space left on device")]
+)
+def test_a_refused_sudo_and_a_full_disk_fail_their_sites_only(fleet, ignored, reason):
     it = fleet(3)
     it.hosts[0].file("/etc/sudoers.d/fleet").unlink()
     it.hosts[1].inside("mkdir -p /var/lib/fedfleet && mount -t tmpfs -o size=16k tmpfs /var/lib/fedfleet")
-    it.write(abort={"failed": 3, "unhealthy": 1})
+    it.write(
+        sites={it.hosts[1].name: {"kubernetes": {"ignore_preflight": ignored}}}, abort={"failed": 3, "unhealthy": 1}
+    )
     done = it.fl("apply", "fleet.yaml", "--json")
     assert done.returncode == 3, done.stderr
     sites = it.state()["sites"]
     assert [sites[host.name]["status"] for host in it.hosts] == ["failed", "failed", "done"]
     assert "sudo was refused" in sites[it.hosts[0].name]["reason"]
-    assert "No space left on device" in sites[it.hosts[1].name]["reason"]
+    assert reason in sites[it.hosts[1].name]["reason"]
 
 
 def test_an_interrupted_transfer_resumes_and_nothing_is_sent_twice(fleet):
