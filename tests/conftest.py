@@ -77,8 +77,12 @@ def one_git_status(pytestconfig):
     git_state = environment.git_state
     root = pytestconfig.rootpath
     own_state = git_state(root)
+
+    def cached_git_state(directory):
+        return own_state if directory == root else git_state(directory)
+
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(environment, "git_state", lambda path: own_state if path == root else git_state(path))
+        patch.setattr(environment, "git_state", cached_git_state)
         yield
 
 
