@@ -13,25 +13,19 @@ from pathlib import Path
 from typing import Any
 
 from edge import approvals, datasets
-from edge.approvals import _base
+from edge.approvals import _gaps
 from edge.approvals.gate import Approval
 from edge.datasets import Dataset
 from edge.egress import ledger_guard
 from edge.home import Home, SiteFile
 from edge.request import SiteRequest
-from fl.config._task_specs import kinds_in, tables_of
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError, RefusedError
-from fl.policy import _selections
-from fl.policy._request import is_fit_request
-from fl.policy.analyses import _BY_SITE, CUSTOM, DISCLOSES
 from fl.policy.loader import Policy
 from fl.policy.site_checks import app_gap
-from fl.protocol.operations import CheckData, operation_of, privacy_terms
+from fl.protocol.operations import privacy_terms
 from fl.protocol.protection import MinimumProtection
-from fl.tasks import registry
-from fl.tasks.columns import columns_of
 
 DATA_KEYS = ("data-dir", "task-rename", "data-access", "fedfleet-row-rule")
 """The keys of Flower's node config that describe the dataset; see ``fl.flower.node``."""
@@ -75,50 +69,48 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
         RefusedError: If the request may not run. The message may leave the site.
         StorageError: If a pending study cannot be stored.
     """
-    study, has_approvals = request.study, policy.approvals.enabled
+    # No approval can override a rolled-back ledger or a gap in the egress log.
     ledger_guard.check(home, request, version=policy.version)
-    dataset = datasets.resolve(home, site, study.dataset, project=None if has_approvals else study.project)
-    access = dataset.access(policy)
-    shares_progress = _shares_progress(policy, request)
-    gap = code_gap(policy, request)
-    if gap and policy.apps.trusted_keys and approvals.is_signed(request, policy.apps.trusted_keys):
-        gap = code_gap(policy, request, is_signed=True)
-    base_gap = _base.gap(policy, request)
-    if not has_approvals:
-        gap = gap or base_gap
-        if gap:
-            approvals.keep_for_review(home, request, dataset.name, gap)
-            raise RefusedError(gap)
-        # The pipeline refuses columns, selections and analyses that are not allowed.
-        return Admission(dataset, access, shares_progress=shares_progress)
+    if policy.approvals.enabled:
+        return _admit_by_approval(home, site, policy, request)
+    return _admit_by_policy(home, site, policy, request)
 
-    gaps = [gap] if gap else []
-    if base_gap:
-        gaps.append(base_gap)
-    if not dataset.allows(study.project):
-        gaps.append(f"the project {study.project or '(none)'} is not among the dataset's projects")
-    if unlisted := access.unlisted(columns_of(request.job.task) or () if request.job else (), dataset.task):
-        gaps.append(f"the columns {', '.join(unlisted)} are not among the dataset's columns")
-    kind, idle_gaps = _analysis_kind(request), list[str]()
-    for part in kinds_in(request.job.task) if kind and request.job else ():
-        if part not in policy.analysis_limits.allowed:
-            gap = f"{part} is not in analyses.allow; the centre would receive {DISCLOSES[part]}"
-            (gaps if _may_fit(request) else idle_gaps).append(gap)
-    is_by_site = kind and request.job and any(table.get("by_site") for table in tables_of(request.job.task))
-    if is_by_site and not policy.analyses.site_estimates:
-        (gaps if _may_fit(request) else idle_gaps).append(_BY_SITE)
-    undeclared = _undeclared(policy, request, dataset)
-    approval = approvals.decide(home, policy, request, dataset, gaps, idle_gaps=idle_gaps, undeclared=undeclared)
+
+def _admit_by_policy(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> Admission:
+    """Refuse what the policy does not cover. The task refuses columns, selections and analyses that are not allowed."""
+    dataset = datasets.resolve(home, site, request.study.dataset, project=request.study.project)
+    if gaps := _gaps.of_code(policy, request):
+        approvals.keep_for_review(home, request, dataset.name, gaps[0])  # the owner may want to allow this code
+        raise RefusedError(gaps[0])
+    return Admission(dataset, dataset.access(policy), shares_progress=_shares_progress(policy, request))
+
+
+def _admit_by_approval(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> Admission:
+    """Let the owner's decision settle what the policy does not cover. That includes an unlisted project."""
+    dataset = datasets.resolve(home, site, request.study.dataset)
+    gaps = _gaps.find(policy, request, dataset)
+    approval = approvals.decide(
+        home, policy, request, dataset, gaps.active, idle_gaps=gaps.idle, undeclared=gaps.undeclared
+    )
+    access = dataset.access(policy)
     if approval.is_approved:
-        access = dataclasses.replace(
-            access,
-            approved_analysis=kind,
-            row_rule=approval.row_rule,
-            approved_selections=policy.controls_selections or _has_expressions(request) or None,
-        )
-    if access.columns is not None and approval.columns:
-        access = dataclasses.replace(access, columns=(*access.columns, *approval.columns))
-    return Admission(dataset, access, approval=approval, shares_progress=shares_progress)
+        access = _approved_access(access, approval, policy, request)
+    return Admission(dataset, access, approval=approval, shares_progress=_shares_progress(policy, request))
+
+
+def _approved_access(access: DataAccess, approval: Approval, policy: Policy, request: SiteRequest) -> DataAccess:
+    """Add what the owner approved to a task's access, because the task checks the same limits again."""
+    columns = access.columns
+    if columns is not None and approval.columns:
+        columns = (*columns, *approval.columns)
+    has_selections = policy.controls_selections or _gaps.has_expressions(request)
+    return dataclasses.replace(
+        access,
+        columns=columns,
+        approved_analysis=_gaps.analysis_kind(request),
+        row_rule=approval.row_rule,
+        approved_selections=has_selections or None,  # an unset key is not sent, and older task images do not know it
+    )
 
 
 def code_gap(policy: Policy, request: SiteRequest, *, is_signed: bool = False) -> str:
@@ -145,39 +137,3 @@ def _shares_progress(policy: Policy, request: SiteRequest) -> bool:
         return MinimumProtection.decode(request.study.protection) == MinimumProtection()
     except ConfigError:
         return False
-
-
-def _has_expressions(request: SiteRequest) -> bool:
-    """Whether a request may have a filter or derived terms. A study's subgroups have both."""
-    task = request.job.task if request.job and isinstance(request.job.task, dict) else {}
-    return any(table.get(key) for table in tables_of(task) for key in ("filter", "formula", "subgroups"))
-
-
-def _undeclared(policy: Policy, request: SiteRequest, dataset: Dataset) -> tuple[_selections.Selection, ...]:
-    """Return the selections that wait for the owner. The gate refuses a request without the declared protection."""
-    if not (request.job and (policy.controls_selections or (request.is_builtin and _has_expressions(request)))):
-        return ()
-    try:
-        is_private = MinimumProtection.decode(request.study.protection).epsilon is not None
-        found = _selections.selections_of(request.job.task, request.split)
-        return _selections.undeclared(found, policy, dataset.access(policy), dataset.task, is_private=is_private)
-    except ConfigError as err:
-        raise RefusedError(f"the request is invalid: {err.message}") from err
-    except (TypeError, ValueError, RecursionError, OverflowError) as err:
-        raise RefusedError("the request's settings are malformed") from err
-
-
-def _analysis_kind(request: SiteRequest) -> str | None:
-    """Return the kind of analysis that an approval would cover. Only its code shows whether a custom task is one."""
-    name = request.job.task.get("name") if request.job and isinstance(request.job.task, dict) else None
-    return name if name in registry.ANALYSES else CUSTOM if ":" in str(name) else None
-
-
-def _may_fit(request: SiteRequest) -> bool:
-    """Whether a request is a sum of a fit or the data check before it, unlike the requests of an evaluation."""
-    assert request.job
-    try:
-        operation = operation_of(request.job.request)
-        return isinstance(operation, CheckData) or is_fit_request(request.job.request, operation=operation)
-    except (ConfigError, AttributeError, TypeError, ValueError):
-        return True
