@@ -1,0 +1,116 @@
+"""The studies that wait because their data has changed for a few people, and the owner's releases.
+
+::
+
+    holds/DIGEST.json           why a study waits; written by the runner
+    releases/DIGEST-VERSION     lets a study use one version of the data; written with an approval
+
+``edge.runner._small_changes`` enforces a hold from the data and the releases. The gate ignores holds, so that a waiting
+run's next request examines the data again, and a training with the same settings continues.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+from pathlib import Path
+
+from edge.home import Home
+from fl.secagg.errors import SignatureError
+from fl.secagg.identity import Identity, verify
+from fl.system._file_errors import writing
+from fl.system.files import write_atomic
+
+_LABEL = "fedfleet data version release v1"
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Hold:
+    """Why a study waits. It has no count, because a printed review may leave the site."""
+
+    version: str
+    """The keyed digest of the dataset. It must not appear in a log, a message or a reply."""
+    min_cell: int
+    since_s: float
+    earlier_day: str
+    """The UTC date of the first answer from the similar version."""
+    runs: tuple[str, ...] = dataclasses.field(default=(), compare=False)
+    """The runs that wait."""
+
+    @property
+    def risk(self) -> str:
+        """The review's warning."""
+        return (
+            f"This study reads data in which fewer than {self.min_cell} people were added, removed or corrected since "
+            f"an exact answer of {self.earlier_day}, so the difference between the results can reveal their records."
+        )
+
+    @property
+    def gap(self) -> str:
+        """The reason among those why a study needs a decision."""
+        return (
+            "the data has changed for only a few people (approvals.hold_small_changes); "
+            "an approval releases only this version of the data, and only for this study"
+        )
+
+
+def read(home: Home, digest: str) -> Hold | None:
+    """Return a study's hold. A damaged one counts as none, because the runner writes it again."""
+    try:
+        fields = json.loads(_path(home, digest).read_bytes())
+        return Hold(**fields | {"runs": tuple(fields["runs"])})
+    except (OSError, ValueError, TypeError, KeyError):
+        return None
+
+
+def of_id(home: Home, study_id: str) -> dict[str, Hold]:
+    """Return the holds of the studies with this id, by digest."""
+    digests = (path.stem for path in home.approvals.glob(f"holds/{study_id}*.json"))
+    return {digest: hold for digest in digests if (hold := read(home, digest))}
+
+
+def write(home: Home, digest: str, hold: Hold) -> None:
+    """Store a study's hold; raises ``StorageError``."""
+    _write(_path(home, digest), json.dumps(dataclasses.asdict(hold)))
+
+
+def clear(home: Home, digest: str) -> None:
+    """Delete a study's hold, which releases nothing."""
+    with contextlib.suppress(OSError):
+        _path(home, digest).unlink()
+
+
+def release(home: Home, digest: str, hold: Hold | None, key: Identity | None) -> None:
+    """Let a study use the version of the hold that its owner has seen, if any; raises ``StorageError``."""
+    if hold is None:
+        return
+    signature = key.sign(_LABEL, digest, hold.version).hex() if key else ""
+    _write(_release_path(home, digest, hold.version), signature)
+    if read(home, digest) == hold:
+        clear(home, digest)
+
+
+def is_released(home: Home, digest: str, version: str, pinned_key: bytes | None) -> bool:
+    """Return whether the owner has released a version for a study, with a signature if a key is pinned."""
+    try:
+        signature = bytes.fromhex(_release_path(home, digest, version).read_text())
+        if pinned_key:
+            verify(pinned_key, signature, "the owner", _LABEL, digest, version)
+    except (OSError, ValueError, SignatureError):
+        return False
+    return True
+
+
+def _path(home: Home, digest: str) -> Path:
+    return home.approvals / "holds" / f"{digest}.json"
+
+
+def _release_path(home: Home, digest: str, version: str) -> Path:
+    return home.approvals / "releases" / f"{digest}-{version}"
+
+
+def _write(path: Path, text: str) -> None:
+    with writing(path):
+        path.parent.mkdir(parents=True, exist_ok=True)
+    write_atomic(path, text)
