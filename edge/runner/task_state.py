@@ -7,6 +7,7 @@ import dataclasses
 from fl.protocol.rounding import Rounding
 from fl.protocol.site_state import StateRef
 from fl.worker._update_slot import OFFER, UPDATE
+from fl.worker._version_slot import Order
 from fl.worker.state_store import ANSWER, DirectoryStore
 from fl.worker.state_versions import needed_keys
 
@@ -30,4 +31,4 @@ class TaskState:
     def needed_keys(self) -> list[str]:
         """Return the keys of the files that the task may read."""
         answers = [f"{prefix}/{ANSWER}" for prefix in sorted(self.prefixes)]
-        return [*needed_keys(self.store, self.ref, self.rounding), *answers, OFFER, UPDATE]
+        return [*needed_keys(self.store, self.ref, self.rounding), *answers, OFFER, UPDATE, Order.KEY]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import logging
 from functools import partial
@@ -31,6 +32,7 @@ from fl.tasks._unloaded import UnloadedTask
 from fl.tasks.base import Site, Task
 from fl.tasks.trainer import _ranks
 from fl.tasks.training import TrainingConfig
+from fl.worker._version_slot import Order
 from fl.worker.worker import Worker
 
 app = ClientApp()
@@ -46,7 +48,8 @@ too, because a secure sum tolerates more sites that refuse at its start than sit
 def handle(message: Message, context: Context) -> Message:
     """Handle one message. An error becomes a reply with a failure."""
     logging.basicConfig(level=logging.INFO, format="%(levelname)s %(name)s: %(message)s")
-    reply = _answer(message, context)
+    with _reporting_version(message, context):
+        reply = _answer(message, context)
     if reply.failure and computes(reply.request):
         context.state[_FAILED] = ConfigRecord()
     elif reply.request.stage == "mask":
@@ -59,6 +62,16 @@ def handle(message: Message, context: Context) -> Message:
     answer = Message(content, reply_to=message)
     answer.metadata.group_id = with_file(message.metadata.group_id, digest)
     return answer
+
+
+def _reporting_version(message: Message, context: Context) -> contextlib.AbstractContextManager[None]:
+    """Report the version of the site's data, if the runner has asked for it."""
+    store = files.state_store()
+    if store is None or (order := Order.read(store)) is None:
+        return contextlib.nullcontext()
+    from fl.worker import _data_version  # imports the table readers, which other tasks do not need
+
+    return _data_version.reporting(store, order, site_of(context), records.read_split(message.content))
 
 
 def _answer(message: Message, context: Context) -> Reply:

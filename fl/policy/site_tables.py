@@ -89,6 +89,10 @@ class ApprovalsPolicy:
     every_study: bool = field(default=False, metadata={"since": 2})
     """Version 2: whether a study that the policy covers needs approval too. Requires `enabled`."""
 
+    hold_small_changes: bool = field(default=False, metadata={"since": 2})
+    """Version 2: whether exact built-in analyses and statistics become pending if a table differs for fewer than
+    `data.min_cell` people from a version that the site has answered from. Without `enabled`, they are refused."""
+
     def __post_init__(self) -> None:
         if self.every_study and not self.enabled:
             raise ConfigError(

@@ -96,7 +96,9 @@ min_cell = 5                                     # smaller counts are suppressed
 _STRICT_POLICY = SAFE_POLICY.replace("version = 2", "version = 3").replace(
     "[approvals]\nenabled = false",
     "# Built-in training and statistics on declared data need no approval, unless you set every_study to true.\n"
-    "[approvals]\nenabled = true ",
+    "[approvals]\n"
+    "hold_small_changes = true                        # exact results wait for you after a change of a few people\n"
+    "enabled = true ",
 )
 
 _PRESETS = {"strict": _STRICT_POLICY, "safe": SAFE_POLICY}

@@ -82,7 +82,7 @@ class Selection:
     def batch(self, by_place: Mapping[int, Any], start: int, **more: Any) -> Batch:
         """Build the batch that follows ``start`` rows."""
         columns, kept = ({name: by_place[at] for name, at in of.items()} for of in (self.columns, self.kept))
-        rows = np.arange(start + 1, start + 1 + len(next(iter(columns.values()))))
+        rows = np.arange(start + 1, start + 1 + len(next(iter((columns or kept).values()))))
         return Batch(columns=columns, kept=kept, rows=rows, **more)
 
 
@@ -260,7 +260,7 @@ def _parse_with_python(
     """Parse the rows after ``start``, and pad those that lack only columns that are not requested."""
     import pyarrow as pa
 
-    width, last, size_bytes = len(form.names), max(selection.columns.values()), path.stat().st_size
+    width, last, size_bytes = len(form.names), max(selection.columns.values(), default=-1), path.stat().st_size
     csv.field_size_limit(max(csv.field_size_limit(), 1 << 26))
     with open_bytes(path) as file, io.TextIOWrapper(file, encoding=form.encoding, newline="") as lines:
         parsed = csv.reader(itertools.islice(lines, form.lines_above, None), delimiter=form.separator)
