@@ -1,7 +1,7 @@
 """Holds an exact answer if the data differs for only a few people from a version that the site has answered from.
 
-The runner may have no access to the data. It therefore asks the task for digests (``fl.worker._data_version``), compares
-them afterwards, and replaces the task's reply, whatever that was. A query is checked at its data check, at the first
+The runner may have no access to the data. It therefore asks the task for digests (``fl.worker._data_version``),
+compares them afterwards, and replaces the reply, whatever it was. A query is checked at its data check, at the first
 stage of each secure sum, and when it computes, so that a change during a run is held too.
 """
 

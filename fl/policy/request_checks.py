@@ -62,8 +62,8 @@ RULES: Mapping[type[Operation], Rule] = {
 }
 
 
-def authorise(job: DecodedRequest) -> Rule:
-    """Return the job's rule if the owner's policy allows the job.
+def authorise(job: DecodedRequest, *, checks_budget: bool = True) -> Rule:
+    """Return the job's rule if the owner's policy allows the job, and with ``checks_budget`` also its privacy ledger.
 
     Raises:
         PolicyError: Naming the key of the policy that forbids it.
@@ -100,7 +100,7 @@ def authorise(job: DecodedRequest) -> Rule:
         _authorise_unmasked(job, rule)
     elif job.policy.is_strict and not job.private:  # the protocol refuses too, but could not name the budget
         job.policy.check_non_private()
-    if job.private and (job.request.stage == "advertise" or not (job.is_masked or job.stored_answer)):
+    if checks_budget and job.private and (job.request.stage == "advertise" or not (job.is_masked or job.stored_answer)):
         job.private.ledger.check(job.privacy_charge)
     return rule
 

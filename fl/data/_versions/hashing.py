@@ -71,7 +71,7 @@ class _Hasher:
     def __init__(self, key: bytes) -> None:
         self._text_key = hashlib.blake2b(key=key, person=b"texts", digest_size=32).digest()
         number_key = hashlib.blake2b(key=key, person=b"numbers", digest_size=32).digest()
-        self._cipher = Cipher(algorithms.AES(number_key), modes.ECB()).encryptor()
+        self._cipher = Cipher(algorithms.AES(number_key), modes.ECB()).encryptor()  # noqa: S305  # equal cells match
         self.missing = self._texts([""])[0]
 
     def cells(self, values: Any) -> tuple[U32, F64]:
