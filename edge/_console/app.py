@@ -28,6 +28,7 @@ def create(home: Home, settings: _ConsoleSettings) -> FastAPI:
     app.state.site_id = home.site().id
     app.state.settings = settings
     app.state.sessions = Sessions(home)
+    app.state.failed_sign_ins = sign_in.FailureLog()
     app.state.workers = Workers()
     for router in ROUTERS:
         app.include_router(router)

@@ -1,4 +1,4 @@
-"""The checks that every request passes before it reaches a route: host, origin, size, session and CSRF token.
+"""The checks that every request passes before it reaches a route: host, origin, size, session, CSRF token and role.
 
 A route finds the session in ``request.state.session``, and the fields of a form in ``request.state.form``.
 """
@@ -22,6 +22,7 @@ from fl.system._loopback import is_loopback
 log = logging.getLogger(__name__)
 
 SIGN_IN = "/sign-in"
+SIGN_OUT = "/sign-out"
 MAX_BODY_BYTES = 16 * 1024
 
 Route = Callable[[Request], Awaitable[Response]]
@@ -75,6 +76,8 @@ async def _answer(request: Request, route: Route) -> Response:
         return RedirectResponse(f"{SIGN_IN}?{urllib.parse.urlencode(query)}", 303)
     if not is_reading and not hmac.compare_digest(request.state.form.get("csrf", "").encode(), session.csrf.encode()):
         raise HTTPException(403, "this form is from an earlier sign-in, so nothing was done; open the page again")
+    if not is_reading and session.user.read_only and path != SIGN_OUT:
+        raise HTTPException(403, "your access is read-only, so nothing was done; ask a user who may decide")
     return await route(request)
 
 

@@ -36,8 +36,9 @@ def policy_of(request: Request) -> Policy:
 
 def render(request: Request, template: str, /, *, status: int = 200, **values: object) -> Response:
     """Render a page. Every value is escaped, and its invisible characters are shown."""
-    frame = {"site_id": request.app.state.site_id, "session": request.state.session, "here": request.scope["path"]}
-    frame["read_only"] = False
+    session = request.state.session
+    frame = {"site_id": request.app.state.site_id, "session": session, "here": request.scope["path"]}
+    frame["read_only"] = bool(session and session.user.read_only)
     html = _environment().get_template(f"templates/{template}").render(frame | values)
     return HTMLResponse(html.encode(errors="backslashreplace"), status)
 

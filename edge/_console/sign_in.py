@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import collections
 import logging
 import re
+import time
 
 from fastapi import APIRouter, Request, Response
 from fastapi.responses import RedirectResponse
@@ -12,6 +14,24 @@ from edge._console import guard, page, users
 
 log = logging.getLogger(__name__)
 router = APIRouter()
+
+LOGGED_FAILURES_PER_MINUTE = 10
+
+
+class FailureLog:
+    """Logs failed sign-ins at a limited rate, because a flood would rotate the earlier lines out of the log."""
+
+    def __init__(self) -> None:
+        self._count = 0
+        self._logged_at = collections.deque[float](maxlen=LOGGED_FAILURES_PER_MINUTE)
+
+    def add(self, address: str) -> None:
+        """Count a failure. What was typed is never logged, because it may be another system's secret."""
+        self._count += 1
+        now = time.monotonic()
+        if len(self._logged_at) < LOGGED_FAILURES_PER_MINUTE or now - self._logged_at[0] >= 60:
+            self._logged_at.append(now)
+            log.warning("failed sign-in from %s: invalid token (%d since the console started)", address, self._count)
 
 
 @router.get(guard.SIGN_IN)
@@ -30,6 +50,7 @@ async def sign_in(request: Request) -> Response:
     to = _own_path(form.get("to", ""))
     user = users.with_token(page.home_of(request), form.get("token", ""))
     if user is None:
+        request.app.state.failed_sign_ins.add(request.client.host if request.client else "an unknown address")
         problem = "This token is not valid at this site. A token for the centre's dashboard does not work here."
         return page.render(request, "sign_in.html", status=403, to=to, problem=problem)
     name = guard.cookie_name(request)
@@ -42,7 +63,7 @@ async def sign_in(request: Request) -> Response:
     return response
 
 
-@router.post("/sign-out")
+@router.post(guard.SIGN_OUT)
 async def sign_out(request: Request) -> Response:
     """End the session."""
     name = guard.cookie_name(request)

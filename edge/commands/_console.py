@@ -36,15 +36,23 @@ def run(home: HomeOption = None) -> None:
 
 
 @user_app.command()
-def add(name: Name, home: HomeOption = None, as_json: AsJson = False) -> None:
+def add(
+    name: Name,
+    home: HomeOption = None,
+    as_json: AsJson = False,
+    *,
+    read_only: Annotated[
+        bool, typer.Option("--read-only", help="Let them see every page, but change nothing.")
+    ] = False,
+) -> None:
     """Add a person, and print their access token once."""
     from edge._console import users
 
     site = home_of(home)
     url = site.site().console.base_url
-    token = users.add(site, name)
+    token = users.add(site, name, read_only=read_only)
     if as_json:
-        console.print_json({"name": name, "token": token, "url": url})
+        console.print_json({"name": name, "token": token, "url": url, "read_only": read_only})
         return
     typer.echo(token)
     console.say(f"give this token only to {name}, who signs in with it at {url}; it is not shown again")
@@ -64,9 +72,11 @@ def list_users(home: HomeOption = None, as_json: AsJson = False) -> None:
     """List the people who may sign in."""
     from edge._console import users
 
-    rows = [(user.name, user.added) for user in users.read_all(_enrolled(home))]
-    facts = [{"name": name, "added": added} for name, added in rows]
-    print_rows(facts, ("name", "added"), rows, as_json=as_json, empty="no users; run fl site console user add NAME")
+    people = users.read_all(_enrolled(home))
+    rows = [(user.name, user.added, "read-only" if user.read_only else "may decide") for user in people]
+    facts = [{"name": user.name, "added": user.added, "read_only": user.read_only} for user in people]
+    empty = "no users; run fl site console user add NAME"
+    print_rows(facts, ("name", "added", "access"), rows, as_json=as_json, empty=empty)
 
 
 def _enrolled(option: Path | None) -> Home:

@@ -3,6 +3,9 @@
 import json
 import logging
 import re
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -10,7 +13,7 @@ from edge._console import app, sessions, users
 from edge.approvals import store
 from edge.home import _ConsoleSettings
 from fl import cli
-from fl.errors import ConfigError
+from fl.errors import ConfigError, StorageError
 from tests.support.approvals import a_home
 from tests.support.owner_console import client, running, sign_in, submit_form
 
@@ -64,6 +67,66 @@ def test_every_form_needs_its_token_and_its_origin(http, home):
         for origin in ("", "null", "http://127.0.0.1:1", "https://centre.example.org"):
             assert http.post(path, data={"csrf": csrf}, headers={"origin": origin}).status_code == 403
     assert is_signed_in(http)
+
+
+def test_a_read_only_user_reads_every_page_and_can_only_sign_out(http, home, capsys):
+    assert cli.run(["site", "console", "user", "add", "Aud", "--read-only", "--home", str(home.path)]) == 0
+    page = http.post("/sign-in", data={"token": capsys.readouterr().out})
+    assert "Aud (read-only)" in page.text
+    csrf = re.search(r'name="csrf" value="(.+?)"', page.text)[1]
+    for method, path in [*ROUTES, ("DELETE", "/a-later-route")]:
+        if method != "GET" and path != "/sign-out":
+            refusal = http.request(method, path, data={"csrf": csrf})
+            assert (refusal.status_code, "access is read-only" in refusal.text) == (403, True)
+    for path in ("/", "/activity", "/datasets", "/policy", "/privacy"):
+        shown = http.get(path).raise_for_status()
+        assert re.findall(r'method="post" action="(.*?)"', shown.text) == ["/sign-out"]
+    submit_form(http, page, "sign-out")
+    assert not is_signed_in(http)
+
+
+def test_a_release_without_roles_accepts_only_the_users_who_may_decide(tmp_path):
+    home = a_home(tmp_path)
+    users.add(home, "Kari")
+    users.add(home, "Aud", read_only=True)
+    command = ["git", "show", "4733e675:edge/_console/users.py"]
+    released = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True, check=False)
+    if released.returncode:
+        pytest.skip("this clone lacks the earlier release")
+    program = released.stdout + f"print(*(user.name for user in read_all(Home(Path({str(home.path)!r})))))"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "Kari\n"
+
+
+def test_the_egress_log_has_each_added_and_removed_user(tmp_path):
+    home = a_home(tmp_path)
+    token = users.add(home, "Aud", read_only=True)
+    users.remove(home, "aud")
+    text = (home.egress / "000001.jsonl").read_text()
+    entries = [entry for entry in map(json.loads, text.splitlines()) if entry["event"] == "console_user"]
+    facts = [(entry["outcome"], entry["name"], entry["read_only"]) for entry in entries]
+    assert facts == [("added", "Aud", True), ("removed", "Aud", True)]
+    assert token not in text
+    assert cli.run(["site", "log", "verify", "--home", str(home.path)]) == 0
+
+
+def test_without_a_writable_log_a_user_can_be_removed_but_not_added(tmp_path, capsys):
+    home = a_home(tmp_path)
+    users.add(home, "Kari")
+    home.egress.rename(tmp_path / "moved")
+    home.egress.touch()
+    with pytest.raises(StorageError):
+        users.add(home, "Ola")
+    users.remove(home, "Kari")
+    assert not users.read_all(home)
+    assert "not in the egress log" in capsys.readouterr().err
+
+
+def test_failed_sign_ins_are_logged_without_the_token_and_cannot_flood_the_log(home, caplog):
+    with running(home) as console, client(console.url) as http:
+        for _ in range(12):
+            http.post("/sign-in", data={"token": "my password"})
+    assert caplog.text.count("failed sign-in from 127.0.0.1") == 10
+    assert "password" not in caplog.text
 
 
 def test_another_website_can_link_to_a_page_but_not_embed_it(http, home):
