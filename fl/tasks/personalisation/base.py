@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING
 
 from fl.arrays import F32, Arrays
@@ -26,6 +26,8 @@ class LocalTraining:
     training: TrainingConfig
     seed: int
     effort: float = 1.0
+    on_result: Callable[[loop.TrainResult], None] | None = dataclasses.field(default=None, kw_only=True)
+    """Called after each training."""
 
     def run(
         self, start: Arrays, keep: Collection[str] | None, hooks: Sequence[TrainingHook] = ()
@@ -48,6 +50,8 @@ class LocalTraining:
             hooks=(*hooks, kept),
             local=start,
         )
+        if self.on_result:
+            self.on_result(result)
         return result, kept.arrays
 
     def for_personalised_model(self) -> LocalTraining:

@@ -7,7 +7,7 @@ personalised model is a result in that state. It has all trained tensors, and ``
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -109,13 +109,23 @@ def train(
     return result
 
 
-def personalise(task: Task, arrays: Arrays, site: Site, training: TrainingConfig, *, seed: int) -> None:
+def personalise(
+    task: Task,
+    arrays: Arrays,
+    site: Site,
+    training: TrainingConfig,
+    *,
+    seed: int,
+    on_result: Callable[[loop.TrainResult], None] | None = None,
+) -> None:
     """Build the site's personalised model from the final global model, and save it in the site's state.
+
+    ``on_result`` is called only if the method trains for that, as fine-tuning does.
 
     Raises:
         TaskError: If the site has nothing to build it from, or fine-tuning fails.
     """
-    work = LocalTraining(task=task, arrays=arrays, site=site, training=training, seed=seed)
+    work = LocalTraining(task=task, arrays=arrays, site=site, training=training, seed=seed, on_result=on_result)
     with _kept.working(task, "training"):
         tensors = method_of(training.personalisation).personalised_tensors(work, _local(arrays, site))
     if tensors is None:
