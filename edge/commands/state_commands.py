@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import datetime
-import shutil
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
@@ -14,68 +13,107 @@ from fl.commands._options import AsJson
 from fl.commands._output import print_rows
 from fl.config.names import printable
 from fl.errors import ConfigError, StorageError
+from fl.system.disk import size_bytes
+
+if TYPE_CHECKING:
+    from edge.runner.site_state import StoredRun
+    from edge.status._working_copies import WorkingCopy
 
 app = typer.Typer(help="List or delete the state that runs keep at this site.", no_args_is_help=True)
 
 
 @app.command("list")
 def list_runs(home: HomeOption = None, as_json: AsJson = False) -> None:
-    """List the runs that have site state, the most recently used first.
+    """List runs' site state and working copies, the latest first.
 
     The round is the last one in which the centre reported the site's update as aggregated.
     """
     from edge.runner.site_state import stored_runs
+    from edge.status import _working_copies
 
     site = home_of(home)
     site.site()
-    runs = stored_runs(site.path)
-    facts = [
-        {
-            "run": stored.name,
-            "id": stored.run,
-            "dataset": stored.dataset,
-            "round": (stored.versions.aggregated() or [(0, 0)])[-1][0],
-            "results": stored.versions.result_names(),
-            "size_bytes": stored.size_bytes,
-            "used": f"{datetime.datetime.fromtimestamp(stored.used_s, datetime.UTC):%Y-%m-%dT%H:%M:%SZ}",
-        }
-        for stored in runs
-    ]
+    facts = [*map(_describe_state, stored_runs(site.path)), *map(_describe_copy, _working_copies.read_all(site))]
+    facts.sort(key=lambda fact: fact["used"], reverse=True)
     rows = [
         (
-            printable(stored.name),
-            stored.dataset,
-            str(fact["round"]),
-            ", ".join(stored.versions.result_names()),
-            console.human_bytes(stored.size_bytes),
-            str(fact["used"]),
+            printable(fact["run"]),
+            printable(fact["dataset"]),
+            str(fact["round"]) if fact["kind"] == "site state" else "",
+            ", ".join(fact["results"]),
+            console.human_bytes(fact["size_bytes"]) if fact["path"] else "in a task pod",
+            fact["used"],
+            fact["kind"],
         )
-        for stored, fact in zip(runs, facts, strict=True)
+        for fact in facts
     ]
-    empty = "no run has state at this site"
-    print_rows(facts, ("run", "dataset", "round", "results", "size", "last used"), rows, as_json=as_json, empty=empty)
+    columns = "run", "dataset", "round", "results", "size", "last used", "kind"
+    print_rows(facts, columns, rows, as_json=as_json, empty="no run has state at this site")
+
+
+def _describe_state(stored: StoredRun) -> dict[str, Any]:
+    return {
+        "run": stored.name,
+        "id": stored.run,
+        "dataset": stored.dataset,
+        "round": (stored.versions.aggregated() or [(0, 0)])[-1][0],
+        "results": stored.versions.result_names(),
+        "size_bytes": stored.size_bytes,
+        "used": _utc(stored.used_s),
+        "kind": "site state",
+        "path": str(stored.path),
+    }
+
+
+def _describe_copy(copy: WorkingCopy) -> dict[str, Any]:
+    return {
+        "run": copy.run,
+        "id": copy.run,
+        "dataset": copy.dataset,
+        "round": 0,
+        "results": [],
+        "size_bytes": size_bytes(copy.path) if copy.path else 0,
+        "used": _utc(copy.used_s),
+        "kind": "working copy",
+        "path": str(copy.path or ""),
+    }
+
+
+def _utc(at_s: float) -> str:
+    return f"{datetime.datetime.fromtimestamp(at_s, datetime.UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
 @app.command()
 def delete(
     run: Annotated[str, typer.Argument(help="The run's name, as fl site state list shows it.")], home: HomeOption = None
 ) -> None:
-    """Delete a run's site state and its personalised model.
+    """Delete a run's site state, personalised model and working copy.
 
     If the run continues, this site starts again with an empty state, and the run shows a warning.
     """
     from edge.runner.site_state import stored_runs
+    from edge.status import _working_copies
 
     site = home_of(home)
     site.site()
     found = [stored for stored in stored_runs(site.path) if run in (stored.name, stored.run)]
-    if not found:
+    names = {run, *(stored.name for stored in found)}
+    copies = [copy for copy in _working_copies.read_all(site) if copy.run in names]
+    if not found and not copies:
         raise ConfigError(f"the run {run!r:.140} has no state at this site", hint="fl site state list")
     if len({stored.run for stored in found}) > 1:
         raise ConfigError(f"several runs are named {run!r:.140}", hint="give the id from fl site state list --json")
-    for stored in found:
+    paths = [stored.path for stored in found] + [copy.path for copy in copies if copy.path]
+    if any(copy.path is None for copy in copies):
+        problem = f"the working copy of {run!r:.140} is in a task pod, where this command cannot delete it"
+        hint = "revoke its study, or pause the site"
+        if not paths:
+            raise ConfigError(problem, hint=hint)
+        console.warn(f"{problem}; {hint}")
+    freed_bytes = sum(map(size_bytes, paths))
+    for path in paths:
         try:
-            shutil.rmtree(stored.path)
+            _working_copies.remove(path)
         except OSError as err:
-            raise StorageError(f"cannot delete {stored.path}: {err.strerror}") from err
-    console.say(f"deleted {console.human_bytes(sum(stored.size_bytes for stored in found))} of site state")
+            raise StorageError(f"cannot delete {path}: {err.strerror}") from err
+    console.say(f"deleted {console.human_bytes(freed_bytes)} of site state")

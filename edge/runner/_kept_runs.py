@@ -19,13 +19,14 @@ from edge.runner.config import MESSAGE_LIFE_S
 from edge.runner.notifications import Notifications
 from edge.runner.oversight import Oversight
 from edge.runner.run_step import RunStep
-from edge.spool import datagrams
+from edge.spool import datagrams, studies
 from edge.spool.inbox import Inbox
-from edge.status import _kept
+from edge.status import _kept, _working_copies
 from edge.status.usage import Usage
 from fl.errors import FLError
 from fl.flower.wire.task import Task
 from fl.policy import reloading, site_checks
+from fl.protocol.study import DEFAULT_DATASET
 
 REVIEW_EVERY_S = 1.0
 ASK_EVERY_S = 5.0
@@ -35,6 +36,7 @@ UNCONFIRMED_S = 300.0
 """How long a run is kept on the SuperLink route if the centre does not confirm it, as one before 0.4.0 cannot."""
 STORE_EVERY_S = 10.0
 """The held GPU time that a crash can lose."""
+WITHDRAWN = "its approval or its dataset has changed"
 
 
 class _Executor(Protocol):
@@ -58,7 +60,9 @@ class _Run:
     used_at: float
     asked_at: float
     unconfirmed_since: float = math.inf
-    """The time of the first question without an answer. None is asked while another run's task runs."""
+    """The time of the first question without an answer. During another run's task, only projects are asked about."""
+    has_copy: bool = False
+    """Whether it has a working copy of a project."""
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)
@@ -72,7 +76,7 @@ class _Postponed:
 
 
 class KeptRuns:
-    """The runs for which the executor may keep a process, a pod or a GPU.
+    """The runs for which the executor may keep a process, a pod, a GPU or a working copy.
 
     Args:
         home: The state directory.
@@ -107,8 +111,10 @@ class KeptRuns:
         self._unstored_gpu_s = 0.0
 
     @contextlib.contextmanager
-    def running(self, task: Task, step: RunStep, oversight: Oversight) -> Iterator[None]:
+    def running(self, task: Task, step: RunStep, oversight: Oversight, *, is_project: bool = False) -> Iterator[None]:
         """Enclose the executor's ``run``."""
+        if is_project:
+            self._note_copy(task, step.run)
         self._count_held_time()
         is_cancelled = True
         try:
@@ -125,14 +131,38 @@ class KeptRuns:
             self._count_held_time()
             # A GPU site keeps a CPU pod for the stages of a secure run. A cancelled task's pod may get its GPU later.
             may_keep = self._uses_pods or oversight.reuse_key or holds_gpu or step.is_secure or is_cancelled
-            if may_keep or oversight.reuse.obstacle:
+            if may_keep or is_project or oversight.reuse.obstacle:
                 self._runs[step.run] = _Run(
                     run_id=task.run_id,
                     is_direct=not task.token,
                     oversight=oversight,
                     used_at=now,
                     asked_at=now,
+                    has_copy=is_project,
                 )
+
+    def _note_copy(self, task: Task, name: str) -> None:
+        previous = self._runs.get(name)
+        if previous and previous.has_copy and previous.oversight.is_withdrawn():  # no review has seen the change yet
+            self._release(name, WITHDRAWN)
+        dataset = ""
+        with contextlib.suppress(FLError):
+            dataset = studies.load(self._home, task.run_id).dataset or DEFAULT_DATASET
+        _working_copies.record(self._home, name, dataset, is_in_pod=self._uses_pods)
+
+    def review_copies(self, current_run: str, delete: Callable[[str], None]) -> None:
+        """Delete the other runs' working copies that may not be kept. Call often while a task runs."""
+        others = {name: run for name, run in self._runs.items() if run.has_copy and name != current_run}
+        if not others or time.monotonic() < self._review_at:
+            return
+        self._review_at = time.monotonic() + REVIEW_EVERY_S
+        self._notifications.wait(0.0)
+        for name, run in others.items():
+            if reason := self._run_reason(run):
+                run.has_copy = False
+                delete(name)
+                _working_copies.forget(self._home, name)
+                self._say(f"the working copy of run {name} is deleted: {reason}")
 
     def note_postponed(self, task: Task, step: RunStep, oversight: Oversight, cancel: Callable[[], None]) -> None:
         """Have ``cancel`` called when the run of a postponed task ends, or may no longer use the site."""
@@ -218,13 +248,14 @@ class KeptRuns:
             run.unconfirmed_since = min(run.unconfirmed_since, now)
             datagrams.send(self._home.link_socket, {"quiet_run": run.run_id})
         if now - run.used_at >= REVIEW_EVERY_S and run.oversight.is_withdrawn():
-            return "its approval or its dataset has changed"
+            return WITHDRAWN
         return ""
 
     def _release(self, name: str, reason: str) -> None:
         del self._runs[name]
         self._not_kept.pop(name, None)
         self._executor.release(run=name)
+        _working_copies.forget(self._home, name)
         self._count_held_time()
         self._say(f"run {name} is released: {reason}")
 

@@ -6,14 +6,15 @@ files, or reach a run on another dataset. This guards against accidents; only a 
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
-import hashlib
 import shutil
 from collections import OrderedDict
 from collections.abc import Callable, Collection
 from pathlib import Path
 
 from edge.runner.clientapp import App
+from edge.status._working_copies import remove, suffix_of
 
 MAX_COPIES = 8
 
@@ -49,10 +50,9 @@ class WorkingCopies:
         """
         if app.project is None:
             return app
-        run_digest = hashlib.sha256(run.encode(errors="replace")).hexdigest()
-        name = f"{app.digest}-{run_digest[:16]}"
+        name = app.digest + suffix_of(run)
         if name in self._copies and not self._copies[name].is_intact():
-            self._delete(name, "a task has changed the project's files, which are now restored")
+            self._delete(name, "the project's files were changed or deleted, and are now restored")
         if name not in self._copies:
             for older in list(self._copies):
                 if len(self._copies) >= MAX_COPIES and older not in in_use:
@@ -61,10 +61,24 @@ class WorkingCopies:
         self._copies.move_to_end(name)
         return self._copies[name].app
 
+    def release(self, run: str | None) -> None:
+        """Delete a run's copy, and end the processes that use it; with ``None``, those of all runs."""
+        for name in list(self._copies):
+            if run is None or name.endswith(suffix_of(run)):
+                self._delete(name, "its run was released")
+
+    def delete_files(self, run: str) -> None:
+        """Delete a run's copy, but leave its processes for ``release`` or ``for_run``."""
+        for name, copy in self._copies.items():
+            if name.endswith(suffix_of(run)):
+                with contextlib.suppress(OSError):
+                    remove(copy.app.directory)
+
     def _delete(self, name: str, reason: str) -> None:
         app = self._copies.pop(name).app
         self._end_processes(app, reason)
-        shutil.rmtree(app.directory, ignore_errors=True)
+        with contextlib.suppress(OSError):
+            remove(app.directory)
 
 
 def _create(app: App, name: str) -> _Copy:

@@ -100,7 +100,15 @@ class Executor:
         return any(process.holds_gpu for process in self._waiting.processes().values())
 
     def release(self, *, run: str | None = None) -> None:
-        """End the process that is kept for a run, if any; by default, those of all runs."""
+        """End the process that is kept for a run, and delete its working copy; by default, those of all runs."""
+        self._end_kept(run)
+        self._copies.release(run)
+
+    def delete_working_copy(self, run: str) -> None:
+        """Delete a run's copy of its project. Unlike ``release``, this is safe during another run's task."""
+        self._copies.delete_files(run)
+
+    def _end_kept(self, run: str | None) -> None:
         for name in self._waiting.processes():
             if run in (None, name) and (process := self._waiting.take(name)):
                 self._retire(process)
@@ -251,14 +259,14 @@ class Executor:
         for run, process in self._waiting.processes().items():
             if run == step.run:
                 if process.reuse_key != reuse_key:
-                    self.release(run=run)
+                    self._end_kept(run)
             elif process.holds_gpu and step.needs_data and not (step.is_ping or step.is_cpu_only):
                 self._say(f"run {run} is released: run {step.run} may need the GPU")
-                self.release(run=run)
+                self._end_kept(run)
         others = [run for run in self._waiting.processes() if run != step.run]
         if len(others) > self._zygotes.max_apps:
             self._say(f"run {others[0]} is released: more than warm_apps other runs have a process")
-            self.release(run=others[0])
+            self._end_kept(others[0])
 
     def _apps_in_use(self) -> set[str]:
         return {process.app.digest for process in self._waiting.processes().values()}
@@ -266,7 +274,7 @@ class Executor:
     def _end_processes(self, app: App, reason: str) -> None:
         for run, process in self._waiting.processes().items():
             if process.app.digest == app.digest:
-                self.release(run=run)
+                self._end_kept(run)
         self._zygotes.forget(app, reason)
 
     def _forget_dead(self) -> None:
@@ -275,7 +283,7 @@ class Executor:
                 process.kill("its app's zygote was discarded")
             if process.killed_because or process.has_exited():
                 self._say(f"the kept process of run {run} has ended: {process.killed_because or 'it was killed'}")
-                self.release(run=run)
+                self._end_kept(run)
 
     def _accept(self, run: str, process: Process, report: dict[str, Any], used_mib: int) -> None:
         """Apply the report of a process that has replied."""
