@@ -337,7 +337,8 @@ class Aggregator:
         """Yield the successful replies as they arrive, and add the other sites to ``excluded``."""
 
         def on_failure(reply: Reply, failure: Failure, _waited_s: float) -> None:
-            if self._is_analysis and ANALYSES not in reply.capabilities and failure.until_s is None:
+            # A runner's own refusals and errors list no capabilities either, and must keep their reasons.
+            if self._is_analysis and ANALYSES not in reply.capabilities and failure.code == "task_failed":
                 failure = dataclasses.replace(failure, reason=OLD_SITE_FOR_ANALYSES)
             elif failure.code == "task_failed" and (not reply.capabilities or self._lacks_methods(reply)):
                 failure = dataclasses.replace(failure, reason=f"{OLD_SITE}: {failure.reason}")
