@@ -27,6 +27,8 @@ class Outcome:
     """Why the process of a task with a ``reuse_key`` does not stay; empty if it does. For the site's owner only."""
     needs_idle_s: bool = dataclasses.field(default=False, kw_only=True)
     """Whether the process cannot stay unless the owner sets ``idle_s``."""
+    data_version: str | None = dataclasses.field(default=None, kw_only=True)
+    """In a pod, the ``metadata_digest`` of the data before an unmasked task; ``None`` if it is unknown."""
     cancel_reservation: Callable[[], None] | None = dataclasses.field(default=None, kw_only=True, compare=False)
     """Set if the task was postponed for lack of room. Call it when the run no longer needs the pending pod."""
 

@@ -71,6 +71,7 @@ class Jobs:
             "limits": dataclasses.asdict(dataclasses.replace(self.limits, time_s=left_s)),
             "gpu_left_s": task.gpu_left_s,
             "check": task.is_check,
+            "data_version": task.asks_data_version,
             "model": "model" in inputs,
             "state": "state" in inputs,
             "base": base,
@@ -133,7 +134,10 @@ def outcome_of(job: Job, task: PodTask) -> Outcome:
         times["starting"] = times.get("starting", 0.0) + job.taken_at - task.began
     passed_s = number(report.get("passed_s"))
     peak_mib = int(number(report.get("peak_mib")))
-    return Outcome(failure, raised, passed_s, peak_mib, bool(report.get("used_gpu")), times=times, not_kept=not_kept)
+    used_gpu = bool(report.get("used_gpu"))
+    version = report.get("data_version")
+    version = version[:MAX_TEXT_CHARS] if task.asks_data_version and isinstance(version, str) else None
+    return Outcome(failure, raised, passed_s, peak_mib, used_gpu, times=times, not_kept=not_kept, data_version=version)
 
 
 def number(value: object) -> float:

@@ -86,7 +86,8 @@ class PodTask:
     began: float
     """Monotonic time at which the executor received it."""
     is_check: bool = False
-    """Whether it only checks the app's requirements."""
+    """Whether it only checks the app's requirements, or with ``asks_data_version`` only the data's files."""
+    asks_data_version: bool = False
     only_masks: bool = False
     """Whether it may only mask a kept update, and fails if it would have to train."""
     gpu_left_s: float | None = None

@@ -27,7 +27,7 @@ from edge.runner import clientapp  # noqa: E402
 from edge.runner.clientapp import App, AppError  # noqa: E402
 from edge.runner.config import PRELOAD, Limits  # noqa: E402
 from edge.runner.outcome import Outcome  # noqa: E402
-from edge.runner.pods import _base_files, secagg_files, state_files  # noqa: E402
+from edge.runner.pods import _base_files, datasets, secagg_files, state_files  # noqa: E402
 from edge.runner.pods.agent_log import AgentLog  # noqa: E402
 from edge.runner.pods.client import OrphanedError, RunnerClient, TaskCancelledError  # noqa: E402
 from edge.runner.pods.meter import Meter  # noqa: E402
@@ -43,6 +43,7 @@ from fl.errors import ConfigError, StorageError  # noqa: E402
 from fl.link import task_file  # noqa: E402
 from fl.privacy.ledger import ANSWERS  # noqa: E402
 from fl.system import _nvml_check  # noqa: E402
+from fl.tasks._kept.files import metadata_digest  # noqa: E402
 from fl.tasks._sent_base.cache import Cache  # noqa: E402
 from fl.worker.state_store import DirectoryStore  # noqa: E402
 
@@ -128,6 +129,7 @@ class Agent:
                 self._runner.fetch(number, "bundle", bundle)
             for name, path in (("secagg", secagg_input), ("received", message_file)):
                 self._runner.fetch(number, name, path)
+            data_version = _data_version(message_file) if order.get("data_version") else None
             before = secagg_files.unpack(secagg_input, secagg)
             if state is None:  # a ledger then stores its answer itself, and the in-memory volume is too small for it
                 state_directory.mkdir(mode=0o700, exist_ok=True)
@@ -143,7 +145,9 @@ class Agent:
                 self._progress = {"is_starting": True}
                 beat = functools.partial(self._beat, number, sends_output=bool(order.get("live_output")))
                 if order.get("check"):
-                    reply_file.write_text(executor.check_requirements(app, message_file, beat=beat).encode())
+                    reply_file.touch()
+                    if not order.get("data_version"):
+                        reply_file.write_text(executor.check_requirements(app, message_file, beat=beat).encode())
                     outcome = Outcome("", "", 0.0, 0, used_gpu=False)
                 else:
                     outcome = executor.run(
@@ -177,6 +181,7 @@ class Agent:
                 "used_gpu": outcome.used_gpu,
                 "times": dict(outcome.times),
                 "not_kept": outcome.not_kept,
+                "data_version": data_version,
                 "output": self._log.take_output(),
                 **usage,
             }
@@ -216,6 +221,11 @@ class Agent:
                 body |= {"output": self._log.take_output(), "sequence": next(self._sequence)}
             self._runner.post_status(number, "alive", body)
             self._beat_at = time.monotonic() + HEARTBEAT_S
+
+
+def _data_version(message_file: Path) -> str | None:
+    directory = datasets._node_config(message_file).get("data-dir")
+    return metadata_digest(Path(str(directory))) if directory else ""
 
 
 def _step_of(order: dict[str, Any]) -> RunStep | None:

@@ -67,6 +67,10 @@ def _mounts_of(mounts: Mapping[str, str], path: PurePosixPath) -> list[Mount]:
 
 def access_of(message_file: Path) -> DataAccess:
     """Return the owner's restrictions from the node config in a task's input file."""
-    context = next(content for name, content in task_file.read(message_file) if name == "context")
-    encoded = messages.context_from_bytes(context).node_config.get("data-access")
+    encoded = _node_config(message_file).get("data-access")
     return DataAccess.decode(str(encoded)) if encoded else DataAccess()
+
+
+def _node_config(message_file: Path) -> Mapping[str, object]:
+    context = next(content for name, content in task_file.read(message_file) if name == "context")
+    return messages.context_from_bytes(context).node_config

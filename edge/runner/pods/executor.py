@@ -221,6 +221,24 @@ class PodExecutor:
             self._satisfied_apps.add((app.digest, app.task))
         return report
 
+    def data_version(
+        self, app: App, received: Path, *, beat: Callable[[], None], dataset_path: Path | None = None
+    ) -> str | None:
+        """Return the current ``Outcome.data_version`` for a finished input file, without a GPU or the app's code."""
+        task = PodTask(
+            workload=Workload(app, dataset_path),
+            received=received,
+            answered=self._jobs.work / "data-version",
+            beat=beat,
+            began=time.monotonic(),
+            is_check=True,
+            asks_data_version=True,
+        )
+        try:
+            return self._execute(task).data_version
+        finally:
+            task.answered.unlink(missing_ok=True)
+
     def run(
         self,
         app: App,
@@ -264,6 +282,7 @@ class PodExecutor:
             state=state if state and state.prefixes else None,
             step=step,
             on_progress=on_progress,
+            asks_data_version=bool(step and step.round is not None and not (step.is_secure or step.is_cpu_only)),
         )
         return self._execute(task)
 
@@ -296,6 +315,8 @@ class PodExecutor:
         self._monitor.problem = None
         try:
             workload = dataclasses.replace(task.workload, access=datasets.access_of(task.received))
+            if workload.access.dataset in self._config.dataset_secrets:  # no file shows whether a database has changed
+                task = dataclasses.replace(task, asks_data_version=False)
             if not task.is_check:
                 embed_objects(task.received)
             return self._in_smallest_pod(dataclasses.replace(task, workload=workload))
