@@ -250,9 +250,11 @@ def _personalise(job: Job, operation: operations.Personalise) -> Result:
     if job.private:  # the same train/evaluation split as in the rounds
         site = dataclasses.replace(job.private.site, state=site.state)
     _ranks.decline("it builds a personalised model")
-    personalise(job.task, job.model, site, training, seed=seeding.derive(job.request.seed, site.id))
+    rows: list[int] = []
+    seed = seeding.derive(job.request.seed, site.id)
+    personalise(job.task, job.model, site, training, seed=seed, on_result=lambda done: rows.append(done.num_examples))
     save_description(job.task, site, training)
-    return Result()
+    return Result(rows=max(rows, default=0))  # only for the egress log
 
 
 def _sum_gradients(job: Job) -> Result:

@@ -63,6 +63,8 @@ def of_result(job: Job, rule: Rule, exact: Result) -> Release:
     protection: Protection
     if isinstance(job.operation, operations.CheckData):
         protection, rows = "plain" if "rows" in exact.report else "none", exact.report.get("rows")
+    elif isinstance(job.operation, operations.Personalise) and exact.rows:  # the fine-tuned model stays at the site
+        protection, rows = "none", exact.rows
     elif not rule.releases:
         return job.release
     elif job.private:

@@ -134,7 +134,7 @@ class Pool:
     def release(self, run: str | None) -> None:
         """End what is kept for a run, or for all runs. A pod without a GPU then has its usual idle time."""
         for pod in self.pods:
-            released = {kept for kept in pod.kept_for if run in (None, kept)}
+            released = {kept for kept in pod.kept_for | pod.runs if run in (None, kept)}
             pod.kept_for -= released
             pod.runs = set() if run is None else pod.runs - {run}
             if pod.has_gpu and not pod.kept_for and pod is not self.reserved:

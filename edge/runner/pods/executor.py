@@ -296,6 +296,12 @@ class PodExecutor:
         """End the process and free the GPU that are kept for a run, if any; by default, for all runs."""
         self._pool.release(run)
 
+    def delete_working_copy(self, run: str) -> None:
+        """Have the pods delete a run's copy of its project. Unlike ``release``, this deletes no pod."""
+        for pod in self._pool.pods:
+            if run in pod.runs:
+                pod.session.release(run)
+
     def idle(self) -> None:
         """Between tasks, check the devices, and delete a pod that is idle for too long or near its deadline."""
         self._devices.look()
