@@ -88,7 +88,22 @@ def _small_groups(policy: Policy) -> list[str]:
         sentences.append(f"An analysis is refused if one of its categories has fewer than {people} here.")
     else:
         sentences.append("The sums that the site sends for an analysis can contain small counts.")
+    if not policy.needs_noise:
+        sentences.append(_small_changes(policy))
     return sentences
+
+
+def _small_changes(policy: Policy) -> str:
+    if not policy._holds_small_changes:
+        return (
+            "The site keeps answering after a few people were added, removed or corrected, which can reveal them. "
+            "To be asked first, have approvals.hold_small_changes set to true, with data.min_cell above 1."
+        )
+    outcome = "wait for your decision" if policy.approvals.enabled else "are refused"
+    return (
+        f"If fewer than {policy.data.min_cell} people were added, removed or corrected since an earlier answer, "
+        f"exact analyses and statistics {outcome} (approvals.hold_small_changes)."
+    )
 
 
 def _masks(policy: Policy) -> str:

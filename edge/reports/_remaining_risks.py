@@ -6,7 +6,14 @@ from fl.policy.loader import Policy
 
 MEMBER, OPERATOR, CENTRE, BOUND = "a project member", "an operator", "a malicious centre", "the limit"
 
-_RESULTS = "reads exact results and models; two results from before and after a patient was added reveal that patient"
+_RESULTS = (
+    "reads exact results and models; two results from before and after a patient was added, removed or corrected "
+    "reveal that patient"
+)
+_HELD_RESULTS = (
+    "reads exact results and models; a hold reveals that the data has changed for a few people, a larger change can "
+    "still isolate someone in a subgroup, and training and evaluation are not held"
+)
 _ANY_SELECTION = "can also read one patient's record from two ordinary runs that select rows differently"
 _ALLOWED_SELECTIONS = (
     "can also combine allowed or approved selections, repeat a run on grown data, learn from an error or warning that "
@@ -27,7 +34,8 @@ def remaining_risks(policy: Policy) -> dict[str, str]:
         return dict.fromkeys((MEMBER, OPERATOR, CENTRE), _NOISED)
     is_controlled = policy.controls_selections and policy.data.holdouts != "any"
     operator = _ALLOWED_SELECTIONS if is_controlled else _ANY_SELECTION
-    return {MEMBER: _RESULTS, OPERATOR: operator, CENTRE: _CRAFTED, BOUND: _UNBOUNDED}
+    member = _HELD_RESULTS if policy._holds_small_changes else _RESULTS
+    return {MEMBER: member, OPERATOR: operator, CENTRE: _CRAFTED, BOUND: _UNBOUNDED}
 
 
 def forged_approvals(*, has_task_pods: bool, is_signed: bool) -> str:

@@ -110,6 +110,9 @@ def gaps(policy: Policy, offered: Mapping[str, Dataset]) -> list[Gap]:
         found.append(Gap("data.min_rows", "an update or a statistic can come from a single row; set data.min_rows"))
     if policy.data.min_cell <= 1:
         found.append(Gap("data.min_cell", "a count of 1 can reveal a person; raise data.min_cell"))
+    if policy.controls_selections and not (policy.approvals.hold_small_changes or policy.needs_noise):
+        text = "exact results from before and after a person is added, removed or corrected reveal that person"
+        found.append(Gap("approvals.hold_small_changes", f"{text}; set approvals.hold_small_changes = true"))
     if not offered:
         found.append(Gap("datasets", f"the site offers no data yet; declare a dataset: {how_to_declare()}"))
     needs_id = "data.min_people" if policy.data.min_people else ""
@@ -148,6 +151,7 @@ def protection_rows(policy: Policy, offered: Mapping[str, Dataset] | None, spend
         ),
         *([] if offered is None else _dataset_rows(policy, offered)),
         *policy.data.describe(is_strict=policy.is_strict),
+        ("small data changes", _small_changes(policy)),
         *policy.analyses.describe(limits=policy.analysis_limits, has_approvals=policy.approvals.enabled),
         *policy.privacy.describe(needs_noise=policy.needs_noise),
         *(("", line) for line in spending),
@@ -155,6 +159,16 @@ def protection_rows(policy: Policy, offered: Mapping[str, Dataset] | None, spend
         _progress_row(policy),
         *policy.serving.describe(),
     ]
+
+
+def _small_changes(policy: Policy) -> str:
+    key = "approvals.hold_small_changes"
+    if policy.needs_noise:
+        return f"no exact result leaves, so {key} has no effect"
+    if not policy._holds_small_changes:
+        return f"not held; that needs {key} = true" + ("" if policy.data.min_cell > 1 else " and data.min_cell above 1")
+    outcome = "wait for you" if policy.approvals.enabled else "are refused"
+    return f"exact analyses and statistics {outcome} if fewer than {policy.data.min_cell} people have changed ({key})"
 
 
 def _progress_row(policy: Policy) -> Row:

@@ -159,6 +159,6 @@ class History:
         except (OSError, ValueError) as err:
             raise RefusedError(
                 "the site cannot compare its data with earlier versions, because their digests or key are damaged",
-                hint=f"its owner must restore {DIRECTORY}/ from a backup, or erase it: fl site state list",
+                hint=f"its owner must restore {DIRECTORY}/ from a backup, or erase it: fl site state delete-digests",
                 code="data_versions_damaged",
             ) from err

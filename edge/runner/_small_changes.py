@@ -54,10 +54,8 @@ class ChangeCheck:
         self._history: History | None = None
         self._report: Report | None = None
         self._error: RefusedError | None = None
-        # Where noise is required, nothing exact is answered, and a hold would itself depend on single records.
-        is_enabled = policy.approvals.hold_small_changes and policy.data.min_cell > 1 and not policy.needs_noise
-        self._is_covered = is_enabled and self._covers(request)
-        if not is_enabled:
+        self._is_covered = policy._holds_small_changes and self._covers(request)
+        if not policy._holds_small_changes:
             self._clear_holds()
 
     @contextlib.contextmanager

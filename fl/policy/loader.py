@@ -108,6 +108,11 @@ class Policy:
         return self.privacy.required or self.secagg.privacy_required
 
     @property
+    def _holds_small_changes(self) -> bool:
+        """Where noise is required, nothing exact is answered, and a hold would itself depend on single records."""
+        return self.approvals.hold_small_changes and self.data.min_cell > 1 and not self.needs_noise
+
+    @property
     def analysis_limits(self) -> AnalysisLimits:
         """The allowed kinds of analysis, and the limits whose defaults depend on the other tables."""
         return self.analyses.in_force(self.version, self.data, self.secagg)

@@ -35,7 +35,7 @@ def owner(tmp_path, capsys):
 def test_the_strict_preset_is_the_safe_one_with_version_3_and_approvals(tmp_path):
     first_policy.install(first_policy.read("strict", home := Home(tmp_path)), home)
     safe = Policy.from_text(SAFE_POLICY, home.policy)
-    approvals = dataclasses.replace(safe.approvals, enabled=True)
+    approvals = dataclasses.replace(safe.approvals, enabled=True, hold_small_changes=True)
     assert Policy.from_file(home.policy) == dataclasses.replace(safe, version=3, approvals=approvals)
 
 
