@@ -129,6 +129,10 @@ class Home:
         """Directory of the released ONNX files, with one subdirectory per project."""
         return self.models / "releases"
 
+    def _manages(self, path: Path) -> bool:
+        """Return whether a path is in a journal or in the registry's directory."""
+        return any(path.resolve().is_relative_to(folder.resolve()) for folder in (self.runs, self.models))
+
     def artifact(self, project: str, digest: str) -> Path:
         """Return the path of a released ONNX file."""
         return self.artifacts / project / f"{digest}.onnx"

@@ -26,8 +26,9 @@ from server.actions.users import SUBMIT_CODE
 from server.registry.ca import TransportCA
 from server.registry.registrar import Registrar
 from server.scheduler.states import DELETED
+from server.store import _erased
 from server.store.releases import ENDED
-from server.store.tables import AccessToken, Audit, Key, Pipeline, Request, Rollout, Run, Site, User
+from server.store.tables import AccessToken, Audit, Key, Model, Pipeline, Request, Rollout, Run, Site, User
 
 Command = tuple[str, ...]
 
@@ -144,6 +145,14 @@ def _manual_steps(then: Session, now: Session) -> Iterator[str]:
     keys = now.execute(select(Site.id, Key.sha256).join(Key, Key.site == Site.number).where(Key.until_s.is_(None)))
     for site in sorted({site for site, key in keys if key not in known_keys}):
         yield f"site {site} enrolled after the backup; it needs a token from fl server site invite or rejoin"
+    already_erased = {model.number for model in _erased.models(then)}
+    for model in _erased.models(now):
+        if model.number in already_erased or not (run := then.get(Run, model.run)):
+            continue
+        if then.get(Model, model.number):
+            yield f"model {model.number} was erased; repeat that with fl model erase {model.number} --reason TEXT"
+        else:
+            yield f"a later model of run {run.name} was erased; delete its checkpoints with fl run delete {run.name}"
     known_users = set(then.scalars(select(User.name)))
     admins = select(User.name).where(User.role == "admin", User.disabled_s.is_(None))
     if (current := set(now.scalars(admins))) and not current & known_users:

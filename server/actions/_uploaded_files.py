@@ -12,6 +12,7 @@ from fl.arrays import ArrayFile
 from fl.console import human_bytes
 from fl.errors import ConfigError, InputError, JournalError, StorageError
 from fl.system import disk
+from fl.system.digests import file_digest
 from fl.workflows import standardisation
 from server.actions import _artifact_parts
 from server.actions.authorisation import Permissions, RunAuthoriser, permissions_of, resolve, server_config
@@ -104,10 +105,13 @@ def is_pending(home: Home, project: str, model: str | None) -> bool:
 
 
 def audit_facts(home: Home, model: str | None) -> dict[str, dict[str, str]]:
-    """Return what the audit log records of a new run's initial model: its digest, if it was uploaded."""
-    if not model or not project_of(home.models, Path(model)):
+    """Return what the audit log records of a new run's initial model: its digest, unless its path identifies it."""
+    if not model:
         return {}
-    return {"initial_model": {"sha256": Path(model).name}}
+    path = Path(model)
+    if project_of(home.models, path):
+        return {"initial_model": {"sha256": path.name}}
+    return {} if home._manages(path) else {"initial_model": {"sha256": file_digest(path)}}
 
 
 def check_model(home: Home, model: str | None) -> None:

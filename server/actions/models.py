@@ -13,7 +13,7 @@ from fl.errors import AliasMovedError, ConfigError
 from fl.system.files import storage_error
 from server.actions.context import ActionContext
 from server.actions.releases import withdraw_model
-from server.store import audit
+from server.store import _erased, audit
 from server.store.audit import Actor
 from server.store.tables import Alias, Model, Run
 from server.views.model.models import AliasRow, ModelRow, find_alias, is_global, model_file
@@ -46,7 +46,7 @@ class ModelActions:
             The model's project.
 
         Raises:
-            ConfigError: If the model does not exist or the alias name is invalid.
+            ConfigError: If the model does not exist or was erased, or the alias name is invalid.
             AliasMovedError: If the alias points at another model than expected. Nothing has been written then.
             StorageError: If the file cannot be copied; the alias is then unchanged.
         """
@@ -54,6 +54,7 @@ class ModelActions:
         row = session.get(Model, model)
         if row is None:
             raise ConfigError(f"no model {model}", hint="fl model list")
+        _erased.check(session, model)
         run = session.get_one(Run, row.run)
         current = find_alias(session, name, project=run.project)
         if expected is not None:
@@ -72,7 +73,7 @@ class ModelActions:
         ``project`` is needed only if several projects have the alias.
 
         Raises:
-            ConfigError: If the alias does not exist, is ambiguous or has no previous model.
+            ConfigError: If the alias does not exist, is ambiguous or has no previous model with weights.
         """
         with self._context.store.write() as session:
             current = find_alias(session, name, project=project)
@@ -80,6 +81,7 @@ class ModelActions:
                 raise ConfigError(f"no alias {name[:63]}", hint="fl model list")
             if current.before is None:
                 raise ConfigError(f"{name} has no version before model {current.model}", hint="fl model promote")
+            _erased.check(session, current.before)
             project = session.get_one(Run, session.get_one(Model, current.before).run).project
             if project != current.project and find_alias(session, name, project=project):
                 raise ConfigError(

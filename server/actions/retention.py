@@ -1,24 +1,28 @@
-"""Retention actions: delete a run or a model, and preview the retention policy."""
+"""Retention actions: delete a run or a model, erase a model's weights, and preview the retention policy."""
 
 from __future__ import annotations
 
 import dataclasses
 import logging
 import time
+from typing import TypeVar
 
 from fl.errors import StorageError
 from server.actions.authorisation import server_config
 from server.actions.context import ActionContext
-from server.retention import policy
+from server.retention import _erasure, policy
 from server.retention.deletion import Deleter
 from server.retention.purge import purge
 from server.scheduler.states import DELETED
 from server.settings.retention import RetentionConfig
 from server.store.audit import Actor
+from server.views.model._erasure import Erasure
 from server.views.page import Visible
 from server.views.retention import Deletion, RetentionPreview
 
 log = logging.getLogger(__name__)
+
+_Removal = TypeVar("_Removal", Deletion, Erasure)
 
 PURGE_FOR_S = 10.0
 """How long a request removes data before it leaves the rest to the retention thread."""
@@ -49,6 +53,17 @@ class RetentionActions:
         self._context.publish("model", str(number), deletion.project)
         return self._purged(deletion, run)
 
+    def erase_model(self, actor: Actor, number: int, *, reason: str = "", dry_run: bool = False) -> Erasure:
+        """Erase a model's weights in all projects, and delete its run. Only an admin's request may call this."""
+        context = self._context
+        deleter = self._deleter(None)
+        if dry_run:
+            return _erasure.plan(context.store, context.home, deleter, number)
+        erasure = _erasure.erase(context.store, context.home, deleter, number, actor, reason, context.now())
+        context.publish("run", erasure.run, erasure.project, state=DELETED)
+        context.publish("model", str(number), erasure.project)
+        return self._purged(erasure, erasure.run)
+
     def policy(self) -> RetentionConfig:
         """Return the current ``[retention]`` table."""
         return server_config(self._context.home).retention
@@ -62,7 +77,7 @@ class RetentionActions:
     def _deleter(self, visible: Visible) -> Deleter:
         return Deleter(self._context.store, self._context.home, self.policy().keep_tag, visible)
 
-    def _purged(self, deletion: Deletion, run: str) -> Deletion:
+    def _purged(self, deletion: _Removal, run: str) -> _Removal:
         context, until_s, is_done = self._context, time.monotonic() + PURGE_FOR_S, False
         try:
             if not self.is_replica:

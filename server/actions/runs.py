@@ -375,9 +375,9 @@ class RunActions:
                 idempotency.check_unused(session, actor.who)
                 row.idempotency_key, row.request_digest = idempotency.key, idempotency.request_digest
             check_not_archived(session, row.project)
-            references.check_models_exist(session, self._context.home, row)
             session.add(row)
             audit.append(session, actor, "run.start", row.name, after=details)
+            references.check_models_exist(session, self._context.home, row)  # reads the digest in that record
         self._context.publish("run", row.name, row.project, state="queued")
 
     def _runs_dir(self) -> Path:

@@ -16,6 +16,7 @@ from server.api import errors, flower_control, metrics, oidc, run_output
 from server.api.context import Context, context_of
 from server.api.limits import Limit
 from server.api.routes import (
+    _erasure,
     _membership,
     _run_files,
     _uploaded_files,
@@ -141,6 +142,7 @@ def create_app(
         releases,
         pipelines,
         retention,
+        _erasure,
         users,
         admin,
         events,

@@ -15,6 +15,8 @@ from server.client._parameters import ModelQuery
 
 if TYPE_CHECKING:
     from fl.serving.release import SignedRelease
+    from server.views.model._derived import Derived
+    from server.views.model._erasure import Erasure
 
 
 class ModelMethods(Connection):
@@ -38,6 +40,23 @@ class ModelMethods(Connection):
         with self._errors(), self._http.stream("GET", path, params=_scope(project)) as response:
             self._check(response)
             yield from response.iter_bytes(1 << 20)
+
+    def derived(self, *, site: str = "", dataset: str = "") -> Derived:
+        """Return the ``models`` and ``runs`` that used a site, a dataset or both, and their descendants."""
+        from server.views.model._derived import Derived
+
+        with self._needs_route("search by site or dataset"):
+            return self._get(Derived, "/derived", site=site, dataset=dataset)
+
+    def erase_model(self, number: int, *, reason: str = "", dry_run: bool = False) -> Erasure:
+        """As an admin, erase a model's weights, delete its run and withdraw its releases. Its card remains."""
+        from server.views.model._erasure import Erasure
+
+        path = f"/models/{number}/erasure"
+        with self._needs_route("erase models"):
+            if dry_run:
+                return self._get(Erasure, path)
+            return self._request(Erasure, "POST", path, json={"reason": reason})
 
     def aliases(self) -> tuple[views.models.AliasRow, ...]:
         """Return the model aliases."""

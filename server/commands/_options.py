@@ -103,3 +103,9 @@ class ConnectedGroup(typer.Typer):
         """Return the decorator that adds a command; see ``typer.Typer.command``."""
         register = super().command(*arguments, **options)
         return lambda command: register(connected(command))
+
+
+UsedSite = Annotated[str, typer.Option("--site", help="Only those that used this site's data, and their descendants.")]
+UsedDataset = Annotated[
+    str, typer.Option("--dataset", help="Only those that used this dataset, and their descendants.")
+]

@@ -7,7 +7,7 @@ import sys
 import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, TypeVar
 
 import typer
 
@@ -24,6 +24,8 @@ from server.commands._options import Centre, connected
 if TYPE_CHECKING:
     from server.settings.retention import RetentionConfig
     from server.views.retention import Deletion
+
+_Result = TypeVar("_Result")
 
 Yes = Annotated[bool, typer.Option("--yes", help="Delete without a prompt.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Only show what would be deleted, and the space freed.")]
@@ -119,7 +121,7 @@ def _delete(
         console.say(f"would delete {subject} and free {_freed(new)}")
 
 
-def _within_rate_limit(delete: Callable[[str], Deletion], name: str) -> Deletion:
+def _within_rate_limit(delete: Callable[[str], _Result], name: str) -> _Result:
     """Wait when a long list exceeds ``access.writes_per_minute``."""
     while True:
         try:

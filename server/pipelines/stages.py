@@ -31,7 +31,7 @@ from server.pipelines.submissions import Submitter, author_of
 from server.scheduler.states import DELETED
 from server.settings.gate import Gate
 from server.settings.pipeline import PipelineConfig
-from server.store import pipelines
+from server.store import _erased, pipelines
 from server.store.pipelines import EXECUTOR
 from server.store.tables import Execution, Model, Pipeline, RoundReply, Run, StageRun
 from server.views.model.models import find_alias
@@ -305,7 +305,10 @@ class Stages:
 
     def _model_of(self, alias: str | None) -> TrainedModel | None:
         number = self._alias(alias) if alias else None
-        return None if number is None else plan.load_model(self._session, self._home, number)
+        if number is None:
+            return None
+        _erased.check(self._session, number)
+        return plan.load_model(self._session, self._home, number)
 
     def _record(self, action: str, **details: Any) -> None:
         details |= {"execution": self._execution.number, "stage": self._execution.stage}

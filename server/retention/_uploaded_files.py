@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+from collections.abc import Iterable
 from pathlib import Path
 
 from sqlalchemy import select
@@ -35,6 +36,11 @@ def delete_unused(store: Store, home: Home, actor: Actor, now_s: float) -> None:
                     facts = {"project": directory.name, "digest": path.name}
                     audit.append(session, actor, "file.delete", directory.name, before=facts, at_s=now_s)
                 path.unlink(missing_ok=True)
+
+
+def manifests_of(uploads: Iterable[Path]) -> list[str]:
+    """Return the digests of the sent bases that contain one of these uploads."""
+    return [path.name for file in uploads for path in file.parent.iterdir() if file.name in _listed_digests(path)]
 
 
 def _unused(session: Session, directory: Path, now_s: float) -> list[Path]:

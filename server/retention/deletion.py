@@ -29,6 +29,7 @@ from server.store.audit import Actor
 from server.store.tables import DeletedModel, Model, Run
 from server.views.page import NotFoundError, Visible, check_model_not_deleted, find_run, restrict_projects
 from server.views.retention import Deletion
+from server.views.run import _contributors
 
 
 class Deleter:
@@ -80,7 +81,8 @@ class Deleter:
                 raise BusyError(f"run {run.name} registered a model just now", hint="repeat the command")
             model_cards.record(session, run, self._home.runs / run.name)
             facts = {"project": run.project, "freed_bytes": deletion.freed_bytes, "kept_models": deletion.kept_models}
-            before, after = {"state": run.state}, {"state": DELETED, **facts}
+            sites = _contributors.of_run(session, self._home, run).audit_facts()
+            before, after = {"state": run.state}, {"state": DELETED, **facts, **sites}
             audit.append(session, actor, "run.delete", run.name, before=before, after=after, at_s=now_s)
             run.state, run.changed_s, run.deleted_by = DELETED, now_s, actor.who[:64]
         return deletion
@@ -138,7 +140,8 @@ class Deleter:
             raise NotFoundError(f"no model {number}", hint="fl model list")
         (model, run), subject = found, f"model {number} cannot be deleted"
         if reason := references.protected_models(session).get(number):
-            raise BusyError(f"{subject}: {reason}", hint="fl run delete keeps a run's models and frees the rest")
+            hint = f"fl run delete frees all but a run's models; an admin can erase weights: fl model erase {number}"
+            raise BusyError(f"{subject}: {reason}", hint=hint)
         self._check_tag(run, f"{subject}: its run")
         self._check_unused(session, references.paths_of_run(run.name, [number]), subject)
         return model, run

@@ -23,7 +23,7 @@ from fl.journal.event_log import EVENTS
 from fl.system.files import storage_error
 from server.flower.runs import JOURNAL_KEY
 from server.home import Home
-from server.retention import kept_files
+from server.retention import _erased_files, kept_files
 from server.retention.references import initial_model_of
 from server.scheduler import journal_lock
 from server.scheduler.app_submissions import submissions_of
@@ -39,7 +39,7 @@ _lock = threading.Lock()
 
 
 def purge(store: Store, home: Home, name: str, now_s: float, should_stop: Callable[[], bool] = lambda: False) -> bool:
-    """Remove a deleted run's files, derived rows and Flower runs, and the files of its deleted models.
+    """Remove a deleted run's files, derived rows and Flower runs, and the files of its deleted or erased models.
 
     Only the process next to SuperLink may call this, because SQLite is unsafe on a network file system.
 
@@ -74,6 +74,9 @@ def _purge(store: Store, home: Home, name: str, now_s: float, should_stop: Calla
             return True
         rounds = list(session.scalars(select(Model.round).where(Model.run == run.number)))
         deleted_models = list(session.scalars(select(DeletedModel.number).where(DeletedModel.run == run.number)))
+        erased_files = _erased_files_of(session, home, run)
+    for path in erased_files:
+        _remove(path)
     if (home.runs / name / "lock").exists() and journal_lock.is_held(home.runs / name):
         return False
     # Files first, because the following transactions need disk space.
@@ -93,11 +96,18 @@ def _purge(store: Store, home: Home, name: str, now_s: float, should_stop: Calla
         run = session.get_one(Run, run.number)
         if len(session.scalars(select(Model.number).where(Model.run == run.number)).all()) != len(rounds):
             return False
+        if _erased_files_of(session, home, run):  # a model was erased meanwhile
+            return False
         if not rounds:  # the path of its initial model keeps the chain of ancestors intact
             parent = initial_model_of(run)
             run.config, run.summary = json.dumps({"run": {"initial_model": parent}} if parent else {}), ""
         run.reason, run.wait, run.is_purged = "", "", True
     return True
+
+
+def _erased_files_of(session: Session, home: Home, run: Run) -> list[Path]:
+    models = session.scalars(select(Model).where(Model.run == run.number)).all()
+    return [path for model in models for path in _erased_files.to_remove(session, home, model)]
 
 
 def _remove_directories(home: Home, name: str) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import re
 from collections.abc import Collection
 from pathlib import Path
 
@@ -17,12 +16,11 @@ from fl.runfile import RunConfig
 from fl.system import state_directory
 from server.home import Home
 from server.scheduler.states import DELETED, FINISHED, TRANSITIONS
+from server.store import _ancestry, _erased
 from server.store._uploaded_files import project_of
-from server.store.model_files import origin_of
-from server.store.tables import Alias, DeletedModel, Execution, Model, Pipeline, Rollout, Run, StageRun
+from server.store.model_files import _deleted_origin_of, origin_of
+from server.store.tables import Alias, Execution, Model, Pipeline, Rollout, Run, StageRun
 from server.views.page import Visible
-
-_REGISTRY_FILE = re.compile(r"(?:^|/)models/([0-9]{1,9})\.safetensors$")
 
 
 def paths_of_run(name: str, models: Collection[int] = ()) -> list[str]:
@@ -65,27 +63,24 @@ def warm_started_runs(session: Session, paths: Collection[str]) -> list[str]:
 
 
 def protected_models(session: Session) -> dict[int, str]:
-    """Return the models that had an alias or a release, and their ancestors, each with the reason."""
+    """Return the models that had an alias or a release, their ancestors and the erased models, each with the reason."""
     reasons = dict.fromkeys(session.scalars(select(Alias.model).distinct()), "it has or had an alias")
     reasons |= dict.fromkeys(session.scalars(select(Rollout.model).distinct()), "it was released")
     pending = [session.get_one(Model, number).run for number in reasons]
     seen = set(pending)
     while pending:
-        path = initial_model_of(session.get_one(Run, pending.pop()))
-        origin = origin_of(session, path)
+        origin = _ancestry.parent_on_card(session, session.get_one(Run, pending.pop()))
         if origin and origin.model:
             reasons.setdefault(origin.model, "it is an ancestor of a model that has or had an alias or a release")
-        deleted = _deleted_model(session, path)
-        parent = origin.run.number if origin else deleted.run if deleted else None
-        if parent is not None and parent not in seen:
-            seen.add(parent)
-            pending.append(parent)
-    return reasons
+        if origin and origin.run.number not in seen:
+            seen.add(origin.run.number)
+            pending.append(origin.run.number)
+    return reasons | {model.number: "its weights are erased, and its card stays" for model in _erased.models(session)}
 
 
 def initial_model_of(run: Run) -> str:
     """Return the stored path of the model that a run started from; empty if there is none."""
-    return str(run.run_file.get("run", {}).get("initial_model") or "")
+    return _ancestry.initial_path(run)
 
 
 def follow_moved_models(session: Session, home: Home, config: RunConfig, base: Path, visible: Visible) -> RunConfig:
@@ -97,6 +92,8 @@ def follow_moved_models(session: Session, home: Home, config: RunConfig, base: P
             return path
         is_checkpoint = (base / path).resolve().is_relative_to(home.runs.resolve())
         is_visible = visible is None or origin.run.project in visible
+        if is_visible and home._manages(base / path):
+            _erased.check(session, origin.model)
         return str(home.models.resolve() / f"{origin.model}.safetensors") if is_checkpoint and is_visible else path
 
     if config.run.initial_model:
@@ -114,6 +111,8 @@ def check_models_exist(session: Session, home: Home, run: Run) -> None:
     Raises:
         ConfigError: If the model's file is gone or is about to be removed.
     """
+    if not run.rounds_done:
+        _check_not_erased(session, home, run)
     if run.rounds_done or model_path(home.runs / run.name, 0).exists():  # it has copied its initial model
         return
     for stored in filter(None, (initial_model_of(run), *(run.run_file.get("measure") or {}).get("models", ()))):
@@ -121,13 +120,21 @@ def check_models_exist(session: Session, home: Home, run: Run) -> None:
         if project_of(home.models, path) and not path.is_file():
             raise ConfigError(f"the run needs the upload {path.name[:12]}, which was deleted", hint="submit it again")
         is_deleted_checkpoint = path.is_relative_to(home.runs.resolve()) and origin and origin.run.state == DELETED
-        if is_deleted_checkpoint or (path.parent == home.models.resolve() and _deleted_model(session, stored)):
+        if is_deleted_checkpoint or (path.parent == home.models.resolve() and _deleted_origin_of(session, stored)):
             raise ConfigError(
                 f"the run needs {stored[:200]}, which was deleted",
                 hint="submit it again, with a model of fl model list",
             )
 
 
-def _deleted_model(session: Session, path: str) -> DeletedModel | None:
-    match = _REGISTRY_FILE.search(path)
-    return session.get(DeletedModel, int(match[1])) if match else None
+def _check_not_erased(session: Session, home: Home, run: Run) -> None:
+    for stored in filter(None, (initial_model_of(run), *(run.run_file.get("measure") or {}).get("models", ()))):
+        origin = origin_of(session, stored)
+        if origin and origin.model and home._manages(Path(state_directory.expand(stored, home.root))):
+            _erased.check(session, origin.model)
+    if digest := _ancestry.initial_digest(session, run):
+        # Only in the run's project, because a refusal would reveal another project's model.
+        query = select(Model).join(Run, Run.number == Model.run).where(Run.project == run.project)
+        identical = session.scalars(query.where(Model.digest == digest)).all()
+        if identical and all(_erased.read(model.provenance) for model in identical):
+            _erased.check(session, identical[0].number)

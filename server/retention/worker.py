@@ -15,13 +15,13 @@ from fl.errors import BusyError, FLError
 from fl.system import _partial_files
 from server.events.hub import EventHub
 from server.home import Home
-from server.retention import _uploaded_files, policy, reserve
+from server.retention import _erased_files, _uploaded_files, policy, reserve
 from server.retention.deletion import Deleter
 from server.retention.purge import PAUSE_S, purge
 from server.scheduler.queue import HALF_LIFE_S
 from server.scheduler.states import DELETED
 from server.settings.retention import RetentionConfig
-from server.store import Store, audit
+from server.store import Store, _erased, audit
 from server.store.audit import Actor
 from server.store.tables import AccessToken, Run, Use
 from server.views.page import NotFoundError
@@ -88,12 +88,14 @@ class RetentionWorker:
                 purge(self._store, self._home, name, self._now(), self._stopped.is_set)
 
     def find_copies(self) -> None:
-        """Mark a deleted run for another purge if its directory is back, because an old ``runs/`` was copied in."""
+        """Mark a deleted run for another purge if its directory, or a file of its erased model, was copied back in."""
         present = set(os.listdir(self._home.runs))
         with self._store.read() as session:
             purged = session.execute(select(Run.number, Run.name).where(Run.state == DELETED, Run.is_purged)).all()
+            erased = _erased.models(session)
+            with_weights = {model.run for model in erased if _erased_files.to_remove(session, self._home, model)}
         for number, name in purged:
-            if name in present:
+            if name in present or number in with_weights:
                 with self._store.write() as session:
                     session.get_one(Run, number).is_purged = False
                     audit.append(session, Actor(who="fl", via="controller"), "run.purge", name, at_s=self._now())

@@ -6,6 +6,7 @@ of the models that it was about. ``server.views.model.model_card`` reads both.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import logging
 import math
@@ -19,10 +20,11 @@ from sqlalchemy.orm import Session
 from fl.arrays import ArrayFile
 from fl.errors import FLError
 from fl.journal.checkpoint import model_path
+from fl.journal.event_log import load_state
 from fl.journal.events import RoundCommitted
 from fl.workflows import standardisation
 from server import journals
-from server.store import Store
+from server.store import Store, _ancestry
 from server.store.model_files import origin_of
 from server.store.tables import Metric, Model, ModelResult, RoundReply, Run
 
@@ -46,8 +48,7 @@ def record(session: Session, run: Run, journal: Path, committed: RoundCommitted 
         if not model.round:
             facts |= _fit_facts(run, journal)
         model.provenance = json.dumps(facts | {"earlier": _earlier_evaluation(session, model)})
-        if parent := origin_of(session, run.run_file.get("run", {}).get("initial_model") or ""):
-            model.parent_run, model.parent_round = parent.run.number, parent.round
+    _record_parent(session, run, journal)
     measure = run.run_file.get("measure") or {}
     if measure.get("models") and run.state == "completed":
         _record_results(session, run, journal, measure)
@@ -60,11 +61,33 @@ def backfill(store: Store, runs: Path) -> None:
         training = list(session.scalars(select(Model.run).where(Model.provenance == "").distinct()))
         is_query = (Run.state == "completed") & Run.config.contains('"measure": {')
         queries = list(session.scalars(select(Run.number).where(is_query))) if training else []
+        is_unsearched = Model.parent_run.is_(None) & ~Model.provenance.contains(f'"{_ancestry.INITIAL_DIGEST}": ')
+        warm_started = select(Model.run).join(Run, Run.number == Model.run).where(_ancestry.IS_WARM_STARTED)
+        training += session.scalars(warm_started.where(is_unsearched).distinct())
     # The queries come first, so that an interrupted backfill is repeated.
     for number in (*queries, *training):
         with store.write() as session:
             run = session.get_one(Run, number)
             record(session, run, runs / run.name)
+
+
+def _record_parent(session: Session, run: Run, journal: Path) -> None:
+    orphans = session.scalars(select(Model).where(Model.run == run.number, Model.parent_run.is_(None))).all()
+    if not orphans or not _ancestry.initial_path(run):
+        return
+    digest = _ancestry.initial_digest(session, run)
+    if not digest and not _ancestry.parent_on_card(session, run):
+        # Earlier releases did not hash a file on the centre's host. Round 0 is its copy, unless the header differs.
+        with contextlib.suppress(FLError):
+            initialised = load_state(journal).initialised
+            digest = initialised.digest if initialised else ""
+    for model in orphans:
+        model.provenance = json.dumps(json.loads(model.provenance) | {_ancestry.INITIAL_DIGEST: digest})
+    session.flush()
+    if parent := _ancestry.parent_on_card(session, run):
+        for model in orphans:
+            model.parent_run = parent.run.number
+            model.parent_round = parent.round
 
 
 def _fit_facts(run: Run, journal: Path) -> dict[str, Any]:

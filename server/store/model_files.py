@@ -8,7 +8,7 @@ import re
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
-from server.store.tables import Model, Run
+from server.store.tables import DeletedModel, Model, Run
 
 # Only the end of a path is matched, because its beginning depends on where the state directory was.
 _REGISTERED = re.compile(r"(?:^|/)models/([0-9]{1,9})\.safetensors$")
@@ -31,6 +31,13 @@ def origin_of(session: Session, path: str) -> Origin | None:
         return Origin(session.get_one(Run, model.run), model.round, model.number)
     if (match := _CHECKPOINT.search(path)) and (run := session.scalar(select(Run).where(Run.name == match[1]))):
         return origin_in(session, run, int(match[2]))
+    return None
+
+
+def _deleted_origin_of(session: Session, path: str) -> Origin | None:
+    """Return the origin of the registry's copy of a model that was deleted."""
+    if (match := _REGISTERED.search(path)) and (model := session.get(DeletedModel, int(match[1]))):
+        return Origin(session.get_one(Run, model.run), model.round, None)
     return None
 
 

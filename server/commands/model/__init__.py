@@ -13,9 +13,9 @@ from fl.commands._output import print_result, print_rows
 from fl.errors import ConfigError
 from fl.system._file_errors import writing
 from server.commands import _completion, retention
-from server.commands._options import Centre, ConnectedGroup
+from server.commands._options import Centre, ConnectedGroup, UsedDataset, UsedSite
 from server.commands.connect import Dataset, Purpose, Sites
-from server.commands.model import model_export, model_predict, model_release, model_serve, model_status
+from server.commands.model import _erasure, model_export, model_predict, model_release, model_serve, model_status
 
 app = ConnectedGroup(help="Evaluate, promote, export, serve and release models.", no_args_is_help=True)
 
@@ -51,12 +51,22 @@ def list_models(
     centre: Centre = Centre(),
     as_json: AsJson = False,
     project: Project = None,
+    *,
+    site: UsedSite = "",
+    dataset: UsedDataset = "",
 ) -> None:
     """List models, newest first."""
     from fl.secagg.roster import iso
     from server.commands.run.run_client import as_plain, given
 
     with centre.client() as client:
+        if site or dataset:
+            derived = client.derived(site=site, dataset=dataset).models
+            if run or project:
+                selected = {model.number for model in client.models(**given(run=run, project=project))}
+                derived = tuple(entry for entry in derived if entry.model.number in selected)
+            _erasure.print_derived(derived, limit=limit, as_json=as_json)
+            return
         found = client.models(limit=limit, **given(run=run, project=project))
         if run and not found and not as_json:
             from server.commands.model.model_client import check_has_model
@@ -69,7 +79,7 @@ def list_models(
             model.run,
             str(model.round or ""),
             f"{model.parameters:,}" if model.round else "",
-            console.human_bytes(model.size_bytes),
+            "erased" if model.erased else console.human_bytes(model.size_bytes),
             iso(model.created_s),
             model.project,
         )
@@ -269,3 +279,4 @@ def _continue_rollout(
 
 app.command()(model_serve.serve)
 app.command("delete")(retention.delete_models)
+app.command()(_erasure.erase)

@@ -42,6 +42,8 @@ def show(client: Client, reference: str, *, project: str | None, as_json: bool) 
 def _rows(model: ModelRow, card: ModelCard | None) -> Iterator[Row]:
     deleted = " (deleted)" if model.is_run_deleted else ""
     yield "model", str(model.number)
+    if model.erased:
+        yield "weights", f"{model.erased}: {model.erased.reason}"
     yield "aliases", ", ".join(model.aliases) or "none"
     yield "run", f"{model.run}{deleted}, {f'round {model.round}, ' * bool(model.round)}project {model.project}"
     if model.round:  # the tensors of an analysis are an encoding, whose size is not a number of parameters

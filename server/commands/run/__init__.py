@@ -23,7 +23,7 @@ from fl.config.overrides import parse_overrides
 from fl.errors import ConfigError, InputError
 from fl.system.files import check_exists
 from server.commands import _completion, retention
-from server.commands._options import Centre, ConnectedGroup, Labels
+from server.commands._options import Centre, ConnectedGroup, Labels, UsedDataset, UsedSite
 from server.commands.connect import Dataset, Project, Purpose, choose_home
 from server.commands.run import offline, run_forecast
 
@@ -208,6 +208,9 @@ def list_runs(
         list[str] | None, typer.Option("--metric", metavar="METRIC", help="Add a column for a metric; repeatable.")
     ] = None,
     best: Annotated[bool, typer.Option("--best", help="Use each metric's best value instead of its last.")] = False,
+    *,
+    site: UsedSite = "",
+    dataset: UsedDataset = "",
 ) -> None:
     """List runs, newest first or sorted by a metric.
 
@@ -220,6 +223,7 @@ def list_runs(
     with centre.optional_client() as client:
         if client is None:
             options = {"category": category, "tag": tags, "sort": sort, "order": order, "metric": metrics, "best": best}
+            options |= {"site": site, "dataset": dataset}
             if option := next((name for name, value in options.items() if value), None):
                 raise InputError(
                     f"--{option} needs the control plane, which is not running", hint="fl up, or fl server up"
@@ -241,6 +245,8 @@ def list_runs(
             order=order,
             best=best,
             metrics=metrics or [],
+            site=site,
+            dataset=dataset,
         )
 
 

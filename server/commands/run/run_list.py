@@ -38,6 +38,8 @@ def list_runs(
     order: str = "",
     best: bool = False,
     metrics: Sequence[str] = (),
+    site: str = "",
+    dataset: str = "",
 ) -> None:
     """List runs, with columns for ``sort`` and ``metrics``, and for tags and notes if there are any."""
     if category and category not in CATEGORY_TITLES:
@@ -46,11 +48,19 @@ def list_runs(
         raise InputError(f"--order is {order[:40]!r}", hint="asc or desc")
     value = "best" if best else "last"
     filters = given(state=state, project=project, category=category, tag=list(tags))
-    found = client.runs(limit=limit, **filters, **given(sort=sort, order=order, value=value if best else ""))
+    filters |= given(sort=sort, order=order, value=value if best else "")
+    uses: dict[str, str] = {}
+    if site or dataset:
+        uses = {run.name: run.use for run in client.derived(site=site, dataset=dataset).runs}
+        found = [run for run in client.runs(**filters) if run.name in uses]
+        if len(found) > limit:
+            console.warn(f"the list is incomplete; add --limit {len(found)}")
+        found = found[:limit]
+    else:
+        found = client.runs(limit=limit, **filters)
     if as_json:
-        console.print_json(
-            [{**journal_fields(run, journals), **as_plain(run), "flower_run": flower_run_id(run)} for run in found]
-        )
+        facts = [{**journal_fields(run, journals), **as_plain(run), "flower_run": flower_run_id(run)} for run in found]
+        console.print_json([fact | given(use=uses.get(fact["name"], "")) for fact in facts])
         return
     known = {key for run in found for key in run.metrics}
     keys = []
@@ -71,6 +81,7 @@ def list_runs(
     }
     optional = {"tags": [" ".join(run.tags) for run in found], "note": [_first_line(run.note) for run in found]}
     optional["completes"] = [run_tables.completion(run).partition(",")[0] for run in found]
+    optional["use"] = [uses.get(run.name, "") for run in found]
     columns |= {name: cells for name, cells in optional.items() if any(cells)}
     console.print_table([printable(name) for name in columns], zip(*columns.values(), strict=True))
 

@@ -17,6 +17,7 @@ from fl.config.names import MODEL
 from fl.errors import ConfigError
 from server.home import Home
 from server.scheduler.states import DELETED
+from server.store import _erased
 from server.store.tables import AccessToken, Alias, Audit, Metric, MetricSummary, Model, Run, User
 from server.views._rows import from_row
 from server.views.model import _files
@@ -106,6 +107,8 @@ class ModelRow:
     app: AppLineage | None = None
     """Set if a Flower app trained the model."""
     is_run_deleted: bool = False
+    erased: _erased.Erased | None = None
+    """Set if an admin has erased the weights. No file is at ``path`` then."""
 
     def describe_origin(self) -> str:
         """Name the run, and the round if there is one."""
@@ -448,6 +451,7 @@ def _row(
         metrics=metrics,
         app=_app_lineage(stored.title, json.loads(stored.app_summary or "{}")) if is_app else None,
         is_run_deleted=stored.state == DELETED,
+        erased=_erased.read(stored.provenance),
     )
 
 

@@ -370,6 +370,9 @@ ROUTES = {
             *(f"GET /{subject}/delete", f"POST /{subject}/delete"),
         )
     },
+    f"GET {API}/derived": [Rule("viewer", query) for query in ("site=site1", "site=site2", "dataset=default")],
+    f"GET {API}/models/{{number}}/erasure": [Rule("admin", values={"number": "<model>"})],
+    f"POST {API}/models/{{number}}/erasure": [Rule("admin", body={"reason": ""}, values={"number": "<model>"})],
     "GET /audit": [ADMIN],
     "GET /flwr": [READ],
     "POST /sign-out": [READ],
