@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from edge.approvals import _binding, decisions, store
+from edge.approvals._summary import StudySummary
 from edge.home import Home
 from fl.errors import ConfigError
 from fl.policy.loader import Policy
@@ -21,6 +22,8 @@ class RenderedReview:
 
     html: str
     fingerprint: str
+    summary: StudySummary
+    reviewed: str
     risks: list[str]
     """The sentences that the owner must accept."""
 
@@ -42,7 +45,13 @@ def render(home: Home, digest: str) -> RenderedReview:
 
     policy = Policy.from_file(home.policy)
     review = _build(home, policy, store.find(home, digest))
-    return RenderedReview(html=page.fragment(review), fingerprint=review.fingerprint, risks=_risks(review, policy))
+    return RenderedReview(
+        html=page.fragment(review),
+        fingerprint=review.fingerprint,
+        summary=review.summary,
+        reviewed=review.coverage.token,
+        risks=_risks(review, policy),
+    )
 
 
 def printable(home: Home, digest: str) -> str:
@@ -65,7 +74,7 @@ def approve(home: Home, digest: str, approval: Approval) -> None:
     review = _build(home, policy, entry)
     if review.fingerprint != approval.fingerprint:
         raise _binding.ChangedError(
-            f"study {entry.id} or its risks have changed since it was shown", hint="read the review again"
+            f"study {entry.id}, its gaps or its risks have changed since it was shown", hint="read the review again"
         )
     risks = _risks(review, policy)
     if any(f"risk-{index}" not in approval.accepted_fields for index in range(len(risks))):
@@ -79,6 +88,7 @@ def approve(home: Home, digest: str, approval: Approval) -> None:
         by=approval.by,
         shown=approval.shown,
         people=review.people,
+        reviewed=review.coverage.token,
     )
 
 

@@ -91,20 +91,26 @@ async def approve(request: Request, study_id: str) -> Response:
 @router.post("/studies/{study_id}/reject")
 async def reject(request: Request, study_id: str) -> Response:
     """Reject the study that was shown."""
-    return await _block(request, study_id, decisions.reject)
+    return await _decide(request, study_id, decisions.reject, request.state.form.get("reason", ""))
 
 
 @router.post("/studies/{study_id}/revoke")
 async def revoke(request: Request, study_id: str) -> Response:
     """Revoke the approval that was shown."""
-    return await _block(request, study_id, decisions.revoke)
+    return await _decide(request, study_id, decisions.revoke, request.state.form.get("reason", ""))
 
 
-async def _block(request: Request, study_id: str, decide: Callable[..., None]) -> Response:
+@router.post("/studies/{study_id}/lift")
+async def lift(request: Request, study_id: str) -> Response:
+    """Stop holding the studies that are related to the one that was shown."""
+    return await _decide(request, study_id, decisions._lift)
+
+
+async def _decide(request: Request, study_id: str, decide: Callable[..., None], *values: str) -> Response:
     entry = await _find(request, study_id)
     form = request.state.form
     shown = form.get("shown", "")
-    arguments = (page.home_of(request), page.policy_of(request), entry, form.get("reason", ""))
+    arguments = (page.home_of(request), page.policy_of(request), entry, *values)
     try:
         _binding.check(entry, shown)
         await run_in_threadpool(decide, *arguments, by=_decider(request), shown=shown)
@@ -128,12 +134,14 @@ async def _study_page(request: Request, study_id: str, *, has_review: bool, refu
     until = str(today + SUGGESTED_VALIDITY)
     command = ""
     if review and store.pinned_key(home):
-        command = _signing_command(home, entry, until, accepts_risk=bool(review.risks))
+        command = _signing_command(home, entry, until, review)
     return page.render(
         request,
         "study.html",
         status=_status(refusal),
-        study=study_summary(entry, policy, time.time()),
+        study=review.summary if review else study_summary(entry, policy, time.time()),
+        has_approval=entry.own_state(time.time()) == "approved",
+        has_hold=store._is_remembered(home, entry),
         decision=entry.decision,
         path=f"/studies/{study_id}",
         shown=_binding.stamp(entry),
@@ -160,9 +168,9 @@ def _decider(request: Request) -> str:
     return f"{request.state.session.name} (console)"
 
 
-def _signing_command(home: Home, entry: store.Entry, until: str, *, accepts_risk: bool) -> str:
-    options = ["--home", str(home.path.absolute()), "--until", until]
-    if accepts_risk:
+def _signing_command(home: Home, entry: store.Entry, until: str, review: reviews.RenderedReview) -> str:
+    options = ["--home", str(home.path.absolute()), "--reviewed", review.reviewed, "--until", until]
+    if review.risks:
         options.append("--accept-risk")
     command = f"fl site study approve {entry.id} {shlex.join(options)}"
     wrapped = owner_command(command, has_stdin=True)

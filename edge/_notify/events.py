@@ -37,7 +37,12 @@ def _waiting_studies(home: Home, now_s: float) -> Iterator[Event]:
         return
     for entry in store.pending(home):
         expired_s = entry.decision.until_s if entry.decision else None
-        yield Event(digest(entry.scope.digest, entry.first_s, expired_s), entry.id)
+        occasion = [entry.scope.digest, entry.first_s, expired_s]
+        if entry.hold:
+            occasion.append(entry.hold.since_s)
+        if entry.notes.exceeded_s:
+            occasion.append(entry.notes.exceeded_s)
+        yield Event(digest(*occasion), entry.id)
 
 
 def _ending_approvals(home: Home, now_s: float) -> Iterator[Event]:

@@ -1,4 +1,4 @@
-"""The base model that a request sends, and its place in admission."""
+"""The base model that a request sends."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from fl.tasks._sent_base.description import Description
 
 if TYPE_CHECKING:
     from edge.request import SiteRequest
-    from fl.policy.loader import Policy
 
 
 def of_request(request: SiteRequest) -> Description | None:
@@ -26,11 +25,3 @@ def of_request(request: SiteRequest) -> Description | None:
     if description.digest != digest:
         raise RefusedError("the request is invalid: it describes another base model than task.base")
     return description
-
-
-def gap(policy: Policy, request: SiteRequest) -> str:
-    """Return why the policy does not cover a request's base, or an empty string. Trust in the code does not."""
-    description = of_request(request)
-    if description is None or policy.apps.sent_bases:
-        return ""
-    return f"the run sends the base model {description.digest}, which needs an approval or apps.sent_bases = true"

@@ -24,8 +24,8 @@ class ChangedError(ConfigError):
 
 def stamp(entry: store.Entry) -> str:
     """Digest a study and its state. The latest run is left out, or the centre could keep a revocation from applying."""
-    decision = entry.decision and dataclasses.astuple(entry.decision)
-    return hashlib.sha256(json.dumps([entry.scope.digest, entry.state(time.time()), decision]).encode()).hexdigest()
+    decision = entry.decision and dataclasses.astuple(dataclasses.replace(entry.decision, coverage=None))
+    return hashlib.sha256(json.dumps([entry.scope.digest, entry.own_state(time.time()), decision]).encode()).hexdigest()
 
 
 def check(entry: store.Entry, shown: str) -> None:

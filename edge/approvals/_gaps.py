@@ -1,14 +1,27 @@
-"""Finds a request's gaps: what it asks for beyond the owner's policy and the dataset's offer. No data is read."""
+"""Finds a request's gaps: what it asks for beyond the owner's policy and the dataset's offer. No data is read.
+
+An approval stores the key of each item that it waives, such as one column. Texts may change, but keys must not.
+"""
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import hashlib
+import json
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Self
 
-from edge.approvals import _base, gate
+from edge.approvals import _base, _bundle, store
 from edge.datasets import Dataset
+from edge.home import Home
 from edge.request import SiteRequest
+from fl.config import load
 from fl.config._task_specs import kinds_in, tables_of
+from fl.data.column_mapping import as_values
+from fl.data.holdout import Holdout
 from fl.errors import ConfigError, RefusedError
+from fl.flower.records import Job
 from fl.policy import _selections
 from fl.policy._request import is_fit_request
 from fl.policy.analyses import _BY_SITE, CUSTOM, DISCLOSES
@@ -18,6 +31,23 @@ from fl.protocol.operations import CheckData, operation_of
 from fl.protocol.protection import MinimumProtection
 from fl.tasks import registry
 from fl.tasks.columns import columns_of
+
+_PLAIN = "text:"
+_VALUE_LISTS = ("task.categories", "task.classes", "task.missing_values")
+
+
+class Gap(str):
+    """A gap's text, with a description of each item by its key. It is a string because ``decide`` takes strings."""
+
+    __slots__ = ("items",)
+    items: Mapping[str, str]
+
+    @classmethod
+    def of(cls, text: str, items: str | Mapping[str, str]) -> Self:
+        """Return a gap with these items, or with the single item that has this key."""
+        gap = cls(text)
+        gap.items = {items: text} if isinstance(items, str) else items
+        return gap
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,22 +70,100 @@ def find(policy: Policy, request: SiteRequest, dataset: Dataset) -> Gaps:
     return Gaps(active=[*active, *of_analyses], idle=[], undeclared=undeclared)
 
 
+def of_study(home: Home, policy: Policy, entry: store.Entry, dataset: Dataset) -> list[str]:
+    """Return the gaps of the widest request that a stored study includes. Raises ``FLError`` if it is invalid."""
+    scope = entry.scope
+    bundle = b""
+    if scope.app and policy.apps.trusted_keys:
+        with contextlib.suppress(OSError):
+            bundle = store.bundle_path(home, scope.app).read_bytes()
+    job = Job(request=CheckData().request(round=0, attempt=1, seed=0), task=dict(scope.settings), training={})
+    request = SiteRequest(
+        study=dataclasses.replace(entry.study, project=scope.project, protection=scope.protection),
+        run_id=0,
+        message_type="",
+        app_digest=scope.app or entry.notes.app,
+        bundle=bundle,
+        is_run_file=scope.kind != "Flower app",
+        is_builtin=scope.kind == "built-in task",
+        split=load(Holdout, scope.holdout or {}).as_split(),
+        job=None if scope.kind == "Flower app" else job,
+    )
+    return [
+        *_of_app(policy, request),
+        *_of_base(policy, scope.base["digest"] if scope.base else ""),
+        *_of_offer(policy, request, dataset),
+        *_of_analyses(policy, request),
+        *of_selections(_undeclared(policy, request, dataset), dataset),
+    ]
+
+
+def items(gaps: Iterable[str]) -> dict[str, str]:
+    """Return the description of each item by its key. A plain text from a caller of ``decide`` is one item."""
+    found: dict[str, str] = {}
+    for gap in gaps:
+        found |= gap.items if isinstance(gap, Gap) else {_PLAIN + gap: gap}
+    return found
+
+
+def plain_texts(keys: Iterable[str]) -> list[str]:
+    """Return the gaps among these keys that ``of_study`` cannot find again."""
+    return [key.removeprefix(_PLAIN) for key in keys if key.startswith(_PLAIN)]
+
+
+def of_selections(undeclared: Iterable[_selections.Selection], dataset: Dataset) -> Iterator[str]:
+    """Yield a gap for each undeclared selection."""
+    for selection in undeclared:
+        parts = {_key(part): f"{part.description}, which is not declared" for part in _divide(selection, dataset)}
+        yield Gap.of(f"{selection.description}, which is not declared", parts)
+
+
+def _divide(selection: _selections.Selection, dataset: Dataset) -> list[_selections.Selection]:
+    """Divide a list into its undeclared values, because a run may drop some, and the owner may withdraw another."""
+    key = "task.categories" if selection.key == "task.split_categories" else selection.key  # as in the scope
+    if key not in _VALUE_LISTS:
+        return [selection]
+    rule = _selections.SELECTING[key.removeprefix("task.")]
+    parts = [_selections.Selection(key, selection.column, [value]) for value in as_values(selection.value)]
+    return [part for part in parts if not rule.is_declared(part, dataset.allow)] or [selection]
+
+
+def _key(selection: _selections.Selection) -> str:
+    if selection.key == _selections.HOLDOUT:  # the scope binds the holdout, of which a request may use a part
+        return selection.key
+    value = json.dumps([selection.column, selection.value], sort_keys=True, default=str)
+    return f"{selection.key}:{hashlib.sha256(value.encode()).hexdigest()[:32]}"
+
+
 def of_code(policy: Policy, request: SiteRequest) -> list[str]:
     """Return the gaps in the code and in a sent base model. The texts may leave the site."""
+    base = _base.of_request(request)
+    return [*_of_app(policy, request), *_of_base(policy, base.digest if base else "")]
+
+
+def _of_base(policy: Policy, digest: str) -> list[str]:
+    """Trust in the code does not cover a base model."""
+    if not digest or policy.apps.sent_bases:
+        return []
+    return [Gap.of(f"the run sends the base model {digest}, which needs an approval or apps.sent_bases = true", "base")]
+
+
+def _of_app(policy: Policy, request: SiteRequest) -> list[str]:
     gap = app_gap(policy, request.app_digest, is_builtin=request.is_builtin)
-    if gap and gate.is_signed(request, policy.apps.trusted_keys):  # only now, because this reads the whole bundle
+    if gap and _bundle.is_signed(request, policy.apps.trusted_keys):  # only now, because this reads the whole bundle
         gap = app_gap(policy, request.app_digest, is_builtin=request.is_builtin, is_signed=True)
-    return [text for text in (gap, _base.gap(policy, request)) if text]
+    return [Gap.of(gap, "code")] if gap else []
 
 
 def _of_offer(policy: Policy, request: SiteRequest, dataset: Dataset) -> list[str]:
-    gaps = []
+    gaps: list[str] = []
     project = request.study.project
     if not dataset.allows(project):
-        gaps.append(f"the project {project or '(none)'} is not among the dataset's projects")
+        gaps.append(Gap.of(f"the project {project or '(none)'} is not among the dataset's projects", "project"))
     columns = columns_of(request.job.task) if request.job else None
     if unlisted := dataset.access(policy).unlisted(columns or (), dataset.task):
-        gaps.append(f"the columns {', '.join(unlisted)} are not among the dataset's columns")
+        each = {f"column:{name}": f"the column {name} is not among the dataset's columns" for name in unlisted}
+        gaps.append(Gap.of(f"the columns {', '.join(unlisted)} are not among the dataset's columns", each))
     return gaps
 
 
@@ -63,10 +171,13 @@ def _of_analyses(policy: Policy, request: SiteRequest) -> list[str]:
     if not (request.job and analysis_kind(request)):
         return []
     unlisted = [kind for kind in kinds_in(request.job.task) if kind not in policy.analysis_limits.allowed]
-    gaps = [f"{kind} is not in analyses.allow; the centre would receive {DISCLOSES[kind]}" for kind in unlisted]
+    gaps: list[str] = [
+        Gap.of(f"{kind} is not in analyses.allow; the centre would receive {DISCLOSES[kind]}", f"analysis:{kind}")
+        for kind in unlisted
+    ]
     is_by_site = any(table.get("by_site") for table in tables_of(request.job.task))
     if is_by_site and not policy.analyses.site_estimates:
-        gaps.append(_BY_SITE)
+        gaps.append(Gap.of(_BY_SITE, "by_site"))
     return gaps
 
 

@@ -45,7 +45,7 @@ _INTERVALS = (
 class Risk:
     """A reason for a closer look, which the owner must accept under a version 3 policy."""
 
-    kind: Literal["small_group", "custom_code", "not_counted"]
+    kind: Literal["small_group", "custom_code", "not_counted", "small_change"]
     sentence: str
     """Starts with "This study". It has no count, and no text from the centre."""
 
@@ -183,6 +183,8 @@ class People:
 def count(home: Home, policy: Policy, entry: store.Entry) -> People:
     """Count a study on today's data: by itself, and against the declarations and the studies that were answered."""
     people, scope = People(min_cell=policy.data.min_cell), entry.scope
+    if entry.hold:
+        people.risks.append(Risk("small_change", entry.hold.risk))
     readings: list[Reading] = []
     parts: list[tuple[_Part, str]] = []
 

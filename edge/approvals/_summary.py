@@ -50,6 +50,10 @@ class StudySummary:
     mapping: Mapping[str, Any] | None = None
     min_cell: int | None = None
     row_rule: str | None = None
+    held_by: tuple[str, ...] = ()
+    """The rejected or revoked studies because of which this one needs an approval."""
+    unconfirmed: tuple[str, ...] = ()
+    """What the study's approval does not cover."""
 
     @property
     def needs_decision(self) -> bool:
@@ -117,7 +121,9 @@ def study_summary(entry: Entry, policy: Policy, now_s: float) -> StudySummary:
         mapping=scope.mapping,
         min_cell=None if scope.mapping is None else scope.min_cell or _DEFAULT_MIN_CELL,
         row_rule=None if is_app else _describe_row_rule(entry),
-        not_covered=list(entry.gaps),
+        held_by=() if entry.own_state(now_s) == "approved" else entry.held_by,
+        unconfirmed=entry.unconfirmed,
+        not_covered=[*entry.gaps, entry.hold.gap] if entry.hold else list(entry.gaps),
         first_requested=timestamp(entry.first_s),
         last_requested=timestamp(entry.last_s),
         decided=timestamp(decision.at_s) if decision else None,

@@ -9,7 +9,8 @@ import time
 from typing import TYPE_CHECKING
 
 from edge import egress
-from edge.approvals import _binding, review, store
+from edge.approvals import _binding, _holds, review, store
+from edge.approvals._records import Coverage
 from edge.approvals.store import Decision, Entry
 from edge.egress.entries import describe_owner
 from edge.home import Home
@@ -40,6 +41,7 @@ def approve(
     by: str = "",
     shown: str | None = None,
     people: People | None = None,
+    reviewed: str | None = None,
 ) -> None:
     """Approve a study.
 
@@ -53,6 +55,8 @@ def approve(
         by: Who decides; by default the operating system's user.
         shown: The study's stamp when it was shown. The decision is refused if its state has changed since.
         people: The study's counts, if the caller has just made them.
+        reviewed: The token of the gaps and the dataset that the review showed. By default, they are those of the last
+            ``fl site study show``, or else of the last request. The approval is refused if it would cover more.
 
     Raises:
         ConfigError: If approvals are off, the date or the key is invalid, the code cannot be reviewed, or a warning
@@ -63,13 +67,13 @@ def approve(
     end = _expiry(until, find_zone(policy.hours.time_zone))
     if entry.scope.app:
         review.read_code(home, entry.scope.app)
-    decision = Decision(verdict="approved", at_s=time.time(), until_s=end.timestamp())
     pinned = store.pinned_key(home)
     if pinned and (key is None or key.public != pinned):
         raise ConfigError(
             f"this site accepts only approvals that are signed by the key in {home.path / PINNED}",
             hint="pass the private key that signs the policy: --key FILE",
         )
+    coverage = _reviewed_coverage(home, policy, entry, reviewed)
     if policy.controls_selections and not accept_risk:
         from edge.approvals import _people  # imports the tasks
 
@@ -79,12 +83,15 @@ def approve(
                 f"study {entry.id} {warning}",
                 hint=f"see fl site study show {entry.id}; to approve it anyway, add --accept-risk",
             )
+    decision = Decision(verdict="approved", at_s=time.time(), until_s=int(end.timestamp()), coverage=coverage)
     decision = decision.signed(entry.scope, key) if key else decision
-    _record(home, entry, decision, end.isoformat(timespec="seconds"), accepted_risk=accept_risk, by=by, shown=shown)
+    _record(
+        home, entry, decision, end.isoformat(timespec="seconds"), accepted_risk=accept_risk, key=key, by=by, shown=shown
+    )
 
 
 def reject(home: Home, policy: Policy, entry: Entry, reason: str, *, by: str = "", shown: str | None = None) -> None:
-    """Block a study, even if the policy covers it. The centre receives the reason.
+    """Block a study, even if the policy covers it, and hold related studies. The centre receives the reason.
 
     ``by`` and ``shown`` are as for ``approve``.
 
@@ -102,7 +109,7 @@ def reject(home: Home, policy: Policy, entry: Entry, reason: str, *, by: str = "
 def revoke(
     home: Home, policy: Policy, entry: Entry, reason: str = "", *, by: str = "", shown: str | None = None
 ) -> None:
-    """Withdraw an approval, and block the study from its next request on.
+    """Withdraw an approval, block the study, and hold related studies.
 
     ``by`` and ``shown`` are as for ``approve``.
 
@@ -118,6 +125,38 @@ def revoke(
         )
     decision = Decision(verdict="revoked", at_s=time.time(), reason=_checked_reason(reason))
     _record(home, entry, decision, by=by, shown=shown)
+
+
+def _lift(home: Home, policy: Policy, entry: Entry, *, by: str = "", shown: str | None = None) -> None:
+    """Let the policy decide again on the studies that are related to a rejected or revoked one, which stays blocked."""
+    _check_enabled(policy, entry)
+    with _binding.deciding(home, entry, shown):
+        if not store._is_remembered(home, entry):
+            hint = "name a rejected or revoked study; fl site study list shows which ones hold others"
+            if entry.held_by:
+                hint = f"name the study that holds it: fl site study lift {entry.held_by[0]}"
+            raise ConfigError(f"study {entry.id} holds no related studies", hint=hint)
+        egress.record_decision(home, "hold lifted", entry.study, dataset=entry.scope.dataset, study_id=entry.id, by=by)
+        store._forget(home, entry.scope)
+
+
+def _reviewed_coverage(home: Home, policy: Policy, entry: Entry, reviewed: str | None) -> Coverage:
+    from edge import datasets  # these import the tasks
+    from edge.approvals import _coverage, _identity
+
+    datasets.declared(home)  # an invalid file would hide the gaps
+    _identity.observe(home)
+    need = _coverage.of_study(home, policy, entry)
+    if reviewed is None:
+        changes = _coverage.unseen(home, store.find(home, entry.scope.digest), need)
+    else:
+        changes = [] if reviewed == need.coverage.token else ["its gaps or its dataset differ"]
+    if changes:
+        raise _binding.ChangedError(
+            f"study {entry.id} has changed since it was shown or requested: {review.visible(changes[0][:200])}",
+            hint=f"read its review, and approve it again: fl site study show {entry.id}",
+        )
+    return need.coverage
 
 
 def _check_enabled(policy: Policy, entry: Entry) -> None:
@@ -159,13 +198,18 @@ def _record(
     until: str = "",
     *,
     accepted_risk: bool = False,
+    key: Identity | None = None,
     by: str,
     shown: str | None,
 ) -> None:
     decision = dataclasses.replace(decision, by=by or describe_owner("")["user"])
     with _binding.deciding(home, entry, shown):
         _log(home, entry, decision, until, accepted_risk=accepted_risk)
+        if decision.verdict != "approved":  # first, because a hold counts only together with its decision
+            store._remember(home, entry)
         store.write_decision(home, entry.scope, decision)
+        if decision.verdict == "approved":
+            _holds.release(home, entry.scope.digest, entry.hold, key)
 
 
 def _log(home: Home, entry: Entry, decision: Decision, until: str, *, accepted_risk: bool) -> None:

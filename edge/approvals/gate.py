@@ -4,19 +4,20 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import hashlib
 import json
 import time
-from collections.abc import Collection, Sequence
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Literal
 
-from edge.approvals import _base, store
+from edge.approvals import _base, _bundle, _coverage, _gaps, _identity, store
+from edge.approvals._bundle import MAX_CACHED_SIGNERS, MAX_NAME_CHARS, is_signed
+from edge.approvals._coverage import Need
+from edge.approvals._records import Notes
 from edge.approvals.scope import Scope, task_settings
 from edge.approvals.store import Entry, Standing, StoreFullError
 from fl.config import to_dict
 from fl.data import _row_rule
 from fl.errors import ConfigError, FLError, NotNowError, RefusedError, StorageError
-from fl.flower import signing
 from fl.policy import _selections
 from fl.policy._request import is_fit_request
 from fl.protocol._causes import Cause, with_cause
@@ -30,12 +31,21 @@ if TYPE_CHECKING:
     from edge.request import SiteRequest
     from fl.policy.loader import Policy
 
-MAX_NAME_CHARS, MAX_GAP_CHARS, MAX_CACHED_SIGNERS = 200, 2000, 64
+__all__ = [
+    "MAX_CACHED_SIGNERS",
+    "MAX_GAP_CHARS",
+    "MAX_NAME_CHARS",
+    "Approval",
+    "decide",
+    "is_signed",
+    "keep_for_review",
+    "scope_of",
+]
+
+MAX_GAP_CHARS = 2000
 
 _MAX_GAPS = 100
-
-_signers: dict[tuple[str, str | None], list[str]] = {}
-"""The keys that signed a bundle, by its digest and task."""
+_MAX_WAITING_RUNS = 20
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,6 +74,7 @@ def decide(
     idle_gaps: Sequence[str] = (),
     now_s: float | None = None,
     undeclared: Sequence[_selections.Selection] = (),
+    is_repeat: bool = False,
 ) -> Approval:
     """Return the permission for a request, and store its study for the owner.
 
@@ -76,20 +87,31 @@ def decide(
         idle_gaps: Gaps that concern only other requests of the study. A stored study keeps them, but gains none.
         now_s: The current Unix time.
         undeclared: The selections that need an approval.
+        is_repeat: Whether the request was admitted before. The decision is the same, but nothing is written.
 
     Raises:
-        NotNowError: While the study is pending, or after its approval has expired.
+        NotNowError: While the study is pending, as when its approval has expired or does not cover a gap.
         RefusedError: If the owner rejected or revoked it, or the request is less protected than the centre declared.
         StorageError: If a pending study cannot be stored.
     """
     now_s = time.time() if now_s is None else now_s
-    gaps = [*gaps, *(f"{it.description}, which is not declared" for it in undeclared[:_MAX_GAPS])]
-    scope, needs_approval = scope_of(request, dataset.name), bool(gaps) or policy.approvals.every_study
+    scope = scope_of(request, dataset.name)
     if policy.controls_selections and request.job:
         scope = _bound(scope, request, dataset)
-    standing: Standing = "pending" if needs_approval else "allowed"
+    gaps = [*gaps, *_gaps.of_selections(undeclared, dataset)]
+    history = _identity.peek(home) if is_repeat else _identity.current(home)
+    need = _coverage.of_gaps(home, [*gaps, *idle_gaps], dataset.name, history)
+    needs_approval = bool(gaps) or policy.approvals.every_study
     needs_holdout = any(it.key == _selections.HOLDOUT for it in undeclared)
-    entry = _register(home, request, scope, standing, gaps, now_s, idle_gaps, needs_holdout=needs_holdout)
+    known = _find(home, request, scope, need, now_s, needs_holdout=needs_holdout, is_repeat=is_repeat)
+    standing: Standing = "pending" if needs_approval else "allowed"
+    if known and (kept := [gap for gap in idle_gaps if gap in known.gaps]):
+        standing = "pending"
+        gaps += kept
+    entry = _as_requested(known or _new(home, request, scope, now_s), request, standing, gaps, now_s)
+    entry = _with_findings(home, entry, request, need, now_s)
+    if not is_repeat:
+        _save(home, known, entry, request.bundle)
     state = entry.state(now_s)
     if entry.decision and state in ("rejected", "revoked"):
         reason = f": {entry.decision.reason}" if entry.decision.reason else ""
@@ -102,8 +124,11 @@ def decide(
             until_s=entry.decision.until_s,
             row_rule=entry.scope.row_rule,
         )
-    if needs_approval:
+    is_exceeded = entry.own_state(now_s) == "approved"
+    if needs_approval or is_exceeded or entry.held_by:
         again = ", whose approval has expired" if entry.decision else ""
+        if is_exceeded:
+            again = ", whose approval must be confirmed"
         why = f": {_selections.explain(undeclared)}" if undeclared else ""
         retry_s = now_s + probe_interval_s(now_s - entry.first_s)  # for a centre that does not back off itself
         reason = with_cause(f"{PENDING} of study {entry.id}{again}{why}", Cause.APPROVAL)
@@ -114,24 +139,14 @@ def decide(
 def keep_for_review(home: Home, request: SiteRequest, dataset: str, reason: str) -> str:
     """Store code that a site without approvals refused, and return the study's id; empty if it cannot be stored."""
     try:
-        return _register(home, request, scope_of(request, dataset), "refused", [reason], time.time()).id
+        now_s = time.time()
+        scope = scope_of(request, dataset)
+        known = _find(home, request, scope, None, now_s)
+        entry = _as_requested(known or _new(home, request, scope, now_s), request, "refused", [reason], now_s)
+        _save(home, known, entry, request.bundle)
     except FLError:
         return ""
-
-
-def is_signed(request: SiteRequest, trusted_keys: Collection[str]) -> bool:
-    """Return whether one of these keys has signed all files of the request's bundle."""
-    if not trusted_keys or (request.is_run_file and request.job is None):
-        return False
-    task = _task_name(request) if request.is_run_file else None
-    if (request.app_digest, task) not in _signers:
-        if len(_signers) >= MAX_CACHED_SIGNERS:
-            _signers.clear()
-        try:
-            _signers[request.app_digest, task] = signing.signers(_files_of(request), task)
-        except RefusedError:
-            return False
-    return any(key in trusted_keys for key in _signers[request.app_digest, task])
+    return entry.id
 
 
 def scope_of(request: SiteRequest, dataset: str) -> Scope:
@@ -194,21 +209,20 @@ def _bound(scope: Scope, request: SiteRequest, dataset: Dataset) -> Scope:
     )
 
 
-def _register(
+def _find(
     home: Home,
     request: SiteRequest,
     scope: Scope,
-    standing: Standing,
-    gaps: Sequence[str],
+    need: Need | None,
     now_s: float,
-    idle_gaps: Sequence[str] = (),
     *,
     needs_holdout: bool = False,
-) -> Entry:
-    """Return the stored study that a request belongs to, after adding or updating it."""
+    is_repeat: bool = False,
+) -> Entry | None:
+    """Return the stored study that a request belongs to. ``need`` is ``None`` while approvals are off."""
 
     def applies(entry: Entry) -> bool:
-        state = entry.state(now_s)
+        state = entry.own_state(now_s)
         if entry.scope.row_rule != scope.row_rule and state not in ("approved", "rejected", "revoked"):
             return False  # only a decision keeps a study under the old rule
         if entry.scope.mapping == scope.mapping or state in ("rejected", "revoked"):
@@ -217,70 +231,104 @@ def _register(
         return state == "approved" and None in (entry.scope.mapping, scope.mapping) and not needs_holdout
 
     def precedence(entry: Entry) -> tuple[bool, ...]:
-        state, is_same = entry.state(now_s), entry.scope.digest == scope.digest
-        is_blocked = state in ("rejected", "revoked")
-        return is_same and (is_blocked or state == "approved"), is_blocked, state == "approved", is_same
+        is_same = entry.scope.digest == dataclasses.replace(scope, dataset=entry.scope.dataset).digest
+        is_approved = entry.own_state(now_s) == "approved"
+        is_covered = is_approved and need is not None and not _excess(home, entry, need)
+        return is_same and (entry.is_blocked or is_approved), entry.is_blocked, is_covered, is_approved, is_same
 
-    gaps = tuple(gap[:MAX_GAP_CHARS] for gap in gaps)
-    known = max(filter(applies, store.matching(home, scope)), key=precedence, default=None)
+    candidates = store.matching(home, scope)
+    if need:
+        candidates += _under_former_names(home, scope, need, now_s)
+        candidates = [_with_coverage(home, entry, request, need, keep=not is_repeat) for entry in candidates]
+    return max(filter(applies, candidates), key=precedence, default=None)
+
+
+def _under_former_names(home: Home, scope: Scope, need: Need, now_s: float) -> Iterator[Entry]:
+    """Yield the studies on which the owner decided before the dataset was renamed."""
+    identity = _identity.offered_as(need.history, scope.dataset)
+    former_names = set(identity.names) - {scope.dataset} if identity else set()
+    for name in sorted(former_names):
+        for entry in store.matching(home, dataclasses.replace(scope, dataset=name)):
+            is_approved = entry.own_state(now_s) == "approved"
+            if entry.is_blocked or (
+                is_approved and _coverage.is_same_dataset(entry, need, _coverage.of_approval(home, entry, need))
+            ):
+                yield entry
+
+
+def _with_coverage(home: Home, entry: Entry, request: SiteRequest, need: Need, *, keep: bool) -> Entry:
+    """Complete an earlier release's approval, before this request overwrites the study's gaps."""
+    if entry.decision is None or entry.is_blocked:
+        return entry
+    with_app = dataclasses.replace(entry, notes=dataclasses.replace(entry.notes, app=request.app_digest))
+    coverage = _coverage.of_approval(home, with_app, need, keep=keep)
+    return dataclasses.replace(entry, decision=dataclasses.replace(entry.decision, coverage=coverage))
+
+
+def _excess(home: Home, entry: Entry, need: Need) -> list[str]:
+    return _coverage.excess(entry, need, _coverage.of_approval(home, entry, need))
+
+
+def _new(home: Home, request: SiteRequest, scope: Scope, now_s: float) -> Entry:
+    older = dataclasses.replace(scope, row_rule=None)
+    if scope.row_rule and (decision := store.read_decision(home, older)) and decision.verdict != "approved":
+        scope = older  # a rejection outlasts the loss of its study's file
+    return Entry(
+        scope=scope,
+        study=request.study,
+        name=_bundle.name_of(request),
+        standing="pending",
+        gaps=(),
+        first_s=now_s,
+        last_s=now_s,
+        decision=store.read_decision(home, scope),  # the study's own file may have been lost
+        notes=Notes(was_always_held=True),
+    )
+
+
+def _as_requested(entry: Entry, request: SiteRequest, standing: Standing, gaps: Sequence[str], now_s: float) -> Entry:
+    texts = tuple(gap[:MAX_GAP_CHARS] for gap in gaps[:_MAX_GAPS])
+    return dataclasses.replace(entry, study=request.study, standing=standing, gaps=texts, last_s=now_s)
+
+
+def _with_findings(home: Home, entry: Entry, request: SiteRequest, need: Need, now_s: float) -> Entry:
+    """Add whether the request exceeds the study's approval, and which related studies hold it."""
+    is_exceeded = entry.own_state(now_s) == "approved" and _excess(home, entry, need)
+    notes = Notes(
+        gaps=sorted(need.items),
+        dataset_id=need.coverage.dataset_id or "",
+        path=need.coverage.path,
+        app=request.app_digest,
+        files=_coverage.files_digest(home),
+        exceeded_s=entry.decision.at_s if entry.decision and is_exceeded else None,
+    )
+    found = store._with_related(dataclasses.replace(entry, notes=notes), store._remembered(home))
+    if found.state(now_s) not in ("pending", "expired"):
+        return found
+    runs = entry.notes.waiting_runs | {request.study.run: request.run_id}
+    notes = dataclasses.replace(
+        notes,
+        was_always_held=entry.notes.was_always_held and bool(found.held_by),
+        waiting_runs=dict([*runs.items()][-_MAX_WAITING_RUNS:]),
+    )
+    return dataclasses.replace(found, notes=notes)
+
+
+def _save(home: Home, known: Entry | None, entry: Entry, bundle: bytes) -> None:
+    """Store a study if it is new or has changed. Only a study that needs a first decision must be stored."""
+    now_s = entry.last_s
     if known is None:
-        older = dataclasses.replace(scope, row_rule=None)
-        if scope.row_rule and (decision := store.read_decision(home, older)) and decision.verdict != "approved":
-            scope = older  # a rejection outlasts the loss of its study's file
-        entry = Entry(
-            scope=scope,
-            study=request.study,
-            name=_name_of(request),
-            standing=standing,
-            gaps=gaps,
-            first_s=now_s,
-            last_s=now_s,
-            decision=store.read_decision(home, scope),  # the study's own file may have been lost
-        )
         try:
-            store.add(home, entry, request.bundle)
+            store.add(home, entry, bundle)
         except (StoreFullError, StorageError):
-            if standing != "allowed" and entry.decision is None:
+            if entry.state(now_s) != "allowed" and entry.decision is None:
                 raise
         store._delete_superseded(home, entry)
-        return entry
-    if kept := [gap for gap in idle_gaps if gap in known.gaps]:
-        standing, gaps = "pending", (*gaps, *kept)
-    entry = dataclasses.replace(known, study=request.study, standing=standing, gaps=gaps, last_s=now_s)
+        return
     with contextlib.suppress(StorageError):  # the decision does not depend on these writes
-        store.keep_code(home, scope, request.bundle)
-        if (known.study, known.standing, known.gaps) != (entry.study, standing, gaps):
+        store.keep_code(home, entry.scope, bundle)
+        if any(getattr(known, key) != getattr(entry, key) for key in ("study", "standing", "gaps", "notes")):
             store.update(home, entry)
             store._delete_superseded(home, entry)
         elif now_s - known.last_s > store.TOUCH_INTERVAL_S or known.state(known.last_s) != known.state(now_s):
             store.touch(home, known.scope, now_s)
-    return entry
-
-
-def _name_of(request: SiteRequest) -> str:
-    """Return the name of a request's task or app.
-
-    Raises:
-        RefusedError: If the owner could not review its code.
-    """
-    files = {} if request.is_builtin else _files_of(request)
-    if request.is_run_file:
-        return _task_name(request)[:MAX_NAME_CHARS]
-    try:
-        project = signing.project_of(files)
-        return f"{project['tool']['flwr']['app']['publisher']}/{project['project']['name']}"[:MAX_NAME_CHARS]
-    except (ConfigError, LookupError, TypeError) as err:
-        raise RefusedError("the app's pyproject.toml does not name the app and its publisher") from err
-
-
-def _task_name(request: SiteRequest) -> str:
-    return str(request.job.task.get("name", "")) if request.job and isinstance(request.job.task, dict) else ""
-
-
-def _files_of(request: SiteRequest) -> dict[str, bytes]:
-    if hashlib.sha256(request.bundle).hexdigest() != request.app_digest:
-        raise RefusedError(f"the app's bundle does not match the digest {request.app_digest[:64]}", code="app_digest")
-    try:
-        return signing.read_bundle(request.bundle)
-    except ConfigError as err:
-        raise RefusedError(err.message) from err

@@ -3,10 +3,14 @@
 ::
 
     studies/FAMILY/DIGEST.json    a study; written by the runner, with the last request as its modification time
+    studies/FAMILY/DIGEST.shown   the coverage that fl site study show last displayed
     superseded/DIGEST             reserves the id of a study that was deleted for its twin with a purpose
     code/DIGEST.fab               the bundle of custom code; written by the runner
     decisions/DIGEST.json         the owner's latest decision; written by fl site study and the console
     decisions/DIGEST.approved     marks a study that was approved before it was rejected
+    coverage/DIGEST-TIME.json     what the approval of that time covers
+    remembered/DIGEST.json        a copy of a rejected or revoked study, while related studies wait for the owner
+    datasets.json                 the identities of the datasets (``_identity``)
     deciders/DIGEST.json          who decided; separate, because 0.3.0 takes a decision with a new key for damaged
 
 Every file is written atomically, so only decisions take a lock. Undecided studies are limited in number and
@@ -22,12 +26,15 @@ import functools
 import json
 import os
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Literal
 
+from edge.approvals import _holds, _relation
+from edge.approvals._records import Coverage, Notes
 from edge.approvals.scope import ID_LENGTH, Scope
 from edge.home import Home
+from fl.config._records import as_record
 from fl.errors import ConfigError, RefusedError, StorageError
 from fl.policy.signatures import PINNED
 from fl.protocol.study import Study
@@ -51,6 +58,8 @@ Standing = Literal["pending", "allowed", "refused"]
 Verdict = Literal["approved", "rejected", "revoked"]
 
 _LABEL = "fedfleet study approval v1"
+_COVERAGE_LABEL = "fedfleet approval coverage v1"
+_DAMAGED = (OSError, ValueError, TypeError, LookupError, AttributeError)
 
 
 class StoreFullError(RefusedError):
@@ -64,16 +73,26 @@ class Decision:
     verdict: Verdict
     at_s: float
     until_s: float = 0.0
-    """The Unix time at which an approval expires."""
+    """The Unix time at which an approval expires. An integer marks an approval that is void without its coverage.
+
+    Releases up to 0.4.0 wrote a float, and verify either. The signature includes the type, so that deleting a new
+    approval's coverage cannot turn it into an old approval."""
     reason: str = ""
     signature: str = ""
     """An approval's signature by the policy key, in hexadecimal."""
     by: str = ""
     """Who decided; empty for a decision of an earlier release."""
+    coverage: Coverage | None = None
+    """What an approval covers; ``None`` if an earlier release stored it."""
+    coverage_signature: str = ""
 
     def signed(self, scope: Scope, key: Identity) -> Decision:
-        """Return this approval with a signature of the study and the expiry."""
-        return dataclasses.replace(self, signature=key.sign(_LABEL, scope.digest, repr(self.until_s)).hex())
+        """Return this approval with signatures of the study, the expiry and the coverage."""
+        signed = dataclasses.replace(self, signature=key.sign(_LABEL, scope.digest, repr(self.until_s)).hex())
+        if self.coverage is None:
+            return signed
+        signature = key.sign(_COVERAGE_LABEL, scope.digest, repr((self.at_s, self.until_s)), self.coverage.digest)
+        return dataclasses.replace(signed, coverage_signature=signature.hex())
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -91,13 +110,44 @@ class Entry:
     first_s: float
     last_s: float
     decision: Decision | None = None
+    notes: Notes = dataclasses.field(default_factory=Notes)
+    held_by: tuple[str, ...] = ()
+    """The ids of the related studies whose rejection or revocation makes this one need an approval."""
+    unconfirmed: tuple[str, ...] = ()
+    """What the approval does not cover today; only ``_coverage.refreshed`` sets it."""
+    hold: _holds.Hold | None = None
+    """A small change of the data that waits for the owner. Only ``entries`` sets it, so the gate ignores it."""
 
     @property
     def id(self) -> str:
         """The name of the study in commands and messages."""
         return self.scope.digest[:ID_LENGTH]
 
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the owner has rejected or revoked the study."""
+        return self.decision is not None and self.decision.verdict != "approved"
+
+    def relation_to(self, other: Entry) -> str:
+        """Return what two related studies have in common; empty if they are unrelated."""
+        has_same_path = bool(self.notes.path) and self.notes.path == other.notes.path
+        has_same_data = has_same_path or self.scope.dataset == other.scope.dataset
+        if has_same_data and _relation.has_same_purpose(self.scope, other.scope):
+            return "project, dataset and purpose"
+        return "code and settings" if _relation.has_same_task(self.scope, other.scope) else ""
+
     def state(self, now_s: float) -> str:
+        """Return ``own_state``, unless the study exceeds its approval, or a related study or its data holds it."""
+        if self.hold and not self.is_blocked:
+            return "pending"
+        state = self.own_state(now_s)
+        if state == "approved" and self.decision and self.notes.exceeded_s == self.decision.at_s:
+            return "pending"
+        if state == "allowed" and self.held_by:
+            return "expired" if self.decision else "pending"
+        return state
+
+    def own_state(self, now_s: float) -> str:
         """Return the owner's verdict or ``expired``; the ``Standing`` if no decision applies."""
         if self.decision is None:
             return self.standing
@@ -108,7 +158,10 @@ class Entry:
 
 def entries(home: Home) -> list[Entry]:
     """Return all studies, the most recently requested first. A damaged study is skipped until it is requested again."""
-    return sorted(_read_all(home, home.approvals.glob("studies/*/*.json")), key=lambda entry: -entry.last_s)
+    holds = _remembered(home)
+    found = [_with_related(entry, holds) for entry in _read_all(home, home.approvals.glob("studies/*/*.json"))]
+    found = [dataclasses.replace(entry, hold=_holds.read(home, entry.scope.digest)) for entry in found]
+    return sorted(found, key=lambda entry: -entry.last_s)
 
 
 def matching(home: Home, scope: Scope) -> list[Entry]:
@@ -122,14 +175,16 @@ def matching(home: Home, scope: Scope) -> list[Entry]:
 
 
 def pending(home: Home) -> tuple[Entry, ...]:
-    """Return the studies that wait for the owner: undecided ones, and those requested after their approval expired."""
+    """Return the studies that need a decision, and that were requested since they have needed it."""
     now_s = time.time()
-    return tuple(
-        entry
-        for entry in entries(home)
-        if entry.state(now_s) in ("pending", "expired")
-        and (not entry.decision or entry.last_s >= entry.decision.until_s)
-    )
+
+    def is_waiting(entry: Entry) -> bool:
+        state = entry.state(now_s)
+        if state == "expired" and entry.decision:
+            return entry.last_s >= entry.decision.until_s
+        return state == "pending" and (entry.standing == "pending" or bool(entry.notes.waiting_runs or entry.hold))
+
+    return tuple(filter(is_waiting, entries(home)))
 
 
 def find(home: Home, study_id: str) -> Entry:
@@ -172,7 +227,7 @@ def keep_code(home: Home, scope: Scope, bundle: bytes) -> None:
     Raises:
         StorageError: If the disk is full.
     """
-    if scope.app and not (path := bundle_path(home, scope.app)).exists():
+    if scope.app and bundle and not (path := bundle_path(home, scope.app)).exists():
         _write(path, bundle)
 
 
@@ -182,12 +237,7 @@ def update(home: Home, entry: Entry) -> None:
     Raises:
         StorageError: If the disk is full.
     """
-    fields = {
-        "scope": json.loads(entry.scope.text),
-        "study": dataclasses.asdict(entry.study),
-        **{key: getattr(entry, key) for key in ("name", "standing", "gaps", "first_s")},
-    }
-    _write(_study_path(home, entry.scope), json.dumps(fields).encode())
+    _write(_study_path(home, entry.scope), _encode(entry))
     touch(home, entry.scope, entry.last_s)
 
 
@@ -205,9 +255,14 @@ def write_decision(home: Home, scope: Scope, decision: Decision) -> None:
     """
     if decision.verdict == "rejected" and _was_approved(home, scope):
         _write(_decision_path(home, scope).with_suffix(".approved"), b"")
-    fields = dataclasses.asdict(decision)
-    decider = {"by": fields.pop("by"), "at_s": decision.at_s}
+    if decision.verdict == "approved" and decision.coverage is None:
+        gaps = frozenset(gap for entry in _read_all(home, [_study_path(home, scope)]) for gap in entry.notes.gaps)
+        decision = dataclasses.replace(decision, coverage=Coverage(gaps=gaps, dataset_id=None))
+    _write_coverage(home, scope, decision)
+    fields = {key: getattr(decision, key) for key in ("verdict", "at_s", "until_s", "reason", "signature")}
     _write(_decision_path(home, scope), json.dumps(fields, indent=1).encode())
+    _delete_outdated(home, scope, decision)
+    decider = {"by": decision.by, "at_s": decision.at_s}
     with contextlib.suppress(StorageError):  # the decision is in force, and the egress log has the name
         _write(_decider_path(home, scope), json.dumps(decider).encode())
 
@@ -217,6 +272,18 @@ def read_decision(home: Home, scope: Scope) -> Decision | None:
 
     If a policy key is pinned, an approval without its signature counts as no decision.
     """
+    decision = _read_verdict(home, scope)
+    if decision is None or decision.verdict != "approved":
+        return decision
+    coverage = _read_coverage(home, scope, decision)
+    if coverage is None and isinstance(decision.until_s, int):
+        if _read_verdict(home, scope) != decision:  # the owner has just replaced both files
+            return read_decision(home, scope)
+        coverage = Coverage(dataset_id="lost")
+    return dataclasses.replace(decision, coverage=coverage)
+
+
+def _read_verdict(home: Home, scope: Scope) -> Decision | None:
     try:
         decision = Decision(**json.loads(_decision_path(home, scope).read_bytes()))
         if decision.verdict not in ("approved", "rejected", "revoked") or not decision.at_s + decision.until_s >= 0:
@@ -232,7 +299,7 @@ def read_decision(home: Home, scope: Scope) -> Decision | None:
             verify(key, bytes.fromhex(decision.signature), "the owner", _LABEL, scope.digest, repr(decision.until_s))
     except (SignatureError, ConfigError, ValueError, TypeError):
         return None
-    return dataclasses.replace(decision, by=_read_decider(home, scope, decision))
+    return dataclasses.replace(decision, coverage=None, by=_read_decider(home, scope, decision))
 
 
 def pinned_key(home: Home) -> bytes | None:
@@ -250,6 +317,83 @@ def bundle_path(home: Home, digest: str) -> Path:
     return home.approvals / "code" / f"{digest}.fab"
 
 
+def _read_coverage(home: Home, scope: Scope, decision: Decision) -> Coverage | None:
+    with contextlib.suppress(*_DAMAGED, SignatureError, ConfigError):
+        fields = json.loads(_coverage_path(home, scope, decision).read_bytes())
+        coverage = Coverage.from_json(fields)
+        if isinstance(decision.until_s, int) and (key := pinned_key(home)):
+            signature = bytes.fromhex(fields["signature"])
+            times = repr((decision.at_s, decision.until_s))
+            verify(key, signature, "the owner", _COVERAGE_LABEL, scope.digest, times, coverage.digest)
+        return coverage
+    return None
+
+
+def _write_coverage(home: Home, scope: Scope, decision: Decision) -> None:
+    if decision.coverage:
+        fields = decision.coverage.to_json() | {"signature": decision.coverage_signature}
+        _write(_coverage_path(home, scope, decision), json.dumps(fields, indent=1).encode())
+
+
+def _read_shown(home: Home, scope: Scope) -> Coverage | None:
+    with contextlib.suppress(*_DAMAGED):
+        return Coverage.from_json(json.loads(_shown_path(home, scope).read_bytes()))
+    return None
+
+
+def _write_shown(home: Home, scope: Scope, coverage: Coverage) -> None:
+    with contextlib.suppress(StorageError):  # whoever cannot write here cannot approve either
+        _write(_shown_path(home, scope), json.dumps(coverage.to_json()).encode())
+
+
+def _delete_outdated(home: Home, scope: Scope, decision: Decision) -> None:
+    paths = {_shown_path(home, scope), *home.approvals.glob(f"coverage/{scope.digest}-*.json")}
+    if decision.verdict == "approved":
+        paths.add(_remembered_path(home, scope))
+    for path in paths - {_coverage_path(home, scope, decision)}:
+        with contextlib.suppress(OSError):
+            path.unlink()
+
+
+def _remembered(home: Home) -> list[Entry]:
+    """Return the studies that hold related ones. The copy and the study's own file each survive the other's damage."""
+    holds: list[Entry] = []
+    for path in sorted(home.approvals.glob("remembered/*.json")):
+        holds += list(_read_all(home, [path])) or _read_all(home, home.approvals.glob(f"studies/*/{path.name}"))
+    return [entry for entry in holds if entry.is_blocked]
+
+
+def _with_related(entry: Entry, holds: Sequence[Entry]) -> Entry:
+    if entry.is_blocked:
+        return entry
+    return dataclasses.replace(entry, held_by=tuple(other.id for other in holds if entry.relation_to(other)))
+
+
+def _remember(home: Home, entry: Entry) -> None:
+    _write(_remembered_path(home, entry.scope), _encode(entry))
+
+
+def _is_remembered(home: Home, entry: Entry) -> bool:
+    return entry.is_blocked and _remembered_path(home, entry.scope).exists()
+
+
+def _forget(home: Home, scope: Scope) -> None:
+    path = _remembered_path(home, scope)
+    with writing(path):
+        path.unlink()
+        os.utime(home.approvals / "decisions")  # the link watches this directory
+
+
+def _encode(entry: Entry) -> bytes:
+    fields = {
+        "scope": json.loads(entry.scope.text),
+        # Only here do earlier releases ignore an unknown key.
+        "study": dataclasses.asdict(entry.study) | {"site_notes": dataclasses.asdict(entry.notes)},
+        **{key: getattr(entry, key) for key in ("name", "standing", "gaps", "first_s")},
+    }
+    return json.dumps(fields).encode()
+
+
 def _was_approved(home: Home, scope: Scope) -> bool:
     """Whether a study was ever approved, even with an earlier key."""
     path, decision = _decision_path(home, scope), read_decision(home, scope)
@@ -262,6 +406,19 @@ def _study_path(home: Home, scope: Scope) -> Path:
 
 def _decision_path(home: Home, scope: Scope) -> Path:
     return home.approvals / "decisions" / f"{scope.digest}.json"
+
+
+def _coverage_path(home: Home, scope: Scope, decision: Decision) -> Path:
+    """Has the decision's time, so that the previous approval keeps its coverage until it is replaced."""
+    return home.approvals / "coverage" / f"{scope.digest}-{decision.at_s!r}.json"
+
+
+def _shown_path(home: Home, scope: Scope) -> Path:
+    return _study_path(home, scope).with_suffix(".shown")
+
+
+def _remembered_path(home: Home, scope: Scope) -> Path:
+    return home.approvals / "remembered" / f"{scope.digest}.json"
 
 
 def _decider_path(home: Home, scope: Scope) -> Path:
@@ -287,7 +444,7 @@ def _read_all(home: Home, paths: Iterable[Path]) -> Iterable[Entry]:
         try:
             status = path.stat()
             entry = _read(path, status.st_ino, status.st_ctime_ns)
-        except (OSError, ValueError, TypeError, LookupError, AttributeError):
+        except _DAMAGED:
             continue
         yield dataclasses.replace(entry, last_s=status.st_mtime, decision=read_decision(home, entry.scope))
 
@@ -301,6 +458,7 @@ def _read(path: Path, _inode: int, _changed_ns: int) -> Entry:
     if scope.digest != path.stem:
         raise ValueError("the scope was edited")
     study = Study.from_json(json.dumps(fields["study"]))
+    fields["notes"] = as_record(Notes, fields["study"].get("site_notes", {}))
     return Entry(**fields | {"scope": scope, "study": study, "gaps": tuple(fields["gaps"]), "last_s": 0.0})
 
 
@@ -325,12 +483,15 @@ def _delete_superseded(home: Home, entry: Entry) -> None:
             with contextlib.suppress(OSError, StorageError):
                 _write(home.approvals / "superseded" / other.scope.digest, b"")
                 _study_path(home, other.scope).unlink()
+                _shown_path(home, other.scope).unlink(missing_ok=True)
                 directory.rmdir()
 
 
 def _has_room(home: Home, new: Entry, size_bytes: int) -> bool:
-    is_allowed = new.standing == "allowed"
-    undecided = [entry for entry in entries(home) if not entry.decision and (entry.standing == "allowed") == is_allowed]
+    def is_allowed(entry: Entry) -> bool:
+        return entry.standing == "allowed" and not (entry.held_by and entry.notes.waiting_runs)
+
+    undecided = [entry for entry in entries(home) if not entry.decision and is_allowed(entry) == is_allowed(new)]
     size_bytes += sum(len(entry.scope.text) for entry in undecided)
     for digest in {entry.scope.app for entry in undecided} - {""}:
         with contextlib.suppress(OSError):
@@ -346,6 +507,7 @@ def _delete_stale(home: Home, now_s: float) -> None:
             continue
         with contextlib.suppress(OSError):
             _study_path(home, entry.scope).unlink()
+            _shown_path(home, entry.scope).unlink(missing_ok=True)
             _study_path(home, entry.scope).parent.rmdir()
     for path in home.approvals.glob("code/*.fab"):
         if path.stem not in used_code:

@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import shlex
 import sys
+import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
@@ -71,6 +72,7 @@ def add(
     categories that runs may use without an approval.
     """
     from edge import owner_files
+    from edge.approvals import _identity
     from edge.datasets import dataset_edits
     from edge.reports import dataset_check
     from fl.data.column_mapping import SiteTask
@@ -95,6 +97,8 @@ def add(
     state, signer, proposes = home_of(home), owner_files.read_key(key, password_file), accept
     with contextlib.nullcontext() if accept else contextlib.suppress(FLError):  # only a proposal needs a valid policy
         proposes |= reloading.current(state.policy).controls_selections
+    _identity.notice(state)
+    of_data_dir = [] if state.datasets.exists() else _approvals_on(state, "")
     dataset, notes = dataset_edits.add(
         state,
         name,
@@ -103,9 +107,12 @@ def add(
         key=signer,
         has_other_people=other_people,
     )
+    affected = [*of_data_dir, *_approvals_on(state, name)]
+    if affected:
+        notes.append(f"these studies were approved for earlier data, and need a new approval: {', '.join(affected)}")
     if as_json:
         more = {"proposal": _propose(state, dataset, signer, accept=accept, as_json=True)} if proposes else {}
-        console.print_json(dataset_check.describe(name, dataset) | {"warnings": notes} | more)
+        console.print_json(dataset_check.describe(name, dataset) | {"warnings": notes, "approvals": affected} | more)
         return
     console.say(f"added the dataset {name}; check it with fl site dataset check {name}")
     for note in notes:
@@ -230,19 +237,62 @@ def remove(
 ) -> None:
     """Stop offering a dataset.
 
-    Applies from the next request, also to runs in progress. Its files and its spent privacy budget are kept.
+    Also applies to runs in progress, and ends its approvals. Its files and its spent privacy budget are kept.
     """
     from edge import owner_files
+    from edge.approvals import _identity
     from edge.datasets import dataset_edits
 
     state = home_of(home)
+    affected = _approvals_on(state, name)
     remaining = dataset_edits.remove(state, name, key=owner_files.read_key(key, password_file))
+    _identity.notice(state)
     if as_json:
-        console.print_json({"removed": name, "remaining": remaining})
+        console.print_json({"removed": name, "remaining": remaining, "approvals": affected})
         return
     console.say(f"removed the dataset {name}; its files and its spent privacy budget are kept")
+    if affected:
+        console.say(f"the approvals of these studies end, even if you add it again: {', '.join(affected)}")
     if not remaining:
         console.say(f"this site now offers no data; to offer data_dir instead, delete {state.datasets}")
+
+
+@app.command("rename")
+def _rename(
+    name: Annotated[str, typer.Argument(help="The dataset.")],
+    new_name: Annotated[str, typer.Argument(help="The name that runs use from now on.")],
+    home: HomeOption = None,
+    key: KeyOption = None,
+    password_file: PasswordFile = None,
+    as_json: AsJson = False,
+) -> None:
+    """Rename a dataset, and keep the decisions on its studies."""
+    from edge import owner_files
+    from edge.approvals import _identity
+    from edge.datasets import dataset_edits
+
+    state = home_of(home)
+    affected = _approvals_on(state, name)
+    dataset_edits._rename(state, name, new_name, owner_files.read_key(key, password_file))
+    _identity.notice(state)
+    if as_json:
+        console.print_json({"renamed": name, "name": new_name, "approvals": affected})
+        return
+    console.say(f'renamed the dataset {name}; runs now need run.dataset = "{new_name}"')
+    if affected:
+        console.say(f"the approvals of these studies follow it: {', '.join(affected)}")
+
+
+def _approvals_on(home: Home, name: str) -> list[str]:
+    """Return the ids of the studies with an unexpired approval that lead to the dataset with this name."""
+    from edge.approvals import _identity, store
+
+    if not home.approvals.is_dir():
+        return []
+    history = _identity.current(home)
+    approved = [entry for entry in store.entries(home) if entry.own_state(time.time()) == "approved"]
+    followed = {entry.id: _identity.follow(history, entry.scope.dataset, entry.notes.dataset_id) for entry in approved}
+    return sorted(study_id for study_id, identity in followed.items() if identity and identity.name == name)
 
 
 def _names(options: list[str] | None) -> list[str] | None:

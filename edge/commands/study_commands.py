@@ -18,6 +18,7 @@ from fl.commands._options import AsJson, PasswordFile
 from fl.errors import ConfigError
 
 if TYPE_CHECKING:
+    from edge.approvals._summary import StudySummary
     from edge.approvals.store import Entry
     from edge.home import Home
     from fl.policy.loader import Policy
@@ -30,16 +31,31 @@ _Reason = Annotated[str, typer.Option(help="The reason, which the researcher rec
 
 
 @app.command("list")
-def list_studies(home: HomeOption = None, as_json: AsJson = False) -> None:
+def list_studies(
+    home: HomeOption = None,
+    as_json: AsJson = False,
+    *,
+    unconfirmed: Annotated[
+        bool, typer.Option("--unconfirmed", help="List only approvals that need confirming, and why.")
+    ] = False,
+) -> None:
     """List the studies that reached this site, pending ones first."""
-    from edge.approvals import review, store
+    from edge import datasets
+    from edge.approvals import _coverage, review
     from edge.approvals._summary import study_summary
 
     site, policy = _open(home)
-    studies = [study_summary(entry, policy, time.time()) for entry in store.entries(site)]
+    studies = [study_summary(entry, policy, time.time()) for entry in _coverage.entries(site, policy)]
+    if unconfirmed:
+        datasets.declared(site)  # an invalid file would hide the gaps
+        studies = [study for study in studies if study.unconfirmed]
     studies.sort(key=lambda study: not study.needs_decision)
     if as_json:
         _print_json(studies)
+        return
+    if unconfirmed:
+        _print_lines(f"study {study.id}: {reason}" for study in studies for reason in study.unconfirmed)
+        console.say("to confirm one, start with: fl site study show ID" if studies else "no approval needs confirming")
         return
     if notes := policy.apps._approval_notes(policy.approvals):
         console.say("; ".join(notes))
@@ -49,7 +65,7 @@ def list_studies(home: HomeOption = None, as_json: AsJson = False) -> None:
     rows = [
         (
             study.id,
-            f"approved until {study.until[:10]}" if study.state == "approved" and study.until else study.state,
+            _describe_state(study),
             study.project,
             study.submitter,
             study.dataset,
@@ -91,6 +107,7 @@ def show(
     entry = _only_undecided(site, policy) if study is None else store.find(site, study)
     review = _review.build(site, policy, entry, requirements=_requirements_review.review(site, entry))
     facts = review.summary
+    store._write_shown(site, entry.scope, review.coverage)
     if out:
         write_atomic(out, page.printable(review, site.site().id), mode=0o600)
         console.say(f"wrote {out}")
@@ -106,7 +123,11 @@ def show(
         console.say(f"for the exact settings and all counts: fl site study show {entry.id} --details")
     if facts.needs_decision:
         option = " --accept-risk" if review.people.warning and policy.controls_selections else ""
+        if store.pinned_key(site):  # the record of what was shown is not signed
+            option += f" --reviewed {review.coverage.token}"
         console.say(f"to approve: fl site study approve {entry.id} --until DATE{option}")
+        for other in facts.held_by:
+            console.say(f"to stop holding the studies that are related to {other}: fl site study lift {other}")
     elif facts.state == "refused" and entry.scope.app not in ("", *(policy.apps.allow or ())):
         console.say(f'to allow this code, add "{entry.scope.app}" to apps.allow in {site.policy}')
 
@@ -125,6 +146,10 @@ def approve(
     accept_risk: Annotated[
         bool, typer.Option("--accept-risk", help="Approve although few people are set apart, or cannot be counted.")
     ] = False,
+    reviewed: Annotated[
+        str | None,
+        typer.Option(metavar="TOKEN", help="Approve only the gaps and the dataset of the review with this token."),
+    ] = None,
 ) -> None:
     """Approve a study until a date."""
     from edge.approvals import _summary, decisions, store
@@ -137,7 +162,13 @@ def approve(
     entry = store.find(site, study)
     password = password_file.read_bytes().rstrip(b"\n") if password_file else None
     decisions.approve(
-        site, policy, entry, until, read_identity(key, "owner", password) if key else None, accept_risk=accept_risk
+        site,
+        policy,
+        entry,
+        until,
+        read_identity(key, "owner", password) if key else None,
+        accept_risk=accept_risk,
+        reviewed=reviewed,
     )
     if _summary.reveals_site(entry):
         console.warn(_BY_SITE)
@@ -146,7 +177,10 @@ def approve(
 
 @app.command()
 def reject(study: StudyArgument, reason: _Reason, home: HomeOption = None, as_json: AsJson = False) -> None:
-    """Reject a study, even one that the policy covers."""
+    """Reject a study, even one that the policy covers.
+
+    Its running task ends. Related studies need an approval until fl site study lift.
+    """
     from edge.approvals import decisions, store
 
     site, policy = _open(home)
@@ -157,13 +191,40 @@ def reject(study: StudyArgument, reason: _Reason, home: HomeOption = None, as_js
 
 @app.command()
 def revoke(study: StudyArgument, reason: _Reason = "", home: HomeOption = None, as_json: AsJson = False) -> None:
-    """Revoke an approval; the study's next request is refused."""
+    """Revoke an approval.
+
+    The study's running task ends. Related studies need an approval until fl site study lift.
+    """
     from edge.approvals import decisions, store
 
     site, policy = _open(home)
     entry = store.find(site, study)
     decisions.revoke(site, policy, entry, reason)
     _print_decision(site, policy, entry, as_json=as_json)
+
+
+@app.command("lift")
+def _lift(study: StudyArgument, home: HomeOption = None, as_json: AsJson = False) -> None:
+    """Stop holding the studies related to a rejected or revoked one.
+
+    The policy decides on them again. The study itself stays blocked.
+    """
+    from edge.approvals import decisions, store
+
+    site, policy = _open(home)
+    entry = store.find(site, study)
+    decisions._lift(site, policy, entry)
+    _print_decision(site, policy, entry, as_json=as_json)
+    if not as_json:
+        console.say("related studies no longer wait because of this decision")
+
+
+def _describe_state(study: StudySummary) -> str:
+    if study.state == "approved" and study.until:
+        return f"approved until {study.until[:10]}"
+    if study.unconfirmed:
+        return f"{study.state} again"
+    return f"{study.state}, held by {study.held_by[0]}" if study.held_by else study.state
 
 
 def _open(option: Path | None) -> tuple[Home, Policy]:
@@ -175,10 +236,12 @@ def _open(option: Path | None) -> tuple[Home, Policy]:
 
 
 def _only_undecided(home: Home, policy: Policy) -> Entry:
-    from edge.approvals import store
-    from edge.approvals._summary import study_summary
+    from edge.approvals import _coverage, store
 
-    undecided = [entry for entry in store.entries(home) if study_summary(entry, policy, time.time()).needs_decision]
+    undecided = list(store.pending(home))
+    if not undecided:
+        entries = _coverage.entries(home, policy)
+        undecided = [entry for entry in entries if entry.state(time.time()) in ("pending", "expired")]
     if not undecided:
         hint = "if a run was just submitted, try again in a minute; fl site study list shows all studies"
         raise ConfigError("no study needs a decision", hint=hint)
@@ -191,7 +254,8 @@ def _print_decision(home: Home, policy: Policy, entry: Entry, *, as_json: bool) 
     from edge.approvals import store
     from edge.approvals._summary import headline, study_summary
 
-    facts = study_summary(store.find(home, entry.scope.digest), policy, time.time())
+    entry = store.find(home, entry.scope.digest)
+    facts = study_summary(entry, policy, time.time())
     if as_json:
         _print_json(facts)
     else:

@@ -1,4 +1,4 @@
-"""Adds and removes datasets in ``datasets.toml``, keeping the owner's comments.
+"""Adds, renames and removes datasets in ``datasets.toml``, keeping the owner's comments.
 
 A privacy budget belongs to a population, not to a dataset. ``removed-datasets.toml`` records the population of each
 removed dataset, so that adding the same data again cannot start a new budget by accident.
@@ -18,7 +18,7 @@ import tomli_w
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from edge import datasets, owner_files
-from edge.datasets import Dataset
+from edge.datasets import Dataset, _removals
 from edge.datasets.dataset_paths import overlap, path_problem, real_path
 from edge.home import Home, SiteFile
 from fl.config import load, read_toml, unknown
@@ -105,8 +105,28 @@ def remove(home: Home, name: str, *, key: Ed25519PrivateKey | None = None) -> li
         removed = state_directory.contract([*earlier, entry], home.path)
         write_atomic(home.removed_datasets, tomli_w.dumps({"removed": removed}), mode=0o600)
         text = _without(read_text(home.datasets), name)
-        _write(home, text if text.strip() else HEADER, remaining, key)
+        text = text if text.strip() else HEADER
+        if key or home.approvals.exists():
+            text = _removals.new_line(name, state_directory.contract(entry["path"], home.path)) + text
+        _write(home, text, remaining, key)
     return list(remaining)
+
+
+def _rename(home: Home, name: str, new_name: str, key: Ed25519PrivateKey | None) -> None:
+    """Change the name in a dataset's headers."""
+    check_dataset_name(new_name)
+    with _editing(home, key):
+        expected = dict(datasets.load(home))
+        if name not in expected:
+            raise unknown("dataset", name, expected)
+        if new_name in expected:
+            raise ConfigError(f"the dataset {new_name} already exists", hint="choose another name")
+        expected[new_name] = dataclasses.replace(expected.pop(name), name=new_name)
+        lines = read_text(home.datasets).splitlines(keepends=True)
+        for index, line in enumerate(lines):
+            if (header := _ANY_HEADER.match(line)) and header["name"] == name:
+                lines[index] = line[: header.start("name")] + new_name + line[header.end("name") :]
+        _write(home, "".join(lines), expected, key)
 
 
 def _set_allowed(home: Home, dataset: Dataset, allow: Mapping[str, Any], key: Ed25519PrivateKey | None) -> Dataset:

@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from edge import datasets
-from edge.approvals import _code, _people
+from edge.approvals import _code, _coverage, _people
 from edge.approvals._people import People
-from edge.approvals._review import code, counts, plan, refusals, study
+from edge.approvals._review import code, counts, history, plan, refusals, study
 from edge.approvals._review.model import Review, Section, Statement, quote, warning
 from edge.approvals._summary import StudySummary, study_summary
 from edge.approvals.store import Entry
@@ -56,12 +56,15 @@ def build(
         ConfigError: If the stored code is missing or was changed.
     """
     scope = entry.scope
+    need = _coverage.of_study(home, policy, entry)
+    entry = _coverage.refreshed(home, policy, entry, need)
+    earlier = history.related(home, entry)
     summary = study_summary(entry, policy, time.time())
     files = _code.code(home, entry, policy) if scope.app else None
     people = _people.count(home, policy, entry)
     if hides_values:
         people.counts = [dataclasses.replace(count, not_counted=count.public_reason) for count in people.counts]
-    checks = _check(home, policy, entry, summary)
+    checks = _check(home, policy, entry, summary, need.dataset)
     request = [
         study.claims(summary),
         study.data(summary, checks.offer),
@@ -69,14 +72,15 @@ def build(
         study.disclosure(summary, people.inherent),
         study.protection(summary, MinimumProtection.decode(scope.protection)),
     ]
-    appendices = []
+    appendices = [history.waivers(entry, need)] if policy.approvals.enabled else []
     if scope.base:
         appendices.append(code.base_model(scope.base))
     if files and requirements:
         files["requirements"] = dataclasses.asdict(requirements)
         appendices.append(code.requirements(files["requirements"]))
     if files:
-        appendices.append(code.section(files))
+        blocked = next((other.id for other in earlier if other.is_blocked and other.scope.app == scope.app), "")
+        appendices.append(code.section(files, blocked=blocked))
     appendices.append(study.details(summary))
 
     def sections(*, is_printable: bool) -> list[Section]:
@@ -85,12 +89,13 @@ def build(
             body.insert(len(request), counts.section(people, is_printable=is_printable))
             if not is_printable:
                 body.append(counts.details(people))
-        findings = [*checks.warnings, *counts.refusals(people, is_printable=is_printable)]
+        findings = [*history.unconfirmed(entry), *checks.warnings, *counts.refusals(people, is_printable=is_printable)]
         findings += [warning(risk.sentence) for risk in people.risks]
         findings.append(_conclusion(findings, body, people))
         if entry.decision and entry.decision.by:
             findings.insert(0, Statement(entry.decision.by, "Decided by"))
-        return [study.overview(summary, findings), *body]
+        start = [history.decisions(entry, earlier, policy)] if earlier else []
+        return [*start, study.overview(summary, findings), *body]
 
     return Review(
         summary=summary,
@@ -98,17 +103,18 @@ def build(
         code=files,
         base=scope.base,
         refusals=[*checks.refusals, *(refusal.describe() for refusal in people.refusals if refusal.is_fatal)],
-        fingerprint=_fingerprint(entry, people),
+        fingerprint=_fingerprint(entry, people, need, earlier),
+        coverage=need.coverage,
         sections=sections(is_printable=False),
         printable_sections=sections(is_printable=True),
     )
 
 
-def _check(home: Home, policy: Policy, entry: Entry, summary: StudySummary) -> _Checks:
+def _check(home: Home, policy: Policy, entry: Entry, summary: StudySummary, dataset_name: str) -> _Checks:
     checks = _Checks()
     scope = entry.scope
     try:
-        dataset = datasets.resolve(home, home.site(), scope.dataset)
+        dataset = datasets.resolve(home, home.site(), dataset_name)
         checks.offer += study.beyond_offer(summary, dataset, policy)
         if scope.kind != "Flower app":  # an app declares no protection
             refusals.check(policy, scope, dataset, refusals.task_of(scope))
@@ -135,7 +141,7 @@ def _conclusion(findings: Sequence[Statement], body: Sequence[Section], people: 
     return Statement(f"This site's checks gave no warning. {_COVERAGE}")
 
 
-def _fingerprint(entry: Entry, people: People) -> str:
+def _fingerprint(entry: Entry, people: People, need: _coverage.Need, earlier: Sequence[Entry]) -> str:
     """Covers which groups are small, because accepting one does not accept another of the same kind of risk."""
     risks = sorted(risk.kind for risk in people.risks)
     flagged = []
@@ -144,4 +150,6 @@ def _fingerprint(entry: Entry, people: People) -> str:
             small_groups = sorted(name for name, size in count.groups.items() if size < people.min_cell)
             flagged.append((count.analysis, count.subgroup, count.what, small_groups))
     flagged.sort()
-    return hashlib.sha256(json.dumps([entry.scope.digest, entry.study.submitter, risks, flagged]).encode()).hexdigest()
+    blocked = [other.id for other in earlier if other.is_blocked]
+    shown = [entry.scope.digest, entry.study.submitter, risks, flagged, need.coverage.digest, blocked]
+    return hashlib.sha256(json.dumps(shown).encode()).hexdigest()

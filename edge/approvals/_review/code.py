@@ -11,11 +11,16 @@ from fl.console import human_bytes
 from fl.system.text import counted
 
 
-def section(code: Mapping[str, Any]) -> Section:
-    """Return the files, signatures, changes and source, from the result of ``review.code``."""
+def section(code: Mapping[str, Any], *, blocked: str = "") -> Section:
+    """Return the files, signatures, changes and source, from the result of ``review.code``.
+
+    ``blocked`` is a rejected or revoked study that has the same code.
+    """
     earlier = code["compared_with"]
     generated = code.get("generated", ())
-    if earlier is None:
+    if blocked:
+        history = f"You have blocked study {blocked}, which has exactly this code."
+    elif earlier is None:
         history = "No earlier version of this code was approved."
     elif code["changes"]:
         history = f"Changes since the approved study {earlier} affect {quote_all(list(code['changes']))}."

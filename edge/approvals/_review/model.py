@@ -13,6 +13,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
 from edge.approvals._code import visible
+from edge.approvals._records import Coverage
 from edge.approvals._summary import StudySummary
 from fl.report.analysis._sentences import joined, listed
 
@@ -71,7 +72,9 @@ class Review:
     refusals: Sequence[str]
     """Why the study cannot run here even with an approval."""
     fingerprint: str
-    """A digest of the scope, the submitter and the risks. Repeating a request does not change it."""
+    """A digest of the scope, the submitter, the risks, the gaps and related rejections. A repeated request keeps it."""
+    coverage: Coverage
+    """The gaps and the dataset that the review shows."""
     sections: Sequence[Section]
     printable_sections: Sequence[Section]
     """The sections without the counts that must stay at the site; see ``counts``."""
@@ -97,6 +100,7 @@ class Review:
             "warnings": self.warnings,
             "refusals": self.refusals,
             "fingerprint": self.fingerprint,
+            "reviewed": self.coverage.token,
             "sections": sections,
         }
 

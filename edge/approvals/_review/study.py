@@ -33,9 +33,9 @@ _STATES = {
 
 def overview(summary: StudySummary, findings: Sequence[Statement] = ()) -> Section:
     """Return the study's state, with the findings that matter most for the decision."""
-    first = _time(summary.first_requested)
-    last = _time(summary.last_requested)
-    sentences = [_STATES[summary.state].format(decided=_time(summary.decided), until=_time(summary.until))]
+    first = format_time(summary.first_requested)
+    last = format_time(summary.last_requested)
+    sentences = [_STATES[summary.state].format(decided=format_time(summary.decided), until=format_time(summary.until))]
     if first == last:
         sentences.append(f"It was requested on {first}.")
     else:
@@ -75,6 +75,8 @@ def data(summary: StudySummary, findings: Sequence[Statement] = ()) -> Section:
 
 def beyond_offer(summary: StudySummary, dataset: Dataset, policy: Policy) -> Iterator[Statement]:
     """Yield the dataset's description, and the access that an approval adds to the owner's declaration."""
+    if dataset.name != summary.dataset:
+        yield Statement(dataset.name, "Now named")
     if dataset.description:
         yield Statement(dataset.description, "Description")
     if not dataset.allows(summary.project):
@@ -173,7 +175,7 @@ def _json(value: object) -> str:
     return json.dumps(value, ensure_ascii=False)
 
 
-def _time(timestamp: str | None) -> str:
+def format_time(timestamp: str | None) -> str:
     if timestamp is None:
         return "an unknown date"
     offset = timestamp[19:].removeprefix("+00:00")

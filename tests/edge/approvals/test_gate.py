@@ -164,7 +164,7 @@ def test_a_rejection_blocks_one_study_that_the_policy_covers(home):
     decisions.reject(home, Policy.from_file(home.policy), store.find(home, allowed.id), "no ethics vote")
     with pytest.raises(RefusedError, match="no ethics vote"):
         ask(home, a_request(), gaps=())
-    assert ask(home, a_request(project="xray"), gaps=()).id != allowed.id
+    assert ask(home, a_request(task=TASK | {"hidden": [3]}, project="xray"), gaps=()).id != allowed.id
 
 
 def test_every_study_makes_a_covered_study_pending(tmp_path):

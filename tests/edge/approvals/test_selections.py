@@ -119,11 +119,13 @@ def test_a_rejection_outlasts_a_change_of_the_mapping(home):
         ask(home, CODED)
 
 
-def test_an_approval_under_version_2_stays_valid_but_allows_no_new_holdout(home):
+def test_an_approval_under_version_2_is_confirmed_for_its_selections_and_allows_no_new_holdout(home):
     home.policy.write_text(POLICY + "every_study = true")
     wait(home, CODED)
     study = decide(home)
     home.policy.write_text(STRICT)
+    assert study in wait(home, CODED)
+    decide(home)
     assert ask(home, CODED).approval.id == study
     wait(home, CODED, split=Holdout(column="age", values=(97,)).as_split())
 

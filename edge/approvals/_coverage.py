@@ -1,0 +1,127 @@
+"""Compares what a study needs with what its approval covers: the gaps that the review showed, on the same dataset."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import hashlib
+import time
+from collections.abc import Mapping, Sequence
+
+from edge import datasets
+from edge.approvals import _gaps, _identity, _legacy, store
+from edge.approvals._records import Coverage
+from edge.approvals.store import Entry
+from edge.datasets import _removals
+from edge.home import Home
+from fl.errors import FLError, StorageError
+from fl.policy.loader import Policy
+from fl.protocol.study import DEFAULT_DATASET
+
+OTHER_DATASET = "the dataset was removed or replaced since the review, or the record of that review is lost"
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Need:
+    """What a request or a study needs under today's files."""
+
+    gaps: Sequence[str]
+    items: Mapping[str, str]
+    dataset: str
+    """The dataset's name today."""
+    coverage: Coverage
+    """What an approval would now cover."""
+    history: _identity.History
+
+
+def of_gaps(home: Home, gaps: Sequence[str], dataset: str, history: _identity.History) -> Need:
+    """Return the need of a request for the dataset that has this name."""
+    items = _gaps.items(gaps)
+    coverage = Coverage(gaps=frozenset(items), removals=_removals.read(home))
+    if identity := _identity.offered_as(history, dataset):
+        coverage = dataclasses.replace(coverage, dataset_id=identity.id, path=identity.path)
+    return Need(gaps=gaps, items=items, dataset=dataset, coverage=coverage, history=history)
+
+
+def of_study(home: Home, policy: Policy, entry: Entry) -> Need:
+    """Return the need of all requests of a stored study. No data is read."""
+    history = _identity.current(home)
+    identity = _identity.follow(history, entry.scope.dataset, entry.notes.dataset_id)
+    name = identity.name if identity else entry.scope.dataset
+    gaps = _gaps.plain_texts(entry.notes.gaps)
+    with contextlib.suppress(FLError, KeyError):  # no request is admitted then, and the review says why
+        dataset = datasets.offered(home, home.site())[name or DEFAULT_DATASET]
+        gaps += _gaps.of_study(home, policy, entry, dataset)
+    need = of_gaps(home, gaps, name, history)
+    if entry.hold is None:
+        return need
+    change = hashlib.sha256(f"{entry.hold.version} {entry.hold.since_s}".encode()).hexdigest()
+    return dataclasses.replace(need, coverage=dataclasses.replace(need.coverage, change=change))
+
+
+def of_approval(home: Home, entry: Entry, need: Need, *, keep: bool = False) -> Coverage:
+    """Return what a study's approval covers. With ``keep``, a reconstructed coverage is stored."""
+    assert entry.decision
+    coverage = entry.decision.coverage
+    if coverage is None or coverage.dataset_id is None:
+        coverage = _legacy.coverage(home, entry, need.history, need.gaps)
+        if keep:
+            with contextlib.suppress(StorageError):
+                store._write_coverage(home, entry.scope, dataclasses.replace(entry.decision, coverage=coverage))
+    return coverage
+
+
+def excess(entry: Entry, need: Need, covered: Coverage) -> list[str]:
+    """Describe what a study needs beyond a coverage. The texts are for the owner, and contain the centre's words."""
+    reasons = [text for key, text in need.items.items() if key not in covered.gaps]
+    return reasons if is_same_dataset(entry, need, covered) else [OTHER_DATASET, *reasons]
+
+
+def is_same_dataset(entry: Entry, need: Need, covered: Coverage) -> bool:
+    """The id would suffice, but the history is not signed. The other evidence comes from the signed datasets file."""
+    today = need.coverage
+    subjects = tuple(_removals.subject(name, covered.path) for name in (entry.scope.dataset, need.dataset))
+    was_removed = any(mark.startswith(subjects) for mark in today.removals - covered.removals)
+    namesake = _identity.offered_as(need.history, entry.scope.dataset)
+    is_sibling = namesake is not None and namesake.name != need.dataset and namesake.path == today.path
+    return (today.dataset_id, today.path) == (covered.dataset_id, covered.path) and not (was_removed or is_sibling)
+
+
+def refreshed(home: Home, policy: Policy, entry: Entry, need: Need | None = None) -> Entry:
+    """Return an approved study as its next request will find it; the stored state is that of its last request."""
+    if not (entry.decision and policy.approvals.enabled and entry.own_state(time.time()) == "approved"):
+        return entry
+    need = need or of_study(home, policy, entry)
+    reasons = excess(entry, need, of_approval(home, entry, need))
+    notes = dataclasses.replace(entry.notes, exceeded_s=entry.decision.at_s if reasons else None)
+    return dataclasses.replace(entry, notes=notes, unconfirmed=tuple(reasons))
+
+
+def entries(home: Home, policy: Policy) -> list[Entry]:
+    """Return all studies, ``refreshed``."""
+    return [refreshed(home, policy, entry) for entry in store.entries(home)]
+
+
+def unseen(home: Home, entry: Entry, need: Need) -> list[str]:
+    """Describe what is new since ``fl site study show``, or without that, since the last request and approval."""
+    seen = store._read_shown(home, entry.scope)
+    if seen is None:
+        gaps = {*entry.notes.gaps, *_gaps.items(gap for gap in need.gaps if gap in entry.gaps)}
+        if entry.notes.files == files_digest(home):
+            gaps |= need.coverage.gaps
+        if entry.decision and entry.decision.verdict == "approved":
+            gaps |= of_approval(home, entry, need).gaps
+        dataset_id = entry.notes.dataset_id or need.coverage.dataset_id
+        seen = dataclasses.replace(need.coverage, gaps=frozenset(gaps), dataset_id=dataset_id)
+    if need.coverage.change not in ("", seen.change):
+        return ["the data has changed for only a few people"]
+    return excess(entry, need, seen)
+
+
+def files_digest(home: Home) -> str:
+    """Return a digest that changes with the policy and the datasets file."""
+    digest = hashlib.sha256()
+    for path in (home.policy, home.datasets):
+        with contextlib.suppress(OSError):
+            digest.update(path.read_bytes() + b"\0")
+    return digest.hexdigest()

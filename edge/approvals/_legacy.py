@@ -1,0 +1,119 @@
+"""Reconstructs the coverage of an approval that a release up to 0.4.0 stored without one.
+
+Such an approval waives the gaps that can be shown to predate it. Those releases overwrote a study's gaps at every
+request, so the evidence is the owner's files: as the egress log had them at the decision, or unchanged since then.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import datetime
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+from edge import datasets
+from edge.approvals import _gaps, _identity, _logged
+from edge.approvals._records import Coverage
+from edge.approvals.store import Entry
+from edge.datasets import Dataset, _removals, dataset_edits
+from edge.egress.state import Entry as Event
+from edge.home import Home
+from fl.errors import FLError
+from fl.policy.loader import Policy
+from fl.system import state_directory
+
+CLOCK_MARGIN_S = 1.0
+"""A file system's times lag behind the clock, and some have only whole seconds."""
+
+
+def coverage(home: Home, entry: Entry, history: _identity.History, gaps: Sequence[str]) -> Coverage:
+    """Return what the study's approval covers. ``gaps`` are today's."""
+    assert entry.decision
+    at_s = entry.decision.at_s
+    events = _logged.events(home)
+    position = _position(events, entry.id, at_s)
+    waived = set(entry.decision.coverage.gaps if entry.decision.coverage else ())
+    if entry.last_s <= at_s:  # no request has overwritten the gaps that the review showed
+        waived.update(_gaps.items(gap for gap in gaps if gap in entry.gaps))
+    identity = _identity.follow(history, entry.scope.dataset, None)
+    with contextlib.suppress(FLError, LookupError):  # no evidence
+        declared = _datasets_then(home, events[:position], at_s)
+        dataset = (declared or {})[entry.scope.dataset] if entry.scope.dataset else Dataset(task=home.site().task)
+        if dataset.name:
+            identity = _successor(home, declared, dataset.name, events[position:], history)
+        policy = _policy_then(home, events[:position], at_s)
+        waived.update(_gaps.items(_gaps.of_study(home, policy, entry, dataset)))
+    found = Coverage(gaps=frozenset(waived), removals=_removals.read(home))
+    if identity is None or _may_have_been_removed(home, entry.scope.dataset, identity, history, at_s):
+        return found
+    return dataclasses.replace(found, dataset_id=identity.id, path=identity.path)
+
+
+def _position(events: Sequence[Event], study_id: str, at_s: float) -> int:
+    """Return the index of the approval's entry, or 0. Release 0.2.0 logged no study id, and all log whole seconds."""
+    position = 0
+    for index, event in enumerate(events):
+        if event.get("outcome") != "approved":
+            continue
+        if event.get("study") == study_id:
+            position = index
+        elif not event.get("study") and abs(datetime.datetime.fromisoformat(event["time"]).timestamp() - at_s) < 2:
+            position = position or index
+    return position
+
+
+def _latest(events: Sequence[Event], path: Path) -> Event | None:
+    for event in reversed(events):
+        if event["event"] == "gap":  # a later version may be lost
+            break
+        if _logged.is_version_of(event, path):
+            return event
+    return None
+
+
+def _is_unchanged(path: Path, since_s: float) -> bool:
+    """Uses the inode's change time, because ``mv`` and ``cp -p`` keep an old modification time."""
+    with contextlib.suppress(OSError):
+        return max(path.stat().st_ctime, path.lstat().st_ctime) + CLOCK_MARGIN_S < since_s
+    return False
+
+
+def _policy_then(home: Home, events: Sequence[Event], at_s: float) -> Policy:
+    if _is_unchanged(home.policy, at_s):
+        return Policy.from_file(home.policy)
+    if event := _latest(events, home.policy):
+        return _logged.policy_in(home, event)
+    return Policy()  # restricts nothing, so that only the dataset's own restrictions count
+
+
+def _datasets_then(home: Home, events: Sequence[Event], at_s: float) -> Mapping[str, Dataset] | None:
+    if _is_unchanged(home.datasets, at_s):
+        return datasets.declared(home)
+    return _logged.datasets_in(home, _latest(events, home.datasets))
+
+
+def _successor(
+    home: Home, declared: Mapping[str, Dataset] | None, name: str, later: Sequence[Event], history: _identity.History
+) -> _identity.Identity | None:
+    """Follow a dataset through the later versions of the file; ``None`` if one of them lacks it."""
+    start = _identity.advance([], _identity.paths_of(home, declared))
+    today = {identity.name: identity.path for identity in history if identity.is_offered}
+    end = _identity.advance(_identity.replay(home, start, later), today)
+    followed = end[[identity.name for identity in start].index(name)]
+    return _identity.offered_as(history, followed.name) if followed.is_offered else None
+
+
+def _may_have_been_removed(
+    home: Home, name: str, identity: _identity.Identity, history: _identity.History, at_s: float
+) -> bool:
+    """The log misses a removal that no request followed. ``removed-datasets.toml`` has it, but without a date."""
+    same = [other for other in history if name in other.names and (other.path == identity.path or not name)]
+    if any((other.removed_s or 0) > at_s for other in same):
+        return True
+    try:
+        removed = state_directory.contract(dataset_edits._removed(home), home.path)
+    except FLError:
+        return True
+    is_listed = any((other["name"], other["path"]) == (name, identity.path) for other in removed)
+    return is_listed and home.removed_datasets.stat().st_mtime >= at_s

@@ -1,0 +1,52 @@
+"""Reads the earlier versions of the owner's files from the egress log, for approvals of releases up to 0.4.0."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Mapping
+from pathlib import Path
+
+from edge import datasets
+from edge.egress.state import Entry
+from edge.home import Home
+from fl.errors import ConfigError, FLError
+from fl.policy.loader import Policy
+
+
+def events(home: Home) -> tuple[Entry, ...]:
+    """Return the logged versions of the files, the decisions and the log's gaps, oldest first."""
+    with contextlib.suppress(OSError, FLError):
+        return _read(home.egress, sum(path.stat().st_size for path in home.egress.glob("*.jsonl")))
+    return ()
+
+
+@functools.lru_cache(maxsize=1)
+def _read(directory: Path, _size_bytes: int) -> tuple[Entry, ...]:
+    from edge.egress.reader import Reader
+
+    entries = ({"event": "gap"} if entry.get("damaged") else entry for entry in Reader(directory).forward())
+    return tuple(entry for entry in entries if entry["event"] in ("policy", "decision", "gap"))
+
+
+def is_version_of(event: Entry, path: Path) -> bool:
+    return event["event"] == "policy" and event.get("file") == path.name and "text" in event
+
+
+def policy_in(home: Home, event: Entry) -> Policy:
+    """Return a logged policy; raises ``FLError`` if it is invalid or incomplete."""
+    return Policy.from_text(_text(event), home.policy, is_signed=True) if event["sha256"] else Policy()
+
+
+def datasets_in(home: Home, event: Entry | None) -> Mapping[str, datasets.Dataset] | None:
+    """Return the logged datasets, or ``None`` if there was no file. Raises as ``policy_in``."""
+    return datasets.parse(_text(event), home.datasets) if event and event["sha256"] else None
+
+
+def _text(event: Entry) -> str:
+    from edge.egress.entries import MAX_POLICY_BYTES
+
+    text: str = event["text"]
+    if len(text.encode("utf-8-sig")) >= MAX_POLICY_BYTES:
+        raise ConfigError("the log has only the start of the file")
+    return text
