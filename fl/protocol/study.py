@@ -31,6 +31,8 @@ class Study:
     """The protection that a run file declares (``fl.protocol.protection``); empty for a Flower app."""
     state_id: str = ""
     """Set for a Flower app that can resume: the key under which a site keeps ``context.state`` and its last replies."""
+    initial_model: str = ""
+    """``upload`` or ``file`` if the run file sets ``run.initial_model``; a centre up to 0.4.0 does not state it."""
 
     def to_json(self) -> str:
         """Serialise the study."""
