@@ -16,7 +16,7 @@ from edge import approvals, datasets
 from edge.approvals import _gaps
 from edge.approvals.gate import Approval
 from edge.datasets import Dataset
-from edge.egress import ledger_guard
+from edge.egress import _pause, ledger_guard
 from edge.home import Home, SiteFile
 from edge.request import SiteRequest
 from fl.data.access import DataAccess
@@ -65,32 +65,52 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
     """Check a request against the owner's policy, datasets and approvals.
 
     Raises:
-        NotNowError: While the study waits for the owner's decision.
+        NotNowError: While the site is paused, or the study waits for the owner's decision.
         RefusedError: If the request may not run. The message may leave the site.
         StorageError: If a pending study cannot be stored.
     """
-    # No approval can override a rolled-back ledger or a gap in the egress log.
+    # No approval can override a pause, a rolled-back ledger or a gap in the egress log.
+    _pause.check(home)
     ledger_guard.check(home, request, version=policy.version)
-    if policy.approvals.enabled:
-        return _admit_by_approval(home, site, policy, request)
-    return _admit_by_policy(home, site, policy, request)
+    # Without approvals, a project must not learn that a dataset exists which it may not use.
+    project = None if policy.approvals.enabled else request.study.project
+    dataset = datasets.resolve(home, site, request.study.dataset, project=project)
+    return _decide(home, policy, request, dataset, is_repeat=False)
 
 
-def _admit_by_policy(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> Admission:
+def _decide(home: Home, policy: Policy, request: SiteRequest, dataset: Dataset, *, is_repeat: bool) -> Admission:
+    """Decide on a request for a dataset. ``edge._permits`` repeats this, and a repetition stores nothing."""
+    decide = _admit_by_approval if policy.approvals.enabled else _admit_by_policy
+    return decide(home, policy, request, dataset, is_repeat=is_repeat)
+
+
+def _admit_by_policy(
+    home: Home, policy: Policy, request: SiteRequest, dataset: Dataset, *, is_repeat: bool
+) -> Admission:
     """Refuse what the policy does not cover. The task refuses columns, selections and analyses that are not allowed."""
-    dataset = datasets.resolve(home, site, request.study.dataset, project=request.study.project)
+    if not dataset.allows(request.study.project):
+        raise RefusedError(datasets.not_offered(request.study.dataset))
     if gaps := _gaps.of_code(policy, request):
-        approvals.keep_for_review(home, request, dataset.name, gaps[0])  # the owner may want to allow this code
+        if not is_repeat:
+            approvals.keep_for_review(home, request, dataset.name, gaps[0])  # the owner may want to allow this code
         raise RefusedError(gaps[0])
     return Admission(dataset, dataset.access(policy), shares_progress=_shares_progress(policy, request))
 
 
-def _admit_by_approval(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> Admission:
+def _admit_by_approval(
+    home: Home, policy: Policy, request: SiteRequest, dataset: Dataset, *, is_repeat: bool
+) -> Admission:
     """Let the owner's decision settle what the policy does not cover. That includes an unlisted project."""
-    dataset = datasets.resolve(home, site, request.study.dataset)
     gaps = _gaps.find(policy, request, dataset)
     approval = approvals.decide(
-        home, policy, request, dataset, gaps.active, idle_gaps=gaps.idle, undeclared=gaps.undeclared
+        home,
+        policy,
+        request,
+        dataset,
+        gaps.active,
+        idle_gaps=gaps.idle,
+        undeclared=gaps.undeclared,
+        is_repeat=is_repeat,
     )
     access = dataset.access(policy)
     if approval.is_approved:

@@ -1,4 +1,4 @@
-"""The read-only pages on the site's activity, datasets, policy and privacy budget."""
+"""The pages on the site's activity, datasets, policy and privacy budget, and the pause."""
 
 from __future__ import annotations
 
@@ -6,9 +6,12 @@ from collections.abc import Callable
 from typing import Any
 
 from fastapi import APIRouter, Request
-from fastapi.responses import Response
+from fastapi.responses import RedirectResponse, Response
+from starlette.concurrency import run_in_threadpool
 
 from edge._console import page, views, worker
+from edge._console.studies import _decider
+from edge.egress import _pause
 from edge.home import Home
 from fl.errors import FLError
 
@@ -19,6 +22,26 @@ router = APIRouter()
 async def activity(request: Request) -> Response:
     """Show what runs now."""
     return await _show(request, "activity.html", views.activity, "The site's activity")
+
+
+@router.post("/pause")
+async def pause(request: Request) -> Response:
+    """Pause the whole site."""
+    return await _switch(request, _pause.pause)
+
+
+@router.post("/resume")
+async def resume(request: Request) -> Response:
+    """End the pause."""
+    return await _switch(request, _pause.resume)
+
+
+async def _switch(request: Request, change: Callable[..., bool]) -> Response:
+    try:
+        await run_in_threadpool(change, page.home_of(request), by=_decider(request))  # the worker may be busy
+    except FLError as err:
+        return page.render_error(request, err)
+    return RedirectResponse("/activity", 303)
 
 
 @router.get("/datasets")

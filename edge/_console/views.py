@@ -28,6 +28,7 @@ MAX_ENTRIES_SEARCHED = 2000
 def activity(home: Home) -> dict[str, Any]:
     """Return the facts of ``fl site status``, the current run's study and the latest replies."""
     from edge.approvals import store
+    from edge.egress import _withheld
     from edge.link._site_status import SiteStatus
     from edge.link.show import rows, status_now
     from edge.serving import owner
@@ -39,6 +40,8 @@ def activity(home: Home) -> dict[str, Any]:
     shown = dataclasses.replace(status, failed=(), warnings=(), pending=(), run_id=None)
     return {
         "state": status.state,
+        "paused_s": status.paused_since_s,
+        "withheld": _withheld.notices(home),
         "waits_for": str(status.waits_for),
         "warnings": [str(warning) for warning in status.warnings],
         "run": _current_run(home, status.run_id) if status.run_id and status.is_running else None,

@@ -8,6 +8,7 @@ from edge.commands import (
     _conformance,
     _console,
     _notify,
+    _pause,
     dataset_commands,
     egress_commands,
     model_commands,
@@ -27,7 +28,14 @@ def site() -> None:
     """Run a site, and control what leaves it."""
 
 
-for _command in (site_commands.run, site_commands.status, site_commands.selftest, _conformance.conformance):
+for _command in (
+    site_commands.run,
+    site_commands.status,
+    _pause.pause,
+    _pause.resume,
+    site_commands.selftest,
+    _conformance.conformance,
+):
     app.command()(_command)
 app.add_typer(policy_commands.policy, name="policy")
 app.add_typer(dataset_commands.app, name="dataset")

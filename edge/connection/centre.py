@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -60,6 +60,7 @@ class CentreClient:
         timeout_s: float = CALL_S,
         hold_s: float = 0.0,
         headers: Mapping[str, str] | None = None,
+        before_sending: Callable[[], Awaitable[None]] | None = None,
     ) -> Response:
         """Make a call with a small body.
 
@@ -70,12 +71,15 @@ class CentreClient:
             timeout_s: How long to wait for the response, in addition to ``hold_s``.
             hold_s: How long the gateway may hold the call as a long poll.
             headers: Additional headers.
+            before_sending: Awaited after any wait for a connection.
 
         Raises:
             LostError: If there is no connection in time, or it was lost. The call can be retried.
             RefusedError: If the centre refuses this site or call.
         """
         async with self.channel.calling(wait_s) as stub:
+            if before_sending:
+                await before_sending()
             call = link_pb2.FleetCall(
                 method=method,
                 body=body,
@@ -88,7 +92,15 @@ class CentreClient:
             return Response(status, answer.body, answer.refusal, answer.study)
         raise AssertionError("not reached")
 
-    async def push(self, run_id: int, session_id: str, object_id: str, content: Path) -> Response:
+    async def push(
+        self,
+        run_id: int,
+        session_id: str,
+        object_id: str,
+        content: Path,
+        *,
+        before_sending: Callable[[], Awaitable[None]] | None = None,
+    ) -> Response:
         """Upload one object of a reply.
 
         Args:
@@ -96,6 +108,7 @@ class CentreClient:
             session_id: SuperLink's upload session, from ``push-messages``.
             object_id: SHA-256 of the content.
             content: The file to upload.
+            before_sending: Awaited after any wait for a transfer window or a connection.
 
         Raises:
             LostError, RefusedError: As ``call``.
@@ -136,6 +149,8 @@ class CentreClient:
         if size > SMALL_BYTES:
             await self.limits.wait_until_allowed()
         async with self.channel.calling() as stub:
+            if before_sending:
+                await before_sending()
             try:
                 answer = await stub.Push(pieces(), timeout=STALLED_S)
             except asyncio.CancelledError:

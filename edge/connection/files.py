@@ -21,7 +21,7 @@ import logging
 import math
 import os
 import shutil
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Collection, Iterable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping
 from pathlib import Path
 
 from edge.connection._striping import Striping
@@ -347,7 +347,15 @@ class Files:
             if path.name.partition(".")[0] not in reply_ids:
                 path.unlink(missing_ok=True)
 
-    async def send(self, message_id: str, path: Path, *, is_first_attempt: bool = False, keep: bool = False) -> bool:
+    async def send(
+        self,
+        message_id: str,
+        path: Path,
+        *,
+        is_first_attempt: bool = False,
+        keep: bool = False,
+        before_sending: Callable[[], Awaitable[None]] | None = None,
+    ) -> bool:
         """Upload a reply's attachment, resuming at the centre's offset, and remove it when the upload is complete.
 
         Args:
@@ -355,6 +363,7 @@ class Files:
             path: The attachment or object file.
             is_first_attempt: Whether the centre cannot have any of the file, which saves a round trip to ask it.
             keep: Whether to keep the file, because the centre may need it again.
+            before_sending: Awaited whenever the upload can start or continue after a wait.
 
         Returns:
             Whether the upload is complete. If not, the caller should retry later.
@@ -380,6 +389,8 @@ class Files:
                     self._centre.channel.calling() as single,
                     self._striped(single, size - state.offset, limits.up) as (stub, is_limited),
                 ):
+                    if before_sending:
+                        await before_sending()
                     state = await stub.PutFile(self._read(path, file_request, is_limited), timeout=STALLED_S)  # type: ignore[arg-type]
                 if state.offset <= file_request.offset:  # otherwise it has paused, or continues on several connections
                     break

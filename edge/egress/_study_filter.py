@@ -8,6 +8,6 @@ from edge.egress.state import Entry
 
 def is_selected(entry: Entry, period: Selection, study_id: str) -> bool:
     """Return whether a report covers an entry. That of one study keeps the events that concern the whole site."""
-    if study_id and entry["event"] in ("reply", "decision") and entry.get("study") != study_id:
+    if study_id and entry["event"] in ("reply", "decision", "withheld") and entry.get("study") != study_id:
         return False
     return period.matches(entry)

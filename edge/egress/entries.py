@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import getpass
 import hashlib
 import itertools
@@ -17,6 +18,7 @@ from edge.egress.state import PROTECTED, Entry
 from edge.home import Home
 from fl.config._task_specs import kinds_in
 from fl.config.names import printable
+from fl.errors import StorageError
 from fl.protocol.study import DEFAULT_DATASET, MAX_NAME_CHARS, MAX_PURPOSE_CHARS, Study
 
 if TYPE_CHECKING:
@@ -188,6 +190,11 @@ def record_decision(
         entry["user"] = _text(by)
     with open_log(home.egress) as log:
         log.append("decision", entry, refusals={})
+    if decision in ("rejected", "revoked"):
+        from edge.egress._withheld import note_open_sums  # it imports this module
+
+        with contextlib.suppress(StorageError):  # a logged decision must take effect
+            note_open_sums(home, f"the owner {decision} study {study_id}", study_id=study_id)
 
 
 def record_policy(home: Home, log: Log) -> None:

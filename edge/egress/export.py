@@ -9,6 +9,7 @@ import json
 import re
 from collections.abc import Iterable, Iterator
 
+from edge.egress import _withheld
 from edge.egress.entries import PROTECTIONS
 from edge.egress.state import Entry
 from fl import console
@@ -145,6 +146,10 @@ def describe(entry: Entry) -> str:
             study = f"study {entry['study']} " if entry.get("study") else ""
             risk = ", accepting the risk that it can set apart few people" if entry.get("accepted_risk") else ""
             return f"{study}{entry.get('outcome', '')} by {user}{until}{risk}" + (f": {reason}" if reason else "")
+        case "withheld":
+            return _withheld.describe(entry)
+        case "pause":
+            return f"the site was {entry.get('outcome', '')} by {user}" + (f": {reason}" if reason else "")
         case "serving":
             return _describe_serving(entry)
         case "acceptance":

@@ -88,6 +88,7 @@ class SiteStatus(LinkStatus):
     not_kept: Mapping[str, str] = dataclasses.field(default_factory=dict)
     warnings: Sequence[str] = ()
     standby: Sequence[str] = ()
+    paused_since_s: float | None = None
 
     @property
     def is_running(self) -> bool:

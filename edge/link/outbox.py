@@ -12,6 +12,7 @@ Receiving and uploading a reply run concurrently, each at its own speed::
   those are sent, each as soon as it is available. A lost connection therefore repeats no completed object.
 * A reply is either sent or abandoned, because its run has finished or 30 consecutive attempts made no progress. While
   the centre is unreachable or refuses this site, the reply waits.
+* A reply that the owner no longer allows is replaced by a refusal (``edge.link._clearance``).
 * After a restart, the link resumes the replies that ``load`` finds. When the SuperNode restarts, the replies that it
   had not fully pushed are dropped.
 
@@ -40,8 +41,9 @@ from pathlib import Path
 from edge.connection.centre import CentreClient, Response, is_final
 from edge.connection.channel import JITTER, LostError
 from edge.connection.files import Files
+from edge.link._clearance import Clearance
 from fl.errors import FLError, RefusedError, StorageError
-from fl.flower.wire import fleet
+from fl.flower.wire import fleet, heads, messages
 from fl.link.report import RUN_OVER
 from fl.system._backoff import backoff_s
 from fl.system._file_errors import writing
@@ -82,6 +84,7 @@ class OutgoingReply:
     missing: int | None = None
     """Number of objects that SuperLink is missing; ``None`` before the announcement."""
     task: asyncio.Task[None] | None = None
+    clearance: Clearance = field(default_factory=Clearance, kw_only=True)
 
     @property
     def is_whole(self) -> bool:
@@ -107,6 +110,7 @@ class Outbox:
         files: Uploads the attachments.
         limit_bytes: Size above which new replies are rejected.
         on_message: Callback for log messages.
+        clearance_for: Returns what supervises the reply to a message, on either route.
     """
 
     def __init__(
@@ -117,7 +121,9 @@ class Outbox:
         *,
         limit_bytes: int,
         on_message: Callable[[str], None],
+        clearance_for: Callable[[str], Clearance] = lambda message_id: Clearance(),
     ) -> None:
+        self.clearance_for = clearance_for
         self.directory, self._files = directory, files
         self.waiting: dict[str, OutgoingReply] = {}
         self.direct: dict[str, DirectEntry] = {}
@@ -177,6 +183,7 @@ class Outbox:
                 shutil.rmtree(directory, ignore_errors=True)
                 continue
             self._start(reply)
+            reply.clearance.has_begun = True
             self._log(f"a reply of {len(reply.received_objects)} objects is still to be sent")
 
     async def empty(self, timeout_s: float) -> bool:
@@ -267,12 +274,16 @@ class Outbox:
     def _start(self, reply: OutgoingReply) -> None:
         self.waiting[reply.head.message_id] = reply
         self._empty.clear()
+        reply.clearance = self.clearance_for(reply.head.reply_to)
         reply.task = asyncio.create_task(self._upload(reply))
 
     async def _upload(self, reply: OutgoingReply) -> None:
         """Upload one reply, without a time limit, then remove it."""
+        refusal = ""
         try:
-            await self._upload_with_retries(reply)
+            refusal = await reply.clearance.supervise(lambda: self._upload_with_retries(reply))
+            if refusal:
+                raise AbandonedError(refusal)
             self.sent += 1
         except AbandonedError as err:
             self.give_up(err.message)
@@ -280,6 +291,10 @@ class Outbox:
         except OSError as err:
             self._log(f"a reply was lost: {err}")
         self._remove(reply)
+        if refusal:
+            head = heads.message_answered_by(fleet._announced_head(reply.announcement))
+            with contextlib.suppress(StorageError):  # the round then waits for its deadline
+                await self.answer(*fleet.error_reply(head, messages.REFUSED, refusal))
 
     async def _upload_with_retries(self, reply: OutgoingReply) -> None:
         failures = 0
@@ -322,7 +337,9 @@ class Outbox:
         if reply.file is None:
             return True
         try:
-            if not await self._files.send(reply.head.reply_to, reply.file):
+            if not await self._files.send(
+                reply.head.reply_to, reply.file, before_sending=reply.clearance.before_sending
+            ):
                 return False
         except RefusedError as err:
             if self._centre.channel.refused:
@@ -334,7 +351,9 @@ class Outbox:
 
     async def _open_session(self, reply: OutgoingReply) -> list[str]:
         """Announce a reply to SuperLink, which opens a 180 s session, and return the missing objects."""
-        answer = await self._centre.call("push-messages", reply.announcement)
+        answer = await self._centre.call(
+            "push-messages", reply.announcement, before_sending=reply.clearance.before_sending
+        )
         self._check(answer)
         if answer.status != 200:
             return []
@@ -369,7 +388,13 @@ class Outbox:
             while name not in reply.received_objects:
                 reply.object_received.clear()
                 await reply.object_received.wait()
-            answer = await self._centre.push(reply.head.run_id, reply.session, name, reply.directory / name)
+            answer = await self._centre.push(
+                reply.head.run_id,
+                reply.session,
+                name,
+                reply.directory / name,
+                before_sending=reply.clearance.before_continuing,
+            )
             self._check(answer)
             if answer.status != 200 or not fleet.was_stored(answer.body):
                 return False
@@ -415,6 +440,7 @@ class Outbox:
         if reply.file is not None:
             reply.file.unlink(missing_ok=True)
         shutil.rmtree(reply.directory, ignore_errors=True)
+        reply.clearance.close()
         if not self.waiting:
             self._empty.set()
 

@@ -9,6 +9,7 @@ from edge import egress
 from edge.connection.centre import CentreClient, Response, is_final
 from edge.connection.channel import LostError
 from edge.connection.files import Files
+from edge.egress import _pause
 from edge.link.status import Status
 from edge.request import SiteRequest
 from fl.errors import NotNowError, RefusedError
@@ -43,6 +44,7 @@ class PolicyCheck:
             RefusedError: If the owner's policy or the free disk space does not allow it.
             LostError: If the check needs the run, and the centre is unreachable.
         """
+        _pause.check(self._status.home)
         limits = self._centre.limits
         limits.check_new_work()
         policy = limits.policy.now()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import contextlib
+import functools
 import importlib.metadata
 import logging
 import signal
@@ -21,7 +22,7 @@ from edge.connection.files import Files
 from edge.connection.limits import Limits
 from edge.connection.signing import NodeKey
 from edge.home import Home, split_address
-from edge.link import _upkeep, marks, trust
+from edge.link import _clearance, _upkeep, marks, trust
 from edge.link._activity import ActivityReporter
 from edge.link.direct.exchange import Exchange
 from edge.link.health import Health
@@ -91,7 +92,14 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
     limits = Limits(PolicyFile(home.policy), home.usage)
     centre = CentreClient(channel, NodeKey(home.node_key), limits, _flower_versions())
     files = Files(home.files, centre, runner=home.runner_socket)
-    outbox = Outbox(home.outbox, centre, files, limit_bytes=site.outbox_mib * MIB, on_message=log.info)
+    outbox = Outbox(
+        home.outbox,
+        centre,
+        files,
+        limit_bytes=site.outbox_mib * MIB,
+        on_message=log.info,
+        clearance_for=functools.partial(_clearance.Clearance, home, site),
+    )
     # The controller reads the policy in its own threads, so it has its own cache.
     controller = Controller(home, site, PolicyFile(home.policy).if_valid, lambda: status.change())
     facts = await asyncio.to_thread(probe.facts, home.path)
@@ -120,6 +128,7 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
         status.write_forever(),
         status.report_forever(),
         _upkeep.log_daily(home),
+        _clearance.watch_kept_work(home, site, lambda: {*outbox.direct, *outbox.answered_message_ids()}),
         marks.watch(channel),
         endpoint._stand_in.run(),
         controller.run(),

@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from edge.egress import _pause
 from edge.home import Home
 from edge.link import _upkeep
 from edge.link._site_status import SiteStatus
@@ -58,6 +59,8 @@ def status_now(home: Home, now_s: float | None = None) -> dict[str, Any]:
     if status["state"] != "stopped" and _standby.RUNNER not in stopped:
         status = {**status, **_kept.read(home)}
     warnings = policy_report.warnings(home) + _upkeep.warnings(home, now_s)
+    if paused_s := _pause.since_s(home):
+        status = {**status, "paused_since_s": paused_s}
     if _isolation.is_unenforced(home, site):
         warnings.append(f"{_isolation.UNENFORCED}; {_isolation.FIX}")
     if site.notify:
@@ -75,6 +78,9 @@ def rows(status: SiteStatus | Mapping[str, Any], now_s: float) -> list[tuple[str
         ("state", _state(status, now_s)),
         ("waits for", status.waits_for or "nothing"),
     ]
+    if status.paused_since_s:
+        paused_for = human_seconds(max(0.0, now_s - status.paused_since_s))
+        found.append(("paused", f"by its owner, {paused_for} ago; to continue: fl site resume"))
     if status.route and status.state == "connected":
         found.append(("route", "direct" if status.route == "direct" else "through SuperLink"))
     if status.standby:

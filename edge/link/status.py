@@ -19,7 +19,7 @@ from edge.connection import certificate
 from edge.connection.centre import CentreClient
 from edge.connection.channel import LostError
 from edge.connection.schedule import midnight_s
-from edge.egress import ledger_guard
+from edge.egress import _pause, ledger_guard
 from edge.egress._serving import ServingLog
 from edge.home import Home, SiteFile
 from edge.link import _upkeep
@@ -177,7 +177,7 @@ class Status:
     def _pending_studies(self, *, refresh: bool = False) -> tuple[approvals.Entry, ...]:
         """Return the studies that wait for the owner. The status is checked every second, so they are cached."""
         key = [int(time.monotonic() // STUDIES_CACHED_S)]
-        for name in ("decisions", "studies"):
+        for name in ("decisions", "studies", "holds"):
             with contextlib.suppress(OSError):
                 key.append((self.home.approvals / name).stat().st_mtime_ns)
         if refresh or tuple(key) != self._pending_key:
@@ -215,7 +215,7 @@ class Status:
         policy.now()
         if policy.error:
             return "a valid policy file" + (f": {policy.error}" if private else "")
-        closed = self.centre.limits.closed()
+        closed = _pause.REASON if _pause.since_s(self.home) else self.centre.limits.closed()
         if closed:
             return with_cause(f"the owner's limits: {closed}", Cause.AWAITS_LIMITS)
         if self.outbox.waiting or self.outbox.delayed:

@@ -15,7 +15,7 @@ import jinja2
 from markupsafe import Markup
 
 from edge import datasets
-from edge.egress import ledger_guard, summary
+from edge.egress import _withheld, ledger_guard, summary
 from edge.egress._approvals import Approvals
 from edge.egress._study_filter import is_selected
 from edge.egress.export import Selection, describe
@@ -123,7 +123,7 @@ def render(
 @functools.cache
 def _environment() -> jinja2.Environment:
     environment = templates.environment(_PACKAGE)
-    environment.filters |= {"time": _time, "describe": describe}
+    environment.filters |= {"time": _time, "describe": describe, "withheld": _withheld.sentence}
     environment.finalize = lambda value: printable(value) if type(value) is str else value
     return environment
 

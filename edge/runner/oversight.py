@@ -1,34 +1,36 @@
-"""The owner's control over one task: admission before the app runs, and the egress log before the reply leaves."""
+"""The owner's control over one task: its admission, which is repeated, and the egress log of its reply."""
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import datetime
 import hashlib
 import json
-import time
 from collections.abc import Mapping
 from pathlib import Path
 
-from edge import datasets, egress
+from edge import egress
+from edge._permits import store as permits
+from edge._permits.permit import Permit, Verdict
 from edge.admission import Admission, admit
 from edge.approvals import _base
-from edge.approvals import store as approvals
-from edge.approvals.scope import Scope
+from edge.egress import _pause, _withheld
 from edge.home import Home, SiteFile
 from edge.request import SiteRequest
 from edge.runner import _logged_study, _reply_texts, _reuse, clientapp, site_state
 from edge.runner._kept_reply import MESSAGE_TYPES, KeptReply
 from edge.runner._kept_update import UpdateKeeper
+from edge.runner._withdrawal import WithdrawnError
 from edge.runner.app_state import AppState
 from edge.runner.app_state_store import Store
 from edge.runner.clientapp import App
 from edge.runner.run_step import RunStep
 from edge.runner.task_state import TaskState
-from edge.spool import datagrams, studies
+from edge.spool import _kept_replies, datagrams, studies
 from edge.status.usage import Usage
 from fl import disclosure
-from fl.errors import FLError, InputError, NotNowError, RefusedError
+from fl.errors import FLError, InputError, NotNowError, RefusedError, StorageError
 from fl.flower.records import Job, _read_keep_loaded, _read_min_cell, _read_sent_base, read_split, request_content
 from fl.flower.wire import messages
 from fl.flower.wire._work import work_of
@@ -39,7 +41,7 @@ from fl.protocol._sent_base import needs_base
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import privacy_terms
 from fl.protocol.release import Release
-from fl.protocol.study import DEFAULT_DATASET, Study
+from fl.protocol.study import Study
 from fl.tasks._sent_base.description import Description
 
 NO_AGENTS = "this site runs client apps only"
@@ -63,7 +65,7 @@ class Oversight:
         self.reuse = _reuse.Reuse()
         """Whether the admitted task may share a process."""
         self._refusal = ""
-        self._scope: Scope | None = None
+        self._permit: Permit | None = None
         self._hides_rows = True
         self.is_from_app = False
         """Whether the app wrote the reply. The runner sets it, because the output file is under the app's control."""
@@ -90,20 +92,40 @@ class Oversight:
             return ""
         return repr((self._task.run_id, self._admission, self._request.is_builtin))
 
+    def verdict(self) -> Verdict:
+        """Repeat the admission of an admitted task."""
+        assert self._permit
+        return self._permit.check(self._home, self._site)
+
     def is_withdrawn(self) -> bool:
-        """Return whether the owner has changed an admitted task's dataset, or its study is no longer approved."""
-        assert self._admission
-        approval = self._admission.approval
-        try:
-            dataset = datasets.offered(self._home, self._site).get(self._request.study.dataset or DEFAULT_DATASET)
-            if approval and self._scope is None:
-                self._scope = approvals.find(self._home, approval.id).scope
-            decision = approvals.read_decision(self._home, self._scope) if self._scope else None
-        except FLError:
-            return True
-        has_expired = bool(approval and approval.until_s and time.time() >= approval.until_s)
-        is_revoked = decision is not None and decision.verdict != "approved"
-        return has_expired or is_revoked or dataset != self._admission.dataset
+        """Return whether an admitted task could not start now."""
+        return not self.verdict().is_allowed
+
+    def note_start(self) -> None:
+        """Bind the permit to the policy that the task will read, which may have been loosened during its download."""
+        assert self._permit
+        with contextlib.suppress(FLError):
+            self._permit = dataclasses.replace(self._permit, policy=reloading.current(self._home.policy))
+
+    def hold_back(self, withdrawal: WithdrawnError) -> str:
+        """Log a withdrawal, and return the reason for the error reply; raises ``StorageError``."""
+        assert self._permit
+        self.is_from_app = self.is_repeated = False
+        if withdrawal.refusal.code != _pause.CODE:
+            _kept_replies.erase_run(self._home, self._request.study.run)
+        reason = disclosure.public(withdrawal.refusal)
+        _withheld.record(self._home, self._request, withdrawal.outcome, reason, study_id=self._permit.study_id)
+        return self.refuse(withdrawal.refusal)
+
+    def pass_permit(self, kept: Path | None = None) -> None:
+        """Let the link repeat the admission for the app's reply, or for a ``kept`` one; raises ``StorageError``."""
+        if self._permit is None:
+            return
+        if kept:
+            with contextlib.suppress(StorageError):  # nothing was kept, or the link has just deleted it
+                permits.write(self._home, kept / permits.OF_KEPT_REPLY, self._permit)
+        elif self.is_from_app:
+            permits.write(self._home, permits.path_of(self._home, self._task.message_id), self._permit)
 
     @property
     def shares_progress(self) -> bool:
@@ -153,6 +175,13 @@ class Oversight:
             )
         policy = reloading.current(self._home.policy)
         self._admission = admit(self._home, self._site, policy, self._request)
+        self._permit = Permit(
+            request=self._request,
+            policy=policy,
+            dataset=self._admission.dataset,
+            access=self._admission.access,
+            study_id=_logged_study.study_id(self._request, self._admission, ""),
+        )
         self.reuse = _reuse.decide(self._site, policy, self._request, self._task.message_id, configs or {})
         self._hides_rows = policy.is_strict
         node_config = self._admission.node_config(current)
@@ -245,9 +274,15 @@ class Oversight:
             ValueError: If the file does not hold a reply to the task's message. The text may leave the site.
             StorageError: If the reply cannot be rewritten. It must then not be sent.
         """
-        self.release = clientapp.check_reply(self._task, answered)
+        self.note_release(clientapp.check_reply(self._task, answered))
         if self._hides_rows:
             _reply_texts.redact(answered, self._task)
+
+    def note_release(self, release: Release | None) -> None:
+        """Record the app's description of its reply."""
+        self.release = release
+        if self._permit and release and isinstance(release.rows, int):
+            self._permit = dataclasses.replace(self._permit, rows=release.rows)
 
     def add_times(self, answered: Path, report: Mapping[str, object]) -> None:
         """Add the task's times to a checked reply, if they may leave the site. Raises like ``check_reply``."""
@@ -279,10 +314,13 @@ class Oversight:
             texts=_reply_texts.read(answered),
             figures=_reply_texts.read_figures(answered),
             study_id=_logged_study.study_id(request, admission, self._refusal),
-            approval="" if admission is None else "owner" if is_approved else "policy",
+            approval="" if admission is None or self._refusal else "owner" if is_approved else "policy",
             selections=_logged_study.selections(request),
             is_repeated=self.is_repeated,
         )
+        refusal = self._refusal or (release.refusal if release else "")
+        if refusal and (request.job is None or request.job.request.stage in ("agree", "unmask")):
+            _withheld.note_open_sums(self._home, refusal, run_id=request.run_id)
 
 
 def _digest_of(path: Path) -> str:

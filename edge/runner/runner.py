@@ -8,7 +8,8 @@ The loop is single-threaded, and the task's state is recorded in ``task.json``::
 
 * *recorded*: the app is unpacked, the message's objects are written to the input file, the request is admitted
   (``edge.admission``), and the executor runs the app. Every failure produces an error reply with a reason. If the
-  message is cancelled, the task is killed, and nothing is stored or logged.
+  message is cancelled, the task is killed, and nothing is stored or logged. If the owner withdraws access, the task is
+  killed too, and the reply is a refusal (``edge._permits``).
 * *replied*: a resumable Flower app's state and reply are also committed to disk (``edge.runner.app_state``).
 * *logged*: the egress log has the reply. If it cannot be written, the task is abandoned. A run file's slow reply is
   then kept for a resumed run (``edge.runner._kept_reply``).
@@ -37,6 +38,7 @@ from edge.runner._kept_runs import KeptRuns
 from edge.runner._sent_bases import SentBases
 from edge.runner._task_timer import TaskTimer
 from edge.runner._unpacked_apps import UnpackedApps
+from edge.runner._withdrawal import Watch, WithdrawnError
 from edge.runner.app_state import AppState, without_stored_state
 from edge.runner.app_state_store import MIB, Store
 from edge.runner.clientapp import App, AppError
@@ -51,7 +53,7 @@ from edge.runner.site_state import Sweeper
 from edge.runner.source import TaskSource
 from edge.runner.superlink.supernode_source import SuperNodeSource
 from edge.runner.task_state import TaskState
-from edge.spool import datagrams
+from edge.spool import _kept_replies, datagrams
 from edge.status import _round_times
 from fl import disclosure
 from fl.errors import InputError, StorageError
@@ -248,10 +250,11 @@ class Runner:
             if not self._events.is_pending(task):
                 self._events.started(task)
             oversight = Oversight(self._home, self._site, task)
-            summary = self._answer(source, task, oversight)
+            summary = self._answer_unless_withdrawn(source, task, oversight)
             source.beat()  # the reply to a cancelled message never leaves, so it is not logged
+            oversight.pass_permit()
             claimed = self._log_reply(ClaimedTask(task), oversight)
-            self._keep_reply(oversight)
+            self._keep_reply(task, oversight)
             self._deliver(source, claimed)
             if oversight.is_pending:
                 self._events.pending(task)
@@ -284,7 +287,21 @@ class Runner:
                 file.unlink(missing_ok=True)
         self._answered.with_name(f"{self._answered.name}.part").unlink(missing_ok=True)  # a killed task leaves it
 
-    def _answer(self, source: TaskSource, task: Task, oversight: Oversight) -> str:
+    def _answer_unless_withdrawn(self, source: TaskSource, task: Task, oversight: Oversight) -> str:
+        def wait() -> None:
+            self._executor.settle()  # a finished task needs no GPU
+            self._notifications.wait(0.5)
+            source.check_waiting(task)
+            self._review()
+
+        try:
+            return self._answer(source, task, oversight, Watch(oversight.verdict, wait, self._say))
+        except WithdrawnError as withdrawal:
+            self._kept_runs.refuse(task.run_id)
+            task_file.attachment_path(self._answered).unlink(missing_ok=True)
+            return self._answer_error(task, messages.REFUSED, oversight.hold_back(withdrawal))
+
+    def _answer(self, source: TaskSource, task: Task, oversight: Oversight, watch: Watch) -> str:
         """Write the app's reply, or an error reply, to the output file, and return a summary for the log."""
         try:
             gpu_left_s = oversight.check_limits()
@@ -318,15 +335,22 @@ class Runner:
         except InputError as err:
             self._kept_runs.refuse(task.run_id)
             return self._answer_error(task, messages.REFUSED, oversight.refuse(err))
+
+        def beat() -> None:
+            source.beat()
+            watch.check_if_due("stopped")
+
         if task.kind == PROBE_MESSAGE_TYPE:
             clientapp.write_empty(self._answered, task)
             return "answered that the app may run"
         if task.kind == REQUIREMENTS_MESSAGE_TYPE or step.asks_requirements:
-            report = self._executor.check_requirements(app, self._received, beat=source.beat, dataset_path=mount)
+            report = self._executor.check_requirements(app, self._received, beat=beat, dataset_path=mount)
             clientapp.write_requirements(self._answered, task, report, job=job if step.asks_requirements else None)
             return f"answered that {len(report.unmet)} of the app's requirements are not met"
-        if failure := self._await_files(source, task, oversight, site_state):
+        if failure := self._await_files(source, task, oversight, site_state, watch):
             return failure
+        watch.wait_until_allowed("not_started")
+        oversight.note_start()
         self._heartbeat.shares_progress = oversight.shares_progress
         self._heartbeat.is_resumable = bool(keeper) if step.is_secure else bool(self._kept or state)
         if job and job.request.stage == "unmask":
@@ -339,7 +363,7 @@ class Runner:
                 app,
                 self._received,
                 self._answered,
-                beat=source.beat,
+                beat=beat,
                 gpu_left_s=gpu_left_s,
                 dataset_path=mount,
                 reuse_key=oversight.reuse_key,
@@ -348,18 +372,23 @@ class Runner:
                 step=step,
                 on_progress=self._heartbeat.note_progress,
             )
+        if keeper:
+            oversight.pass_permit(_kept_replies.path_of(self._home, task.run_id, _kept_update.KIND))
         if outcome.cancel_reservation:
             self._kept_runs.note_postponed(task, step, oversight, outcome.cancel_reservation)
         elif step.needs_data and not step.is_ping:
             self._kept_runs.explain(step.run, oversight.reuse.obstacle or outcome.not_kept)
         self._timer.note_execution(outcome, step, oversight.reuse)
-        return self._accept(source, task, outcome, oversight, state)
+        return self._accept(source, task, outcome, oversight, state, watch)
 
-    def _await_files(self, source: TaskSource, task: Task, oversight: Oversight, state: TaskState | None) -> str:
+    def _await_files(
+        self, source: TaskSource, task: Task, oversight: Oversight, state: TaskState | None, watch: Watch
+    ) -> str:
         """Wait for an admitted task's model and base. If one fails, write the error reply and return its summary."""
 
         def while_downloading() -> None:
             source.check_waiting(task)
+            watch.check_if_due("not_started")
             if self._executor.holds_gpu:  # a download can take hours
                 self._review()
 
@@ -389,15 +418,22 @@ class Runner:
             return False
         clientapp.write_repeated(self._answered, task, stored)
         oversight.is_from_app = oversight.is_repeated = True
-        oversight.release = stored.release
+        oversight.note_release(stored.release)
         return True
 
-    def _keep_reply(self, oversight: Oversight) -> None:
+    def _keep_reply(self, task: Task, oversight: Oversight) -> None:
         if self._kept and self._heartbeat.is_worth_keeping:
             self._kept.keep(self._answered, oversight.release)
+            oversight.pass_permit(_kept_replies.path_of(self._home, task.run_id, task.kind))
 
     def _accept(
-        self, source: TaskSource, task: Task, outcome: Outcome, oversight: Oversight, state: AppState | None
+        self,
+        source: TaskSource,
+        task: Task,
+        outcome: Outcome,
+        oversight: Oversight,
+        state: AppState | None,
+        watch: Watch,
     ) -> str:
         """Commit the app's reply, or replace it with an error reply, and return a summary for the log."""
         source.beat()  # a cancelled message must not change the state
@@ -407,6 +443,8 @@ class Runner:
                 oversight.add_times(self._answered, self._timer.report())
             except ValueError as err:
                 outcome = dataclasses.replace(outcome, failure=f"the app's process wrote an invalid reply: {err}")
+        if not outcome.failure:
+            watch.wait_until_allowed("discarded")
         if state and not outcome.failure:
             outcome = self._commit(state, oversight, outcome)
             self._is_state_stored = not outcome.failure

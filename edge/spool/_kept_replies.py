@@ -60,6 +60,13 @@ def entries(home: Home) -> list[Entry]:
     return sorted(found, key=lambda entry: -entry.written_s)
 
 
+def erase_run(home: Home, run: str) -> None:
+    """Delete all that is kept for a run, given its name."""
+    for entry in entries(home):
+        if entry.run == run:
+            entry.delete()
+
+
 def sweep(home: Home) -> None:
     """Delete the replies beyond the limits of age and number."""
     for position, entry in enumerate(entries(home)):

@@ -4,7 +4,8 @@ Each reply has one asyncio task. It uploads the reply's large files, then writes
 the open ``Exchange`` stream. It repeats both on every new stream and after a ``RETRY``. The files stay on disk until
 the settlement, so that they can be uploaded again to a centre that has lost them.
 
-A reply that cannot be delivered is replaced by an error reply, so that the round does not wait for its deadline.
+A reply that cannot be delivered is replaced by an error reply, so that the round does not wait for its deadline. So is
+one that the owner no longer allows (``edge.link._clearance``).
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from pathlib import Path
 from edge.connection.centre import CentreClient
 from edge.connection.channel import JITTER, LostError
 from edge.connection.files import Files, discard
+from edge.link._clearance import Clearance
 from edge.link.outbox import MAX_FAILURES, AbandonedError, DirectEntry, Outbox, pause_s
 from edge.spool.inbox import Inbox
 from fl.errors import JournalError, RefusedError, StorageError
@@ -57,6 +59,7 @@ class _Reply:
     failure: str = ""
     """Why the runner's reply was replaced by an error reply."""
     task: asyncio.Task[None] | None = None
+    clearance: Clearance = dataclasses.field(default_factory=Clearance)
 
 
 class DirectOutbox:
@@ -172,7 +175,9 @@ class DirectOutbox:
         if reply.message_id not in self._replies:
             self._replies[reply.message_id] = reply
             self._outbox.direct[reply.message_id] = reply.entry
-            reply.task = asyncio.create_task(self._deliver(reply))
+            reply.clearance = self._outbox.clearance_for(reply.message_id)
+            reply.clearance.has_begun = reply.is_loaded
+            reply.task = asyncio.create_task(self._deliver_while_allowed(reply))
 
     def _remove(self, reply: _Reply) -> None:
         del self._replies[reply.message_id], self._outbox.direct[reply.message_id]
@@ -184,14 +189,20 @@ class DirectOutbox:
         for path in reply.paths.values():
             discard(path)
         self._inbox.settle(reply.message_id)
+        reply.clearance.close()
 
     def _give_up(self, reason: str) -> None:
         self._outbox.give_up(reason)
         self._on_change()
 
+    async def _deliver_while_allowed(self, reply: _Reply) -> None:
+        refusal = await reply.clearance.supervise(lambda: self._deliver(reply))
+        self._replace(reply, messages.REFUSED, refusal)
+        await self._deliver(reply)
+
     async def _deliver(self, reply: _Reply) -> None:
         """Send a reply on each new stream and after each ``RETRY``, until its settlement cancels this task."""
-        is_first_attempt = not reply.is_loaded
+        is_first_attempt = not reply.clearance.has_begun
         failures = 0
         while True:
             await self._stream_opened.wait()
@@ -227,14 +238,23 @@ class DirectOutbox:
             if path.stat().st_size <= limits.inline_bytes():
                 frame.reply.files[digest] = path.read_bytes()
                 continue
-            is_uploaded = await self._files.send(reply.message_id, path, is_first_attempt=is_first_attempt, keep=True)
+            is_uploaded = await self._files.send(
+                reply.message_id,
+                path,
+                is_first_attempt=is_first_attempt,
+                keep=True,
+                before_sending=reply.clearance.before_sending,
+            )
             if not is_uploaded:
                 return False
         # The objects in an envelope are small enough to ignore windows and budgets, as on the SuperLink route.
         size_bytes = frame.ByteSize()
         await limits.up.acquire(size_bytes)
-        while self._stream is None:
+        while True:
             await self._stream_opened.wait()
+            await reply.clearance.before_sending()
+            if self._stream is not None:
+                break
         limits.count(up=size_bytes)
         if is_first_attempt and time.monotonic() < reply.entry.delayed_at:
             reply.entry.delayed_at = time.monotonic() + UNSETTLED_S
@@ -244,12 +264,14 @@ class DirectOutbox:
 
     def _replace_with_error(self, reply: _Reply, reason: str) -> None:
         """Replace a reply. The failure is recorded only if the centre still needs a reply, which it settles next."""
+        self._replace(reply, messages.CRASHED, f"the site could not deliver its reply: {reason}")
+        reply.failure = reply.failure or reason
+
+    def _replace(self, reply: _Reply, code: int, reason: str) -> None:
         self._discard(reply)
         head = heads.message_answered_by(reply.envelope.head)
-        reply.envelope = self._store_error(
-            reply.message_id, head, messages.CRASHED, f"the site could not deliver its reply: {reason}"
-        )
-        reply.paths, reply.failure = {}, reply.failure or reason
+        reply.envelope = self._store_error(reply.message_id, head, code, reason)
+        reply.paths = {}
         reply.entry.size_bytes = reply.envelope.ByteSize()
 
 

@@ -265,6 +265,11 @@ def reply(request: Any) -> ReplyHead:
     return ReplyHead(metadata.message_id, metadata.reply_to_message_id, metadata.run_id, metadata.src_node_id, objects)
 
 
+def _announced_head(announcement: bytes) -> bytes:
+    """Return the header of the reply in a valid ``push-messages`` request."""
+    return _bytes(fleet_pb2.PushMessagesRequest.FromString(announcement).messages_list[0])
+
+
 HEX = frozenset("0123456789abcdef")
 
 

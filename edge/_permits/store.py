@@ -1,0 +1,132 @@
+"""Passes permits from the runner to the link, as files. They contain no record's content.
+
+::
+
+    permits/<message id>.json       until the reply to that message has left
+    permits/<digest>.fab            custom code, whose signatures admission checks
+    kept-replies/*/permit.json      as long as that reply
+
+A permit is written before its reply. A reply without one is an error of the site itself, or was stored by 0.4.0.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import os
+import time
+from collections.abc import Collection
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from edge import datasets
+from edge.home import Home
+from edge.request import SiteRequest
+from edge.spool import _kept_replies
+from fl.config import load, to_dict
+from fl.config._fields import field_values
+from fl.data.access import DataAccess
+from fl.errors import FLError
+from fl.flower.records import Job
+from fl.policy.loader import Policy
+from fl.protocol.port import Request
+from fl.protocol.study import Study
+from fl.system._file_errors import writing
+from fl.system.files import write_atomic
+
+if TYPE_CHECKING:
+    from edge._permits.permit import Permit
+
+FORMAT = 1
+OF_KEPT_REPLY = "permit.json"
+ORPHAN_S = 3600.0
+"""The age from which a permit is deleted if the outbox does not have its reply."""
+
+
+def path_of(home: Home, message_id: str) -> Path:
+    """Return the file for the reply to a message."""
+    return _directory(home) / f"{Path(message_id).name}.json"
+
+
+def write(home: Home, path: Path, permit: Permit) -> None:
+    """Store a permit; raises ``StorageError``."""
+    request = permit.request
+    with writing(path):
+        _directory(home).mkdir(mode=0o700, exist_ok=True)
+        if not request.is_builtin:
+            _keep_code(_code_path(home, request), request.bundle)
+    described = field_values(request) | {
+        "study": request.study.to_json(),
+        "job": dataclasses.asdict(request.job) if request.job else None,
+        "run_config": dict(request.run_config),
+    }
+    del described["bundle"], described["app_directory"]
+    fields = {
+        "format": FORMAT,
+        "request": described,
+        "policy": to_dict(permit.policy),
+        "dataset": to_dict(permit.dataset),
+        "access": permit.access.encode(),
+        "study_id": permit.study_id,
+        "rows": permit.rows,
+    }
+    write_atomic(path, json.dumps(fields), mode=0o600, sync=False)
+
+
+def read(home: Home, path: Path) -> Permit | None:
+    """Return a permit, or ``None`` if it is damaged, as after a power failure, or has a later format."""
+    from edge._permits.permit import Permit  # a link that never has a reply does not need admission
+
+    try:
+        fields = json.loads(path.read_bytes())
+        if fields["format"] != FORMAT:
+            return None
+        described = fields["request"]
+        described["study"] = Study.from_json(described["study"])
+        if job := described["job"]:
+            described["job"] = Job(**job | {"request": Request(**job["request"])})
+        request = SiteRequest(**described)
+        if not request.is_builtin:
+            request = dataclasses.replace(request, bundle=_code_path(home, request).read_bytes())
+        return Permit(
+            request=request,
+            policy=load(Policy, fields["policy"]),
+            dataset=load(datasets.Dataset, fields["dataset"]),
+            access=DataAccess.decode(fields["access"]),
+            study_id=fields["study_id"],
+            rows=fields["rows"],
+        )
+    except (OSError, FLError, ValueError, TypeError, LookupError):
+        return None
+
+
+def delete(home: Home, message_id: str) -> None:
+    """Delete the permit of a reply that is no longer in the outbox."""
+    with contextlib.suppress(OSError):
+        path_of(home, message_id).unlink()
+
+
+def sweep(home: Home, waiting: Collection[str]) -> None:
+    """Delete the old files that no reply needs, given the messages whose replies are in the outbox."""
+    is_code_needed = bool(waiting or _kept_replies.entries(home))
+    for path in _directory(home).glob("*"):
+        is_needed = is_code_needed if path.suffix == ".fab" else path.stem in waiting
+        with contextlib.suppress(OSError):
+            if not is_needed and path.stat().st_mtime < time.time() - ORPHAN_S:
+                path.unlink()
+
+
+def _directory(home: Home) -> Path:
+    return home.path / "permits"
+
+
+def _code_path(home: Home, request: SiteRequest) -> Path:
+    return _directory(home) / f"{request.app_digest}.fab"
+
+
+def _keep_code(path: Path, bundle: bytes) -> None:
+    try:
+        os.utime(path)
+    except FileNotFoundError:
+        write_atomic(path, bundle, mode=0o600)

@@ -1,0 +1,104 @@
+"""Decodes an admitted request as its task has, so that the limits which tasks enforce can be checked outside one."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from edge.datasets import Dataset
+from edge.home import Home
+from edge.request import SiteRequest
+from fl.config._fields import field_values
+from fl.data.access import DataAccess
+from fl.errors import FLError, InputError, RefusedError
+from fl.policy import _restrictions
+from fl.policy._request import DecodedRequest, is_fit_request
+from fl.policy.loader import Policy
+from fl.policy.owner_policy import OwnerPolicy
+from fl.protocol.operations import operation_of, privacy_terms
+from fl.tasks import registry
+from fl.tasks._unloaded import UnloadedTask
+from fl.tasks.base import Site, Task
+from fl.tasks.builtin.tabular_data import TableOptions
+from fl.tasks.columns import columns_of
+from fl.tasks.training import TrainingConfig
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Limits:
+    """What a task is given to enforce."""
+
+    policy: Policy
+    access: DataAccess
+
+
+def recheck(
+    home: Home, request: SiteRequest, dataset: Dataset, before: Limits, after: Limits, *, rows: int | None
+) -> str:
+    """Return the name of a stricter limit that only a new task could apply; empty if the request is still allowed.
+
+    Raises:
+        InputError: If a new task would refuse the request.
+    """
+    if request.job is None:
+        return _restrictions.recheck_app(after.policy, before.policy)
+    try:
+        job = _decode(home, request, dataset, after)
+        key = _restrictions.recheck(job, before.policy, rows=rows, has_base=bool(request.job.task.get("base")))
+    except InputError:
+        raise
+    except (FLError, TypeError, ValueError, LookupError, AttributeError) as err:
+        raise RefusedError("the request's settings are malformed") from err
+    if not key and isinstance(job.task, UnloadedTask):
+        return _narrowed_offer(request, dataset, before, after)
+    return key
+
+
+def _decode(home: Home, request: SiteRequest, dataset: Dataset, limits: Limits) -> DecodedRequest:
+    assert request.job
+    asked = request.job.request
+    policy = OwnerPolicy(**field_values(limits.policy)).with_aliases()
+    task = _task_of(request)
+    terms = privacy_terms(asked)
+    protects = None if terms is None else terms["terms"].get("protects", "record")
+    site = Site("", dataset.path, task=dataset.task, split=request.split, access=limits.access)
+    site = policy.restrict(site, protects, is_masked=asked.phase == "secagg")
+    private = None
+    if terms is not None:
+        from fl.worker import privacy  # other runs do not need its imports
+
+        group = getattr(task, "group", policy.privacy.group)
+        accepted = privacy.accept(terms, home.secagg, group, policy=policy.privacy, budget=site.access.budget)
+        private = privacy.PrivateSite(task, TrainingConfig(), site, *accepted)
+    return DecodedRequest(
+        request=asked,
+        operation=operation_of(asked),
+        arrays=None,
+        task=task,
+        training=TrainingConfig(),
+        site=site,
+        secure=object(),
+        private=private,
+        directory=None,
+        policy=policy,
+    )
+
+
+def _task_of(request: SiteRequest) -> Task:
+    """Return a built-in task on a table, or else a placeholder. Other tasks check paths that only a pod may have."""
+    assert request.job
+    options = dict(request.job.task)
+    name = options.pop("name", "")
+    task = registry.create(name, options) if name in registry.BUILT_IN else None
+    return task if isinstance(task, TableOptions) else UnloadedTask()
+
+
+def _narrowed_offer(request: SiteRequest, dataset: Dataset, before: Limits, after: Limits) -> str:
+    """Stand in for the checks that need the real task. Custom code may use any column that it was offered."""
+    assert request.job
+    columns = columns_of(request.job.task)
+    if columns is not None:
+        return "the dataset's columns" if after.access.unlisted(columns, dataset.task) else ""
+    if _restrictions.is_narrower(before.access.columns, after.access.columns):
+        return "the dataset's columns"
+    is_fit = is_fit_request(request.job.request)
+    return "[analyses]" if is_fit and before.policy.analyses != after.policy.analyses else ""

@@ -1,0 +1,74 @@
+"""The owner's pause of the whole site: the file ``paused`` in the state directory, and its entries in the log.
+
+Only the file's existence and time count. It is empty, so that a site can be paused when its disk is full.
+"""
+
+from __future__ import annotations
+
+import time
+
+from edge.egress import _withheld
+from edge.egress.entries import _text, describe_owner
+from edge.egress.log import open_log
+from edge.home import Home
+from fl.errors import NotNowError, StorageError
+from fl.protocol.approval import probe_interval_s
+from fl.system._file_errors import writing
+from fl.system.files import sync_directory
+
+FILE = "paused"
+REASON = "the owner has paused this site"
+CODE = "site_paused"
+
+
+def since_s(home: Home) -> float | None:
+    """Return the Unix time at which the pause began, or ``None`` if the site is not paused."""
+    try:
+        return (home.path / FILE).stat().st_mtime
+    except FileNotFoundError:
+        return None
+
+
+def check(home: Home) -> None:
+    """Raise ``NotNowError`` while the site is paused. The centre then waits, as it does for a training window."""
+    began_s = since_s(home)
+    if began_s is not None:
+        now_s = time.time()
+        raise NotNowError(REASON, until_s=now_s + probe_interval_s(now_s - began_s), code=CODE)
+
+
+def pause(home: Home, reason: str = "", *, by: str = "") -> bool:
+    """Pause the site, and return whether it was not paused yet. The reason stays at the site.
+
+    Raises:
+        StorageError: If the pause cannot be stored or logged. One that is only not logged is in force.
+    """
+    if since_s(home) is not None:
+        return False
+    with writing(home.path / FILE):
+        (home.path / FILE).touch(mode=0o600)
+        sync_directory(home.path)
+    try:
+        _log(home, "paused", reason, by)
+        _withheld.note_open_sums(home, REASON)
+    except StorageError as err:
+        raise StorageError(f"the site is paused, but that was not logged: {err.message}", hint=err.hint) from err
+    return True
+
+
+def resume(home: Home, reason: str = "", *, by: str = "") -> bool:
+    """End the pause, and return whether there was one. After a ``StorageError``, the site stays paused."""
+    if since_s(home) is None:
+        return False
+    _log(home, "resumed", reason, by)
+    with writing(home.path / FILE):
+        (home.path / FILE).unlink(missing_ok=True)
+    return True
+
+
+def _log(home: Home, outcome: str, reason: str, by: str) -> None:
+    entry = {"outcome": outcome, **describe_owner(reason)}
+    if by:
+        entry["user"] = _text(by)
+    with open_log(home.egress) as log:
+        log.append("pause", entry, refusals={})

@@ -1,0 +1,160 @@
+"""Lets a reply leave the outbox only while its permit holds, on both routes; see ``edge._permits``."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable, Collection, Coroutine
+from typing import TYPE_CHECKING, Any
+
+from edge import egress
+from edge._permits import store
+from edge.connection._tasks import cancel_all
+from edge.egress import _pause, _withheld
+from edge.home import Home, SiteFile
+from edge.spool import _kept_replies
+from fl import disclosure
+from fl.errors import InputError, NotNowError, StorageError
+from fl.protocol._causes import with_retry_time
+
+if TYPE_CHECKING:
+    from edge._permits.permit import Permit, Verdict
+
+log = logging.getLogger(__name__)
+
+POLL_S = 1.0
+KEPT_POLL_S = 3.0
+DAMAGED = "the site has lost the record of this request's admission"
+UNLOGGED = "the site has held back its reply; see the site's log"
+
+
+class Clearance:
+    """Supervises the upload of one reply.
+
+    Args:
+        home: The state directory; ``None`` for a reply that needs no permit.
+        site: The site's configuration.
+        message_id: The message that the reply answers.
+    """
+
+    def __init__(self, home: Home | None = None, site: SiteFile | None = None, message_id: str = "") -> None:
+        self._home = home
+        self._site = site
+        self._message_id = message_id
+        self._has_permit = home is not None and store.path_of(home, message_id).exists()
+        self._permit: Permit | None = None
+        self._cleared_at = 0.0
+        self.has_begun = False
+        """Whether a part of the reply may have left."""
+
+    async def before_sending(self) -> None:
+        """Return once the reply may leave. Call this after any wait for a connection or a transfer window."""
+        while self._has_permit and not (await self._verdict()).is_allowed:
+            await asyncio.sleep(POLL_S)  # until ``supervise`` cancels the upload
+        self.has_begun = True
+        self._cleared_at = time.monotonic()
+
+    async def before_continuing(self) -> None:
+        """As ``before_sending``, for one of many parts. The decision is repeated only once in an interval."""
+        if time.monotonic() - self._cleared_at >= POLL_S:
+            await self.before_sending()
+
+    async def supervise(self, upload: Callable[[], Coroutine[Any, Any, None]]) -> str:
+        """Run an upload, and return an empty string when it ends, or the refusal that must replace its reply.
+
+        While an owner's file is invalid, the upload is cancelled. It is started again afterwards.
+        """
+        if not self._has_permit:
+            await upload()
+            return ""
+        while verdict := await self._while_allowed(asyncio.create_task(upload())):
+            if verdict.obstacle:
+                log.warning("a reply waits: %s", verdict.obstacle)
+            while verdict.obstacle:
+                await asyncio.sleep(POLL_S)
+                verdict = await self._verdict()
+            if verdict.refusal:
+                return await asyncio.to_thread(self._log_refusal, verdict.refusal)
+        return ""
+
+    def close(self) -> None:
+        """Delete the permit. Call this after the reply was deleted, because a reply without a permit is sent."""
+        if self._home and self._has_permit:
+            self._has_permit = False
+            store.delete(self._home, self._message_id)
+
+    async def _while_allowed(self, upload: asyncio.Task[None]) -> Verdict | None:
+        try:
+            while True:
+                await asyncio.wait([upload], timeout=POLL_S)
+                verdict = await self._verdict() if self._has_permit and not upload.done() else None
+                if upload.done():
+                    upload.result()
+                    return None
+                if verdict and not verdict.is_allowed:
+                    return verdict
+        finally:
+            if not upload.done():
+                await cancel_all([upload])
+
+    async def _verdict(self) -> Verdict:
+        return await asyncio.to_thread(self._check)
+
+    def _check(self) -> Verdict:
+        from edge._permits.permit import Verdict
+
+        assert self._home
+        assert self._site
+        self._permit = self._permit or store.read(self._home, store.path_of(self._home, self._message_id))
+        if self._permit is None:
+            return Verdict(refusal=NotNowError(DAMAGED, until_s=time.time() + POLL_S))
+        return self._permit.check(self._home, self._site)
+
+    def _log_refusal(self, refusal: InputError) -> str:
+        assert self._home
+        reason = disclosure.public(refusal)
+        log.warning("a reply is held back: %s", reason)
+        if permit := self._permit:
+            outcome: _withheld.Outcome = "interrupted" if self.has_begun else "unsent"
+            try:
+                _withheld.record(self._home, permit.request, outcome, reason, study_id=permit.study_id)
+                egress.record(
+                    self._home,
+                    permit.request,
+                    dataset=permit.dataset.name,
+                    release=None,
+                    bytes_sent=len(reason.encode()),
+                    refusal=reason,
+                    study_id=permit.study_id,
+                )
+            except StorageError as err:
+                log.warning("%s", err.message)
+                return UNLOGGED
+        return with_retry_time(reason, refusal.until_s if isinstance(refusal, NotNowError) else None)
+
+
+async def watch_kept_work(home: Home, site: SiteFile, waiting: Callable[[], Collection[str]]) -> None:
+    """Erase withdrawn work, and the permits of messages other than those whose replies are ``waiting``."""
+    sweep_at = time.monotonic() + store.ORPHAN_S
+    while True:
+        await asyncio.sleep(KEPT_POLL_S)
+        if _kept_replies.entries(home):
+            await asyncio.to_thread(erase_withdrawn, home, site)
+        if time.monotonic() >= sweep_at:
+            sweep_at = time.monotonic() + store.ORPHAN_S
+            store.sweep(home, waiting())
+
+
+def erase_withdrawn(home: Home, site: SiteFile) -> None:
+    """Erase the kept replies and updates whose requests are no longer allowed. They outlast a pause."""
+    for entry in _kept_replies.entries(home):
+        permit = store.read(home, entry.path / store.OF_KEPT_REPLY)
+        refusal = permit.check(home, site).refusal if permit else None
+        if permit is None or refusal is None or refusal.code == _pause.CODE:
+            continue
+        entry.delete()
+        try:
+            _withheld.record(home, permit.request, "erased", disclosure.public(refusal), study_id=permit.study_id)
+        except StorageError as err:
+            log.warning("%s", err.message)
