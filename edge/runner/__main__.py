@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import os
-import signal
 import sys
 from pathlib import Path
 
@@ -25,7 +24,7 @@ from edge.runner.warm.zygotes import ZygoteGoneError, Zygotes  # noqa: E402
 from edge.runner.wheelhouse.supply import Supply  # noqa: E402
 from fl import console  # noqa: E402
 from fl.errors import FLError  # noqa: E402
-from fl.system import _liveness, _nvml_check, state_directory  # noqa: E402
+from fl.system import _interrupts, _liveness, _nvml_check, state_directory  # noqa: E402
 
 
 def main() -> int:
@@ -66,10 +65,9 @@ def _run_in_pods(arguments: RunnerArguments, site: SiteFile, pods: Path) -> int:
         wheelhouse_mib=site.wheelhouse_mib,
     )
     conformance.serve(arguments.home, executor, config)
-    # Treat SIGTERM like Ctrl-C, so that an idle pod is deleted immediately.
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
-        Runner(arguments.home, arguments.runtime_api, executor, console.say).run(prepare=True)
+        with _interrupts.until_terminated():  # so that an idle pod is deleted immediately
+            Runner(arguments.home, arguments.runtime_api, executor, console.say).run(prepare=True)
     except KeyboardInterrupt:
         return 143
     finally:

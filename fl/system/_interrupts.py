@@ -1,4 +1,4 @@
-"""Protects cleanup code from a repeated Ctrl-C."""
+"""Protects cleanup code from a repeated Ctrl-C, and a main loop from a lost one."""
 
 from __future__ import annotations
 
@@ -6,6 +6,28 @@ import contextlib
 import signal
 import threading
 from collections.abc import Iterator
+
+REPEAT_S = 2.0
+
+
+@contextlib.contextmanager
+def until_terminated() -> Iterator[None]:
+    """Raise ``KeyboardInterrupt`` on SIGTERM, and again until the block has ended.
+
+    Python discards an exception that a signal raises inside a finaliser, such as the one that runs after each import.
+    """
+
+    def interrupt(*_: object) -> None:
+        signal.signal(signal.SIGALRM, signal.default_int_handler)
+        signal.setitimer(signal.ITIMER_REAL, REPEAT_S, REPEAT_S)
+        raise KeyboardInterrupt
+
+    before = signal.signal(signal.SIGTERM, interrupt)
+    try:
+        yield
+    finally:
+        signal.setitimer(signal.ITIMER_REAL, 0)
+        signal.signal(signal.SIGTERM, before)
 
 
 @contextlib.contextmanager

@@ -84,10 +84,15 @@ class Site:
         wait_until(lambda: words in self.log.read_text(), within_s, f"never said: {words}")
 
     def close(self):
-        if self.process is not None:
-            self.process.send_signal(signal.SIGTERM)
-            self.process.wait(20)
-        self.supernode.stop()
+        try:
+            if self.process is not None:
+                self.process.send_signal(signal.SIGTERM)
+                self.process.wait(20)
+        except subprocess.TimeoutExpired:
+            self.process.kill()  # its polls would reach the logs of later tests
+            pytest.fail(f"the runner ignored SIGTERM: {self.log.read_text()[-2000:]}")
+        finally:
+            self.supernode.stop()
 
 
 @contextlib.contextmanager

@@ -298,6 +298,23 @@ def test_a_pod_that_the_cluster_refuses_fails_with_the_clusters_reason(pod_site,
     assert (task["status"], "ward 7" in task["detail"]) == ("failed", True)
 
 
+def test_a_runner_ends_although_sigterm_arrived_in_a_finaliser(tmp_path, pods):
+    script = """
+import runpy, signal
+from edge.runner.pods.executor import PodExecutor
+class Garbage:
+    def __del__(self):
+        signal.raise_signal(signal.SIGTERM)
+PodExecutor.prepare = lambda self: Garbage()
+runpy.run_module("edge.runner", run_name="__main__")
+"""
+    with sites(tmp_path) as make:
+        site = make(start=False, pods=pods.config_for(tmp_path / "site-0"))
+        site.start(script=script)
+        assert site.process.wait(60) == 143
+    assert "Exception ignored" in site.log.read_text()
+
+
 def test_the_probe_waits_for_a_late_policy_and_concludes_nothing_without_the_runner(tmp_path):
     with contextlib.closing(_network_probe.Listener(0)) as allowed, concurrent.futures.ThreadPoolExecutor() as pool:
         denied = _network_probe.Listener(0)
