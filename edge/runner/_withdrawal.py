@@ -24,16 +24,29 @@ class Watch:
 
     Args:
         decide: Repeats the admission.
+        beat: The heartbeat of the task's source.
         wait: Keeps the task's message alive for a moment.
         say: Callback for log messages.
     """
 
-    def __init__(self, decide: Callable[[], Verdict], wait: Callable[[], None], say: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        decide: Callable[[], Verdict],
+        beat: Callable[[], None],
+        wait: Callable[[], None],
+        say: Callable[[str], None],
+    ) -> None:
         self._decide = decide
+        self._beat = beat
         self._wait = wait
         self._say = say
         self._due_at = time.monotonic() + CHECK_EVERY_S
         self._is_withdrawn = False
+
+    def beat(self) -> None:
+        """The executor's heartbeat, whose exceptions end the task."""
+        self._beat()
+        self.check_if_due("stopped")
 
     def check_if_due(self, outcome: Outcome) -> None:
         """Check, at most once in an interval. It raises only once, so that it does not interrupt the clean-up."""

@@ -21,6 +21,7 @@ from edge.request import SiteRequest
 from edge.runner import _logged_study, _reply_texts, _reuse, clientapp, site_state
 from edge.runner._kept_reply import MESSAGE_TYPES, KeptReply
 from edge.runner._kept_update import UpdateKeeper
+from edge.runner._small_changes import ChangeCheck
 from edge.runner._withdrawal import WithdrawnError
 from edge.runner.app_state import AppState
 from edge.runner.app_state_store import Store
@@ -42,6 +43,7 @@ from fl.protocol.approval import is_pending
 from fl.protocol.operations import privacy_terms
 from fl.protocol.release import Release
 from fl.protocol.study import Study
+from fl.tasks._kept.files import metadata_digest
 from fl.tasks._sent_base.description import Description
 
 NO_AGENTS = "this site runs client apps only"
@@ -107,15 +109,13 @@ class Oversight:
         with contextlib.suppress(FLError):
             self._permit = dataclasses.replace(self._permit, policy=reloading.current(self._home.policy))
 
-    def hold_back(self, withdrawal: WithdrawnError) -> str:
-        """Log a withdrawal, and return the reason for the error reply; raises ``StorageError``."""
+    def hold_back(self, withdrawal: WithdrawnError) -> None:
+        """Erase the run's kept work, and log the withdrawal; raises ``StorageError``."""
         assert self._permit
-        self.is_from_app = self.is_repeated = False
         if withdrawal.refusal.code != _pause.CODE:
             _kept_replies.erase_run(self._home, self._request.study.run)
         reason = disclosure.public(withdrawal.refusal)
         _withheld.record(self._home, self._request, withdrawal.outcome, reason, study_id=self._permit.study_id)
-        return self.refuse(withdrawal.refusal)
 
     def pass_permit(self, kept: Path | None = None) -> None:
         """Let the link repeat the admission for the app's reply, or for a ``kept`` one; raises ``StorageError``."""
@@ -247,6 +247,19 @@ class Oversight:
         dataset, budget = self._admission.dataset.name, self._admission.access.budget
         job, name = self._request.job, self._request.study.run
         return site_state.for_task(self._home, dataset, budget, job, self._task.message_id, configs, name)
+
+    def change_check(self) -> ChangeCheck:
+        """Return the check of an admitted task's data for a small change."""
+        assert self._admission
+        assert self._permit
+        return ChangeCheck(self._home, self._permit.policy, self._request, self._admission)
+
+    def data_version(self) -> str | None:
+        """Return a digest of the metadata of an admitted task's files; ``None`` if a change could be missed."""
+        if self._site.pods is not None:  # only the pod sees them
+            return None
+        directory = self._node_config.get("data-dir")
+        return metadata_digest(Path(str(directory))) if directory else ""
 
     def needed_base(self) -> Description | None:
         """Return the sent base that an admitted task needs, if any."""

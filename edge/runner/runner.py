@@ -36,6 +36,7 @@ from edge.runner._idleness import Idleness
 from edge.runner._kept_reply import KeptReply
 from edge.runner._kept_runs import KeptRuns
 from edge.runner._sent_bases import SentBases
+from edge.runner._small_changes import ChangeCheck
 from edge.runner._task_timer import TaskTimer
 from edge.runner._unpacked_apps import UnpackedApps
 from edge.runner._withdrawal import Watch, WithdrawnError
@@ -57,6 +58,7 @@ from edge.spool import _kept_replies, datagrams
 from edge.status import _round_times
 from fl import disclosure
 from fl.errors import InputError, StorageError
+from fl.flower.records import Job
 from fl.flower.wire import messages
 from fl.flower.wire.superlink_route.runtime import SuperNodeUnreachableError, Task, TaskGoneError
 from fl.link import task_file
@@ -123,6 +125,22 @@ class TaskExecutor(Protocol):
 
     def fileno(self) -> int | None:
         """Return a file descriptor that becomes readable on an urgent event, or ``None``."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class _Admitted:
+    """What an admitted task is run with."""
+
+    app: App
+    job: Job | None
+    mount: Path | None
+    step: RunStep
+    gpu_left_s: float | None
+    state: AppState | None
+    stored: clientapp.StoredReply | None
+    """A Flower app's earlier reply to the same request."""
+    site_state: TaskState | None
+    keeper: _kept_update.UpdateKeeper | None
 
 
 class Runner:
@@ -295,83 +313,115 @@ class Runner:
             self._review()
 
         try:
-            return self._answer(source, task, oversight, Watch(oversight.verdict, wait, self._say))
+            return self._answer(source, task, oversight, Watch(oversight.verdict, source.beat, wait, self._say))
         except WithdrawnError as withdrawal:
-            self._kept_runs.refuse(task.run_id)
-            task_file.attachment_path(self._answered).unlink(missing_ok=True)
-            return self._answer_error(task, messages.REFUSED, oversight.hold_back(withdrawal))
+            summary = self._refuse(task, oversight, withdrawal.refusal)
+            oversight.hold_back(withdrawal)
+            return summary
 
     def _answer(self, source: TaskSource, task: Task, oversight: Oversight, watch: Watch) -> str:
         """Write the app's reply, or an error reply, to the output file, and return a summary for the log."""
         try:
-            gpu_left_s = oversight.check_limits()
-            if self._app is None or self._app.digest != task.digest or not self._app.directory.is_dir():
-                self._app = self._unpacked_apps.unpack(source.bundle(task), task.digest)
-            app = self._app
-            context = source.context(task, app.bundle)
-            with contextlib.closing(task_file.Writer(self._received)) as writer:
-                with self._timer.downloading():
-                    configs = source.receive(task, writer, self._received)
-                job = clientapp.job_of(task, configs)
-                app = app.for_job(job)
-                context, mount = oversight.admit(app, context, job, configs=configs)
-                is_for_app = task.kind not in (PROBE_MESSAGE_TYPE, REQUIREMENTS_MESSAGE_TYPE)
-                state = oversight.app_state(self._states, configs) if is_for_app else None
-                site_state = oversight.site_state(configs)
-                step = oversight.run_step(configs)
-                self._kept = oversight.kept_reply(configs)
-                keeper = oversight.update_keeper(configs, step)
-                if self._repeat_reply(task, oversight, state):
-                    return "answered a repeated request with the stored reply"
-                if state:
-                    context = state.restore(context)
-                clientapp.write_input(writer, task, context, state.folder if state else "")
-                writer.finish()
-            del context, configs  # they may be as large as a model
+            admitted = self._admit(source, task, oversight)
         except AppError as err:
             return self._answer_error(task, messages.INVALID, str(err))
         except DownloadError as err:
             return self._answer_error(task, messages.UNAVAILABLE, f"the message could not be received: {err}")
         except InputError as err:
-            self._kept_runs.refuse(task.run_id)
-            return self._answer_error(task, messages.REFUSED, oversight.refuse(err))
-
-        def beat() -> None:
-            source.beat()
-            watch.check_if_due("stopped")
-
+            return self._refuse(task, oversight, err)
         if task.kind == PROBE_MESSAGE_TYPE:
             clientapp.write_empty(self._answered, task)
             return "answered that the app may run"
-        if task.kind == REQUIREMENTS_MESSAGE_TYPE or step.asks_requirements:
-            report = self._executor.check_requirements(app, self._received, beat=beat, dataset_path=mount)
-            clientapp.write_requirements(self._answered, task, report, job=job if step.asks_requirements else None)
+        if task.kind == REQUIREMENTS_MESSAGE_TYPE or admitted.step.asks_requirements:
+            report = self._executor.check_requirements(
+                admitted.app, self._received, beat=watch.beat, dataset_path=admitted.mount
+            )
+            job = admitted.job if admitted.step.asks_requirements else None
+            clientapp.write_requirements(self._answered, task, report, job=job)
             return f"answered that {len(report.unmet)} of the app's requirements are not met"
-        if failure := self._await_files(source, task, oversight, site_state, watch):
+        if self._repeat_reply(task, oversight, admitted, watch):
+            return "answered a repeated request with the stored reply"
+        if failure := self._await_files(source, task, oversight, admitted.site_state, watch):
             return failure
         watch.wait_until_allowed("not_started")
         oversight.note_start()
+        changes = oversight.change_check()
+        outcome = self._execute(task, oversight, admitted, changes, watch)
+        source.beat()  # a cancelled message must not change the state
+        try:
+            outcome = self._check(outcome, oversight, changes, watch)
+        except InputError as err:
+            return self._refuse(task, oversight, err)
+        return self._accept(task, outcome, oversight, admitted.state)
+
+    def _admit(self, source: TaskSource, task: Task, oversight: Oversight) -> _Admitted:
+        """Receive and admit a message, and write the input file."""
+        gpu_left_s = oversight.check_limits()
+        if self._app is None or self._app.digest != task.digest or not self._app.directory.is_dir():
+            self._app = self._unpacked_apps.unpack(source.bundle(task), task.digest)
+        context = source.context(task, self._app.bundle)
+        with contextlib.closing(task_file.Writer(self._received)) as writer:
+            with self._timer.downloading():
+                configs = source.receive(task, writer, self._received)
+            job = clientapp.job_of(task, configs)
+            app = self._app.for_job(job)
+            context, mount = oversight.admit(app, context, job, configs=configs)
+            is_for_app = task.kind not in (PROBE_MESSAGE_TYPE, REQUIREMENTS_MESSAGE_TYPE)
+            state = oversight.app_state(self._states, configs) if is_for_app else None
+            stored = state.stored_reply() if state else None
+            if stored is None:
+                context = state.restore(context) if state else context
+                clientapp.write_input(writer, task, context, state.folder if state else "")
+                writer.finish()
+        self._kept = oversight.kept_reply(configs)
+        step = oversight.run_step(configs)
+        return _Admitted(
+            app=app,
+            job=job,
+            mount=mount,
+            step=step,
+            gpu_left_s=gpu_left_s,
+            state=state,
+            stored=stored,
+            site_state=oversight.site_state(configs),
+            keeper=oversight.update_keeper(configs, step),
+        )
+
+    def _execute(
+        self, task: Task, oversight: Oversight, admitted: _Admitted, changes: ChangeCheck, watch: Watch
+    ) -> Outcome:
+        """Have the executor run the app."""
+        step = admitted.step
+        keeper = admitted.keeper
+        site_state = admitted.site_state
         self._heartbeat.shares_progress = oversight.shares_progress
-        self._heartbeat.is_resumable = bool(keeper) if step.is_secure else bool(self._kept or state)
-        if job and job.request.stage == "unmask":
+        self._heartbeat.is_resumable = bool(keeper) if step.is_secure else bool(self._kept or admitted.state)
+        if admitted.job and admitted.job.request.stage == "unmask":
             _kept_update.erase(self._home, step.run)
         offered = keeper.offered(site_state) if keeper and site_state else contextlib.nullcontext(site_state)
-        gpu_left_s = self._kept_runs.gpu_left_s(gpu_left_s)
+        gpu_left_s = self._kept_runs.gpu_left_s(admitted.gpu_left_s)
+        data_version = oversight.data_version() if self._kept else None
         self._timer.lap("starting")
-        with self._kept_runs.running(task, step, oversight), offered as task_state:
+        with (
+            self._kept_runs.running(task, step, oversight),
+            offered as kept_state,
+            changes.offered(kept_state) as task_state,
+        ):
             outcome = self._executor.run(
-                app,
+                admitted.app,
                 self._received,
                 self._answered,
-                beat=beat,
+                beat=watch.beat,
                 gpu_left_s=gpu_left_s,
-                dataset_path=mount,
+                dataset_path=admitted.mount,
                 reuse_key=oversight.reuse_key,
                 keep_loaded=oversight.reuse.is_requested,
                 state=task_state,
                 step=step,
                 on_progress=self._heartbeat.note_progress,
             )
+        if self._kept:
+            self._kept.data_version = data_version if self._site.pods is None else outcome.data_version
         if keeper:
             oversight.pass_permit(_kept_replies.path_of(self._home, task.run_id, _kept_update.KIND))
         if outcome.cancel_reservation:
@@ -379,7 +429,7 @@ class Runner:
         elif step.needs_data and not step.is_ping:
             self._kept_runs.explain(step.run, oversight.reuse.obstacle or outcome.not_kept)
         self._timer.note_execution(outcome, step, oversight.reuse)
-        return self._accept(source, task, outcome, oversight, state, watch)
+        return outcome
 
     def _await_files(
         self, source: TaskSource, task: Task, oversight: Oversight, state: TaskState | None, watch: Watch
@@ -407,13 +457,15 @@ class Runner:
                 return self._answer_error(task, messages.CRASHED, f"the base model could not be received: {err}")
         return ""
 
-    def _repeat_reply(self, task: Task, oversight: Oversight, state: AppState | None) -> bool:
+    def _repeat_reply(self, task: Task, oversight: Oversight, admitted: _Admitted, watch: Watch) -> bool:
         """Write the stored reply to the output file if the request was answered before, and return whether it was."""
-        stored = None
-        if state:
-            stored = state.stored_reply()
-        elif self._kept:
-            stored = self._kept.reuse(self._answered)
+
+        def data_version() -> str | None:
+            if ask_pod := getattr(self._executor, "data_version", None):
+                return ask_pod(admitted.app, self._received, beat=watch.beat, dataset_path=admitted.mount)  # type: ignore[no-any-return]
+            return oversight.data_version()
+
+        stored = self._kept.reuse(self._answered, data_version) if self._kept else admitted.stored
         if stored is None:
             return False
         clientapp.write_repeated(self._answered, task, stored)
@@ -426,25 +478,20 @@ class Runner:
             self._kept.keep(self._answered, oversight.release)
             oversight.pass_permit(_kept_replies.path_of(self._home, task.run_id, task.kind))
 
-    def _accept(
-        self,
-        source: TaskSource,
-        task: Task,
-        outcome: Outcome,
-        oversight: Oversight,
-        state: AppState | None,
-        watch: Watch,
-    ) -> str:
+    def _check(self, outcome: Outcome, oversight: Oversight, changes: ChangeCheck, watch: Watch) -> Outcome:
+        """Check that the app's reply is valid and may leave; raises ``InputError`` if the site must refuse instead."""
+        if outcome.failure:
+            return outcome
+        try:
+            oversight.check_reply(self._answered)
+            oversight.add_times(self._answered, self._timer.report())
+        except ValueError as err:
+            return dataclasses.replace(outcome, failure=f"the app's process wrote an invalid reply: {err}")
+        watch.wait_until_allowed("discarded")
+        return dataclasses.replace(outcome, failure=changes.judge(oversight.release, beat=watch.beat))
+
+    def _accept(self, task: Task, outcome: Outcome, oversight: Oversight, state: AppState | None) -> str:
         """Commit the app's reply, or replace it with an error reply, and return a summary for the log."""
-        source.beat()  # a cancelled message must not change the state
-        if not outcome.failure:
-            try:
-                oversight.check_reply(self._answered)
-                oversight.add_times(self._answered, self._timer.report())
-            except ValueError as err:
-                outcome = dataclasses.replace(outcome, failure=f"the app's process wrote an invalid reply: {err}")
-        if not outcome.failure:
-            watch.wait_until_allowed("discarded")
         if state and not outcome.failure:
             outcome = self._commit(state, oversight, outcome)
             self._is_state_stored = not outcome.failure
@@ -472,6 +519,10 @@ class Runner:
             return outcome
         self._answered.unlink()  # frees the space for the error reply
         return dataclasses.replace(outcome, failure=failure, detail=detail)
+
+    def _refuse(self, task: Task, oversight: Oversight, refusal: InputError) -> str:
+        self._kept_runs.refuse(task.run_id)
+        return self._answer_error(task, messages.REFUSED, oversight.refuse(refusal))
 
     def _answer_error(self, task: Task, code: int, reason: str) -> str:
         clientapp.write_error(self._answered, task, code, reason)

@@ -7,14 +7,18 @@ import itertools
 import numpy as np
 import pytest
 
+from edge.egress import _pause
 from edge.home import Home
+from edge.link._clearance import erase_withdrawn
 from edge.spool import _kept_replies, studies
 from edge.spool.datagrams import NotificationSocket
 from fl.flower import records
 from fl.protocol.port import Request
 from fl.protocol.study import Study
 from server.flower import fab
+from server.local import shards
 from tests.support import egress
+from tests.support.permits import declare
 from tests.support.runner import on_both_routes
 from tests.support.supernode import PROJECT
 
@@ -83,7 +87,7 @@ def test_a_changed_policy_or_dataset_a_damaged_file_and_a_failure_are_never_answ
     assert "apps.allow" in train(site, "run")
     site.policy.write_text("[data]\nmin_rows = 2\n")
     computed.append(train(site, "run"))
-    (file,) = home.kept_replies.glob("*/*")
+    (file,) = home.kept_replies.glob("*/[0-9a-f]*")
     file.write_bytes(file.read_bytes()[:-1])
     computed.append(train(site, "run"))
     (elsewhere := site.home.parent / "elsewhere").mkdir()
@@ -104,3 +108,23 @@ def test_the_heartbeat_has_the_fraction_only_in_a_plain_run(site, protection, te
         heartbeats = [found for found in link.receive() if found.get("is_working")]
     assert heartbeats
     assert {found["tenths"] for found in heartbeats} - {None} == tenths
+
+
+def test_a_kept_reply_outlasts_a_pause_but_not_a_deleted_row_or_a_withdrawal(make_site):
+    site = make_site()
+    home = Home(site.home)
+    data = declare(home)
+    shards.write(shards.ShardsConfig(task="digits"), [data])
+    first = train(site, "run")
+    _pause.pause(home)
+    erase_withdrawn(home, home.site())
+    _pause.resume(home)
+    assert train(site, "run") == first
+    (file,) = data.iterdir()
+    np.savez(file, **{name: values[20:] for name, values in np.load(file).items()})
+    assert train(site, "run") != first
+    assert _kept_replies.entries(home)
+    declare(home, projects=["another"])
+    erase_withdrawn(home, home.site())
+    assert not _kept_replies.entries(home)
+    assert egress.entries(home)[-1]["outcome"] == "erased"

@@ -1,0 +1,128 @@
+"""A reply in the outbox leaves only while the owner allows it, on both routes."""
+
+import contextlib
+import random
+
+import pytest
+from flwr.proto.fleet_pb2 import PushMessagesRequest
+from flwr.proto.message_pb2 import Message
+
+from edge._permits import permit, store
+from edge.egress import _pause
+from edge.link import _clearance
+from edge.link.outbox import AbandonedError
+from fl.flower.wire import messages
+from fl.link import link_pb2 as wire
+from tests.support.approvals import a_request
+from tests.support.egress import entries
+from tests.support.link.direct_centre import answer, arrived, id_of, scenario
+from tests.support.link.fleet_centre import reply_to
+from tests.support.link.world import until
+from tests.support.permits import TRAINING, decide, declare, permit_for
+
+pytestmark = pytest.mark.guarantee
+
+POLICY = "version = 2\napprovals.enabled = true\n"
+UPDATE = random.Random(1).randbytes(300_000)
+on_both_routes = pytest.mark.parametrize("route", ["direct", "superlink"])
+
+
+@pytest.fixture(autouse=True)
+def short_polls(monkeypatch):
+    monkeypatch.setattr(_clearance, "POLL_S", 0.05)
+    monkeypatch.setattr(permit, "SETTLE_S", 0)
+
+
+async def admitted(it, route):
+    """Do the runner's part up to the permit. Return the permit's file, and a function that delivers the reply."""
+    it.home.policy.write_text(POLICY)
+    declare(it.home)
+    message = await it.centre.deliver()
+    await arrived(it.home, message)
+    path = store.path_of(it.home, id_of(message))
+    store.write(it.home, path, permit_for(it.home, a_request(task=TRAINING)))
+    if route == "direct":
+        return path, lambda: answer(it.home, message, UPDATE)
+    request, contents = reply_to(id_of(message), [UPDATE])
+
+    async def push():
+        it.status.outbox.announce(request.SerializeToString())
+        with contextlib.suppress(AbandonedError):
+            for name, content in contents.items():
+                await it.status.outbox.store_object(request.message_object_trees[0].object_id, name, content)
+
+    return path, push
+
+
+def heads(it):
+    announced = [PushMessagesRequest.FromString(call.body).messages_list[0] for call in it.calls("push-messages")]
+    return announced + [Message.FromString(reply.head) for reply in it.centre.answers]
+
+
+def has_update(it):
+    inline = [content for reply in it.centre.answers for content in reply.files.values()]
+    return UPDATE in [*inline, *it.centre.uploads.values(), *it.centre.objects.values()]
+
+
+async def refusal(it):
+    await until(lambda: heads(it) and heads(it)[-1].error.code == messages.REFUSED)
+    assert not has_update(it)
+    assert not list(it.home.files.glob("up/*"))
+    return heads(it)[-1].error.reason
+
+
+def withheld(it):
+    return [entry["outcome"] for entry in entries(it.home) if entry["event"] == "withheld"]
+
+
+@on_both_routes
+@scenario()
+async def test_a_rejected_reply_is_replaced_by_a_refusal(it, route):
+    path, deliver = await admitted(it, route)
+    decide(it.home, "reject")
+    await deliver()
+    assert "the owner rejected study" in await refusal(it)
+    assert (len(heads(it)), withheld(it), path.exists()) == (1, ["unsent"], False)
+
+
+@on_both_routes
+@scenario()
+async def test_a_pause_stops_an_upload(it, route):
+    _, deliver = await admitted(it, route)
+    it.home.policy.write_text(POLICY + "limits.upload_mbit_per_s = 0.05\n")
+    await deliver()
+    await until(lambda: "put" in it.centre.file_calls or heads(it))
+    _pause.pause(it.home)
+    assert "paused this site [again from" in await refusal(it)
+    assert withheld(it) == ["interrupted"]
+
+
+@on_both_routes
+@scenario()
+async def test_a_reply_waits_while_an_owners_file_is_invalid(it, route, caplog):
+    path, deliver = await admitted(it, route)
+    it.home.datasets.write_text("oops")
+    await deliver()
+    await until(lambda: "a reply waits" in caplog.text)
+    assert (heads(it), has_update(it)) == ([], False)
+    declare(it.home)
+    await until(lambda: has_update(it))
+    await it.centre.send(settlements=[wire.Settlement(message_id=path.stem, outcome=wire.Settlement.RECEIVED)])
+    await until(lambda: not path.exists())
+    assert withheld(it) == []
+
+
+@scenario()
+async def test_a_reply_whose_permit_is_damaged_does_not_leave(it):
+    path, deliver = await admitted(it, "direct")
+    path.write_bytes(b"")
+    await deliver()
+    assert _clearance.DAMAGED in await refusal(it)
+
+
+@scenario()
+async def test_a_paused_site_downloads_nothing(it):
+    _pause.pause(it.home)
+    await it.centre.deliver(model=b"a model")
+    assert _pause.REASON in await refusal(it)
+    assert not it.centre.file_calls

@@ -1,0 +1,43 @@
+"""A site whose owner edits its files and decides, and the permits of its requests."""
+
+import contextlib
+
+import tomli_w
+
+from edge._permits.permit import Permit
+from edge.admission import admit
+from edge.approvals import decisions, store
+from fl.errors import NotNowError
+from fl.policy import reloading
+
+COLUMNS = ["age", "crp", "hiv", "ill", "smoker"]
+TRAINING = {"name": "tabular", "target": "ill", "columns": ["age", "crp", "hiv"], "classes": ["0", "1"], "hidden": [4]}
+GLM = {"name": "glm", "target": "ill", "columns": ["age", "crp"]}
+
+
+def declare(home, folder="cohort", **keys):
+    """Write a datasets file with the default dataset."""
+    path = home.path.parent.resolve() / folder
+    path.mkdir(exist_ok=True)
+    table = {"path": str(path), "columns": COLUMNS, "id_column": "pid"} | keys
+    home.datasets.write_text(tomli_w.dumps({"datasets": {"default": table}}))
+    return path
+
+
+def permit_for(home, request):
+    policy = reloading.current(home.policy)
+    admission = admit(home, home.site(), policy, request)
+    study_id = admission.approval.id if admission.approval else ""
+    return Permit(request=request, policy=policy, dataset=admission.dataset, access=admission.access, study_id=study_id)
+
+
+def decide(home, verdict, request=None):
+    """Decide on the study that was requested last."""
+    if request:
+        with contextlib.suppress(NotNowError):
+            permit_for(home, request)
+    arguments = home, reloading.current(home.policy), store.entries(home)[0]
+    if verdict == "approve":
+        decisions.approve(*arguments, "2999-01-01", accept_risk=True)
+    else:
+        getattr(decisions, verdict)(*arguments, "no longer wanted")
