@@ -148,6 +148,8 @@ def describe(entry: Entry) -> str:
             return f"{study}{entry.get('outcome', '')} by {user}{until}{risk}" + (f": {reason}" if reason else "")
         case "withheld":
             return _withheld.describe(entry)
+        case "console_user":
+            return f"{user} {reason}"
         case "pause":
             return f"the site was {entry.get('outcome', '')} by {user}" + (f": {reason}" if reason else "")
         case "serving":

@@ -2,8 +2,8 @@
 
 This covers the unmasked training and evaluation of run files; ``app_state`` does the same for Flower apps. The repeated
 request is admitted like any other. Its key covers all that the task would be given, including the policy, because most
-of the policy is enforced inside the task. The reply is also bound to the metadata that the dataset's files had before the
-task read them, so that it cannot outlast a deleted row.
+of the policy is enforced inside the task. The reply is also bound to the metadata that the dataset's files had before
+the task read them, so that it cannot outlast a deleted row.
 
 The first task has already written the site state and the rounding error, and charged the ledger. Only another training
 of the same run could replace those files, and it deletes the kept reply before it starts.

@@ -120,6 +120,9 @@ class TaskExecutor(Protocol):
     def release(self, *, run: str | None = None) -> None:
         """End the process and free the GPU that are kept for a run (``RunStep.run``), if any; by default, for all."""
 
+    def delete_working_copy(self, run: str) -> None:
+        """Delete a run's copy of its project. Unlike ``release``, this is safe during another run's task."""
+
     def idle(self) -> None:
         """Do housekeeping between tasks. Called every few seconds, and when ``fileno`` is readable."""
 
@@ -391,6 +394,11 @@ class Runner:
         self, task: Task, oversight: Oversight, admitted: _Admitted, changes: ChangeCheck, watch: Watch
     ) -> Outcome:
         """Have the executor run the app."""
+
+        def beat() -> None:
+            watch.beat()
+            self._kept_runs.review_copies(admitted.step.run, self._executor.delete_working_copy)
+
         step = admitted.step
         keeper = admitted.keeper
         site_state = admitted.site_state
@@ -403,7 +411,7 @@ class Runner:
         data_version = oversight.data_version() if self._kept else None
         self._timer.lap("starting")
         with (
-            self._kept_runs.running(task, step, oversight),
+            self._kept_runs.running(task, step, oversight, is_project=admitted.app.project is not None),
             offered as kept_state,
             changes.offered(kept_state) as task_state,
         ):
@@ -411,7 +419,7 @@ class Runner:
                 admitted.app,
                 self._received,
                 self._answered,
-                beat=watch.beat,
+                beat=beat,
                 gpu_left_s=gpu_left_s,
                 dataset_path=admitted.mount,
                 reuse_key=oversight.reuse_key,
