@@ -1,6 +1,7 @@
 """Owners withdraw access from a real federation of four sites. One has task pods, and one uses the SuperLink route."""
 
 import contextlib
+import datetime
 
 import pytest
 
@@ -59,7 +60,7 @@ def test_an_owner_revokes_a_training_in_a_pod_and_the_others_complete_the_secure
     (study,) = centre.wait(lambda: store.pending(home), "the study")
     decide(home, "approve")
     centre.wait((tmp_path / f"calls-{IN_POD}").exists, "the training")
-    assert pods.pods
+    (pod,) = pods.pods
     with owner_console.running(home) as console, launched() as browser:
         page = browser.new_page(base_url=console.url)
         page.set_default_timeout(120_000)
@@ -67,12 +68,12 @@ def test_an_owner_revokes_a_training_in_a_pod_and_the_others_complete_the_secure
         sign_in(page, users.add(home, "owner"))
         page.get_by_role("link", name=study.id).click()
         press(page, "Revoke")
-        centre.wait(lambda: not pods.pods, "the deletion of the pod")
+        centre.wait(lambda: pod not in pods.pods, "the deletion of the pod")
         state = finish(centre, run)
         assert "the task was ended, and no result left" in check(page, "withdrawn", "/activity")
         press(page, "Pause the site")
         assert "This site is paused" in check(page, "paused")
-    assert set(state.round(1).committed.sites) == set(SITES) - {IN_POD}
+    assert set(state.round(1).landed) == set(SITES) - {IN_POD}
     assert [entry["outcome"] for entry in logged(home, "withheld")] == ["stopped"]
     assert not [entry for entry in logged(home, "reply") if entry.get("claimed_protection") == "masked"]
     assert not findings(home)
@@ -82,9 +83,10 @@ def test_a_pause_takes_replies_out_of_the_outbox_on_both_routes_and_the_run_wait
     sites = [DIRECT, ON_SUPERLINK]
     homes = [Home(centre.folder / site) for site in sites]
     run = start_held(centre, tmp_path, sites, round={"sites": sites, "quorum": 2, "min_online": 2})
+    another_day = datetime.date.today() + datetime.timedelta(days=3)
     for site, home in zip(sites, homes, strict=True):
         centre.wait((tmp_path / f"calls-{site}").exists, "the training")
-        home.policy.write_text("limits.upload_mbit_per_s = 0.0001\n")
+        home.policy.write_text(f'hours.transfer = ["{another_day:%a} 01:00-02:00"]\n')
         (tmp_path / f"hold-{site}-1").unlink()
     centre.wait(lambda: all(any(home.outbox.iterdir()) for home in homes), "the replies")
     for home in homes:
@@ -93,6 +95,7 @@ def test_a_pause_takes_replies_out_of_the_outbox_on_both_routes_and_the_run_wait
     for home in homes:
         home.policy.unlink()
         _pause.resume(home)
-    assert len(finish(centre, run).round(1).attempts) > 1
+    finish(centre, run)
+    assert [logged(home, "withheld")[0]["outcome"] for home in homes] == ["unsent"] * 2
     assert [(tmp_path / f"calls-{site}").read_text().split() for site in sites] == [["1", "1"]] * 2
     centre.wait(lambda: not list(centre.folder.glob("*/permits/*.json")), "the deletion of the permits")

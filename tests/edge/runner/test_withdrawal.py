@@ -20,8 +20,6 @@ from tests.support.runner import on_both_routes
 from tests.support.supernode import app_of
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.guarantee
-
 POLICY = "version = 3\napprovals.enabled = true\napps.allow = []\n"
 APP = app_of("""
 import os, pathlib, time
@@ -76,6 +74,7 @@ def check_withdrawal(site, reason):
     assert study.outcomes() == ["stopped", "refused"]
 
 
+@pytest.mark.guarantee
 @on_both_routes
 @pytest.mark.parametrize("reason", WITHDRAWALS)
 def test_a_withdrawal_ends_the_running_task(site, reason):
@@ -89,8 +88,8 @@ def test_a_withdrawal_deletes_the_tasks_pod(make_site, tmp_path, monkeypatch):
         pytest.skip("this machine has no mount namespaces")
     with contextlib.closing(LocalPods(tmp_path / "cluster")) as pods:
         monkeypatch.setenv("KUBECONFIG", str(pods.kubeconfig))
-        volumes = [{"name": "data", "path": str(tmp_path), "host_path": str(tmp_path)}]
-        site = make_site(pods=pods.config_for(tmp_path / "site-0", volumes=volumes))
+        volumes = [{"name": "data", "hostPath": {"path": str(tmp_path)}}]
+        site = make_site(pods=pods.config_for(tmp_path / "site-0", volumes=volumes, mounts={"data": str(tmp_path)}))
         (site.home / "secagg").mkdir()
         check_withdrawal(site, "revoked")
         assert (len(pods.created), pods.pods) == (1, {})
