@@ -76,7 +76,7 @@ def _decode(home: Home, request: SiteRequest, dataset: Dataset, limits: Limits) 
         task=task,
         training=TrainingConfig(),
         site=site,
-        secure=object(),
+        secure=object() if (home.secagg / "authority.pub").exists() else None,
         private=private,
         directory=None,
         policy=policy,

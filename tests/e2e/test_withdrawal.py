@@ -47,10 +47,6 @@ def start_held(centre, folder, held, **tables):
     return start(centre, folder, 1, run={"rounds": 1}, task={"name": "held:Fit", "network": "linear"}, **tables)
 
 
-def logged(home, event):
-    return [entry for entry in entries(home) if entry["event"] == event]
-
-
 @pytest.mark.browser
 def test_an_owner_revokes_a_training_in_a_pod_and_the_others_complete_the_secure_round(centre, pods, tmp_path):
     home = Home(centre.folder / IN_POD)
@@ -74,8 +70,8 @@ def test_an_owner_revokes_a_training_in_a_pod_and_the_others_complete_the_secure
         press(page, "Pause the site")
         assert "This site is paused" in check(page, "paused")
     assert set(state.round(1).landed) == set(SITES) - {IN_POD}
-    assert [entry["outcome"] for entry in logged(home, "withheld")] == ["stopped"]
-    assert not [entry for entry in logged(home, "reply") if entry.get("claimed_protection") == "masked"]
+    assert [entry["outcome"] for entry in entries(home, "withheld")] == ["stopped"]
+    assert not [entry for entry in entries(home, "reply") if entry.get("claimed_protection") == "masked"]
     assert not findings(home)
 
 
@@ -91,11 +87,11 @@ def test_a_pause_takes_replies_out_of_the_outbox_on_both_routes_and_the_run_wait
     centre.wait(lambda: all(any(home.outbox.iterdir()) for home in homes), "the replies")
     for home in homes:
         _pause.pause(home)
-    centre.wait(lambda: all(logged(home, "withheld") for home in homes), "the withdrawals")
+    centre.wait(lambda: all(entries(home, "withheld") for home in homes), "the withdrawals")
     for home in homes:
         home.policy.unlink()
         _pause.resume(home)
     finish(centre, run)
-    assert [logged(home, "withheld")[0]["outcome"] for home in homes] == ["unsent"] * 2
+    assert [entries(home, "withheld")[0]["outcome"] for home in homes] == ["unsent"] * 2
     assert [(tmp_path / f"calls-{site}").read_text().split() for site in sites] == [["1", "1"]] * 2
     centre.wait(lambda: not list(centre.folder.glob("*/permits/*.json")), "the deletion of the permits")

@@ -24,11 +24,11 @@ PRIVACY = {"run": "r", "terms": to_dict(PrivacySection(epsilon=4.0).terms(5))}
 
 
 def sent(operation, **options):
-    return operation.request(round=1, attempt=1, seed=1, **options)
+    return operation.request(round=1, attempt=1, seed=1, cohort=3, **options)
 
 
 REQUESTS = {
-    "training": a_request(task=TRAINING),
+    "training": a_request(sent(Train()), TRAINING),
     "masked": a_request(sent(Train(), stage="mask"), TRAINING),
     "unmask": a_request(sent(Train(), stage="unmask"), TRAINING),
     "private": a_request(sent(Train(), stage="mask", privacy=PRIVACY), TRAINING),
@@ -50,7 +50,9 @@ def no_settling(monkeypatch):
 
 
 def site_with(tmp_path, policy, dataset):
-    home = a_home(tmp_path / "site", f"version = 3\n{policy}\n")
+    home = a_home(tmp_path / "site", f"version = 2\n{policy}\n")
+    home.secagg.mkdir(exist_ok=True)
+    (home.secagg / "authority.pub").touch()
     declare(home, **dataset)
     return home
 
@@ -106,7 +108,7 @@ def test_a_new_request(tmp_path, name, policy, dataset, without_approvals, undec
         ("training", "data.min_rows = 197", {}, True),
         ("training", "data.min_people = 50", {}, True),
         ("training", "secagg.required = true", {}, True),
-        ("training", "secagg.min_cohort = 2", {}, True),
+        ("training", "secagg.min_cohort = 4", {}, True),
         ("training", "privacy.epsilon = 8.0", {}, True),
         ("training", "", NO_HIV, True),
         ("training", "", CARDIO, True),

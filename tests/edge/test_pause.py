@@ -37,7 +37,7 @@ def test_the_commands_pause_and_resume_once_and_the_report_shows_it(owner, tmp_p
     assert "fl site resume" in owner.run("status", status=4)
     assert "accepts work again" in owner.run("resume")
     assert "not paused" in owner.run("resume")
-    assert [entry["outcome"] for entry in entries(owner.home)[-3:]] == ["paused", "summable", "resumed"]
+    assert [entry["outcome"] for entry in entries(owner.home, "pause")] == ["paused", "resumed"]
     assert not findings(owner.home)
     owner.run("report", "--out", tmp_path / "report.html")
     report = (tmp_path / "report.html").read_text()
@@ -55,7 +55,7 @@ def test_one_action_in_the_console_pauses_the_site(owner):
         assert SUMMED in page.text
         owner_console.submit_form(http, page, "resume")
     assert _pause.since_s(owner.home) is None
-    assert [entry["user"] for entry in entries(owner.home) if entry["event"] == "pause"] == ["Kari (console)"] * 2
+    assert [entry["user"] for entry in entries(owner.home, "pause")] == ["Kari (console)"] * 2
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from fl.errors import NotNowError
 from fl.policy import reloading
 
 COLUMNS = ["age", "crp", "hiv", "ill", "smoker"]
-TRAINING = {"name": "tabular", "target": "ill", "columns": ["age", "crp", "hiv"], "classes": ["0", "1"], "hidden": [4]}
+TRAINING = {"name": "tabular", "target": "ill", "columns": ["age", "crp", "hiv"], "hidden": [4]}
 GLM = {"name": "glm", "target": "ill", "columns": ["age", "crp"]}
 
 

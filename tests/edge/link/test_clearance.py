@@ -72,7 +72,7 @@ async def refusal(it):
 
 
 def withheld(it):
-    return [entry["outcome"] for entry in entries(it.home) if entry["event"] == "withheld"]
+    return [entry["outcome"] for entry in entries(it.home, "withheld")]
 
 
 @on_both_routes

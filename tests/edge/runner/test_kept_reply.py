@@ -127,4 +127,4 @@ def test_a_kept_reply_outlasts_a_pause_but_not_a_deleted_row_or_a_withdrawal(mak
     declare(home, projects=["another"])
     erase_withdrawn(home, home.site())
     assert not _kept_replies.entries(home)
-    assert egress.entries(home)[-1]["outcome"] == "erased"
+    assert egress.entries(home, "withheld")[-1]["outcome"] == "erased"

@@ -11,9 +11,9 @@ from flwr.proto.message_pb2 import Message
 
 from edge._permits import store
 from edge.egress import _pause
+from edge.egress.reader import Reader
 from edge.home import Home
 from fl.flower.wire import messages
-from tests.support.egress import entries
 from tests.support.local_pods import LocalPods
 from tests.support.permits import decide, declare
 from tests.support.runner import on_both_routes
@@ -61,7 +61,9 @@ class Approved:
         return Path("/proc", next(self.data.glob("started.*")).suffix[1:])
 
     def outcomes(self):
-        return [entry["outcome"] for entry in entries(self.home) if entry.get("run_id") == str(self.run_id)][1:]
+        return [
+            entry["outcome"] for entry in Reader(self.home.egress).forward() if entry.get("run_id") == str(self.run_id)
+        ][1:]
 
 
 def check_withdrawal(site, reason):
