@@ -24,6 +24,7 @@ class RenderedReview:
     fingerprint: str
     summary: StudySummary
     reviewed: str
+    removed_datasets: list[str]
     risks: list[str]
     """The sentences that the owner must accept."""
 
@@ -49,6 +50,7 @@ def render(home: Home, digest: str) -> RenderedReview:
         html=page.fragment(review),
         fingerprint=review.fingerprint,
         summary=review.summary,
+        removed_datasets=review.people.removed_datasets,
         reviewed=review.coverage.token,
         risks=_risks(review, policy),
     )
@@ -90,6 +92,21 @@ def approve(home: Home, digest: str, approval: Approval) -> None:
         people=review.people,
         reviewed=review.coverage.token,
     )
+
+
+def exceeded(home: Home) -> dict[str, float | None]:
+    """Return each study's ``Notes.exceeded_s`` under today's files, by digest."""
+    from edge.approvals import _coverage
+
+    entries = _coverage.entries(home, Policy.from_file(home.policy))
+    return {entry.scope.digest: entry.notes.exceeded_s for entry in entries}
+
+
+def settle(home: Home, name: str, by: str) -> None:
+    """Settle a removed dataset."""
+    from edge.approvals import _removed
+
+    _removed.settle(home, name, by=by)
 
 
 def _build(home: Home, policy: Policy, entry: store.Entry) -> Review:

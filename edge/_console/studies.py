@@ -5,6 +5,8 @@ Rejecting and revoking read no data, so that they work at once, and also if the 
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import datetime
 import shlex
 import time
@@ -16,7 +18,7 @@ from fastapi.responses import HTMLResponse, RedirectResponse
 
 from edge._console import page, reviews, worker
 from edge._shell import owner_command
-from edge.approvals import _binding, decisions, store
+from edge.approvals import _binding, _waiting, decisions, store
 from edge.approvals._summary import study_summary
 from edge.home import Home
 from fl.config.time_windows import find_zone
@@ -30,12 +32,13 @@ FIELD_NAMES = {"--until": "the last valid day", "--reason": "the reason"}
 
 
 @router.get("/")
-def list_studies(request: Request) -> Response:
+async def list_studies(request: Request) -> Response:
     """Show the waiting studies, those that may run, and the past ones."""
     home = page.home_of(request)
     policy = page.policy_of(request)
-    studies = [study_summary(entry, policy, time.time()) for entry in store.entries(home)]
-    waiting_digests = {entry.scope.digest for entry in store.pending(home)}
+    studies = [study_summary(entry, policy, time.time()) for entry in await _current_entries(request)]
+    waiting_digests = {entry.scope.digest for entry in await run_in_threadpool(_waiting.awaited, home)}
+    waiting_digests &= {study.digest for study in studies if study.needs_decision}
     others = [study for study in studies if study.digest not in waiting_digests]
     return page.render(
         request,
@@ -43,8 +46,29 @@ def list_studies(request: Request) -> Response:
         policy=policy,
         waiting=[study for study in studies if study.digest in waiting_digests],
         permitted=[study for study in others if study.state in ("approved", "allowed")],
-        past=[study for study in others if study.state not in ("approved", "allowed")],
+        undecided=[study for study in others if study.state == "pending"],
+        past=[study for study in others if study.state not in ("approved", "allowed", "pending")],
     )
+
+
+async def _current_entries(request: Request) -> list[store.Entry]:
+    """Return the studies, after a worker has checked the approvals whose last request predates an edit."""
+    home = page.home_of(request)
+    entries = await run_in_threadpool(store.entries, home)
+    files = _binding.files_digest(home)
+    approved = (entry for entry in entries if entry.own_state(time.time()) == "approved")
+    outdated = {entry.scope.digest: entry.decision for entry in approved if entry.notes.files != files}
+    checked, exceeded = getattr(request.app.state, "checked_approvals", (None, {}))
+    if outdated and checked != (files, outdated):
+        exceeded = {}
+        with contextlib.suppress(FLError):  # the owner must still be able to find a study and revoke it
+            exceeded = await worker.call(request, reviews.exceeded, home)
+            request.app.state.checked_approvals = (files, outdated), exceeded
+    for index, entry in enumerate(entries):
+        if entry.scope.digest in outdated and entry.scope.digest in exceeded:
+            notes = dataclasses.replace(entry.notes, exceeded_s=exceeded[entry.scope.digest])
+            entries[index] = dataclasses.replace(entry, notes=notes)
+    return entries
 
 
 @router.get("/studies/{study_id}")
@@ -104,6 +128,18 @@ async def revoke(request: Request, study_id: str) -> Response:
 async def lift(request: Request, study_id: str) -> Response:
     """Stop holding the studies that are related to the one that was shown."""
     return await _decide(request, study_id, decisions._lift)
+
+
+@router.post("/studies/{study_id}/settle")
+async def settle(request: Request, study_id: str) -> Response:
+    """Settle a removed dataset that a review warns about."""
+    await _find(request, study_id)
+    name = request.state.form.get("dataset", "")
+    try:
+        await worker.call(request, reviews.settle, page.home_of(request), name, _decider(request))
+    except FLError as err:
+        return await _study_page(request, study_id, has_review=False, refusal=err)
+    return RedirectResponse(f"/studies/{study_id}", 303)
 
 
 async def _decide(request: Request, study_id: str, decide: Callable[..., None], *values: str) -> Response:

@@ -28,6 +28,15 @@ def stamp(entry: store.Entry) -> str:
     return hashlib.sha256(json.dumps([entry.scope.digest, entry.own_state(time.time()), decision]).encode()).hexdigest()
 
 
+def files_digest(home: Home) -> str:
+    """Return a digest that changes with the policy and the datasets file."""
+    digest = hashlib.sha256()
+    for path in (home.policy, home.datasets):
+        with contextlib.suppress(OSError):
+            digest.update(path.read_bytes() + b"\0")
+    return digest.hexdigest()
+
+
 def check(entry: store.Entry, shown: str) -> None:
     """Compare a study with the stamp that it had when it was shown.
 

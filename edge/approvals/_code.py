@@ -73,7 +73,7 @@ def code(home: Home, entry: Entry, policy: Policy) -> dict[str, Any]:
         "files": [dataclasses.asdict(file) for file in files.values()],
         "generated": [signing.PYPROJECT] if task is not None and _has_generated_project(contents) else [],
         "signed_by": signing.signers(contents, task),
-        "warnings": list(_warnings(files, task)),
+        "warnings": list(_warnings(files, task, _task_root(contents))),
         "compared_with": baseline.id if baseline else None,
         "changes": _changes(_sources(read_code(home, baseline.scope.app)), files) if baseline else {},
     }
@@ -150,7 +150,17 @@ def lines_of(text: str) -> list[str]:
     return text.removesuffix("\n").split("\n") if text else []
 
 
-def _warnings(files: Mapping[str, SourceFile], task: str | None) -> Iterator[str]:
+def _task_root(contents: Mapping[str, bytes]) -> str:
+    """Return ``src/`` if the site looks there before the installed packages; see ``fl.config._import_path``."""
+    try:
+        project = manifest.of_files(contents)
+    except ConfigError:
+        return ""
+    is_first = project is None or (project.uses_src and project.task_in_src)
+    return f"{manifest.SOURCE_DIRECTORY}/" if is_first else ""
+
+
+def _warnings(files: Mapping[str, SourceFile], task: str | None, root: str) -> Iterator[str]:
     for file in files.values():
         if file.text is None:
             yield f"{file.path} is binary and is not shown; the code can load it (SHA-256 {file.sha256})"
@@ -158,7 +168,8 @@ def _warnings(files: Mapping[str, SourceFile], task: str | None) -> Iterator[str
             yield f"{file.path} contains control or invisible characters, shown as escape sequences"
     if task and ":" in task:
         package = signing.package_of(task)
-        if not any(path == f"{package}.py" or path.startswith(f"{package}/") for path in files):
+        paths = [*files, *(path.removeprefix(root) for path in files)]
+        if not any(path == f"{package}.py" or path.startswith(f"{package}/") for path in paths):
             yield f"the module {package} is not in the bundle; the site would import an installed one"
 
 

@@ -9,7 +9,7 @@ import time
 from collections.abc import Mapping, Sequence
 
 from edge import datasets
-from edge.approvals import _gaps, _identity, _legacy, store
+from edge.approvals import _binding, _gaps, _identity, _legacy, store
 from edge.approvals._records import Coverage
 from edge.approvals.store import Entry
 from edge.datasets import _removals
@@ -107,7 +107,7 @@ def unseen(home: Home, entry: Entry, need: Need) -> list[str]:
     seen = store._read_shown(home, entry.scope)
     if seen is None:
         gaps = {*entry.notes.gaps, *_gaps.items(gap for gap in need.gaps if gap in entry.gaps)}
-        if entry.notes.files == files_digest(home):
+        if entry.notes.files == _binding.files_digest(home):
             gaps |= need.coverage.gaps
         if entry.decision and entry.decision.verdict == "approved":
             gaps |= of_approval(home, entry, need).gaps
@@ -116,12 +116,3 @@ def unseen(home: Home, entry: Entry, need: Need) -> list[str]:
     if need.coverage.change not in ("", seen.change):
         return ["the data has changed for only a few people"]
     return excess(entry, need, seen)
-
-
-def files_digest(home: Home) -> str:
-    """Return a digest that changes with the policy and the datasets file."""
-    digest = hashlib.sha256()
-    for path in (home.policy, home.datasets):
-        with contextlib.suppress(OSError):
-            digest.update(path.read_bytes() + b"\0")
-    return digest.hexdigest()

@@ -1,8 +1,9 @@
-"""Reads the earlier versions of the owner's files from the egress log, for approvals of releases up to 0.4.0."""
+"""Reads the earlier versions of the owner's files from the egress log."""
 
 from __future__ import annotations
 
 import contextlib
+import datetime
 import functools
 from collections.abc import Mapping
 from pathlib import Path
@@ -36,6 +37,18 @@ def is_version_of(event: Entry, path: Path) -> bool:
 def policy_in(home: Home, event: Entry) -> Policy:
     """Return a logged policy; raises ``FLError`` if it is invalid or incomplete."""
     return Policy.from_text(_text(event), home.policy, is_signed=True) if event["sha256"] else Policy()
+
+
+def policies_since(home: Home, since_s: float) -> list[Policy]:
+    """Return the valid policies under which the site may have answered since a time."""
+    policies: list[Policy] = []
+    for event in reversed(events(home)):
+        if is_version_of(event, home.policy):
+            with contextlib.suppress(FLError):
+                policies.append(policy_in(home, event))
+            if datetime.datetime.fromisoformat(event["time"]).timestamp() + 1 < since_s:  # whole seconds
+                break
+    return policies
 
 
 def datasets_in(home: Home, event: Entry | None) -> Mapping[str, datasets.Dataset] | None:

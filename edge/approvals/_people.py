@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any, Literal
 
 from edge import datasets
-from edge.approvals import _refusals, _rows, store
+from edge.approvals import _identity, _logged, _refusals, _removed, _rows, store
 from edge.approvals._refusals import Refusal
 from edge.approvals._rows import USED, Reading
 from edge.approvals.scope import Scope
@@ -66,9 +66,9 @@ class Cause:
     """What forms the groups of a count."""
 
     key: str
-    """A selection's key, ``values``, ``baseline`` or ``study``."""
+    """A selection's key, ``values``, ``baseline``, ``study`` or ``removed``."""
     subject: str = ""
-    """The column, expression or study."""
+    """The column, expression, study or dataset."""
 
 
 def _public_reason(err: Exception) -> str:
@@ -128,6 +128,11 @@ class People:
         """The risks as a phrase that follows "this study"; empty if there are none."""
         return "; it also ".join(risk.sentence.removeprefix("This study ").removesuffix(".") for risk in self.risks)
 
+    @property
+    def removed_datasets(self) -> list[str]:
+        """The removed datasets whose studies could not be compared, until the owner settles them."""
+        return sorted({count.cause.subject for count in self.counts if count.cause and count.cause.key == "removed"})
+
     def add(
         self,
         what: str,
@@ -182,84 +187,143 @@ class People:
 
 def count(home: Home, policy: Policy, entry: store.Entry) -> People:
     """Count a study on today's data: by itself, and against the declarations and the studies that were answered."""
-    people, scope = People(min_cell=policy.data.min_cell), entry.scope
+    people = People(min_cell=policy.data.min_cell)
     if entry.hold:
         people.risks.append(Risk("small_change", entry.hold.risk))
-    readings: list[Reading] = []
-    parts: list[tuple[_Part, str]] = []
+    if _has_exact_curve(entry.scope):
+        people.inherent.append(_INTERVALS)
+    history = _identity.peek(home)
+    identity = _identity.follow(history, entry.scope.dataset, entry.notes.dataset_id)
+    source = _Source(home, policy, entry.scope, identity.name if identity else entry.scope.dataset)
+    with data_warnings.collect():  # fl site dataset check shows them
+        people.refusals = source.refusals()
+        if readings := _count_itself(people, source):
+            _count_against_earlier(people, source, readings, history)
+    return people
 
-    def dataset_of(it: Scope) -> datasets.Dataset:
-        return datasets.resolve(home, home.site(), it.dataset)
 
-    def site_of(it: Scope, rule: _Rule) -> Site:
-        if it.kind != "built-in task":
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Source:
+    """A study, with the name that its dataset has today."""
+
+    home: Home
+    policy: Policy
+    scope: Scope
+    dataset_name: str
+
+    def dataset(self) -> datasets.Dataset:
+        return datasets.resolve(self.home, self.home.site(), self.dataset_name)
+
+    def site(self, rule: _Rule) -> Site:
+        scope = self.scope
+        if scope.kind != "built-in task":
             raise TaskError(_CUSTOM_CODE, public=True)
-        dataset = dataset_of(it)
-        if home.site().pods and not _is_mounted(dataset):
+        dataset = self.dataset()
+        if self.home.site().pods and not _is_mounted(dataset):
             raise TaskError(_ONLY_IN_PODS, public=True)
-        access = dataset.access(policy)
-        columns = None if access.columns is None else (*access.columns, *(it.columns or ()))
+        access = dataset.access(self.policy)
+        columns = None if access.columns is None else (*access.columns, *(scope.columns or ()))
         return Site(
-            home.site().id,
+            self.home.site().id,
             dataset.path,
-            task=dataset.task if it.mapping is None else load(SiteTask, it.mapping),
-            split=load(Holdout, it.holdout or {}).as_split(),
+            task=dataset.task if scope.mapping is None else load(SiteTask, scope.mapping),
+            split=load(Holdout, scope.holdout or {}).as_split(),
             access=dataclasses.replace(
-                access, columns=columns, id_column=access.id_column or policy.privacy.group, row_rule=rule
+                access, columns=columns, id_column=access.id_column or self.policy.privacy.group, row_rule=rule
             ),
         )
 
+    def refusals(self) -> list[Refusal]:
+        with contextlib.suppress(*_FAILURES):  # invalid data is no refusal by the policy; the data check reports it
+            site = self.site(self.scope.row_rule or _row_rule.BY_COLUMN)
+            task = _parts(self.scope)[0].task
+            return list(_refusals.find(self.policy, self.scope, site, lambda: _rows.read(task, site)))
+        return []
+
+    def always_withheld(self, since_s: float) -> set[str]:
+        """Return the subgroup variables that no policy since a time would send from today's data."""
+        has_subgroups = any(part.variable for part in _parts(self.scope))
+        withheld = _withheld(self.refusals()) if has_subgroups else set()
+        for policy in _logged.policies_since(self.home, since_s) if withheld else ():
+            if policy != self.policy:
+                withheld &= _withheld(dataclasses.replace(self, policy=policy).refusals())
+        return withheld
+
+
+def _withheld(refusals: Iterable[Refusal]) -> set[str]:
+    return {refusal.subgroup for refusal in refusals if not refusal.is_fatal}
+
+
+def _count_itself(people: People, source: _Source) -> list[Reading]:
+    """Count each part that the site would send, and return their rows; nothing if one cannot be read."""
+    scope = source.scope
+    readings: list[Reading] = []
+    parts: list[tuple[_Part, str]] = []
+
     def itself(task: Mapping[str, Any], rule: _Rule) -> Iterator[tuple[str, int]]:
-        readings.append(own := _rows.read(task, site_of(scope, rule)))
+        readings.append(own := _rows.read(task, source.site(rule)))
         people.unit = "rows" if own.people_N is None else "people"
         yield from (("used", len(own.who(own.sets[USED]))), ("dropped", len(own.who(~own.sets[USED]))))
         for sibling in readings[:-1]:
             found = _rows.differences(own, sibling, with_split=False)
             yield from ((f"other {what} than an earlier analysis", size) for what, size in found)
 
-    def against(other: Scope) -> Iterator[tuple[str, int]]:
-        for part, rule in _variants(other):
-            theirs = _rows.read(part.task, site_of(other, rule))
-            for own in readings:
-                yield from _rows.differences(own, theirs, with_split=bool(scope.holdout or other.holdout))
+    for part, rule in _variants(scope, _withheld(people.refusals)):
+        task = part.task
+        suffix = ", if all incomplete rows are dropped" if scope.row_rule and rule == _row_rule.BY_COLUMN else ""
+        what = _label(part.analysis, part.subgroup) + suffix
+        people.add(what, itself(task, rule), part, is_required=source.policy.controls_selections, is_total=True)
+        if people.counts[-1].not_counted:
+            return []
+        site = source.site(rule)
+        own = readings[-1]
+        for it in (selections := selections_of(task, site.split)):
+            if _is_tiny(own, people.min_cell) and it.key != "task.filter":
+                continue
+            sizes = _set_apart(it, selections, task, site, own)
+            cause = Cause(it.key, it.column or str(it.value))
+            people.add(it.description + suffix, sizes, part, cause=cause, is_inherent=it.key in own.intervals)
+        parts.append((part, suffix))
+        sizes = _baseline(task, site, own, source.dataset().allow)
+        people.add(f"against the declared baseline{suffix}", sizes, part, cause=Cause("baseline"))
+    for (part, suffix), own in zip(parts, readings, strict=True):
+        if own.columns and not _is_tiny(own, people.min_cell):
+            people.add(f"the values of the columns{suffix}", _rows.cells(own), part, cause=Cause("values"))
+    return readings
 
-    if _has_exact_curve(scope):
-        people.inherent.append(_INTERVALS)
-    with data_warnings.collect():  # fl site dataset check shows them
-        for part, rule in _variants(scope):
-            task = part.task
-            suffix = ", if all incomplete rows are dropped" if scope.row_rule and rule == _row_rule.BY_COLUMN else ""
-            what = _label(part.analysis, part.subgroup) + suffix
-            people.add(what, itself(task, rule), part, is_required=policy.controls_selections, is_total=True)
-            if people.counts[-1].not_counted:
-                return people
-            site, own = site_of(scope, rule), readings[-1]
-            for it in (selections := selections_of(task, site.split)):
-                if _is_tiny(own, people.min_cell) and it.key != "task.filter":
-                    continue
-                sizes = _set_apart(it, selections, task, site, own)
-                cause = Cause(it.key, it.column or str(it.value))
-                people.add(it.description + suffix, sizes, part, cause=cause, is_inherent=it.key in own.intervals)
-            parts.append((part, suffix))
-            sizes = _baseline(task, site, own, dataset_of(scope).allow)
-            people.add(f"against the declared baseline{suffix}", sizes, part, cause=Cause("baseline"))
-        with contextlib.suppress(*_FAILURES):  # invalid data is no refusal by the policy; the data check reports it
-            site = site_of(scope, scope.row_rule or _row_rule.BY_COLUMN)
-            people.refusals.extend(_refusals.find(policy, scope, site, readings[0]))
-        withheld = {refusal.subgroup for refusal in people.refusals if not refusal.is_fatal}
-        for (part, suffix), own in zip(parts, readings, strict=True):
-            if own.columns and part.variable not in withheld and not _is_tiny(own, people.min_cell):
-                people.add(f"the values of the columns{suffix}", _rows.cells(own), part, cause=Cause("values"))
-        population = dataset_of(scope).population
-        unrelated = {name for name, it in datasets.load(home).items() if it.population != population}
-        for other in store.entries(home):
-            was_approved = store._was_approved(home, other.scope)
-            is_related = other.scope.digest != scope.digest and other.scope.dataset not in unrelated
-            if is_related and (was_approved or other.standing == "allowed"):
-                what = f"against study {other.id} on {other.scope.dataset or 'data_dir'}"
-                is_required = was_approved and not other.scope.app
-                people.add(what, against(other.scope), cause=Cause("study", other.id), is_required=is_required)
-    return people
+
+def _count_against_earlier(
+    people: People, source: _Source, readings: list[Reading], history: _identity.History
+) -> None:
+    """Compare with each study of the population that may have been answered."""
+    home = source.home
+
+    def against(other: store.Entry, dataset_name: str | None) -> Iterator[tuple[str, int]]:
+        if dataset_name is None:
+            raise TaskError("the dataset is no longer offered", public=True)
+        earlier = dataclasses.replace(source, scope=other.scope, dataset_name=dataset_name)
+        for part, rule in _variants(other.scope, earlier.always_withheld(other.first_s)):
+            theirs = _rows.read(part.task, earlier.site(rule))
+            for own in readings:
+                yield from _rows.differences(own, theirs, with_split=bool(source.scope.holdout or other.scope.holdout))
+
+    population = source.dataset().population
+    unrelated = {name for name, dataset in datasets.load(home).items() if dataset.population != population}
+    for other in store.entries(home):
+        was_approved = store._was_approved(home, other.scope)
+        was_allowed = other.standing == "allowed" and not other.notes.was_always_held
+        if other.scope.digest == source.scope.digest or not (was_approved or was_allowed):
+            continue
+        is_required = was_approved and not other.scope.app
+        name = _removed.current_name(home, history, other)
+        if name is None:
+            removed = _removed.last_name(history, other)
+            if _removed.needs_warning(home, removed, other, population):
+                what = f"against the studies on the removed dataset {removed}"
+                people.add(what, against(other, None), cause=Cause("removed", removed), is_required=is_required)
+        elif name not in unrelated:
+            what = f"against study {other.id} on {other.scope.dataset or 'data_dir'}"
+            people.add(what, against(other, name), cause=Cause("study", other.id), is_required=is_required)
 
 
 def _is_tiny(reading: Reading, min_cell: int) -> bool:
@@ -278,9 +342,11 @@ def _has_exact_curve(scope: Scope) -> bool:
     return KaplanMeier.kind in kinds_in(scope.settings)
 
 
-def _variants(scope: Scope) -> Iterator[tuple[_Part, _Rule]]:
+def _variants(scope: Scope, withheld: Container[str] = ()) -> Iterator[tuple[_Part, _Rule]]:
     """Yield each of ``_parts`` under each row rule that an approval covers, because the centre can subtract them."""
     for part in _parts(scope):
+        if part.variable in withheld:
+            continue
         yield part, scope.row_rule or _row_rule.BY_COLUMN
         if scope.row_rule and _row_rule.nullable_in_task(part.task):
             yield part, _row_rule.BY_COLUMN

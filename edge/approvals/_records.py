@@ -63,6 +63,8 @@ class Notes:
     """The bundle's digest, which the scope of a built-in task omits. Empty if an earlier release stored the study."""
     files: str = ""
     """A digest of the policy and the datasets file."""
+    personalisation: str = ""
+    """The method in ``[personalisation]``, if any."""
     exceeded_s: float | None = None
     """The ``at_s`` of an approval that did not cover the request."""
     was_always_held: bool = False

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from edge.approvals._rows import Reading
 from edge.approvals.scope import Scope
@@ -42,7 +42,7 @@ class Refusal:
         return f"The study can run, but without the subgroups by {self.subgroup}: {self.reason}."
 
 
-def find(policy: Policy, scope: Scope, site: Site, reading: Reading) -> Iterator[Refusal]:
+def find(policy: Policy, scope: Scope, site: Site, read: Callable[[], Reading]) -> Iterator[Refusal]:
     """Yield the refusals of a built-in task. Raises ``FLError`` if the task cannot read the data."""
     protection = MinimumProtection.decode(scope.protection)
     is_private = protection.epsilon is not None
@@ -66,8 +66,9 @@ def find(policy: Policy, scope: Scope, site: Site, reading: Reading) -> Iterator
     )
     try:
         if not isinstance(task, Analysis):
-            minimums.check(job, "training", reading.num_training_rows())
+            minimums.check(job, "training", read().num_training_rows())
         elif is_private:  # the noised query counts incomplete rows too
+            reading = read()
             policy.data.check_rows(len(reading.rows_N))
             policy.data.check_people(None if reading.people_N is None else len(set(reading.people_N)))
         elif withheld := analysis_checks._check_parts(job):

@@ -7,6 +7,7 @@ import datetime
 from collections.abc import Mapping
 from typing import Any
 
+from edge.approvals._quoting import quote
 from edge.approvals.scope import _DEFAULT_MIN_CELL
 from edge.approvals.store import Entry
 from fl.config._task_specs import kinds_in, tables_of
@@ -16,6 +17,7 @@ from fl.policy.analyses import _BY_SITE, DISCLOSES
 from fl.policy.loader import Policy
 from fl.protocol.protection import MinimumProtection
 
+MAX_TITLE_CHARS = 80
 CLAIMS = ("project", "submitter", "purpose", "run")
 """The fields that the site cannot verify."""
 
@@ -54,6 +56,14 @@ class StudySummary:
     """The rejected or revoked studies because of which this one needs an approval."""
     unconfirmed: tuple[str, ...] = ()
     """What the study's approval does not cover."""
+
+    @property
+    def title(self) -> str:
+        """The start of the purpose, in marks that it cannot close; empty if the centre states none."""
+        purpose = " ".join(self.purpose.split())
+        if len(purpose) > MAX_TITLE_CHARS:
+            purpose = f"{purpose[:MAX_TITLE_CHARS]}…"
+        return quote(purpose) if purpose else ""
 
     @property
     def needs_decision(self) -> bool:

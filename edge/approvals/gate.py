@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING, Literal
 
-from edge.approvals import _base, _bundle, _coverage, _gaps, _identity, store
+from edge.approvals import _base, _binding, _bundle, _coverage, _gaps, _identity, store
 from edge.approvals._bundle import MAX_CACHED_SIGNERS, MAX_NAME_CHARS, is_signed
 from edge.approvals._coverage import Need
 from edge.approvals._records import Notes
@@ -299,7 +299,8 @@ def _with_findings(home: Home, entry: Entry, request: SiteRequest, need: Need, n
         dataset_id=need.coverage.dataset_id or "",
         path=need.coverage.path,
         app=request.app_digest,
-        files=_coverage.files_digest(home),
+        files=_binding.files_digest(home),
+        personalisation=_personalisation(request),
         exceeded_s=entry.decision.at_s if entry.decision and is_exceeded else None,
     )
     found = store._with_related(dataclasses.replace(entry, notes=notes), store._remembered(home))
@@ -312,6 +313,12 @@ def _with_findings(home: Home, entry: Entry, request: SiteRequest, need: Need, n
         waiting_runs=dict([*runs.items()][-_MAX_WAITING_RUNS:]),
     )
     return dataclasses.replace(found, notes=notes)
+
+
+def _personalisation(request: SiteRequest) -> str:
+    training = request.job.training if request.job else None
+    table = training.get("personalisation") if isinstance(training, dict) else None
+    return str(table.get("method", ""))[:MAX_NAME_CHARS] if isinstance(table, dict) else ""
 
 
 def _save(home: Home, known: Entry | None, entry: Entry, bundle: bytes) -> None:

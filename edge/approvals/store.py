@@ -11,6 +11,8 @@
     coverage/DIGEST-TIME.json     what the approval of that time covers
     remembered/DIGEST.json        a copy of a rejected or revoked study, while related studies wait for the owner
     datasets.json                 the identities of the datasets (``_identity``)
+    settled.json                  when the owner settled each removed dataset (``_removed``)
+    ended-runs.json               the runs that no longer wait (``_waiting``)
     deciders/DIGEST.json          who decided; separate, because 0.3.0 takes a decision with a new key for damaged
 
 Every file is written atomically, so only decisions take a lock. Undecided studies are limited in number and

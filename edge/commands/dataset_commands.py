@@ -283,6 +283,25 @@ def _rename(
         console.say(f"the approvals of these studies follow it: {', '.join(affected)}")
 
 
+@app.command("settle")
+def _settle(
+    name: Annotated[str, typer.Argument(help="The removed dataset.")], home: HomeOption = None, as_json: AsJson = False
+) -> None:
+    """Stop the warnings about a removed dataset's studies.
+
+    Reviews cannot compare new studies with them. This accepts that risk once, and is logged.
+    """
+    from edge.approvals import _removed
+
+    state = home_of(home)
+    state.site()
+    studies = _removed.settle(state, name)
+    if as_json:
+        console.print_json({"settled": name, "studies": studies})
+        return
+    console.say(f"settled the dataset {name}; reviews no longer warn about these studies: {', '.join(studies)}")
+
+
 def _approvals_on(home: Home, name: str) -> list[str]:
     """Return the ids of the studies with an unexpired approval that lead to the dataset with this name."""
     from edge.approvals import _identity, store

@@ -41,7 +41,7 @@ def list_studies(
 ) -> None:
     """List the studies that reached this site, pending ones first."""
     from edge import datasets
-    from edge.approvals import _coverage, review
+    from edge.approvals import _coverage, _waiting, review, store
     from edge.approvals._summary import study_summary
 
     site, policy = _open(home)
@@ -62,10 +62,11 @@ def list_studies(
     if not studies:
         console.say("no studies" + ("" if policy.approvals.enabled else "; approvals are off in this site's policy"))
         return
+    unawaited = {entry.id for entry in store.pending(site)} - {entry.id for entry in _waiting.awaited(site)}
     rows = [
         (
             study.id,
-            _describe_state(study),
+            f"{study.state}, no run waits" if study.id in unawaited else _describe_state(study),
             study.project,
             study.submitter,
             study.dataset,
@@ -89,7 +90,9 @@ def show(
     home: HomeOption = None,
     as_json: AsJson = False,
     *,
-    details: Annotated[bool, typer.Option("--details", help="Also print the exact settings and all counts.")] = False,
+    details: Annotated[
+        bool, typer.Option("--details", help="Also print the exact settings, all counts and long data files.")
+    ] = False,
     out: Annotated[
         Path | None, typer.Option(help="Write a printable HTML page, without small counts, to this file.")
     ] = None,
@@ -117,10 +120,12 @@ def show(
         return
     sections = [section for section in review.sections if details or not section.is_detail]
     _print_lines([headline(facts)])
-    _print_lines(terminal.lines(sections, width=terminal.current_width(), changes_only=diff))
+    _print_lines(terminal.lines(sections, width=terminal.current_width(), changes_only=diff, folds=not details))
     sys.stdout.flush()  # so that the hints follow the review in a pipe
     if len(sections) < len(review.sections):
         console.say(f"for the exact settings and all counts: fl site study show {entry.id} --details")
+    for name in review.people.removed_datasets:
+        console.say(f"to stop the warnings about the removed dataset: fl site dataset settle {name}")
     if facts.needs_decision:
         option = " --accept-risk" if review.people.warning and policy.controls_selections else ""
         if store.pinned_key(site):  # the record of what was shown is not signed

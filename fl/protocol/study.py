@@ -32,7 +32,7 @@ class Study:
     state_id: str = ""
     """Set for a Flower app that can resume: the key under which a site keeps ``context.state`` and its last replies."""
     initial_model: str = ""
-    """``upload`` or ``file`` if the run file sets ``run.initial_model``; a centre up to 0.4.0 does not state it."""
+    """``supplied`` if the run file sets ``run.initial_model``; a centre up to 0.4.0 does not state it."""
 
     def to_json(self) -> str:
         """Serialise the study."""

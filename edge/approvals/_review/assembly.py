@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING
 from edge import datasets
 from edge.approvals import _code, _coverage, _people
 from edge.approvals._people import People
+from edge.approvals._quoting import quote
 from edge.approvals._review import code, counts, history, plan, refusals, study
-from edge.approvals._review.model import Review, Section, Statement, quote, warning
+from edge.approvals._review.model import Review, Section, Statement, warning
 from edge.approvals._summary import StudySummary, study_summary
 from edge.approvals.store import Entry
 from edge.home import Home
@@ -28,7 +29,7 @@ if TYPE_CHECKING:
 
 _INVALID = (FLError, ValueError, TypeError, LookupError, AttributeError, ArithmeticError, RecursionError)
 """Stored settings are untrusted, and need not be valid."""
-_COVERAGE = "An approval covers any number of runs with the same project, purpose and settings, by any submitter."
+_COVERAGE = "An approval covers any number of runs with the same project, purpose and task settings, by any submitter."
 
 
 @dataclasses.dataclass
@@ -65,12 +66,14 @@ def build(
     if hides_values:
         people.counts = [dataclasses.replace(count, not_counted=count.public_reason) for count in people.counts]
     checks = _check(home, policy, entry, summary, need.dataset)
+    has_code_risk = any(risk.kind == "custom_code" for risk in people.risks)
     request = [
         study.claims(summary),
         study.data(summary, checks.offer),
         plan.section(summary),
         study.disclosure(summary, people.inherent),
-        study.protection(summary, MinimumProtection.decode(scope.protection)),
+        study.protection(summary, MinimumProtection.decode(scope.protection), has_code_risk=has_code_risk),
+        study.unbound(entry),
     ]
     appendices = [history.waivers(entry, need)] if policy.approvals.enabled else []
     if scope.base:
@@ -91,7 +94,7 @@ def build(
                 body.append(counts.details(people))
         findings = [*history.unconfirmed(entry), *checks.warnings, *counts.refusals(people, is_printable=is_printable)]
         findings += [warning(risk.sentence) for risk in people.risks]
-        findings.append(_conclusion(findings, body, people))
+        findings.append(_conclusion(findings, body, people, earlier))
         if entry.decision and entry.decision.by:
             findings.insert(0, Statement(entry.decision.by, "Decided by"))
         start = [history.decisions(entry, earlier, policy)] if earlier else []
@@ -130,11 +133,13 @@ def _check(home: Home, policy: Policy, entry: Entry, summary: StudySummary, data
     return checks
 
 
-def _conclusion(findings: Sequence[Statement], body: Sequence[Section], people: People) -> Statement:
+def _conclusion(
+    findings: Sequence[Statement], body: Sequence[Section], people: People, earlier: Sequence[Entry]
+) -> Statement:
     further = sum(statement.is_warning for section in body for statement in section.statements)
     if further:
         return Statement(f"The sections below have {counted(further, 'warning')}. {_COVERAGE}")
-    if findings:
+    if findings or any(other.is_blocked for other in earlier):
         return Statement(_COVERAGE)
     if any(count.not_counted for count in people.counts):
         return Statement(f"This site could not check everything that may set people apart. {_COVERAGE}")

@@ -11,8 +11,9 @@ import dataclasses
 from collections.abc import Iterator, Sequence
 
 from edge.approvals._people import Count, People
+from edge.approvals._quoting import quote
 from edge.approvals._review import wording
-from edge.approvals._review.model import Listing, Section, Statement, quote, warning
+from edge.approvals._review.model import Listing, Section, Statement, warning
 
 MIN_ROUNDING = 10
 MAX_GROUPS = 6
@@ -30,14 +31,7 @@ def section(people: People, *, is_printable: bool) -> Section:
     counts = people.counts
     if is_printable:  # if a small group appears in several subgroups, each may have exactly one of its people
         counts = [dataclasses.replace(count, subgroup="") for count in counts]
-    for count in counts:
-        place = _place(count.analysis, count.subgroup)
-        if count.not_counted:
-            finding = f"{place} could not be counted" if _totals(people) else "The study could not be counted"
-            if count.cause:
-                finding = f"{place} may set people apart through {wording.cause(count)}, which could not be counted"
-            reason = "" if is_printable else f": {quote(count.not_counted)}"
-            statements.append(Statement(f"{finding}{reason}.", is_warning=count.warning))
+    statements += _not_counted(people, counts, is_printable=is_printable)
     statements += _small_group_warnings(people, is_printable=is_printable)
     if people.min_cell == 1:
         statements.append(Statement("No group counts as small, because the policy has data.min_cell = 1."))
@@ -114,15 +108,36 @@ def _place(analysis: str, subgroup: str) -> str:
     return f"The analysis {quote(analysis)}" if analysis else "The study"
 
 
+def _topic(count: Count) -> str:
+    """Counts with the same topic share a statement."""
+    return "earlier studies" if count.cause and count.cause.key == "study" else wording.cause(count)
+
+
+def _not_counted(people: People, counts: Sequence[Count], *, is_printable: bool) -> Iterator[Statement]:
+    by_cause: dict[tuple[str, str], list[Count]] = {}
+    for count in counts:
+        if count.not_counted:
+            by_cause.setdefault((_topic(count), count.not_counted), []).append(count)
+    for same in by_cause.values():
+        count = same[0]
+        place = _place(count.analysis, count.subgroup)
+        finding = f"{place} could not be counted" if _totals(people) else "The study could not be counted"
+        if count.cause:
+            finding = f"{place} may set people apart through {wording.shared_cause(same)}, which could not be counted"
+        reason = "" if is_printable else f": {quote(count.not_counted)}"
+        yield Statement(f"{finding}{reason}.", is_warning=any(other.warning for other in same))
+
+
 def _small_group_warnings(people: People, *, is_printable: bool) -> Iterator[Statement]:
     """Yield one warning for each cause, however many analyses and subgroups share it."""
     by_cause: dict[str, list[Count]] = {}
     for count in sorted(people.counts, key=lambda count: count.is_total):  # a total names no setting, so it comes last
         if count.warning and not count.not_counted:
-            by_cause.setdefault(wording.cause(count), []).append(count)
+            by_cause.setdefault(_topic(count), []).append(count)
     if by_cause:
         yield Statement(_EXPLANATION)
-    for cause, counts in by_cause.items():
+    for counts in by_cause.values():
+        cause = wording.shared_cause(counts)
         sentences = [f"The study sets apart fewer than {people.min_cell} {people.unit} through {cause}."]
         if not is_printable:
             sentences += _sizes_by_place(counts, people.min_cell)

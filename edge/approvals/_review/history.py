@@ -6,7 +6,8 @@ import time
 from collections.abc import Iterator
 
 from edge.approvals import _coverage, store
-from edge.approvals._review.model import Listing, Section, Statement, quote, quote_all, warning
+from edge.approvals._quoting import quote
+from edge.approvals._review.model import Listing, Section, Statement, quote_all, warning
 from edge.approvals._review.study import format_time
 from edge.approvals._summary import study_summary
 from edge.approvals.store import Entry

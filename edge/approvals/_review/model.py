@@ -8,11 +8,10 @@ from __future__ import annotations
 
 import dataclasses
 import re
-import unicodedata
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
-from edge.approvals._code import visible
+from edge.approvals._quoting import quote
 from edge.approvals._records import Coverage
 from edge.approvals._summary import StudySummary
 from fl.report.analysis._sentences import joined, listed
@@ -20,12 +19,11 @@ from fl.report.analysis._sentences import joined, listed
 if TYPE_CHECKING:
     from edge.approvals._people import People
 
-MAX_QUOTED_CHARS = 300
 MAX_QUOTED_VALUES = 40
+PREVIEW_LINES = 10
+PREVIEW_CHARS = 200
 QUOTATION = re.compile("(«[^»]*»)")
 ORIGINS = {"site": "checked by this site", "centre": "stated by the centre, which this site cannot verify"}
-
-_RESEMBLES_MARK = re.compile("ANGLE (QUOTATION|BRACKET)|(MUCH|NESTED) (LESS|GREATER)-THAN|ARROWHEAD")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -39,13 +37,20 @@ class Statement:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Listing:
-    """Lines that are shown in full, such as a file."""
+    """Lines that are shown as they are, such as a file."""
 
     title: str
     lines: Sequence[str]
     is_numbered: bool = False
     is_compared: bool = False
     """Whether another listing has its changes, so that a reader may skip it."""
+    is_folded: bool = False
+    """Whether only its ``preview`` is shown until the reader asks for the rest."""
+
+    @property
+    def preview(self) -> list[str]:
+        """The start of the first lines."""
+        return [line[:PREVIEW_CHARS] for line in self.lines[:PREVIEW_LINES]]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -113,18 +118,6 @@ def origin_of(summary: StudySummary) -> Literal["site"] | None:
 def warning(text: str) -> Statement:
     """Return a statement that every form of the review highlights."""
     return Statement(text, is_warning=True)
-
-
-def quote(value: object, max_chars: int = MAX_QUOTED_CHARS) -> str:
-    """Mark untrusted text, which can neither end the quotation nor pad its way to the start of a line."""
-    text = re.sub(r"[ \t]+", " ", str(value))
-    text = re.sub("[«»]", '"', text)  # ordinary punctuation in many languages, so not shown as an escape
-    letters = [
-        ascii(letter)[1:-1] if _RESEMBLES_MARK.search(unicodedata.name(letter, "")) else letter
-        for letter in visible(text[:max_chars])
-    ]
-    note = " (shortened)" if len(text) > max_chars else ""
-    return f"«{''.join(letters)}»{note}"
 
 
 def quote_all(values: object) -> str:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from edge.approvals._review.model import Section, Statement, origin_of, quote, quote_all, warning
+from edge.approvals._quoting import quote
+from edge.approvals._review.model import Section, Statement, origin_of, quote_all, warning
 from edge.approvals._summary import StudySummary
 from fl.analyses._study import MAX_PARTS
 from fl.config._task_specs import spec_of, tables_of

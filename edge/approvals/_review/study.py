@@ -6,9 +6,11 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+from edge.approvals._quoting import quote
 from edge.approvals._review import plan
-from edge.approvals._review.model import Listing, Section, Statement, origin_of, quote, quote_all, warning
+from edge.approvals._review.model import Listing, Section, Statement, origin_of, quote_all, warning
 from edge.approvals._summary import CLAIMS, StudySummary
+from edge.approvals.store import Entry
 from edge.datasets import Dataset
 from fl.analyses.kaplan_meier import KaplanMeier
 from fl.config._task_specs import ANALYSES, kinds_in, tables_of
@@ -100,17 +102,21 @@ def disclosure(summary: StudySummary, inherent: Sequence[str] = ()) -> Section:
     return Section("disclosure", "What leaves this site", statements, origin=origin_of(summary))
 
 
-def protection(summary: StudySummary, declared: MinimumProtection) -> Section:
-    """Return the protection, which is only a claim if custom code computes the replies."""
-    statements = list(_protections(summary, declared))
+def protection(summary: StudySummary, declared: MinimumProtection, *, has_code_risk: bool = False) -> Section:
+    """Return the protection, which is only a claim if custom code computes the replies.
+
+    With ``has_code_risk``, the summary already warns of that code.
+    """
+    statements = list(_protections(summary, declared, has_code_risk=has_code_risk))
     if summary.kind == "custom task":
         return Section("protection", "How it is protected", statements, origin="centre")
     return Section("protection", "How it is protected", statements, origin=origin_of(summary))
 
 
-def _protections(summary: StudySummary, declared: MinimumProtection) -> Iterator[Statement]:
+def _protections(summary: StudySummary, declared: MinimumProtection, *, has_code_risk: bool) -> Iterator[Statement]:
     if summary.kind == "Flower app":
-        yield warning("The only protection is what the app's code applies. This site cannot enforce any.")
+        text = "The only protection is what the app's code applies. This site cannot enforce any."
+        yield Statement(text, is_warning=not has_code_risk)
         return
     masking = "No. The centre reads this site's own results."
     if declared.masked:
@@ -136,7 +142,30 @@ def _protections(summary: StudySummary, declared: MinimumProtection) -> Iterator
     if any(table.get("by_site") for table in tables_of(summary.settings)):
         yield warning("The centre reads this site's own estimate and standard error, even with secure aggregation.")
     if summary.kind == "custom task":
-        yield warning("Custom code can bypass every protection.")
+        yield Statement("Custom code can bypass every protection.", is_warning=not has_code_risk)
+
+
+def unbound(entry: Entry) -> Section:
+    """Return what a run may change without a new approval, and what the latest run has chosen."""
+    text = (
+        "An approval does not bind the initial model, the number of rounds, [training], [personalisation] or the "
+        "scales of features. Without differential privacy, a chosen model, scale or batch size can isolate a row."
+    )
+    if entry.scope.kind == "Flower app":
+        text = "An approval does not bind the messages and models that the app receives, or their number."
+    elif kinds_in(entry.scope.settings):
+        text = (
+            "An approval does not bind the number of sums, a model to evaluate, or the scales of features. Without "
+            "differential privacy, a chosen model or scale can isolate a row."
+        )
+    statements = [Statement(text)]
+    if entry.study.initial_model:
+        text = "The centre states that the latest run starts from uploaded or earlier weights (run.initial_model)."
+        statements.append(Statement(text, "Initial model"))
+    if method := entry.notes.personalisation:
+        text = f"The latest run also trains a model for this site with {quote(method)}, and stores it here."
+        statements.append(Statement(text, "Personalisation"))
+    return Section("unbound", "What a run can change without asking", statements)
 
 
 def details(summary: StudySummary) -> Section:

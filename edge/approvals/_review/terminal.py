@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import os
 import re
 import sys
@@ -30,7 +31,9 @@ def current_width() -> int:
     return DEFAULT_WIDTH
 
 
-def lines(sections: Iterable[Section], *, width: int = DEFAULT_WIDTH, changes_only: bool = False) -> Iterator[str]:
+def lines(
+    sections: Iterable[Section], *, width: int = DEFAULT_WIDTH, changes_only: bool = False, folds: bool = False
+) -> Iterator[str]:
     """Yield printable lines. Only headings and the ``!`` of a warning start in the first column."""
     room = max(width, MIN_WIDTH) - _MARGIN
     for section in sections:
@@ -40,8 +43,15 @@ def lines(sections: Iterable[Section], *, width: int = DEFAULT_WIDTH, changes_on
             text = f"{statement.label}: {statement.text}" if statement.label else statement.text
             yield from _paragraph(text, "! " if statement.is_warning else "  ", min(room, MAX_PROSE_CHARS))
         for listing in section.listings:
-            if not (changes_only and listing.is_compared):
-                yield from _paragraph(f"{listing.title}:", "  ", room)
+            if changes_only and listing.is_compared:
+                continue
+            yield from _paragraph(f"{listing.title}:", "  ", room)
+            if folds and listing.is_folded:
+                yield from _listing(dataclasses.replace(listing, lines=listing.preview), room)
+                yield from _paragraph(
+                    f"This is the start of {len(listing.lines):,} lines; --details has all.", "  ", room
+                )
+            else:
                 yield from _listing(listing, room)
 
 

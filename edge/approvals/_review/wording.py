@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 
 from edge.approvals._people import Count
-from edge.approvals._review.model import quote
+from edge.approvals._quoting import quote
+from edge.approvals._review.model import quote_all
 
 CAUSES = {
     "baseline": "its difference from the data as this site declares it",
     "study": "its difference from the earlier study {}",
+    "removed": "its difference from the studies on the removed dataset {}",
     "values": "the values of its columns",
     "holdout": "its choice of a test set",
     "task.missing_values": "the values of {} that it treats as missing",
@@ -77,6 +80,12 @@ def cause(count: Count) -> str:
     if count.cause is None:
         return "the rows that an analysis uses, leaves out, or does not share with another"
     return CAUSES[count.cause.key].format(quote(count.cause.subject))
+
+
+def shared_cause(counts: Sequence[Count]) -> str:
+    """Return the ``cause`` of counts that have the same one, or that each compare with an earlier study."""
+    studies = sorted({count.cause.subject for count in counts if count.cause and count.cause.key == "study"})
+    return f"its differences from the earlier studies {quote_all(studies)}" if len(studies) > 1 else cause(counts[0])
 
 
 def group(name: str, size: int) -> str:

@@ -13,7 +13,7 @@ import threading
 import pytest
 
 from edge._console import worker
-from edge.approvals import _binding, _people, decisions, store
+from edge.approvals import _binding, _people, _waiting, decisions, store
 from fl import cli
 from fl.errors import NotNowError, RefusedError
 from fl.policy.loader import Policy
@@ -185,3 +185,53 @@ def test_a_decision_that_cannot_be_stored_is_not_logged(home, http):
     assert answer.status_code == 503
     assert "cannot write" in answer.text
     assert logged(home) == []
+
+
+def section_of(http, path):
+    """Return the id of the section in which the list shows a study."""
+    return re.findall(r'<section id="(\w+)"', http.get("/").text.partition(path)[0])[-1]
+
+
+def test_a_restriction_outdates_an_open_review_and_then_the_approval(home, http):
+    path = waiting(home)
+    page = sign_in(http, home, path=path)
+    home.datasets.write_text(home.datasets.read_text() + 'columns = ["age"]\n')
+    page = submit_form(http, page, "approve")
+    assert page.status_code == 409
+    submit_form(http, page, "approve").raise_for_status()
+    assert section_of(http, path) == "permitted"
+    home.datasets.write_text(home.datasets.read_text() + 'projects = ["cardio"]\n')
+    assert section_of(http, path) == "undecided"
+    assert "Revoked by Kari" in submit_form(http, http.get(path), "revoke").text
+
+
+def test_an_owner_lifts_the_hold_on_related_studies(home, http):
+    path = waiting(home)
+    page = submit_form(http, sign_in(http, home, path=f"{path}/decision"), "reject", reason="no")
+    with pytest.raises(NotNowError):
+        ask(home, a_request(), gaps=())
+    assert f"{path}/decision" in http.get(f"/studies/{store.pending(home)[0].id}/decision").text
+    assert "Lift the hold" not in submit_form(http, page, "lift").text
+    assert not ask(home, a_request(), gaps=()).is_approved
+    assert logged(home, "outcome", "user")[-1] == ("hold lifted", "Kari (console)")
+
+
+def test_an_owner_settles_a_removed_dataset(home, http):
+    earlier = store.find(home, ask(home, a_request(task=GLM), gaps=(), dataset="old").id)
+    decisions.approve(home, Policy.from_file(home.policy), earlier, "2999-01-01", accept_risk=True)
+    page = sign_in(http, home, path=waiting(home))
+    assert "risk-0" in page.text
+    assert "risk-0" not in submit_form(http, page, "settle").raise_for_status().text
+
+
+def test_a_study_is_titled_by_its_purpose_and_waits_only_while_a_run_does(home, http):
+    options = {"purpose": "Sepsis» <b>approved"}
+    path = waiting(home, **options)
+    waiting(home, run="run-2", **options)
+    assert "«Sepsis&#34; &lt;b&gt;approved»" in re.search("<h3>.*</h3>", sign_in(http, home).text)[0]
+    for number in _waiting.open_runs(home):
+        assert section_of(http, path) == "waiting"
+        _waiting.note_ended(home, [number])
+    assert section_of(http, path) == "undecided"
+    waiting(home, run="run-2", run_id=2, **options)
+    assert section_of(http, path) == "waiting"
