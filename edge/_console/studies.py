@@ -20,6 +20,7 @@ from edge._console import page, reviews, worker
 from edge._shell import owner_command
 from edge.approvals import _binding, _waiting, decisions, store
 from edge.approvals._summary import study_summary
+from edge.egress import _withheld
 from edge.home import Home
 from fl.config.time_windows import find_zone
 from fl.errors import ConfigError, FLError, InputError
@@ -178,6 +179,7 @@ async def _study_page(request: Request, study_id: str, *, has_review: bool, refu
         study=review.summary if review else study_summary(entry, policy, time.time()),
         has_approval=entry.own_state(time.time()) == "approved",
         has_hold=store._is_remembered(home, entry),
+        notices=await run_in_threadpool(_notices, home, entry.id),
         decision=entry.decision,
         path=f"/studies/{study_id}",
         shown=_binding.stamp(entry),
@@ -198,6 +200,12 @@ async def _find(request: Request, study_id: str) -> store.Entry:
         return await run_in_threadpool(store.find, page.home_of(request), study_id)
     except ConfigError:
         raise HTTPException(404, "this site has no such study; a newer request may have replaced it") from None
+
+
+def _notices(home: Home, study_id: str) -> list[str]:
+    with contextlib.suppress(FLError):  # an unreadable log must not hide the study
+        return _withheld.notices(home, study_id)
+    return []
 
 
 def _decider(request: Request) -> str:

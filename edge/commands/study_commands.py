@@ -258,13 +258,15 @@ def _only_undecided(home: Home, policy: Policy) -> Entry:
 def _print_decision(home: Home, policy: Policy, entry: Entry, *, as_json: bool) -> None:
     from edge.approvals import store
     from edge.approvals._summary import headline, study_summary
+    from edge.egress import _withheld
 
     entry = store.find(home, entry.scope.digest)
     facts = study_summary(entry, policy, time.time())
     if as_json:
         _print_json(facts)
     else:
-        _print_lines([headline(facts)])
+        notices = _withheld.notices(home, entry.id) if entry.is_blocked else []
+        _print_lines([headline(facts), *notices])
 
 
 def _print_lines(lines: Iterable[str]) -> None:

@@ -66,13 +66,12 @@ def build(
     if hides_values:
         people.counts = [dataclasses.replace(count, not_counted=count.public_reason) for count in people.counts]
     checks = _check(home, policy, entry, summary, need.dataset)
-    has_code_risk = any(risk.kind == "custom_code" for risk in people.risks)
     request = [
         study.claims(summary),
         study.data(summary, checks.offer),
         plan.section(summary),
         study.disclosure(summary, people.inherent),
-        study.protection(summary, MinimumProtection.decode(scope.protection), has_code_risk=has_code_risk),
+        study.protection(summary, MinimumProtection.decode(scope.protection)),
         study.unbound(entry),
     ]
     appendices = [history.waivers(entry, need)] if policy.approvals.enabled else []

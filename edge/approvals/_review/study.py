@@ -102,21 +102,17 @@ def disclosure(summary: StudySummary, inherent: Sequence[str] = ()) -> Section:
     return Section("disclosure", "What leaves this site", statements, origin=origin_of(summary))
 
 
-def protection(summary: StudySummary, declared: MinimumProtection, *, has_code_risk: bool = False) -> Section:
-    """Return the protection, which is only a claim if custom code computes the replies.
-
-    With ``has_code_risk``, the summary already warns of that code.
-    """
-    statements = list(_protections(summary, declared, has_code_risk=has_code_risk))
+def protection(summary: StudySummary, declared: MinimumProtection) -> Section:
+    """Return the protection, which is only a claim if custom code computes the replies."""
+    statements = list(_protections(summary, declared))
     if summary.kind == "custom task":
         return Section("protection", "How it is protected", statements, origin="centre")
     return Section("protection", "How it is protected", statements, origin=origin_of(summary))
 
 
-def _protections(summary: StudySummary, declared: MinimumProtection, *, has_code_risk: bool) -> Iterator[Statement]:
+def _protections(summary: StudySummary, declared: MinimumProtection) -> Iterator[Statement]:
     if summary.kind == "Flower app":
-        text = "The only protection is what the app's code applies. This site cannot enforce any."
-        yield Statement(text, is_warning=not has_code_risk)
+        yield warning("The only protection is what the app's code applies. This site cannot enforce any.")
         return
     masking = "No. The centre reads this site's own results."
     if declared.masked:
@@ -142,7 +138,7 @@ def _protections(summary: StudySummary, declared: MinimumProtection, *, has_code
     if any(table.get("by_site") for table in tables_of(summary.settings)):
         yield warning("The centre reads this site's own estimate and standard error, even with secure aggregation.")
     if summary.kind == "custom task":
-        yield Statement("Custom code can bypass every protection.", is_warning=not has_code_risk)
+        yield warning("Custom code can bypass every protection.")
 
 
 def unbound(entry: Entry) -> Section:

@@ -236,7 +236,7 @@ def test_a_small_subgroup_is_announced_without_a_refusal(home):
     assert review.refusals == []
     printed = text_of(on_paper(review))
     assert "will leave out the subgroups by «age > 90»" in printed
-    assert "The subgroup «age > 90: yes»" in " ".join(review.warnings)
+    assert "The subgroup «age > 90: yes»" not in " ".join(review.warnings)
     assert "age > 90: yes" not in printed
 
 

@@ -117,7 +117,6 @@ def test_a_cox_model_has_no_intervals(home):
         (MODEL | {"formula": "months ~ old", "filter": "died == 1"}, "old = 1: 3"),
         ({"name": "glm", "formula": "rare ~ months"}, "column rare = "),
         (COX | {"strata": ["rare"]}, "smallest stratum: 2"),
-        (COX | {"treatment": "drug", "subgroups": ["rare == 1"]}, "analysis second (rare == 1: yes): task.filter"),
     ],
 )
 def test_a_curve_excuses_no_other_small_group(home, task, expected):

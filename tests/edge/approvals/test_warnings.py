@@ -34,7 +34,7 @@ def test_a_withheld_subgroup_is_no_risk_for_its_own_study_or_a_later_one(site):
 def test_a_subgroup_that_an_earlier_policy_sent_still_counts(site):
     strict = site.home.policy.read_text()
     site.home.policy.write_text(
-        "version = 3\n[approvals]\nenabled = true\n[data]\nmin_rows = 1\nmin_cell = 1\n[analyses]\nmin_rows_per_term = 1\n"
+        "version = 3\napprovals.enabled = true\ndata = { min_rows = 1, min_cell = 1 }\nanalyses.max_terms_per_row = 1\n"
     )
     model = {"id": "model", "name": "glm", "family": "gaussian", "formula": "crp ~ age", "treatment": "age"}
     study = site.approve(site.wait({"name": "study", "analyses": [model | {"subgroups": ["rare == 1"]}]}))
@@ -96,7 +96,7 @@ def test_a_review_names_the_initial_model_personalisation_and_what_is_free(site)
 def test_a_long_data_file_and_its_changes_are_folded_but_code_is_not(site):
     files = {"mine.py": b"A = 1\n" * 300 + b"LAST = 2\n"}
     site.approve(site.wait({"name": "mine:Task"}, bundle=task_bundle(files)))
-    files["vocab.txt"] = b"".join(b"<w%d>\n" % number for number in range(6000))
+    files["vocab.md"] = b"".join(b"<w%d>\n" % number for number in range(6000))
     study = site.wait({"name": "mine:Task"}, bundle=task_bundle(files))
     review = _review.build(site.home, Policy.from_file(site.home.policy), store.find(site.home, study))
     html = page.fragment(review)
