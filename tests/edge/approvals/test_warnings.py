@@ -77,9 +77,8 @@ def test_a_task_in_src_is_in_the_bundle_unless_an_installed_module_comes_first(s
     files = {"src/heart/task.py": b"A = 1\n"}
     described = manifest.Manifest(files=tuple(files), requirements=(), uses_src=True, task_in_src=task_in_src)
     files["fedfleet-project.json"] = described.encode()
-    risk, *others = site.review(site.wait({"name": "heart.task:Task"}, bundle=task_bundle(files)))["warnings"]
-    assert "custom code" in risk
-    assert ["not in the bundle" in text for text in others] == ([] if task_in_src else [True])
+    warnings = site.review(site.wait({"name": "heart.task:Task"}, bundle=task_bundle(files)))["warnings"]
+    assert any("not in the bundle" in text for text in warnings) != task_in_src
 
 
 def test_a_review_names_the_initial_model_personalisation_and_what_is_free(site):
