@@ -18,7 +18,7 @@ from server.actions import _revocations
 from server.client import Client
 from server.home import Home
 from server.retention.worker import RetentionWorker
-from server.scheduler import model_cards, recover
+from server.scheduler import model_cards, recover, studies
 from server.store import _erased
 from server.store.tables import Audit, Model, Run
 from tests.support import control_planes, journals
@@ -163,6 +163,14 @@ def test_a_downloaded_model_is_the_parent_also_on_the_card_of_a_released_version
     assert centre.parents(2) == [1]
     assert [child.model for child in centre.client.model_card("1").children] == [2]
     assert centre.uses(site="oslo") == {1: "trained", 2: "descendant"}
+
+
+def test_sites_are_told_that_a_run_has_an_initial_model(centre):
+    warm_started = centre.submit(centre.upload())
+    for flower_run, (name, stated) in enumerate(((warm_started, "supplied"), ("first", ""))):
+        with centre.store.write() as session:
+            session.execute(update(Run).where(Run.name == name).values(flower_run=str(flower_run)))
+        assert studies.study_of(centre.store, flower_run).initial_model == stated
 
 
 def test_a_digest_reveals_no_model_of_another_project(centre):
