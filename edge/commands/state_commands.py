@@ -13,9 +13,11 @@ from fl.commands._options import AsJson
 from fl.commands._output import print_rows
 from fl.config.names import printable
 from fl.errors import ConfigError, StorageError
+from fl.protocol.study import DEFAULT_DATASET
 from fl.system.disk import size_bytes
 
 if TYPE_CHECKING:
+    from edge.runner._data_versions import StoredVersions
     from edge.runner.site_state import StoredRun
     from edge.status._working_copies import WorkingCopy
 
@@ -24,16 +26,18 @@ app = typer.Typer(help="List or delete the state that runs keep at this site.", 
 
 @app.command("list")
 def list_runs(home: HomeOption = None, as_json: AsJson = False) -> None:
-    """List runs' site state and working copies, the latest first.
+    """List site state, working copies and data digests, latest first.
 
     The round is the last one in which the centre reported the site's update as aggregated.
     """
+    from edge.runner import _data_versions
     from edge.runner.site_state import stored_runs
     from edge.status import _working_copies
 
     site = home_of(home)
     site.site()
     facts = [*map(_describe_state, stored_runs(site.path)), *map(_describe_copy, _working_copies.read_all(site))]
+    facts += map(_describe_digests, _data_versions.stored(site))
     facts.sort(key=lambda fact: fact["used"], reverse=True)
     rows = [
         (
@@ -79,6 +83,20 @@ def _describe_copy(copy: WorkingCopy) -> dict[str, Any]:
     }
 
 
+def _describe_digests(stored: StoredVersions) -> dict[str, Any]:
+    return {
+        "run": "",
+        "id": "",
+        "dataset": stored.dataset or DEFAULT_DATASET,
+        "round": 0,
+        "results": [],
+        "size_bytes": stored.size_bytes,
+        "used": _utc(stored.used_s),
+        "kind": "data digests",
+        "path": str(stored.path),
+    }
+
+
 def _utc(at_s: float) -> str:
     return f"{datetime.datetime.fromtimestamp(at_s, datetime.UTC):%Y-%m-%dT%H:%M:%SZ}"
 
@@ -117,3 +135,24 @@ def delete(
         except OSError as err:
             raise StorageError(f"cannot delete {path}: {err.strerror}") from err
     console.say(f"deleted {console.human_bytes(freed_bytes)} of site state")
+
+
+@app.command("delete-digests")
+def _delete_digests(
+    dataset: Annotated[str, typer.Argument(help="The dataset, as fl site state list shows it.")],
+    home: HomeOption = None,
+) -> None:
+    """Delete the digests of a dataset's answered versions.
+
+    The next exact answer is then not compared with the earlier ones, so it can reveal a small change.
+    """
+    from edge.runner import _data_versions
+
+    site = home_of(home)
+    site.site()
+    names = [stored.dataset for stored in _data_versions.stored(site) if dataset == (stored.dataset or DEFAULT_DATASET)]
+    if not names:
+        raise ConfigError(f"the dataset {dataset!r:.140} has no digests at this site", hint="fl site state list")
+    for name in names:
+        _data_versions.forget(site, name)
+    console.say(f"deleted the digests of {dataset}; its next answer is not compared with the earlier ones")

@@ -129,6 +129,14 @@ def test_each_layer_has_an_entry_for_each_kind():
 
 
 @every_kind
+def test_the_search_by_site_finds_each_kind_of_run_that_the_site_answered(centre, name):
+    (model,) = centre.client.models(run="app" if name == "app" else "training")
+    site = next(iter(centre.client.model_card(str(model.number)).data.sites))
+    uses = {run.name: run.use for run in centre.client.derived(site=site).runs}
+    assert uses[name] == ("trained" if name in ("training", "app", "analysis") else "answered")
+
+
+@every_kind
 def test_the_journal_the_store_and_the_views_agree_on_the_kind(centre, name):
     run = centre.client.run(name)
     with centre.store.read() as session:

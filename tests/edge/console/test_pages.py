@@ -62,6 +62,11 @@ def test_a_new_site_explains_each_empty_page(home, read):
     assert "The site is not running" in read("/activity")
     assert "offers no dataset yet" in read("/datasets")
     assert "No run has used this budget" in read("/privacy")
+    assert "added the console user Dana" in read("/egress")
+
+
+def test_a_user_of_an_earlier_release_can_find_the_log_empty(home, read):
+    home.egress.rename(home.path / "unlogged")
     assert "Nothing has been logged yet" in read("/egress")
 
 

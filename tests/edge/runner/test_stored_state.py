@@ -153,3 +153,20 @@ def test_the_owner_lists_and_deletes_a_runs_state(home):
     fl_site_state("delete", "heart 2027")
     with pytest.raises(ConfigError, match="has no state at this site"):
         fl_site_state("delete", "heart")
+
+
+def test_the_owner_lists_a_datasets_digests_and_deletes_them_only_by_name(home):
+    def fl_site_state(*arguments):
+        return CliRunner().invoke(app, ["state", *arguments, "--home", str(home.path)], catch_exceptions=False).stdout
+
+    for name in ("cardiology", site_state.UNNAMED_DATASET):
+        directory = home.path / "data-versions" / name
+        directory.mkdir(parents=True)
+        (directory / "1.answered").write_bytes(b"digests")
+    with pytest.raises(ConfigError, match="has no state"):
+        fl_site_state("delete", "cardiology")
+    fl_site_state("delete-digests", "default")
+    (listed,) = json.loads(fl_site_state("list", "--json"))
+    assert (listed["dataset"], listed["kind"], listed["size_bytes"]) == ("cardiology", "data digests", 7)
+    with pytest.raises(ConfigError, match="has no digests"):
+        fl_site_state("delete-digests", "default")
