@@ -36,7 +36,7 @@ REQUESTS = {
     "fit": a_request(sent(RunQuery(query={"kind": ANALYSIS})), GLM),
     "filtered": a_request(sent(CheckData()), GLM | {"filter": "hiv == 1"}),
     "evaluation of a fit": a_request(sent(RunQuery(query={"kind": "evaluation"})), GLM),
-    "code": a_request(task={"name": "mine:Task"}, bundle=task_bundle({"mine.py": b"rate = 1"})),
+    "code": a_request(sent(Train()), {"name": "mine:Task"}, bundle=task_bundle({"mine.py": b"rate = 1"})),
     "app": an_app_request(app_of("")),
     "other dataset": a_request(task=TRAINING, dataset="lung"),
 }
@@ -164,7 +164,7 @@ def test_every_limit_of_a_task_is_checked_again_or_compared():
 
 RICH_POLICY = """version = 3
 hours = { time_zone = "Europe/Oslo", work = ["Mon 01:00-05:00"] }
-data = { queries_per_day = 3, holdouts = [{ folds = 5 }, { column = "day", after = 2024-01-01 }] }
+data = { queries_per_day = 3, holdouts = [{ folds = 5 }, { column = "day", since = 2024-01-01 }] }
 vote.accuracy.at_least = 0.8
 """
 
