@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from edge import approvals, datasets
-from edge.approvals import _gaps
+from edge.approvals import _gaps, _identity
 from edge.approvals.gate import Approval
 from edge.datasets import Dataset
 from edge.egress import _pause, ledger_guard
@@ -72,6 +72,7 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
     # No approval can override a pause, a rolled-back ledger or a gap in the egress log.
     _pause.check(home)
     ledger_guard.check(home, request, version=policy.version)
+    _identity.notice(home)  # a removal must count even if this request is refused for it
     # Without approvals, a project must not learn that a dataset exists which it may not use.
     project = None if policy.approvals.enabled else request.study.project
     dataset = datasets.resolve(home, site, request.study.dataset, project=project)

@@ -27,7 +27,7 @@ MAX_ENTRIES_SEARCHED = 2000
 
 def activity(home: Home) -> dict[str, Any]:
     """Return the facts of ``fl site status``, the current run's study and the latest replies."""
-    from edge.approvals import store
+    from edge.approvals import _waiting
     from edge.egress import _withheld
     from edge.link._site_status import SiteStatus
     from edge.link.show import rows, status_now
@@ -45,7 +45,7 @@ def activity(home: Home) -> dict[str, Any]:
         "waits_for": str(status.waits_for),
         "warnings": [str(warning) for warning in status.warnings],
         "run": _current_run(home, status.run_id) if status.run_id and status.is_running else None,
-        "num_pending": len(store.pending(home)),
+        "num_pending": len(_waiting.awaited(home)),
         "failures_s": [failure.at_s for failure in status.failed],
         "replies": _latest_replies(home),
         "serving": owner.summary_rows(serving_summary(home, is_running=status.is_running)),

@@ -7,7 +7,7 @@ A request is reported once it is ``FIRST_AFTER_S`` old, then after each change o
 The fraction done advances only at that interval, so that a task cannot choose when something is sent.
 
 A report also asks whether the work that the site keeps for interrupted runs is still wanted, and whether the runs
-for which the runner keeps a process continue (``edge.runner._kept_runs``).
+for which the runner keeps a process continue (``edge.runner._kept_runs``), or those that wait for the owner.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
+from edge.approvals import _waiting
 from edge.connection.channel import LostError
 from edge.link.direct.exchange import Exchange
 from edge.link.status import Status
@@ -79,6 +80,7 @@ class ActivityReporter:
         self._sent: object = None
         self._reviewed: object = None
         self._quiet_runs: dict[int, str] = {}
+        self._waiting_runs_at = -math.inf
 
     def ask_about(self, run_id: int) -> None:
         """Find out for the runner whether a run continues. The centre needs its name for that."""
@@ -99,7 +101,7 @@ class ActivityReporter:
         self._status.has_requests.set()
 
     async def run(self) -> None:
-        """Report until cancelled. An idle site sends nothing."""
+        """Report until cancelled. An idle site sends nothing, unless a run waits for its owner."""
         while True:
             await asyncio.sleep(TICK_S)
             self._status.has_requests.clear()
@@ -109,27 +111,30 @@ class ActivityReporter:
             except Exception:  # if this task died, the centre would cut off every long request
                 log.exception("reporting the state of the requests failed")
             if not self._requests:
+                timeout_s = _waiting.ASK_EVERY_S if self._home.approvals.exists() else REVIEW_EVERY_S
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(REVIEW_EVERY_S):
+                    async with asyncio.timeout(timeout_s):
                         await self._status.has_requests.wait()
 
     async def _report(self) -> None:
         now = time.monotonic()
+        waiting_runs = await self._waiting_runs(now)
         states = self._states(now)
         kept = self._replies_to_review(now)
         quiet_runs = self._quiet_runs
         self._quiet_runs = {}
+        questions = quiet_runs | waiting_runs
         connection = self._channel.connection
-        if not (states or kept or quiet_runs) or connection is None or not connection.hello.accepts_activity:
+        if not (states or kept or questions) or connection is None or not connection.hello.accepts_activity:
             return
         if now >= self._sampled_at + INTERVAL_S:
             self._sampled = self._running
             self._sampled_at = now
         news = connection.since_s, self._sampled_at, self._reviewed, self._running.waits_for, states
-        if news == self._sent and not quiet_runs:
+        if news == self._sent and not questions:
             return
         report = self._encode(states, kept)
-        for run_id, name in quiet_runs.items():
+        for run_id, name in questions.items():
             report.kept.add(run=name, run_id=run_id)
         async with self._channel.calling(TICK_S) as stub:
             answer = await stub.Activity(report, timeout=INTERVAL_S)
@@ -138,11 +143,19 @@ class ActivityReporter:
             continues = run_id not in answer.unwanted and run_id not in answer.suspended
             notification = {"quiet_run": run_id, "continues": continues, "has_ended": run_id in answer.unwanted}
             datagrams.send(self._home.runner_socket, notification)
-        for run_id in answer.unwanted:
+        if ended := waiting_runs.keys() & answer.unwanted:
+            await asyncio.to_thread(_waiting.note_ended, self._home, ended)
+        for run_id in set(answer.unwanted) - ended:
             self._intake.cancel_orphans(run_id)
         for entry in kept:
             if entry.run_id in answer.unwanted:
                 await asyncio.to_thread(entry.delete)
+
+    async def _waiting_runs(self, now: float) -> dict[int, str]:
+        if now < self._waiting_runs_at + _waiting.ASK_EVERY_S:
+            return {}
+        self._waiting_runs_at = now
+        return await asyncio.to_thread(_waiting.open_runs, self._home)
 
     def _replies_to_review(self, now: float) -> list[_kept_replies.Entry]:
         occasion = self._intake.interruptions, now // REVIEW_EVERY_S

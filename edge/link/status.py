@@ -15,6 +15,7 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
 from edge import approvals, datasets
+from edge.approvals import _identity
 from edge.connection import certificate
 from edge.connection.centre import CentreClient
 from edge.connection.channel import LostError
@@ -324,6 +325,8 @@ class Status:
 
     def _datasets(self) -> tuple[OfferedDataset, ...]:
         """Return what the owner has declared about the datasets; nothing if the file is invalid."""
+        if self.home.datasets.exists():  # an editor may be replacing it
+            _identity.notice(self.home)  # a removal by hand or in a ConfigMap counts without a request
         policy = self.centre.limits.policy.now()
         try:
             offered = datasets.offered(self.home, self.site)

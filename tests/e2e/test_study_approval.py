@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from edge.approvals import pending
+from edge.approvals import _waiting, pending
 from edge.home import Home
 from fl import cli
 from fl.flower.gateway_client import GatewayClient
@@ -158,3 +158,18 @@ def test_a_flower_app_starts_after_the_last_approval_and_asks_a_late_site_at_onc
     assert process.returncode == 0, output()
     assert "waiting for approval by site-1, site-2, site-3" in output()
     assert "Received 3 results and 0 failures" in output()
+
+
+@pytest.mark.extended
+def test_a_site_learns_that_no_run_waits_for_a_study_any_more(centre, fl, start, tmp_path):
+    set_policies(centre, every="true")
+    (tmp_path / "run.toml").write_text(RUN.replace("Read", "Sort"))
+    start(tmp_path / "run.toml")
+    name = await_pending(centre, "site-1, site-2, site-3")
+    home = Home(centre.folder / "site-1")
+    assert [entry.study.run for entry in _waiting.awaited(home)] == [name]
+    fl("run", "stop", name, "--home", centre.home.path)
+    centre.wait(lambda: not _waiting.awaited(home), "the end of the wait", timeout_s=90.0)
+    assert "no run waits" in fl("site", "study", "list", "--home", home.path)
+    for site in SITES:
+        decide(centre, fl, site, "approve", "--until", "2999-01-01")

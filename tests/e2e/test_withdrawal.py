@@ -69,7 +69,7 @@ def test_an_owner_revokes_a_training_in_a_pod_and_the_others_complete_the_secure
         assert "the task was ended, and no result left" in check(page, "withdrawn", "/activity")
         press(page, "Pause the site")
         assert "This site is paused" in check(page, "paused")
-    assert set(state.round(1).landed) == set(SITES) - {IN_POD}
+    assert set(state.round(1).sum.survivors) == set(SITES) - {IN_POD}
     assert [entry["outcome"] for entry in entries(home, "withheld")] == ["stopped"]
     assert not [entry for entry in entries(home, "reply") if entry.get("claimed_protection") == "masked"]
     assert not findings(home)
