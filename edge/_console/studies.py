@@ -59,6 +59,7 @@ async def _current_entries(request: Request) -> list[store.Entry]:
     files = _binding.files_digest(home)
     approved = (entry for entry in entries if entry.own_state(time.time()) == "approved")
     outdated = {entry.scope.digest: entry.decision for entry in approved if entry.notes.files != files}
+    exceeded: dict[str, float | None]
     checked, exceeded = getattr(request.app.state, "checked_approvals", (None, {}))
     if outdated and checked != (files, outdated):
         exceeded = {}

@@ -70,4 +70,4 @@ class Notes:
     was_always_held: bool = False
     """Whether every request so far waited because of a related study."""
     waiting_runs: dict[str, int] = dataclasses.field(default_factory=dict)
-    """The Flower run id of each run that was told to wait, by name."""
+    """The Flower run id of each run that had to wait, by name."""

@@ -120,7 +120,7 @@ def show(
         return
     sections = [section for section in review.sections if details or not section.is_detail]
     _print_lines([headline(facts)])
-    _print_lines(terminal.lines(sections, width=terminal.current_width(), changes_only=diff, folds=not details))
+    _print_lines(terminal.lines(sections, width=terminal.current_width(), changes_only=diff, collapses=not details))
     sys.stdout.flush()  # so that the hints follow the review in a pipe
     if len(sections) < len(review.sections):
         console.say(f"for the exact settings and all counts: fl site study show {entry.id} --details")

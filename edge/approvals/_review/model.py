@@ -44,7 +44,7 @@ class Listing:
     is_numbered: bool = False
     is_compared: bool = False
     """Whether another listing has its changes, so that a reader may skip it."""
-    is_folded: bool = False
+    is_collapsed: bool = False
     """Whether only its ``preview`` is shown until the reader asks for the rest."""
 
     @property

@@ -32,7 +32,7 @@ def current_width() -> int:
 
 
 def lines(
-    sections: Iterable[Section], *, width: int = DEFAULT_WIDTH, changes_only: bool = False, folds: bool = False
+    sections: Iterable[Section], *, width: int = DEFAULT_WIDTH, changes_only: bool = False, collapses: bool = False
 ) -> Iterator[str]:
     """Yield printable lines. Only headings and the ``!`` of a warning start in the first column."""
     room = max(width, MIN_WIDTH) - _MARGIN
@@ -46,7 +46,7 @@ def lines(
             if changes_only and listing.is_compared:
                 continue
             yield from _paragraph(f"{listing.title}:", "  ", room)
-            if folds and listing.is_folded:
+            if collapses and listing.is_collapsed:
                 yield from _listing(dataclasses.replace(listing, lines=listing.preview), room)
                 yield from _paragraph(
                     f"This is the start of {len(listing.lines):,} lines; --details has all.", "  ", room
