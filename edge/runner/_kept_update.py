@@ -10,7 +10,7 @@ import contextlib
 import dataclasses
 import os
 import shutil
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from edge.home import Home
@@ -59,8 +59,10 @@ class UpdateKeeper:
     key: str
 
     @contextlib.contextmanager
-    def offered(self, state: TaskState) -> Iterator[TaskState]:
+    def offered(self, state: TaskState, *, on_kept: Callable[[Path], None] = lambda path: None) -> Iterator[TaskState]:
         """Enclose the task, and yield its state with the kept update, if there is one.
+
+        ``on_kept`` gets the directory of the update that is kept afterwards, also if the task was cancelled.
 
         Raises:
             StorageError: If a write fails. The task's reply must then not be sent.
@@ -75,11 +77,11 @@ class UpdateKeeper:
             yield dataclasses.replace(state, prefixes=state.prefixes | {PREFIX})
         finally:
             try:
-                self._take_back(slot)
+                self._take_back(slot, on_kept)
             finally:
                 clear_slots(self.home)
 
-    def _take_back(self, slot: Path) -> None:
+    def _take_back(self, slot: Path, on_kept: Callable[[Path], None]) -> None:
         """Make the task's file the run's only one. An earlier file may lack the cohort of this attempt."""
         directory = _kept_replies.path_of(self.home, self.request.run_id, KIND)
         erase(self.home, self.request.study.run)
@@ -89,4 +91,5 @@ class UpdateKeeper:
             directory.parent.mkdir(mode=0o700, exist_ok=True)
             directory.mkdir(mode=0o700)
             slot.replace(directory / self.key)
+            on_kept(directory)
         _kept_replies.sweep(self.home)
