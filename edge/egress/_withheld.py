@@ -5,17 +5,14 @@ from __future__ import annotations
 import itertools
 import time
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
-from edge.egress.entries import _describe_study, _number, _text, record_policy
 from edge.egress.log import open_log
 from edge.egress.reader import Reader
 from edge.egress.state import Entry
 from edge.home import Home
-from fl.protocol.study import DEFAULT_DATASET, MAX_PURPOSE_CHARS
-
-if TYPE_CHECKING:
-    from edge.request import SiteRequest
+from fl.config.names import printable
+from fl.protocol.study import MAX_PURPOSE_CHARS
 
 EVENT = "withheld"
 Outcome = Literal["not_started", "stopped", "discarded", "unsent", "interrupted", "erased", "summable"]
@@ -36,24 +33,6 @@ _REQUEST_KEYS = ("project", "submitter", "run", "purpose", "run_id", "request", 
 _AGREE = "secure aggregation: agree"
 
 
-def record(home: Home, request: SiteRequest, outcome: Outcome, reason: str, *, study_id: str) -> None:
-    """Log what was held back, after the edit that may have caused it; raises ``StorageError``."""
-    entry = {
-        "outcome": outcome,
-        **_describe_study(request.study),
-        "run_id": str(request.run_id),
-        "request": _text(request.message_type),
-        "dataset": _text(request.study.dataset or DEFAULT_DATASET),
-        "study": study_id,
-        "round": _number(request.job and request.job.request.round),
-        "reason": _text(reason, MAX_PURPOSE_CHARS),
-    }
-    with open_log(home.egress) as log:
-        record_policy(home, log)
-        log.append(EVENT, entry)
-    note_open_sums(home, reason, run_id=request.run_id)
-
-
 def note_open_sums(home: Home, reason: str, *, study_id: str | None = None, run_id: int | None = None) -> None:
     """Log, once each, the secure sums that have this site's masked vector and are not unmasked yet.
 
@@ -65,7 +44,7 @@ def note_open_sums(home: Home, reason: str, *, study_id: str | None = None, run_
         if is_selected and (protection.startswith("masked") or reply.get("request") == _AGREE):
             entry = {key: reply[key] for key in _REQUEST_KEYS if key in reply}
             with open_log(home.egress) as log:
-                log.append(EVENT, {"outcome": "summable", **entry, "reason": _text(reason, MAX_PURPOSE_CHARS)})
+                log.append(EVENT, {"outcome": "summable", **entry, "reason": printable(reason[:MAX_PURPOSE_CHARS])})
 
 
 def notices(home: Home, study_id: str | None = None, *, since_s: float | None = None) -> list[str]:

@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from edge.egress import ledgers
+from edge.egress import _withheld, ledgers
 from edge.egress.log import Log, open_log, read_head
 from edge.egress.state import PROTECTED, Entry
 from edge.home import Home
@@ -191,10 +191,28 @@ def record_decision(
     with open_log(home.egress) as log:
         log.append("decision", entry, refusals={})
     if decision in ("rejected", "revoked"):
-        from edge.egress._withheld import note_open_sums  # it imports this module
-
         with contextlib.suppress(StorageError):  # a logged decision must take effect
-            note_open_sums(home, f"the owner {decision} study {study_id}", study_id=study_id)
+            _withheld.note_open_sums(home, f"the owner {decision} study {study_id}", study_id=study_id)
+
+
+def _record_withheld(
+    home: Home, request: SiteRequest, outcome: _withheld.Outcome, reason: str, *, study_id: str
+) -> None:
+    """Log what was held back, after the edit that may have caused it; raises ``StorageError``."""
+    entry = {
+        "outcome": outcome,
+        **_describe_study(request.study),
+        "run_id": str(request.run_id),
+        "request": _text(request.message_type),
+        "dataset": _text(request.study.dataset or DEFAULT_DATASET),
+        "study": study_id,
+        "round": _number(request.job and request.job.request.round),
+        "reason": _text(reason, MAX_PURPOSE_CHARS),
+    }
+    with open_log(home.egress) as log:
+        record_policy(home, log)
+        log.append(_withheld.EVENT, entry)
+    _withheld.note_open_sums(home, reason, run_id=request.run_id)
 
 
 def record_policy(home: Home, log: Log) -> None:

@@ -12,6 +12,7 @@ from edge import egress
 from edge._permits import store
 from edge.connection._tasks import cancel_all
 from edge.egress import _pause, _withheld
+from edge.egress.entries import _record_withheld
 from edge.home import Home, SiteFile
 from edge.spool import _kept_replies
 from fl import disclosure
@@ -118,7 +119,7 @@ class Clearance:
         if permit := self._permit:
             outcome: _withheld.Outcome = "interrupted" if self.has_begun else "unsent"
             try:
-                _withheld.record(self._home, permit.request, outcome, reason, study_id=permit.study_id)
+                _record_withheld(self._home, permit.request, outcome, reason, study_id=permit.study_id)
                 egress.record(
                     self._home,
                     permit.request,
@@ -155,6 +156,6 @@ def erase_withdrawn(home: Home, site: SiteFile) -> None:
             continue
         entry.delete()
         try:
-            _withheld.record(home, permit.request, "erased", disclosure.public(refusal), study_id=permit.study_id)
+            _record_withheld(home, permit.request, "erased", disclosure.public(refusal), study_id=permit.study_id)
         except StorageError as err:
             log.warning("%s", err.message)

@@ -16,7 +16,7 @@ from fl.protocol.requirements import Report
 class TaskExecutor(Protocol):
     """Runs the app for a task: in a forked process (``warm.executor``) or a pod (``pods.executor``).
 
-    Two further methods are optional. ``delete_working_copy(run)`` is safe during another run's task, unlike ``release``.
+    Two more methods are optional. ``delete_working_copy(run)`` is safe during another run's task, unlike ``release``.
     ``data_version`` describes the dataset's files if the runner cannot see them.
     """
 

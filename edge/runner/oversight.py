@@ -16,6 +16,7 @@ from edge._permits.permit import Permit, Verdict
 from edge.admission import Admission, admit
 from edge.approvals import _base
 from edge.egress import _pause, _withheld
+from edge.egress.entries import _record_withheld
 from edge.home import Home, SiteFile
 from edge.request import SiteRequest
 from edge.runner import _logged_study, _reply_texts, _reuse, clientapp, site_state
@@ -115,7 +116,7 @@ class Oversight:
         if withdrawal.refusal.code != _pause.CODE:
             _kept_replies.erase_run(self._home, self._request.study.run)
         reason = disclosure.public(withdrawal.refusal)
-        _withheld.record(self._home, self._request, withdrawal.outcome, reason, study_id=self._permit.study_id)
+        _record_withheld(self._home, self._request, withdrawal.outcome, reason, study_id=self._permit.study_id)
 
     def pass_permit(self, kept: Path | None = None) -> None:
         """Let the link repeat the admission for the app's reply, or for a ``kept`` one; raises ``StorageError``."""
