@@ -100,8 +100,9 @@ def _small_changes(policy: Policy) -> str:
             "To be asked first, have approvals.hold_small_changes set to true, with data.min_cell above 1."
         )
     outcome = "wait for your decision" if policy.approvals.enabled else "are refused"
+    people = counted(policy.data.min_cell, "person", "people")
     return (
-        f"If fewer than {policy.data.min_cell} people were added, removed or corrected since an earlier answer, "
+        f"If fewer than {people} were added, removed or corrected since an earlier answer, "
         f"exact analyses and statistics {outcome} (approvals.hold_small_changes)."
     )
 

@@ -24,6 +24,7 @@ from fl.errors import FLError
 from fl.policy import _history
 from fl.policy.loader import Policy, _keys_after
 from fl.policy.reloading import _lost_version, current
+from fl.system.text import counted
 
 Row = tuple[str, str]
 
@@ -168,7 +169,8 @@ def _small_changes(policy: Policy) -> str:
     if not policy._holds_small_changes:
         return f"not held; that needs {key} = true" + ("" if policy.data.min_cell > 1 else " and data.min_cell above 1")
     outcome = "wait for you" if policy.approvals.enabled else "are refused"
-    return f"exact analyses and statistics {outcome} if fewer than {policy.data.min_cell} people have changed ({key})"
+    people = counted(policy.data.min_cell, "person", "people")
+    return f"exact analyses and statistics {outcome} if fewer than {people} have changed ({key})"
 
 
 def _progress_row(policy: Policy) -> Row:
