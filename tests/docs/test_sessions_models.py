@@ -10,8 +10,9 @@ import pytest
 from fl.link import certificates
 from fl.system import ports
 from server.client import Client
-from tests.support import pages
+from tests.support import egress, pages
 from tests.support.sessions import (
+    SERVING,
     steps,
 )
 from tests.support.waiting import wait_until
@@ -143,3 +144,39 @@ def test_a_pipeline_rejects_a_worse_model_and_releases_a_better_one_as_the_tutor
     outcomes = [(row.state, row.model, row.release) for row in rows]
     assert outcomes == [("succeeded", 1, 1), ("skipped", None, None), ("rejected", 2, None), ("succeeded", 3, 2)]
     assert [row.metrics["accuracy"] for row in (worse, better)] == pytest.approx([0.57, 0.94], abs=0.03)
+
+
+@pytest.mark.extended
+@pytest.mark.federation
+def test_a_model_and_its_descendant_are_erased_as_the_page_says(session):
+    def fl(command):
+        printed = session.type(f"fl {command}")
+        assert session.status == 0, printed
+        return printed
+
+    run_file = '[task]\nname = "digits"\n[round]\nsites = ["{}"]\nmin_online = 1\n[run]\nrounds = 1\n'
+    (session.directory / "first.toml").write_text(run_file.format("site-1"))
+    (session.directory / "next.toml").write_text(run_file.format("site-2") + 'initial_model = "copy.safetensors"\n')
+    session.start("fl up --num-sites 2", until=SERVING["fl up"])
+    for command in ("run start first.toml", "model download 1 copy.safetensors", "run start next.toml"):
+        fl(command)
+    fl("model promote 1 staging")
+    fl("model evaluate 1")
+    session.names |= {"oslo": "site-1", "cardio": "default", "erase 2 5": "erase 1 2 --yes"}
+
+    session.follow("docs/how-to/erase-data.md#erase-models-at-the-centre")
+
+    models = json.loads(fl("model list --site site-1 --json"))
+    assert [(model["use"], bool(model["erased"])) for model in models] == [("descendant", True), ("trained", True)]
+    assert json.loads(fl("model show 2 --json"))["parents"][0]["model"] == 1
+    tail = (session.directory / "copy.safetensors").read_bytes()[-256:]
+    files = [path for name in ("server", "runs") for path in (session.directory / ".fedfleet" / name).rglob("*")]
+    assert files
+    assert not [path for path in files if path.is_file() and tail in path.read_bytes()]
+
+
+def test_an_owner_finds_a_datasets_runs_as_the_page_says(session):
+    egress.send_private(egress.make_home(session.directory / ".fedfleet/site"), 1)
+    page = "docs/how-to/erase-data.md#a-person-withdraws-consent"
+    assert len(list(steps(page))) == 2
+    session.follow(page)
