@@ -33,6 +33,10 @@ class Need:
     """What an approval would now cover."""
     history: _identity.History
 
+    def beyond(self, covered: Coverage) -> list[str]:
+        """Describe the items that a coverage lacks."""
+        return [text for key, text in self.items.items() if key not in covered.gaps]
+
 
 def of_gaps(home: Home, gaps: Sequence[str], dataset: str, history: _identity.History) -> Need:
     """Return the need of a request for the dataset that has this name."""
@@ -73,7 +77,7 @@ def of_approval(home: Home, entry: Entry, need: Need, *, keep: bool = False) -> 
 
 def excess(entry: Entry, need: Need, covered: Coverage) -> list[str]:
     """Describe what a study needs beyond a coverage. The texts are for the owner, and contain the centre's words."""
-    reasons = [text for key, text in need.items.items() if key not in covered.gaps]
+    reasons = need.beyond(covered)
     return reasons if is_same_dataset(entry, need, covered) else [OTHER_DATASET, *reasons]
 
 

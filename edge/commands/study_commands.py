@@ -40,14 +40,14 @@ def list_studies(
     ] = False,
 ) -> None:
     """List the studies that reached this site, pending ones first."""
-    from edge import datasets
-    from edge.approvals import _coverage, _waiting, review, store
+    from edge.approvals import _waiting, review, store
     from edge.approvals._summary import study_summary
 
     site, policy = _open(home)
-    studies = [study_summary(entry, policy, time.time()) for entry in _coverage.entries(site, policy)]
+    studies = [
+        study_summary(entry, policy, time.time()) for entry in _current_entries(site, policy, is_strict=unconfirmed)
+    ]
     if unconfirmed:
-        datasets.declared(site)  # an invalid file would hide the gaps
         studies = [study for study in studies if study.unconfirmed]
     studies.sort(key=lambda study: not study.needs_decision)
     if as_json:
@@ -224,6 +224,21 @@ def _lift(study: StudyArgument, home: HomeOption = None, as_json: AsJson = False
         console.say("related studies no longer wait because of this decision")
 
 
+def _current_entries(home: Home, policy: Policy, *, is_strict: bool = False) -> list[Entry]:
+    """Return the studies under today's files. With ``is_strict``, an invalid datasets file is an error."""
+    from edge.approvals import store
+
+    entries = store.entries(home)
+    if not any(entry.own_state(time.time()) == "approved" for entry in entries):
+        return entries
+    from edge import datasets
+    from edge.approvals import _coverage  # imports Flower and the tasks
+
+    if is_strict:
+        datasets.declared(home)
+    return _coverage.entries(home, policy)
+
+
 def _describe_state(study: StudySummary) -> str:
     if study.state == "approved" and study.until:
         return f"approved until {study.until[:10]}"
@@ -241,11 +256,11 @@ def _open(option: Path | None) -> tuple[Home, Policy]:
 
 
 def _only_undecided(home: Home, policy: Policy) -> Entry:
-    from edge.approvals import _coverage, store
+    from edge.approvals import store
 
     undecided = list(store.pending(home))
     if not undecided:
-        entries = _coverage.entries(home, policy)
+        entries = _current_entries(home, policy)
         undecided = [entry for entry in entries if entry.state(time.time()) in ("pending", "expired")]
     if not undecided:
         hint = "if a run was just submitted, try again in a minute; fl site study list shows all studies"

@@ -91,7 +91,11 @@ def build(
             body.insert(len(request), counts.section(people, is_printable=is_printable))
             if not is_printable:
                 body.append(counts.details(people))
-        findings = [*history.unconfirmed(entry), *checks.warnings, *counts.refusals(people, is_printable=is_printable)]
+        findings = [
+            *history.unconfirmed(home, entry, need),
+            *checks.warnings,
+            *counts.refusals(people, is_printable=is_printable),
+        ]
         findings += [warning(risk.sentence) for risk in people.risks]
         findings.append(_conclusion(findings, body, people, earlier))
         if entry.decision and entry.decision.by:

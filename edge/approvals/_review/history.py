@@ -53,11 +53,14 @@ def _describe(entry: Entry, other: Entry, policy: Policy) -> str:
     return " ".join(sentences)
 
 
-def unconfirmed(entry: Entry) -> Iterator[Statement]:
+def unconfirmed(home: Home, entry: Entry, need: _coverage.Need) -> Iterator[Statement]:
     """Yield why an approved study is pending again."""
-    if _coverage.OTHER_DATASET in entry.unconfirmed:
+    if not entry.unconfirmed:
+        return
+    covered = _coverage.of_approval(home, entry, need)
+    if not _coverage.is_same_dataset(entry, need, covered):
         yield warning(f"This study's approval no longer applies, because {_coverage.OTHER_DATASET}.")
-    if gaps := [reason for reason in entry.unconfirmed if reason != _coverage.OTHER_DATASET]:
+    if gaps := need.beyond(covered):
         yield Statement(f"This study's approval does not cover these restrictions: {quote_all(gaps)}.")
 
 
