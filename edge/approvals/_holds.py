@@ -21,6 +21,7 @@ from fl.secagg.errors import SignatureError
 from fl.secagg.identity import Identity, verify
 from fl.system._file_errors import writing
 from fl.system.files import write_atomic
+from fl.system.text import counted
 
 _LABEL = "fedfleet data version release v1"
 
@@ -41,8 +42,9 @@ class Hold:
     @property
     def risk(self) -> str:
         """The review's warning."""
+        people = counted(self.min_cell, "person", "people")
         return (
-            f"This study reads data in which fewer than {self.min_cell} people were added, removed or corrected since "
+            f"This study reads data in which fewer than {people} were added, removed or corrected since "
             f"an exact answer of {self.earlier_day}, so the difference between the results can reveal their records."
         )
 
