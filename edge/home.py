@@ -23,7 +23,7 @@
     runs/                output of Flower apps, one directory per run, named after its first Flower run id
     app-state/           context.state and the last replies of Flower apps (edge.runner.app_state_store)
     permits/             the admissions of replies that have not left (edge._permits.store)
-    paused               exists while the owner has paused the site
+    paused               exists while the owner has paused the site, and then becomes last-pause
     kept-replies/        the last slow replies to unfinished runs (edge.spool._kept_replies)
     site-state/          what the tasks of run files keep between rounds (edge.runner.site_state)
     serving/             rollout state, counters and drift baselines of the served models (edge.serving)

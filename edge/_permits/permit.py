@@ -47,6 +47,7 @@ class Permit:
     dataset: Dataset
     access: DataAccess
     study_id: str = ""
+    last_pause_ns: int = 0
     rows: int | None = None
     """The rows behind the result, once the task has finished."""
 
@@ -64,7 +65,7 @@ class Permit:
             policy = _valid_policy(home)
             dataset = self._valid_dataset(home, site)
             self._readmit(home, policy or self.policy, dataset or self.dataset)
-            _pause.check(home)  # last, because it alone leaves the kept work
+            _pause.check_since(home, self.last_pause_ns)  # last, because it alone leaves the kept work
         except InputError as err:
             return Verdict(refusal=err)
         except (FLError, OSError):

@@ -69,6 +69,7 @@ def write(home: Home, path: Path, permit: Permit) -> None:
         "dataset": to_dict(permit.dataset),
         "access": permit.access.encode(),
         "study_id": permit.study_id,
+        "last_pause_ns": permit.last_pause_ns,
         "rows": permit.rows,
     }
     write_atomic(path, json.dumps(fields), mode=0o600, sync=False)
@@ -95,6 +96,7 @@ def read(home: Home, path: Path) -> Permit | None:
             dataset=load(datasets.Dataset, fields["dataset"]),
             access=DataAccess.decode(fields["access"]),
             study_id=fields["study_id"],
+            last_pause_ns=fields["last_pause_ns"],
             rows=fields["rows"],
         )
     except (OSError, FLError, ValueError, TypeError, LookupError):

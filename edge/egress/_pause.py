@@ -1,10 +1,12 @@
 """The owner's pause of the whole site: the file ``paused`` in the state directory, and its entries in the log.
 
 Only the file's existence and time count. It is empty, so that a site can be paused when its disk is full.
+Resuming renames it, so that a pause also ends the work of a process that did not look while it lasted.
 """
 
 from __future__ import annotations
 
+import os
 import time
 
 from edge.egress import _withheld
@@ -17,6 +19,7 @@ from fl.system._file_errors import writing
 from fl.system.files import sync_directory
 
 FILE = "paused"
+LAST_FILE = "last-pause"
 REASON = "the owner has paused this site"
 CODE = "site_paused"
 
@@ -27,6 +30,21 @@ def since_s(home: Home) -> float | None:
         return (home.path / FILE).stat().st_mtime
     except FileNotFoundError:
         return None
+
+
+def last_ns(home: Home) -> int:
+    """Identify the latest pause that has ended; 0 without one."""
+    try:
+        return (home.path / LAST_FILE).stat().st_mtime_ns
+    except FileNotFoundError:
+        return 0
+
+
+def check_since(home: Home, known_ns: int) -> None:
+    """As ``check``, but also if a pause has ended since ``last_ns`` returned this value."""
+    check(home)
+    if last_ns(home) != known_ns:
+        raise NotNowError("the owner paused this site after the task began", until_s=time.time() + 1, code=CODE)
 
 
 def check(home: Home) -> None:
@@ -47,6 +65,8 @@ def pause(home: Home, reason: str = "", *, by: str = "") -> bool:
         return False
     with writing(home.path / FILE):
         (home.path / FILE).touch(mode=0o600)
+        now_ns = time.time_ns()  # the kernel's timestamps are too coarse to tell two pauses apart
+        os.utime(home.path / FILE, ns=(now_ns, now_ns))
         sync_directory(home.path)
     try:
         _log(home, "paused", reason, by)
@@ -62,7 +82,7 @@ def resume(home: Home, reason: str = "", *, by: str = "") -> bool:
         return False
     _log(home, "resumed", reason, by)
     with writing(home.path / FILE):
-        (home.path / FILE).unlink(missing_ok=True)
+        (home.path / FILE).replace(home.path / LAST_FILE)
     return True
 
 

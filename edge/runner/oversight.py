@@ -175,6 +175,7 @@ class Oversight:
                 sent_base=_read_sent_base(content),
             )
         policy = reloading.current(self._home.policy)
+        last_pause_ns = _pause.last_ns(self._home)
         self._admission = admit(self._home, self._site, policy, self._request)
         self._permit = Permit(
             request=self._request,
@@ -182,6 +183,7 @@ class Oversight:
             dataset=self._admission.dataset,
             access=self._admission.access,
             study_id=_logged_study.study_id(self._request, self._admission, ""),
+            last_pause_ns=last_pause_ns,
         )
         self.reuse = _reuse.decide(self._site, policy, self._request, self._task.message_id, configs or {})
         self._hides_rows = policy.is_strict

@@ -36,6 +36,7 @@ class Model:
     folder: str | None = "first"
     generation: int = 0
     is_paused: bool = False
+    pauses: int = 0
     requires_masks: bool = False
     approvals: dict = dataclasses.field(default_factory=dict)
     blocked: set = dataclasses.field(default_factory=set)
@@ -52,8 +53,8 @@ class Model:
             return generation == self.generation and self.gaps(study) <= shown
         return not self.gaps(study) and all(other.purpose != study.purpose for other in self.holding)
 
-    def releases(self, study, folder):
-        return self.admits(study) and folder == self.folder and not self.requires_masks
+    def releases(self, study, origin):
+        return self.admits(study) and origin == (self.folder, self.pauses) and not self.requires_masks
 
 
 class World:
@@ -87,27 +88,27 @@ class World:
             admitted = None
         assert bool(admitted) == self.model.admits(study), (study, self.model)
         if admitted and not self.model.requires_masks:  # the task itself refuses then
-            self.running.append((study, self.model.folder, admitted))
+            self.running.append((study, (self.model.folder, self.model.pauses), admitted))
 
     def finish(self):
         if not self.running:
             return
-        study, folder, admitted = self.running.pop(0)
+        study, origin, admitted = self.running.pop(0)
         verdict = admitted.check(self.home, self.home.site())
-        assert verdict.is_allowed == self.model.releases(study, folder), (study, self.model, verdict)
+        assert verdict.is_allowed == self.model.releases(study, origin), (study, self.model, verdict)
         self.counts["finished" if verdict.is_allowed else "stopped"] += 1
         if verdict.is_allowed:
             message_id = self.random.randbytes(32).hex()
             store.write(self.home, store.path_of(self.home, message_id), admitted)
-            self.outbox.append((study, folder, message_id))
+            self.outbox.append((study, origin, message_id))
 
     def send(self):
         if not self.outbox:
             return
-        study, folder, message_id = self.outbox.pop(0)
+        study, origin, message_id = self.outbox.pop(0)
         clearance = _clearance.Clearance(self.home, self.home.site(), message_id)
         refusal = asyncio.run(clearance.supervise(clearance.before_sending))
-        assert clearance.has_begun == (not refusal) == self.model.releases(study, folder), (study, self.model)
+        assert clearance.has_begun == (not refusal) == self.model.releases(study, origin), (study, self.model)
         self.counts["held back" if refusal else "sent"] += 1
 
     def decide(self):
@@ -147,6 +148,7 @@ class World:
 
     def pause(self):
         self.model.is_paused = self.random.random() < 0.15
+        self.model.pauses += self.model.is_paused
         (_pause.pause if self.model.is_paused else _pause.resume)(self.home)
 
     def mistype(self):

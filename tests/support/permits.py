@@ -7,6 +7,7 @@ import tomli_w
 from edge._permits.permit import Permit
 from edge.admission import admit
 from edge.approvals import decisions, store
+from edge.egress import _pause
 from fl.errors import NotNowError
 from fl.policy import reloading
 
@@ -28,7 +29,14 @@ def permit_for(home, request):
     policy = reloading.current(home.policy)
     admission = admit(home, home.site(), policy, request)
     study_id = admission.approval.id if admission.approval else ""
-    return Permit(request=request, policy=policy, dataset=admission.dataset, access=admission.access, study_id=study_id)
+    return Permit(
+        request=request,
+        policy=policy,
+        dataset=admission.dataset,
+        access=admission.access,
+        study_id=study_id,
+        last_pause_ns=_pause.last_ns(home),
+    )
 
 
 def decide(home, verdict, request=None):

@@ -120,6 +120,16 @@ async def test_a_reply_whose_permit_is_damaged_does_not_leave(it):
     assert _clearance.DAMAGED in await refusal(it)
 
 
+@on_both_routes
+@scenario()
+async def test_a_pause_that_the_link_never_saw_still_discards_the_reply(it, route):
+    _, deliver = await admitted(it, route)
+    _pause.pause(it.home)
+    _pause.resume(it.home)
+    await deliver()
+    assert "paused this site after the task began" in await refusal(it)
+
+
 @scenario()
 async def test_a_paused_site_downloads_nothing(it):
     _pause.pause(it.home)
