@@ -16,8 +16,9 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from fl.data._versions import spellings
 from fl.data._versions.digests import CHUNK_ROWS, TableDigests
-from fl.data.identities import U64
+from fl.data.identities import U64, combine
 
 MAX_RENAMED = 1000
 """Bounds the search for renamed columns, which is quadratic."""
@@ -49,7 +50,9 @@ def is_small_change(
         has_same_unit = (before.id_column is None) == (after.id_column is None)
         if has_same_unit and abs(before.num_people - after.num_people) >= min_cell:
             continue
-        if any(0 < count < min_cell for count in _Comparison(before, after, offered, beat).counts()):
+        num_respelled = spellings.count_changed(before.spellings, after.spellings)
+        counts = _Comparison(before, after, offered, beat).counts(min_cell)
+        if any(0 < (count or num_respelled) < min_cell for count in counts):
             return True
     return False
 
@@ -92,7 +95,7 @@ class _Comparison:
         self._common = tuple((name, name) for name in sorted((old_names & new_names) - renumbered))
         self._renamed = _pair_by_content(old, old_names - new_names, new, new_names - old_names)
 
-    def counts(self) -> Iterator[int]:
+    def counts(self, min_cell: int) -> Iterator[int]:
         """Yield the number of people who differ, for each way of comparing."""
         are_ids_stable = False
         if self._has_ids:
@@ -101,10 +104,34 @@ class _Comparison:
                 only_old, _ = self._unmatched(pairs, by_id=True)
                 are_ids_stable |= 2 * only_old < len(self._old.ids_P)
                 yield only_old + num_joined
+        has_match = are_ids_stable
         for pairs in self._column_sets(by_id=False):
             only_old, only_new = self._unmatched(pairs, by_id=False)
+            has_match |= 2 * only_old < self._old.table.num_people
             # Without IDs, one who left and one who joined look like one correction.
             yield only_old + only_new if are_ids_stable else max(only_old, only_new)
+        if not has_match:
+            yield self._count_on_agreeing_columns(min_cell)
+
+    def _count_on_agreeing_columns(self, min_cell: int) -> int:
+        """Compare without the columns that differ for many people; return ``min_cell`` if too few columns remain.
+
+        Without stable IDs, a rewritten column can look unchanged on its own, as when everyone is a year older. Columns
+        are therefore added one at a time, starting with those that best tell people apart.
+        """
+        old, new = self._old.table, self._new.table
+        pairs = sorted(self._common + self._renamed, key=lambda pair: -np.count_nonzero(_histogram(old, pair[0])))
+        old_N, new_N = old.rows(()), new.rows(())
+        counts = []
+        for old_name, new_name in pairs:
+            self._beat()
+            next_old_N = combine(old_N, old.columns[old_name].astype(np.uint64))
+            next_new_N = combine(new_N, new.columns[new_name].astype(np.uint64))
+            count = max(self._unmatched_rows(next_old_N.copy(), next_new_N.copy()))
+            if count < min_cell:
+                old_N, new_N = next_old_N, next_new_N
+                counts.append(count)
+        return counts[-1] if 2 * len(counts) > len(pairs) else min_cell
 
     def _column_sets(self, *, by_id: bool) -> Iterator[_Pairs]:
         offered = tuple(pair for pair in self._common if pair[1] in self._offered)
@@ -123,7 +150,10 @@ class _Comparison:
         return 2 * _count_common(old_N, new_N) < min(len(old_N), len(new_N))
 
     def _unmatched(self, pairs: _Pairs, *, by_id: bool) -> tuple[int, int]:
-        old_P, new_P = self._rows(pairs, by_id=by_id)
+        return self._unmatched_rows(*self._rows(pairs, by_id=by_id))
+
+    def _unmatched_rows(self, old_N: U64, new_N: U64) -> tuple[int, int]:
+        old_P, new_P = old_N, new_N
         if self._has_ids:
             old_P = self._old.sum_by_person(old_P)
             new_P = self._new.sum_by_person(new_P)

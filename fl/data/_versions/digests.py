@@ -18,6 +18,7 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
+from fl.data._versions.spellings import Spellings
 from fl.data.identities import U64, combine
 
 FORMAT = 1
@@ -38,6 +39,7 @@ class TableDigests:
     """The number of rows, without an ID column."""
     counters: Sequence[str]
     """The columns that number the rows consecutively."""
+    spellings: Spellings
 
     @property
     def num_rows(self) -> int:
@@ -58,7 +60,7 @@ def version_of(tables: Sequence[TableDigests]) -> str:
     digests = []
     for table in tables:
         names = sorted(table.columns)
-        digest = hashlib.sha256(json.dumps([names, table.id_column]).encode())
+        digest = hashlib.sha256(json.dumps([names, table.id_column, table.spellings], sort_keys=True).encode())
         digest.update(np.sort(table.rows(names)).data)
         digests.append(digest.digest())
     return hashlib.sha256(b"".join(sorted(digests))).hexdigest()[:32]
@@ -73,6 +75,7 @@ def encode(tables: Sequence[TableDigests], key: bytes) -> Iterator[bytes | memor
             "id_column": table.id_column,
             "num_people": table.num_people,
             "counters": table.counters,
+            "spellings": table.spellings,
         }
         for table in tables
     ]

@@ -9,13 +9,15 @@ Shape letters: N rows, D distinct values.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
 from fl.arrays import F64
+from fl.data._versions import spellings
 from fl.data._versions.digests import U32, TableDigests
 from fl.data.tables import words
 from fl.data.tables.batches import Batch
@@ -32,6 +34,7 @@ def digest_table(batches: Iterable[Batch], key: bytes, id_column: str | None) ->
     hasher = _Hasher(key)
     id_column = id_column and words.normalise(id_column)
     parts: dict[str, list[U32]] = {}
+    lengths: dict[str, list[npt.NDArray[np.uint8]]] = {}
     first_numbers: dict[str, float] = {}
     non_counters = set[str]()
     num_rows = 0
@@ -39,13 +42,14 @@ def digest_table(batches: Iterable[Batch], key: bytes, id_column: str | None) ->
         hashed = {name: hasher.cells(values) for name, values in _by_normal_name(batch).items()}
         if id_column and id_column not in hashed:
             return None
-        is_record_N = np.any([cells_N != hasher.missing for cells_N, _ in hashed.values()], axis=0)
+        is_record_N = np.any([cells_N != hasher.missing for cells_N, _, _ in hashed.values()], axis=0)
         positions_N = num_rows + np.arange(is_record_N.sum())
         if not len(positions_N):
             continue
         num_rows += len(positions_N)
-        for name, (cells_N, numbers_N) in hashed.items():
+        for name, (cells_N, numbers_N, lengths_N) in hashed.items():
             parts.setdefault(name, []).append(cells_N[is_record_N])
+            lengths.setdefault(name, []).append(lengths_N[is_record_N])
             offsets_N = numbers_N[is_record_N] - positions_N
             if (offsets_N != first_numbers.setdefault(name, offsets_N[0])).any():
                 non_counters.add(name)
@@ -54,7 +58,13 @@ def digest_table(batches: Iterable[Batch], key: bytes, id_column: str | None) ->
     columns = {name: np.concatenate(parts.pop(name)) for name in list(parts)}
     num_people = 1 + int(np.count_nonzero(np.diff(np.sort(columns[id_column])))) if id_column else num_rows
     counters = sorted(columns.keys() - non_counters)
-    return TableDigests(columns=columns, id_column=id_column, num_people=num_people, counters=counters)
+    ids_N = columns[id_column] if id_column else None
+    spelled: dict[str, Mapping[str, int]] = {}
+    for name, cells_N in columns.items():
+        spelled |= spellings.of_column(name, cells_N, np.concatenate(lengths.pop(name)), ids_N)
+    return TableDigests(
+        columns=columns, id_column=id_column, num_people=num_people, counters=counters, spellings=spelled
+    )
 
 
 def _by_normal_name(batch: Batch) -> dict[str, Any]:
@@ -74,13 +84,14 @@ class _Hasher:
         self._cipher = Cipher(algorithms.AES(number_key), modes.ECB()).encryptor()  # noqa: S305  # equal cells match
         self.missing = self._texts([""])[0]
 
-    def cells(self, values: Any) -> tuple[U32, F64]:
-        """Return the digests of a column's cells, and their numbers, with NaN for other values."""
+    def cells(self, values: Any) -> tuple[U32, F64, npt.NDArray[np.uint8]]:
+        """Return the digests of a column's cells, their numbers (NaN for other values), and their texts' lengths."""
         import pyarrow as pa
         from pyarrow import compute
 
         encoded = _as_strings(values).fill_null("").dictionary_encode()
         texts = compute.utf8_lower(compute.utf8_trim(encoded.dictionary, " \t\r\n\u00a0\"'"))
+        lengths_D = compute.utf8_length(texts).to_numpy().astype(np.uint8)
         texts = compute.if_else(compute.is_in(texts, value_set=pa.array(_MISSING)), "", texts)
         for word, digit in (("true", "1"), ("false", "0")):
             texts = compute.if_else(compute.equal(texts, word), digit, texts)
@@ -93,7 +104,7 @@ class _Hasher:
         digests_D[is_number_D] = self._numbers(numbers_D[is_number_D])
         digests_D[~is_number_D] = self._texts(others.to_pylist())
         places_N = encoded.indices.to_numpy()
-        return digests_D[places_N], numbers_D[places_N]
+        return digests_D[places_N], numbers_D[places_N], lengths_D[places_N]
 
     def _numbers(self, numbers_D: F64) -> U32:
         # Programs write 15 to 17 digits. Rounding only the fraction keeps the cents of a large amount.

@@ -154,6 +154,27 @@ def test_people_count_once_however_many_rows_they_have(digest, seed):
     assert is_small(digest(old), digest(new)) == (0 < removed + added + edited + shortened < 5)
 
 
+@with_and_without_ids
+@pytest.mark.parametrize(("removed", "expected"), [(0, False), (1, True), (5, False)])
+def test_rewritten_columns_with_the_same_values_hide_no_deletion_without_stable_ids(
+    digest, id_column, removed, expected
+):
+    old = [row | {"sex": number % 2, "kg": number % 47, "stage": number % 3} for number, row in enumerate(cohort(300))]
+    new = [row | {"pid": f"X{row['pid']}", "age": row["age"] + 1, "sex": 1 - row["sex"]} for row in old[removed:]]
+    assert is_small(digest(old, id_column), digest(new, id_column)) == expected
+
+
+@pytest.mark.parametrize("codes", [("250.1", "250.10"), ("042", "42"), ("", "NA")])
+@pytest.mark.parametrize(("before", "after"), [(0, 1), (4, 0), (30, 31), (20, 25), (0, 5)])
+def test_a_code_that_is_corrected_to_another_spelling_of_its_number_counts(digest, codes, before, after):
+    def version(count):
+        return digest([row | {"icd": codes[number < 6 * count]} for number, row in enumerate(cohort(visits=6))])
+
+    old, new = version(before), version(after)
+    assert digests.version_of(old) != digests.version_of(new)
+    assert is_small(old, new) == (abs(before - after) < 5)
+
+
 def test_declaring_an_id_column_later_still_counts_people(digest):
     rows = cohort(visits=7)
     assert is_small(digest(rows, None), digest(rows[7:]))
