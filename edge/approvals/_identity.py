@@ -91,6 +91,15 @@ def offered_as(history: History, name: str) -> Identity | None:
     return next((identity for identity in history if identity.is_offered and identity.name == name), None)
 
 
+def names_of(home: Home, name: str) -> set[str]:
+    """Return a dataset's name with its former ones."""
+    found = {name}
+    for identity in peek(home):
+        if identity.name == name:
+            found.update(identity.names)
+    return found
+
+
 def follow(history: History, name: str, dataset_id: str | None) -> Identity | None:
     """Return today's dataset of a study: the one that it was requested for, or else the one with its name."""
     offered = [identity for identity in history if identity.is_offered]

@@ -93,6 +93,8 @@ def show(
     if as_json and output_format != Format.TABLE:
         raise ConfigError(f"--json and --format {output_format} exclude each other", hint="choose one")
     site = _open(home)
+    if dataset:
+        _warn_of_former_names(site, dataset)
     reader = Reader(site.egress)
     if verify:
         return _verify(reader, as_json=as_json)
@@ -171,6 +173,13 @@ def _open(option: Path | None) -> Home:
     if not home.egress.is_dir():
         home.site()
     return home
+
+
+def _warn_of_former_names(home: Home, dataset: str) -> None:
+    from edge.approvals import _identity
+
+    for name in sorted(_identity.names_of(home, dataset) - {dataset}):
+        console.warn(f"the dataset {dataset} was renamed; for its earlier entries, repeat this with --dataset {name}")
 
 
 def _verify(reader: Reader, *, as_json: bool) -> int:

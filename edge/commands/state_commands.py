@@ -142,17 +142,22 @@ def _delete_digests(
     dataset: Annotated[str, typer.Argument(help="The dataset, as fl site state list shows it.")],
     home: HomeOption = None,
 ) -> None:
-    """Delete the digests of a dataset's answered versions.
+    """Delete the digests of a dataset's answered versions, also under former names.
 
     The next exact answer is then not compared with the earlier ones, so it can reveal a small change.
     """
+    from edge.approvals import _identity
     from edge.runner import _data_versions
 
     site = home_of(home)
     site.site()
-    names = [stored.dataset for stored in _data_versions.stored(site) if dataset == (stored.dataset or DEFAULT_DATASET)]
+    in_use = {identity.name for identity in _identity.peek(site) if identity.is_offered} - {dataset}
+    wanted = _identity.names_of(site, dataset) - in_use  # a former name may now be another dataset's
+    names = [stored.dataset for stored in _data_versions.stored(site) if (stored.dataset or DEFAULT_DATASET) in wanted]
     if not names:
         raise ConfigError(f"the dataset {dataset!r:.140} has no digests at this site", hint="fl site state list")
     for name in names:
         _data_versions.forget(site, name)
-    console.say(f"deleted the digests of {dataset}; its next answer is not compared with the earlier ones")
+    console.say(f"deleted the digests of {dataset}; its next answer is not compared with them")
+    if others := [stored.dataset or DEFAULT_DATASET for stored in _data_versions.stored(site)]:
+        console.say(f"the digests of {', '.join(others)} remain, and may have the same people")

@@ -127,6 +127,8 @@ class _Copies:
         yield from (self._home.artifact(release.project, release.digest) for release in self._releases)
         for child in self._children:
             journal = self._home.runs / child.name
+            if child.flower_run:
+                yield self._home.path / "files" / child.flower_run / self.model.digest  # the gateway's copy
             if child.run_kind.has_rounds and child.state in FINISHED:
                 yield model_path(journal, 0)
                 if not child.rounds_done:

@@ -99,7 +99,7 @@ def build(
         findings += [warning(risk.sentence) for risk in people.risks]
         findings.append(_conclusion(findings, body, people, earlier))
         if entry.decision and entry.decision.by:
-            findings.insert(0, Statement(entry.decision.by, "Decided by"))
+            findings.insert(0, Statement(entry.decision.by, f"Last {entry.decision.verdict} by"))
         start = [history.decisions(entry, earlier, policy)] if earlier else []
         return [*start, study.overview(summary, findings), *body]
 

@@ -24,6 +24,8 @@ from fl.protocol.site_state import StateRef
 from fl.worker.error_feedback import ErrorFeedback
 from fl.worker.state_store import DirectoryStore, StoredAnswers, run_key
 from fl.worker.state_versions import StateVersions
+from tests.support.owner import Owner
+from tests.support.permits import declare
 
 RUN = "heart 2026-01-01T00:00:00"
 UPDATE = {"w": np.linspace(0, 1, 50, dtype=np.float32)}
@@ -170,3 +172,15 @@ def test_the_owner_lists_a_datasets_digests_and_deletes_them_only_by_name(home):
     assert (listed["dataset"], listed["kind"], listed["size_bytes"]) == ("cardiology", "data digests", 7)
     with pytest.raises(ConfigError, match="has no digests"):
         fl_site_state("delete-digests", "default")
+
+
+def test_the_digests_and_the_log_follow_a_renamed_dataset(tmp_path_factory, capsys):
+    owner = Owner(tmp_path_factory.mktemp("renamed"), capsys)
+    owner.home.approvals.mkdir()
+    declare(owner.home)
+    for name in ("default", "other"):
+        (owner.home.path / "data-versions" / name).mkdir(parents=True)
+        (owner.home.path / "data-versions" / name / "1.answered").write_bytes(b"digests")
+    owner.run("dataset", "rename", "default", "falls")
+    assert "--dataset default" in owner.run("log", "--dataset", "falls")
+    assert "the digests of other remain" in owner.run("state", "delete-digests", "falls")
