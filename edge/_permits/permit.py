@@ -61,7 +61,7 @@ class Permit:
 
     def _decide(self, home: Home, site: SiteFile) -> Verdict:
         try:
-            # The admitted version stands in for an invalid file, so that any other withdrawal still acts.
+            # The admitted version replaces an invalid file, so that any other withdrawal still acts.
             policy = _valid_policy(home)
             dataset = self._valid_dataset(home, site)
             self._readmit(home, policy or self.policy, dataset or self.dataset)
