@@ -113,6 +113,9 @@ def unseen(home: Home, entry: Entry, need: Need) -> list[str]:
         gaps = {*entry.notes.gaps, *_gaps.items(gap for gap in need.gaps if gap in entry.gaps)}
         if entry.notes.files == _binding.files_digest(home):
             gaps |= need.coverage.gaps
+        if not entry.notes.files:
+            # An earlier release omitted these gaps after a probe, but its review described the analyses.
+            gaps.update(key for key in need.coverage.gaps if key.startswith(("analysis:", "by_site")))
         if entry.decision and entry.decision.verdict == "approved":
             gaps |= of_approval(home, entry, need).gaps
         dataset_id = entry.notes.dataset_id or need.coverage.dataset_id

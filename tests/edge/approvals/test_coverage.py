@@ -1,14 +1,16 @@
 """An approval waives only the gaps that its review showed, for the dataset that was reviewed."""
 
+import dataclasses
 import json
 import shutil
 
 import pytest
 
-from edge.approvals import _identity
+from edge.approvals import _binding, _identity, decisions, store
 from edge.home import Home
 from fl.errors import RefusedError
 from fl.policy.analyses import DISCLOSES
+from fl.policy.loader import Policy
 from tests.support.approvals import a_request, ask
 from tests.support.cohort_site import GLM, STUDY, TRAINING, CohortSite, write_cohort
 
@@ -158,6 +160,22 @@ def test_a_released_approval_does_not_gain_the_gaps_that_it_has_already_overridd
     site.wait(GLM)  # stores the new gap, as release 0.4.0 does while it answers
     site.as_released()
     assert site.wait(GLM) == study
+
+
+@pytest.mark.parametrize("is_restricted", [False, True])
+def test_a_study_that_an_earlier_release_stored_from_a_probe_can_be_approved_at_once(site, is_restricted):
+    study = site.wait(GLM)
+    entry = store.find(site.home, study)
+    store.update(site.home, dataclasses.replace(entry, gaps=tuple(gap for gap in entry.gaps if "analyses" not in gap)))
+    site.as_released()
+    arguments = site.home, Policy.from_file(site.home.policy), store.find(site.home, study), "2999-01-01"
+    if is_restricted:
+        site.withdraw_column("crp")
+        with pytest.raises(_binding.ChangedError, match="the column crp"):
+            decisions.approve(*arguments, accept_risk=True)
+    else:
+        decisions.approve(*arguments, accept_risk=True)
+        assert site.ask(GLM).is_approved
 
 
 def test_without_evidence_only_a_released_approval_that_overrides_something_needs_confirming(site):
