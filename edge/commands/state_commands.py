@@ -142,7 +142,7 @@ def _delete_digests(
     dataset: Annotated[str, typer.Argument(help="The dataset, as fl site state list shows it.")],
     home: HomeOption = None,
 ) -> None:
-    """Delete the digests of a dataset's answered versions, also under former names.
+    """Delete a dataset's digests, also those under its former names.
 
     The next exact answer is then not compared with the earlier ones, so it can reveal a small change.
     """

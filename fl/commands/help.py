@@ -33,7 +33,7 @@ SECTIONS: Mapping[str, Mapping[str, tuple[str, ...]]] = {
         "Organise runs": ("tag", "note", "retention", "delete"),
     },
     "model": {
-        "Manage the registry": ("list", "show", "promote", "rollback", "delete"),
+        "Manage the registry": ("list", "show", "promote", "rollback", "delete", "erase"),
         "Evaluate at the sites": ("evaluate", "gate", "vote"),
         "Use a model": ("download", "export", "predict", "serve"),
         "Release to the sites": ("key", "release", "status", "continue", "withdraw"),
@@ -50,7 +50,7 @@ SECTIONS: Mapping[str, Mapping[str, tuple[str, ...]]] = {
         "Control access": ("site", "user", "roster", "audit", "rotate-ca"),
     },
     "site": {
-        "Operate the site": ("join", "run", "status", "selftest", "conformance", "state"),
+        "Operate the site": ("join", "run", "status", "pause", "resume", "selftest", "conformance", "state"),
         "Control its data": ("policy", "dataset", "study", "console", "notify", "log", "report", "privacy", "key"),
         "Use models": ("model", "personal"),
     },
