@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
+from edge.approvals._checkable_task import checkable_task
 from edge.datasets import Dataset
 from edge.home import Home
 from edge.request import SiteRequest
@@ -15,10 +16,8 @@ from fl.policy._request import DecodedRequest, is_fit_request
 from fl.policy.loader import Policy
 from fl.policy.owner_policy import OwnerPolicy
 from fl.protocol.operations import operation_of, privacy_terms
-from fl.tasks import registry
 from fl.tasks._unloaded import UnloadedTask
-from fl.tasks.base import Site, Task
-from fl.tasks.builtin.tabular_data import TableOptions
+from fl.tasks.base import Site
 from fl.tasks.columns import columns_of
 from fl.tasks.training import TrainingConfig
 
@@ -57,7 +56,7 @@ def _decode(home: Home, request: SiteRequest, dataset: Dataset, limits: Limits) 
     assert request.job
     asked = request.job.request
     policy = OwnerPolicy(**field_values(limits.policy)).with_aliases()
-    task = _task_of(request)
+    task = checkable_task(request.job.task)
     terms = privacy_terms(asked)
     protects = None if terms is None else terms["terms"].get("protects", "record")
     site = Site("", dataset.path, task=dataset.task, split=request.split, access=limits.access)
@@ -81,15 +80,6 @@ def _decode(home: Home, request: SiteRequest, dataset: Dataset, limits: Limits) 
         directory=None,
         policy=policy,
     )
-
-
-def _task_of(request: SiteRequest) -> Task:
-    """Return a built-in task on a table, or else a placeholder. Other tasks check paths that only a pod may have."""
-    assert request.job
-    options = dict(request.job.task)
-    name = options.pop("name", "")
-    task = registry.create(name, options) if name in registry.BUILT_IN else None
-    return task if isinstance(task, TableOptions) else UnloadedTask()
 
 
 def _narrowed_offer(request: SiteRequest, dataset: Dataset, before: Limits, after: Limits) -> str:

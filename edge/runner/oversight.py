@@ -329,7 +329,7 @@ class Oversight:
             is_from_app=self.is_from_app,
             texts=_reply_texts.read(answered),
             figures=_reply_texts.read_figures(answered),
-            study_id=_logged_study.study_id(request, admission, self._refusal),
+            study_id=self._permit.study_id if self._permit else _logged_study.study_id(request, None, self._refusal),
             approval="" if admission is None or self._refusal else "owner" if is_approved else "policy",
             selections=_logged_study.selections(request),
             is_repeated=self.is_repeated,

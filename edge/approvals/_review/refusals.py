@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 
+from edge.approvals._checkable_task import checkable_task
 from edge.approvals.scope import Scope
 from edge.datasets import Dataset
 from edge.home import Home
@@ -21,25 +22,14 @@ from fl.privacy.ledger import Charge, ledger_path
 from fl.protocol.operations import ANALYSIS, RunQuery, Train
 from fl.protocol.protection import MinimumProtection
 from fl.queries.base import KIND
-from fl.tasks import registry
 from fl.tasks._unloaded import UnloadedTask
 from fl.tasks.base import Site, Task
-from fl.tasks.builtin.tabular_data import TableOptions
 from fl.tasks.training import TrainingConfig
 
 
 def task_of(scope: Scope) -> Task:
-    """Return a built-in task on a table, or else a placeholder. Other tasks check paths that only their pods may have.
-
-    Raises:
-        FLError: If the settings are invalid.
-    """
-    options = dict(scope.settings)
-    name = str(options.pop("name", ""))
-    if scope.kind != "built-in task" or name not in registry.BUILT_IN:
-        return UnloadedTask()
-    task = registry.create(name, options)
-    return task if isinstance(task, TableOptions) else UnloadedTask()
+    """Return a study's task, as ``checkable_task`` does."""
+    return checkable_task(scope.settings) if scope.kind == "built-in task" else UnloadedTask()
 
 
 def check(policy: Policy, scope: Scope, dataset: Dataset, task: Task) -> None:
