@@ -21,9 +21,9 @@ from fl.runfile import options
 from fl.system.extras import require
 from fl.system.files import check_exists
 from fl.tasks import Site, Task, _sent_base, registry
+from fl.tasks.interface.state import SiteState
 from fl.tasks.personalisation.description import Description, read_description
 from fl.tasks.personalisation.site import RESULT, stored_model
-from fl.tasks.state import SiteState
 from fl.tasks.trainer.loop import EvaluationResult, evaluate_at_site
 
 

@@ -10,7 +10,8 @@ from fl.config._task_specs import spec_of
 from fl.runfile import _effects, privacy_defaults
 from fl.runfile._effects import Context, Rule
 from fl.runfile._written import written_of
-from fl.tasks import _inline, _outline
+from fl.tasks import _inline
+from fl.tasks._user_code import _outline
 from fl.tasks.base import Task
 from simulations.scenario import Scenario
 from simulations.world.population import read_fleet

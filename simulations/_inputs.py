@@ -30,11 +30,12 @@ from fl.journal.event_log import EVENTS
 from fl.queries.evaluation import SelfEvaluating
 from fl.report.formatting import names
 from fl.system.files import write_atomic
-from fl.tasks import _inline, _outline, fingerprints
+from fl.tasks import _inline, fingerprints
 from fl.tasks._data import loaders
 from fl.tasks._inline.naming import MEMORY
+from fl.tasks._user_code import _outline
 from fl.tasks.base import Task
-from fl.tasks.site import use_site
+from fl.tasks.interface.site import use_site
 from simulations.engine._imports import imports_of, module_file
 from simulations.engine.process import is_fork_safe, run_in_child
 from simulations.scenario import Scenario
@@ -159,7 +160,7 @@ def _dataset_digests(scenario: Scenario, task: Task, warnings: list[str]) -> dic
         return {}
     import torch
 
-    from fl.tasks.trainer.determinism import deterministic
+    from fl.tasks.runtime.determinism import deterministic
     from simulations.engine.equivalence import WRITERS
 
     if _outline.of_task(task, "train_data", "evaluation_data").attributes & WRITERS:  # a fork shares the files
@@ -207,7 +208,7 @@ def _dataset_digest(dataset: Any) -> str:
     import torch
     from torch.utils.data import Subset, TensorDataset
 
-    from fl.tasks.trainer.determinism import deterministic
+    from fl.tasks.runtime.determinism import deterministic
 
     if not (size := len(dataset)):
         return ""
@@ -259,7 +260,7 @@ def _object_digest(task: Task) -> str:
     if not isinstance(task, SelfEvaluating):
         import torch
 
-        from fl.tasks.trainer.determinism import deterministic
+        from fl.tasks.runtime.determinism import deterministic
 
         with contextlib.suppress(Exception), deterministic(0, torch.device("cpu"), 1):  # the site reports it
             parts.append(re.sub(r" at 0x\w+", "", repr(model := task.model())))

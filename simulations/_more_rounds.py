@@ -21,9 +21,9 @@ from fl.journal.state import Record, RunState
 from fl.runfile import RunConfig
 from fl.system.files import Lock
 from fl.system.text import counted
-from fl.tasks import _outline
+from fl.tasks._user_code import _outline
 from fl.tasks.base import Task
-from fl.tasks.site import Site, use_site
+from fl.tasks.interface.site import Site, use_site
 from fl.workflows import complete_model
 from simulations import _inputs
 
@@ -96,7 +96,7 @@ def find_length_attribute(task: Task, site: Site, search_path: Path | None) -> s
     classes = _outline.custom_classes(task)
     if not classes:
         return ""
-    from fl.tasks._data import seeds
+    from fl.tasks._user_code import seeds
     from fl.tasks.trainer import _lightning
 
     with use_site(site), seeds.unchanged():

@@ -27,7 +27,7 @@ from fl.runfile import RunConfig
 from fl.system.text import counted
 from fl.tasks import Task, load_model
 from fl.tasks._inline.naming import MEMORY
-from fl.tasks.trainer.determinism import deterministic
+from fl.tasks.runtime.determinism import deterministic
 from fl.workflows import standardisation
 from simulations.engine.worker_spec import create_task
 from simulations.scenario import Scenario

@@ -32,9 +32,9 @@ from fl.runfile._written import written_of
 from fl.system import _nvml_check
 from fl.system.extras import import_torch
 from fl.tasks._inline.naming import MEMORY
-from fl.tasks._outline import of_task
+from fl.tasks._user_code._outline import of_task
 from fl.tasks.base import Site, Task
-from fl.tasks.site import use_site
+from fl.tasks.interface.site import use_site
 from fl.worker.worker import Worker
 from fl.workflows._kinds import ENGINES
 from fl.workflows.central_evaluation import centre_evaluation

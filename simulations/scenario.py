@@ -28,7 +28,7 @@ from fl.runfile._written import Written, dotted_keys, keys_in, written_of
 from fl.system import _user_packages
 from fl.system.text import counted
 from fl.tasks import _adapters, _weight_files
-from fl.tasks._outline import Outline
+from fl.tasks._user_code._outline import Outline
 from fl.tasks.base import Task
 from simulations import sweep_axes
 from simulations.engine.choose import recorded

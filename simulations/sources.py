@@ -18,7 +18,7 @@ from fl.journal.event_log import EVENTS, Journal, load_config, load_state
 from fl.runfile._effects import with_task_directions
 from fl.runfile._tables import settings as settings
 from fl.system.files import timestamped_path
-from fl.tasks._outline import of_task
+from fl.tasks._user_code._outline import of_task
 from simulations import scenario as scenarios
 from simulations.engine.worker_spec import create_task
 from simulations.scenario import Scenario

@@ -28,7 +28,7 @@ EXEMPT = {
     "fl/tasks/_data/dtypes.py": 1,
     "fl/tasks/trainer/_ranks.py": 1,
     "fl/tasks/_data/structure.py": 1,
-    "fl/tasks/trainer/device.py": 1,
+    "fl/tasks/runtime/device.py": 1,
     "fl/tasks/trainer/loop.py": 1,
     "fl/tasks/trainer/measurements.py": 2,
     "edge/connection/diagnosis.py": 3,

@@ -125,8 +125,8 @@ def _work_s(epochs: int) -> float:
     """Time one site's training and evaluation in this process, after imports."""
     from fl.tasks import registry
     from fl.tasks.base import Site
+    from fl.tasks.interface.training import TrainingConfig
     from fl.tasks.trainer.loop import evaluate, initial_arrays, train
-    from fl.tasks.training import TrainingConfig
 
     task = registry.create("digits", {"network": "cnn"})
     site = Site(id="site-0", data_dir=None, partition_id=0, num_partitions=SITES)

@@ -19,7 +19,7 @@ from fl.protocol.operations import operation_of, privacy_terms
 from fl.tasks._unloaded import UnloadedTask
 from fl.tasks.base import Site
 from fl.tasks.columns import columns_of
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.training import TrainingConfig
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

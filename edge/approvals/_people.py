@@ -25,7 +25,7 @@ from fl.errors import FLError, TaskError
 from fl.policy._selections import COMPLETE_CASES, EXPRESSIONS, HOLDOUT, Selection, selections_of
 from fl.policy.loader import Policy
 from fl.protocol.protection import MinimumProtection
-from fl.tasks.site import Site
+from fl.tasks.interface.site import Site
 
 MAX_GROUPS = 4
 _Rule = Literal["terms", "columns"]

@@ -20,8 +20,8 @@ from fl.protocol.operations import CheckData
 from fl.protocol.protection import MinimumProtection
 from fl.secagg.errors import PolicyError
 from fl.tasks import registry
-from fl.tasks.site import Site
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.site import Site
+from fl.tasks.interface.training import TrainingConfig
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

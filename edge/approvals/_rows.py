@@ -32,7 +32,7 @@ from fl.tasks.builtin.images import Images
 from fl.tasks.builtin.tabular_data import TabularData
 from fl.tasks.builtin.tabular_split import of_group, split_rows
 from fl.tasks.builtin.text import Text
-from fl.tasks.site import Site
+from fl.tasks.interface.site import Site
 
 Mask = npt.NDArray[np.bool_]
 USED = "rows used"

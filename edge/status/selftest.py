@@ -19,7 +19,7 @@ from fl.system import _cuda_probe, installing
 from fl.system.extras import import_torch
 
 if TYPE_CHECKING:
-    from fl.tasks.trainer._hardware import TorchBuild
+    from fl.tasks.runtime._hardware import TorchBuild
 
 MIN_DRIVERS = {11: 450, 12: 525, 13: 580}
 """The oldest Linux driver branch for each major version of CUDA."""
@@ -81,7 +81,7 @@ def _checks(require_gpu: bool) -> Iterator[Check]:
         fix += "; a site that only takes part in analyses needs no torch: fl site selftest --analyses-only"
         yield Check("torch", "failed", _first_line(err), fix)
         return
-    from fl.tasks.trainer import _hardware
+    from fl.tasks.runtime import _hardware
 
     build = _hardware.torch_build()
     runtime = f" for CUDA {build.cuda}" if build.cuda else f" for ROCm {build.rocm}" if build.rocm else ""
@@ -136,7 +136,8 @@ def _explain_old_driver(build: TorchBuild, gpus: Sequence[Mapping[str, Any]]) ->
 
 
 def _cuda_checks(build: TorchBuild, gpus: Sequence[Mapping[str, Any]]) -> Iterator[Check]:
-    from fl.tasks.trainer import _hardware, selftest
+    from fl.tasks.runtime import _hardware
+    from fl.tasks.trainer import selftest
 
     try:
         gpu = _hardware.cuda_device()
@@ -166,7 +167,7 @@ def _cuda_checks(build: TorchBuild, gpus: Sequence[Mapping[str, Any]]) -> Iterat
 
 
 def _outer_product_check(device: str) -> Check:
-    from fl.tasks.trainer import _hardware
+    from fl.tasks.runtime import _hardware
 
     name = "outer product"
     try:

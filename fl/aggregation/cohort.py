@@ -16,7 +16,7 @@ from fl.config import share_or_count
 from fl.journal.state import RoundState
 from fl.protocol.operations import MAX_EFFORT, MIN_EFFORT
 from fl.runfile import RoundConfig
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.training import TrainingConfig
 
 HISTORY_ROUNDS = 5
 """How many earlier rounds are used to estimate deadlines and site speeds."""

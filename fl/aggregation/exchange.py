@@ -81,7 +81,7 @@ class Exchange(Waiter):
         self._reads_texts = False
         """Whether the task is ``text``, whose data older sites read differently."""
         self.task_methods: tuple[str, ...] = ()
-        """The methods that the task opts in to, which older sites cannot load; see ``fl.tasks._opt_in``."""
+        """The methods that the task opts in to, which older sites cannot load; see ``fl.tasks.interface._opt_in``."""
         self.is_fitting = False
         """Whether the run fits an analysis, whose sums are its training."""
         self._lineage: data_checks.Lineage | None = None

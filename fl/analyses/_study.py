@@ -31,7 +31,7 @@ from fl.system.text import counted
 from fl.tasks import registry
 from fl.tasks.builtin import _filter
 from fl.tasks.builtin.tabular_data import TableOptions
-from fl.tasks.site import Site
+from fl.tasks.interface.site import Site
 from fl.tasks.summary import DataSummary
 from fl.tasks.survey import Survey
 

@@ -19,8 +19,8 @@ from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.metrics import pooled
 from fl.queries.suppression import min_cell_of
+from fl.tasks.interface.site import Site
 from fl.tasks.shards import Part
-from fl.tasks.site import Site
 from fl.tasks.trainer.loop import EvaluationResult
 
 

@@ -36,7 +36,7 @@ from fl.predict.encoding import Encoder
 from fl.predict.manifest import Input
 from fl.predict.schema import Schema
 from fl.tasks import export_file
-from fl.tasks.site import Site
+from fl.tasks.interface.site import Site
 
 _ROWS = 256
 """The number of synthetic rows."""

@@ -31,7 +31,7 @@ from fl.queries.base import HEAD, Query
 from fl.queries.statistics import data_subjects
 from fl.secagg.vectors import vector_digest
 from fl.tasks.base import Site, Task
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.training import TrainingConfig
 
 MAX_LENGTH = 1 << 23
 """The largest answer, in 32-bit words."""

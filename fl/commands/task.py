@@ -29,8 +29,8 @@ from fl.system.files import check_exists
 from fl.system.text import counted
 from fl.tasks import Site, Task, TrainingConfig, available, create, hub
 from fl.tasks._inline import site_names
-from fl.tasks._outline import of_task
-from fl.tasks.site import use_site
+from fl.tasks._user_code._outline import of_task
+from fl.tasks.interface.site import use_site
 from fl.tasks.summary import DataSummary, check_data
 from fl.tasks.trainer.loop import CentralResult, centralised
 

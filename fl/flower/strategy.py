@@ -36,7 +36,7 @@ from fl.strategies.base import Strategy, Update
 from fl.strategies.blockwise import AggregatedBlock
 from fl.strategies.statistics import find_running_statistics, next_running_statistics
 from fl.system.text import counted
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.training import TrainingConfig
 
 OPTIMISERS = (FedAdagrad, FedAdam, FedAvgM, FedYogi)
 """Strategies with a server optimiser. Batch normalisation statistics are averaged instead of optimised."""

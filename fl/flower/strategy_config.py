@@ -9,7 +9,7 @@ from flwr.app import ArrayRecord, ConfigRecord, Message
 
 from fl.config import load, to_dict
 from fl.errors import ConfigError
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.training import TrainingConfig
 
 KEYS = {
     "lr": "learning_rate",

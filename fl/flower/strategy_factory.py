@@ -16,7 +16,7 @@ from fl.runfile import RunConfig, options
 from fl.strategies import registry
 from fl.strategies.base import Strategy, Update
 from fl.strategies.blockwise import AggregatedBlock
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.training import TrainingConfig
 
 
 def create_aggregator(table: Mapping[str, Any], search_path: Path | None = None) -> BlockAggregator:

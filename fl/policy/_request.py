@@ -20,7 +20,7 @@ from fl.protocol.port import Request
 from fl.queries import Query, Vote, query_of
 from fl.queries.base import KIND
 from fl.tasks.base import Site, Task
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.training import TrainingConfig
 
 GENERAL_QUERIES = (
     "statistics",

@@ -10,8 +10,8 @@ import numpy as np
 
 from fl.policy._request import DecodedRequest
 from fl.secagg.errors import PolicyError
-from fl.tasks._data import seeds
-from fl.tasks.training import TrainingConfig
+from fl.tasks._user_code import seeds
+from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.units import Part, _protected_people, count_people
 
 

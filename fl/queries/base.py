@@ -13,7 +13,7 @@ from fl.config import load, to_dict
 from fl.errors import ConfigError
 from fl.queries.limbs import COUNT_DIGITS, digits_of, number_of
 from fl.tasks.base import Site, Task
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.training import TrainingConfig
 
 KIND, HEAD = "kind", 2 * COUNT_DIGITS
 

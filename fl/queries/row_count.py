@@ -13,7 +13,7 @@ from fl.queries import suppression
 from fl.queries.base import HEAD, Query
 from fl.queries.limbs import COUNT_DIGITS, digits_of, number_of
 from fl.tasks.base import Site, Task
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.training import TrainingConfig
 
 ROUNDING = 10
 """Sites round down to a multiple of this, so that successive counts do not date each record. It is not a formal

@@ -24,7 +24,7 @@ from fl.arrays import F64, I64
 from fl.data import _people, data_warnings
 from fl.metrics import pooled
 from fl.secagg.errors import PolicyError
-from fl.tasks.site import Site
+from fl.tasks.interface.site import Site
 from fl.tasks.survey import Survey
 from fl.tasks.units import _protected_people
 

@@ -18,7 +18,7 @@ from fl.metrics.thresholds import _loss_correction, bounds_of
 from fl.queries.base import HEAD, Query
 from fl.queries.evaluation import evaluate_model
 from fl.tasks.base import Site, Task
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.training import TrainingConfig
 
 log = logging.getLogger(__name__)
 

@@ -34,8 +34,8 @@ from fl.runfile.sections import (
     SecAggSection,
 )
 from fl.tasks import comparison, registry
-from fl.tasks.personalisation.config import METHODS_BY_KEY, PersonalisationConfig
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.personalisation import METHODS_BY_KEY, PersonalisationConfig
+from fl.tasks.interface.training import TrainingConfig
 
 __all__ = [
     "AnalysisSection",
@@ -224,7 +224,7 @@ class RunConfig(_written.RemembersKeys):
 
     @property
     def uses_site_state(self) -> bool:
-        """Whether the sites keep state between rounds; see ``fl.tasks.state``."""
+        """Whether the sites keep state between rounds; see ``fl.tasks.interface.state``."""
         return self.strategy["name"] == "scaffold" or bool(self.run.site_state or self.training.personalisation)
 
     def analysis_split(self) -> str:

@@ -17,8 +17,8 @@ from fl.config._task_specs import analysis_spec, spec_of
 from fl.metrics import _guess_warning, pooled
 from fl.runfile import RunConfig
 from fl.runfile._timeouts import Timeouts
-from fl.tasks import _opt_in
-from fl.tasks._outline import Outline
+from fl.tasks._user_code._outline import Outline
+from fl.tasks.interface import _opt_in
 
 NO_EFFECT = " has no effect: "
 """Separates a warning's key from its cause."""

@@ -10,7 +10,7 @@ from fl.errors import ConfigError
 from fl.privacy.section import PrivacySection
 from fl.runfile.sections import EvaluationConfig, JournalConfig, MeasureSection, RoundConfig, SecAggSection
 from fl.system.text import counted
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.training import TrainingConfig
 
 
 def check(

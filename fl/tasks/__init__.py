@@ -5,14 +5,14 @@
 """
 
 from fl.tasks.base import Site, Task
+from fl.tasks.interface.hooks import TrainingHook
+from fl.tasks.interface.site import current_site
+from fl.tasks.interface.state import SiteState
+from fl.tasks.interface.training import TrainingConfig
+from fl.tasks.interface.variables import StrategyVariables
 from fl.tasks.registry import available, create
 from fl.tasks.serving import Input, ServingModule
-from fl.tasks.site import current_site
-from fl.tasks.state import SiteState
-from fl.tasks.trainer.hooks import TrainingHook
 from fl.tasks.trainer.parameters import load_model
-from fl.tasks.training import TrainingConfig
-from fl.tasks.variables import StrategyVariables
 
 __all__ = [
     "Input",

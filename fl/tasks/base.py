@@ -57,23 +57,23 @@ import numpy.typing as npt
 from fl.config import load, to_dict
 from fl.errors import TaskError
 from fl.system.text import counted
-from fl.tasks import _opt_in
 from fl.tasks._data import batch_keys as _batch_keys
 from fl.tasks._data import structure
 from fl.tasks.frozen import Role
-from fl.tasks.site import Site as Site
+from fl.tasks.interface import _opt_in
+from fl.tasks.interface.site import Site as Site
+from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer import _own_loss
-from fl.tasks.training import TrainingConfig
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
+    from fl.tasks.interface.hooks import TrainingHook
+    from fl.tasks.interface.variables import StrategyVariables
     from fl.tasks.serving import ServingModule
     from fl.tasks.summary import DataSummary
     from fl.tasks.survey import Survey
-    from fl.tasks.trainer.hooks import TrainingHook
     from fl.tasks.trainer.optimisers import Optimiser
-    from fl.tasks.variables import StrategyVariables
 
 
 @dataclasses.dataclass(frozen=True)

@@ -37,10 +37,10 @@ from fl.tasks._export.inputs import ExampleModule, Reference, other_lengths, syn
 from fl.tasks._export.outputs import WithOutputs
 from fl.tasks.base import Task
 from fl.tasks.export_file import Exported as Exported
+from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.serving import ServingModule
 from fl.tasks.trainer import batches
 from fl.tasks.trainer._outputs import loss_and_outputs
-from fl.tasks.trainer.determinism import deterministic
 from fl.tasks.trainer.parameters import load_model
 
 _RANDOM_ROWS = 32

@@ -24,7 +24,7 @@ from fl.tasks._data import loaders
 if TYPE_CHECKING:
     from torch.utils.data import Dataset
 
-    from fl.tasks.site import DataSource, Site
+    from fl.tasks.interface.site import DataSource, Site
 
 STABLE = "stable"
 """Examples have identifiers, so no change of the data can move one."""
@@ -97,7 +97,7 @@ def _digest(dataset: Any) -> str:
     import torch
     from torch.utils.data import TensorDataset
 
-    from fl.tasks.trainer.determinism import deterministic
+    from fl.tasks.runtime.determinism import deterministic
 
     size = len(dataset)
     digest = hashlib.sha256(str(size).encode())

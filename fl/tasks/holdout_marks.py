@@ -19,7 +19,7 @@ from fl.data import data_warnings
 from fl.data.holdout import Holdout, holdout_of
 from fl.errors import TaskError
 from fl.tasks._data import loaders
-from fl.tasks.site import DataSource, Site
+from fl.tasks.interface.site import DataSource, Site
 
 Mask = npt.NDArray[np.bool_]
 

@@ -23,7 +23,7 @@ from fl.system._formatting import one_line
 from fl.system.extras import require
 from fl.system.files import write_atomic
 from fl.tasks import _sent_base, registry
-from fl.tasks.site import Site
+from fl.tasks.interface.site import Site
 
 FILES = (
     "model*.safetensors",

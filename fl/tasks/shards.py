@@ -18,7 +18,7 @@ from fl.data.holdout import DEFAULT_FRACTION, holdout_of
 from fl.data.identities import U64, Identities
 from fl.errors import TaskError
 from fl.tasks import fingerprints, holdout_marks
-from fl.tasks.site import Site
+from fl.tasks.interface.site import Site
 
 Part = Literal["training", "evaluation"]
 Keys = npt.NDArray[Any] | Sequence[Any] | Callable[[], Identities] | None

@@ -17,7 +17,7 @@ from fl.tasks._data import loaders
 from fl.tasks.trainer import batches
 
 if TYPE_CHECKING:
-    from fl.tasks.site import DataSource, Site
+    from fl.tasks.interface.site import DataSource, Site
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

@@ -23,7 +23,7 @@ from fl.tasks._data import loaders
 from fl.tasks.trainer import batches
 
 if TYPE_CHECKING:
-    from fl.tasks.site import DataSource, Site
+    from fl.tasks.interface.site import DataSource, Site
 
 CLASS = "class"
 """The name of the only column of a classification dataset that is not a table."""

@@ -14,7 +14,7 @@ from fl.data._versions import digests, hashing, reading
 from fl.data.holdout import holdout_of
 from fl.data.tables import files, holdout_rows
 from fl.errors import FLError
-from fl.tasks.site import Site
+from fl.tasks.interface.site import Site
 from fl.worker._version_slot import DIGESTS, Order, Report
 from fl.worker.state_store import DirectoryStore
 

@@ -30,8 +30,8 @@ from fl.secagg.config import RoundConfig
 from fl.secagg.parameters import thresholds
 from fl.secagg.site_state import NONCE_BYTES
 from fl.tasks import fingerprints
-from fl.tasks._kept.files import metadata_digest
-from fl.tasks.state import StateArrays
+from fl.tasks.interface.state import StateArrays
+from fl.tasks.runtime._file_changes import metadata_digest
 from fl.worker import state_versions
 from fl.worker._update_slot import UPDATE, Offer
 from fl.worker.job import Job, Result

@@ -40,10 +40,10 @@ from fl.secagg.errors import PolicyError
 from fl.secagg.noised import noised
 from fl.secagg.storage import IDENTITY
 from fl.system.files import write_atomic
-from fl.tasks import _kept, _opt_in
 from fl.tasks._unloaded import UnloadedTask
 from fl.tasks.base import Site, Task
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface import _kept, _opt_in
+from fl.tasks.interface.training import TrainingConfig
 from fl.updates import LocalUpdate
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ import dataclasses
 
 from fl.errors import ConfigError, RefusedError
 from fl.protocol.operations import Personalise
-from fl.tasks.state import SiteState, UnavailableState
+from fl.tasks.interface.state import SiteState, UnavailableState
 from fl.worker.job import Job
 from fl.worker.state_store import StateStore
 from fl.worker.state_versions import StateVersions

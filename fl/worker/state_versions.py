@@ -26,7 +26,7 @@ import numpy as np
 from fl.errors import StorageError
 from fl.protocol.rounding import Rounding
 from fl.protocol.site_state import StateRef
-from fl.tasks.state import DTYPES, SiteState, StateArrays
+from fl.tasks.interface.state import DTYPES, SiteState, StateArrays
 from fl.worker import error_feedback
 from fl.worker.state_store import Content, MemoryStore, StateStore, run_key
 

@@ -21,7 +21,7 @@ from fl.report.scaling import scaling_warning
 from fl.runfile import RunConfig
 from fl.tasks import comparison
 from fl.tasks._inline.naming import not_deployable
-from fl.tasks._outline import of_source
+from fl.tasks._user_code._outline import of_source
 from server.actions import _uploaded_files
 from server.actions.context import ActionContext
 from server.actions.runs import RunActions

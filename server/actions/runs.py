@@ -36,7 +36,7 @@ from fl.system import state_directory
 from fl.system._file_errors import writing
 from fl.system.files import write_atomic
 from fl.tasks._inline.naming import not_deployable
-from fl.tasks._outline import of_source
+from fl.tasks._user_code._outline import of_source
 from fl.tasks.builtin import _filter
 from fl.tasks.frozen import check_complete
 from server import journals

@@ -8,7 +8,7 @@ from fl import console
 from fl.config import plugins
 from fl.runfile import RunConfig, _effects, privacy_defaults
 from fl.runfile._written import written_of
-from fl.tasks._outline import of_source
+from fl.tasks._user_code._outline import of_source
 
 
 def review(config: RunConfig, path: Path) -> list[str]:

@@ -36,7 +36,7 @@ from fl.system import _assigned_gpu, installing
 from fl.system.processes import interrupt_on_signals
 from fl.system.text import counted
 from fl.tasks import registry
-from fl.tasks.trainer.device import choose
+from fl.tasks.runtime.device import choose
 from server.client import Client
 from server.commands import progress
 from server.commands.federation import site_table

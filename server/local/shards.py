@@ -15,7 +15,7 @@ from fl.data.holdout import Holdout
 from fl.data.partitioning import SplitConfig
 from fl.errors import TaskError
 from fl.system.text import counted
-from fl.tasks.site import Site
+from fl.tasks.interface.site import Site
 
 if TYPE_CHECKING:
     from fl.tasks.shared_dataset import SharedDataset

@@ -18,7 +18,7 @@ from fl import disclosure
 from fl.errors import FLError, RunError, TooFewSitesError
 from fl.protocol.operations import computes
 from fl.protocol.port import Request
-from fl.tasks._outline import OWN_PACKAGES
+from fl.tasks._user_code._outline import OWN_PACKAGES
 from fl.tasks.base import Site, Task
 
 TRACEBACK, LOCATION = "Traceback (most recent call last):\n", " (at "

@@ -16,9 +16,9 @@ from fl.data import data_warnings
 from fl.errors import ConfigError, TaskError
 from fl.protocol.port import Reply
 from fl.tasks._data import training_set
-from fl.tasks.site import use_site
-from fl.tasks.trainer.determinism import deterministic
-from fl.tasks.trainer.device import choose
+from fl.tasks.interface.site import use_site
+from fl.tasks.runtime.determinism import deterministic
+from fl.tasks.runtime.device import choose
 from fl.worker.compute import training_config_for
 from simulations.engine.executors import ExecutorFactory
 from simulations.engine.work import Executor, Job, Model

@@ -38,11 +38,11 @@ from fl.runfile import RunConfig
 from fl.secagg.noised import noisy_sites
 from fl.secagg.parameters import thresholds
 from fl.tasks._data import loaders
-from fl.tasks._snapshot import Snapshot
+from fl.tasks._user_code._snapshot import Snapshot
 from fl.tasks.base import Site, Task
-from fl.tasks.site import use_site
+from fl.tasks.interface.site import use_site
+from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer.per_example import Records, clipped_update
-from fl.tasks.training import TrainingConfig
 from fl.updates import LocalUpdate
 from fl.worker import privacy, site_state
 from fl.worker.compute import training_config_for

@@ -13,7 +13,7 @@ import numpy as np
 
 from fl.tasks._data import loaders
 from fl.tasks.base import Site, Task
-from fl.tasks.site import use_site
+from fl.tasks.interface.site import use_site
 from fl.tasks.survey import Survey
 from simulations.world.population import Population
 

@@ -21,10 +21,10 @@ from fl.protocol.port import Failure, Reply, Request
 from fl.queries.evaluation import SelfEvaluating
 from fl.runfile import analysis_rules
 from fl.runfile._effects import check_methods
-from fl.tasks import _opt_in
-from fl.tasks._outline import Outline
+from fl.tasks._user_code._outline import Outline
 from fl.tasks.base import Site, Task
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface import _opt_in
+from fl.tasks.interface.training import TrainingConfig
 from simulations.scenario import Scenario
 from simulations.world.attacks import Attackers, PoisonedTask
 from simulations.world.clock import START_TIME_S

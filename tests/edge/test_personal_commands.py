@@ -10,9 +10,9 @@ import torch
 from edge.runner.site_state import stored_runs
 from fl import Digits, cli, load_model
 from fl.protocol.site_state import StateRef
+from fl.tasks.interface.state import SiteState
 from fl.tasks.personalisation.description import RESULT as DESCRIPTION
 from fl.tasks.personalisation.site import RESULT
-from fl.tasks.state import SiteState
 from fl.worker.state_store import DirectoryStore
 from fl.worker.state_versions import StateVersions
 from simulations import Scenario, simulate

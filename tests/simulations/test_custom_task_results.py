@@ -8,7 +8,8 @@ import torch
 
 from fl.data import data_warnings
 from fl.runfile import RunConfig
-from fl.tasks import Site, TrainingConfig, _outline, registry
+from fl.tasks import Site, TrainingConfig, registry
+from fl.tasks._user_code import _outline
 from fl.tasks.trainer import per_example
 from fl.tasks.trainer.loop import initial_arrays
 from simulations import Scenario, simulate

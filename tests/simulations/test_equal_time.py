@@ -20,8 +20,8 @@ from fl.protocol.port import Request
 from fl.runfile import RunConfig
 from fl.tasks import registry
 from fl.tasks.base import Site
+from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer.loop import initial_arrays, train
-from fl.tasks.training import TrainingConfig
 from fl.worker.worker import Worker
 from simulations import Scenario, simulate
 from simulations.parity import prove

@@ -14,7 +14,7 @@ from fl.journal.event_log import load_state
 from fl.report.analysis._table_one import table_one
 from fl.runfile import options
 from fl.tasks import registry
-from fl.tasks.site import Site
+from fl.tasks.interface.site import Site
 from fl.workflows.analytics import RESULT
 from simulations import Scenario, simulate
 

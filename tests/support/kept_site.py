@@ -13,7 +13,7 @@ from fl.flower.wire.messages import ensure_identity
 from fl.protocol import operations
 from fl.protocol.site_state import StateRef
 from fl.system._task_process import TaskProcess, described_as
-from fl.tasks._kept import run
+from fl.tasks._keep_loaded import run
 
 
 class KeptSite:

@@ -9,8 +9,8 @@ from fl.privacy.section import PrivacySection
 from fl.runfile import options
 from fl.tasks import registry
 from fl.tasks.base import Site
+from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer.loop import initial_arrays
-from fl.tasks.training import TrainingConfig
 from fl.worker.secagg import SecureSite
 from fl.worker.worker import Worker
 

@@ -12,8 +12,8 @@ from flwr.serverapp.strategy import FedAvg
 
 from fl.tasks import registry
 from fl.tasks.base import Site
+from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer.loop import evaluate, initial_arrays, train
-from fl.tasks.training import TrainingConfig
 
 app = ServerApp()
 client = ClientApp()

@@ -24,7 +24,7 @@ from fl.protocol.protection import MinimumProtection
 from fl.queries.base import KIND
 from fl.tasks._unloaded import UnloadedTask
 from fl.tasks.base import Site, Task
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.training import TrainingConfig
 
 
 def task_of(scope: Scope) -> Task:

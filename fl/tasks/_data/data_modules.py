@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from fl.errors import TaskError
-from fl.tasks._data import seeds
+from fl.tasks._user_code import seeds
 
 _PACKAGES = ("lightning.pytorch", "pytorch_lightning")
 _BATCH_HOOKS = ("on_before_batch_transfer", "transfer_batch_to_device", "on_after_batch_transfer")

@@ -11,8 +11,8 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from fl.tasks._data import loaders
+from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.trainer import batches
-from fl.tasks.trainer.determinism import deterministic
 
 T = TypeVar("T")
 

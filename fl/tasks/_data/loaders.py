@@ -21,10 +21,11 @@ import numpy.typing as npt
 
 from fl.data import data_warnings
 from fl.errors import TaskError
-from fl.tasks import _kept, _late_imports, _opt_in
-from fl.tasks._data import batch_keys, code, data_modules, seeds, structure, worker_settings
-from fl.tasks.site import Site
-from fl.tasks.trainer.determinism import deterministic
+from fl.tasks._data import batch_keys, data_modules, structure, worker_settings
+from fl.tasks._user_code import code, late_imports, seeds
+from fl.tasks.interface import _kept, _opt_in
+from fl.tasks.interface.site import Site
+from fl.tasks.runtime.determinism import deterministic
 
 if TYPE_CHECKING:
     import torch
@@ -116,7 +117,7 @@ def read_seeded(task: Any, site: Any, part: str, replaced: Mapping[str, int] | N
 
 
 def _call_reader(task: Any, site: Any, part: str, replaced: Mapping[str, int] | None) -> tuple[Any, set[str]]:
-    with _reading(site, replaced) as used, _late_imports.isolated(task):
+    with _reading(site, replaced) as used, late_imports.isolated(task):
         source = task.train_data(site) if part == "training" else task.evaluation_data(site)
         data = as_dataset(task, source, part)
         is_passed_on = _has_fit(task) if part == "training" else _opt_in.uses(task, "evaluate")

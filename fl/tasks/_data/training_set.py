@@ -19,11 +19,13 @@ import numpy as np
 from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.system._task_times import timed
-from fl.tasks import _kept, fingerprints
-from fl.tasks._data import code, loaders, seeds, structure
-from fl.tasks.site import Site
+from fl.tasks import fingerprints
+from fl.tasks._data import loaders, structure
+from fl.tasks._user_code import code, seeds
+from fl.tasks.interface import _kept
+from fl.tasks.interface.site import Site
+from fl.tasks.runtime.determinism import _one_at_a_time
 from fl.tasks.trainer._dry_run import unreported
-from fl.tasks.trainer.determinism import _one_at_a_time
 
 MAX_HELD_EXAMPLES = 50_000
 MAX_LOADED_EXAMPLES = 64
@@ -107,7 +109,7 @@ def _without_side_effects(task: Any) -> Iterator[None]:
     before = None
     with _one_at_a_time:
         with contextlib.suppress(Exception):  # a task's objects may raise anything when they are inspected
-            from fl.tasks._kept.snapshots import TaskSnapshot  # imports torch
+            from fl.tasks._user_code.kept_snapshots import TaskSnapshot  # imports torch
 
             before = TaskSnapshot(task)
         try:

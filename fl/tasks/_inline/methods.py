@@ -20,10 +20,10 @@ from torch.nn import functional
 from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.tasks._data import structure
+from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.serving import ServingModule
 from fl.tasks.trainer import _own_loss, batches
 from fl.tasks.trainer._custom_metrics import OnEitherDevice
-from fl.tasks.training import TrainingConfig
 
 MAX_LOGIT = 110.0
 """Stands for the probabilities 0 and 1. The logits of all other float32 values are smaller."""

@@ -14,7 +14,7 @@ from typing import Any
 from fl.config import _task_specs, load, plugins, to_dict
 from fl.config._project.section import CodeSection
 from fl.errors import TaskError
-from fl.tasks._outline import of_source
+from fl.tasks._user_code._outline import of_source
 from fl.tasks.base import Task
 
 MEMORY = "__memory__"

@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING
 
 from fl.arrays import F32, Arrays
 from fl.tasks.base import Site, Task
+from fl.tasks.interface.hooks import TrainingHook
+from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer import loop, parameters
-from fl.tasks.trainer.hooks import TrainingHook
-from fl.tasks.training import TrainingConfig
 
 if TYPE_CHECKING:
     from torch import nn

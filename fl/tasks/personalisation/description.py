@@ -14,9 +14,9 @@ from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError
 from fl.tasks.base import Site, Task
+from fl.tasks.interface.state import SiteState
+from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.registry import BUILT_IN
-from fl.tasks.state import SiteState
-from fl.tasks.training import TrainingConfig
 
 RESULT = "personalised-model-description"
 

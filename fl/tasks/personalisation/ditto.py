@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING
 from fl.arrays import Arrays
 from fl.errors import TaskError
 from fl.tasks.base import Task, has_fit
+from fl.tasks.interface.hooks import ProximalTerm
 from fl.tasks.personalisation.base import LocalTraining, Method
-from fl.tasks.trainer.hooks import ProximalTerm
 
 if TYPE_CHECKING:
     from torch import nn

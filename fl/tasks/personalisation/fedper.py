@@ -12,8 +12,8 @@ from typing import TYPE_CHECKING
 
 from fl.errors import TaskError
 from fl.tasks.base import Task
+from fl.tasks.interface.hooks import trainable
 from fl.tasks.personalisation.base import Method
-from fl.tasks.trainer.hooks import trainable
 
 if TYPE_CHECKING:
     from torch import nn

@@ -16,22 +16,22 @@ from fl.arrays import F32, Arrays
 from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.system import _task_progress
-from fl.tasks import _kept
 from fl.tasks.base import Site, Task, overrides
 from fl.tasks.frozen import LOCAL, local_names
+from fl.tasks.interface import _kept
+from fl.tasks.interface.hooks import TrainingHook
+from fl.tasks.interface.personalisation import PersonalisationConfig
+from fl.tasks.interface.state import SiteState
+from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.personalisation.base import LocalTraining, Method
-from fl.tasks.personalisation.config import PersonalisationConfig
 from fl.tasks.personalisation.ditto import Ditto
 from fl.tasks.personalisation.fedbn import FedBN
 from fl.tasks.personalisation.fedper import FedPer
 from fl.tasks.personalisation.finetune import FineTuning
-from fl.tasks.state import SiteState
+from fl.tasks.runtime.determinism import deterministic
+from fl.tasks.runtime.device import choose
 from fl.tasks.trainer import loop, parameters
 from fl.tasks.trainer._unsent import initial_model
-from fl.tasks.trainer.determinism import deterministic
-from fl.tasks.trainer.device import choose
-from fl.tasks.trainer.hooks import TrainingHook
-from fl.tasks.training import TrainingConfig
 
 if TYPE_CHECKING:
     from torch import nn

@@ -10,7 +10,7 @@ from fl.arrays import Arrays
 from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.system._formatting import join_names
-from fl.tasks._data import code
+from fl.tasks._user_code import code
 from fl.tasks.base import Task
 from fl.tasks.frozen import local_names
 from fl.tasks.trainer import _unsent, parameters

@@ -16,7 +16,7 @@ from fl.errors import TaskError
 from fl.tasks import fingerprints
 from fl.tasks._data import dtypes, loaders
 from fl.tasks.base import Task
-from fl.tasks.site import current_site
+from fl.tasks.interface.site import current_site
 from fl.tasks.trainer import batches
 
 if TYPE_CHECKING:

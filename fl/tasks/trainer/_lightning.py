@@ -20,10 +20,12 @@ from typing import TYPE_CHECKING, Any
 
 from fl.data import data_warnings
 from fl.errors import TaskError
-from fl.tasks import _opt_in
 from fl.tasks._data import batch_keys, dtypes, structure
 from fl.tasks.base import Task, _offers_training_step, _uses_training_step, has_fit, overrides
-from fl.tasks.site import _current
+from fl.tasks.interface import _opt_in
+from fl.tasks.interface.hooks import trainable
+from fl.tasks.interface.site import _current
+from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer import batches
 from fl.tasks.trainer._custom_metrics import POOLING_HINT
 from fl.tasks.trainer._own_loss import (
@@ -36,9 +38,7 @@ from fl.tasks.trainer._own_loss import (
     replaced,
     step_loss,
 )
-from fl.tasks.trainer.hooks import trainable
 from fl.tasks.trainer.measurements import LossAndMetrics
-from fl.tasks.training import TrainingConfig
 
 if TYPE_CHECKING:
     import torch

@@ -25,7 +25,7 @@ from typing import NoReturn
 from fl.errors import TaskError
 from fl.system import _cuda_probe, portable
 from fl.system.processes import describe_status
-from fl.tasks.trainer.device import choose
+from fl.tasks.runtime.device import choose
 
 log = logging.getLogger(__name__)
 

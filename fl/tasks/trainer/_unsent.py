@@ -15,12 +15,12 @@ import numpy as np
 from fl import seeding
 from fl.data import data_warnings
 from fl.tasks import fingerprints
-from fl.tasks._data import code
+from fl.tasks._user_code import code
 from fl.tasks.base import Task
+from fl.tasks.runtime.determinism import deterministic
+from fl.tasks.runtime.device import choose
 from fl.tasks.trainer._dry_run import build
 from fl.tasks.trainer._own_loss import _derives_from
-from fl.tasks.trainer.determinism import deterministic
-from fl.tasks.trainer.device import choose
 
 if TYPE_CHECKING:
     from torch import nn

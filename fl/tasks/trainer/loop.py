@@ -23,21 +23,24 @@ from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.metrics import pooled
 from fl.system._task_progress import report_progress
-from fl.tasks import _opt_in, fingerprints
-from fl.tasks._data import dtypes, loaders, seeds, training_set
+from fl.tasks import fingerprints
+from fl.tasks._data import dtypes, loaders, training_set
+from fl.tasks._user_code import seeds
 from fl.tasks.base import Site, Task, _uses_training_step, assigns_roles, has_fit
-from fl.tasks.site import use_site
-from fl.tasks.trainer import _changes, _lightning, _ranks, _unsent, batches, memory, parameters, scaffold
+from fl.tasks.interface import _opt_in
+from fl.tasks.interface.hooks import ProximalTerm, TrainingHook, trainable
+from fl.tasks.interface.site import use_site
+from fl.tasks.interface.training import TrainingConfig
+from fl.tasks.runtime import memory
+from fl.tasks.runtime.determinism import deterministic
+from fl.tasks.runtime.device import choose, choose_precision, warn_of_unused_gpus
+from fl.tasks.runtime.meter import Meter
+from fl.tasks.trainer import _changes, _lightning, _ranks, _unsent, batches, parameters, scaffold
 from fl.tasks.trainer._evaluation import Evaluation
 from fl.tasks.trainer._workers import pool
 from fl.tasks.trainer._workers.process import torch_workers_allowed
-from fl.tasks.trainer.determinism import deterministic
-from fl.tasks.trainer.device import choose, choose_precision, warn_of_unused_gpus
-from fl.tasks.trainer.hooks import ProximalTerm, TrainingHook, trainable
 from fl.tasks.trainer.measurements import AutocastError, LossAndMetrics, Measurement
-from fl.tasks.trainer.meter import Meter
 from fl.tasks.trainer.prefetch import prefetch
-from fl.tasks.training import TrainingConfig
 
 if TYPE_CHECKING:
     import torch
@@ -69,7 +72,7 @@ class LoopReport:
     """The number of out-of-memory errors, each of which halved the micro-batch size."""
 
     peak_memory_bytes: int
-    """See ``fl.tasks.trainer.meter.Meter``."""
+    """See ``fl.tasks.runtime.meter.Meter``."""
 
     samples_per_s: float
     """Training throughput in examples per second, including data loading."""

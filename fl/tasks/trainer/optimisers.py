@@ -18,7 +18,7 @@ from torch.optim.sgd import sgd
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-    from fl.tasks.training import TrainingConfig
+    from fl.tasks.interface.training import TrainingConfig
 
 BETA_1, BETA_2, EPSILON = 0.9, 0.999, 1e-8
 """The constants of Adam."""

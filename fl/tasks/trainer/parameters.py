@@ -21,14 +21,15 @@ import numpy as np
 from fl.arrays import F32, ArrayFile, Arrays, FileArrays, Layout
 from fl.errors import TaskError
 from fl.system._task_times import timed
-from fl.tasks import _adapters, _kept
-from fl.tasks._data import seeds
+from fl.tasks import _adapters
+from fl.tasks._user_code import seeds
 from fl.tasks.base import Task, assigns_roles
 from fl.tasks.frozen import LOCAL, BaseMismatchError, FrozenBase, Role, base_of, check_complete, local_names
+from fl.tasks.interface import _kept
+from fl.tasks.runtime.determinism import deterministic
+from fl.tasks.runtime.device import choose
 from fl.tasks.trainer._dry_run import build
 from fl.tasks.trainer._unsent import MODEL_SEED
-from fl.tasks.trainer.determinism import deterministic
-from fl.tasks.trainer.device import choose
 from fl.tasks.trainer.frozen_statistics import freeze_statistics
 
 if TYPE_CHECKING:

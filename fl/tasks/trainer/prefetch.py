@@ -14,8 +14,9 @@ from collections.abc import Generator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
-from fl.tasks._data import seeds
-from fl.tasks.trainer import batches, memory
+from fl.tasks._user_code import seeds
+from fl.tasks.runtime import memory
+from fl.tasks.trainer import batches
 
 if TYPE_CHECKING:
     from torch import Tensor

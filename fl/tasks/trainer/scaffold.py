@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING
 
 from fl.errors import ConfigError
 from fl.tasks.base import Task, has_fit, overrides
-from fl.tasks.state import SiteState
+from fl.tasks.interface.hooks import TrainingHook, trainable
+from fl.tasks.interface.state import SiteState
+from fl.tasks.interface.training import TrainingConfig
+from fl.tasks.interface.variables import StrategyVariables
 from fl.tasks.trainer import _lightning
-from fl.tasks.trainer.hooks import TrainingHook, trainable
-from fl.tasks.training import TrainingConfig
-from fl.tasks.variables import StrategyVariables
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

@@ -18,9 +18,10 @@ from torch.utils.data import Dataset, TensorDataset
 from fl.arrays import F32
 from fl.system.processes import python
 from fl.tasks.base import Site, Task
-from fl.tasks.trainer import _hardware, _ranks, loop, parameters
-from fl.tasks.trainer.device import choose, choose_precision
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.training import TrainingConfig
+from fl.tasks.runtime import _hardware
+from fl.tasks.runtime.device import choose, choose_precision
+from fl.tasks.trainer import _ranks, loop, parameters
 
 BATCH_SIZE = 64
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from fl.errors import ConfigError
 from fl.tasks.base import Task, overrides
+from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer.scaffold import ControlVariates
-from fl.tasks.training import TrainingConfig
 
 SITE_METHODS = {"scaffold": ControlVariates}
 

@@ -84,9 +84,9 @@ class _Watcher:
 def _build_model(task: Any, bundle: Path) -> Exception | None:
     """Run ``model``. Raise the error if the bundle lacks something, and return any other: a site may not have it."""
     from fl.analyses import Analysis
-    from fl.tasks import _meta_model
+    from fl.tasks._user_code import meta_model
 
-    if isinstance(task, Analysis) or _meta_model.can_build(task):
+    if isinstance(task, Analysis) or meta_model.can_build(task):
         return None
     try:
         task.model()

@@ -22,11 +22,11 @@ from fl.data import data_warnings
 from fl.errors import FLError
 from fl.protocol.port import Reply
 from fl.tasks.base import Task
-from fl.tasks.trainer.device import choose
+from fl.tasks.interface.training import TrainingConfig
+from fl.tasks.runtime.device import choose
+from fl.tasks.runtime.memory import is_out_of_memory
+from fl.tasks.runtime.meter import peak_memory_bytes
 from fl.tasks.trainer.loop import LoopReport, class_weights
-from fl.tasks.trainer.memory import is_out_of_memory
-from fl.tasks.trainer.meter import peak_memory_bytes
-from fl.tasks.training import TrainingConfig
 from fl.worker.compute import training_config_for
 from simulations.engine.flower.seeding import preserve_global_state
 from simulations.engine.memory import HeapTrimmer, retain_freed_memory

@@ -10,9 +10,9 @@ import torch
 from torch import Tensor
 from torch.nn import functional
 
-from fl.tasks._data import code
+from fl.tasks._user_code import code
 from fl.tasks.base import Task
-from fl.tasks.site import Site, use_site
+from fl.tasks.interface.site import Site, use_site
 from fl.tasks.trainer._custom_metrics import CustomMetrics, Examples, copied
 from fl.tasks.trainer.measurements import _are_labels
 from simulations.engine.vectorised.batch import Batch

@@ -13,7 +13,7 @@ from torch import nn
 
 from fl.arrays import F32, I64
 from fl.errors import TaskError
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.training import TrainingConfig
 from simulations.engine.vectorised.geometry import LINE, Geometry, Part, geometry
 from simulations.engine.vectorised.images import is_flatten, is_max_pool_2x2
 from simulations.engine.vectorised.lanes import Lanes, torch_permutations

@@ -5,8 +5,8 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer.optimisers import BETA_1, BETA_2, EPSILON
-from fl.tasks.training import TrainingConfig
 from simulations.engine.vectorised.parameters import Parameters
 
 

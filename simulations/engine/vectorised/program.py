@@ -9,10 +9,10 @@ import torch
 from torch import Tensor, nn
 
 from fl.arrays import Arrays, Layout
-from fl.tasks import _opt_in
 from fl.tasks.base import Task, _uses_training_step, assigns_roles, check_weights, has_fit, overrides
+from fl.tasks.interface import _opt_in
+from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer._own_loss import is_hugging_face
-from fl.tasks.training import TrainingConfig
 from simulations.engine.vectorised import fused_convolution, images, layers
 from simulations.engine.vectorised.batch import Batch
 from simulations.engine.vectorised.fused_convolution import FirstConvolution

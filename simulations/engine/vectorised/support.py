@@ -14,7 +14,7 @@ from torch.nn.modules import module as torch_modules
 from torch.nn.utils import parametrize
 
 from fl.errors import TaskError
-from fl.tasks._data import seeds
+from fl.tasks._user_code import seeds
 from fl.tasks.base import Task
 from fl.tasks.trainer._unsent import MODEL_SEED
 

@@ -13,7 +13,7 @@ from fl.policy.loader import Policy
 from fl.protocol.operations import CheckData, Ping, RunQuery
 from fl.tasks.base import Site
 from fl.tasks.builtin.tabular import Tabular
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.training import TrainingConfig
 from fl.worker.worker import Worker
 from tests.support.approvals import POLICY, a_home, a_request
 

@@ -9,8 +9,8 @@ from edge.approvals._review import page
 from fl.config import to_dict
 from fl.config._project import manifest
 from fl.policy.loader import Policy
-from fl.tasks.personalisation.config import PersonalisationConfig
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.personalisation import PersonalisationConfig
+from fl.tasks.interface.training import TrainingConfig
 from tests.support.approvals import a_request, ask, task_bundle
 from tests.support.cohort_site import GLM, STUDY, TRAINING, CohortSite, write_cohort
 

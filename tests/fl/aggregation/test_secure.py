@@ -27,7 +27,7 @@ from fl.secagg.receipt import verify_receipt
 from fl.secagg.roster import parse_roster, sign_roster
 from fl.tasks import registry
 from fl.tasks.base import Site
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.training import TrainingConfig
 from fl.worker.worker import Worker
 from fl.workflows.training import Engine
 from simulations import simulate

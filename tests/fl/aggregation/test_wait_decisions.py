@@ -18,7 +18,7 @@ from fl.journal import events
 from fl.journal.event_log import Clock, Journal
 from fl.protocol.port import Failure, Reply, Request
 from fl.runfile import RoundConfig, RunConfig, _effects
-from fl.tasks._outline import Outline
+from fl.tasks._user_code._outline import Outline
 from fl.workflows.workflow import Runner
 
 TABLE = Path(__file__).with_name("wait_decisions.txt")

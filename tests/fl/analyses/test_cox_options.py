@@ -12,7 +12,7 @@ from fl import predict
 from fl.analyses.cox import Cox
 from fl.analyses.survival._intervals import IntervalLikelihood, Intervals
 from fl.errors import ConfigError, RunError, TaskError
-from fl.tasks.site import Site
+from fl.tasks.interface.site import Site
 from fl.workflows import export
 from simulations import Scenario, simulate
 from tests.support.analyses import divide, fit

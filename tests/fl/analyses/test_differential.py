@@ -25,7 +25,7 @@ from fl.data.holdout import Holdout
 from fl.errors import RunError, TaskError
 from fl.runfile import options
 from fl.tasks import registry
-from fl.tasks.site import Site
+from fl.tasks.interface.site import Site
 from tests.support.analyses import fit
 from tests.support.random_studies import SITES, draw_table, draw_task
 

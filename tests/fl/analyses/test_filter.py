@@ -15,7 +15,7 @@ from fl.queries.statistics import Statistics
 from fl.report import data
 from fl.runfile import RunConfig, options
 from fl.tasks import registry
-from fl.tasks.site import Site
+from fl.tasks.interface.site import Site
 from tests.support.rounds.fits import Study
 
 GLM = {"name": "glm", "family": "gaussian", "target": "days", "columns": ["crp"]}

@@ -23,8 +23,8 @@ from fl.protocol.operations import RunQuery
 from fl.report.analysis import analysis_tables
 from fl.runfile import RunConfig, options
 from fl.tasks import registry
-from fl.tasks.site import Site
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.site import Site
+from fl.tasks.interface.training import TrainingConfig
 from fl.worker.secagg import SecureSite
 from fl.worker.worker import Worker
 from fl.workflows import export

@@ -16,8 +16,8 @@ from fl.policy.templates import _PRESETS
 from fl.protocol.operations import CheckData, RunQuery
 from fl.runfile import RunConfig, options
 from fl.tasks import registry
-from fl.tasks.site import Site
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.site import Site
+from fl.tasks.interface.training import TrainingConfig
 from fl.worker.secagg import SecureSite
 from fl.worker.worker import Worker
 from fl.workflows.analysis import FitAnalysis, _FitStudy

@@ -22,7 +22,7 @@ from fl.runfile import RunConfig, _tables, options
 from fl.runfile._written import written_of
 from fl.strategies import registry as strategies
 from fl.tasks import registry as tasks
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.training import TrainingConfig
 from server.commands.pipeline import pipeline_files
 from server.settings.gate import Gate
 from server.settings.pipeline import PipelineConfig

@@ -11,7 +11,7 @@ from pyarrow import parquet
 
 from fl.data._versions import comparison, digests, hashing
 from fl.data.column_mapping import SiteTask
-from fl.tasks.site import Site
+from fl.tasks.interface.site import Site
 from fl.worker import _data_version
 from fl.worker._version_slot import DIGESTS, Order, Report
 from fl.worker.state_store import DirectoryStore

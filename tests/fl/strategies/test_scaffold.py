@@ -16,8 +16,8 @@ from fl.errors import ConfigError
 from fl.journal import checkpoint
 from fl.protocol.operations import Train
 from fl.strategies import RoundResult, create
+from fl.tasks.interface.hooks import TrainingHook
 from fl.tasks.trainer import loop
-from fl.tasks.trainer.hooks import TrainingHook
 from fl.worker.state_store import DirectoryStore
 from fl.worker.state_versions import StateVersions
 from fl.worker.worker import Worker

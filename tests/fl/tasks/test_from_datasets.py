@@ -15,8 +15,9 @@ import fl
 from fl.commands import task as commands
 from fl.data.access import DataAccess
 from fl.errors import ConfigError, JournalError, TaskError
-from fl.tasks import Site, Task, _outline, create
+from fl.tasks import Site, Task, create
 from fl.tasks._inline import naming, reference
+from fl.tasks._user_code import _outline
 from fl.tasks.base import overrides
 from fl.tasks.trainer.per_example import Records
 from simulations.world.population import Population, PopulationConfig

@@ -20,7 +20,8 @@ from fl.protocol.port import Request
 from fl.strategies.scaffold import Scaffold
 from fl.system import _task_times
 from fl.tasks._data import training_set
-from fl.tasks._kept import files, run
+from fl.tasks._keep_loaded import run
+from fl.tasks.runtime import _file_changes
 from fl.updates.variables import layout_of
 from fl.worker.privacy import PrivateSite
 from tests.support import policy_site, zoo
@@ -345,11 +346,11 @@ def test_the_mask_stage_checks_the_group_of_a_private_run(site, stage, is_refuse
 
 
 def test_labels_and_new_files_are_noticed_at_once_and_many_images_in_turn(tmp_path, monkeypatch):
-    monkeypatch.setattr(files, "CHECKED_ENTRIES", 4)
+    monkeypatch.setattr(_file_changes, "CHECKED_ENTRIES", 4)
     for name in [*(f"{number}.jpg" for number in range(10, 28)), "labels.csv"]:
         (tmp_path / name).touch()
     (tmp_path / "loop").symlink_to(tmp_path)
-    watched = files.WatchedFiles(tmp_path)
+    watched = _file_changes.WatchedFiles(tmp_path)
     os.utime(tmp_path, (0, 0))
     assert watched.changed() is None
     for name in ("labels.csv", "99.jpg"):

@@ -11,7 +11,8 @@ from torch.nn import functional
 import fl
 from fl.errors import FLError, TaskError
 from fl.protocol.operations import Initialise, Train
-from fl.tasks import Site, TrainingConfig, _outline
+from fl.tasks import Site, TrainingConfig
+from fl.tasks._user_code import _outline
 from fl.tasks.trainer.loop import initial_arrays
 from fl.worker.secagg import SecureSite
 from fl.worker.worker import Worker

@@ -22,8 +22,8 @@ from fl.protocol.rounding import Rounding
 from fl.runfile import RunConfig
 from fl.secagg import attempt
 from fl.system._task_process import TaskProcess, described_as
-from fl.tasks import _kept
-from fl.tasks._kept import run
+from fl.tasks._keep_loaded import run
+from fl.tasks.interface import _kept
 from fl.worker.error_feedback import ErrorFeedback
 from fl.worker.privacy import PrivateSite
 from fl.worker.state_store import DirectoryStore

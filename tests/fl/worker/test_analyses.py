@@ -30,7 +30,7 @@ from fl.secagg.storage import load_ledger
 from fl.secagg.vectors import vector_digest
 from fl.tasks import registry
 from fl.tasks.base import Site
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.training import TrainingConfig
 from fl.worker.secagg import SecureSite
 from fl.worker.worker import Worker
 from tests.support.analyses import fit

@@ -16,7 +16,7 @@ from fl.analyses.regression import newton
 from fl.data.holdout import Holdout
 from fl.protocol.operations import RunQuery
 from fl.tasks.base import Site
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.training import TrainingConfig
 from fl.worker.worker import Worker
 from tests.support.analyses import divide, fit, total_of
 

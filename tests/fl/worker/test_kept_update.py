@@ -13,7 +13,7 @@ from fl.protocol.site_state import StateRef
 from fl.runfile import SecAggSection
 from fl.secagg.parameters import thresholds
 from fl.tasks import Site, Task, current_site
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.training import TrainingConfig
 from fl.worker._kept_update import exclude_each_other
 from fl.worker._update_slot import OFFER, UPDATE, Offer
 from fl.worker.state_store import DirectoryStore

@@ -20,7 +20,7 @@ from fl.queries.statistics import _histograms
 from fl.queries.suppression import suppress_survey
 from fl.tasks import registry
 from fl.tasks.base import Site, Task
-from fl.tasks.training import TrainingConfig
+from fl.tasks.interface.training import TrainingConfig
 from fl.worker.worker import Worker
 from tests.support.rounds.hospitals import answer
 from tests.support.rounds.working import measuring, serve

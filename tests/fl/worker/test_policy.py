@@ -26,11 +26,11 @@ from fl.secagg.policy import SitePolicy
 from fl.secagg.vectors import vector_digest
 from fl.tasks.base import Site
 from fl.tasks.builtin.digits import Digits
-from fl.tasks.personalisation.config import PersonalisationConfig
+from fl.tasks.interface.personalisation import PersonalisationConfig
+from fl.tasks.interface.state import SiteState
+from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.personalisation.site import RESULT
-from fl.tasks.state import SiteState
 from fl.tasks.trainer.loop import initial_arrays
-from fl.tasks.training import TrainingConfig
 from fl.worker import releases, worker
 from fl.worker.secagg import SecureSite
 from fl.worker.state_store import DirectoryStore

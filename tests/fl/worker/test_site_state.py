@@ -22,7 +22,7 @@ from fl.protocol.rounding import Rounding
 from fl.protocol.site_state import StateRef
 from fl.runfile import RunConfig
 from fl.tasks import Site, SiteState, TrainingConfig, current_site
-from fl.tasks import state as limits
+from fl.tasks.interface import state as limits
 from fl.tasks.trainer.loop import initial_arrays
 from fl.worker import error_feedback
 from fl.worker.error_feedback import ErrorFeedback

@@ -17,7 +17,7 @@ from torch import nn
 from fl.arrays import ArrayFile
 from fl.journal import checkpoint
 from fl.tasks import TrainingConfig
-from fl.tasks.trainer.device import suppress_unused_gpus_warning
+from fl.tasks.runtime.device import suppress_unused_gpus_warning
 from simulations import Scenario, simulate
 from simulations.app import simulate_app
 from simulations.engine import choose

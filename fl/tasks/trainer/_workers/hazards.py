@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any
 
 from fl.system import portable
-from fl.tasks._data import code
+from fl.tasks._user_code import code
 
 MAX_HOLDERS = 200
 """The attributes of this many datasets and transforms are watched, the nearest first."""

@@ -16,7 +16,7 @@ from concurrent import futures
 
 from fl.system import _cgroup, _task_progress, portable
 from fl.system._task_process import LOADER_NAME
-from fl.tasks.trainer import memory
+from fl.tasks.runtime import memory
 from fl.tasks.trainer._workers import hazards, transport
 from fl.tasks.trainer._workers.hazards import Obstacle, WorkerError
 from fl.tasks.trainer._workers.reader import BatchReply, BatchRequest, WorkerReader

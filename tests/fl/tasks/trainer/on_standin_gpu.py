@@ -22,8 +22,9 @@ from fl.errors import TaskError
 from fl.protocol import operations
 from fl.tasks import Site, Task, TrainingConfig, create
 from fl.tasks._data import loaders
-from fl.tasks._kept import run
-from fl.tasks.trainer import device, optimisers, per_example, prefetch
+from fl.tasks._keep_loaded import run
+from fl.tasks.runtime import device
+from fl.tasks.trainer import optimisers, per_example, prefetch
 from fl.tasks.trainer._workers import pool
 from fl.tasks.trainer.loop import evaluate, initial_arrays, train
 from fl.tasks.trainer.measurements import LOGGING_INTERVAL

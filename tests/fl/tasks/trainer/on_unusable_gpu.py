@@ -10,8 +10,8 @@ import fl
 from edge.status import probe, selftest
 from fl.errors import ConfigError
 from fl.system import _cuda_probe, _nvml_check
+from fl.tasks.runtime.device import choose
 from fl.tasks.trainer import _ranks
-from fl.tasks.trainer.device import choose
 from simulations.engine.process import run_in_child
 from tests.support.tasks import Largest
 

@@ -17,8 +17,8 @@ from edge.status import selftest
 from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.tasks import Site, Task
+from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer import _ranks, loop
-from fl.tasks.training import TrainingConfig
 from tests.support.waiting import wait_until
 
 SITE = Site("lyon")

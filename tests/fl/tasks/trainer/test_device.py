@@ -5,7 +5,7 @@ import torch
 
 from fl.errors import ConfigError
 from fl.tasks import Site, TrainingConfig, create
-from fl.tasks.trainer.device import PREFERENCE, available, choose, choose_precision
+from fl.tasks.runtime.device import PREFERENCE, available, choose, choose_precision
 from fl.tasks.trainer.loop import evaluate, initial_arrays, train
 
 

@@ -9,7 +9,7 @@ import pynvml
 import pytest
 import torch
 
-from fl.tasks.trainer import meter
+from fl.tasks.runtime import meter
 
 DRIVER = """
 #include <string.h>

@@ -14,8 +14,8 @@ import torch
 
 from fl.errors import TaskError
 from fl.tasks import Site, TrainingConfig, create
+from fl.tasks.runtime.memory import explain_out_of_memory, is_out_of_memory
 from fl.tasks.trainer.loop import evaluate, initial_arrays, train
-from fl.tasks.trainer.memory import explain_out_of_memory, is_out_of_memory
 from tests.support.tasks import Largest, examples
 
 SITE = Site("ward-3")

@@ -10,10 +10,10 @@ import fl
 from fl import disclosure
 from fl.errors import TaskError
 from fl.system import _task_progress
+from fl.tasks.interface.personalisation import PersonalisationConfig
+from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.personalisation import site as personalised
-from fl.tasks.personalisation.config import PersonalisationConfig
 from fl.tasks.trainer import loop
-from fl.tasks.training import TrainingConfig
 from tests.fl.tasks.trainer.test_data_parallel import SITE, TRAINING, Small, train
 
 

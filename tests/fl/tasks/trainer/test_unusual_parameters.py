@@ -12,9 +12,9 @@ from torch.utils.data import TensorDataset
 from fl.data import data_warnings
 from fl.protocol.operations import Initialise
 from fl.tasks import Site, Task, TrainingConfig
-from fl.tasks.site import use_site
+from fl.tasks.interface.hooks import ProximalTerm, trainable
+from fl.tasks.interface.site import use_site
 from fl.tasks.trainer import loop, parameters
-from fl.tasks.trainer.hooks import ProximalTerm, trainable
 from fl.worker.worker import Worker
 
 SITE, TOKENS, LABELS = Site("ulm"), torch.tensor([0, 1, 1, 2, 3, 3]), torch.tensor([0, 1, 1, 0, 1, 0])

@@ -6,7 +6,7 @@ import dataclasses
 
 import torch
 
-from fl.tasks.trainer.device import choose
+from fl.tasks.runtime.device import choose
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -14,10 +14,10 @@ from typing import Any, TypeVar
 import numpy as np
 
 from fl import seeding
-from fl.tasks import _kept
-from fl.tasks._data import code
-from fl.tasks.site import Site
-from fl.tasks.trainer.determinism import _one_at_a_time
+from fl.tasks._user_code import code
+from fl.tasks.interface import _kept
+from fl.tasks.interface.site import Site
+from fl.tasks.runtime.determinism import _one_at_a_time
 
 T = TypeVar("T")
 

@@ -13,7 +13,7 @@ from typing import Any
 from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.metrics import pooled
-from fl.tasks.site import _current
+from fl.tasks.interface.site import _current
 
 ARGUMENTS = {"evaluate": ("model", "data"), "site_weight": ("data",)}
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, ClassVar
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-    from fl.tasks.training import TrainingConfig
+    from fl.tasks.interface.training import TrainingConfig
 
 
 class TrainingHook:

@@ -19,17 +19,17 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from fl.data import data_warnings
 from fl.system import _task_process
 from fl.system._task_times import timed
-from fl.tasks import _kept, _opt_in
-from fl.tasks._data import code, seeds
-from fl.tasks._kept import effects
-from fl.tasks._kept.files import WatchedFiles
+from fl.tasks._keep_loaded import effects
+from fl.tasks._user_code import code, seeds
 from fl.tasks.base import Site, Task, has_fit
-from fl.tasks.site import current_site
+from fl.tasks.interface import _kept, _opt_in
+from fl.tasks.interface.site import current_site
+from fl.tasks.runtime._file_changes import WatchedFiles
 
 if TYPE_CHECKING:
     from torch import nn
 
-    from fl.tasks._kept.snapshots import DataSnapshot, ModelSnapshot, TaskSnapshot
+    from fl.tasks._user_code.kept_snapshots import DataSnapshot, ModelSnapshot, TaskSnapshot
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -176,7 +176,7 @@ class KeptRun:
             data_warnings.warn(finding.message, public=finding.public)
 
     def read(self, site: Site, name: Hashable | None, reader: Callable[[], T]) -> T:
-        """See ``fl.tasks._kept.read``."""
+        """See ``fl.tasks.interface._kept.read``."""
         if name is None:
             return self._call(reader)[0]
         current = _attempt(current_site) or site
@@ -407,6 +407,6 @@ def _attempt(action: Callable[[], T]) -> T | None:
 
 
 def _snapshots() -> Any:
-    from fl.tasks._kept import snapshots  # imports torch
+    from fl.tasks._user_code import kept_snapshots  # imports torch
 
-    return snapshots
+    return kept_snapshots

@@ -33,7 +33,7 @@ from torch import nn
 from torch.utils.data import Dataset
 
 from fl.errors import ConfigError
-from fl.tasks.site import current_site
+from fl.tasks.interface.site import current_site
 
 MAX_PARTS = 20_000
 """Limit of a snapshot. Objects are visited breadth first, so that the limit cuts off examples, not variables."""

@@ -16,7 +16,7 @@ from fl.system._task_times import Part, timed
 if TYPE_CHECKING:
     from torch import nn
 
-    from fl.tasks.site import Site
+    from fl.tasks.interface.site import Site
 
 T = TypeVar("T")
 

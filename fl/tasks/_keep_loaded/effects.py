@@ -9,8 +9,8 @@ from collections.abc import Iterator
 
 from fl.data import data_warnings
 from fl.tasks import fingerprints, holdout_marks
-from fl.tasks.site import Site
-from fl.tasks.trainer.determinism import _one_at_a_time
+from fl.tasks.interface.site import Site
+from fl.tasks.runtime.determinism import _one_at_a_time
 
 PER_REQUEST = ("round", "state")
 """The fields of ``Site`` that change during a run."""

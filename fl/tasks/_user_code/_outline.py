@@ -14,12 +14,12 @@ import inspect
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from fl.config.names import printable
-from fl.tasks import _opt_in
-from fl.tasks._data.code import OWN_PACKAGES as OWN_PACKAGES
-from fl.tasks._data.code import definitions as definitions
-from fl.tasks._data.code import names_in as names_in
-from fl.tasks._data.code import referenced as referenced
+from fl.tasks._user_code.code import OWN_PACKAGES as OWN_PACKAGES
+from fl.tasks._user_code.code import definitions as definitions
+from fl.tasks._user_code.code import names_in as names_in
+from fl.tasks._user_code.code import referenced as referenced
 from fl.tasks.base import Task
+from fl.tasks.interface import _opt_in
 
 DIRECTIONS = "metric_directions"
 
@@ -48,7 +48,7 @@ class Outline:
     may_hold_data: bool = False
     """Only an import would show whether it gets data."""
     opted_in: tuple[str, ...] = ()
-    """The methods of ``fl.tasks._opt_in`` that it uses."""
+    """The methods of ``fl.tasks.interface._opt_in`` that it uses."""
     is_inline: bool = False
     """It comes from ``from_datasets``."""
     optimiser_class: str = ""

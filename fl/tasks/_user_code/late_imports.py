@@ -12,7 +12,7 @@ from collections.abc import Iterator, Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from types import ModuleType
 
-from fl.tasks._data import code, seeds
+from fl.tasks._user_code import code, seeds
 
 
 class _Finder:

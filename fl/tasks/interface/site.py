@@ -16,7 +16,7 @@ from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
 from fl.errors import TaskError
 from fl.system.files import _convert_paths
-from fl.tasks.state import SiteState
+from fl.tasks.interface.state import SiteState
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -14,8 +14,7 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Sampler
 
-from fl.tasks import _snapshot
-from fl.tasks._data import seeds
+from fl.tasks._user_code import _snapshot, seeds
 from fl.tasks.base import Site, Task
 
 Children = Iterable[tuple[str, object]]
