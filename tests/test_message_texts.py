@@ -25,9 +25,9 @@ EXEMPT = {
     # Messages of Python, torch, Flower, gRPC, Kubernetes and nvidia-smi
     "fl/commands/task.py": 1,
     "fl/flower/wire/bundles.py": 1,
-    "fl/tasks/_data/dtypes.py": 1,
+    "fl/tasks/data/_loading/dtypes.py": 1,
     "fl/tasks/trainer/_ranks.py": 1,
-    "fl/tasks/_data/structure.py": 1,
+    "fl/tasks/data/_loading/structure.py": 1,
     "fl/tasks/runtime/device.py": 1,
     "fl/tasks/trainer/loop.py": 1,
     "fl/tasks/trainer/measurements.py": 2,

@@ -62,7 +62,7 @@ ALLOWED = {
     "fl/strategies/averaging.py: len(updates) sites",
     "fl/strategies/blockwise.py: needed updates",
     "fl/system/processes.py: len(child.deaths) times",
-    "fl/tasks/units.py: part rows",
+    "fl/tasks/data/units.py: part rows",
     "fl/worker/privacy.py: terms.turns partitions",
     "fl/workflows/training.py: reply.num_examples examples",
     "server/actions/run_tags.py: len(valid) tags",

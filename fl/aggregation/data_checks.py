@@ -1,7 +1,7 @@
 """The centre's side of the train/evaluation split: which method a model has, and whether the split may have moved.
 
 The method is stored in the header of the model file, so it follows the model into warm starts and evaluations. The
-sites' fingerprints (``fl.tasks.fingerprints``) are stored in the journal, because the model is sent to every site.
+sites' fingerprints (``fl.tasks.data.fingerprints``) are stored in the journal, because the model is sent to every site.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from fl.journal.event_log import EVENTS, load_state
 from fl.system import state_directory
 from fl.system.files import write_atomic
 from fl.tasks import _adapters, _weight_files
-from fl.tasks.fingerprints import CONTENT, MARKED, OLDER_RELEASE, STABLE, UNCHECKED
+from fl.tasks.data.fingerprints import CONTENT, MARKED, OLDER_RELEASE, STABLE, UNCHECKED
 
 HEADER = "fedfleet.split"
 """Key in the header of a model file. Files of earlier releases lack it, which means ``POSITION``."""

@@ -44,7 +44,7 @@ from fl.runfile._timeouts import TRAINING_WINDOW_WAIT_S as TRAINING_WINDOW_WAIT_
 from fl.system import disk
 from fl.system._formatting import format_utc
 from fl.tasks import _adapters
-from fl.tasks.fingerprints import CONTENT, OLDER_RELEASE, STABLE, UNCHECKED
+from fl.tasks.data.fingerprints import CONTENT, OLDER_RELEASE, STABLE, UNCHECKED
 
 T = TypeVar("T")
 

@@ -8,7 +8,7 @@ from typing import Any, Protocol, runtime_checkable
 from fl.journal.event_log import Journal
 from fl.journal.state import RunState
 from fl.runfile import RunConfig
-from fl.tasks.trainer.class_counts import balanced
+from fl.tasks.data.class_counts import balanced
 
 
 @runtime_checkable

@@ -31,9 +31,9 @@ from fl.system.text import counted
 from fl.tasks import registry
 from fl.tasks.builtin import _filter
 from fl.tasks.builtin.tabular_data import TableOptions
+from fl.tasks.data.summary import DataSummary
+from fl.tasks.data.survey import Survey
 from fl.tasks.interface.site import Site
-from fl.tasks.summary import DataSummary
-from fl.tasks.survey import Survey
 
 MAX_PARTS = 64
 _KINDS = [name for name, spec in ANALYSES.items() if not (spec.has_parts or spec.holds_out)]

@@ -30,12 +30,12 @@ from fl.system.text import counted
 from fl.tasks.base import Site, Task
 from fl.tasks.builtin import _filter
 from fl.tasks.builtin.tabular_data import TableOptions
+from fl.tasks.data.summary import DataSummary, format_error
 from fl.tasks.shards import Part
-from fl.tasks.summary import DataSummary, format_error
 
 if TYPE_CHECKING:
     from fl.queries.noised import Noised
-    from fl.tasks.survey import Survey
+    from fl.tasks.data.survey import Survey
     from fl.tasks.trainer.loop import EvaluationResult
 
 

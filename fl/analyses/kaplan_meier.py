@@ -35,8 +35,8 @@ from fl.system.text import counted
 from fl.tasks.base import Site, Task
 from fl.tasks.builtin._filter import built_in_option
 from fl.tasks.builtin.tabular_survey import NO_YES
+from fl.tasks.data.survey import Survey
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.survey import Survey
 
 COUNTS = "counts"
 """The name of the only step."""

@@ -135,7 +135,7 @@ class RunState:
             or until the site replies. For a missing approval, see ``fl.aggregation.approvals``.
         warnings: Warnings about the run as a whole.
         data_warnings: Warnings about each site's data.
-        fingerprints: The fingerprints of each site's data, oldest first; see ``fl.tasks.fingerprints``.
+        fingerprints: The fingerprints of each site's data, oldest first; see ``fl.tasks.data.fingerprints``.
         trained: The sites whose update was aggregated in at least one round.
         never_trained: The sites that were asked but are in no round's aggregate, each with the latest reason.
         completed_models: The digests of the model files that the frozen parameters were added to, by round.

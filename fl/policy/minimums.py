@@ -11,8 +11,8 @@ import numpy as np
 from fl.policy._request import DecodedRequest
 from fl.secagg.errors import PolicyError
 from fl.tasks._user_code import seeds
+from fl.tasks.data.units import Part, _protected_people, count_people
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.units import Part, _protected_people, count_people
 
 
 def examples_per_epoch(training: TrainingConfig, num_examples: int, effort: float = 1.0) -> int:

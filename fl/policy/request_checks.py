@@ -22,7 +22,7 @@ from fl.secagg.errors import PolicyError
 from fl.tasks._unloaded import UnloadedTask
 from fl.tasks.builtin._filter import built_in_option
 from fl.tasks.builtin.tabular_data import TableOptions
-from fl.tasks.units import Part, count_people
+from fl.tasks.data.units import Part, count_people
 
 NO_KEYS = "this site has no keys for secure aggregation"
 

@@ -125,7 +125,7 @@ class Reply:
         vector: The masked vector, whole or in chunks of bytes; valid as long as ``arrays``.
         failure: Set if there is no result; the fields before ``report`` are then meaningless.
         warnings: Data warnings, redacted so that they may leave the site; see ``fl.data.data_warnings``.
-        fingerprint: The fingerprint of the data that the site read; see ``fl.tasks.fingerprints``.
+        fingerprint: The fingerprint of the data that the site read; see ``fl.tasks.data.fingerprints``.
         capabilities: What the site advertises with every reply; empty for a site of 0.1.0.
         release: What the reply discloses, for the site's egress log. It is never sent to the centre.
     """

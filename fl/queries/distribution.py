@@ -20,7 +20,7 @@ from fl.arrays import I64
 from fl.errors import RunError
 from fl.queries import moments
 from fl.queries.log_histogram import Grid, LinearGrid, LogGrid
-from fl.tasks.survey import Column
+from fl.tasks.data.survey import Column
 
 QUANTILES = (0.05, 0.25, 0.5, 0.75, 0.95)
 BINS, RANGE_QUANTILES = 10, (0.01, 0.99)

@@ -20,8 +20,8 @@ from fl.queries.base import HEAD, Query
 from fl.queries.limbs import COUNT_DIGITS, FLOAT_SUM, FLOAT_UNIT, digits_of, fixed_point, number_of
 from fl.secagg.vectors import vector_digest
 from fl.tasks.base import Site, Task
+from fl.tasks.data.survey import Survey
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.survey import Survey
 
 if TYPE_CHECKING:
     from fl.tasks.trainer.loop import EvaluationResult

@@ -23,8 +23,8 @@ from fl.queries.limbs import FLOAT_UNIT, digits_of, number_of
 from fl.queries.log_histogram import Grid
 from fl.queries.statistics import Statistics
 from fl.tasks.base import Site, Task
+from fl.tasks.data.survey import Column
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.survey import Column
 
 UNIT, SUM, SQUARES = 30, 9, 14
 GROWTH = 1.015 / 0.985

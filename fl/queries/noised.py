@@ -26,8 +26,8 @@ from fl.queries.base import KIND, QUERIES, Query
 from fl.queries.distribution import BINS, QUANTILES, RANGE_QUANTILES, as_facts, display_value
 from fl.secagg.vectors import vector_digest
 from fl.tasks.base import Site, Task
+from fl.tasks.data.survey import Column, Survey
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.survey import Column, Survey
 
 UNIT = 2**12
 """A noised sum is represented in units of 1 / ``UNIT`` records."""

@@ -25,8 +25,8 @@ from fl.queries.limbs import COUNT_DIGITS, FLOAT_SQUARES, FLOAT_SUM, digit_array
 from fl.queries.log_histogram import Grid, LinearGrid, LogGrid
 from fl.secagg.ledger import DATA
 from fl.tasks.base import Site, Task
+from fl.tasks.data.survey import Column, Survey
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.survey import Column, Survey
 
 
 @dataclasses.dataclass(slots=True)

@@ -24,9 +24,9 @@ from fl.arrays import F64, I64
 from fl.data import _people, data_warnings
 from fl.metrics import pooled
 from fl.secagg.errors import PolicyError
+from fl.tasks.data.survey import Survey
+from fl.tasks.data.units import _protected_people
 from fl.tasks.interface.site import Site
-from fl.tasks.survey import Survey
-from fl.tasks.units import _protected_people
 
 if TYPE_CHECKING:
     from fl.tasks.base import Task

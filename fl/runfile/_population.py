@@ -30,10 +30,11 @@ from fl.protocol.site_names import NumberedSiteNames
 from fl.queries.evaluation import SelfEvaluating
 from fl.system._file_errors import reading
 from fl.system.text import counted
-from fl.tasks import _inline, holdout_marks
-from fl.tasks._data import loaders
+from fl.tasks import _inline
 from fl.tasks.base import Site, Task
-from fl.tasks.shared_dataset import SharedDataset
+from fl.tasks.data import holdout_marks
+from fl.tasks.data._loading import loaders
+from fl.tasks.data.shared_dataset import SharedDataset
 
 T = TypeVar("T")
 

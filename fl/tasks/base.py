@@ -57,8 +57,8 @@ import numpy.typing as npt
 from fl.config import load, to_dict
 from fl.errors import TaskError
 from fl.system.text import counted
-from fl.tasks._data import batch_keys as _batch_keys
-from fl.tasks._data import structure
+from fl.tasks.data._loading import batch_keys as _batch_keys
+from fl.tasks.data._loading import structure
 from fl.tasks.frozen import Role
 from fl.tasks.interface import _opt_in
 from fl.tasks.interface.site import Site as Site
@@ -68,11 +68,11 @@ from fl.tasks.trainer import _own_loss
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
+    from fl.tasks.data.summary import DataSummary
+    from fl.tasks.data.survey import Survey
     from fl.tasks.interface.hooks import TrainingHook
     from fl.tasks.interface.variables import StrategyVariables
     from fl.tasks.serving import ServingModule
-    from fl.tasks.summary import DataSummary
-    from fl.tasks.survey import Survey
     from fl.tasks.trainer.optimisers import Optimiser
 
 
@@ -507,14 +507,14 @@ class Task(abc.ABC):
 
     def data_summary(self, site: Site) -> DataSummary:
         """Summarise and validate a site's data for ``fl data inspect``; by default count all examples."""
-        from fl.tasks.summary import summarise
+        from fl.tasks.data.summary import summarise
 
         return summarise(self, site)
 
     def survey(self, site: Site) -> Survey:
         """Return a site's data by column, for federated statistics (``fl data describe``); by default its classes."""
-        from fl.tasks.survey import survey
-        from fl.tasks.units import count_people
+        from fl.tasks.data.survey import survey
+        from fl.tasks.data.units import count_people
 
         found = survey(self, site)
         if site.access.id_column is None or found.unreadable:

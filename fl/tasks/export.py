@@ -30,16 +30,16 @@ from fl.system._error_details import (
 )
 from fl.system._formatting import one_line
 from fl.tasks import export_file, onnx_graph
-from fl.tasks._data.dtypes import Converter
-from fl.tasks._data.loaders import adapt
-from fl.tasks._data.structure import call_model
 from fl.tasks._export.inputs import ExampleModule, Reference, other_lengths, synthetic_references, widened
 from fl.tasks._export.outputs import WithOutputs
 from fl.tasks.base import Task
+from fl.tasks.data import batches
+from fl.tasks.data._loading.dtypes import Converter
+from fl.tasks.data._loading.loaders import adapt
+from fl.tasks.data._loading.structure import call_model
 from fl.tasks.export_file import Exported as Exported
 from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.serving import ServingModule
-from fl.tasks.trainer import batches
 from fl.tasks.trainer._outputs import loss_and_outputs
 from fl.tasks.trainer.parameters import load_model
 

@@ -17,7 +17,7 @@ from fl.data.groups import Groups
 from fl.data.holdout import DEFAULT_FRACTION, holdout_of
 from fl.data.identities import U64, Identities
 from fl.errors import TaskError
-from fl.tasks import fingerprints, holdout_marks
+from fl.tasks.data import fingerprints, holdout_marks
 from fl.tasks.interface.site import Site
 
 Part = Literal["training", "evaluation"]

@@ -29,7 +29,7 @@ from fl.errors import StorageError, TaskError
 from fl.secagg.config import RoundConfig
 from fl.secagg.parameters import thresholds
 from fl.secagg.site_state import NONCE_BYTES
-from fl.tasks import fingerprints
+from fl.tasks.data import fingerprints
 from fl.tasks.interface.state import StateArrays
 from fl.tasks.runtime._file_changes import metadata_digest
 from fl.worker import state_versions

@@ -23,10 +23,11 @@ from fl.queries import Readiness
 from fl.queries.suppression import _counting_people, _People, check_centre, suppress_evaluation, suppress_sums
 from fl.secagg._flags import MAX_CLIP
 from fl.secagg.errors import PolicyError
-from fl.tasks import holdout_marks
-from fl.tasks._data import loaders
 from fl.tasks._user_code import late_imports
 from fl.tasks.base import has_fit
+from fl.tasks.data import holdout_marks
+from fl.tasks.data._loading import loaders
+from fl.tasks.data.class_counts import _classes_and_people, count_classes
 from fl.tasks.interface import _kept, _opt_in
 from fl.tasks.interface.hooks import TrainingHook
 from fl.tasks.interface.training import TrainingConfig
@@ -34,7 +35,6 @@ from fl.tasks.interface.variables import StrategyVariables
 from fl.tasks.personalisation.description import save_description
 from fl.tasks.personalisation.site import evaluate, initial_arrays, personalise, train
 from fl.tasks.trainer import _lightning, _ranks
-from fl.tasks.trainer.class_counts import _classes_and_people, count_classes
 from fl.tasks.trainer.loop import EvaluationResult
 from fl.tasks.trainer.parameters import _buffer_names, whole_model
 from fl.tasks.trainer.site_methods import SITE_METHODS, check_method

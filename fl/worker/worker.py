@@ -41,8 +41,8 @@ from fl.queries.base import HEAD
 from fl.secagg.errors import PolicyError
 from fl.system import _assigned_gpu
 from fl.system._file_errors import lacks_space
-from fl.tasks import fingerprints
 from fl.tasks.base import Site, Task
+from fl.tasks.data import fingerprints
 from fl.tasks.frozen import OTHER_BASE, BaseMismatchError
 from fl.tasks.interface.site import use_site
 from fl.tasks.interface.training import TrainingConfig

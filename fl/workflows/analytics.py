@@ -44,8 +44,8 @@ from fl.system.files import write_atomic
 from fl.system.text import counted
 from fl.tasks import _adapters, comparison
 from fl.tasks.builtin import _filter
+from fl.tasks.data.survey import Column
 from fl.tasks.frozen import IncompleteModelError, local_names
-from fl.tasks.survey import Column
 from fl.workflows import complete_model, standardisation
 from fl.workflows._retry import CohortPolicy
 from fl.workflows.queries import Describe, EvaluateModels, SingleQuery

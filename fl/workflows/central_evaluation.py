@@ -22,8 +22,8 @@ from fl.metrics.thresholds import _CORRECTED_LOSS, _loss_correction
 from fl.runfile import RunConfig, options
 from fl.system.files import write_atomic
 from fl.tasks import registry
-from fl.tasks._data import loaders
 from fl.tasks.base import Task
+from fl.tasks.data._loading import loaders
 from fl.workflows.training import CentreEvaluation
 
 log = logging.getLogger(__name__)

@@ -15,8 +15,8 @@ from fl.errors import ConfigError
 from fl.runfile._population import Population, PopulationConfig, site_paths
 from fl.system.text import counted
 from fl.tasks.base import Site
+from fl.tasks.data.shared_dataset import SharedDataset
 from fl.tasks.shards import partition
-from fl.tasks.shared_dataset import SharedDataset
 from server.local import shards
 from server.local.federation import MAX_SITES
 

@@ -18,7 +18,7 @@ from fl.system.text import counted
 from fl.tasks.interface.site import Site
 
 if TYPE_CHECKING:
-    from fl.tasks.shared_dataset import SharedDataset
+    from fl.tasks.data.shared_dataset import SharedDataset
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -97,7 +97,7 @@ def write(config: ShardsConfig, directories: Sequence[Path]) -> list[int]:
 def _dataset(config: ShardsConfig) -> SharedDataset:
     from fl.tasks import registry
     from fl.tasks._inline import check_deployable
-    from fl.tasks.shared_dataset import SharedDataset
+    from fl.tasks.data.shared_dataset import SharedDataset
 
     task = registry.create(config.task, config.options, search_path=config.search_path)
     check_deployable(task)

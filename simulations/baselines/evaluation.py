@@ -15,16 +15,15 @@ from fl.journal.checkpoint import model_path
 from fl.journal.event_log import load_state
 from fl.metrics import diagnostic, pooled
 from fl.system.files import write_atomic
-from fl.tasks import fingerprints
-from fl.tasks._data import loaders
 from fl.tasks.base import Site, Task, overrides
 from fl.tasks.builtin.tabular_data import TabularData
+from fl.tasks.data import batches, class_counts, fingerprints
+from fl.tasks.data._loading import loaders
+from fl.tasks.data.holdout_marks import require_applied
 from fl.tasks.frozen import local_names
-from fl.tasks.holdout_marks import require_applied
 from fl.tasks.interface import _opt_in
 from fl.tasks.interface.site import use_site
 from fl.tasks.personalisation.site import stored_model
-from fl.tasks.trainer import batches, class_counts
 from fl.tasks.trainer.loop import EvaluationResult, evaluate, evaluate_at_site
 from fl.worker.state_versions import StateVersions
 from fl.workflows import standardisation

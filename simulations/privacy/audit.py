@@ -31,8 +31,8 @@ from fl.privacy.audit import Audit
 from fl.runfile import EvaluationConfig, JournalConfig, RoundConfig, RunConfig, options
 from fl.system import _nvml_check
 from fl.tasks import registry, shards
-from fl.tasks._data import batch_keys, loaders, structure
 from fl.tasks.base import Site, Task
+from fl.tasks.data._loading import batch_keys, loaders, structure
 from fl.tasks.frozen import Role
 from fl.tasks.trainer.loop import evaluate
 from simulations.run import simulate

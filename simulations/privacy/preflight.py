@@ -21,8 +21,8 @@ from fl.privacy.terms import Terms
 from fl.runfile import RunConfig
 from fl.secagg.parameters import MIN_SITES
 from fl.system.text import counted
-from fl.tasks._data import loaders
 from fl.tasks.base import Site, Task
+from fl.tasks.data._loading import loaders
 from fl.tasks.interface.site import use_site
 from fl.tasks.trainer import loop, parameters, per_example
 from fl.tasks.trainer.per_example import Records

@@ -37,9 +37,9 @@ from fl.protocol.port import Failure, Reply, Request
 from fl.runfile import RunConfig
 from fl.secagg.noised import noisy_sites
 from fl.secagg.parameters import thresholds
-from fl.tasks._data import loaders
 from fl.tasks._user_code._snapshot import Snapshot
 from fl.tasks.base import Site, Task
+from fl.tasks.data._loading import loaders
 from fl.tasks.interface.site import use_site
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer.per_example import Records, clipped_update

@@ -21,8 +21,8 @@ from fl.arrays import F32
 from fl.config import check_range, load, unknown
 from fl.config._bounds import NonNegative, NonNegativeInt, PositiveInt, PositiveShare, check_bounds
 from fl.errors import TaskError
-from fl.tasks._data import batch_keys, data_modules, loaders, structure
 from fl.tasks.base import Site, Task, has_fit
+from fl.tasks.data._loading import batch_keys, data_modules, loaders, structure
 
 if TYPE_CHECKING:
     from torch import Tensor

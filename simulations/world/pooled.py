@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from fl.tasks._data import loaders
 from fl.tasks.base import Site, Task
+from fl.tasks.data._loading import loaders
+from fl.tasks.data.survey import Survey
 from fl.tasks.interface.site import use_site
-from fl.tasks.survey import Survey
 from simulations.world.population import Population
 
 if TYPE_CHECKING:

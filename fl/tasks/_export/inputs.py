@@ -20,8 +20,8 @@ from fl.errors import TaskError
 from fl.predict.manifest import Input
 from fl.predict.schema import SCALAR_KINDS
 from fl.system._formatting import one_line
-from fl.tasks._data.structure import DictBatch, _Leading, call_model, target_key
 from fl.tasks._export.outputs import tensors_of
+from fl.tasks.data._loading.structure import DictBatch, _Leading, call_model, target_key
 from fl.tasks.export_file import GraphInputs
 from fl.tasks.onnx_graph import arguments
 

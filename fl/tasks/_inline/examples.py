@@ -21,7 +21,7 @@ from torch.utils.data import (
 
 from fl.arrays import I64
 from fl.errors import TaskError
-from fl.tasks._data import loaders, structure, worker_settings
+from fl.tasks.data._loading import loaders, structure, worker_settings
 
 NUM_QUANTILES = 10
 """A non-IID split of numeric targets treats this many quantiles as classes."""

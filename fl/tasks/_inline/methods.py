@@ -19,10 +19,11 @@ from torch.nn import functional
 
 from fl.data import data_warnings
 from fl.errors import TaskError
-from fl.tasks._data import structure
+from fl.tasks.data import batches
+from fl.tasks.data._loading import structure
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.serving import ServingModule
-from fl.tasks.trainer import _own_loss, batches
+from fl.tasks.trainer import _own_loss
 from fl.tasks.trainer._custom_metrics import OnEitherDevice
 
 MAX_LOGIT = 110.0

@@ -16,11 +16,11 @@ from fl.data.partitioning import SplitConfig
 from fl.data.site_naming import partition_by_value
 from fl.errors import TaskError
 from fl.tasks import shards
-from fl.tasks._data import batch_keys, data_modules
 from fl.tasks._inline import examples, methods
 from fl.tasks._user_code import seeds
+from fl.tasks.data import batches
+from fl.tasks.data._loading import batch_keys, data_modules
 from fl.tasks.interface.site import Site
-from fl.tasks.trainer import batches
 
 
 def _is_function(data: Any) -> bool:

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Iterator
 
 from fl.data import data_warnings
-from fl.tasks import fingerprints, holdout_marks
+from fl.tasks.data import fingerprints, holdout_marks
 from fl.tasks.interface.site import Site
 from fl.tasks.runtime.determinism import _one_at_a_time
 

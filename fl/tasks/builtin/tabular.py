@@ -32,9 +32,9 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
     from torch.utils.data import Dataset
 
+    from fl.tasks.data.summary import DataSummary
+    from fl.tasks.data.survey import Survey
     from fl.tasks.serving import ServingModule
-    from fl.tasks.summary import DataSummary
-    from fl.tasks.survey import Survey
 
 
 SHARD = "shard.parquet"

@@ -17,7 +17,7 @@ from fl.errors import TaskError
 from fl.tasks.base import Site
 from fl.tasks.builtin.tabular_data import MAX_SCALED_TARGET, TabularData
 from fl.tasks.builtin.tabular_split import split_rows
-from fl.tasks.summary import ColumnSummary, DataSummary, format_error
+from fl.tasks.data.summary import ColumnSummary, DataSummary, format_error
 
 T = TypeVar("T")
 Attempt = Callable[[Callable[[], F64 | None]], F64 | None]

@@ -18,7 +18,7 @@ from fl.tasks.builtin import _filter
 from fl.tasks.builtin._filter_coding import find_miscoded
 from fl.tasks.builtin.tabular_data import TabularData
 from fl.tasks.builtin.tabular_split import split_rows
-from fl.tasks.survey import Column, Survey
+from fl.tasks.data.survey import Column, Survey
 
 T = TypeVar("T")
 NO_YES = ("no", "yes")

@@ -28,7 +28,7 @@ from fl.tasks.base import Site, Task, weighted_cross_entropy
 from fl.tasks.builtin._filter import built_in_option, keep_own_attributes
 from fl.tasks.builtin._truncation import Truncation
 from fl.tasks.builtin.tabular_split import of_group
-from fl.tasks.summary import DataSummary, format_error
+from fl.tasks.data.summary import DataSummary, format_error
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

@@ -9,8 +9,8 @@ from typing import Annotated, ClassVar, Literal
 from fl.config import check_range
 from fl.config._bounds import NonNegative, NonNegativeInt, Positive, PositiveInt, PositiveShare, Range, check_bounds
 from fl.errors import ConfigError
+from fl.tasks.data.batches import num_batches
 from fl.tasks.interface.personalisation import PersonalisationConfig
-from fl.tasks.trainer.batches import num_batches
 
 LOWEST_RATE = 1e-30
 """Lower bound of a decaying learning rate, which must stay positive."""

@@ -19,9 +19,9 @@ import numpy as np
 from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.metrics import weighted_mean
+from fl.tasks.data import batches
 from fl.tasks.interface.site import _current
 from fl.tasks.runtime import memory
-from fl.tasks.trainer import batches
 
 MAX_KEPT_VALUES = 1 << 24
 NUM_PROBED_BATCHES = 8

@@ -13,11 +13,10 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from fl.arrays import Arrays
 from fl.data import data_warnings
 from fl.errors import TaskError
-from fl.tasks import fingerprints
-from fl.tasks._data import dtypes, loaders
 from fl.tasks.base import Task
+from fl.tasks.data import batches, fingerprints
+from fl.tasks.data._loading import dtypes, loaders
 from fl.tasks.interface.site import current_site
-from fl.tasks.trainer import batches
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

@@ -12,13 +12,14 @@ from typing import TYPE_CHECKING, Any
 
 from fl import disclosure
 from fl.data import data_warnings
-from fl.tasks._data import dtypes, loaders
 from fl.tasks._user_code import code
 from fl.tasks.base import Task, _uses_training_step, has_fit
+from fl.tasks.data import batches
+from fl.tasks.data._loading import dtypes, loaders
 from fl.tasks.interface import _opt_in
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.runtime import memory
-from fl.tasks.trainer import _lightning, _own_loss, batches
+from fl.tasks.trainer import _lightning, _own_loss
 from fl.tasks.trainer._workers.process import torch_workers_allowed
 from fl.tasks.trainer.measurements import LossAndMetrics, Measurement
 

@@ -20,13 +20,13 @@ from typing import TYPE_CHECKING, Any
 
 from fl.data import data_warnings
 from fl.errors import TaskError
-from fl.tasks._data import batch_keys, dtypes, structure
 from fl.tasks.base import Task, _offers_training_step, _uses_training_step, has_fit, overrides
+from fl.tasks.data import batches
+from fl.tasks.data._loading import batch_keys, dtypes, structure
 from fl.tasks.interface import _opt_in
 from fl.tasks.interface.hooks import trainable
 from fl.tasks.interface.site import _current
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.trainer import batches
 from fl.tasks.trainer._custom_metrics import POOLING_HINT
 from fl.tasks.trainer._own_loss import (
     LIGHTNING,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from fl.tasks.trainer import batches
+from fl.tasks.data import batches
 
 AMBIGUOUS = (
     "the loss calls the model several times, but never with the batch's own inputs, so metrics use the last call; "

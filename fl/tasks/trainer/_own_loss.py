@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from fl.errors import TaskError
-from fl.tasks._data import structure
+from fl.tasks.data._loading import structure
 
 LIGHTNING = ("lightning.pytorch.core.", "pytorch_lightning.core.")
 LOSS_HINT = "give the task a loss method, or pass loss= to from_datasets"

@@ -14,9 +14,9 @@ import numpy as np
 
 from fl import seeding
 from fl.data import data_warnings
-from fl.tasks import fingerprints
 from fl.tasks._user_code import code
 from fl.tasks.base import Task
+from fl.tasks.data import fingerprints
 from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.runtime.device import choose
 from fl.tasks.trainer._dry_run import build

@@ -23,10 +23,10 @@ from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.metrics import pooled
 from fl.system._task_progress import report_progress
-from fl.tasks import fingerprints
-from fl.tasks._data import dtypes, loaders, training_set
 from fl.tasks._user_code import seeds
 from fl.tasks.base import Site, Task, _uses_training_step, assigns_roles, has_fit
+from fl.tasks.data import batches, fingerprints
+from fl.tasks.data._loading import dtypes, loaders, training_set
 from fl.tasks.interface import _opt_in
 from fl.tasks.interface.hooks import ProximalTerm, TrainingHook, trainable
 from fl.tasks.interface.site import use_site
@@ -35,7 +35,7 @@ from fl.tasks.runtime import memory
 from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.runtime.device import choose, choose_precision, warn_of_unused_gpus
 from fl.tasks.runtime.meter import Meter
-from fl.tasks.trainer import _changes, _lightning, _ranks, _unsent, batches, parameters, scaffold
+from fl.tasks.trainer import _changes, _lightning, _ranks, _unsent, parameters, scaffold
 from fl.tasks.trainer._evaluation import Evaluation
 from fl.tasks.trainer._workers import pool
 from fl.tasks.trainer._workers.process import torch_workers_allowed
@@ -291,7 +291,7 @@ def centralised(
 
     training = dataclasses.replace(training, epochs=epochs)
     if training.class_weights == "balanced":
-        from fl.tasks.trainer.class_counts import balanced, count
+        from fl.tasks.data.class_counts import balanced, count
 
         training = dataclasses.replace(training, class_weights=balanced(count(task, read())))
     owner, seed = f"site {data_site.id}", seeding.derive(seed, "central training")

@@ -15,10 +15,11 @@ from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.metrics import pooled, weighted_mean
 from fl.metrics.diagnostic import TABLE_OF
-from fl.tasks._data import structure
 from fl.tasks._user_code import code
 from fl.tasks.base import Task, _uses_training_step, overrides
-from fl.tasks.trainer import _outputs, _own_loss, batches
+from fl.tasks.data import batches
+from fl.tasks.data._loading import structure
+from fl.tasks.trainer import _outputs, _own_loss
 from fl.tasks.trainer._custom_metrics import CustomMetrics, Examples, OnEitherDevice, halves
 
 if TYPE_CHECKING:

@@ -44,18 +44,19 @@ from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.metrics import risk_scores
 from fl.privacy.noise import clip_to_unit_norm
-from fl.tasks import shards, units
-from fl.tasks._data import batch_keys, dtypes, loaders, structure
-from fl.tasks._data.worker_settings import WorkerSettings
+from fl.tasks import shards
 from fl.tasks._user_code import code, seeds
 from fl.tasks.base import Site, Task, _default_metrics, check_weights, overrides
+from fl.tasks.data import batches, units
+from fl.tasks.data._loading import batch_keys, dtypes, loaders, structure
+from fl.tasks.data._loading.worker_settings import WorkerSettings
 from fl.tasks.interface import _opt_in
 from fl.tasks.interface.site import use_site
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.runtime import memory
 from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.runtime.device import choose, has_failed_assert, warn_of_unused_gpus
-from fl.tasks.trainer import _dry_run, _lightning, batches, loop, parameters, per_example_layers
+from fl.tasks.trainer import _dry_run, _lightning, loop, parameters, per_example_layers
 from fl.tasks.trainer._outputs import loss_and_outputs
 from fl.tasks.trainer._workers import pool
 from fl.tasks.trainer.frozen_statistics import freeze_statistics

@@ -15,8 +15,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import TYPE_CHECKING, Any
 
 from fl.tasks._user_code import seeds
+from fl.tasks.data import batches
 from fl.tasks.runtime import memory
-from fl.tasks.trainer import batches
 
 if TYPE_CHECKING:
     from torch import Tensor

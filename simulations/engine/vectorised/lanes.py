@@ -23,12 +23,11 @@ from torch.utils.data import TensorDataset
 from fl import seeding
 from fl.arrays import I64
 from fl.data import data_warnings
-from fl.tasks import fingerprints
-from fl.tasks._data import dtypes, loaders, training_set
 from fl.tasks.base import Site, Task
+from fl.tasks.data import batches, fingerprints
+from fl.tasks.data._loading import dtypes, loaders, training_set
 from fl.tasks.interface.site import use_site
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.trainer import batches
 from fl.worker import site_state
 from simulations.engine.vectorised.batch import Batch
 from simulations.engine.vectorised.images import channels_last

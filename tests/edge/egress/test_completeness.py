@@ -17,7 +17,7 @@ from fl.link.serving_report import ServedModel
 from fl.protocol import requirements
 from fl.protocol.port import Failure, Reply
 from fl.secagg import messages
-from fl.tasks.survey import Column
+from fl.tasks.data.survey import Column
 from fl.tasks.trainer.loop import LoopReport
 from tests.support.egress import entries, findings, make_home
 

@@ -17,7 +17,7 @@ from fl.journal.checkpoint import model_path
 from fl.protocol.port import CAPABILITIES, Reply, Request
 from fl.tasks.base import Site
 from fl.tasks.builtin.tabular import Tabular
-from fl.tasks.fingerprints import OLDER_RELEASE
+from fl.tasks.data.fingerprints import OLDER_RELEASE
 from fl.tasks.shards import divide
 from tests.support.rounds.hospitals import answer
 from tests.support.rounds.working import measuring, serve

@@ -16,8 +16,8 @@ from fl.queries import Moments, Statistics, query_of
 from fl.queries.limbs import digits_of, number_of
 from fl.queries.noised import NoisedStatistics
 from fl.report import data
+from fl.tasks.data.survey import Column, Survey
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.survey import Column, Survey
 
 COLUMNS = (Column(name="x", kind="number"),)
 QUESTION = Statistics(columns=COLUMNS)

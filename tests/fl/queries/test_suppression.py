@@ -16,7 +16,7 @@ from fl.queries.statistics import Refinement, Window
 from fl.queries.suppression import merge_buckets, suppress_sums
 from fl.secagg.errors import PolicyError
 from fl.tasks import Site, TrainingConfig
-from fl.tasks.survey import Column, Survey
+from fl.tasks.data.survey import Column, Survey
 
 SITE = DataPolicy().restrict(Site("a"))
 NUMBER, CATEGORY = Column(name="x", kind="number"), Column(name="x", kind="category", values=("a", "b", "c"))

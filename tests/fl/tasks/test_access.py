@@ -16,9 +16,9 @@ from fl.secagg.errors import PolicyError
 from fl.tasks import Site, TrainingConfig, create
 from fl.tasks.builtin.tabular import Tabular
 from fl.tasks.columns import columns_of
+from fl.tasks.data.units import count_people
 from fl.tasks.trainer.loop import initial_arrays
 from fl.tasks.trainer.per_example import Records, sum_gradients
-from fl.tasks.units import count_people
 from tests.support.images import saved
 
 pytestmark = pytest.mark.guarantee

@@ -18,9 +18,10 @@ import fl
 from fl.data import data_warnings
 from fl.errors import FLError
 from fl.tasks import Site
-from fl.tasks._data import training_set
 from fl.tasks._user_code import seeds
-from fl.tasks.trainer import class_counts, per_example
+from fl.tasks.data import class_counts
+from fl.tasks.data._loading import training_set
+from fl.tasks.trainer import per_example
 from tests.support import habits
 from tests.support.habits import SITES, Plain, rows
 

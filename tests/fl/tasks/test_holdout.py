@@ -16,8 +16,8 @@ from fl.tasks.base import Site
 from fl.tasks.builtin.images import Images
 from fl.tasks.builtin.tabular import Tabular
 from fl.tasks.builtin.text import Text
+from fl.tasks.data.shared_dataset import SharedDataset
 from fl.tasks.shards import divide
-from fl.tasks.shared_dataset import SharedDataset
 
 PARTS = ("training", "evaluation")
 MARKED, SINCE = {"column": "set", "values": ("test",)}, {"column": "day", "since": "2024-03-01"}

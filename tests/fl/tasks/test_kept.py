@@ -19,8 +19,8 @@ from fl.protocol import operations
 from fl.protocol.port import Request
 from fl.strategies.scaffold import Scaffold
 from fl.system import _task_times
-from fl.tasks._data import training_set
 from fl.tasks._keep_loaded import run
+from fl.tasks.data._loading import training_set
 from fl.tasks.runtime import _file_changes
 from fl.updates.variables import layout_of
 from fl.worker.privacy import PrivateSite

@@ -12,8 +12,8 @@ from torch.utils.data import TensorDataset
 from fl.errors import ConfigError, TaskError
 from fl.runfile import RunConfig
 from fl.tasks import Site, Task, TrainingConfig
+from fl.tasks.data.class_counts import balanced, count_classes
 from fl.tasks.trainer import parameters
-from fl.tasks.trainer.class_counts import balanced, count_classes
 from fl.tasks.trainer.loop import initial_arrays, train
 from tests.support.tasks import Largest, examples
 

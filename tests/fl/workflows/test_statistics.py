@@ -23,7 +23,7 @@ from fl.queries.log_histogram import LinearGrid
 from fl.queries.statistics import Refinement, Window
 from fl.report import data
 from fl.secagg.errors import PolicyError
-from fl.tasks.survey import Column
+from fl.tasks.data.survey import Column
 from tests.support.rounds.hospitals import answer
 from tests.support.rounds.killed import in_child
 from tests.support.rounds.working import measuring, serve

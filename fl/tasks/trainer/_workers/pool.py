@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING, Any
 from fl import seeding
 from fl.data import data_warnings
 from fl.system import portable
-from fl.tasks._data import loaders
-from fl.tasks._data.worker_settings import WorkerSettings
-from fl.tasks.trainer import batches, prefetch
+from fl.tasks.data import batches
+from fl.tasks.data._loading import loaders
+from fl.tasks.data._loading.worker_settings import WorkerSettings
+from fl.tasks.trainer import prefetch
 from fl.tasks.trainer._workers import limits, transport
 from fl.tasks.trainer._workers.hazards import Obstacle, WorkerError
 from fl.tasks.trainer._workers.process import WorkerProcess

@@ -10,9 +10,9 @@ from typing import Any
 
 from fl import seeding
 from fl.data import data_warnings
-from fl.tasks._data.worker_settings import DecodedCache, set_worker_info
 from fl.tasks._user_code import seeds
-from fl.tasks.trainer import batches
+from fl.tasks.data import batches
+from fl.tasks.data._loading.worker_settings import DecodedCache, set_worker_info
 from fl.tasks.trainer._workers import hazards, transport
 from fl.tasks.trainer._workers.hazards import Obstacle, WorkerError
 

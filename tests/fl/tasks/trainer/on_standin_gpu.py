@@ -21,8 +21,8 @@ from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.protocol import operations
 from fl.tasks import Site, Task, TrainingConfig, create
-from fl.tasks._data import loaders
 from fl.tasks._keep_loaded import run
+from fl.tasks.data._loading import loaders
 from fl.tasks.runtime import device
 from fl.tasks.trainer import optimisers, per_example, prefetch
 from fl.tasks.trainer._workers import pool

@@ -15,9 +15,10 @@ from fl.data import data_warnings
 from fl.errors import FLError, TaskError
 from fl.protocol.operations import Initialise
 from fl.tasks import Site, Task, TrainingConfig
-from fl.tasks._data import loaders, structure
-from fl.tasks.trainer import batches, per_example
-from fl.tasks.trainer.class_counts import count_classes
+from fl.tasks.data import batches
+from fl.tasks.data._loading import loaders, structure
+from fl.tasks.data.class_counts import count_classes
+from fl.tasks.trainer import per_example
 from fl.tasks.trainer.loop import evaluate_at_site, initial_arrays, train
 from fl.worker.worker import Worker
 from simulations.world.pooled import PooledTask

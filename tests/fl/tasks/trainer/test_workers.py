@@ -27,9 +27,10 @@ from fl.errors import TaskError
 from fl.system import _cgroup, _task_times
 from fl.system._task_process import TaskProcess, described_as
 from fl.tasks import Site, Task, TrainingConfig, create
-from fl.tasks._data import loaders
+from fl.tasks.data import batches
+from fl.tasks.data._loading import loaders
 from fl.tasks.interface.site import current_site
-from fl.tasks.trainer import _ranks, batches, per_example
+from fl.tasks.trainer import _ranks, per_example
 from fl.tasks.trainer._workers import limits, pool, process, transport
 from fl.tasks.trainer._workers.hazards import Obstacle
 from fl.tasks.trainer.loop import initial_arrays

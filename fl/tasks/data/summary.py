@@ -12,9 +12,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from fl.data import data_warnings
 from fl.errors import FLError
-from fl.tasks import holdout_marks
-from fl.tasks._data import loaders
-from fl.tasks.trainer import batches
+from fl.tasks.data import batches, holdout_marks
+from fl.tasks.data._loading import loaders
 
 if TYPE_CHECKING:
     from fl.tasks.interface.site import DataSource, Site

@@ -21,8 +21,8 @@ import numpy.typing as npt
 
 from fl.data import data_warnings
 from fl.errors import TaskError
-from fl.tasks._data import batch_keys, data_modules, structure, worker_settings
 from fl.tasks._user_code import code, late_imports, seeds
+from fl.tasks.data._loading import batch_keys, data_modules, structure, worker_settings
 from fl.tasks.interface import _kept, _opt_in
 from fl.tasks.interface.site import Site
 from fl.tasks.runtime.determinism import deterministic

@@ -19,7 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.data.identities import Identities
-from fl.tasks._data import loaders
+from fl.tasks.data._loading import loaders
 
 if TYPE_CHECKING:
     from torch.utils.data import Dataset

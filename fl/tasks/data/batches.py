@@ -1,6 +1,6 @@
 """Builds batches from a dataset in a seeded order, moves them to a device and slices them, for the training loop.
 
-A batch is a pair of inputs and targets (``fl.tasks._data.structure``). After torch's default collation, the first
+A batch is a pair of inputs and targets (``fl.tasks.data._loading.structure``). After torch's default collation, the first
 dimension of each tensor indexes the examples. A custom collate function may return any layout.
 """
 
@@ -17,7 +17,7 @@ import numpy as np
 
 from fl.errors import TaskError
 from fl.system._task_times import timed
-from fl.tasks._data import loaders, structure
+from fl.tasks.data._loading import loaders, structure
 
 if TYPE_CHECKING:
     import torch

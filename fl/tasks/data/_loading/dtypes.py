@@ -10,9 +10,9 @@ import re
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from fl.tasks._data import loaders
+from fl.tasks.data import batches
+from fl.tasks.data._loading import loaders
 from fl.tasks.runtime.determinism import deterministic
-from fl.tasks.trainer import batches
 
 T = TypeVar("T")
 

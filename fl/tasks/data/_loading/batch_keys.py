@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from fl.errors import TaskError
-from fl.tasks._data import structure
+from fl.tasks.data._loading import structure
 
 
 def checked(keys: Any) -> tuple[str, ...]:

@@ -19,9 +19,9 @@ import numpy as np
 from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.system._task_times import timed
-from fl.tasks import fingerprints
-from fl.tasks._data import loaders, structure
 from fl.tasks._user_code import code, seeds
+from fl.tasks.data import fingerprints
+from fl.tasks.data._loading import loaders, structure
 from fl.tasks.interface import _kept
 from fl.tasks.interface.site import Site
 from fl.tasks.runtime.determinism import _one_at_a_time

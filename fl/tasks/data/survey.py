@@ -19,8 +19,8 @@ from fl.arrays import F64, I64
 from fl.data.data_warnings import DataWarning
 from fl.data.tables import BLANK
 from fl.errors import TaskError
-from fl.tasks._data import loaders
-from fl.tasks.trainer import batches
+from fl.tasks.data import batches
+from fl.tasks.data._loading import loaders
 
 if TYPE_CHECKING:
     from fl.tasks.interface.site import DataSource, Site
@@ -66,7 +66,7 @@ class Survey:
 
 def survey(task: DataSource, site: Site) -> Survey:
     """Survey a site's class labels, if each example has one; this works for any task."""
-    from fl.tasks.trainer.class_counts import _classes_and_people, count
+    from fl.tasks.data.class_counts import _classes_and_people, count
 
     rows, counts, refused = 0, np.zeros(0, np.int64), []
     for purpose in ("training", "evaluation"):
