@@ -20,11 +20,12 @@ from fl.errors import ConfigError, InputError, TaskError
 from fl.runfile import options
 from fl.system.extras import require
 from fl.system.files import check_exists
-from fl.tasks import Site, Task, _sent_base, registry
+from fl.tasks import Site, Task, registry
 from fl.tasks.interface.state import SiteState
 from fl.tasks.personalisation.description import Description, read_description
 from fl.tasks.personalisation.site import RESULT, stored_model
 from fl.tasks.trainer.loop import EvaluationResult, evaluate_at_site
+from fl.tasks.weights import _sent_base
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

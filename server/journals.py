@@ -22,8 +22,9 @@ from fl.report.result import read_result
 from fl.report.summary import summarise
 from fl.runfile import RunConfig, _tables, options
 from fl.system.files import storage_error, timestamped_path
-from fl.tasks import _adapters, hub, registry
-from fl.tasks._sent_base.local import with_source
+from fl.tasks import registry
+from fl.tasks.weights import _adapters, hub
+from fl.tasks.weights._sent_base.local import with_source
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

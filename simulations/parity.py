@@ -24,8 +24,8 @@ from fl.protocol.port import _SPLIT_CATEGORIES, Reply
 from fl.runfile import RunConfig
 from fl.system import _nvml_check
 from fl.system.text import counted
-from fl.tasks._sent_base.local import with_local_base
 from fl.tasks.base import Site
+from fl.tasks.weights._sent_base.local import with_local_base
 from fl.worker.worker import Worker
 from fl.workflows.training import Engine
 from simulations.engine.log_filter import deduplicated_logs

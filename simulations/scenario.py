@@ -27,9 +27,9 @@ from fl.runfile._effects import with_task_directions
 from fl.runfile._written import Written, dotted_keys, keys_in, written_of
 from fl.system import _user_packages
 from fl.system.text import counted
-from fl.tasks import _adapters, _weight_files
 from fl.tasks._user_code._outline import Outline
 from fl.tasks.base import Task
+from fl.tasks.weights import _adapters, _weight_files
 from simulations import sweep_axes
 from simulations.engine.choose import recorded
 from simulations.engine.config import EngineConfig
@@ -248,7 +248,8 @@ class Scenario:
         """
         from fl.aggregation.variables import check_variables
         from fl.flower.strategy_factory import create_aggregator
-        from fl.tasks import hub, registry
+        from fl.tasks import registry
+        from fl.tasks.weights import hub
 
         directory = Path(directory)
         if ":" in self.config.task["name"]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from fl.errors import ConfigError, RefusedError
-from fl.tasks import _sent_base
-from fl.tasks._sent_base.description import Description
+from fl.tasks.weights import _sent_base
+from fl.tasks.weights._sent_base.description import Description
 
 if TYPE_CHECKING:
     from edge.request import SiteRequest

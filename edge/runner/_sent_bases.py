@@ -1,4 +1,4 @@
-"""Provides the base model that a run sends (``fl.tasks._sent_base``) to its admitted tasks.
+"""Provides the base model that a run sends (``fl.tasks.weights._sent_base``) to its admitted tasks.
 
 ::
 
@@ -28,9 +28,9 @@ from fl.link.files import size_of
 from fl.protocol._causes import Cause, with_cause
 from fl.system._file_errors import writing
 from fl.system.files import write_atomic
-from fl.tasks._sent_base import archive, link_beside
-from fl.tasks._sent_base.cache import Cache
-from fl.tasks._sent_base.description import Description
+from fl.tasks.weights._sent_base import archive, link_beside
+from fl.tasks.weights._sent_base.cache import Cache
+from fl.tasks.weights._sent_base.description import Description
 from fl.worker.state_store import run_key
 
 

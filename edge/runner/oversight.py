@@ -44,8 +44,8 @@ from fl.protocol.approval import is_pending
 from fl.protocol.operations import privacy_terms
 from fl.protocol.release import Release
 from fl.protocol.study import Study
-from fl.tasks._sent_base.description import Description
 from fl.tasks.runtime._file_changes import metadata_digest
+from fl.tasks.weights._sent_base.description import Description
 
 NO_AGENTS = "this site runs client apps only"
 MAX_FAILURE_CHARS = 600

@@ -17,8 +17,8 @@ from fl.errors import ConfigError, FLError, JournalError
 from fl.journal.event_log import EVENTS, load_state
 from fl.system import state_directory
 from fl.system.files import write_atomic
-from fl.tasks import _adapters, _weight_files
 from fl.tasks.data.fingerprints import CONTENT, MARKED, OLDER_RELEASE, STABLE, UNCHECKED
+from fl.tasks.weights import _adapters, _weight_files
 
 HEADER = "fedfleet.split"
 """Key in the header of a model file. Files of earlier releases lack it, which means ``POSITION``."""

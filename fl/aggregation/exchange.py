@@ -43,8 +43,8 @@ from fl.runfile._timeouts import OFFLINE_WAIT_S as OFFLINE_WAIT_S
 from fl.runfile._timeouts import TRAINING_WINDOW_WAIT_S as TRAINING_WINDOW_WAIT_S
 from fl.system import disk
 from fl.system._formatting import format_utc
-from fl.tasks import _adapters
 from fl.tasks.data.fingerprints import CONTENT, OLDER_RELEASE, STABLE, UNCHECKED
+from fl.tasks.weights import _adapters
 
 T = TypeVar("T")
 

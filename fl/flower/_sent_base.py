@@ -1,4 +1,4 @@
-"""The ServerApp's side of a base model that a run sends; see ``fl.tasks._sent_base``."""
+"""The ServerApp's side of a base model that a run sends; see ``fl.tasks.weights._sent_base``."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from fl.protocol.port import _SENT_BASE, Failure, Reply
 from fl.runfile import RunConfig
 from fl.system._file_errors import reading
 from fl.system._formatting import join_names
-from fl.tasks import _sent_base
-from fl.tasks._sent_base import archive, local
-from fl.tasks._sent_base.cache import Cache
-from fl.tasks._sent_base.description import Description
+from fl.tasks.weights import _sent_base
+from fl.tasks.weights._sent_base import archive, local
+from fl.tasks.weights._sent_base.cache import Cache
+from fl.tasks.weights._sent_base.description import Description
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -25,7 +25,7 @@ from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.release import Release
 from fl.runfile import options
 from fl.system._task_times import timed
-from fl.tasks import _sent_base, registry
+from fl.tasks import registry
 from fl.tasks._inline import check_deployable
 from fl.tasks._keep_loaded.run import KeptRun, for_request
 from fl.tasks._unloaded import UnloadedTask
@@ -33,6 +33,7 @@ from fl.tasks.base import Site, Task
 from fl.tasks.interface import _kept
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer import _ranks
+from fl.tasks.weights import _sent_base
 from fl.worker._version_slot import Order
 from fl.worker.worker import Worker
 

@@ -25,7 +25,7 @@ from fl.protocol.rounding import Rounding
 from fl.secagg.errors import SecAggError
 from fl.system._file_errors import writing
 from fl.system.digests import file_digest
-from fl.tasks import _sent_base
+from fl.tasks.weights import _sent_base
 from fl.updates.half_precision import DTYPES, HalfArrays
 from fl.worker.error_feedback import DIRECTORY, ErrorFeedback
 from fl.worker.state_store import DirectoryStore

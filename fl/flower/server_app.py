@@ -40,8 +40,8 @@ from fl.runfile import RunConfig, _effects
 from fl.runfile._timeouts import Timeouts
 from fl.system import state_directory
 from fl.system.logs import log_records
-from fl.tasks import _sent_base
 from fl.tasks._user_code._outline import Outline, of_source
+from fl.tasks.weights import _sent_base
 from fl.workflows._kinds import ENGINES
 from fl.workflows.central_evaluation import PRIVATE_LOG, centre_evaluation
 from fl.workflows.training import CentreEvaluation, Engine

@@ -69,7 +69,7 @@ class Initialise(Operation):
     """Build the initial parameters from the request's seed."""
 
     send_frozen: bool = False
-    """Send frozen tensors too, instead of the entry that names them (``fl.tasks.frozen``)."""
+    """Send frozen tensors too, instead of the entry that names them (``fl.tasks.weights.frozen``)."""
 
     list_buffers: bool = False
     """Send no tensors, but report the names of those that are buffers. Sites before 0.3.0 ignore this."""

@@ -59,11 +59,11 @@ from fl.errors import TaskError
 from fl.system.text import counted
 from fl.tasks.data._loading import batch_keys as _batch_keys
 from fl.tasks.data._loading import structure
-from fl.tasks.frozen import Role
 from fl.tasks.interface import _opt_in
 from fl.tasks.interface.site import Site as Site
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer import _own_loss
+from fl.tasks.weights.frozen import Role
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

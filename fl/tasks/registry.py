@@ -12,9 +12,10 @@ from typing import Any
 from fl.config import _keys, _keys_of, _task_specs, load, plugins, unknown
 from fl.config._keys import closest
 from fl.errors import ConfigError, TaskError
-from fl.tasks import _adapters, _sent_base, _unsupported
+from fl.tasks import _unsupported
 from fl.tasks._inline import naming
 from fl.tasks.base import Task
+from fl.tasks.weights import _adapters, _sent_base
 
 BUILT_IN = {name: spec.path for name, spec in _task_specs.TASKS.items()}
 

@@ -43,9 +43,9 @@ from fl.system import _assigned_gpu
 from fl.system._file_errors import lacks_space
 from fl.tasks.base import Site, Task
 from fl.tasks.data import fingerprints
-from fl.tasks.frozen import OTHER_BASE, BaseMismatchError
 from fl.tasks.interface.site import use_site
 from fl.tasks.interface.training import TrainingConfig
+from fl.tasks.weights.frozen import OTHER_BASE, BaseMismatchError
 from fl.updates import LocalUpdate, Step, at_site
 from fl.worker import releases, site_state
 from fl.worker._update_slot import Offer

@@ -17,7 +17,7 @@ from fl.journal.event_log import Journal
 from fl.journal.state import RunState
 from fl.protocol.port import Sites
 from fl.runfile import RunConfig
-from fl.tasks import _adapters
+from fl.tasks.weights import _adapters
 from fl.workflows import complete_model
 
 if TYPE_CHECKING:

@@ -42,10 +42,11 @@ from fl.secagg.vectors import vector_digest
 from fl.system._formatting import join_names
 from fl.system.files import write_atomic
 from fl.system.text import counted
-from fl.tasks import _adapters, comparison
+from fl.tasks import comparison
 from fl.tasks.builtin import _filter
 from fl.tasks.data.survey import Column
-from fl.tasks.frozen import IncompleteModelError, local_names
+from fl.tasks.weights import _adapters
+from fl.tasks.weights.frozen import IncompleteModelError, local_names
 from fl.workflows import complete_model, standardisation
 from fl.workflows._retry import CohortPolicy
 from fl.workflows.queries import Describe, EvaluateModels, SingleQuery

@@ -1,6 +1,6 @@
 """Complete model files for tasks with frozen parameters.
 
-Rounds exchange only trained tensors (``fl.tasks.frozen``). So that the final model still loads strictly into the task's
+Rounds exchange only trained tensors (``fl.tasks.weights.frozen``). So that the final model still loads strictly into the task's
 model, one site sends all tensors once at the start, and they are merged into the model files that remain at the end.
 The header of such a file names the trained tensors, so that warm starts and evaluations send only those.
 """
@@ -27,7 +27,7 @@ from fl.protocol.operations import FetchBase
 from fl.protocol.port import FROZEN_BASE, Reply
 from fl.system._file_errors import writing
 from fl.system.files import sync_directory
-from fl.tasks.frozen import base_of, local_names
+from fl.tasks.weights.frozen import base_of, local_names
 
 log = logging.getLogger(__name__)
 

@@ -23,9 +23,9 @@ from fl.system.digests import is_intact
 from fl.system.extras import require
 from fl.system.files import check_exists
 from fl.tasks import Task, registry
-from fl.tasks._sent_base.local import with_local_base
-from fl.tasks.frozen import check_complete
 from fl.tasks.serving import ServingModule
+from fl.tasks.weights._sent_base.local import with_local_base
+from fl.tasks.weights.frozen import check_complete
 from fl.workflows import standardisation
 
 if TYPE_CHECKING:

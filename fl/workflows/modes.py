@@ -25,7 +25,7 @@ from fl.protocol.port import _SENT_BASE, _TASK_METHODS, EVALUATION, HOLDOUT, PRI
 from fl.protocol.site_state import SITE_STATE
 from fl.runfile import RunConfig
 from fl.system._formatting import join_names
-from fl.tasks import _sent_base
+from fl.tasks.weights import _sent_base
 from fl.workflows import private_evaluation
 
 if TYPE_CHECKING:

@@ -36,7 +36,7 @@ from fl.protocol.port import Reply
 from fl.runfile import RunConfig
 from fl.runfile._timeouts import Timeouts
 from fl.system.text import counted
-from fl.tasks.frozen import LOCAL, base_of, local_names
+from fl.tasks.weights.frozen import LOCAL, base_of, local_names
 from fl.workflows import analytics
 
 if TYPE_CHECKING:

@@ -53,8 +53,8 @@ from fl.protocol.operations import Evaluate, Initialise
 from fl.protocol.port import Amendable, Reply, Sites
 from fl.runfile import RunConfig
 from fl.system.text import counted
-from fl.tasks import _adapters
-from fl.tasks.frozen import base_of, local_names
+from fl.tasks.weights import _adapters
+from fl.tasks.weights.frozen import base_of, local_names
 from fl.workflows import analytics, class_counts, complete_model, personalisation, standardisation
 from fl.workflows._engine import BaseEngine
 from fl.workflows._engine import CentreEvaluation as CentreEvaluation

@@ -1,12 +1,12 @@
-"""Checks the base model that a submitted run sends; see ``fl.tasks._sent_base``."""
+"""Checks the base model that a submitted run sends; see ``fl.tasks.weights._sent_base``."""
 
 from __future__ import annotations
 
 from fl.runfile import RunConfig
 from fl.system._file_errors import reading
-from fl.tasks import _sent_base
-from fl.tasks._sent_base import archive
-from fl.tasks._sent_base.description import invalid
+from fl.tasks.weights import _sent_base
+from fl.tasks.weights._sent_base import archive
+from fl.tasks.weights._sent_base.description import invalid
 from server.home import Home
 from server.store import _uploaded_files
 

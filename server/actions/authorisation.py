@@ -34,7 +34,8 @@ from fl.journal.checkpoint import MODEL
 from fl.runfile import RunConfig, options
 from fl.strategies.registry import STRATEGIES
 from fl.system import state_directory
-from fl.tasks import _sent_base, registry
+from fl.tasks import registry
+from fl.tasks.weights import _sent_base
 from server.actions.path_settings import PathSetting, map_paths, setting_types
 from server.actions.users import person
 from server.home import Home

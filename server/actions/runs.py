@@ -38,7 +38,7 @@ from fl.system.files import write_atomic
 from fl.tasks._inline.naming import not_deployable
 from fl.tasks._user_code._outline import of_source
 from fl.tasks.builtin import _filter
-from fl.tasks.frozen import check_complete
+from fl.tasks.weights.frozen import check_complete
 from server import journals
 from server.actions import _uploaded_files
 from server.actions._base_check import check_base

@@ -70,7 +70,7 @@ class FileMethods(Connection):
 
 
 def _checked_size(file: Path) -> int:
-    from fl.tasks._weight_files import is_pickle  # its package imports NumPy
+    from fl.tasks.weights._weight_files import is_pickle  # its package imports NumPy
 
     with reading(file, ConfigError):
         size_bytes = file.stat().st_size

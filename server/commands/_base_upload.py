@@ -1,4 +1,4 @@
-"""Uploads the base model of a run with ``run.send_base``; see ``fl.tasks._sent_base``."""
+"""Uploads the base model of a run with ``run.send_base``; see ``fl.tasks.weights._sent_base``."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ def with_uploaded_base(
     Raises:
         InputError: If the base cannot be packed, or the centre does not accept it.
     """
-    from fl.tasks import _sent_base
-    from fl.tasks._sent_base import local
+    from fl.tasks.weights import _sent_base
+    from fl.tasks.weights._sent_base import local
 
     if not tables.get("run", {}).get("send_base") or _sent_base.digest_of(tables["task"]):
         return dict(tables)

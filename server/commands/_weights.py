@@ -46,7 +46,7 @@ def check(config: RunConfig, directory: Path) -> None:
         InputError: If a submission would refuse the file.
     """
     from fl.aggregation import data_checks
-    from fl.tasks import _weight_files
+    from fl.tasks.weights import _weight_files
 
     if not config.run.initial_model or not config.kind.has_rounds:
         return
@@ -65,7 +65,7 @@ def _warn_of_mismatch(config: RunConfig, directory: Path, path: Path) -> None:
     from fl.arrays import ArrayFile
     from fl.runfile import options
     from fl.tasks import load_model, registry
-    from fl.tasks.frozen import base_of
+    from fl.tasks.weights.frozen import base_of
     from fl.workflows import complete_model, standardisation
 
     with ArrayFile(path) as file:
@@ -89,7 +89,7 @@ def _warn_of_mismatch(config: RunConfig, directory: Path, path: Path) -> None:
 
 def _initial_model(client: Client, path: Path, project: str | None, *, dry_run: bool) -> str:
     from fl.aggregation import data_checks
-    from fl.tasks import _adapters, _weight_files
+    from fl.tasks.weights import _adapters, _weight_files
 
     _adapters.refuse_peft_folder(path)
     # The local file may be only a placeholder for the centre's, because a submission needs the path to exist here.

@@ -20,11 +20,11 @@ from fl.tasks.builtin.tabular_data import TabularData
 from fl.tasks.data import batches, class_counts, fingerprints
 from fl.tasks.data._loading import loaders
 from fl.tasks.data.holdout_marks import require_applied
-from fl.tasks.frozen import local_names
 from fl.tasks.interface import _opt_in
 from fl.tasks.interface.site import use_site
 from fl.tasks.personalisation.site import stored_model
 from fl.tasks.trainer.loop import EvaluationResult, evaluate, evaluate_at_site
+from fl.tasks.weights.frozen import local_names
 from fl.worker.state_versions import StateVersions
 from fl.workflows import standardisation
 from simulations import subsets

@@ -33,8 +33,8 @@ from fl.system import _nvml_check
 from fl.tasks import registry, shards
 from fl.tasks.base import Site, Task
 from fl.tasks.data._loading import batch_keys, loaders, structure
-from fl.tasks.frozen import Role
 from fl.tasks.trainer.loop import evaluate
+from fl.tasks.weights.frozen import Role
 from simulations.run import simulate
 from simulations.scenario import Scenario
 from simulations.world.population import PopulationConfig

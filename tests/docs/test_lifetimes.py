@@ -18,7 +18,7 @@ from fl.journal import run_log
 from fl.link import certificates, identity
 from fl.serving import _access_log, _credentials
 from fl.system import processes
-from fl.tasks import _user_cache
+from fl.tasks.weights import _user_cache
 from server import backup
 from server.actions import device_logins, users
 from server.api import limits

@@ -3,7 +3,7 @@
 import pytest
 
 from fl.errors import TaskError
-from fl.tasks import hub
+from fl.tasks.weights import hub
 
 
 def pretrained(name):

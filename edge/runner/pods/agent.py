@@ -43,8 +43,8 @@ from fl.errors import ConfigError, StorageError  # noqa: E402
 from fl.link import task_file  # noqa: E402
 from fl.privacy.ledger import ANSWERS  # noqa: E402
 from fl.system import _nvml_check  # noqa: E402
-from fl.tasks._sent_base.cache import Cache  # noqa: E402
 from fl.tasks.runtime._file_changes import metadata_digest  # noqa: E402
+from fl.tasks.weights._sent_base.cache import Cache  # noqa: E402
 from fl.worker.state_store import DirectoryStore  # noqa: E402
 
 HEARTBEAT_S = 2.0

@@ -17,7 +17,6 @@ from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.system import _task_progress
 from fl.tasks.base import Site, Task, overrides
-from fl.tasks.frozen import LOCAL, local_names
 from fl.tasks.interface import _kept
 from fl.tasks.interface.hooks import TrainingHook
 from fl.tasks.interface.personalisation import PersonalisationConfig
@@ -32,6 +31,7 @@ from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.runtime.device import choose
 from fl.tasks.trainer import loop, parameters
 from fl.tasks.trainer._unsent import initial_model
+from fl.tasks.weights.frozen import LOCAL, local_names
 
 if TYPE_CHECKING:
     from torch import nn

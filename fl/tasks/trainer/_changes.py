@@ -12,8 +12,8 @@ from fl.errors import TaskError
 from fl.system._formatting import join_names
 from fl.tasks._user_code import code
 from fl.tasks.base import Task
-from fl.tasks.frozen import local_names
 from fl.tasks.trainer import _unsent, parameters
+from fl.tasks.weights.frozen import local_names
 
 if TYPE_CHECKING:
     from torch import nn

@@ -145,7 +145,7 @@ def initial_arrays(task: Task, seed: int, *, with_frozen: bool = True) -> dict[s
     Args:
         task: Builds the model.
         seed: The run's seed.
-        with_frozen: Include frozen tensors, instead of identifying them as the base (``fl.tasks.frozen``). Tensors that
+        with_frozen: Include frozen tensors, instead of identifying them as the base (``fl.tasks.weights.frozen``). Tensors that
             a task's own ``role`` or ``is_shared`` excludes are never included.
 
     Raises:

@@ -1,7 +1,7 @@
 """Converts between torch models and the arrays that are sent: the floating-point ``state_dict()`` tensors, as float32.
 
 Integer buffers, such as a batch counter, stay at the site, because their mean is meaningless. Arrays that identify a
-base (``fl.tasks.frozen``) hold only the tensors whose ``Task.role`` is ``shared``; each site builds the frozen ones
+base (``fl.tasks.weights.frozen``) hold only the tensors whose ``Task.role`` is ``shared``; each site builds the frozen ones
 and checks their digest. Arrays without a base include the frozen tensors. Marker entries stand for local tensors.
 """
 
@@ -21,16 +21,16 @@ import numpy as np
 from fl.arrays import F32, ArrayFile, Arrays, FileArrays, Layout
 from fl.errors import TaskError
 from fl.system._task_times import timed
-from fl.tasks import _adapters
 from fl.tasks._user_code import seeds
 from fl.tasks.base import Task, assigns_roles
-from fl.tasks.frozen import LOCAL, BaseMismatchError, FrozenBase, Role, base_of, check_complete, local_names
 from fl.tasks.interface import _kept
 from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.runtime.device import choose
 from fl.tasks.trainer._dry_run import build
 from fl.tasks.trainer._unsent import MODEL_SEED
 from fl.tasks.trainer.frozen_statistics import freeze_statistics
+from fl.tasks.weights import _adapters
+from fl.tasks.weights.frozen import LOCAL, BaseMismatchError, FrozenBase, Role, base_of, check_complete, local_names
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

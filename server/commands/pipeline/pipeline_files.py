@@ -20,7 +20,7 @@ from fl.runfile import RunConfig, _tables, options
 from fl.system._file_errors import reading
 from fl.tasks import registry
 from fl.tasks._inline.naming import check_source
-from fl.tasks._sent_base.local import with_source
+from fl.tasks.weights._sent_base.local import with_source
 from server.commands._code import report
 from server.settings.gate import Gate
 from server.settings.pipeline import MAX_SOURCE, PipelineConfig, to_json

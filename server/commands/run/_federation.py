@@ -19,7 +19,7 @@ from fl.protocol.port import EVALUATION
 from fl.report import _history
 from fl.runfile import RunConfig, _tables, options
 from fl.tasks import Task, _inline, registry
-from fl.tasks._sent_base.local import with_local_base
+from fl.tasks.weights._sent_base.local import with_local_base
 from fl.workflows import export as workflow
 from server import journals
 from server.client import Client

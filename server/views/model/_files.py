@@ -10,7 +10,7 @@ from typing import NamedTuple
 from fl.arrays import ArrayFile
 from fl.errors import JournalError
 from fl.journal.checkpoint import model_path
-from fl.tasks.frozen import base_of, local_names
+from fl.tasks.weights.frozen import base_of, local_names
 from server.home import Home
 
 

@@ -13,9 +13,9 @@ from fl.arrays import Arrays, Layout
 from fl.errors import TaskError
 from fl.tasks._user_code._snapshot import Snapshot
 from fl.tasks.base import Task
-from fl.tasks.frozen import FrozenBase, base_of
 from fl.tasks.trainer import parameters as values
 from fl.tasks.trainer._outputs import Outputs
+from fl.tasks.weights.frozen import FrozenBase, base_of
 from simulations.engine.vectorised.batch import Batch
 from simulations.engine.vectorised.network import Network
 from simulations.engine.vectorised.parameters import Parameters

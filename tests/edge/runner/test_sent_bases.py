@@ -17,9 +17,9 @@ from fl.errors import NotNowError, RefusedError
 from fl.policy.loader import Policy
 from fl.policy.templates import SAFE_POLICY
 from fl.protocol.site_state import StateRef
-from fl.tasks._sent_base import link_beside, reference
-from fl.tasks._sent_base.cache import Cache
-from fl.tasks._sent_base.description import File
+from fl.tasks.weights._sent_base import link_beside, reference
+from fl.tasks.weights._sent_base.cache import Cache
+from fl.tasks.weights._sent_base.description import File
 from fl.worker.state_store import DirectoryStore, run_key
 from tests.support.approvals import a_home, a_request
 from tests.support.bases import FILES, pack, write_base

@@ -11,9 +11,9 @@ from torch import nn
 from fl.arrays import Layout, flat_blocks, write_arrays
 from fl.errors import TaskError
 from fl.tasks import Site, TrainingConfig, load_model
-from fl.tasks.frozen import BaseMismatchError, base_of
 from fl.tasks.trainer import parameters
 from fl.tasks.trainer.loop import evaluate, initial_arrays, train
+from fl.tasks.weights.frozen import BaseMismatchError, base_of
 from tests.support.tasks import Largest
 
 SITE, CPU = Site("ward"), TrainingConfig(device="cpu")

@@ -7,10 +7,10 @@ from torch import nn
 
 from fl.errors import TaskError
 from fl.tasks import Site, TrainingConfig, create
-from fl.tasks.frozen import local_names
 from fl.tasks.interface.personalisation import PersonalisationConfig
 from fl.tasks.personalisation.site import LOCAL_STATE, initial_arrays, train
 from fl.tasks.trainer import loop
+from fl.tasks.weights.frozen import local_names
 from tests.support.personalised import OwnHead, Shifted
 
 CPU, FEDBN = TrainingConfig(device="cpu"), PersonalisationConfig(method="fedbn")

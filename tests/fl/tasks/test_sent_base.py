@@ -17,10 +17,10 @@ from fl.errors import ConfigError
 from fl.flower._sent_base import SentBase, unless_outdated
 from fl.protocol.port import CAPABILITIES, Reply
 from fl.runfile import RunConfig
-from fl.tasks import _sent_base
-from fl.tasks._sent_base import archive, local
-from fl.tasks._sent_base.cache import Cache
 from fl.tasks.builtin.digits import Digits
+from fl.tasks.weights import _sent_base
+from fl.tasks.weights._sent_base import archive, local
+from fl.tasks.weights._sent_base.cache import Cache
 from server import journals
 from server.actions._base_check import check_base
 from server.commands import _weights

@@ -16,8 +16,9 @@ import fl
 from fl.errors import ConfigError, StorageError
 from fl.journal.checkpoint import model_path
 from fl.runfile import RunConfig
-from fl.tasks import _weight_files, registry
+from fl.tasks import registry
 from fl.tasks.trainer import parameters
+from fl.tasks.weights import _weight_files
 
 
 @pytest.fixture(autouse=True)

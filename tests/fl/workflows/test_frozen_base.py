@@ -12,8 +12,8 @@ from fl.journal.checkpoint import model_path
 from fl.system.digests import is_intact
 from fl.tasks import load_model
 from fl.tasks.builtin.digits import Digits
-from fl.tasks.frozen import base_of
 from fl.tasks.trainer import parameters
+from fl.tasks.weights.frozen import base_of
 from fl.workflows import complete_model
 from tests.support.rounds.hospitals import answer
 from tests.support.rounds.killed import Killed

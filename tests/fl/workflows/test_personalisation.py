@@ -18,8 +18,8 @@ from fl.report.facts.gather import gather
 from fl.report.render.page import render
 from fl.runfile import RunConfig
 from fl.tasks import load_model
-from fl.tasks.frozen import IncompleteModelError, local_names
 from fl.tasks.personalisation.site import stored_model
+from fl.tasks.weights.frozen import IncompleteModelError, local_names
 from fl.worker.state_versions import StateVersions
 from fl.worker.worker import Worker
 from fl.workflows import export

@@ -17,8 +17,8 @@ from fl.data import data_warnings
 from fl.data.holdout import Holdout
 from fl.errors import ConfigError, TaskError
 from fl.tasks import Site, TrainingConfig, create, load_model
-from fl.tasks.frozen import BaseMismatchError
 from fl.tasks.trainer.loop import initial_arrays
+from fl.tasks.weights.frozen import BaseMismatchError
 from simulations import Scenario, simulate
 from tests.support.pages import ROOT
 from tests.support.pretrained import pretrained

@@ -20,8 +20,8 @@ from fl.journal.checkpoint import model_path
 from fl.journal.event_log import load_state
 from fl.runfile import RunConfig
 from fl.tasks import Site, TrainingConfig, create, load_model
-from fl.tasks.frozen import BaseMismatchError
 from fl.tasks.trainer.loop import evaluate, initial_arrays, train
+from fl.tasks.weights.frozen import BaseMismatchError
 from simulations import Scenario, simulate
 from tests.support import old_release
 from tests.support.errors import raises_error

@@ -9,9 +9,9 @@ from pathlib import Path
 
 from fl.errors import ConfigError
 from fl.system._file_errors import writing
-from fl.tasks._sent_base import archive
-from fl.tasks._sent_base.description import Description, invalid
 from fl.tasks.runtime._file_changes import WatchedFiles
+from fl.tasks.weights._sent_base import archive
+from fl.tasks.weights._sent_base.description import Description, invalid
 
 
 class Cache:

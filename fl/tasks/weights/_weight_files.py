@@ -22,7 +22,7 @@ from fl.system import extras
 from fl.system._file_errors import reading
 from fl.system._formatting import join_names
 from fl.system.digests import file_digest
-from fl.tasks import _user_cache
+from fl.tasks.weights import _user_cache
 
 if TYPE_CHECKING:
     from torch import Tensor

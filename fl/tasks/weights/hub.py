@@ -22,8 +22,9 @@ from fl.errors import TaskError
 from fl.system._formatting import one_line
 from fl.system.extras import require
 from fl.system.files import write_atomic
-from fl.tasks import _sent_base, registry
+from fl.tasks import registry
 from fl.tasks.interface.site import Site
+from fl.tasks.weights import _sent_base
 
 FILES = (
     "model*.safetensors",

@@ -13,10 +13,10 @@ from typing import Any
 from fl.errors import ConfigError
 from fl.system._file_errors import reading, writing
 from fl.system.files import write_atomic
-from fl.tasks import _sent_base, _user_cache
-from fl.tasks._sent_base import archive
-from fl.tasks._sent_base.cache import Cache
-from fl.tasks._sent_base.description import Description, invalid
+from fl.tasks.weights import _sent_base, _user_cache
+from fl.tasks.weights._sent_base import archive
+from fl.tasks.weights._sent_base.cache import Cache
+from fl.tasks.weights._sent_base.description import Description, invalid
 
 
 def with_source(table: Mapping[str, Any], directory: Path) -> dict[str, Any]:

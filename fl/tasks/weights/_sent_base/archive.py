@@ -12,8 +12,8 @@ import tarfile
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
-from fl.tasks._sent_base import SINGLE_FILE
-from fl.tasks._sent_base.description import (
+from fl.tasks.weights._sent_base import SINGLE_FILE
+from fl.tasks.weights._sent_base.description import (
     MAX_FILES,
     MAX_SETTINGS_BYTES,
     SETTINGS,
