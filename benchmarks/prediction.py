@@ -88,7 +88,7 @@ def prediction(quick: bool) -> list[Row]:
 def _export(path: Path) -> Path:
     """Export the tabular task's default network with its initial weights."""
     from fl.tasks import create
-    from fl.tasks.export import export_task
+    from fl.tasks.export.torch_model import export_task
 
     task = create("tabular", TASK)
     arrays = {name: tensor.numpy() for name, tensor in task.model().state_dict().items()}

@@ -138,8 +138,8 @@ class PersonalModel:
     def _export_onnx(self, arrays: Arrays, out: Path, code: Path | None) -> None:
         task, description = self.task(code), self.description()
         require("torch", "onnx", "onnxscript", "onnxruntime", extra="export")
-        from fl.tasks._export.site_statistics import with_site_statistics
-        from fl.tasks.export import export_task
+        from fl.tasks.builtin._site_statistics import with_site_statistics
+        from fl.tasks.export.torch_model import export_task
 
         task = with_site_statistics(task, self._site)
         lineage = {

@@ -17,7 +17,7 @@ _EXPORTS = {
     "Client": "fl.client",
     "DeployedRun": "fl.client",
     "Digits": "fl.tasks.builtin.digits",
-    "Exported": "fl.tasks.export_file",
+    "Exported": "fl.tasks.export.export_file",
     "FLError": "fl.errors",
     "Federation": "fl.client",
     "Images": "fl.tasks.builtin.images",

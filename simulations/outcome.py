@@ -37,7 +37,7 @@ if TYPE_CHECKING:
     import pandas as pd
     from torch import nn
 
-    from fl.tasks.export_file import Exported
+    from fl.tasks.export.export_file import Exported
     from fl.workflows.export import TrainedModel
 
 PERSONALISED = "personalised_"

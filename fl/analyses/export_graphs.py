@@ -18,7 +18,7 @@ from onnx import TensorProto, helper, numpy_helper
 from fl.analyses.gbdt.trees import NO_SPLIT, Forest
 from fl.analyses.regression.linear import NUMERIC, LinearModel
 from fl.arrays import F64
-from fl.tasks.export_file import OPSET
+from fl.tasks.export.export_file import OPSET
 
 INPUT = "columns"
 """The graph's input before it is split into columns: float64, shape ``(N, C)``."""

@@ -5,13 +5,13 @@
 """
 
 from fl.tasks.base import Site, Task
+from fl.tasks.export.serving import Input, ServingModule
 from fl.tasks.interface.hooks import TrainingHook
 from fl.tasks.interface.site import current_site
 from fl.tasks.interface.state import SiteState
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.interface.variables import StrategyVariables
 from fl.tasks.registry import available, create
-from fl.tasks.serving import Input, ServingModule
 from fl.tasks.trainer.parameters import load_model
 
 __all__ = [

@@ -70,9 +70,9 @@ if TYPE_CHECKING:
 
     from fl.tasks.data.summary import DataSummary
     from fl.tasks.data.survey import Survey
+    from fl.tasks.export.serving import ServingModule
     from fl.tasks.interface.hooks import TrainingHook
     from fl.tasks.interface.variables import StrategyVariables
-    from fl.tasks.serving import ServingModule
     from fl.tasks.trainer.optimisers import Optimiser
 
 

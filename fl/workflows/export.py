@@ -23,13 +23,13 @@ from fl.system.digests import is_intact
 from fl.system.extras import require
 from fl.system.files import check_exists
 from fl.tasks import Task, registry
-from fl.tasks.serving import ServingModule
+from fl.tasks.export.serving import ServingModule
 from fl.tasks.weights._sent_base.local import with_local_base
 from fl.tasks.weights.frozen import check_complete
 from fl.workflows import standardisation
 
 if TYPE_CHECKING:
-    from fl.tasks.export_file import Exported
+    from fl.tasks.export.export_file import Exported
 
 
 _WITH_MODEL = sorted(name for name, spec in ANALYSES.items() if spec.has_model)
@@ -96,7 +96,7 @@ def from_journal(directory: Path) -> TrainedModel:
 
 
 def export(trained: TrainedModel, out: Path, options: ExportOptions) -> Exported:
-    """Write a model as a verified ONNX file; see ``fl.tasks.export``.
+    """Write a model as a verified ONNX file; see ``fl.tasks.export.torch_model``.
 
     Raises:
         InputError: If the model cannot be exported; ``out`` is then unchanged.
@@ -149,7 +149,7 @@ def _export_task(
         if example is None:
             task.check_export()
         require("torch", "onnx", "onnxscript", "onnxruntime", extra="export")
-        from fl.tasks.export import _export
+        from fl.tasks.export.torch_model import _export
 
         arrays = file.arrays() if trained.config else _app_arrays(task, file.arrays())
         return _export(task, describe, arrays, out, name, _lineage(trained))

@@ -52,7 +52,7 @@ SPLIT = SplitConfig(kind="dirichlet", alpha=3.0, minimum=50)
 SHOWN_EVERY_S = 1.0
 TICK_S = 0.2
 EXPORT_PACKAGES = ("onnx", "onnxscript", "onnxruntime", "pyarrow")
-EXPORT_MODULES = ("torch._dynamo", "fl.tasks.export", "onnxscript")
+EXPORT_MODULES = ("torch._dynamo", "fl.tasks.export.torch_model", "onnxscript")
 """Importing these takes half of the export's time, so the baseline's thread does it early."""
 
 

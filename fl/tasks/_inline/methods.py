@@ -21,8 +21,8 @@ from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.tasks.data import batches
 from fl.tasks.data._loading import structure
+from fl.tasks.export.serving import ServingModule
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.serving import ServingModule
 from fl.tasks.trainer import _own_loss
 from fl.tasks.trainer._custom_metrics import OnEitherDevice
 

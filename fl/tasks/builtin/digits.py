@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from torch import nn
     from torch.utils.data import Dataset
 
-    from fl.tasks.serving import ServingModule
+    from fl.tasks.export.serving import ServingModule
 
 
 SHARD = "digits.npz"

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from fl import seeding
 from fl.tasks.base import Site, Task
-from fl.tasks.serving import Examples, Input, ServingModule
+from fl.tasks.export.serving import Examples, Input, ServingModule
 
 _SYNTHETIC_IMAGES = 60
 """About a fifth of them are evaluation images, which the export compares."""

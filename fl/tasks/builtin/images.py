@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
     from torch.utils.data import Dataset
 
-    from fl.tasks.serving import ServingModule
+    from fl.tasks.export.serving import ServingModule
 
 __all__ = ["KEPT_BYTES", "SUFFIXES", "Images", "decode"]
 

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
     from fl.tasks.data.summary import DataSummary
     from fl.tasks.data.survey import Survey
-    from fl.tasks.serving import ServingModule
+    from fl.tasks.export.serving import ServingModule
 
 
 SHARD = "shard.parquet"

@@ -19,7 +19,7 @@ from fl import seeding
 from fl.data import scaling, tables
 from fl.tasks.base import Site
 from fl.tasks.builtin.tabular_data import TabularData
-from fl.tasks.serving import Examples, Input, ServingModule
+from fl.tasks.export.serving import Examples, Input, ServingModule
 
 _SYNTHETIC_ROWS = 640
 """About a fifth of them are evaluation rows, which the export compares."""

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from torch import Tensor, nn
     from torch.utils.data import Dataset
 
-    from fl.tasks.serving import Examples, ServingModule
+    from fl.tasks.export.serving import Examples, ServingModule
 
 _PLACEHOLDER = re.compile(r"\{([\w .-]+)\}")
 
@@ -233,7 +233,7 @@ class Text(Task):
     def serving_module(self, model: nn.Module) -> ServingModule:
         """Merge the adapters into the base model, in float32."""
         from fl.tasks.builtin import lora
-        from fl.tasks.serving import Input, ServingModule
+        from fl.tasks.export.serving import Input, ServingModule
 
         assert isinstance(model, lora.Adapted)
         return ServingModule(

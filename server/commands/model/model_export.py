@@ -18,7 +18,7 @@ from server.commands import _completion
 from server.commands._options import Centre, connected
 
 if TYPE_CHECKING:
-    from fl.tasks.export_file import Exported
+    from fl.tasks.export.export_file import Exported
     from fl.workflows.export import ExportOptions, TrainedModel
     from server.client import Client
 

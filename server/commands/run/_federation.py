@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     import pandas as pd
     from torch import nn
 
-    from fl.tasks.export_file import Exported
+    from fl.tasks.export.export_file import Exported
     from server.client._parameters import AppFields
 
 POLL_S = 1.0

@@ -2,7 +2,7 @@
 
 The verification has two independent paths from the same synthetic records. One is the task's evaluation: its dataset,
 its model in torch, and ``Task.predictions``. The other is prediction: the request parser, and the finished file in
-onnxruntime. ``fl.tasks.export_file`` writes the file only if they agree.
+onnxruntime. ``fl.tasks.export.export_file`` writes the file only if they agree.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ from fl.system._error_details import (
     detail_of,
 )
 from fl.system._formatting import one_line
-from fl.tasks import export_file, onnx_graph
-from fl.tasks._export.inputs import ExampleModule, Reference, other_lengths, synthetic_references, widened
-from fl.tasks._export.outputs import WithOutputs
 from fl.tasks.base import Task
 from fl.tasks.data import batches
 from fl.tasks.data._loading.dtypes import Converter
 from fl.tasks.data._loading.loaders import adapt
 from fl.tasks.data._loading.structure import call_model
-from fl.tasks.export_file import Exported as Exported
+from fl.tasks.export import export_file, onnx_graph
+from fl.tasks.export._inputs import ExampleModule, Reference, other_lengths, synthetic_references, widened
+from fl.tasks.export._outputs import WithOutputs
+from fl.tasks.export.export_file import Exported as Exported
+from fl.tasks.export.serving import ServingModule
 from fl.tasks.runtime.determinism import deterministic
-from fl.tasks.serving import ServingModule
 from fl.tasks.trainer._outputs import loss_and_outputs
 from fl.tasks.trainer.parameters import load_model
 

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from fl.errors import TaskError
 from fl.predict.manifest import _Output
 from fl.system.text import counted
-from fl.tasks.export_file import GraphInputs
+from fl.tasks.export.export_file import GraphInputs
 
 _DTYPES: Mapping[torch.dtype, Any] = {getattr(torch, name): name for name in ("bool", "int64", "float32", "float64")}
 

@@ -20,10 +20,10 @@ from fl.errors import TaskError
 from fl.predict.manifest import Input
 from fl.predict.schema import SCALAR_KINDS
 from fl.system._formatting import one_line
-from fl.tasks._export.outputs import tensors_of
 from fl.tasks.data._loading.structure import DictBatch, _Leading, call_model, target_key
-from fl.tasks.export_file import GraphInputs
-from fl.tasks.onnx_graph import arguments
+from fl.tasks.export._outputs import tensors_of
+from fl.tasks.export.export_file import GraphInputs
+from fl.tasks.export.onnx_graph import arguments
 
 Reference = tuple[GraphInputs, Any]
 """A batch of graph inputs, and its result in torch."""

@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from fl.errors import TaskError
 from fl.predict.schema import TOKEN_INPUTS
-from fl.tasks.export_file import OPSET, _name_interface, check_size
+from fl.tasks.export.export_file import OPSET, _name_interface, check_size
 
 
 class WithOutput(nn.Module):

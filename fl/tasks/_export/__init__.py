@@ -1,1 +1,0 @@
-"""Adapts the inputs and outputs of any model to the ONNX export."""
