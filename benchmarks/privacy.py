@@ -37,7 +37,7 @@ from fl.secagg.profiles import AES_SUITE
 from fl.tasks import Site, Task
 from fl.tasks.builtin.digits import Digits
 from fl.tasks.builtin.images import Images
-from fl.tasks.trainer.per_example import CLIP_NORM, Records, clipped_sum, trainable_names
+from fl.tasks.per_example.sums import CLIP_NORM, Records, clipped_sum, trainable_names
 from simulations import simulate
 from tests.support import peers
 

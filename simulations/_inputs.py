@@ -31,12 +31,12 @@ from fl.queries.evaluation import SelfEvaluating
 from fl.report.formatting import names
 from fl.system.files import write_atomic
 from fl.tasks import _inline
-from fl.tasks._inline.naming import MEMORY
 from fl.tasks._user_code import _outline
 from fl.tasks.base import Task
 from fl.tasks.data import fingerprints
 from fl.tasks.data._loading import loaders
 from fl.tasks.interface.site import use_site
+from fl.tasks.registry._naming import MEMORY
 from simulations.engine._imports import imports_of, module_file
 from simulations.engine.process import is_fork_safe, run_in_child
 from simulations.scenario import Scenario

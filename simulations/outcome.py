@@ -26,7 +26,7 @@ from fl.report.summary import RunSummary, summarise
 from fl.runfile import RunConfig
 from fl.system.text import counted
 from fl.tasks import Task, load_model
-from fl.tasks._inline.naming import MEMORY
+from fl.tasks.registry._naming import MEMORY
 from fl.tasks.runtime.determinism import deterministic
 from fl.workflows import standardisation
 from simulations.engine.worker_spec import create_task

@@ -31,10 +31,10 @@ from fl.runfile._tables import plain
 from fl.runfile._written import written_of
 from fl.system import _nvml_check
 from fl.system.extras import import_torch
-from fl.tasks._inline.naming import MEMORY
 from fl.tasks._user_code._outline import of_task
 from fl.tasks.base import Site, Task
 from fl.tasks.interface.site import use_site
+from fl.tasks.registry._naming import MEMORY
 from fl.worker.worker import Worker
 from fl.workflows._kinds import ENGINES
 from fl.workflows.central_evaluation import centre_evaluation
@@ -292,7 +292,7 @@ def _check_personalisation(config: RunConfig, task: Task, world: SimulatedWorld)
 
 def _check_private_run(config: RunConfig, task: Task, world: SimulatedWorld, *, is_batched: bool, noise: bool) -> None:
     """Refuse a task that cannot train privately, and ``noise=False`` where each site adds its own noise."""
-    from fl.tasks.trainer.per_example import _rehearse, check_task
+    from fl.tasks.per_example.sums import _rehearse, check_task
 
     assert config.privacy
     if config.kind.has_rounds:

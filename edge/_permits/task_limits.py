@@ -16,10 +16,10 @@ from fl.policy._request import DecodedRequest, is_fit_request
 from fl.policy.loader import Policy
 from fl.policy.owner_policy import OwnerPolicy
 from fl.protocol.operations import operation_of, privacy_terms
-from fl.tasks._unloaded import UnloadedTask
 from fl.tasks.base import Site
-from fl.tasks.columns import columns_of
 from fl.tasks.interface.training import TrainingConfig
+from fl.tasks.registry._unloaded import UnloadedTask
+from fl.tasks.registry.columns import columns_of
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -6,9 +6,9 @@ from collections.abc import Mapping
 from typing import Any
 
 from fl.tasks import registry
-from fl.tasks._unloaded import UnloadedTask
 from fl.tasks.base import Task
 from fl.tasks.builtin.tabular_data import TableOptions
+from fl.tasks.registry._unloaded import UnloadedTask
 
 
 def checkable_task(settings: Mapping[str, Any]) -> Task:

@@ -30,7 +30,7 @@ from fl.policy.site_checks import app_gap
 from fl.protocol.operations import CheckData, operation_of
 from fl.protocol.protection import MinimumProtection
 from fl.tasks import registry
-from fl.tasks.columns import columns_of
+from fl.tasks.registry.columns import columns_of
 
 _PLAIN = "text:"
 _VALUE_LISTS = ("task.categories", "task.classes", "task.missing_values")

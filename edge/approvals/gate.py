@@ -23,7 +23,7 @@ from fl.policy._request import is_fit_request
 from fl.protocol._causes import Cause, with_cause
 from fl.protocol.approval import PENDING, probe_interval_s
 from fl.protocol.protection import MinimumProtection
-from fl.tasks.columns import columns_of
+from fl.tasks.registry.columns import columns_of
 
 if TYPE_CHECKING:
     from edge.datasets import Dataset

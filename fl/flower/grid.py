@@ -46,7 +46,7 @@ from fl.protocol.rounding import Rounding
 from fl.protocol.site_state import OUTDATED, SITE_STATE, StateRef
 from fl.secagg.vectors import _HashedChunks
 from fl.system._formatting import one_line
-from fl.tasks.comparison import with_overrides
+from fl.tasks.registry.comparison import with_overrides
 
 MESSAGE_TYPE: Mapping[Phase, str] = {
     "initialise": "query",

@@ -79,7 +79,7 @@ def clipped_sum(
     Raises:
         TaskError: If the model mixes records in a batch, there are no records, or the lengths do not match.
     """
-    from fl.tasks.trainer.per_example import sum_of_tensors
+    from fl.tasks.per_example.sums import sum_of_tensors
 
     summed = sum_of_tensors(model, lambda model, x, y: loss_of_one(model(x), y), inputs, targets, clip, patients)
     offsets = np.cumsum([model.get_parameter(name).numel() for name in summed.names])

@@ -19,10 +19,10 @@ from fl.policy.data import check_access
 from fl.protocol import operations
 from fl.protocol.operations import Operation
 from fl.secagg.errors import PolicyError
-from fl.tasks._unloaded import UnloadedTask
 from fl.tasks.builtin._filter import built_in_option
 from fl.tasks.builtin.tabular_data import TableOptions
 from fl.tasks.data.units import Part, count_people
+from fl.tasks.registry._unloaded import UnloadedTask
 
 NO_KEYS = "this site has no keys for secure aggregation"
 

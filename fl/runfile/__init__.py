@@ -33,9 +33,10 @@ from fl.runfile.sections import (
     RunSection,
     SecAggSection,
 )
-from fl.tasks import comparison, registry
+from fl.tasks import registry
 from fl.tasks.interface.personalisation import METHODS_BY_KEY, PersonalisationConfig
 from fl.tasks.interface.training import TrainingConfig
+from fl.tasks.registry import comparison
 
 __all__ = [
     "AnalysisSection",

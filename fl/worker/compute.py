@@ -84,7 +84,7 @@ def _compute(job: Job) -> Result:
             return Result(report={operations._BUFFERS: _buffer_names(job.task, job.request.seed)})
         case operations.Initialise(send_frozen=send_frozen, protects=protects):
             if protects:
-                from fl.tasks.trainer.per_example import _rehearse  # imports torch
+                from fl.tasks.per_example.sums import _rehearse  # imports torch
 
                 _rehearse(job.task, job.site, protects)
             method = job.training.personalisation

@@ -40,14 +40,14 @@ from fl.secagg.errors import PolicyError
 from fl.secagg.noised import noised
 from fl.secagg.storage import IDENTITY
 from fl.system.files import write_atomic
-from fl.tasks._unloaded import UnloadedTask
 from fl.tasks.base import Site, Task
 from fl.tasks.interface import _kept, _opt_in
 from fl.tasks.interface.training import TrainingConfig
+from fl.tasks.registry._unloaded import UnloadedTask
 from fl.updates import LocalUpdate
 
 if TYPE_CHECKING:
-    from fl.tasks.trainer.per_example import Records
+    from fl.tasks.per_example.sums import Records
 
 SECRET = "privacy.key"  # noqa: S105  # a file name
 """The site's secret, in the state directory of a site that has no identity key."""
@@ -129,12 +129,12 @@ class PrivateSite:
 
     def sum_gradients(self, request: Request, arrays: Arrays) -> tuple[LocalUpdate, str]:
         """Return the sum of clipped gradients, or the clipped update, without noise; and ``Charge.division``."""
-        from fl.tasks.trainer import per_example
+        from fl.tasks.per_example import sums
 
         task, terms, site, seed = self.task, self.terms, self.site, self._seed(request)
         if terms.protects == "site":
             with _kept.working(task, "training"):
-                update = per_example.clipped_update(task, arrays, site, self.training, clip=terms.clip, seed=seed)
+                update = sums.clipped_update(task, arrays, site, self.training, clip=terms.clip, seed=seed)
             return expand_to_layout(arrays, update.names, update.vector, 1), ""
         trained, evaluated, division = records_for_round(task, site, terms, request.round)
         return sum_records(task, arrays, site, self.training, terms, (trained, evaluated), seed), division
@@ -231,7 +231,7 @@ def records_for_round(task: Task, site: Site, terms: Terms, number: int) -> tupl
     Raises:
         TaskError: As ``Records.of`` does, and if a partition would be empty.
     """
-    from fl.tasks.trainer.per_example import Records
+    from fl.tasks.per_example.sums import Records
 
     trained = Records.of(task, site, "training", terms.protects)
     evaluated = Records.of(task, site, "evaluation", terms.protects)
@@ -264,22 +264,20 @@ def sum_records(
     task: Task, arrays: Arrays, site: Site, training: TrainingConfig, terms: Terms, parts: Sequence[Records], seed: int
 ) -> LocalUpdate:
     """Return the sum of the training records' gradients, followed by the sum of the evaluation records' metrics."""
-    from fl.tasks.trainer import per_example
+    from fl.tasks.per_example import sums
 
     common_args, limits = (task, arrays, site, training), {name: terms.limits[name] for name in terms.metrics}
     with _kept.working(task, "training"):
-        gradients = per_example.sum_gradients(
+        gradients = sums.sum_gradients(
             *common_args, clip=terms.clip, seed=seed, records=parts[0], class_weights=terms.class_weights
         )
     with _kept.working(task, "evaluation"):
-        metrics = per_example.sum_metrics(
-            *common_args, limits=limits, seed=seeding.derive(seed, "metrics"), records=parts[1]
-        )
+        metrics = sums.sum_metrics(*common_args, limits=limits, seed=seeding.derive(seed, "metrics"), records=parts[1])
     summed = expand_to_layout(arrays, gradients.names, gradients.vector, gradients.num_examples)
     metrics_M = metrics.vector * (noise.MAX_NORM / terms.metric_divisor)
     if terms.score_bins:
         with _kept.working(task, "evaluation"):
-            scores = per_example.sum_scores(
+            scores = sums.sum_scores(
                 *common_args, bins=terms.score_bins, seed=seeding.derive(seed, "scores"), records=parts[1]
             )
         metrics_M = np.concatenate([metrics_M, scores.vector * (noise.MAX_NORM / terms.histogram_divisor)])

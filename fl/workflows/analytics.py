@@ -42,9 +42,9 @@ from fl.secagg.vectors import vector_digest
 from fl.system._formatting import join_names
 from fl.system.files import write_atomic
 from fl.system.text import counted
-from fl.tasks import comparison
 from fl.tasks.builtin import _filter
 from fl.tasks.data.survey import Column
+from fl.tasks.registry import comparison
 from fl.tasks.weights import _adapters
 from fl.tasks.weights.frozen import IncompleteModelError, local_names
 from fl.workflows import complete_model, standardisation

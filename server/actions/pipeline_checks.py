@@ -19,9 +19,9 @@ from fl.metrics import pooled
 from fl.report.formatting import names
 from fl.report.scaling import scaling_warning
 from fl.runfile import RunConfig
-from fl.tasks import comparison
-from fl.tasks._inline.naming import not_deployable
 from fl.tasks._user_code._outline import of_source
+from fl.tasks.registry import comparison
+from fl.tasks.registry._naming import not_deployable
 from server.actions import _uploaded_files
 from server.actions.context import ActionContext
 from server.actions.runs import RunActions

@@ -35,9 +35,9 @@ from fl.runfile._effects import check_methods, with_task_directions
 from fl.system import state_directory
 from fl.system._file_errors import writing
 from fl.system.files import write_atomic
-from fl.tasks._inline.naming import not_deployable
 from fl.tasks._user_code._outline import of_source
 from fl.tasks.builtin import _filter
+from fl.tasks.registry._naming import not_deployable
 from fl.tasks.weights.frozen import check_complete
 from server import journals
 from server.actions import _uploaded_files

@@ -12,7 +12,7 @@ from fl.config import load
 from fl.config._run_kinds import kind_of
 from fl.errors import ConfigError
 from fl.runfile import MeasureSection, RunConfig
-from fl.tasks.comparison import _split_categories, with_overrides
+from fl.tasks.registry.comparison import _split_categories, with_overrides
 from fl.workflows import standardisation
 from server.gates import _units
 from server.gates.queries import (

@@ -12,7 +12,7 @@ from fl.errors import ConfigError
 from fl.metrics import pooled
 from fl.runfile import EvaluationConfig, MeasureSection, RoundConfig, RunConfig, SecAggSection
 from fl.secagg.parameters import MIN_SITES
-from fl.tasks import comparison
+from fl.tasks.registry import comparison
 from server import journals
 
 if TYPE_CHECKING:

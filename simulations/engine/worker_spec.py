@@ -11,7 +11,7 @@ from fl.runfile import RunConfig, options
 from fl.system import _user_packages
 from fl.tasks import registry
 from fl.tasks.base import Site, Task
-from fl.tasks.comparison import with_overrides
+from fl.tasks.registry.comparison import with_overrides
 from fl.tasks.weights import hub
 from simulations.world.attacks import Attackers, PoisonedTask
 from simulations.world.pooled import PooledTask

@@ -22,9 +22,9 @@ from fl.privacy.ledger import Charge, ledger_path
 from fl.protocol.operations import ANALYSIS, RunQuery, Train
 from fl.protocol.protection import MinimumProtection
 from fl.queries.base import KIND
-from fl.tasks._unloaded import UnloadedTask
 from fl.tasks.base import Site, Task
 from fl.tasks.interface.training import TrainingConfig
+from fl.tasks.registry._unloaded import UnloadedTask
 
 
 def task_of(scope: Scope) -> Task:

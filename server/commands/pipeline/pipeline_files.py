@@ -19,7 +19,7 @@ from fl.errors import ConfigError, InputError, TaskError
 from fl.runfile import RunConfig, _tables, options
 from fl.system._file_errors import reading
 from fl.tasks import registry
-from fl.tasks._inline.naming import check_source
+from fl.tasks.registry._naming import check_source
 from fl.tasks.weights._sent_base.local import with_source
 from server.commands._code import report
 from server.settings.gate import Gate

@@ -26,7 +26,7 @@ from fl.report.analysis import analysis_tables
 from fl.report.condition import headline
 from fl.report.scaling import scaling_warning
 from fl.report.summary import NewWarnings, RunSummary, summarise
-from fl.tasks._inline.naming import check_module
+from fl.tasks.registry._naming import check_module
 from server.commands import _weights, progress, query_result
 from server.commands.run import _activity, first_round, run_tables
 from server.scheduler.states import FINISHED

@@ -26,7 +26,7 @@ from fl.config._project import collection, imports, manifest
 from fl.errors import ConfigError
 from fl.journal.event_log import EVENTS
 from fl.runfile import RunConfig
-from fl.tasks._inline.naming import MEMORY
+from fl.tasks.registry._naming import MEMORY
 
 PACKAGES = ("torch", "numpy")
 """The packages that determine the bits of a result, besides fedfleet."""

@@ -15,7 +15,7 @@ from fl.policy.loader import Policy
 from fl.policy.templates import _PRESETS
 from fl.protocol.operations import CheckData
 from fl.runfile import RunConfig
-from fl.tasks.comparison import with_overrides
+from fl.tasks.registry.comparison import with_overrides
 from tests.support import pages
 from tests.support.approvals import TRAIN, a_request, task_bundle
 from tests.support.owner import Owner

@@ -15,10 +15,10 @@ from fl.policy.data import DataPolicy, check_access
 from fl.secagg.errors import PolicyError
 from fl.tasks import Site, TrainingConfig, create
 from fl.tasks.builtin.tabular import Tabular
-from fl.tasks.columns import columns_of
 from fl.tasks.data.units import count_people
+from fl.tasks.per_example.sums import Records, sum_gradients
+from fl.tasks.registry.columns import columns_of
 from fl.tasks.trainer.loop import initial_arrays
-from fl.tasks.trainer.per_example import Records, sum_gradients
 from tests.support.images import saved
 
 pytestmark = pytest.mark.guarantee

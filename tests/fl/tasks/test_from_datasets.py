@@ -16,10 +16,11 @@ from fl.commands import task as commands
 from fl.data.access import DataAccess
 from fl.errors import ConfigError, JournalError, TaskError
 from fl.tasks import Site, Task, create
-from fl.tasks._inline import naming, reference
+from fl.tasks._inline import reference
 from fl.tasks._user_code import _outline
 from fl.tasks.base import overrides
-from fl.tasks.trainer.per_example import Records
+from fl.tasks.per_example.sums import Records
+from fl.tasks.registry import _naming
 from simulations.world.population import Population, PopulationConfig
 
 X = torch.randn(60, 2, generator=torch.Generator().manual_seed(0))
@@ -175,7 +176,7 @@ def test_a_variable_is_named_and_outlined_like_a_class(module, tmp_path):
     task = create("gauges:task", {}, search_path=tmp_path)
     assert reference(task, portable=True) == ({"name": "gauges:task"}, tmp_path)
     assert (type(task).__module__, type(task).__qualname__) == ("gauges", "task")
-    naming.check_module("gauges:task", tmp_path)
+    _naming.check_module("gauges:task", tmp_path)
     source = {"gauges.py": (tmp_path / "gauges.py").read_bytes()}
     for outline in (_outline.of_task(task), _outline.of_source("gauges:task", source)):
         assert (outline.directions, outline.warnings) == ({"miss": "lower"}, ())
@@ -194,7 +195,7 @@ def test_data_in_memory_can_be_checked_but_not_sent(module, tmp_path, train, cap
     commands.check("gauges:task")
     assert "16 examples for training, 4 for evaluation" in capsys.readouterr().out
     with pytest.raises(TaskError, match="in memory"):
-        naming.check_module("gauges:task", tmp_path)
+        _naming.check_module("gauges:task", tmp_path)
     with pytest.raises(TaskError, match="in memory"):
         reference(create("gauges:task", {}), portable=True)
 

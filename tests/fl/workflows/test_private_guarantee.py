@@ -31,7 +31,7 @@ from fl.secagg.roster import parse_roster
 from fl.tasks import Site, TrainingConfig, registry
 from fl.tasks.builtin.digits import Digits
 from fl.tasks.builtin.images import Images
-from fl.tasks.trainer import per_example, per_example_layers
+from fl.tasks.per_example import layers, sums
 from fl.tasks.trainer.loop import evaluate, initial_arrays
 from fl.worker.privacy import PrivateSite, records_for_round
 from fl.workflows import complete_model
@@ -86,8 +86,8 @@ def allow(worker, policy):
 
 
 def summed(task, inputs, targets, owners=None, clip=0.5):
-    some = per_example.Records(TensorDataset(inputs, targets), np.arange(len(inputs)) if owners is None else owners)
-    return per_example.sum_gradients(task, initial_arrays(task, 1), SITE, CPU, clip=clip, seed=1, records=some).vector
+    some = sums.Records(TensorDataset(inputs, targets), np.arange(len(inputs)) if owners is None else owners)
+    return sums.sum_gradients(task, initial_arrays(task, 1), SITE, CPU, clip=clip, seed=1, records=some).vector
 
 
 # ---- sensitivity ----
@@ -123,39 +123,39 @@ def test_a_patient_under_record_level_clipping_moves_the_sum_further():
 def test_one_backward_pass_gives_the_per_example_gradients(task, monkeypatch):
     inputs, targets = Digits().train_data(SITE).tensors
     inputs[3] = math.nan
-    assert per_example_layers.is_supported(task.model())
+    assert layers.is_supported(task.model())
     at_once = summed(task, inputs, targets)
-    monkeypatch.setattr(per_example_layers, "is_supported", lambda model: False)
+    monkeypatch.setattr(layers, "is_supported", lambda model: False)
     assert np.abs(at_once).max() > 0.1
     assert np.allclose(at_once, summed(task, inputs, targets), atol=1e-4)
 
 
 def test_metrics_of_a_batch_are_those_of_each_record_alone(monkeypatch):
     def measure():
-        return per_example.sum_metrics(
+        return sums.sum_metrics(
             Digits(), initial_arrays(Digits(), 1), SITE, CPU, limits={"loss": 2.3, "accuracy": 1.0}
         ).vector
 
     at_once = measure()
-    monkeypatch.setattr(per_example_layers, "is_supported", lambda model: False)
+    monkeypatch.setattr(layers, "is_supported", lambda model: False)
     assert at_once == pytest.approx(measure())
 
 
 def test_a_layer_with_a_hook_that_could_mix_records_gets_them_one_by_one():
     model = LINEAR.model()
     model[1].register_forward_hook(lambda layer, inputs, outputs: outputs - outputs.mean(0))
-    assert not per_example_layers.is_supported(model)
+    assert not layers.is_supported(model)
 
 
 def test_gradients_that_share_memory_are_clipped_once():
     both = torch.full((1, 4), 0.01)
-    assert torch.cat(per_example.clip_and_sum([both, both], 0.001)).norm() <= 1
+    assert torch.cat(sums.clip_and_sum([both, both], 0.001)).norm() <= 1
 
 
 @pytest.mark.parametrize("rate", [0.5, 1e38])
 def test_a_whole_site_moves_the_sum_by_no_more_than_1_and_one_that_diverges_by_nothing(rate):
     task, training = Digits(network="mlp"), TrainingConfig(device="cpu", epochs=3, learning_rate=rate)
-    found = per_example.clipped_update(task, initial_arrays(task, 1), SITE, training, clip=0.01, seed=1)
+    found = sums.clipped_update(task, initial_arrays(task, 1), SITE, training, clip=0.01, seed=1)
     assert np.linalg.norm(found.vector) == pytest.approx(float(rate < 1), abs=1e-5)
     assert np.linalg.norm(found.vector) < 1
 
@@ -172,8 +172,7 @@ def test_a_blank_image_does_not_affect_the_others(tmp_path, group):
 
     def seen():
         parts = [
-            per_example.Records.of(task, site, part, "patient" if group else "record")
-            for part in ("training", "evaluation")
+            sums.Records.of(task, site, part, "patient" if group else "record") for part in ("training", "evaluation")
         ]
         assert sum(map(len, parts)) == (5 if group else 20)
         return torch.stack([it.dataset[place][0] for it in parts for place in range(len(it.owners_N))])
@@ -194,7 +193,7 @@ def test_patients_must_be_identified_and_on_one_side_of_the_split():
         (Careless(), "record", "depends on every record"),
     ]:
         with pytest.raises(TaskError, match=words):
-            per_example.Records.of(task, SITE, "evaluation", protects)
+            sums.Records.of(task, SITE, "evaluation", protects)
 
 
 def test_a_sites_evaluation_set_is_secret_and_stable(tmp_path):

@@ -9,7 +9,7 @@ from fl.analyses import Analysis
 from fl.analyses.gbdt.task import BoostedTrees
 from fl.errors import ConfigError
 from fl.runfile import RunConfig
-from fl.tasks import comparison
+from fl.tasks.registry import comparison
 from server.gates import plan, queries, verdicts
 from server.settings.gate import Gate
 from tests.support.errors import raises_error

@@ -17,9 +17,10 @@ from fl.flower import records
 from fl.journal.checkpoint import model_path
 from fl.protocol.port import CAPABILITIES, Request
 from fl.runfile import RunConfig
-from fl.tasks import comparison, registry
+from fl.tasks import registry
 from fl.tasks.base import Site
 from fl.tasks.personalisation.site import evaluate
+from fl.tasks.registry import comparison
 from fl.workflows import standardisation
 from fl.workflows.central_evaluation import centre_evaluation
 from server.gates import _preflight, plan, verdicts

@@ -18,7 +18,7 @@ from fl.journal.event_log import read
 from fl.privacy.audit import Audit
 from fl.privacy.cost import epsilon_of, rho_of
 from fl.privacy.terms import Terms
-from fl.tasks.trainer import per_example
+from fl.tasks.per_example import sums
 from simulations import Scenario, simulate
 from simulations.privacy.audit import audit
 from simulations.world.faults import FaultConfig
@@ -125,9 +125,7 @@ def test_canaries_show_a_fault_in_the_real_protocol(monkeypatch, mode, fault):
         return dataclasses.replace(found, sigma=found.sigma / 2)
 
     if fault:
-        monkeypatch.setattr(
-            *((Terms, "grid", halved) if fault == "half the noise" else (per_example, "CLIP_NORM", 2.0))
-        )
+        monkeypatch.setattr(*((Terms, "grid", halved) if fault == "half the noise" else (sums, "CLIP_NORM", 2.0)))
     found, _ = audit(config(2, mode=mode, epsilon=16), sites=4, canaries=1000)
     assert found.passed == (fault is None)
     assert found.mu > found.allowed_mu - 5 * found.error  # it does see them

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from fl.tasks import TrainingConfig
-from fl.tasks.trainer import per_example
+from fl.tasks.per_example import sums
 from fl.tasks.trainer.loop import initial_arrays
 from simulations import simulate
 from tests.fl.tasks.builtin.test_text import CLASSIFY, SITE, WRITE, options, place, task_in  # noqa: F401
@@ -15,7 +15,7 @@ from tests.fl.workflows.test_private import config
 @pytest.mark.parametrize("kind", [{"base": "bert", **CLASSIFY}, WRITE])
 def test_adapters_learn_from_hidden_patients(place, tmp_path, kind):  # noqa: F811
     task = task_in(place, **kind)
-    summed = per_example.sum_gradients(
+    summed = sums.sum_gradients(
         task, initial_arrays(task, 1, with_frozen=False), SITE, TrainingConfig(), clip=0.01, seed=1
     )
     assert 1 < np.linalg.norm(summed.vector) <= summed.num_examples

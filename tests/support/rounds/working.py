@@ -8,7 +8,7 @@ from fl.journal.event_log import Journal
 from fl.runfile import RunConfig, options
 from fl.tasks import registry
 from fl.tasks.base import Site
-from fl.tasks.comparison import with_overrides
+from fl.tasks.registry.comparison import with_overrides
 from fl.worker.worker import Worker
 from fl.workflows.training import Engine
 from simulations.engine.secure import secure_federation

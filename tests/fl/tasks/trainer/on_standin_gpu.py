@@ -23,8 +23,9 @@ from fl.protocol import operations
 from fl.tasks import Site, Task, TrainingConfig, create
 from fl.tasks._keep_loaded import run
 from fl.tasks.data._loading import loaders
+from fl.tasks.per_example import sums
 from fl.tasks.runtime import device
-from fl.tasks.trainer import optimisers, per_example, prefetch
+from fl.tasks.trainer import optimisers, prefetch
 from fl.tasks.trainer._workers import pool
 from fl.tasks.trainer.loop import evaluate, initial_arrays, train
 from fl.tasks.trainer.measurements import LOGGING_INTERVAL
@@ -367,8 +368,8 @@ def test_automatic_loader_workers_change_no_result(builtin, monkeypatch):
 
 def private_sums(task, device):
     arguments = task, initial_arrays(task, 1), SITE, config(device)
-    gradients = per_example.sum_gradients(*arguments, clip=1.0, seed=1)
-    return gradients.vector, per_example.sum_metrics(*arguments, limits={"loss": 5.0, "accuracy": 1.0}).vector
+    gradients = sums.sum_gradients(*arguments, clip=1.0, seed=1)
+    return gradients.vector, sums.sum_metrics(*arguments, limits={"loss": 5.0, "accuracy": 1.0}).vector
 
 
 def test_private_sums_match_the_cpu():
@@ -376,7 +377,7 @@ def test_private_sums_match_the_cpu():
     for on_gpu, on_cpu in zip(private_sums(task, "cuda"), private_sums(task, "cpu"), strict=True):
         assert on_gpu == pytest.approx(on_cpu, abs=1e-5)
     arguments = task, initial_arrays(task, 1), SITE
-    on_gpu, on_cpu = (per_example.clipped_update(*arguments, config(it), clip=0.1, seed=1) for it in ("cuda", "cpu"))
+    on_gpu, on_cpu = (sums.clipped_update(*arguments, config(it), clip=0.1, seed=1) for it in ("cuda", "cpu"))
     assert on_gpu.vector == pytest.approx(on_cpu.vector, abs=1e-5)
 
 
@@ -411,8 +412,8 @@ def test_private_sums_of_a_recurrent_model_match_the_cpu_despite_cudnn(monkeypat
     np.testing.assert_equal(private_sums(task, "cuda"), private_sums(task, "cpu"))
     model = Recurrent(kind)
     inputs, targets = examples(8).tensors
-    expected = per_example.sum_of_tensors(model, task.loss, inputs, targets, 1.0, None)
-    on_gpu = per_example.sum_of_tensors(model.cuda(), task.loss, inputs.cuda(), targets.cuda(), 1.0, None)
+    expected = sums.sum_of_tensors(model, task.loss, inputs, targets, 1.0, None)
+    on_gpu = sums.sum_of_tensors(model.cuda(), task.loss, inputs.cuda(), targets.cuda(), 1.0, None)
     assert expected.vector.any()
     assert on_gpu.vector == pytest.approx(expected.vector)
     assert all(parameter.is_cuda for parameter in model.parameters())
@@ -446,7 +447,7 @@ def test_a_device_side_assert_does_not_reveal_a_failing_record(caplog):
 def test_a_device_side_assert_gives_a_zero_update_under_site_level_privacy():
     task = Tokens(last=99)
     for _ in range(2):  # the second time, the GPU is unusable from the start
-        result = per_example.clipped_update(task, initial_arrays(task, 1), SITE, config("cuda"), clip=1.0, seed=1)
+        result = sums.clipped_update(task, initial_arrays(task, 1), SITE, config("cuda"), clip=1.0, seed=1)
         assert counter("has_asserted")
         assert not result.vector.any()
 

@@ -10,7 +10,7 @@ from torch import nn
 
 from fl.errors import TaskError
 from fl.tasks import Site, TrainingConfig, load_model
-from fl.tasks.trainer import per_example
+from fl.tasks.per_example import sums
 from fl.tasks.trainer.loop import initial_arrays, train
 from tests.support.tasks import Largest
 
@@ -56,10 +56,10 @@ def test_a_frozen_backbone_normalises_with_its_stored_statistics():
     assert list(update)[:-1] == ["1.weight", "1.bias"]
     assert np.append(update["1.weight"], update["1.bias"]) == pytest.approx(-CPU.learning_rate * gradient, abs=1e-6)
 
-    per_example.check_task(task, {"name": "own:Backbone"}, "record")
-    private = per_example.sum_gradients(task, lean(task), SITE, CPU, clip=100.0, seed=1)
+    sums.check_task(task, {"name": "own:Backbone"}, "record")
+    private = sums.sum_gradients(task, lean(task), SITE, CPU, clip=100.0, seed=1)
     assert private.vector * 100 / len(inputs) == pytest.approx(gradient, rel=2e-3, abs=1e-6)
-    assert per_example.clipped_update(task, lean(task), SITE, CPU, clip=1.0, seed=1).vector.any()
+    assert sums.clipped_update(task, lean(task), SITE, CPU, clip=1.0, seed=1).vector.any()
 
 
 def test_frozen_statistics_survive_a_fit_that_switches_to_training_mode():
@@ -70,7 +70,7 @@ def test_shared_statistics_of_a_frozen_layer_are_still_updated():
     task = Backbone(statistics="shared")
     assert train(task, lean(task), SITE, CPU, seed=1).update["0.1.running_mean"].any()
     with pytest.raises(TaskError, match="mixes records"):
-        per_example.check_task(task, {"name": "own:Backbone"}, "record")
+        sums.check_task(task, {"name": "own:Backbone"}, "record")
 
 
 def test_a_trained_layer_with_frozen_statistics_is_refused():

@@ -18,7 +18,7 @@ from fl.tasks import Site, Task, TrainingConfig
 from fl.tasks.data import batches
 from fl.tasks.data._loading import loaders, structure
 from fl.tasks.data.class_counts import count_classes
-from fl.tasks.trainer import per_example
+from fl.tasks.per_example import sums
 from fl.tasks.trainer.loop import evaluate_at_site, initial_arrays, train
 from fl.worker.worker import Worker
 from simulations.world.pooled import PooledTask
@@ -43,7 +43,7 @@ def evaluated(task):
 
 
 def private_sum(task):
-    return per_example.sum_gradients(task, initial_arrays(task, 1), SITE, CPU, clip=1, seed=1).vector
+    return sums.sum_gradients(task, initial_arrays(task, 1), SITE, CPU, clip=1, seed=1).vector
 
 
 def drawn(run, **options):

@@ -12,7 +12,8 @@ from fl.errors import TaskError
 from fl.tasks import Site, TrainingConfig
 from fl.tasks.builtin.digits import Digits
 from fl.tasks.builtin.tabular import Tabular
-from fl.tasks.trainer import parameters, per_example
+from fl.tasks.per_example import sums
+from fl.tasks.trainer import parameters
 from fl.tasks.trainer.loop import evaluate, initial_arrays
 from tests.support.tasks import FromDicts, Largest, examples
 
@@ -24,7 +25,7 @@ LIMITS = {"loss": 5.0, "accuracy": 1.0}
 
 def gradients(task, arrays=None, *, site=SITE, clip=0.5):
     arrays = initial_arrays(task, 1) if arrays is None else arrays
-    return per_example.sum_gradients(task, arrays, site, CPU, clip=clip, seed=7).vector
+    return sums.sum_gradients(task, arrays, site, CPU, clip=clip, seed=7).vector
 
 
 def moved(one, other):
@@ -54,9 +55,9 @@ def test_the_sum_equals_the_sum_of_clipped_per_example_gradients():
         task.loss(model, inputs[None], target[None]).backward()
         one = torch.cat([parameter.grad.flatten() for parameter in model.parameters()]).double().numpy()
         lengths.append(np.linalg.norm(one))
-        expected = expected + per_example.CLIP_NORM * one / max(lengths[-1], 1.5)
+        expected = expected + sums.CLIP_NORM * one / max(lengths[-1], 1.5)
     assert min(lengths) < 1.5 < max(lengths)  # some gradients are clipped, others are not
-    found = per_example.sum_gradients(task, arrays, SITE, CPU, clip=1.5, seed=1)
+    found = sums.sum_gradients(task, arrays, SITE, CPU, clip=1.5, seed=1)
     assert found.num_examples == 150
     assert found.vector.dtype == np.float64
     assert np.allclose(found.vector, expected, atol=1e-5)
@@ -132,7 +133,7 @@ def test_a_frozen_tensor_has_no_place_in_the_sum():
             return model
 
     task = HeadOnly()
-    assert per_example.trainable_names(task.model()) == ("2.weight", "2.bias")
+    assert sums.trainable_names(task.model()) == ("2.weight", "2.bias")
     assert gradients(task).shape == (8 * 3 + 3,)
 
 
@@ -174,11 +175,11 @@ def test_inputs_may_be_dicts_and_come_one_by_one():
 def test_metrics_are_sums_of_single_records_within_their_limits():
     task = Given()
     arrays = initial_arrays(task, 1)
-    found = per_example.sum_metrics(task, arrays, SITE, CPU, limits=LIMITS)
+    found = sums.sum_metrics(task, arrays, SITE, CPU, limits=LIMITS)
     means = evaluate(task, arrays, task.evaluation_data(SITE), CPU).metrics
     assert found.num_examples == 40
     assert found.vector / 40 * [5, 1] == pytest.approx([means["loss"], means["accuracy"]], abs=1e-5)
-    cut = per_example.sum_metrics(task, arrays, SITE, CPU, limits={"loss": 0.01})
+    cut = sums.sum_metrics(task, arrays, SITE, CPU, limits={"loss": 0.01})
     assert cut.vector == pytest.approx([40])
 
 
@@ -188,7 +189,7 @@ def test_a_metric_that_is_not_per_example_is_named():
             return {"spread": outputs.std().item()}
 
     with pytest.raises(TaskError, match="names accuracy, which the task Own does not compute per record"):
-        per_example.sum_metrics(Own(), initial_arrays(Own(), 1), SITE, CPU, limits=LIMITS)
+        sums.sum_metrics(Own(), initial_arrays(Own(), 1), SITE, CPU, limits=LIMITS)
 
 
 def test_an_error_that_only_vmap_meets_is_logged_once_with_its_cause(caplog):
@@ -227,7 +228,6 @@ def test_a_record_with_an_index_out_of_range_contributes_zero_instead_of_failing
     inputs = torch.tensor([0, 1, 2, 99]) if is_embedding else torch.eye(4)
     targets = torch.tensor([0, 1, 2, 0 if is_embedding else 99])
     with_record, without = (
-        per_example.sum_of_tensors(model, Digits().loss, inputs[:stop], targets[:stop], 1.0, None).vector
-        for stop in (4, 3)
+        sums.sum_of_tensors(model, Digits().loss, inputs[:stop], targets[:stop], 1.0, None).vector for stop in (4, 3)
     )
     assert with_record == pytest.approx(without, abs=1e-6)

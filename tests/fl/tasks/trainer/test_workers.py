@@ -30,7 +30,8 @@ from fl.tasks import Site, Task, TrainingConfig, create
 from fl.tasks.data import batches
 from fl.tasks.data._loading import loaders
 from fl.tasks.interface.site import current_site
-from fl.tasks.trainer import _ranks, per_example
+from fl.tasks.per_example import sums
+from fl.tasks.trainer import _ranks
 from fl.tasks.trainer._workers import limits, pool, process, transport
 from fl.tasks.trainer._workers.hazards import Obstacle
 from fl.tasks.trainer.loop import initial_arrays
@@ -368,7 +369,7 @@ def test_a_record_that_ends_the_workers_changes_nothing_in_a_private_sum():
             return random.random() + (get_worker_info() is None)
 
         task = task_of(DataLoader(Rows(read, 130), 4, num_workers=2))
-        return per_example.sum_gradients(task, initial_arrays(task, 1), SITE, CPU, clip=1, seed=seed).vector
+        return sums.sum_gradients(task, initial_arrays(task, 1), SITE, CPU, clip=1, seed=seed).vector
 
     with data_warnings.collect() as notes:
         np.testing.assert_equal(private_sum(70), private_sum())

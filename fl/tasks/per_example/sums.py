@@ -53,10 +53,11 @@ from fl.tasks.data._loading.worker_settings import WorkerSettings
 from fl.tasks.interface import _opt_in
 from fl.tasks.interface.site import use_site
 from fl.tasks.interface.training import TrainingConfig
+from fl.tasks.per_example import layers
 from fl.tasks.runtime import memory
 from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.runtime.device import choose, has_failed_assert, warn_of_unused_gpus
-from fl.tasks.trainer import _dry_run, _lightning, loop, parameters, per_example_layers
+from fl.tasks.trainer import _dry_run, _lightning, loop, parameters
 from fl.tasks.trainer._outputs import loss_and_outputs
 from fl.tasks.trainer._workers import pool
 from fl.tasks.trainer.frozen_statistics import freeze_statistics
@@ -343,9 +344,7 @@ def clipped_sum(
     if not names:
         raise TaskError("none of the model's tensors is trained", hint="leave requires_grad on for some", public=True)
     model.train()
-    by_layers = (
-        device.type == "cpu" and per_example_layers.is_cross_entropy(loss) and per_example_layers.is_supported(model)
-    )
+    by_layers = device.type == "cpu" and layers.is_cross_entropy(loss) and layers.is_supported(model)
     per_record_gradients = _record_gradients(model, loss, names)
 
     def piece(batch: tuple[Any, Any], weights: Tensor) -> Tensor:
@@ -356,9 +355,7 @@ def clipped_sum(
             found = None
             with contextlib.suppress(IndexError):  # a label out of range; the general path isolates its record
                 found = (
-                    per_example_layers.gradients(model, names, *batch)
-                    if by_layers and all(map(torch.is_tensor, batch))
-                    else None
+                    layers.gradients(model, names, *batch) if by_layers and all(map(torch.is_tensor, batch)) else None
                 )
             if found is None:
                 with torch.no_grad():
@@ -526,7 +523,7 @@ def _sum_metrics(
             with torch.no_grad(), torch.autocast(device.type, enabled=False):
                 known = {}
                 with contextlib.suppress(IndexError):  # as in clipped_sum
-                    known = per_example_layers.metrics(task, model, *batch)
+                    known = layers.metrics(task, model, *batch)
                 per_record = [known[name] for name in limits] if known.keys() >= limits.keys() else measured(*batch)
                 values = torch.stack([value.float() for value in per_record], dim=1) / upper_bounds
             return weights @ values.nan_to_num(nan=1.0).clamp(0, 1).cpu().double()
@@ -606,9 +603,7 @@ def _num_classes(task: Task, model: nn.Module, dataset: Dataset[Any], device: to
     return logits.shape[1]
 
 
-def clip_and_sum(
-    gradients: Sequence[per_example_layers.Gradient], clip: float, weights: Tensor | None = None
-) -> list[Tensor]:
+def clip_and_sum(gradients: Sequence[layers.Gradient], clip: float, weights: Tensor | None = None) -> list[Tensor]:
     """Clip each record's gradient to L2 norm ``CLIP_NORM`` over all tensors, and sum the results.
 
     Args:

@@ -12,9 +12,8 @@ from typing import Any
 from fl.config import _keys, _keys_of, _task_specs, load, plugins, unknown
 from fl.config._keys import closest
 from fl.errors import ConfigError, TaskError
-from fl.tasks import _unsupported
-from fl.tasks._inline import naming
 from fl.tasks.base import Task
+from fl.tasks.registry import _naming, _unsupported
 from fl.tasks.weights import _adapters, _sent_base
 
 BUILT_IN = {name: spec.path for name, spec in _task_specs.TASKS.items()}
@@ -40,7 +39,7 @@ def create(name: str, options: Mapping[str, Any], *, search_path: Path | str | N
     if name in BUILT_IN:
         cls = _import(BUILT_IN[name])
     elif ":" in name:
-        if (found := naming.find(name, options, search_path)) is not None:
+        if (found := _naming.find(name, options, search_path)) is not None:
             return _resolve_paths(found, search_path) if search_path else found
         base: type[Any] = Task  # mypy rejects an abstract class as type[T]
         cls = plugins.find_class(name, base, "task", search_path=search_path, error=TaskError)

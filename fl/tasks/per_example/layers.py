@@ -2,7 +2,7 @@
 
 None of these layers mixes records, so the gradient of the summed loss at a layer's output has one row per record.
 Together with the layer's input, that gives each record's weight gradient (Goodfellow 2015). For any other model, the
-caller ``fl.tasks.trainer.per_example`` uses ``torch.func.vmap``, which gives the same result more slowly.
+caller ``fl.tasks.per_example.sums`` uses ``torch.func.vmap``, which gives the same result more slowly.
 
 Shape letters: B records, I inputs and O outputs of a layer.
 """

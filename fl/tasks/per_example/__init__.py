@@ -1,0 +1,1 @@
+"""Private training and evaluation: sums of clipped per-example gradients and metrics, which bypass the trainers."""
