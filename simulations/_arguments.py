@@ -15,8 +15,8 @@ from fl.errors import ConfigError
 from fl.runfile import RunConfig
 from fl.runfile._tables import overridden, plain
 from fl.system.text import counted
-from fl.tasks._inline import reference, site_names
 from fl.tasks.base import Task
+from fl.tasks.registry._naming import reference, site_names
 from simulations import sources
 from simulations.scenario import Scenario
 

@@ -10,9 +10,9 @@ from fl.config._task_specs import spec_of
 from fl.runfile import _effects, privacy_defaults
 from fl.runfile._effects import Context, Rule
 from fl.runfile._written import written_of
-from fl.tasks import _inline
 from fl.tasks._user_code import _outline
 from fl.tasks.base import Task
+from fl.tasks.registry import _naming
 from simulations.scenario import Scenario
 from simulations.world.population import read_fleet
 from simulations.world.simulated import SimulatedWorld
@@ -172,7 +172,7 @@ ALWAYS = {
 def warnings(scenario: Scenario, task: Task, *, is_on_ray: bool = False) -> list[str]:
     """Return all warnings about a scenario's settings and its task's class."""
     tables = {**field_values(scenario), "is_timed": scenario.is_timed, "is_on_ray": is_on_ray}
-    tables |= {"task_sites": len(_inline.site_names(task)), "task_split": getattr(task, "_held_split", None)}
+    tables |= {"task_sites": len(_naming.site_names(task)), "task_split": getattr(task, "_held_split", None)}
     tables["has_owners"] = any(device.hours for device in scenario.devices)
     written = written_of(scenario.defaulted)
     return _effects.warnings(scenario.config, _outline.of_task(task), written, tables=tables, rules=RULES)

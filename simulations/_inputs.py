@@ -30,12 +30,12 @@ from fl.journal.event_log import EVENTS
 from fl.queries.evaluation import SelfEvaluating
 from fl.report.formatting import names
 from fl.system.files import write_atomic
-from fl.tasks import _inline
 from fl.tasks._user_code import _outline
 from fl.tasks.base import Task
 from fl.tasks.data import fingerprints
 from fl.tasks.data._loading import loaders
 from fl.tasks.interface.site import use_site
+from fl.tasks.registry import _naming
 from fl.tasks.registry._naming import MEMORY
 from simulations.engine._imports import imports_of, module_file
 from simulations.engine.process import is_fork_safe, run_in_child
@@ -86,7 +86,7 @@ class Inputs:
             digests["held"] = _held_digest(held)
         if config.task["name"].startswith(MEMORY):
             digests["object"] = _object_digest(task)
-        if population.is_numbered and not _inline.site_names(task):
+        if population.is_numbered and not _naming.site_names(task):
             digests["sites"] = str(population.sites)
         if config.run.initial_model and (model := Path(config.run.initial_model)).exists():
             digests["initial_model"] = _path_digest(model)

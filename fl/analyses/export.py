@@ -47,7 +47,7 @@ _Columns = dict[str, F64]
 def export_analysis(
     analysis: Analysis, arrays: Arrays, out: Path, *, name: str, lineage: Mapping[str, Any]
 ) -> export_file.Exported:
-    """Export the model of a built-in analysis; see ``fl.tasks.export.torch_model.export_task`` for the arguments and errors."""
+    """Export the model of a built-in analysis; the arguments and errors are those of ``export_task``."""
     if not isinstance(analysis, GLM | Cox | BoostedTrees):
         raise TaskError(f"the analysis {name} has no model that can be exported")
     manifest = export_file.describe(dataclasses.replace(manifest_of(analysis, name, arrays), lineage=dict(lineage)))

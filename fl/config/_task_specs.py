@@ -25,8 +25,8 @@ class TaskSpec:
         lists_classes_from_path: Without ``task.classes``, the classes are the folders of ``task.path``.
         metrics: The only metrics that apply, if those of classification and regression do not. Empty if the result
             does not predict.
-        model_options: The options that change only the model, not the test set; see ``fl.tasks.registry.comparison``. None is a
-            path, because the centre authorises paths only in ``[task]``.
+        model_options: The options that change only the model, not the test set (``fl.tasks.registry.comparison``).
+            None is a path, because the centre authorises paths only in ``[task]``.
         keeps_incomplete_rows: The choice of columns does not decide which rows of a table are used.
         identity_has_options: Under differential privacy, the options are part of an example's identity.
         standardises: Columns are scaled with ``task.scale``, and a regression's loss is the mean squared error in

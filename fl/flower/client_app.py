@@ -26,11 +26,11 @@ from fl.protocol.release import Release
 from fl.runfile import options
 from fl.system._task_times import timed
 from fl.tasks import registry
-from fl.tasks._inline import check_deployable
 from fl.tasks._keep_loaded.run import KeptRun, for_request
 from fl.tasks.base import Site, Task
 from fl.tasks.interface import _kept
 from fl.tasks.interface.training import TrainingConfig
+from fl.tasks.registry._naming import check_deployable
 from fl.tasks.registry._unloaded import UnloadedTask
 from fl.tasks.trainer import _ranks
 from fl.tasks.weights import _sent_base

@@ -30,11 +30,11 @@ from fl.protocol.site_names import NumberedSiteNames
 from fl.queries.evaluation import SelfEvaluating
 from fl.system._file_errors import reading
 from fl.system.text import counted
-from fl.tasks import _inline
 from fl.tasks.base import Site, Task
 from fl.tasks.data import holdout_marks
 from fl.tasks.data._loading import loaders
 from fl.tasks.data.shared_dataset import SharedDataset
+from fl.tasks.registry import _naming
 
 T = TypeVar("T")
 
@@ -145,7 +145,7 @@ class Population:
         split = split or getattr(task, "_held_split", None)
         if config.data and getattr(task, "_held_data", {}).get("training") is not None:
             raise ConfigError("the task holds its data, so population.data cannot apply", hint="leave it out")
-        if own_names := _inline.site_names(task):
+        if own_names := _naming.site_names(task):
             if split or config.column or config.examples:
                 key = "[split]" if split else "population.column" if config.column else "population.examples"
                 raise ConfigError(f"{key} divides one dataset, but the task has one per site", hint="leave it out")

@@ -1,8 +1,8 @@
 """Complete model files for tasks with frozen parameters.
 
-Rounds exchange only trained tensors (``fl.tasks.weights.frozen``). So that the final model still loads strictly into the task's
-model, one site sends all tensors once at the start, and they are merged into the model files that remain at the end.
-The header of such a file names the trained tensors, so that warm starts and evaluations send only those.
+Rounds exchange only trained tensors (``fl.tasks.weights.frozen``). So that the final model still loads strictly into
+the task's model, one site sends all tensors once at the start, and they are merged into the model files that remain at
+the end. The header of such a file names the trained tensors, so that warm starts and evaluations send only those.
 """
 
 from __future__ import annotations

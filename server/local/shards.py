@@ -96,8 +96,8 @@ def write(config: ShardsConfig, directories: Sequence[Path]) -> list[int]:
 
 def _dataset(config: ShardsConfig) -> SharedDataset:
     from fl.tasks import registry
-    from fl.tasks._inline import check_deployable
     from fl.tasks.data.shared_dataset import SharedDataset
+    from fl.tasks.registry._naming import check_deployable
 
     task = registry.create(config.task, config.options, search_path=config.search_path)
     check_deployable(task)

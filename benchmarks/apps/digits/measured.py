@@ -10,9 +10,8 @@ from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 from flwr.serverapp.strategy import FedAvg
 
-from fl.tasks import registry
+from fl.tasks import TrainingConfig, registry
 from fl.tasks.base import Site
-from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer.loop import evaluate, initial_arrays, train
 
 app = ServerApp()

@@ -22,18 +22,20 @@ TABLE = os.path.join(os.path.dirname(os.path.dirname(os.path.dirname(__file__)))
 
 
 def _read_table() -> tuple[
-    dict[str, str], dict[str, dict[str, str]], dict[str, dict[str, str]], dict[str, list[tuple[str, str]]]
+    dict[str, str], dict[str, dict[str, str]], dict[str, dict[str, str]], dict[str, list[tuple[str, str]]], set[str]
 ]:
     """Parse the table.
 
     Returns:
-        The new path of each moved module; by old module, the ``module:name`` or ``= literal`` of each moved name; and
-        by current module, the new name of each renamed member or parameter, and both sides of each line with ``=>``.
+        The new path of each moved module; by old module, the ``module:name`` or ``= literal`` of each moved name;
+        by current module, the new name of each renamed member or parameter, and both sides of each line with ``=>``;
+        and the moved modules that give no warning.
     """
     members: dict[str, dict[str, str]] = {}
     adapted: dict[str, list[tuple[str, str]]] = {}
     modules: dict[str, str] = {}
     names: dict[str, dict[str, str]] = {}
+    documented: set[str] = set()
     with open(TABLE, encoding="utf-8") as lines:
         for line in lines:
             if not line.strip() or line.startswith("#"):
@@ -42,6 +44,8 @@ def _read_table() -> tuple[
             module, _, listed = old.partition(":")
             if not listed:
                 modules[module] = new
+                if sign == "==":
+                    documented.add(module)
                 continue
             if sign == "=>":
                 adapted.setdefault(module, []).append((listed, new))
@@ -52,10 +56,10 @@ def _read_table() -> tuple[
             for name in listed.split(","):
                 target = f"= {new}" if sign == "=" else new if ":" in new else f"{new}:{name}"
                 names.setdefault(module, {})[name] = target
-    return modules, names, members, adapted
+    return modules, names, members, adapted, documented
 
 
-MOVED_MODULES, MOVED_NAMES, RENAMED_MEMBERS, _ADAPTED = _read_table()
+MOVED_MODULES, MOVED_NAMES, RENAMED_MEMBERS, _ADAPTED, _DOCUMENTED = _read_table()
 _PARENTS = {module.rpartition(".")[0] for module in MOVED_MODULES}
 _CHANGED = {*MOVED_NAMES, *RENAMED_MEMBERS, *_ADAPTED}
 
@@ -152,7 +156,8 @@ class _MovedModuleLoader:
     def exec_module(self, module: ModuleType) -> None:
         if new := MOVED_MODULES.get(module.__name__):
             importlib.import_module(new)
-            warn(module.__name__, None if new.endswith(".deprecated") else new)
+            if module.__name__ not in _DOCUMENTED:
+                warn(module.__name__, None if new.endswith(".deprecated") else new)
 
     def get_code(self, fullname: str) -> CodeType | None:
         """The new module's code, for ``python -m``."""

@@ -1,6 +1,6 @@
 """Builds batches from a dataset in a seeded order, moves them to a device and slices them, for the training loop.
 
-A batch is a pair of inputs and targets (``fl.tasks.data._loading.structure``). After torch's default collation, the first
+A batch is a pair of inputs and targets (``_loading.structure``). After torch's default collation, the first
 dimension of each tensor indexes the examples. A custom collate function may return any layout.
 """
 
@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import copy
-import math
 from collections import UserDict
 from collections.abc import Callable, Generator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -18,6 +17,7 @@ import numpy as np
 from fl.errors import TaskError
 from fl.system._task_times import timed
 from fl.tasks.data._loading import loaders, structure
+from fl.tasks.interface.training import num_batches as num_batches
 
 if TYPE_CHECKING:
     import torch
@@ -53,12 +53,6 @@ def concatenate(first: Dataset[Any], second: Dataset[Any]) -> Dataset[Any]:
     """Concatenate two datasets. Two ``TensorDataset`` objects stay one, because batching it is much faster."""
     both: Dataset[Any] = loaders.concatenate([first, second])
     return both
-
-
-def num_batches(num_examples: int, batch_size: int, at_most: int | None = None) -> int:
-    """Return the number of batches per epoch; the last may be smaller."""
-    total = math.ceil(num_examples / batch_size)
-    return total if at_most is None else min(total, at_most)
 
 
 def batches(

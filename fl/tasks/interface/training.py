@@ -9,7 +9,6 @@ from typing import Annotated, ClassVar, Literal
 from fl.config import check_range
 from fl.config._bounds import NonNegative, NonNegativeInt, Positive, PositiveInt, PositiveShare, Range, check_bounds
 from fl.errors import ConfigError
-from fl.tasks.data.batches import num_batches
 from fl.tasks.interface.personalisation import PersonalisationConfig
 
 LOWEST_RATE = 1e-30
@@ -159,3 +158,9 @@ class TrainingConfig:
         elif self.schedule == "linear":
             left = 1 - done / decay_span
         return lowest + (highest - lowest) * left if self.schedule else highest
+
+
+def num_batches(num_examples: int, batch_size: int, at_most: int | None = None) -> int:
+    """Return the number of batches per epoch; the last may be smaller."""
+    total = math.ceil(num_examples / batch_size)
+    return total if at_most is None else min(total, at_most)

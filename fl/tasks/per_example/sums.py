@@ -50,6 +50,7 @@ from fl.tasks.base import Site, Task, _default_metrics, check_weights, overrides
 from fl.tasks.data import batches, units
 from fl.tasks.data._loading import batch_keys, dtypes, loaders, structure
 from fl.tasks.data._loading.worker_settings import WorkerSettings
+from fl.tasks.data._reporting import unreported
 from fl.tasks.interface import _opt_in
 from fl.tasks.interface.site import use_site
 from fl.tasks.interface.training import TrainingConfig
@@ -192,7 +193,7 @@ def _rehearse(task: Task, site: Site, protects: str) -> None:
     """
     _opt_in.check_private(_opt_in.methods_of(task))
     is_built_in = all(code.is_built_in(it) for it in (task.model, task.loss, task.train_data))
-    with use_site(site), _dry_run.unreported(), deterministic(0, torch.device("cpu"), cpu_threads=1):
+    with use_site(site), unreported(), deterministic(0, torch.device("cpu"), cpu_threads=1):
         model = _dry_run.build(task)
         freeze_statistics(model, lambda name, tensor: task.role(name, tensor) == "frozen")
         check_layers(model)

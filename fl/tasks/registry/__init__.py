@@ -1,4 +1,7 @@
-"""Creates the task that a run file names: a built-in one, or a custom class or object by its import path."""
+"""Creates the task that a run file names: a built-in one, or a custom class or object by its import path.
+
+The other modules here also start from a ``[task]`` table: they write one, compare two, or list the columns of one.
+"""
 
 from __future__ import annotations
 

@@ -7,32 +7,21 @@ lazy modules take their shapes from the parameters that are loaded, so no data i
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fl.arrays import Arrays
-from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.tasks.base import Task
-from fl.tasks.data import batches, fingerprints
+from fl.tasks.data import batches
 from fl.tasks.data._loading import dtypes, loaders
+from fl.tasks.data._reporting import unreported
 from fl.tasks.interface.site import current_site
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
 T = TypeVar("T")
-
-
-@contextlib.contextmanager
-def unreported() -> Iterator[None]:
-    """Keep warnings about the data, and its fingerprint, out of the reply to a request that releases no statistic."""
-    token = data_warnings._collectors.set(([],))
-    try:
-        with fingerprints.record():
-            yield
-    finally:
-        data_warnings._collectors.reset(token)
 
 
 def on_placeholder(function: Callable[..., T], batch: Any) -> T:

@@ -145,8 +145,8 @@ def initial_arrays(task: Task, seed: int, *, with_frozen: bool = True) -> dict[s
     Args:
         task: Builds the model.
         seed: The run's seed.
-        with_frozen: Include frozen tensors, instead of identifying them as the base (``fl.tasks.weights.frozen``). Tensors that
-            a task's own ``role`` or ``is_shared`` excludes are never included.
+        with_frozen: Include frozen tensors, instead of identifying them as the base (``fl.tasks.weights.frozen``).
+            Tensors that a task's own ``role`` or ``is_shared`` excludes are never included.
 
     Raises:
         TaskError: If torch is missing or the model has a parameter that cannot be aggregated.

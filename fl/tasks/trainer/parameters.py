@@ -1,8 +1,8 @@
 """Converts between torch models and the arrays that are sent: the floating-point ``state_dict()`` tensors, as float32.
 
 Integer buffers, such as a batch counter, stay at the site, because their mean is meaningless. Arrays that identify a
-base (``fl.tasks.weights.frozen``) hold only the tensors whose ``Task.role`` is ``shared``; each site builds the frozen ones
-and checks their digest. Arrays without a base include the frozen tensors. Marker entries stand for local tensors.
+base (``fl.tasks.weights.frozen``) hold only the tensors whose ``Task.role`` is ``shared``; each site builds the frozen
+ones and checks their digest. Arrays without a base include the frozen tensors. Marker entries stand for local tensors.
 """
 
 from __future__ import annotations

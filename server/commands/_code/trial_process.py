@@ -130,7 +130,7 @@ def _main() -> None:
     order = json.load(sys.stdin)
     sys.path[:] = order["path"]
     from fl.tasks import registry
-    from fl.tasks._inline import check_deployable
+    from fl.tasks.registry._naming import check_deployable
 
     bundle = Path.cwd()
     watcher = _Watcher(Path(order["directory"]), bundle)

@@ -18,7 +18,8 @@ from fl.errors import BusyError, ConfigError, FLError, StorageError, TaskError, 
 from fl.protocol.port import EVALUATION
 from fl.report import _history
 from fl.runfile import RunConfig, _tables, options
-from fl.tasks import Task, _inline, registry
+from fl.tasks import Task, registry
+from fl.tasks.registry import _naming
 from fl.tasks.weights._sent_base.local import with_local_base
 from fl.workflows import export as workflow
 from server import journals
@@ -133,7 +134,7 @@ def _read(run: Path | str | Mapping[str, Any] | RunConfig | Task | type[Task]) -
     tables = run.to_dict() if isinstance(run, RunConfig) else dict(run) if isinstance(run, Mapping) else {"task": run}
     directory = None
     if not isinstance(task := tables.get("task", {}), Mapping | str):
-        tables["task"], directory = _inline.reference(task, portable=True)
+        tables["task"], directory = _naming.reference(task, portable=True)
     return tables, (directory or Path.cwd()) / "<run>"
 
 

@@ -13,7 +13,7 @@ from fl.config.overrides import parse_overrides
 from fl.flower.strategy_factory import _preview_warnings
 from fl.runfile import RunConfig, _tables, options
 from fl.tasks import registry
-from fl.tasks._inline import check_deployable
+from fl.tasks.registry._naming import check_deployable
 from server import journals
 from server.commands import _weights
 from server.commands._code import report

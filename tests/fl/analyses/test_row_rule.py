@@ -36,8 +36,8 @@ OLD_SITE = """
 import dataclasses, pickle, sys
 from fl.protocol.port import Request
 from fl.tasks import registry
-from fl.tasks.interface.site import Site
-from fl.tasks.interface.training import TrainingConfig
+from fl.tasks.site import Site
+from fl.tasks.training import TrainingConfig
 from fl.worker.worker import Worker
 while True:
     task, site, request, arrays = pickle.load(sys.stdin.buffer)

@@ -17,12 +17,7 @@ from torch.utils.data import TensorDataset  # noqa: E402
 
 from fl import Tabular, Task, predict  # noqa: E402
 from fl.errors import InputError, TaskError  # noqa: E402
-from fl.tasks import (
-    Input,
-    ServingModule,
-    create,
-    load_model,
-)
+from fl.tasks import Input, ServingModule, create, load_model  # noqa: E402
 from fl.tasks.export import onnx_graph  # noqa: E402
 from fl.tasks.export.torch_model import export_task  # noqa: E402
 from fl.tasks.trainer.loop import initial_arrays  # noqa: E402

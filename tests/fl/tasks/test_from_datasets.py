@@ -16,11 +16,11 @@ from fl.commands import task as commands
 from fl.data.access import DataAccess
 from fl.errors import ConfigError, JournalError, TaskError
 from fl.tasks import Site, Task, create
-from fl.tasks._inline import reference
 from fl.tasks._user_code import _outline
 from fl.tasks.base import overrides
 from fl.tasks.per_example.sums import Records
 from fl.tasks.registry import _naming
+from fl.tasks.registry._naming import reference
 from simulations.world.population import Population, PopulationConfig
 
 X = torch.randn(60, 2, generator=torch.Generator().manual_seed(0))

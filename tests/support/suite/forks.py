@@ -34,7 +34,10 @@ import time
 from pathlib import Path
 from typing import Any
 
-_TORCH = "torch torch._dynamo fl.tasks.* fl.tasks.trainer.*"
+_TORCH = (
+    "torch torch._dynamo fl.tasks.* fl.tasks.data.* fl.tasks.export.* fl.tasks.per_example.* fl.tasks.registry.* "
+    "fl.tasks.trainer.* fl.tasks.weights.*"
+)
 _COMMANDS = (
     "fl.commands.* server.commands.*.* edge.commands.* server.client.* server.local.* edge.site "
     "edge.enrolment.identity fl.flower.wire.control alembic httpcore"

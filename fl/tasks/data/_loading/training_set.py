@@ -22,10 +22,10 @@ from fl.system._task_times import timed
 from fl.tasks._user_code import code, seeds
 from fl.tasks.data import fingerprints
 from fl.tasks.data._loading import loaders, structure
+from fl.tasks.data._reporting import unreported
 from fl.tasks.interface import _kept
 from fl.tasks.interface.site import Site
 from fl.tasks.runtime.determinism import _one_at_a_time
-from fl.tasks.trainer._dry_run import unreported
 
 MAX_HELD_EXAMPLES = 50_000
 MAX_LOADED_EXAMPLES = 64
