@@ -292,7 +292,7 @@ def _check_personalisation(config: RunConfig, task: Task, world: SimulatedWorld)
 
 def _check_private_run(config: RunConfig, task: Task, world: SimulatedWorld, *, is_batched: bool, noise: bool) -> None:
     """Refuse a task that cannot train privately, and ``noise=False`` where each site adds its own noise."""
-    from fl.tasks.per_example.sums import _rehearse, check_task
+    from fl.tasks.per_example._preflight import check_task, rehearse
 
     assert config.privacy
     if config.kind.has_rounds:
@@ -300,7 +300,7 @@ def _check_private_run(config: RunConfig, task: Task, world: SimulatedWorld, *, 
         is_custom_task = ":" in config.task["name"]
         if is_custom_task:
             with as_failed_round(is_batched=is_batched):
-                _rehearse(task, _first_site(world), config.privacy.protects)
+                rehearse(task, _first_site(world), config.privacy.protects)
     if not (noise or is_batched):
         raise ConfigError(
             "the noise cannot be disabled, because this run needs individual site updates",

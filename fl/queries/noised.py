@@ -106,7 +106,8 @@ class NoisedEvaluation(Noised):
         self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None, protects: str, seed: int
     ) -> tuple[F64, int, int]:
         """See ``Noised``."""
-        from fl.tasks.per_example.sums import Records, sum_metrics, sum_scores
+        from fl.tasks.per_example._metrics import sum_metrics, sum_scores
+        from fl.tasks.per_example._records import Records
 
         if model is None or vector_digest(vector_of(model)).hex() != self.model:
             raise TaskError("the received model does not match the digest in the query", public=True)

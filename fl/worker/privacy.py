@@ -47,7 +47,7 @@ from fl.tasks.registry._unloaded import UnloadedTask
 from fl.updates import LocalUpdate
 
 if TYPE_CHECKING:
-    from fl.tasks.per_example.sums import Records
+    from fl.tasks.per_example._records import Records
 
 SECRET = "privacy.key"  # noqa: S105  # a file name
 """The site's secret, in the state directory of a site that has no identity key."""
@@ -231,7 +231,7 @@ def records_for_round(task: Task, site: Site, terms: Terms, number: int) -> tupl
     Raises:
         TaskError: As ``Records.of`` does, and if a partition would be empty.
     """
-    from fl.tasks.per_example.sums import Records
+    from fl.tasks.per_example._records import Records
 
     trained = Records.of(task, site, "training", terms.protects)
     evaluated = Records.of(task, site, "evaluation", terms.protects)
@@ -265,6 +265,7 @@ def sum_records(
 ) -> LocalUpdate:
     """Return the sum of the training records' gradients, followed by the sum of the evaluation records' metrics."""
     from fl.tasks.per_example import sums
+    from fl.tasks.per_example._metrics import sum_metrics, sum_scores
 
     common_args, limits = (task, arrays, site, training), {name: terms.limits[name] for name in terms.metrics}
     with _kept.working(task, "training"):
@@ -272,12 +273,12 @@ def sum_records(
             *common_args, clip=terms.clip, seed=seed, records=parts[0], class_weights=terms.class_weights
         )
     with _kept.working(task, "evaluation"):
-        metrics = sums.sum_metrics(*common_args, limits=limits, seed=seeding.derive(seed, "metrics"), records=parts[1])
+        metrics = sum_metrics(*common_args, limits=limits, seed=seeding.derive(seed, "metrics"), records=parts[1])
     summed = expand_to_layout(arrays, gradients.names, gradients.vector, gradients.num_examples)
     metrics_M = metrics.vector * (noise.MAX_NORM / terms.metric_divisor)
     if terms.score_bins:
         with _kept.working(task, "evaluation"):
-            scores = sums.sum_scores(
+            scores = sum_scores(
                 *common_args, bins=terms.score_bins, seed=seeding.derive(seed, "scores"), records=parts[1]
             )
         metrics_M = np.concatenate([metrics_M, scores.vector * (noise.MAX_NORM / terms.histogram_divisor)])

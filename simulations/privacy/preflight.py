@@ -24,8 +24,9 @@ from fl.system.text import counted
 from fl.tasks.base import Site, Task
 from fl.tasks.data._loading import loaders
 from fl.tasks.interface.site import use_site
-from fl.tasks.per_example import sums
-from fl.tasks.per_example.sums import Records
+from fl.tasks.per_example._model import check_model, trained_names
+from fl.tasks.per_example._preflight import check_task
+from fl.tasks.per_example._records import Records
 from fl.tasks.trainer import loop, parameters
 from fl.worker import privacy
 from fl.workflows.central_evaluation import centre_evaluation
@@ -58,7 +59,7 @@ def check_run(config: RunConfig, *, sites: int, examples: int, search_path: Path
     config = Scenario(config=config, population=PopulationConfig(sites=sites)).with_resolved_paths(search_path).config
     terms, task = terms_of(config), create_task(config, search_path)
     assert terms
-    model = sums.check_task(task, config.task, terms.protects, terms.metrics)
+    model = check_task(task, config.task, terms.protects, terms.metrics)
     cohort_size = _cohort_size(config, terms, sites, search_path)
     centre_evaluation(config, task)
     with use_site(Site("plan")):
@@ -71,7 +72,7 @@ def check_run(config: RunConfig, *, sites: int, examples: int, search_path: Path
     if terms.protects != "site":
         privacy.check_partitions("a site", examples // sites, terms)
     return Preflight(
-        parameters=sum(arrays[name].size for name in sums._trained_names(model, arrays)),
+        parameters=sum(arrays[name].size for name in trained_names(model, arrays)),
         cohort=cohort_size,
         unreadable=_answer_one_record(config, terms, task, arrays),
     )
@@ -106,7 +107,7 @@ def _answer_one_record(config: RunConfig, terms: Terms, task: Task, arrays: Arra
     except Exception as err:  # a custom task may raise anything without a data directory
         return err.message if isinstance(err, TaskError) else f"{type(err).__name__}: {err}"
     if terms.protects == "site":
-        sums.check_model(task, parameters.load_model(task, arrays), dataset)
+        check_model(task, parameters.load_model(task, arrays), dataset)
         return ""
     record = Records(Subset(Records.of(task, site, "training", terms.protects).dataset, [0]), np.arange(1))
     privacy.sum_records(task, arrays, site, training, terms, (record, record), seed=0)

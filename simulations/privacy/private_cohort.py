@@ -42,7 +42,8 @@ from fl.tasks.base import Site, Task
 from fl.tasks.data._loading import loaders
 from fl.tasks.interface.site import use_site
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.per_example.sums import Records, clipped_update
+from fl.tasks.per_example._records import Records
+from fl.tasks.per_example.sums import clipped_update
 from fl.updates import LocalUpdate
 from fl.worker import privacy, site_state
 from fl.worker.compute import training_config_for

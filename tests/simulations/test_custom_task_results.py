@@ -10,7 +10,8 @@ from fl.data import data_warnings
 from fl.runfile import RunConfig
 from fl.tasks import Site, TrainingConfig, registry
 from fl.tasks._user_code import _outline
-from fl.tasks.per_example import sums
+from fl.tasks.per_example._metrics import sum_metrics
+from fl.tasks.per_example._records import Records
 from fl.tasks.trainer.loop import initial_arrays
 from simulations import Scenario, simulate
 from simulations._sweep import run_variants
@@ -229,9 +230,9 @@ def test_scores_on_an_unknown_axis_have_no_accuracy(notebook):
 def test_a_private_site_says_the_same_about_accuracy_whatever_its_records(notebook, name, has_accuracy, count):
     task = notebook[name]()
     (x, y), arrays = task.part(0)[:count], initial_arrays(task, 1)
-    records = sums.Records(torch.utils.data.TensorDataset(x, y), torch.arange(count).numpy())
+    records = Records(torch.utils.data.TensorDataset(x, y), torch.arange(count).numpy())
     with data_warnings.collect() as warnings:
-        found = sums.sum_metrics(task, arrays, Site("a"), TrainingConfig(), limits={"accuracy": 1.0}, records=records)
+        found = sum_metrics(task, arrays, Site("a"), TrainingConfig(), limits={"accuracy": 1.0}, records=records)
     assert len(warnings) == (not has_accuracy)
     hits = (x.flatten(1).numpy() @ arrays["weight"].T + arrays["bias"]).argmax(1) == y.numpy()
     assert found.vector.tolist() == [hits.sum() * has_accuracy]

@@ -18,7 +18,7 @@ from fl.errors import ConfigError, JournalError, TaskError
 from fl.tasks import Site, Task, create
 from fl.tasks._user_code import _outline
 from fl.tasks.base import overrides
-from fl.tasks.per_example.sums import Records
+from fl.tasks.per_example._records import Records
 from fl.tasks.registry import _naming
 from fl.tasks.registry._naming import reference
 from simulations.world.population import Population, PopulationConfig

@@ -21,7 +21,7 @@ from fl.tasks import Site
 from fl.tasks._user_code import seeds
 from fl.tasks.data import class_counts
 from fl.tasks.data._loading import training_set
-from fl.tasks.per_example import sums
+from fl.tasks.per_example._records import Records
 from tests.support import habits
 from tests.support.habits import SITES, Plain, rows
 
@@ -85,7 +85,7 @@ def test_a_private_split_is_disjoint_and_follows_only_from_the_sites_secret():
             return np.array((self.train_data if part == "training" else self.evaluation_data)(site).indices)
 
     def indices(part, **fields):
-        return sums.Records.of(WithPatients(), Site("a", **fields), part, "patient").dataset.indices
+        return Records.of(WithPatients(), Site("a", **fields), part, "patient").dataset.indices
 
     assert sorted(indices("training", secret=5, round=1) + indices("evaluation", secret=5, round=2)) == [*range(100)]
     assert indices("training", secret=5) != indices("training", secret=6)

@@ -32,6 +32,8 @@ from fl.tasks import Site, TrainingConfig, registry
 from fl.tasks.builtin.digits import Digits
 from fl.tasks.builtin.images import Images
 from fl.tasks.per_example import layers, sums
+from fl.tasks.per_example._metrics import sum_metrics
+from fl.tasks.per_example._records import Records
 from fl.tasks.trainer.loop import evaluate, initial_arrays
 from fl.worker.privacy import PrivateSite, records_for_round
 from fl.workflows import complete_model
@@ -86,7 +88,7 @@ def allow(worker, policy):
 
 
 def summed(task, inputs, targets, owners=None, clip=0.5):
-    some = sums.Records(TensorDataset(inputs, targets), np.arange(len(inputs)) if owners is None else owners)
+    some = Records(TensorDataset(inputs, targets), np.arange(len(inputs)) if owners is None else owners)
     return sums.sum_gradients(task, initial_arrays(task, 1), SITE, CPU, clip=clip, seed=1, records=some).vector
 
 
@@ -132,7 +134,7 @@ def test_one_backward_pass_gives_the_per_example_gradients(task, monkeypatch):
 
 def test_metrics_of_a_batch_are_those_of_each_record_alone(monkeypatch):
     def measure():
-        return sums.sum_metrics(
+        return sum_metrics(
             Digits(), initial_arrays(Digits(), 1), SITE, CPU, limits={"loss": 2.3, "accuracy": 1.0}
         ).vector
 
@@ -171,9 +173,7 @@ def test_a_blank_image_does_not_affect_the_others(tmp_path, group):
     task, site = Images(classes=("a", "b"), size=8, group=group), Site("a", tmp_path, secret=5)
 
     def seen():
-        parts = [
-            sums.Records.of(task, site, part, "patient" if group else "record") for part in ("training", "evaluation")
-        ]
+        parts = [Records.of(task, site, part, "patient" if group else "record") for part in ("training", "evaluation")]
         assert sum(map(len, parts)) == (5 if group else 20)
         return torch.stack([it.dataset[place][0] for it in parts for place in range(len(it.owners_N))])
 
@@ -193,7 +193,7 @@ def test_patients_must_be_identified_and_on_one_side_of_the_split():
         (Careless(), "record", "depends on every record"),
     ]:
         with pytest.raises(TaskError, match=words):
-            sums.Records.of(task, SITE, "evaluation", protects)
+            Records.of(task, SITE, "evaluation", protects)
 
 
 def test_a_sites_evaluation_set_is_secret_and_stable(tmp_path):

@@ -24,6 +24,7 @@ from fl.tasks import Site, Task, TrainingConfig, create
 from fl.tasks._keep_loaded import run
 from fl.tasks.data._loading import loaders
 from fl.tasks.per_example import sums
+from fl.tasks.per_example._metrics import sum_metrics
 from fl.tasks.runtime import device
 from fl.tasks.trainer import optimisers, prefetch
 from fl.tasks.trainer._workers import pool
@@ -369,7 +370,7 @@ def test_automatic_loader_workers_change_no_result(builtin, monkeypatch):
 def private_sums(task, device):
     arguments = task, initial_arrays(task, 1), SITE, config(device)
     gradients = sums.sum_gradients(*arguments, clip=1.0, seed=1)
-    return gradients.vector, sums.sum_metrics(*arguments, limits={"loss": 5.0, "accuracy": 1.0}).vector
+    return gradients.vector, sum_metrics(*arguments, limits={"loss": 5.0, "accuracy": 1.0}).vector
 
 
 def test_private_sums_match_the_cpu():

@@ -11,6 +11,7 @@ from torch import nn
 from fl.errors import TaskError
 from fl.tasks import Site, TrainingConfig, load_model
 from fl.tasks.per_example import sums
+from fl.tasks.per_example._preflight import check_task
 from fl.tasks.trainer.loop import initial_arrays, train
 from tests.support.tasks import Largest
 
@@ -56,7 +57,7 @@ def test_a_frozen_backbone_normalises_with_its_stored_statistics():
     assert list(update)[:-1] == ["1.weight", "1.bias"]
     assert np.append(update["1.weight"], update["1.bias"]) == pytest.approx(-CPU.learning_rate * gradient, abs=1e-6)
 
-    sums.check_task(task, {"name": "own:Backbone"}, "record")
+    check_task(task, {"name": "own:Backbone"}, "record")
     private = sums.sum_gradients(task, lean(task), SITE, CPU, clip=100.0, seed=1)
     assert private.vector * 100 / len(inputs) == pytest.approx(gradient, rel=2e-3, abs=1e-6)
     assert sums.clipped_update(task, lean(task), SITE, CPU, clip=1.0, seed=1).vector.any()
@@ -70,7 +71,7 @@ def test_shared_statistics_of_a_frozen_layer_are_still_updated():
     task = Backbone(statistics="shared")
     assert train(task, lean(task), SITE, CPU, seed=1).update["0.1.running_mean"].any()
     with pytest.raises(TaskError, match="mixes records"):
-        sums.check_task(task, {"name": "own:Backbone"}, "record")
+        check_task(task, {"name": "own:Backbone"}, "record")
 
 
 def test_a_trained_layer_with_frozen_statistics_is_refused():

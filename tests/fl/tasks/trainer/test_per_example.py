@@ -13,6 +13,8 @@ from fl.tasks import Site, TrainingConfig
 from fl.tasks.builtin.digits import Digits
 from fl.tasks.builtin.tabular import Tabular
 from fl.tasks.per_example import sums
+from fl.tasks.per_example._metrics import sum_metrics
+from fl.tasks.per_example._model import trainable_names
 from fl.tasks.trainer import parameters
 from fl.tasks.trainer.loop import evaluate, initial_arrays
 from tests.support.tasks import FromDicts, Largest, examples
@@ -133,7 +135,7 @@ def test_a_frozen_tensor_has_no_place_in_the_sum():
             return model
 
     task = HeadOnly()
-    assert sums.trainable_names(task.model()) == ("2.weight", "2.bias")
+    assert trainable_names(task.model()) == ("2.weight", "2.bias")
     assert gradients(task).shape == (8 * 3 + 3,)
 
 
@@ -175,11 +177,11 @@ def test_inputs_may_be_dicts_and_come_one_by_one():
 def test_metrics_are_sums_of_single_records_within_their_limits():
     task = Given()
     arrays = initial_arrays(task, 1)
-    found = sums.sum_metrics(task, arrays, SITE, CPU, limits=LIMITS)
+    found = sum_metrics(task, arrays, SITE, CPU, limits=LIMITS)
     means = evaluate(task, arrays, task.evaluation_data(SITE), CPU).metrics
     assert found.num_examples == 40
     assert found.vector / 40 * [5, 1] == pytest.approx([means["loss"], means["accuracy"]], abs=1e-5)
-    cut = sums.sum_metrics(task, arrays, SITE, CPU, limits={"loss": 0.01})
+    cut = sum_metrics(task, arrays, SITE, CPU, limits={"loss": 0.01})
     assert cut.vector == pytest.approx([40])
 
 
@@ -189,7 +191,7 @@ def test_a_metric_that_is_not_per_example_is_named():
             return {"spread": outputs.std().item()}
 
     with pytest.raises(TaskError, match="names accuracy, which the task Own does not compute per record"):
-        sums.sum_metrics(Own(), initial_arrays(Own(), 1), SITE, CPU, limits=LIMITS)
+        sum_metrics(Own(), initial_arrays(Own(), 1), SITE, CPU, limits=LIMITS)
 
 
 def test_an_error_that_only_vmap_meets_is_logged_once_with_its_cause(caplog):
