@@ -97,7 +97,8 @@ def find_length_attribute(task: Task, site: Site, search_path: Path | None) -> s
     if not classes:
         return ""
     from fl.tasks._user_code import seeds
-    from fl.tasks.trainer import _lightning
+    from fl.tasks.trainer import _lightning, _loops
+    from fl.tasks.trainer._loops.lightning import LightningLoop
 
     with use_site(site), seeds.unchanged():
         model = task.model()
@@ -117,7 +118,7 @@ def find_length_attribute(task: Task, site: Site, search_path: Path | None) -> s
     for source in sources.values():
         names.update(re.findall(r"\.(\w+)", source.decode(errors="replace")))
     attributes = ["num_rounds"]
-    if _lightning.trains(task, model) and "trainer" in names:
+    if _loops.select(task, model) is LightningLoop and "trainer" in names:
         attributes += ["max_epochs", "estimated_stepping_batches"]
     return next((name for name in attributes if name in names), "")
 

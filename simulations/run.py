@@ -33,8 +33,10 @@ from fl.system import _nvml_check
 from fl.system.extras import import_torch
 from fl.tasks._user_code._outline import of_task
 from fl.tasks.base import Site, Task
+from fl.tasks.interface._trainer import features_of
 from fl.tasks.interface.site import use_site
 from fl.tasks.registry._naming import MEMORY
+from fl.tasks.trainer._selection import trainer_of
 from fl.worker.worker import Worker
 from fl.workflows._kinds import ENGINES
 from fl.workflows.central_evaluation import centre_evaluation
@@ -159,6 +161,7 @@ def simulate(
     if not isinstance(site_task.task, SelfEvaluating):
         import_torch()  # slow, so only after the scenario has been validated
     aggregator = create_aggregator(config.strategy, search_path)
+    trainer_of(site_task.task).require(*features_of(config.training))
     _check_personalisation(config, site_task.task, world)
     worker_type = _worker_type(config)
     is_batched = False

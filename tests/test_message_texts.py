@@ -29,7 +29,7 @@ EXEMPT = {
     "fl/tasks/trainer/_ranks.py": 1,
     "fl/tasks/data/_loading/structure.py": 1,
     "fl/tasks/runtime/device.py": 1,
-    "fl/tasks/trainer/loop.py": 1,
+    "fl/tasks/trainer/_loops/built_in.py": 1,
     "fl/tasks/trainer/measurements.py": 2,
     "edge/connection/diagnosis.py": 3,
     "edge/fleet/doctor.py": 1,

@@ -1,7 +1,7 @@
 """Tasks: the learning problem of a run, and its local training at one site.
 
-``base`` defines the ``Task`` interface, ``registry`` creates a task by name, ``trainer`` trains and evaluates it, and
-``shards`` splits a site's data. torch is imported only when it is needed.
+``base`` defines ``Task``, and ``shards`` has the helpers with which a task splits its data. Each subpackage is one
+subject; ARCHITECTURE.md lists them in the order of their imports. torch is imported only when it is needed.
 """
 
 from fl.tasks.base import Site, Task

@@ -24,19 +24,19 @@ from fl.queries.suppression import _counting_people, _People, check_centre, supp
 from fl.secagg._flags import MAX_CLIP
 from fl.secagg.errors import PolicyError
 from fl.tasks._user_code import late_imports
-from fl.tasks.base import has_fit
 from fl.tasks.data import holdout_marks
 from fl.tasks.data._loading import loaders
 from fl.tasks.data.class_counts import _classes_and_people, count_classes
 from fl.tasks.interface import _kept, _opt_in
+from fl.tasks.interface._trainer import Feature, Trainer, features_of
 from fl.tasks.interface.hooks import TrainingHook
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.interface.variables import StrategyVariables
 from fl.tasks.personalisation.description import save_description
 from fl.tasks.personalisation.site import evaluate, initial_arrays, personalise, train
-from fl.tasks.trainer import _lightning, _ranks
+from fl.tasks.trainer import _ranks
+from fl.tasks.trainer._selection import trainer_of
 from fl.tasks.trainer.loop import EvaluationResult
-from fl.tasks.trainer.parameters import _buffer_names, whole_model
 from fl.tasks.trainer.site_methods import SITE_METHODS, check_method
 from fl.updates.variables import Variable
 from fl.worker.job import Job, Result
@@ -79,21 +79,15 @@ def compute(job: Job) -> Result:
 
 
 def _compute(job: Job) -> Result:
+    trainer = trainer_of(job.task)
+    trainer.require(*_needed_features(job))
     match job.operation:
         case operations.Initialise(list_buffers=True):
-            return Result(report={operations._BUFFERS: _buffer_names(job.task, job.request.seed)})
-        case operations.Initialise(send_frozen=send_frozen, protects=protects):
-            if protects:
-                from fl.tasks.per_example.sums import _rehearse  # imports torch
-
-                _rehearse(job.task, job.site, protects)
-            method = job.training.personalisation
-            arrays = initial_arrays(job.task, method, job.request.seed, with_frozen=send_frozen)
-            if protects in ("", "site"):  # otherwise the weights apply to each record's gradient, with any loss
-                _lightning.check_class_weights(job.task, job.training)
-            return Result(arrays=arrays)
+            return Result(report={operations._BUFFERS: trainer.buffer_names(job.request.seed)})
+        case operations.Initialise() as operation:
+            return _initialise(job, operation, trainer)
         case operations.FetchBase(entry=entry):
-            return Result(arrays=whole_model(job.task, entry))
+            return Result(arrays=trainer.whole_model(entry))
         case operations.Ping(with_max_clip=with_max_clip):
             return Result(report={MAX_CLIP: job.policy.secagg.max_clip} if with_max_clip else {})
         case operations.CheckData(with_counts=with_counts):
@@ -110,6 +104,28 @@ def _compute(job: Job) -> Result:
             with _kept.working(job.task, "evaluation"):
                 return _bounded_query(job) if job.private else _query(job)
     raise ConfigError(f"this site cannot compute {type(job.operation).__name__}", public=True)
+
+
+def _needed_features(job: Job) -> list[Feature]:
+    needed = features_of(job.training)
+    starts_private_run = isinstance(job.operation, operations.Initialise) and job.operation.protects
+    if job.private or starts_private_run:
+        needed.append(Feature.PRIVACY)
+    return needed
+
+
+def _initialise(job: Job, operation: operations.Initialise, trainer: Trainer) -> Result:
+    if operation.protects:
+        from fl.tasks.per_example._preflight import rehearse  # imports torch
+
+        rehearse(job.task, job.site, operation.protects)
+    method = job.training.personalisation
+    arrays = initial_arrays(job.task, method, job.request.seed, with_frozen=operation.send_frozen)
+    # With record or patient privacy, the weights apply to each record's gradient, with any loss.
+    trainer_weights_classes = job.training.class_weights and operation.protects in ("", "site")
+    if trainer_weights_classes and (obstacle := trainer.obstacle(Feature.CLASS_WEIGHTS)):
+        raise obstacle.as_error()
+    return Result(arrays=arrays)
 
 
 def _check_data(job: Job, with_counts: bool) -> Result:
@@ -223,8 +239,8 @@ def _train(job: Job, operation: Train) -> Result:
 
 def _data_parallel(job: Job, training: TrainingConfig) -> contextlib.AbstractContextManager[int]:
     """Return a context that the owner's number of ranks executes, and that yields the rank."""
-    if has_fit(job.task):
-        _ranks.decline("the task has its own fit method")
+    if obstacle := trainer_of(job.task).obstacle(Feature.DATA_PARALLEL):
+        _ranks.decline(obstacle.cause)
         return contextlib.nullcontext(0)
     return _ranks.started(training.device)
 

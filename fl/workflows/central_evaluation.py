@@ -24,6 +24,8 @@ from fl.system.files import write_atomic
 from fl.tasks import registry
 from fl.tasks.base import Task
 from fl.tasks.data._loading import loaders
+from fl.tasks.interface._trainer import Feature
+from fl.tasks.trainer._selection import trainer_of
 from fl.workflows.training import CentreEvaluation
 
 log = logging.getLogger(__name__)
@@ -75,6 +77,7 @@ class _CentralEvaluator:
                 data_warnings.warn(warning.message, public=warning.public)  # collecting kept it out of the log
 
     def _read(self, task: Task) -> None:
+        trainer_of(task).require(Feature.CENTRAL_DATA)
         data = loaders.centre_data(task)
         if data is None:
             raise ConfigError(

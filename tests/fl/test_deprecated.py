@@ -239,3 +239,11 @@ def test_a_moved_module_is_an_attribute_of_its_old_package(monkeypatch, old):
     with pytest.warns(DeprecationWarning, match=old):
         assert getattr(package, name).__name__ == old
     assert not hasattr(package, "never_existed")
+
+
+def test_the_paths_of_tasks_that_the_manual_names_give_no_warning():
+    pages = "".join(page.read_text() for page in (ROOT / "docs").rglob("*.md"))
+    paths = sorted(set(re.findall(r"`(fl\.tasks\.[\w.]+)`", pages)))
+    assert "fl.tasks.hub.FILES" in paths
+    program = "import pkgutil, sys\nfor path in sys.argv[1:]: pkgutil.resolve_name(path)"
+    subprocess.run([sys.executable, "-W", "error::DeprecationWarning", "-c", program, *paths], check=True)

@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, ClassVar
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-    from fl.tasks.interface.training import TrainingConfig
+    from fl.tasks.interface._trainer import Feature, Obstacle
+from fl.tasks.interface.training import TrainingConfig
 
 
 class TrainingHook:
@@ -50,6 +51,9 @@ class TrainingHook:
             model: The trained model, on the device.
             steps: The number of optimiser steps. With a task's own ``fit``, the number that ``training`` specifies.
         """
+
+    def _check_loop(self, obstacles: Mapping[Feature, Obstacle]) -> None:
+        """Refuse a loop that lacks a feature which the corrections need."""
 
     @property
     def corrects_gradients(self) -> bool:

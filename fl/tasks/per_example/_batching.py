@@ -16,7 +16,7 @@ from fl.tasks.data._loading import loaders
 from fl.tasks.per_example._mapping import unsupported_error
 from fl.tasks.per_example._records import Records
 from fl.tasks.runtime import memory
-from fl.tasks.trainer import loop
+from fl.tasks.trainer._epochs import open_epoch
 from fl.tasks.trainer._workers import pool
 
 Piece = Callable[[tuple[Any, Any], Tensor], Tensor]
@@ -37,7 +37,7 @@ def sum_records(records: Records, device: torch.device, piece: Piece, size: int)
     host = torch.device("cpu")  # so that no thread prefetches for the GPU
     with (
         pool.opened(data, device, pin_memory=False, protects_records=True) as workers,
-        loop._epoch(records.dataset, MAX_RECORDS_PER_SUM, host, workers=workers) as loader,
+        open_epoch(records.dataset, MAX_RECORDS_PER_SUM, host, workers=workers) as loader,
     ):
         for batch, batch_weights in zip(loader, torch.split(weights, MAX_RECORDS_PER_SUM), strict=True):
             total += _sum_batch(batch, batch_weights, micro_batches, device, piece, size)

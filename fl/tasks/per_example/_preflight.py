@@ -17,6 +17,7 @@ from fl.tasks.data import batches
 from fl.tasks.data._loading import loaders
 from fl.tasks.data._reporting import unreported
 from fl.tasks.interface import _opt_in
+from fl.tasks.interface._trainer import Feature
 from fl.tasks.interface.site import use_site
 from fl.tasks.per_example._mapping import record_gradients, unsupported_error
 from fl.tasks.per_example._metrics import check_metric_names
@@ -24,6 +25,7 @@ from fl.tasks.per_example._model import check_layers, check_model, trainable_nam
 from fl.tasks.per_example._records import as_records, check_unit
 from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.trainer import _dry_run, _lightning
+from fl.tasks.trainer._selection import trainer_of
 from fl.tasks.trainer.frozen_statistics import freeze_statistics
 
 
@@ -35,6 +37,7 @@ def check_task(task: Task, table: Mapping[str, Any], protects: str, metrics: Col
     Raises:
         TaskError: Naming the layer or the option.
     """
+    trainer_of(task).require(Feature.PRIVACY)
     _opt_in.check_private(_opt_in.methods_of(task))
     if protects != "site":
         task.check_private()

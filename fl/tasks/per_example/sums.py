@@ -50,13 +50,10 @@ from fl.tasks.per_example._model import (
     trained_names,
     with_cpu_fallback,
 )
-from fl.tasks.per_example._preflight import rehearse
 from fl.tasks.per_example._records import Records, RecordSum
 from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.runtime.device import choose
 from fl.tasks.trainer import _lightning, loop
-
-_rehearse = rehearse  # for fl.worker.compute
 
 CLIP_NORM = 1 - 2**-10
 """The L2 norm to which gradients are clipped: 1, minus a margin for rounding errors."""

@@ -13,9 +13,11 @@ from typing import TYPE_CHECKING
 
 from fl.arrays import Arrays
 from fl.errors import TaskError
-from fl.tasks.base import Task, has_fit
+from fl.tasks.base import Task
+from fl.tasks.interface._trainer import Feature
 from fl.tasks.interface.hooks import ProximalTerm
 from fl.tasks.personalisation.base import LocalTraining, Method
+from fl.tasks.trainer._selection import trainer_of
 
 if TYPE_CHECKING:
     from torch import nn
@@ -31,10 +33,10 @@ class Ditto(Method):
     weight: float | None
 
     def local_tensors(self, task: Task, model: nn.Module, shared: Sequence[str]) -> Collection[str]:  # noqa: D102
-        if has_fit(task):
+        if obstacle := trainer_of(task).obstacle(Feature.GRADIENT_HOOKS):
             raise TaskError(
-                'personalisation.method is "ditto", which changes each gradient, but the task has its own fit method',
-                hint='remove that method, or use the method "finetune"',
+                f'personalisation.method is "ditto", which changes each gradient, but {obstacle.cause}',
+                hint=f'{obstacle.hint}, or use the method "finetune"',
                 public=True,
             )
         return ()

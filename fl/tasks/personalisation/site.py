@@ -18,6 +18,7 @@ from fl.errors import TaskError
 from fl.system import _task_progress
 from fl.tasks.base import Site, Task, overrides
 from fl.tasks.interface import _kept
+from fl.tasks.interface._trainer import Feature
 from fl.tasks.interface.hooks import TrainingHook
 from fl.tasks.interface.personalisation import PersonalisationConfig
 from fl.tasks.interface.state import SiteState
@@ -30,6 +31,7 @@ from fl.tasks.personalisation.finetune import FineTuning
 from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.runtime.device import choose
 from fl.tasks.trainer import loop, parameters
+from fl.tasks.trainer._selection import trainer_of
 from fl.tasks.trainer._unsent import initial_model
 from fl.tasks.weights.frozen import LOCAL, local_names
 
@@ -69,6 +71,7 @@ def initial_arrays(
         TaskError: If the method cannot be used with the task.
     """
     if config is not None:
+        trainer_of(task).require(Feature.PERSONALISATION)
         model, model_seed = initial_model(task, seed)
         with deterministic(model_seed, choose("cpu"), cpu_threads=1):
             shared = [name for name, role in parameters.roles(task, model).items() if role == "shared"]

@@ -13,13 +13,13 @@ from typing import TYPE_CHECKING, Any
 from fl import disclosure
 from fl.data import data_warnings
 from fl.tasks._user_code import code
-from fl.tasks.base import Task, _uses_training_step, has_fit
+from fl.tasks.base import Task, _uses_training_step
 from fl.tasks.data import batches
 from fl.tasks.data._loading import dtypes, loaders
 from fl.tasks.interface import _opt_in
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.runtime import memory
-from fl.tasks.trainer import _lightning, _own_loss
+from fl.tasks.trainer import _lightning, _loops, _own_loss
 from fl.tasks.trainer._workers.process import torch_workers_allowed
 from fl.tasks.trainer.measurements import LossAndMetrics, Measurement
 
@@ -47,6 +47,7 @@ class Evaluation:
         self._training = training
         self._device = device
         self._epoch = epoch
+        self._steps_may_fail = _loops.select(task, model).may_use_lightning_trainer
         self._convert = dtypes.Converter(model)
         self._micro_batches = memory.MicroBatches(training.batch_size, device)
 
@@ -68,7 +69,7 @@ class Evaluation:
         try:
             return self._with_steps(names)
         except Exception as err:  # a module that is written for the Trainer in fit may need anything of it
-            if not has_fit(self._task):
+            if not self._steps_may_fail:
                 raise
             warning = (
                 "the LightningModule is evaluated with cross entropy, because its steps fail without a Trainer; "
@@ -83,7 +84,9 @@ class Evaluation:
 
     def _with_steps(self, names: Sequence[str]) -> Measured:
         measured = self._measured(names)
-        steps = _lightning.Steps(self._task, self._model, self._training, self._device, measured)
+        steps = _lightning.Steps(
+            self._task, self._model, self._training, self._device, measured, is_checked=not self._steps_may_fail
+        )
         with self._epoch() as loader:
             first = next(loader)
             steps.validate(itertools.chain([first], loader))

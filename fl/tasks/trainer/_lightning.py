@@ -72,32 +72,21 @@ def _warn(message: str) -> None:
     data_warnings.warn(message, public=message)
 
 
-def trains(task: Task, model: Any) -> bool:
-    """Whether the built-in loop calls a module's training steps. With a task's own ``fit``, they only evaluate."""
-    return _uses_training_step(task, model) and not has_fit(task)
-
-
 def _own_methods(model: Any) -> dict[str, Any]:
     methods = inspect.getmembers(type(structure.uncompiled(model)), inspect.isfunction)
     return {name: inspect.unwrap(method) for name, method in methods if defines(model, name)}
 
 
 def has_own_optimiser(task: Task, model: Any) -> bool:
-    """Whether ``configure_optimizers`` provides the optimiser."""
-    is_defined = trains(task, model) and defines(model, "configure_optimizers")
-    return is_defined and not overrides(task, "optimiser")
+    """Whether ``configure_optimizers`` provides the optimiser for a module's steps."""
+    return defines(model, "configure_optimizers") and not overrides(task, "optimiser")
 
 
-def _new_model(task: Task) -> Any:
+def possible_module(task: Task) -> Any:
     """Return a new model if it can be a module: for a custom task, once Lightning is imported. Otherwise ``None``."""
     is_imported = any(f"{package}module" in sys.modules for package in LIGHTNING)
     is_custom = not getattr(task.model, "__module__", "").startswith("fl.tasks.builtin.")
     return task.model() if is_imported and is_custom else None
-
-
-def builds_optimiser(task: Task) -> bool:
-    """As ``has_own_optimiser``, for a new model."""
-    return has_own_optimiser(task, _new_model(task))
 
 
 def warn_if_ignored(task: Task, model: Any) -> None:
@@ -112,13 +101,6 @@ def warn_if_ignored(task: Task, model: Any) -> None:
             f"the LightningModule {problem}; "
             f"write `class {type(task).__name__}(fl.Task, lightning=True)` to use them, or lightning=False to keep this"
         )
-
-
-def check_class_weights(task: Task, training: TrainingConfig, model: Any = None) -> None:
-    """Raise a ``TaskError`` if a run has class weights that a model, by default a new one, would ignore."""
-    if training.class_weights and trains(task, _new_model(task) if model is None else model):
-        hint = "leave that key out, and weight the loss in training_step"
-        raise _unsupported("its own loss with training.class_weights", hint)
 
 
 def _stops_early(method: Any) -> bool:
@@ -157,17 +139,15 @@ def _is_mean(name: str, value: Any) -> bool:
 
 def check(task: Task, model: Any) -> None:
     """Raise a ``TaskError`` before a run if a new model, which may be modified, has an unsupported feature."""
-    warn_if_ignored(task, model)
-    if trains(task, model):
-        import torch
+    import torch
 
-        for name, method in _own_methods(model).items():
-            if _stops_early(method):
-                raise _unsupported(f"early stopping in {name}", _STOP_HINT)
-        cpu = torch.device("cpu")
-        steps = Steps(task, model, TrainingConfig(), cpu, LossAndMetrics(task, model, cpu, "float32"))
-        with steps.attached("fit"):
-            steps.configure(epoch_steps=1000)
+    for name, method in _own_methods(model).items():
+        if _stops_early(method):
+            raise _unsupported(f"early stopping in {name}", _STOP_HINT)
+    cpu = torch.device("cpu")
+    steps = Steps(task, model, TrainingConfig(), cpu, LossAndMetrics(task, model, cpu, "float32"))
+    with steps.attached("fit"):
+        steps.configure(epoch_steps=1000)
 
 
 def check_per_record(task: Task, model: Any) -> None:
@@ -227,10 +207,17 @@ class Steps:
     """
 
     def __init__(
-        self, task: Task, model: Any, training: TrainingConfig, device: torch.device, measured: LossAndMetrics
+        self,
+        task: Task,
+        model: Any,
+        training: TrainingConfig,
+        device: torch.device,
+        measured: LossAndMetrics,
+        *,
+        is_checked: bool = True,
     ) -> None:
         model = structure.uncompiled(model)
-        if not has_fit(task):
+        if is_checked:
             _check_supported(model)
         self._task, self._model, self._training, self._device, self._measured = task, model, training, device, measured
         self.logged: dict[str, float] = {}
@@ -278,7 +265,6 @@ class Steps:
         """Enclose the calls of ``train``, for epochs with these numbers of batches."""
         self._lengths, epoch_steps = iter(lengths), max(lengths)
         model, trainer, training = self._model, self._trainer, self._training
-        check_class_weights(self._task, training, model)
         if unused := [method for method in _UNUSED if defines(model, method)]:
             _warn(f"the task provides data and checkpoints, so these methods are not called: {', '.join(unused)}")
         for key in _OPTIMISER_KEYS if has_own_optimiser(self._task, model) else ():

@@ -11,12 +11,13 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
 from fl.errors import ConfigError
-from fl.tasks.base import Task, has_fit, overrides
+from fl.tasks.base import Task
+from fl.tasks.interface._trainer import Feature, Obstacle
 from fl.tasks.interface.hooks import TrainingHook, trainable
 from fl.tasks.interface.state import SiteState
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.interface.variables import StrategyVariables
-from fl.tasks.trainer import _lightning
+from fl.tasks.trainer._selection import trainer_of
 
 if TYPE_CHECKING:
     from torch import Tensor, nn
@@ -57,6 +58,10 @@ class ControlVariates(TrainingHook):
         sent = self._variables.reply("control", change)  # after clipping, so that c stays the mean of all cᵢ
         self._state.put(STATE, {name: self._own.get(name, 0) + sent[name] for name in names})
 
+    def _check_loop(self, obstacles: Mapping[Feature, Obstacle]) -> None:
+        if obstacle := obstacles.get(Feature.BUILT_IN_OPTIMISER):
+            raise _needs_sgd(obstacle)
+
     @staticmethod
     def check(task: Task | None, training: TrainingConfig, *, is_masked: bool) -> None:
         """Refuse a configuration in which ``x − y`` is not a known multiple of the mean gradient, or is exposed.
@@ -68,15 +73,12 @@ class ControlVariates(TrainingHook):
             (training.optimiser != "sgd", f"training.optimiser is {training.optimiser}", 'set it to "sgd"'),
             (training.max_gradient_norm is not None, "training.max_gradient_norm is set", "leave it out"),
             (training.proximal_mu, "training.proximal_mu is set", "leave it out"),
-            (task and has_fit(task), "the task has its own fit method", "remove it, or use another strategy"),
-            (task and overrides(task, "optimiser"), "the task has its own optimiser", "remove that method"),
-            (task and _lightning.builds_optimiser(task), "the model has configure_optimizers", "remove that method"),
         ]
         for is_set, cause, hint in conflicts:
             if is_set:
-                raise ConfigError(
-                    f"strategy scaffold needs the built-in SGD steps, but {cause}", hint=hint, public=True
-                )
+                raise _needs_sgd(Obstacle(cause, hint))
+        if task and (obstacle := trainer_of(task).obstacle(Feature.BUILT_IN_OPTIMISER)):
+            raise _needs_sgd(obstacle)
         if is_masked and training.max_batches is None:
             raise ConfigError(
                 "strategy scaffold with [secagg] needs training.max_batches, so that all sites take the same number "
@@ -84,6 +86,11 @@ class ControlVariates(TrainingHook):
                 hint="set training.max_batches to the number of batches of a typical site",
                 public=True,
             )
+
+
+def _needs_sgd(obstacle: Obstacle) -> ConfigError:
+    problem = f"strategy scaffold needs the built-in SGD steps, but {obstacle.cause}"
+    return ConfigError(problem, hint=obstacle.hint, public=True)
 
 
 def effective_steps(steps: int, momentum: float) -> float:

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from fl.errors import ConfigError
 from fl.tasks.base import Task, overrides
+from fl.tasks.interface._trainer import Feature
 from fl.tasks.interface.training import TrainingConfig
+from fl.tasks.trainer._selection import trainer_of
 from fl.tasks.trainer.scaffold import ControlVariates
 
 SITE_METHODS = {"scaffold": ControlVariates}
@@ -22,6 +24,8 @@ def check_method(method: str, task: Task | None, training: TrainingConfig, *, is
     Raises:
         ConfigError: If the method is unknown or does not support the run, or the task would ignore the variables.
     """
+    if task:
+        trainer_of(task).require(Feature.HOOKS)
     if method in SITE_METHODS:
         SITE_METHODS[method].check(task, training, is_masked=is_masked)
     elif method:

@@ -9,10 +9,12 @@ import torch
 from torch import Tensor, nn
 
 from fl.arrays import Arrays, Layout
-from fl.tasks.base import Task, _uses_training_step, assigns_roles, check_weights, has_fit, overrides
+from fl.tasks.base import Task, _uses_training_step, assigns_roles, check_weights, overrides
 from fl.tasks.interface import _opt_in
+from fl.tasks.interface._trainer import Feature
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer._own_loss import is_hugging_face
+from fl.tasks.trainer._selection import trainer_of
 from simulations.engine.vectorised import fused_convolution, images, layers
 from simulations.engine.vectorised.batch import Batch
 from simulations.engine.vectorised.fused_convolution import FirstConvolution
@@ -192,8 +194,8 @@ def program_for(task: Task, training: TrainingConfig, device: torch.device) -> t
 
     if not has_default(task, "optimiser"):
         return None, "the task has a custom optimiser"
-    if has_fit(task):
-        return None, "the task has a custom training loop"
+    if obstacle := trainer_of(task).obstacle(Feature.VECTORISED):
+        return None, obstacle.cause
     if assigns_roles(task):
         return None, "the task chooses which parameters are sent"
     if _opt_in.uses(task, "site_weight"):

@@ -294,7 +294,7 @@ def test_all_batches_but_the_first_are_loaded_in_the_background_with_the_same_ra
     result = trained(task, epochs=2)
     assert is_main == ([True] * 8 + [False] * 42) * 2
     with pytest.MonkeyPatch.context() as patch:  # CUDA's dropout draws differently from the CPU's
-        patch.setattr("fl.tasks.trainer.loop._epoch", foreground_epoch)
+        patch.setattr("fl.tasks.trainer._loops.built_in.open_epoch", foreground_epoch)
         assert distance(result, trained(task, epochs=2)) == 0
 
 

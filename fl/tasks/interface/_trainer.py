@@ -1,0 +1,127 @@
+"""The interface between the worker and whatever trains a task. Models cross it only as named NumPy arrays.
+
+To add a trainer, derive from ``Trainer``, and name the class in the task's attribute ``_fedfleet_trainer``.
+``fl.tasks.trainer._selection`` selects it. The owner's policy, masking and the journal stay outside a trainer.
+"""
+
+from __future__ import annotations
+
+import abc
+import dataclasses
+import enum
+from collections.abc import Callable, Sequence
+from typing import Any, ClassVar
+
+from fl.arrays import F32, Arrays
+from fl.errors import TaskError
+from fl.tasks.interface._results import EvaluationResult, TrainResult
+from fl.tasks.interface.site import Site
+from fl.tasks.interface.training import TrainingConfig
+
+Progress = Callable[[int, int], None]
+"""Called after each batch with the number of batches done and of all batches."""
+
+
+class Feature(enum.Enum):
+    """Something that a run may need of its trainer. The value names it in a refusal."""
+
+    CLASS_WEIGHTS = "training.class_weights"
+    PROXIMAL_TERM = "training.proximal_mu"
+    POOLED_METRICS = "evaluation.metrics"
+    CENTRAL_DATA = "training or evaluation at the centre"
+    PERSONALISATION = "[personalisation]"
+    PRIVACY = "[privacy]"
+    HOOKS = "a strategy with variables"
+    GRADIENT_HOOKS = "corrections to each gradient"
+    BUILT_IN_OPTIMISER = "the built-in optimisers"
+    DATA_PARALLEL = "data-parallel training"
+    VECTORISED = "vectorised simulation"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Obstacle:
+    """Why a trainer cannot provide a feature. Both texts may leave the site."""
+
+    cause: str
+    hint: str | None = None
+
+    def as_error(self) -> TaskError:
+        """Return the refusal of a run that needs the feature."""
+        return TaskError(self.cause, hint=self.hint, public=True)
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Work:
+    """One local training. ``fl.tasks.trainer.loop.train`` describes the fields."""
+
+    arrays: Arrays
+    site: Site
+    training: TrainingConfig
+    seed: int
+    effort: float = 1.0
+    progress: Progress | None = None
+    pin_memory: bool = True
+    hooks: Sequence[Any] = ()
+    local: Arrays | None = None
+    is_private: bool = False
+
+    @property
+    def features(self) -> list[Feature]:
+        """The features that this training needs."""
+        arguments = {Feature.HOOKS: self.hooks, Feature.PERSONALISATION: self.local, Feature.PRIVACY: self.is_private}
+        return features_of(self.training) + [feature for feature, argument in arguments.items() if argument]
+
+
+class Trainer(abc.ABC):
+    """Trains and evaluates one task. Each call may get a new instance, so state belongs in ``site.state``."""
+
+    features: ClassVar[frozenset[Feature]] = frozenset()
+    """What the class implements. A run that needs anything else is refused."""
+
+    def __init__(self, task: Any) -> None:
+        self.task = task
+
+    @abc.abstractmethod
+    def initial_arrays(self, seed: int, *, with_frozen: bool) -> dict[str, F32]:
+        """Return a new model's float32 arrays, which are the same for the same seed."""
+
+    @abc.abstractmethod
+    def train(self, work: Work) -> TrainResult:
+        """Train on the site's data, starting from the global arrays, which must not be modified."""
+
+    @abc.abstractmethod
+    def evaluate(self, arrays: Arrays, site: Site, training: TrainingConfig) -> EvaluationResult:
+        """Evaluate on the site's evaluation set. An empty set gives no examples and no metrics."""
+
+    def buffer_names(self, seed: int) -> list[str]:
+        """Return the arrays that are running statistics, for which secure aggregation needs a wider range."""
+        return []
+
+    def whole_model(self, base_entry: str) -> dict[str, F32] | None:
+        """Return a new model's arrays with those of its frozen base; ``None`` if the base stays at the sites."""
+        return None
+
+    def obstacle(self, feature: Feature) -> Obstacle | None:
+        """Return why a feature is unavailable for this task, or ``None``. A subclass may build a model to find out."""
+        return None if feature in self.features else _not_implemented(feature)
+
+    def require(self, *needed: Feature) -> None:
+        """Raise a ``TaskError`` for the first feature that the class lacks. Unlike ``obstacle``, this is cheap."""
+        for feature in needed:
+            if feature not in self.features:
+                raise _not_implemented(feature).as_error()
+
+
+def features_of(training: TrainingConfig) -> list[Feature]:
+    """Return the features that a run's training settings need."""
+    settings = {
+        Feature.CLASS_WEIGHTS: training.class_weights,
+        Feature.PROXIMAL_TERM: training.proximal_mu,
+        Feature.POOLED_METRICS: training.metrics,
+        Feature.PERSONALISATION: training.personalisation,
+    }
+    return [feature for feature, setting in settings.items() if setting]
+
+
+def _not_implemented(feature: Feature) -> Obstacle:
+    return Obstacle(f"the task's trainer does not support {feature.value}", "leave that out, or use a PyTorch task")

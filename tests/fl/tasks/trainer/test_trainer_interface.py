@@ -1,0 +1,104 @@
+"""A trainer that the worker has never seen takes part in runs, and what it does not declare is refused."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+
+import fl
+from fl.errors import FLError
+from fl.journal.checkpoint import model_path
+from fl.protocol.operations import Initialise
+from fl.protocol.port import Request
+from fl.worker.worker import Worker
+from simulations import _arguments
+from simulations.baselines.run import compare_baselines
+from tests.fl.tasks.trainer.numpy_task import Regression, examples, stacked
+
+ROOT = Path(__file__).parents[4]
+ROUNDS = 4
+RATE = 0.3
+SETTINGS = {"training.learning_rate": RATE}
+
+
+def pooled(sites, part):
+    return stacked([pair for site in sites for pair in examples(site, part)])
+
+
+def pooled_descent(sites):
+    """FedAvg with one full-batch step is gradient descent on the pooled rows, which has a closed form."""
+    inputs, targets = pooled(sites, "training")
+    optimum = np.linalg.lstsq(inputs, targets, rcond=None)[0]
+    contraction = np.eye(3) - RATE * inputs.T @ inputs / len(inputs)
+    return optimum - np.linalg.matrix_power(contraction, ROUNDS) @ optimum
+
+
+def test_a_secure_simulation_equals_gradient_descent_on_the_pooled_rows(tmp_path):
+    result = fl.simulate(Regression(), tmp_path, sites=3, rounds=ROUNDS, overrides=SETTINGS | {"secagg": {}})
+    sites = result.rounds[ROUNDS].sum.survivors
+    assert len(sites) == 3
+    expected = pooled_descent(sites)
+    assert load_file(model_path(tmp_path, ROUNDS))["slopes"] == pytest.approx(expected, abs=1e-4)
+    inputs, targets = pooled(sites, "evaluation")
+    assert result.metrics["loss"] == pytest.approx(np.mean((inputs @ expected - targets) ** 2), rel=1e-3)
+    assert not result.warnings
+
+
+def test_the_baselines_use_the_trainer(tmp_path):
+    changes = SETTINGS | {"run.rounds": ROUNDS, "population.sites": 2}
+    scenario, search_path = _arguments.load(Regression(), changes, None)
+    result = compare_baselines(scenario, tmp_path, seeds=[1], search_path=search_path)
+    inputs, targets = pooled(result.sites, "evaluation")
+    expected = np.mean((inputs @ pooled_descent(result.sites) - targets) ** 2)
+    for arm in ("federated", "pooled"):
+        assert result.arms[arm]["all rows"]["loss"].mean == pytest.approx(expected, rel=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("overrides", "named"),
+    [
+        ({"training.proximal_mu": 0.1}, "training.proximal_mu"),
+        ({"training.class_weights": "balanced"}, "training.class_weights"),
+        ({"evaluation.metrics": ["rmse"]}, "evaluation.metrics"),
+        ({"evaluation.centre_every": 1}, "training or evaluation at the centre"),
+        ({"personalisation.method": "finetune"}, "[personalisation]"),
+        ({"privacy.epsilon": 8, "secagg": {}}, "[privacy]"),
+        ({"strategy.name": "scaffold"}, "a strategy with variables"),
+        ({"engine.mode": "vectorised"}, "vectorised simulation"),
+    ],
+)
+def test_a_simulation_that_needs_an_undeclared_feature_is_refused(tmp_path, overrides, named):
+    with pytest.raises(FLError, match=re.escape(f"trainer does not support {named}")):
+        fl.simulate(Regression(), tmp_path, sites=3, rounds=1, overrides=overrides)
+    assert not model_path(tmp_path, 1).exists()
+
+
+def test_a_site_refuses_an_undeclared_feature_before_the_first_round():
+    worker = Worker(Regression(), fl.TrainingConfig(proximal_mu=0.1), fl.Site("a"))
+    reply = worker.answer(Request(phase=Initialise.phase, round=0, attempt=1, seed=0), None)
+    assert "does not support training.proximal_mu" in reply.failure.reason
+
+
+WITHOUT_TORCH = """
+import sys
+import fl
+from fl.protocol.operations import Evaluate, Initialise, Train
+from fl.protocol.port import Request
+from fl.worker.worker import Worker
+from tests.fl.tasks.trainer.numpy_task import Regression
+
+worker = Worker(Regression(), fl.TrainingConfig(), fl.Site("a"))
+arrays = worker.answer(Request(phase=Initialise.phase, round=0, attempt=1, seed=0), None).arrays
+for operation in (Train, Evaluate):
+    print(worker.answer(Request(phase=operation.phase, round=1, attempt=1, seed=0), arrays).num_examples)
+print("torch" in sys.modules)
+"""
+
+
+def test_the_worker_does_not_import_torch_for_such_a_trainer():
+    output = subprocess.check_output([sys.executable, "-c", WITHOUT_TORCH], cwd=ROOT, text=True)
+    assert output.split() == [str(len(examples("a", "training"))), str(len(examples("a", "evaluation"))), "False"]
