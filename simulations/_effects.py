@@ -160,6 +160,7 @@ RULES = (
 
 ALWAYS = {
     "population": "examples label_alpha fleet data column include pooled",
+    "engine": "isolate_sites",
     "devices": "name samples_per_s watts availability hours",
     "links": "name down_mbit_s up_mbit_s latency_ms",
     "faults": "dropout crash",

@@ -30,5 +30,9 @@ class EngineConfig:
     compile: bool | None = None
     """Whether ``vectorised`` compiles its computation. If unset, it does when the run is long enough to benefit."""
 
+    isolate_sites: bool | None = None
+    """As in a deployment, the task sees no command-line arguments, and each site of a ``[code]`` project works in its
+    own copy of the project's files. If unset, all sites work in the current directory."""
+
     def __post_init__(self) -> None:
         check_bounds(self, "engine.")
