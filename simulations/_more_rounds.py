@@ -99,12 +99,16 @@ def find_length_attribute(task: Task, site: Site, search_path: Path | None) -> s
     from fl.tasks._user_code import seeds
     from fl.tasks.trainer import _lightning, _loops
     from fl.tasks.trainer._loops.lightning import LightningLoop
+    from fl.tasks.trainer._selection import trainer_of
+    from fl.tasks.trainer._torch_trainer import TorchTrainer
 
-    with use_site(site), seeds.unchanged():
-        model = task.model()
     roots = [member for cls in classes for member in vars(cls).values()]
     roots += [type(getattr(root, "__func__", root)) for root in roots]  # a loss may be an object
-    roots += [*map(type, model.modules()), *_lightning._own_methods(model).values()]
+    model = None
+    if isinstance(trainer_of(task), TorchTrainer):
+        with use_site(site), seeds.unchanged():
+            model = task.model()
+        roots += [*map(type, model.modules()), *_lightning._own_methods(model).values()]
     names: set[object] = set()
     sources: dict[str, bytes] = {}
     for function in filter(inspect.isfunction, [*roots, *_outline.definitions(roots)]):

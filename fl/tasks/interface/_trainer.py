@@ -14,6 +14,7 @@ from typing import Any, ClassVar
 
 from fl.arrays import F32, Arrays
 from fl.errors import TaskError
+from fl.tasks.interface import _opt_in
 from fl.tasks.interface._results import EvaluationResult, TrainResult
 from fl.tasks.interface.site import Site
 from fl.tasks.interface.training import TrainingConfig
@@ -23,11 +24,16 @@ Progress = Callable[[int, int], None]
 
 
 class Feature(enum.Enum):
-    """Something that a run may need of its trainer. The value names it in a refusal."""
+    """Something that a run may need of its trainer. The value names it in a refusal.
+
+    The first four only need the trainer's own code. The others work on a torch module, so only ``TorchTrainer`` has
+    them. Any other key of ``[training]`` is the trainer's to follow, as it is for a task's own ``fit``.
+    """
 
     CLASS_WEIGHTS = "training.class_weights"
-    PROXIMAL_TERM = "training.proximal_mu"
+    PROXIMAL_TERM = "training.proximal_mu or the strategy fedprox"
     POOLED_METRICS = "evaluation.metrics"
+    TASK_METHODS = "a task's own evaluate or site_weight"
     CENTRAL_DATA = "training or evaluation at the centre"
     PERSONALISATION = "[personalisation]"
     PRIVACY = "[privacy]"
@@ -80,6 +86,8 @@ class Trainer(abc.ABC):
 
     def __init__(self, task: Any) -> None:
         self.task = task
+        if _opt_in.methods_of(task):
+            self.require(Feature.TASK_METHODS)
 
     @abc.abstractmethod
     def initial_arrays(self, seed: int, *, with_frozen: bool) -> dict[str, F32]:
@@ -91,7 +99,10 @@ class Trainer(abc.ABC):
 
     @abc.abstractmethod
     def evaluate(self, arrays: Arrays, site: Site, training: TrainingConfig) -> EvaluationResult:
-        """Evaluate on the site's evaluation set. An empty set gives no examples and no metrics."""
+        """Evaluate on the site's evaluation set. An empty set gives no examples and no metrics.
+
+        The centre notices a changed set only if ``fl.divide`` or ``fingerprints.evaluation_data`` has selected it.
+        """
 
     def buffer_names(self, seed: int) -> list[str]:
         """Return the arrays that are running statistics, for which secure aggregation needs a wider range."""

@@ -36,7 +36,8 @@ class LightningLoop(BuiltInLoop):
         # The checks before this training could not recognise the module if only ``model`` imports Lightning.
         obstacles = self.obstacles(task, model)
         for hook in corrections:
-            hook._check_loop(obstacles)
+            if isinstance(hook, TrainingHook):  # any object with its public methods works as a hook
+                hook._check_loop(obstacles)
         if work.training.class_weights:
             raise _CLASS_WEIGHTS.as_error()
 

@@ -48,6 +48,22 @@ def test_a_secure_simulation_equals_gradient_descent_on_the_pooled_rows(tmp_path
     assert not result.warnings
 
 
+def test_a_simulation_continues_with_more_rounds(tmp_path):
+    for rounds in (1, ROUNDS):
+        fl.simulate(Regression(), tmp_path, sites=2, rounds=rounds, overrides=SETTINGS)
+    expected = pooled_descent(["site-1", "site-2"])
+    assert load_file(model_path(tmp_path, ROUNDS))["slopes"] == pytest.approx(expected, abs=1e-6)
+
+
+def test_a_stated_weight_is_refused_instead_of_ignored(tmp_path):
+    class Weighted(Regression, site_weight=True):
+        def site_weight(self, data):
+            return 1
+
+    with pytest.raises(FLError, match="does not support a task's own evaluate or site_weight"):
+        fl.simulate(Weighted(), tmp_path, sites=2, rounds=1)
+
+
 def test_the_baselines_use_the_trainer(tmp_path):
     changes = SETTINGS | {"run.rounds": ROUNDS, "population.sites": 2}
     scenario, search_path = _arguments.load(Regression(), changes, None)
