@@ -161,7 +161,8 @@ class Scenario:
             ConfigError, TaskError: If the task's data cannot be assigned to the sites.
         """
         config = self.config
-        inherited = None if config.holdout else data_checks.of_model(config.run.initial_model)
+        model = None if config.holdout else config.run.initial_model
+        inherited = data_checks.of_model(model, assume_pretrained=config.evaluation.assume_pretrained)
         split = data_checks.requested(config.evaluation.split, config.holdout, inherited)
         return Population(self.population, self.split, task, config.run.seed, split)
 

@@ -77,14 +77,23 @@ def requested(method: str | None, holdout: Holdout | None, inherited: str | None
     return holdout_of(inherited).as_split()
 
 
-def of_model(path: str | Path | None) -> str | None:
-    """Return the split method of a model file, if a path is given and the model is not a converted one."""
+def of_model(path: str | Path | None, *, assume_pretrained: bool | None = None) -> str | None:
+    """Return the split method of a model file, if a path is given and the model is not a pretrained one."""
     if not path:
         return None
     _adapters.refuse_peft_folder(Path(path))
     with ArrayFile(Path(path)) as model:
         is_pretrained = _weight_files.HEADER in model.metadata and HEADER not in model.metadata
+        if assume_pretrained and not _is_from_run(model):
+            return None
         return None if is_pretrained else method_of(model)
+
+
+def _is_from_run(model: ArrayFile) -> bool:
+    """Whether a model has one of fedfleet's header fields, or is in a journal or the registry."""
+    has_header = any(key.startswith("fedfleet.") for key in model.metadata)
+    path = Path(model.path)
+    return has_header or path.match("rounds/*/model.safetensors") or _sidecar(path).is_file()
 
 
 def check_initial_model(path: str | Path) -> None:

@@ -208,9 +208,10 @@ RULES = (
         "the analysis has no test set",
         "set holdout.fraction",
     ),
+    Rule("evaluation.assume_pretrained", lambda c: not c["run.initial_model"], "run.initial_model is not set"),
     # [secagg] and [privacy]
     Rule(
-        "secagg.clip secagg.weight_cap secagg.metrics",
+        "secagg.clip secagg.weight_cap secagg.count_rows secagg.metrics",
         lambda c: c["privacy"],
         "a private sum has its own bounds, weights and metrics",
     ),
@@ -242,7 +243,12 @@ RULES = (
     ),
     # [data] and [analysis]
     Rule("data.min_count", lambda c: c["data.categories"] != "found", 'it needs data.categories = "found"'),
-    Rule("data.cohort", lambda c: not c["data.needs_query"], "[data] computes nothing", 'set data.scale = "all"'),
+    Rule(
+        "data.cohort data.training_only data.optional",
+        lambda c: not c["data.needs_query"],
+        "[data] computes nothing",
+        'set data.scale = "all"',
+    ),
     Rule(
         "data.categories data.min_count",
         lambda c: c["data.categories"] == "found" and not c["task.categories"],

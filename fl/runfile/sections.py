@@ -198,6 +198,10 @@ class EvaluationConfig:
     """How sites choose their evaluation examples: by a hash of each example's identity, or by position.
     Unset: the method of ``run.initial_model`` if there is one, otherwise ``hash``."""
 
+    assume_pretrained: bool | None = None
+    """Whether a ``run.initial_model`` that records no split, and is not known to come from a run, was trained on other
+    data, so that the split is by hash. Unset: such a safetensors file selects ``position``, with a warning."""
+
     def __post_init__(self) -> None:
         check_bounds(self, "evaluation.")
         for name, direction in (self.directions or {}).items():
@@ -229,6 +233,9 @@ class SecAggSection:
 
     weight_cap: Annotated[int, Range(at_least=0, at_most=2**31)] = 10_000
     """Number of examples at which a site's weight is capped; below it, weights are proportional. 0: equal weights."""
+
+    count_rows: bool | None = None
+    """Count the sites' rows with a masked query before round 1, and raise ``weight_cap`` to their total."""
 
     metrics: tuple[str, ...] = ("loss", "accuracy")
     """Metrics whose mean over all sites is revealed. An individual site's values are never revealed."""
@@ -287,6 +294,12 @@ class DataSection:
     cohort: ShareOrCount = 1.0
     """Number of sites to query: a fraction of the online sites (``0.5``) or a count (``200``). ``round.quorum`` of them
     must reply."""
+
+    training_only: bool | None = None
+    """Leave each site's evaluation rows out of the statistics, as any ``[holdout]`` does. Sites need fedfleet 0.5.0."""
+
+    optional: bool | None = None
+    """Use the sites that answer, however few, and train without the statistics if none can. The run then warns."""
 
     def __post_init__(self) -> None:
         check_bounds(self, "data.")

@@ -23,11 +23,12 @@ NEUTRAL_TABLES = {
     "round": "cohort min_online over_selection quorum linger_s deadline_s deadline_min_s deadline_max_s "
     "deadline_grows deadline_factor attempts wait_s owner_wait_s outage_wait_s rejoin_s "
     "open_for_s work count_late encoding sites",
-    "evaluation": "sites_every cohort centre_every metrics best_by directions split",
-    "secagg": "profile suite clip clip_grows l2_clip weight_cap metrics max_dropout_fraction stage_deadline_s",
+    "evaluation": "sites_every cohort centre_every metrics best_by directions split assume_pretrained",
+    "secagg": "profile suite clip clip_grows l2_clip weight_cap count_rows metrics max_dropout_fraction "
+    "stage_deadline_s",
     "privacy": "epsilon delta protects mode clip max_dropouts spare_rounds metric_limits rounds_each question_epsilon",
     "journal": "keep_updates keep_models keep_best",
-    "data": "scale categories classes min_count cohort",
+    "data": "scale categories classes min_count cohort training_only optional",
     "analysis": "confidence min_cell quorum",
     "measure": "question models metrics cohort quorum model_options wait_for_sites counts count_sites selected_sites",
 }
