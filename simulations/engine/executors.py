@@ -22,7 +22,7 @@ from simulations.world.pooled import PooledTask
 if TYPE_CHECKING:
     import torch
 
-    from fl.tasks._user_code._snapshot import Snapshot
+    from fl.tasks._user_code.snapshots.walk import Snapshot
     from simulations.engine.vectorised.executor import Vectorised
     from simulations.engine.vectorised.program import Program
 
@@ -110,7 +110,7 @@ class ExecutorFactory:
 
     def snapshot(self, *, copies_bytes: int = TRIAL_COPIES_BYTES) -> Snapshot:
         """The task's Python-side state, with torch's global hooks."""
-        from fl.tasks._user_code._snapshot import Snapshot
+        from fl.tasks._user_code.snapshots.walk import Snapshot
         from simulations.engine.vectorised.support import global_hooks
 
         task = self.task.inner if isinstance(self.task, PoisonedTask | PooledTask) else self.task

@@ -16,7 +16,7 @@ from fl.protocol.port import Failure, Reply
 from simulations.engine.work import Executor, Job, Model, groups
 
 if TYPE_CHECKING:
-    from fl.tasks._user_code._snapshot import Snapshot
+    from fl.tasks._user_code.snapshots.walk import Snapshot
 
 log = logging.getLogger(__name__)
 

@@ -37,7 +37,7 @@ from fl.protocol.port import Failure, Reply, Request
 from fl.runfile import RunConfig
 from fl.secagg.noised import noisy_sites
 from fl.secagg.parameters import thresholds
-from fl.tasks._user_code._snapshot import Snapshot
+from fl.tasks._user_code.snapshots.walk import Snapshot
 from fl.tasks.base import Site, Task
 from fl.tasks.data._loading import loaders
 from fl.tasks.interface.site import use_site

@@ -29,7 +29,7 @@ from fl.tasks.runtime._file_changes import WatchedFiles
 if TYPE_CHECKING:
     from torch import nn
 
-    from fl.tasks._user_code.kept_snapshots import DataSnapshot, ModelSnapshot, TaskSnapshot
+    from fl.tasks._user_code.snapshots.kept import DataSnapshot, ModelSnapshot, TaskSnapshot
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -407,6 +407,6 @@ def _attempt(action: Callable[[], T]) -> T | None:
 
 
 def _snapshots() -> Any:
-    from fl.tasks._user_code import kept_snapshots  # imports torch
+    from fl.tasks._user_code.snapshots import kept  # imports torch
 
-    return kept_snapshots
+    return kept

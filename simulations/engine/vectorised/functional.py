@@ -11,7 +11,7 @@ from torch.func import functional_call, grad_and_value, vmap
 
 from fl.arrays import Arrays, Layout
 from fl.errors import TaskError
-from fl.tasks._user_code._snapshot import Snapshot
+from fl.tasks._user_code.snapshots.walk import Snapshot
 from fl.tasks.base import Task
 from fl.tasks.trainer import parameters as values
 from fl.tasks.trainer._outputs import Outputs

@@ -109,7 +109,7 @@ def _without_side_effects(task: Any) -> Iterator[None]:
     before = None
     with _one_at_a_time:
         with contextlib.suppress(Exception):  # a task's objects may raise anything when they are inspected
-            from fl.tasks._user_code.kept_snapshots import TaskSnapshot  # imports torch
+            from fl.tasks._user_code.snapshots.kept import TaskSnapshot  # imports torch
 
             before = TaskSnapshot(task)
         try:

@@ -14,7 +14,8 @@ import numpy as np
 import torch
 from torch.utils.data import DataLoader, Sampler
 
-from fl.tasks._user_code import _snapshot, seeds
+from fl.tasks._user_code import seeds
+from fl.tasks._user_code.snapshots import walk
 from fl.tasks.base import Site, Task
 
 Children = Iterable[tuple[str, object]]
@@ -32,7 +33,7 @@ _CACHED = (np.ndarray, torch.Tensor, list, tuple, dict)
 """An attribute of a dataset that gets its first value is a cache if it has such a type."""
 
 
-class _Watched(_snapshot._Part):
+class _Watched(walk._Part):
     """An object whose changes can be noticed, but not undone."""
 
     def __init__(self, name: str, read: Callable[[], object]) -> None:
@@ -44,7 +45,7 @@ class _Watched(_snapshot._Part):
         return self._read() != self._value
 
 
-def _sample(array: Any, size: int = _snapshot.QUICK_ITEMS, *, with_version: bool = True) -> object:
+def _sample(array: Any, size: int = walk.QUICK_ITEMS, *, with_version: bool = True) -> object:
     """Return a value that most changes of an array, a tensor or a data frame change. It is the same on any device."""
     if isinstance(array, np.ndarray):
         flat = array.reshape(-1) if array.flags.c_contiguous else array.flat
@@ -71,9 +72,9 @@ def _is_filled(part: Any) -> bool:
 
 def _has_new_setting(part: Any) -> bool:
     """Whether a changed variable or attribute now has a value that selects behaviour, such as a flag or a transform."""
-    if isinstance(part, _snapshot._Global):
+    if isinstance(part, walk._Global):
         return _is_setting(part._namespace.get(part._key))
-    if isinstance(part, _snapshot._Attribute):
+    if isinstance(part, walk._Attribute):
         return _is_setting(part._read())
     keys = part._changed_keys() if getattr(part, "_is_namespace", False) else ()
     return any(_is_setting(part._container.get(key)) for key in keys)
@@ -85,7 +86,7 @@ def _is_setting(value: object) -> bool:
     return callable(value) or isinstance(value, str | int | float | enum.Enum)
 
 
-class _Bounded(_snapshot.Snapshot):
+class _Bounded(walk.Snapshot):
     """A snapshot that is cheap enough for each request, copies no array and imports nothing."""
 
     _max_parts = 2_000
@@ -113,7 +114,7 @@ class _Bounded(_snapshot.Snapshot):
         return super()._visit(name, value)
 
     def _visit_array(self, name: str, array: Any) -> None:
-        size = _snapshot.QUICK_ITEMS
+        size = walk.QUICK_ITEMS
         if type(array) is np.ndarray and array.size > size and self._thorough_left:
             self._thorough_left -= 1
             size *= size
@@ -162,7 +163,7 @@ class TaskSnapshot(_Bounded):
 
     def undo_settings(self) -> None:
         """Undo a reader's changes, unless it has only filled caches. Generators and arrays stay as they are."""
-        changed = [part for part in self._changed_parts() if not isinstance(part, _Watched | _snapshot._Generator)]
+        changed = [part for part in self._changed_parts() if not isinstance(part, _Watched | walk._Generator)]
         has_settings = False
         for part in changed:
             container = getattr(part, "_container", {})
@@ -196,13 +197,13 @@ class TaskSnapshot(_Bounded):
 
     def advanced_generators(self) -> set[str]:
         """Return the names of the generators that have been drawn from."""
-        generators = (part for part in self._parts if isinstance(part, _snapshot._Generator))
+        generators = (part for part in self._parts if isinstance(part, walk._Generator))
         return {part.name for part in generators if part.has_changed(thorough=True)}
 
     def undo_changes(self, generators: Container[str]) -> None:
         """Restore all variables and these generators. Another generator may be unseeded, and must not repeat."""
         for part in self._changed_parts():
-            is_left = isinstance(part, _snapshot._Generator) and part.name not in generators
+            is_left = isinstance(part, walk._Generator) and part.name not in generators
             if not (is_left or isinstance(part, _Watched)):
                 part.restore()
 
@@ -231,12 +232,12 @@ class _Owned(_Bounded):
         return super()._is_user_module(name)
 
     def _visit(self, name: str, value: Any) -> Children:
-        return () if isinstance(value, (type, Task, Site, _snapshot._CACHE)) else super()._visit(name, value)
+        return () if isinstance(value, (type, Task, Site, walk._CACHE)) else super()._visit(name, value)
 
     def _visit_function(self, name: str, function: types.FunctionType) -> Any:
         if self._is_user_module(function.__globals__.get("__name__", "")):
             for cell in function.__closure__ or ():
-                self._parts.append(variable := _snapshot._Attribute(name, cell, "cell_contents"))
+                self._parts.append(variable := walk._Attribute(name, cell, "cell_contents"))
                 yield name, variable.value
 
     def _is_holder(self, value: object) -> bool:
@@ -259,11 +260,11 @@ class DataSnapshot(_Owned):
         self.has_carried_state = False
         self._take_again = functools.partial(_Owned, data, "data", task)
         self._filled: _Owned | None = None
-        self._generators: list[_snapshot._Part] = []
+        self._generators: list[walk._Part] = []
         for generator in seeds._find_generators([data]):
-            accessors = _snapshot._generator_accessors(generator)
+            accessors = walk._generator_accessors(generator)
             if accessors and (is_evaluated or _has_fixed_seed(generator)):
-                self._generators.append(_snapshot._Generator("data", *accessors))
+                self._generators.append(walk._Generator("data", *accessors))
             else:  # a new process may draw other numbers in each round
                 self._parts.append(_Watched("data", functools.partial(seeds._comparable, generator)))
 
@@ -363,7 +364,7 @@ class ModelSnapshot(_Owned):
         self._frozen_ids = {id(tensor) for name, tensor in named.items() if name in frozen} - self._buffer_ids
         self._tensors: list[_Tensor] = []
         super().__init__(model, "model", task)
-        self._parts += [_snapshot._Attribute("model", module, "__class__") for module in model.modules()]
+        self._parts += [walk._Attribute("model", module, "__class__") for module in model.modules()]
         self._num_addresses = self._count_addresses()
 
     def reset(self) -> bool:
