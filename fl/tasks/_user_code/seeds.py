@@ -14,7 +14,8 @@ from typing import Any, TypeVar
 import numpy as np
 
 from fl import seeding
-from fl.tasks._user_code import code
+from fl.tasks._user_code import code, generator_states
+from fl.tasks._user_code.generator_states import comparable
 from fl.tasks.interface import _kept
 from fl.tasks.interface.site import Site
 from fl.tasks.runtime.determinism import _one_at_a_time
@@ -37,7 +38,7 @@ def _global_generators() -> dict[str, Any]:
 
 def global_states() -> dict[str, object]:
     """Return comparable states of the global generators, by library."""
-    return {library: _comparable(generator) for library, generator in _global_generators().items()}
+    return {library: comparable(generator) for library, generator in _global_generators().items()}
 
 
 def unchanged() -> contextlib.AbstractContextManager[None]:
@@ -64,7 +65,7 @@ def seeded(seed: int, replaced: Mapping[str, int] | None = None) -> Iterator[set
             _seed(generator, (replaced or {}).get(library, seed))
         before = global_states()
         yield used
-        used.update(library for library, generator in generators.items() if _comparable(generator) != before[library])
+        used.update(library for library, generator in generators.items() if comparable(generator) != before[library])
 
 
 def reading(site: Site, replaced: Mapping[str, int] | None = None) -> contextlib.AbstractContextManager[set[str]]:
@@ -89,23 +90,18 @@ def own_generators(holders: Iterable[Any], seed: int) -> Iterator[None]:
 
     Generators with equal states stay equal, as those for an image and its mask must. All are restored afterwards.
     """
-    generators = list(_find_generators(holders))
+    generators = list(find_generators(holders))
     numbers: dict[Any, int] = {}
-    groups = [numbers.setdefault(_comparable(generator), len(numbers)) for generator in generators]
+    groups = [numbers.setdefault(comparable(generator), len(numbers)) for generator in generators]
     with _restored(generators):
         for generator, group in zip(generators, groups, strict=True):
             _seed(generator, seeding.derive(seed, "own generator", group))
         yield
 
 
-def _generator_types() -> tuple[type, ...]:
-    import torch
-
-    return torch.Generator, np.random.Generator, np.random.RandomState, random.Random
-
-
-def _find_generators(holders: Iterable[Any]) -> Iterator[Any]:
-    kinds = _generator_types()
+def find_generators(holders: Iterable[Any]) -> Iterator[Any]:
+    """Yield the generators among the ``reachable`` objects."""
+    kinds = generator_states.types()
     return (value for value in reachable(holders) if issubclass(type(value), kinds))
 
 
@@ -113,7 +109,7 @@ def reachable(holders: Iterable[Any]) -> Iterator[Any]:
     """Yield some objects and those that they refer to, the nearest first, without data and the global generators."""
     import torch
 
-    kinds = _generator_types()
+    kinds = generator_states.types()
     leaves = (torch.Tensor, np.ndarray, str, int, float, type(None), type(sys), logging.Logger, random.SystemRandom)
     waiting = list(holders)
     seen = {id(torch.default_generator), id(np.random.mtrand._rand), id(vars(random)["_inst"])}
@@ -150,33 +146,12 @@ def _parts(value: Any, searched: tuple[type, ...]) -> Iterable[Any]:
 
 @contextlib.contextmanager
 def _restored(generators: Iterable[Any]) -> Iterator[None]:
-    states = [(generator, _state(generator)) for generator in generators]
+    states = [(generator, generator_states.read(generator)) for generator in generators]
     try:
         yield
     finally:
         for generator, state in states:
-            if isinstance(generator, np.random.Generator):
-                generator.bit_generator.state = state
-            elif hasattr(generator, "setstate"):
-                generator.setstate(state)
-            else:
-                generator.set_state(state)
-
-
-def _state(generator: Any) -> Any:
-    if isinstance(generator, np.random.Generator):
-        return generator.bit_generator.state
-    return generator.getstate() if hasattr(generator, "getstate") else generator.get_state()
-
-
-def _comparable(generator: Any) -> Any:
-    """Return a generator's state as a hashable value."""
-    state = _state(generator)
-    if hasattr(generator, "getstate"):
-        return state
-    if isinstance(state, tuple):
-        return state[1].tobytes(), *state[2:]
-    return repr(state) if isinstance(state, dict) else state.numpy().tobytes()
+            generator_states.write(generator, state)
 
 
 def _seed(generator: Any, seed: int) -> None:
@@ -188,3 +163,8 @@ def _seed(generator: Any, seed: int) -> None:
         generator.seed(seed)
     else:
         generator.seed(seed % 2**32)
+
+
+# For fl.tasks.trainer._workers.reader
+_comparable = comparable
+_find_generators = find_generators

@@ -7,15 +7,15 @@ import enum
 import functools
 import sys
 import types
-from collections.abc import Callable, Collection, Container, Iterable, Mapping
+from collections.abc import Collection, Container, Iterable, Mapping
 from typing import Any
 
 import numpy as np
 import torch
 from torch.utils.data import DataLoader, Sampler
 
-from fl.tasks._user_code import seeds
-from fl.tasks._user_code.snapshots import walk
+from fl.tasks._user_code import generator_states, seeds
+from fl.tasks._user_code.snapshots import arrays, parts, walk
 from fl.tasks.base import Site, Task
 
 Children = Iterable[tuple[str, object]]
@@ -26,58 +26,13 @@ MAX_ITEMS = 64
 THOROUGH_ARRAYS = 8
 """So many NumPy arrays get a large sample. A tensor needs none, because torch counts its changes."""
 
-MAX_COPY_BYTES = 16 << 20
-"""A larger unsent tensor is not copied, so a model whose training changes it is built again."""
-
 _CACHED = (np.ndarray, torch.Tensor, list, tuple, dict)
 """An attribute of a dataset that gets its first value is a cache if it has such a type."""
 
 
-class _Watched(walk._Part):
-    """An object whose changes can be noticed, but not undone."""
-
-    def __init__(self, name: str, read: Callable[[], object]) -> None:
-        self.name = name
-        self._read = read
-        self._value = read()
-
-    def has_changed(self, thorough: bool) -> bool:
-        return self._read() != self._value
-
-
-def _sample(array: Any, size: int = walk.QUICK_ITEMS, *, with_version: bool = True) -> object:
-    """Return a value that most changes of an array, a tensor or a data frame change. It is the same on any device."""
-    if isinstance(array, np.ndarray):
-        flat = array.reshape(-1) if array.flags.c_contiguous else array.flat
-        return array.shape, hash(flat[:: array.size // size | 1].tobytes())
-    if not isinstance(array, torch.Tensor):
-        return array.shape, hash(array.iloc[:: array.size // size | 1].to_csv())
-    version = array._version if with_version and not array.is_inference() else 0
-    try:
-        values = array.detach()
-        while not values.is_contiguous() and values.ndim > 1:  # flattening would copy it
-            values = values[0]
-        values = values.flatten()[:: values.numel() // size | 1].clone(memory_format=torch.contiguous_format)
-        return version, array.shape, hash(values.cpu().view(torch.uint8).numpy().tobytes())
-    except (TypeError, ValueError, RuntimeError):  # sparse, nested or lazy
-        return version
-
-
-def _is_filled(part: Any) -> bool:
-    """Whether a changed part has only gained values, as a cache does."""
-    if isinstance(getattr(part, "_container", None), list) and len(part._container) == len(part._copy):
-        return all(old is None or old is new for old, new in zip(part._copy, part._container, strict=True))
-    return bool(part.has_only_grown())
-
-
-def _has_new_setting(part: Any) -> bool:
+def _has_new_setting(part: parts.Part) -> bool:
     """Whether a changed variable or attribute now has a value that selects behaviour, such as a flag or a transform."""
-    if isinstance(part, walk._Global):
-        return _is_setting(part._namespace.get(part._key))
-    if isinstance(part, walk._Attribute):
-        return _is_setting(part._read())
-    keys = part._changed_keys() if getattr(part, "_is_namespace", False) else ()
-    return any(_is_setting(part._container.get(key)) for key in keys)
+    return any(map(_is_setting, part.new_values()))
 
 
 def _is_setting(value: object) -> bool:
@@ -114,11 +69,11 @@ class _Bounded(walk.Snapshot):
         return super()._visit(name, value)
 
     def _visit_array(self, name: str, array: Any) -> None:
-        size = walk.QUICK_ITEMS
+        size = parts.QUICK_ITEMS
         if type(array) is np.ndarray and array.size > size and self._thorough_left:
             self._thorough_left -= 1
             size *= size
-        self._parts.append(_Watched(name, functools.partial(_sample, array, size)))
+        self._parts.append(parts.Watched(name, functools.partial(arrays.fingerprint, array, size)))
 
     def _is_holder(self, value: object) -> bool:
         is_built_in = type(value).__module__.startswith("fl.tasks.builtin.")
@@ -148,10 +103,10 @@ class TaskSnapshot(_Bounded):
         ``with_settings`` includes one whose first value is a flag or a transform.
         """
         for part in self._changed_parts():
-            container = getattr(part, "_container", None)
+            container = getattr(part, "container", None)
             if container is self._attributes:
-                part._copy.update({key: value for key, value in container.items() if key in ignored_attributes})
-            if not (_is_filled(part) or (isinstance(container, set) and container.issuperset(part._copy))):
+                part.copy.update({key: value for key, value in container.items() if key in ignored_attributes})
+            if not (part.is_filled() or (isinstance(container, set) and container.issuperset(part.copy))):
                 return str(part.name)
             if with_settings and _has_new_setting(part):
                 return str(part.name)
@@ -159,18 +114,18 @@ class TaskSnapshot(_Bounded):
 
     def has_changed_array(self) -> bool:
         """Whether an array has changed in place, which cannot be undone."""
-        return any(part.has_changed(thorough=True) for part in self._parts if isinstance(part, _Watched))
+        return any(part.has_changed(thorough=True) for part in self._parts if isinstance(part, parts.Watched))
 
     def undo_settings(self) -> None:
         """Undo a reader's changes, unless it has only filled caches. Generators and arrays stay as they are."""
-        changed = [part for part in self._changed_parts() if not isinstance(part, _Watched | walk._Generator)]
+        changed = [part for part in self._changed_parts() if not isinstance(part, parts.Watched | parts.Generator)]
         has_settings = False
         for part in changed:
-            container = getattr(part, "_container", {})
+            container = getattr(part, "container", {})
             if container is self._attributes:
-                self._undo_attributes(part._copy)
+                self._undo_attributes(part.copy)
             elif isinstance(container, Mapping):
-                has_settings |= _has_new_setting(part) or not _is_filled(part)
+                has_settings |= _has_new_setting(part) or not part.is_filled()
         if not has_settings:
             return
         # The caches go too, because the code that fills one may be the only code that sets a variable.
@@ -197,14 +152,14 @@ class TaskSnapshot(_Bounded):
 
     def advanced_generators(self) -> set[str]:
         """Return the names of the generators that have been drawn from."""
-        generators = (part for part in self._parts if isinstance(part, walk._Generator))
+        generators = (part for part in self._parts if isinstance(part, parts.Generator))
         return {part.name for part in generators if part.has_changed(thorough=True)}
 
     def undo_changes(self, generators: Container[str]) -> None:
         """Restore all variables and these generators. Another generator may be unseeded, and must not repeat."""
         for part in self._changed_parts():
-            is_left = isinstance(part, walk._Generator) and part.name not in generators
-            if not (is_left or isinstance(part, _Watched)):
+            is_left = isinstance(part, parts.Generator) and part.name not in generators
+            if not (is_left or isinstance(part, parts.Watched)):
                 part.restore()
 
     def has_used_cache(self) -> bool:
@@ -232,12 +187,12 @@ class _Owned(_Bounded):
         return super()._is_user_module(name)
 
     def _visit(self, name: str, value: Any) -> Children:
-        return () if isinstance(value, (type, Task, Site, walk._CACHE)) else super()._visit(name, value)
+        return () if isinstance(value, (type, Task, Site, walk.CACHE)) else super()._visit(name, value)
 
     def _visit_function(self, name: str, function: types.FunctionType) -> Any:
         if self._is_user_module(function.__globals__.get("__name__", "")):
             for cell in function.__closure__ or ():
-                self._parts.append(variable := walk._Attribute(name, cell, "cell_contents"))
+                self._parts.append(variable := parts.Attribute(name, cell, "cell_contents"))
                 yield name, variable.value
 
     def _is_holder(self, value: object) -> bool:
@@ -260,20 +215,19 @@ class DataSnapshot(_Owned):
         self.has_carried_state = False
         self._take_again = functools.partial(_Owned, data, "data", task)
         self._filled: _Owned | None = None
-        self._generators: list[walk._Part] = []
-        for generator in seeds._find_generators([data]):
-            accessors = walk._generator_accessors(generator)
-            if accessors and (is_evaluated or _has_fixed_seed(generator)):
-                self._generators.append(walk._Generator("data", *accessors))
+        self._generators: list[parts.Part] = []
+        for generator in seeds.find_generators([data]):
+            if parts.is_generator(generator) and (is_evaluated or _has_fixed_seed(generator)):
+                self._generators.append(parts.Generator("data", generator))
             else:  # a new process may draw other numbers in each round
-                self._parts.append(_Watched("data", functools.partial(seeds._comparable, generator)))
+                self._parts.append(parts.Watched("data", functools.partial(generator_states.comparable, generator)))
 
     def reset(self) -> bool:
         """Undo all changes, unless only caches were filled. Return whether that was possible."""
         for generator in self._generators:
             generator.restore()
         changed = self._changed_parts()
-        if self.iterator or any(isinstance(part, _Watched) for part in changed):
+        if self.iterator or any(isinstance(part, parts.Watched) for part in changed):
             return False
         filled = self._filled
         self._filled = None
@@ -288,11 +242,9 @@ class DataSnapshot(_Owned):
         return True
 
 
-def _is_cache(part: Any) -> bool:
-    if not _is_filled(part):
-        return False
-    keys = part._changed_keys() if getattr(part, "_is_namespace", False) else ()
-    return all(_is_data(part._container.get(key)) for key in keys)
+def _is_cache(part: parts.Part) -> bool:
+    attributes = part.new_values() if isinstance(part, parts.Container) else ()
+    return part.is_filled() and all(map(_is_data, attributes))
 
 
 def _is_data(value: object) -> bool:
@@ -304,43 +256,6 @@ def _has_fixed_seed(generator: object) -> bool:
         entropy = getattr(generator.bit_generator.seed_seq, "entropy", 0)
         return not isinstance(entropy, int) or entropy < 2**64
     return isinstance(generator, torch.Generator)
-
-
-class _Tensor:
-    """A model's tensor. A parameter stays on the device that training has moved it to."""
-
-    def __init__(self, tensor: Any, *, is_loaded: bool, is_frozen: bool, is_buffer: bool) -> None:
-        self.tensor = tensor
-        self._form = self._read_form()
-        self._address = tensor.device, tensor.data_ptr()
-        self._requires_grad = tensor.requires_grad
-        self._attributes = dict(vars(tensor))
-        is_copied = not (is_loaded or is_frozen) and tensor.nbytes <= MAX_COPY_BYTES and tensor.is_contiguous()
-        self._copy = tensor.detach().clone() if is_copied else None
-        # The training loop rewrites each buffer with its own values.
-        self._read_sample = functools.partial(_sample, tensor, with_version=not is_buffer)
-        self._sample = None if is_loaded or is_copied else self._read_sample()
-
-    def _read_form(self) -> object:
-        tensor = self.tensor
-        hooks = [*(tensor._backward_hooks or ()), *(tensor._post_accumulate_grad_hooks or ())]
-        return type(tensor), tensor.dtype, tensor.shape, tensor.stride(), tensor.is_leaf, hooks
-
-    def reset(self) -> bool:
-        tensor = self.tensor
-        is_replaced = tensor.device == self._address[0] and tensor.data_ptr() != self._address[1]
-        if is_replaced or self._read_form() != self._form:
-            return False
-        if self._sample is not None and self._read_sample() != self._sample:
-            return False
-        if self._copy is not None and not torch.equal(tensor.detach().to(self._copy.device), self._copy):
-            tensor.data.copy_(self._copy)
-        if tensor.is_leaf:
-            tensor.grad = None
-            tensor.requires_grad_(self._requires_grad)
-        vars(tensor).clear()
-        vars(tensor).update(self._attributes)
-        return True
 
 
 class ModelSnapshot(_Owned):
@@ -362,16 +277,16 @@ class ModelSnapshot(_Owned):
         self._loaded_ids = {id(named[name]) for name in self.loaded}
         self._buffer_ids = set(map(id, model.buffers()))
         self._frozen_ids = {id(tensor) for name, tensor in named.items() if name in frozen} - self._buffer_ids
-        self._tensors: list[_Tensor] = []
+        self._tensors: list[arrays.ModelTensor] = []
         super().__init__(model, "model", task)
-        self._parts += [walk._Attribute("model", module, "__class__") for module in model.modules()]
+        self._parts += [parts.Attribute("model", module, "__class__") for module in model.modules()]
         self._num_addresses = self._count_addresses()
 
     def reset(self) -> bool:
         """Undo all changes except those of the loaded tensors' values. Return whether that was possible."""
         changed = self._changed_parts()
         is_complete = len(self._parts) < self._max_parts and not self.iterator
-        if not is_complete or any(isinstance(part, _Watched) for part in changed):
+        if not is_complete or any(isinstance(part, parts.Watched) for part in changed):
             return False
         for part in changed:
             part.restore()
@@ -386,6 +301,8 @@ class ModelSnapshot(_Owned):
             is_loaded = id(array) in self._loaded_ids
             is_frozen = id(array) in self._frozen_ids
             is_buffer = id(array) in self._buffer_ids
-            self._tensors.append(_Tensor(array, is_loaded=is_loaded, is_frozen=is_frozen, is_buffer=is_buffer))
+            self._tensors.append(
+                arrays.ModelTensor(array, is_loaded=is_loaded, is_frozen=is_frozen, is_buffer=is_buffer)
+            )
         else:
             super()._visit_array(name, array)

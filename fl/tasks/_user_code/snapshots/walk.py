@@ -17,14 +17,12 @@ import gc
 import importlib
 import importlib.util
 import itertools
-import operator
 import random
 import sys
 import sysconfig
 import types
-import zlib
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -32,25 +30,20 @@ import torch
 from torch import nn
 from torch.utils.data import Dataset
 
-from fl.errors import ConfigError
+from fl.tasks._user_code.snapshots import arrays, parts
 from fl.tasks.interface.site import current_site
 
 MAX_PARTS = 20_000
 """Limit of a snapshot. Objects are visited breadth first, so that the limit cuts off examples, not variables."""
-
-QUICK_PARTS, QUICK_ITEMS, THOROUGH_ITEMS = 256, 256, 1 << 20
-"""A quick check reads the first parts and a sample of each array; a thorough check, all parts and a larger sample."""
 
 IGNORED_TASK_METHODS = frozenset({"write_shard", "data_summary", "survey"})
 """Methods of a task that no engine calls."""
 
 _PROJECT = frozenset({"fl", "simulations", "edge", "server"})
 _LIBRARY_PATHS = (sysconfig.get_path("stdlib"), sysconfig.get_path("platstdlib"))
-_SCALARS = frozenset({type(None), bool, int, float, complex, str, bytes})
 _HOLDERS = (nn.Module, torch.optim.Optimizer, Dataset, types.SimpleNamespace, argparse.Namespace)
 """Classes of libraries whose attributes are the user's state."""
-_CACHE: Any = type(functools.cache(len))
-_UNSET = object()
+CACHE: Any = type(functools.cache(len))
 
 
 class Snapshot:
@@ -77,7 +70,7 @@ class Snapshot:
         self.has_user_code, self.names = False, set[str]()
         self.iterator: str | None = None
         self._package = type(root).__module__.partition(".")[0]
-        self._parts: list[_Part] = []
+        self._parts: list[parts.Part] = []
         self._cache_sizes: list[tuple[Any, int]] = []
         self._room_bytes = copies_bytes
         self._variables: set[tuple[int, str]] = set()
@@ -87,7 +80,7 @@ class Snapshot:
             name, value = waiting.popleft()
             if id(value) not in seen:
                 seen[id(value)] = value
-                waiting.extend(child for child in self._visit(name, value) if type(child[1]) not in _SCALARS)
+                waiting.extend(child for child in self._visit(name, value) if type(child[1]) not in parts.SCALARS)
 
     def changed(self, *, thorough: bool = False, allow_new: bool = False) -> str | None:
         """Return the name of a variable whose value has changed, if there is one.
@@ -96,7 +89,7 @@ class Snapshot:
             thorough: Compare everything, instead of a sample that takes microseconds.
             allow_new: Ignore new keys and variables that were ``None``, as after loading data on first use.
         """
-        for part in self._parts if thorough else self._parts[:QUICK_PARTS]:
+        for part in self._parts if thorough else self._parts[: parts.QUICK_PARTS]:
             if part.has_changed(thorough) and not (allow_new and part.has_only_grown()):
                 return part.name
         return None
@@ -120,15 +113,15 @@ class Snapshot:
             return self._visit_function(name, value)
         if isinstance(value, type):
             return self._visit_class(value) if self._is_user_module(value.__module__) else ()
-        if isinstance(value, _CACHE):
+        if isinstance(value, CACHE):
             return self._visit_cache(value)
         if isinstance(value, dict | list | set | deque | bytearray):
-            self._parts.append(_Container(name, value))
+            self._parts.append(parts.Container(name, value))
         elif isinstance(value, np.ndarray | torch.Tensor):
-            self._parts.append(array := _Array(name, value, self._room_bytes))
+            self._parts.append(array := arrays.Array(name, value, self._room_bytes))
             self._room_bytes -= array.copy_bytes
-        elif accessors := _generator_accessors(value):
-            self._parts.append(_Generator(name, *accessors))
+        elif parts.is_generator(value):
+            self._parts.append(parts.Generator(name, value))
         elif isinstance(value, Iterator):
             self.iterator = self.iterator or name
         children = [(name, child) for child in itertools.islice(_contents(value), self._max_items)]
@@ -141,17 +134,17 @@ class Snapshot:
 
     def _visit_attributes(self, name: str, owner: object) -> Iterator[tuple[str, object]]:
         if (attributes := getattr(owner, "__dict__", None)) is not None:
-            self._parts.append(_Container(name, attributes, is_namespace=True))
+            self._parts.append(parts.Container(name, attributes, is_namespace=True))
             yield from ((f"{name}.{key}", value) for key, value in attributes.items())
         for kind in type(owner).__mro__:
             if self._is_user_module(kind.__module__):
                 for key, slot in vars(kind).items():
                     if isinstance(slot, types.MemberDescriptorType):
-                        self._parts.append(_Attribute(f"{name}.{key}", owner, key))
+                        self._parts.append(parts.Attribute(f"{name}.{key}", owner, key))
                         yield f"{name}.{key}", getattr(owner, key, None)
 
     def _visit_class(self, kind: type) -> Iterator[tuple[str, object]]:
-        self._parts.append(_Class(kind.__name__, kind))
+        self._parts.append(parts.Class(kind.__name__, kind))
         yield from ((base.__name__, base) for base in kind.__bases__)
         for key, value in vars(kind).items():
             if key not in IGNORED_TASK_METHODS and (callable(value) or not key.startswith("__")):
@@ -176,13 +169,13 @@ class Snapshot:
         names, variables, imports = _names_in(function.__code__)
         self.names |= names
         own = function.__name__
-        self._parts.append(_Container(own, vars(function), is_namespace=True))
+        self._parts.append(parts.Container(own, vars(function), is_namespace=True))
         defaults = (*(function.__defaults__ or ()), *(function.__kwdefaults__ or {}).values())
         yield from ((f"a default argument of {own}", value) for value in defaults)
         yield from ((f"{own}.{key}", value) for key, value in vars(function).items())
         reached: list[tuple[str, object]] = []
         for key, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-            self._parts.append(variable := _Attribute(key, cell, "cell_contents"))
+            self._parts.append(variable := parts.Attribute(key, cell, "cell_contents"))
             reached.append((key, variable.value))
         for key in variables:
             reached.append(self._watch_global(function.__globals__, key))
@@ -200,7 +193,7 @@ class Snapshot:
         name = f"{namespace.get('__name__')}.{key}"
         if (id(namespace), key) not in self._variables:
             self._variables.add((id(namespace), key))
-            self._parts.append(_Global(name, namespace, key))
+            self._parts.append(parts.Global(name, namespace, key))
         return name, namespace.get(key)
 
     def _import(self, name: str, package: str | None, names: frozenset[str]) -> list[tuple[str, object]]:
@@ -268,197 +261,3 @@ def _contents(value: Any) -> Iterable[object]:
     if isinstance(value, functools.cached_property):
         return (value.func,)
     return ()
-
-
-def _generator_accessors(value: Any) -> tuple[Callable[[], Any], Callable[[Any], object]] | None:
-    if isinstance(value, random.Random) and not isinstance(value, random.SystemRandom):
-        return value.getstate, value.setstate
-    if isinstance(value, np.random.RandomState | torch.Generator):
-        return value.get_state, value.set_state
-    if isinstance(value, np.random.Generator):
-        return lambda: value.bit_generator.state, functools.partial(setattr, value.bit_generator, "state")
-    return None
-
-
-def _is_same(one: object, other: object) -> bool:
-    return one is other or (type(one) in _SCALARS and type(one) is type(other) and one == other)
-
-
-def _are_same(some: Iterable[object], others: Iterable[object]) -> bool:
-    return all(map(operator.is_, some, others)) or all(map(_is_same, some, others))
-
-
-class _Part:
-    """A mutable object and its earlier value."""
-
-    name: str
-
-    def has_changed(self, thorough: bool) -> bool:
-        raise NotImplementedError
-
-    def has_only_grown(self) -> bool:
-        return False
-
-    def restore(self) -> None:
-        raise NotImplementedError
-
-
-class _Global(_Part):
-    def __init__(self, name: str, namespace: dict[str, Any], key: str) -> None:
-        self.name, self._namespace, self._key, self._value = name, namespace, key, namespace.get(key, _UNSET)
-
-    def has_changed(self, thorough: bool) -> bool:
-        return not _is_same(self._namespace.get(self._key, _UNSET), self._value)
-
-    def has_only_grown(self) -> bool:
-        return self._value is None or self._value is _UNSET
-
-    def restore(self) -> None:
-        self._namespace[self._key] = self._value
-        if self._value is _UNSET:
-            del self._namespace[self._key]
-
-
-class _Attribute(_Part):
-    """A slot or a closure's cell."""
-
-    def __init__(self, name: str, owner: object, key: str) -> None:
-        self.name, self._owner, self._key = name, owner, key
-        self.value = self._read()
-
-    def _read(self) -> object:
-        try:
-            return getattr(self._owner, self._key)
-        except (AttributeError, ValueError):  # an empty slot or cell
-            return _UNSET
-
-    def has_changed(self, thorough: bool) -> bool:
-        return not _is_same(self._read(), self.value)
-
-    def has_only_grown(self) -> bool:
-        return self.value is None or self.value is _UNSET
-
-    def restore(self) -> None:
-        object.__setattr__(self._owner, self._key, self.value)
-        if self.value is _UNSET:
-            object.__delattr__(self._owner, self._key)
-
-
-class _Container(_Part):
-    def __init__(self, name: str, container: Any, *, is_namespace: bool = False) -> None:
-        self._name, self._container, self._is_namespace = name, container, is_namespace
-        self._is_mapping = isinstance(container, Mapping)
-        self._copy: Any = dict(container.items()) if self._is_mapping else list(container)
-
-    @property
-    def name(self) -> str:  # type: ignore[override]
-        """With the changed attribute; never with a dictionary's key, which may be a value of a site's data."""
-        return f"{self._name}.{next(self._changed_keys())}" if self._is_namespace else self._name
-
-    def has_changed(self, thorough: bool) -> bool:
-        now, before = self._container, self._copy
-        if len(now) != len(before):
-            return True
-        if not now or (len(now) > QUICK_ITEMS and not thorough):
-            return False
-        if self._is_namespace:
-            return not all(map(operator.is_, now.values(), before.values())) and any(self._changed_keys())
-        return not (_are_same(now, before) and (not self._is_mapping or _are_same(now.values(), before.values())))
-
-    def has_only_grown(self) -> bool:
-        return self._is_mapping and all(self._copy.get(key) is None for key in self._changed_keys())
-
-    def restore(self) -> None:
-        self._container.clear()
-        if self._is_mapping:
-            for key, value in self._copy.items():
-                self._container[key] = value
-        elif isinstance(self._container, set):
-            self._container.update(self._copy)
-        else:
-            self._container.extend(self._copy)
-
-    def _changed_keys(self) -> Iterator[Any]:
-        now, before = self._container, self._copy
-        return (key for key in {**before, **now} if not _is_same(now.get(key, _UNSET), before.get(key, _UNSET)))
-
-
-class _Class(_Container):
-    def __init__(self, name: str, kind: type) -> None:
-        super().__init__(name, vars(kind), is_namespace=True)
-        self._kind = kind
-
-    def has_changed(self, thorough: bool) -> bool:
-        return super().has_changed(thorough=True) and any(self._changed_keys())
-
-    def restore(self) -> None:
-        for key in list(self._changed_keys()):
-            if key in self._copy:
-                setattr(self._kind, key, self._copy[key])
-            else:
-                delattr(self._kind, key)
-
-    def _changed_keys(self) -> Iterator[Any]:
-        return (key for key in super()._changed_keys() if not key.startswith("__"))  # copy and pickle add such names
-
-
-class _Generator(_Part):
-    def __init__(self, name: str, read: Callable[[], Any], write: Callable[[Any], object]) -> None:
-        self.name, self._read, self._write, self._state = name, read, write, read()
-
-    def has_changed(self, thorough: bool) -> bool:
-        return not _is_equal(self._read(), self._state)
-
-    def restore(self) -> None:
-        self._write(self._state)
-
-
-def _is_equal(one: Any, other: Any) -> bool:
-    """Compare the states of two generators, which nest arrays in tuples and dictionaries."""
-    if isinstance(one, np.ndarray | torch.Tensor):
-        return bool((one == other).all())
-    if isinstance(one, dict):
-        return all(map(_is_equal, one.values(), other.values()))
-    if isinstance(one, tuple) and isinstance(one[0], str):
-        return all(map(_is_equal, one, other))
-    return bool(one == other)
-
-
-class _Array(_Part):
-    def __init__(self, name: str, array: Any, room_bytes: int) -> None:
-        self.name, self._array = name, array
-        self._is_tensor = isinstance(array, torch.Tensor)
-        self._data = array.data if self._is_tensor else array
-        self._view: tuple[int, Any] = 0, None
-        self._tokens = {thorough: self._token(thorough) for thorough in (False, True)}
-        is_dense = not self._is_tensor or array.layout == torch.strided
-        has_room = is_dense and array.nbytes <= room_bytes
-        self.copy_bytes: int = array.nbytes if has_room else 0
-        self._copy = (self._data.clone() if self._is_tensor else array.copy()) if has_room else None
-
-    def _token(self, thorough: bool) -> tuple[int, int]:
-        array, version = self._array, 0
-        if self._is_tensor:
-            version = 0 if array.is_inference() else array._version
-            try:
-                if self._view[1] is None or self._view[0] != array.data_ptr():  # converting takes longer than sampling
-                    self._view = array.data_ptr(), array.detach().numpy()
-                array = self._view[1]
-            except (TypeError, RuntimeError):  # on a GPU, sparse, or of a type that NumPy lacks
-                return version, 0
-        step = array.size // (THOROUGH_ITEMS if thorough else QUICK_ITEMS) | 1
-        sample = array.reshape(-1)[::step] if array.flags.c_contiguous else array.flat[::step]
-        return version, zlib.crc32(sample.tobytes())
-
-    def has_changed(self, thorough: bool) -> bool:
-        return self._token(thorough) != self._tokens[thorough]
-
-    def restore(self) -> None:
-        if self._copy is None:
-            raise ConfigError(
-                f"the task changes {self.name}, which is too large to restore after a trial of the engines",
-                hint="--mode sequential",
-            )
-        self._data[...] = self._copy
-        if self._is_tensor:
-            self._array.data = self._data
