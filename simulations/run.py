@@ -26,7 +26,7 @@ from fl.policy.owner_policy import SIMULATED
 from fl.queries.evaluation import SelfEvaluating
 from fl.report.summary import sums_done
 from fl.runfile import RunConfig
-from fl.runfile._effects import with_task_directions
+from fl.runfile._effects import with_resolved_overlap, with_task_directions
 from fl.runfile._tables import plain
 from fl.runfile._written import written_of
 from fl.system import _nvml_check
@@ -495,7 +495,9 @@ def _open(directory: Path, config: RunConfig, virtual: VirtualTime | None, task:
         "held_limit_bytes": 0 if config.journal.keep_updates else MAX_IN_MEMORY_BYTES,
     }
     if not directory.exists() or (directory.is_dir() and not any(directory.iterdir())):
-        config = with_task_directions(config, of_task(task))
+        outline = of_task(task)
+        config = with_task_directions(config, outline)
+        config = with_resolved_overlap(config, outline)
         # An empty table marks the journal of a run file as simulated.
         return Journal.create(directory, {**config.to_dict(), "simulation": config.simulation or {}}, **keep)
     known = RunConfig.from_dict(load_config(directory))  # fills in keys that were added by later releases

@@ -23,7 +23,7 @@ from fl.journal.event_log import EVENTS, load_config
 from fl.metrics.thresholds import Interval
 from fl.runfile import RunConfig, _tables, options, privacy_defaults
 from fl.runfile._defaults import is_written, without_unwritten_deadline
-from fl.runfile._effects import with_task_directions
+from fl.runfile._effects import with_resolved_overlap, with_task_directions
 from fl.runfile._written import Written, dotted_keys, keys_in, written_of
 from fl.system import _user_packages
 from fl.system.text import counted
@@ -401,6 +401,8 @@ def _with_stored_keys(config: RunConfig, stored: RunConfig) -> RunConfig:
         config = dataclasses.replace(config, secagg=secagg)
     if not is_written(config.round.deadline_max_s) and stored.round.deadline_max_s == MAX_SILENCE_S:  # up to 0.3.0
         config = dataclasses.replace(config, round=dataclasses.replace(config.round, deadline_max_s=MAX_SILENCE_S))
+    if stored.privacy:
+        config = with_resolved_overlap(config, Outline(sets_may_overlap=bool(stored.privacy.sets_may_overlap)))
     return with_task_directions(config, Outline(directions=stored.evaluation.directions or {}))
 
 

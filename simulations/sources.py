@@ -15,10 +15,10 @@ from fl.config._keys import closest
 from fl.errors import ConfigError, InputError, JournalError, UnreachableError
 from fl.journal.app_run import AppRun
 from fl.journal.event_log import EVENTS, Journal, load_config, load_state
-from fl.runfile._effects import with_task_directions
+from fl.runfile._effects import with_resolved_overlap, with_task_directions
 from fl.runfile._tables import settings as settings
 from fl.system.files import timestamped_path
-from fl.tasks._user_code._outline import of_task
+from fl.tasks._user_code._outline import Outline, of_task
 from simulations import scenario as scenarios
 from simulations.engine.worker_spec import create_task
 from simulations.scenario import Scenario
@@ -184,8 +184,9 @@ def prepared_journal(scenario: Scenario, directory: Path, *, search_path: Path) 
         modules = plugins.module_files(name, search_path, code=scenario.config.code) if ":" in name else {}
         modules |= plugins.local_module_files(scenario.config.strategy["name"], search_path)
         config = scenario.run_config()
-        if ":" in name:
-            config = with_task_directions(config, of_task(create_task(config, search_path)))
+        outline = of_task(create_task(config, search_path)) if ":" in name else Outline()
+        config = with_task_directions(config, outline)
+        config = with_resolved_overlap(config, outline)
         Journal.create(directory, config.to_dict()).close()
         plugins.write_files(modules, directory / plugins.MODULES_DIRECTORY)
     try:

@@ -33,7 +33,8 @@ def terms_of(config: RunConfig) -> Terms | None:
     if config.privacy is None:
         return None
     if config.measure:  # with secure aggregation, budget for one failed attempt
-        return config.privacy.query_terms(max(1, len(config.measure.models)) + bool(config.secagg))
+        answers = max(1, len(config.measure.models)) + bool(config.secagg)
+        return config.privacy.query_terms(answers, reads_both_sets=config.measure.question == "statistics")
     if not config.kind.has_rounds:  # one query that spends the whole budget
         answers = 1 + bool(config.secagg and config.privacy.spare_rounds)
         return dataclasses.replace(config.privacy.query_terms(answers), epsilon=float(config.privacy.epsilon))

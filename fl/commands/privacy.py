@@ -215,10 +215,15 @@ def _rows(facts: dict[str, Any], estimate: Plan, local_estimate: Plan | None, ev
 
 
 def _read(file: Path, sites: int, overrides: list[str] | None = None) -> tuple[RunConfig, PrivacySection]:
-    from fl.runfile import RunConfig, _tables
+    from fl.config import plugins
+    from fl.runfile import RunConfig, _effects, _tables
     from fl.secagg.parameters import MIN_SITES
+    from fl.tasks._user_code._outline import of_source
 
     config = RunConfig.from_file(file, overrides=_tables.settings(overrides or []))
+    name = config.task["name"]
+    outline = of_source(name, plugins._task_files(name, file.resolve().parent, config.code))
+    config = _effects.with_resolved_overlap(config, outline)
     if config.privacy is None:
         raise ConfigError(f"{file} has no [privacy] table", hint="[privacy]\nepsilon = 4.0")
     if config.secagg and sites < MIN_SITES:

@@ -35,6 +35,9 @@ class Cost:
     delta: float
     """The run's δ, of which ``beta`` is spent on rounding."""
 
+    squared_norm: int = 1
+    """The squared L2 norm by which one record can change a sum; above 1 if it may be in both of a site's sets."""
+
     @classmethod
     def of(cls, epsilon: float, delta: float, answers: int) -> Cost:
         """Return the cost of a run that is (``epsilon``, ``delta``)-DP over this many answers.
@@ -53,8 +56,8 @@ class Cost:
 
     @property
     def noise_multiplier(self) -> float:
-        """z: the standard deviation of the noise on a sum, divided by the sum's L2 sensitivity."""
-        return math.sqrt(self.answers / (2 * self.rho))
+        """z: the standard deviation of the noise on a sum, divided by the L2 norm of one clipped example."""
+        return math.sqrt(self.squared_norm * self.answers / (2 * self.rho))
 
     @property
     def beta(self) -> float:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from typing import Annotated
+from typing import Annotated, Literal
 
 from fl.config import check_range
 from fl.config._bounds import NonNegativeInt, Positive, PositiveInt, Range, check_bounds
 from fl.errors import ConfigError
+from fl.privacy import _overlap
 from fl.privacy.terms import Mode, Terms, Unit
 
 
@@ -54,8 +55,26 @@ class PrivacySection:
     question_epsilon: Annotated[float | None, Range(above=0, at_most=50)] = None
     """The additional ε of one ``fl data describe`` or ``fl model evaluate``; if unset, 1 or a smaller ``epsilon``."""
 
+    sets_may_overlap: bool | Literal["auto"] | None = None
+    """Plan and charge for a record that is in both the training set and the evaluation set, with 1.41 times the noise.
+    ``"auto"`` does so if the task has two readers and no ``source_rows``, so that sites cannot check the sets."""
+
     def __post_init__(self) -> None:
         check_bounds(self, "privacy.")
+        if self.sets_may_overlap is True and self.protects != "record":
+            raise ConfigError(
+                f'privacy.sets_may_overlap applies to records, but privacy.protects is "{self.protects}"',
+                hint="leave it out",
+                code="conflict",
+                key="privacy.sets_may_overlap",
+            )
+        if self.sets_may_overlap is True and self.rounds_each:
+            raise ConfigError(
+                "privacy.rounds_each needs the same sets in every round, but the task's sets may overlap",
+                hint="leave rounds_each out; or set privacy.sets_may_overlap = false if they are fixed and disjoint",
+                code="conflict",
+                key="privacy.rounds_each",
+            )
         for name, limit in self.metric_limits.items():
             if isinstance(limit, bool) or not isinstance(limit, (int, float)):
                 raise ConfigError(f"privacy.metric_limits.{name} is {limit!r}, must be a number")
@@ -79,9 +98,13 @@ class PrivacySection:
             max_dropouts=self.max_dropouts,
             protects=self.protects,
             turns=turns,
+            squared_norm=_overlap.IN_A_ROUND if self.sets_may_overlap else None,
         )
 
-    def query_terms(self, answers: int) -> Terms:
+    def query_terms(self, answers: int, *, reads_both_sets: bool = False) -> Terms:
         """Return the terms of a query run with this many answers."""
         epsilon = float(self.question_epsilon or min(1.0, self.epsilon))
-        return dataclasses.replace(self.terms(1), epsilon=epsilon, answers=answers, limits={})
+        squared_norm = _overlap.IN_STATISTICS if self.sets_may_overlap and reads_both_sets else None
+        return dataclasses.replace(
+            self.terms(1), epsilon=epsilon, answers=answers, limits={}, squared_norm=squared_norm
+        )

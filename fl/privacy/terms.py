@@ -63,6 +63,9 @@ class Terms:
     score_bins: Annotated[int | None, Range(at_least=2, at_most=MAX_BINS)] = None
     """The number of bins per class in the histogram of evaluation scores; see ``fl.metrics.risk_scores``."""
 
+    squared_norm: Annotated[int | None, Range(at_least=2, at_most=4)] = None
+    """See ``Cost.squared_norm``. It only adds noise."""
+
     def __post_init__(self) -> None:
         check_bounds(self, "privacy.")
         if self.class_weights is not None:
@@ -80,7 +83,7 @@ class Terms:
     @property
     def cost(self) -> Cost:
         """The run's privacy cost per record."""
-        return _cost(self.epsilon, self.delta, self.answers)
+        return _cost(self.epsilon, self.delta, self.answers, self.squared_norm or 1)
 
     @property
     def metrics(self) -> tuple[str, ...]:
@@ -147,5 +150,5 @@ class Terms:
 
 
 @functools.lru_cache(maxsize=64)
-def _cost(epsilon: float, delta: float, answers: int) -> Cost:
-    return Cost.of(epsilon, delta, answers)
+def _cost(epsilon: float, delta: float, answers: int, squared_norm: int) -> Cost:
+    return dataclasses.replace(Cost.of(epsilon, delta, answers), squared_norm=squared_norm)

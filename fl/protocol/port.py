@@ -35,6 +35,8 @@ _WITHHELD_SUBGROUPS = "withheld-subgroups"
 """A site can compute a study without some subgroups. In a data check: the columns that it withholds, by row rule."""
 _TASK_METHODS = "task-methods"
 """A site calls a task's ``evaluate`` and ``site_weight``."""
+_OVERLAPPING_SETS = "overlapping-sets"
+"""A site adds the noise of ``privacy.sets_may_overlap``."""
 _PROJECTS = "projects"
 """A site runs a ``[code]`` project with listed files, requirements or a ``src/`` layout."""
 _SENT_BASE = "sent-base"
@@ -47,6 +49,7 @@ CAPABILITIES = frozenset(
         HASH_SPLIT,
         _VERBATIM_TEXTS,
         _VALUE_CHECKS,
+        _OVERLAPPING_SETS,
         _OUTPUT_CONTROL,
         _ROW_RULE,
         _WITHHELD_SUBGROUPS,

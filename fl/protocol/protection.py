@@ -16,7 +16,16 @@ from fl.config._bounds import NonNegative, Positive, check_bounds
 from fl.errors import ConfigError
 from fl.privacy.section import PrivacySection
 from fl.privacy.terms import UNITS, Terms, Unit
-from fl.protocol.operations import CheckData, FetchBase, Initialise, Personalise, Ping, operation_of, privacy_terms
+from fl.protocol.operations import (
+    CheckData,
+    FetchBase,
+    Initialise,
+    Personalise,
+    Ping,
+    Train,
+    operation_of,
+    privacy_terms,
+)
 from fl.protocol.port import Request
 
 
@@ -30,6 +39,8 @@ class MinimumProtection:
     """The largest ε of one run; ``None`` without differential privacy."""
     delta: NonNegative = 0.0
     protects: Unit = "record"
+    sets_may_overlap: bool | None = None
+    """Whether a training's ε holds for a record in both sets. Never false, because 0.4.0 rejects the key."""
 
     def __post_init__(self) -> None:
         check_bounds(self)
@@ -76,6 +87,8 @@ class MinimumProtection:
         if is_check:  # with terms, a data check returns nothing that depends on a record
             return True
         terms = load(Terms, privacy.get("terms", {}), table="privacy")
+        if self.sets_may_overlap and isinstance(operation, Train) and terms.squared_norm is None:
+            return False
         return (
             terms.epsilon <= self.epsilon
             and terms.delta <= self.delta
@@ -89,5 +102,11 @@ def declared(tables: Mapping[str, Any]) -> str:
     if tables.get("privacy") is not None:
         section = load(PrivacySection, tables["privacy"], table="privacy")
         epsilon = float(max(section.epsilon, section.question_epsilon or 0.0))
-        protection = dataclasses.replace(protection, epsilon=epsilon, delta=section.delta, protects=section.protects)
+        protection = dataclasses.replace(
+            protection,
+            epsilon=epsilon,
+            delta=section.delta,
+            protects=section.protects,
+            sets_may_overlap=True if section.sets_may_overlap else None,
+        )
     return json.dumps(to_dict(protection), sort_keys=True)

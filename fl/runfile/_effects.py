@@ -15,6 +15,7 @@ from fl.config import DOCUMENTED_KEYS
 from fl.config._fields import default_of, field_values
 from fl.config._task_specs import analysis_spec, spec_of
 from fl.metrics import _guess_warning, pooled
+from fl.privacy._overlap import epsilon_if_shared
 from fl.runfile import RunConfig
 from fl.runfile._timeouts import Timeouts
 from fl.tasks._user_code._outline import Outline
@@ -314,7 +315,7 @@ ALWAYS = {
     "evaluation": "centre_every directions split",
     "holdout": "fraction column values since file folder folds fold",
     "secagg": "profile suite clip_grows l2_clip max_dropout_fraction",
-    "privacy": "epsilon delta protects mode clip",
+    "privacy": "epsilon delta protects mode clip sets_may_overlap",
     "journal": "keep_updates keep_models",
     "data": "scale",
     "analysis": "min_cell quorum",
@@ -387,6 +388,8 @@ def warnings(
     found += _about_default_rate(Context(loaded, task), written)
     if loaded.get("has_owners", True):  # a scenario may have neither approvals nor training windows
         found += Timeouts.of(config.round).warnings()
+    if task.sets_may_overlap and config.kind.has_rounds:
+        found += _about_overlap(with_resolved_overlap(config, task))
     if config.labels and ":" not in config.task["name"]:
         found += config.labels.warnings(config.task)
     evaluation = with_task_directions(config, task).evaluation
@@ -403,6 +406,28 @@ def _about_default_rate(context: Context, written: Mapping[str, Any] | None) -> 
         return []
     rate = context["training.learning_rate"]
     return [f"{name} gets the default rate of SGD, {rate}, and not its own; set training.learning_rate"]
+
+
+def with_resolved_overlap(config: RunConfig, task: Outline) -> RunConfig:
+    """Replace ``privacy.sets_may_overlap = "auto"``, which otherwise counts as true."""
+    if config.privacy is None or config.privacy.sets_may_overlap != "auto":
+        return config
+    is_needed = task.sets_may_overlap and config.privacy.protects == "record" and not config.analysis
+    privacy = dataclasses.replace(config.privacy, sets_may_overlap=is_needed or None)
+    return dataclasses.replace(config, privacy=privacy)
+
+
+def _about_overlap(config: RunConfig) -> list[str]:
+    """State the ε of a record that is in both sets, unless the run plans for it."""
+    privacy = config.privacy
+    if privacy is None or privacy.protects != "record" or privacy.sets_may_overlap:
+        return []
+    turns = privacy.terms(config.run.rounds).turns or 1
+    epsilon = epsilon_if_shared(privacy.epsilon, privacy.delta, turns)
+    return [
+        f"ε ≤ {privacy.epsilon:g} assumes that the task's training and evaluation sets are disjoint, which sites "
+        f"cannot check; if they overlap, ε ≤ {epsilon:g}; set privacy.sets_may_overlap = true to plan for that"
+    ]
 
 
 def check_methods(config: RunConfig, task: Outline) -> None:

@@ -21,7 +21,15 @@ from fl.metrics.risk_scores import TOO_NOISY
 from fl.protocol import private_sum
 from fl.protocol._causes import Cause, has_cause
 from fl.protocol.operations import Ping
-from fl.protocol.port import _SENT_BASE, _TASK_METHODS, EVALUATION, HOLDOUT, PRIVATE_CLASSES, MixesReleases
+from fl.protocol.port import (
+    _OVERLAPPING_SETS,
+    _SENT_BASE,
+    _TASK_METHODS,
+    EVALUATION,
+    HOLDOUT,
+    PRIVATE_CLASSES,
+    MixesReleases,
+)
 from fl.protocol.site_state import SITE_STATE
 from fl.runfile import RunConfig
 from fl.system._formatting import join_names
@@ -164,14 +172,19 @@ class PrivateMode(Mode):
         """See ``Mode``. An older site that comes online later refuses the terms, whose new keys it does not know.
 
         Raises:
-            RunError: If the run has class weights or a noised AUROC, and a site's release supports neither.
+            RunError: If the run has privacy terms that a site's release does not support.
         """
         assert self.terms
-        is_needed = self.terms.class_weights or self.terms.score_bins
-        if is_needed and (outdated := self._sites_without(PRIVATE_CLASSES)):
+        if self.terms.squared_norm:
+            self._require_terms(_OVERLAPPING_SETS, "privacy.sets_may_overlap")
+        if self.terms.class_weights or self.terms.score_bins:
             key = "training.class_weights" if self.terms.class_weights else "evaluation.metrics"
+            self._require_terms(PRIVATE_CLASSES, f"{key} with [privacy]")
+
+    def _require_terms(self, capability: str, subject: str) -> None:
+        if outdated := self._sites_without(capability):
             raise RunError(
-                f"{key} with [privacy] needs a newer release of fedfleet at {outdated}",
+                f"{subject} needs a newer release of fedfleet at {outdated}",
                 hint="upgrade these sites, then fl run resume; or list the others in round.sites; no budget was spent",
             )
 

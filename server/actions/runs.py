@@ -31,7 +31,7 @@ from fl.journal.app_run import BUNDLE, AppRun
 from fl.journal.event_log import load_config
 from fl.protocol.study import DEFAULT_DATASET, check_study
 from fl.runfile import RunConfig
-from fl.runfile._effects import check_methods, with_task_directions
+from fl.runfile._effects import check_methods, with_resolved_overlap, with_task_directions
 from fl.system import state_directory
 from fl.system._file_errors import writing
 from fl.system.files import write_atomic
@@ -129,6 +129,7 @@ class RunActions:
             raise not_deployable()
         check_methods(config, outline)
         config = with_task_directions(config, outline)
+        config = with_resolved_overlap(config, outline)
         journal = journals.create(self._runs_dir(), config)
         with _removed_on_failure(journal):
             strategy_files = plugins.local_module_files(str(config.strategy["name"]), beside)

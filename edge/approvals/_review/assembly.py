@@ -23,6 +23,7 @@ from fl.policy.loader import Policy
 from fl.protocol.protection import MinimumProtection
 from fl.secagg.errors import PolicyError
 from fl.system.text import counted
+from fl.tasks._user_code._outline import of_source
 
 if TYPE_CHECKING:
     from _typeshed import DataclassInstance
@@ -66,12 +67,16 @@ def build(
     if hides_values:
         people.counts = [dataclasses.replace(count, not_counted=count.public_reason) for count in people.counts]
     checks = _check(home, policy, entry, summary, need.dataset)
+    declared = MinimumProtection.decode(scope.protection)
+    sets_may_overlap = False
+    if scope.kind == "custom task" and scope.app and declared.epsilon is not None:
+        sets_may_overlap = of_source(entry.name, _code.read_code(home, scope.app)).sets_may_overlap
     request = [
         study.claims(summary),
         study.data(summary, checks.offer),
         plan.section(summary),
         study.disclosure(summary, people.inherent),
-        study.protection(summary, MinimumProtection.decode(scope.protection)),
+        study.protection(summary, declared, sets_may_overlap=sets_may_overlap),
         study.unbound(entry),
     ]
     appendices = [history.waivers(entry, need)] if policy.approvals.enabled else []

@@ -15,6 +15,7 @@ from edge.datasets import Dataset
 from fl.analyses.kaplan_meier import KaplanMeier
 from fl.config._task_specs import ANALYSES, kinds_in, tables_of
 from fl.policy.loader import Policy
+from fl.privacy._overlap import epsilon_if_shared
 from fl.protocol.protection import MinimumProtection
 from fl.protocol.study import MAX_PURPOSE_CHARS
 
@@ -102,12 +103,24 @@ def disclosure(summary: StudySummary, inherent: Sequence[str] = ()) -> Section:
     return Section("disclosure", "What leaves this site", statements, origin=origin_of(summary))
 
 
-def protection(summary: StudySummary, declared: MinimumProtection) -> Section:
+def protection(summary: StudySummary, declared: MinimumProtection, *, sets_may_overlap: bool) -> Section:
     """Return the protection, which is only a claim if custom code computes the replies."""
     statements = list(_protections(summary, declared))
+    if sets_may_overlap and declared.epsilon is not None and declared.protects == "record":
+        statements.append(_overlap(declared.epsilon, declared.delta, is_planned=bool(declared.sets_may_overlap)))
     if summary.kind == "custom task":
         return Section("protection", "How it is protected", statements, origin="centre")
     return Section("protection", "How it is protected", statements, origin=origin_of(summary))
+
+
+def _overlap(epsilon: float, delta: float, *, is_planned: bool) -> Statement:
+    if is_planned:
+        return Statement("This ε also holds for a record that the code uses for both training and evaluation.")
+    return warning(
+        "This site cannot check that the code's training and evaluation sets are disjoint. If they overlap, a "
+        f"training's guarantee is only ε ≤ {epsilon_if_shared(epsilon, delta):g}, and weaker with privacy.rounds_each, "
+        f"while the budget is charged for {epsilon:g}. Ask the researcher to set privacy.sets_may_overlap."
+    )
 
 
 def _protections(summary: StudySummary, declared: MinimumProtection) -> Iterator[Statement]:

@@ -23,6 +23,9 @@ from fl.tasks.interface import _opt_in
 
 DIRECTIONS = "metric_directions"
 
+_VALIDATION_LOADER = "val_dataloader"
+"""With this method, a data module is a second reader."""
+
 
 SYNONYMS = {
     **dict.fromkeys(("configure_optimizers", "get_optimizer", "make_optimizer"), "optimiser"),
@@ -53,6 +56,8 @@ class Outline:
     """It comes from ``from_datasets``."""
     optimiser_class: str = ""
     """The name of the class that ``from_datasets`` gets as its optimiser."""
+    sets_may_overlap: bool = False
+    """It reads its two sets separately, and does not identify their records."""
 
 
 def custom_classes(task: Task) -> list[type]:
@@ -75,6 +80,11 @@ def of_task(task: Task, *methods: str) -> Outline:
     is_inline = hasattr(task, "_held_data")
     optimiser = getattr(task, "_optimiser", None) if is_inline else None
     optimiser_class = optimiser.__name__ if isinstance(optimiser, type) else ""
+    if is_inline:  # its ``source_rows`` only numbers the examples
+        reached = filter(inspect.isclass, definitions([getattr(task, "_read_training", None)]))
+        has_data_module = any(_VALIDATION_LOADER in vars(cls) for cls in reached)
+        sets_may_overlap = has_data_module or "evaluation" in getattr(task, "_parts", ())
+        outline = dataclasses.replace(outline, sets_may_overlap=sets_may_overlap)
     return dataclasses.replace(outline, is_inline=is_inline, optimiser_class=optimiser_class)
 
 
@@ -105,13 +115,39 @@ def of_source(name: str, files: Mapping[str, bytes]) -> Outline:
     optimiser_name = getattr(optimiser, "attr", getattr(optimiser, "id", ""))
     holds_data = any(_is_data(call.get(name), trees) for call in calls for name in ("train_data", "evaluation_data"))
     may_hold_data = _may_hold_data(class_name, nodes, trees)
+    outline = _outline(classes, used, directions, _opted_in(nodes))
+    if trees and (calls or not nodes):
+        outline = dataclasses.replace(outline, sets_may_overlap=_may_have_two_readers(nodes, trees))
     return dataclasses.replace(
-        _outline(classes, used, directions, _opted_in(nodes)),
+        outline,
         holds_data=holds_data,
         may_hold_data=may_hold_data,
         is_inline=bool(calls),
         optimiser_class=optimiser_name if optimiser_name[:1].isupper() else "",
     )
+
+
+def _may_have_two_readers(nodes: Sequence[ast.AST], trees: Mapping[str, ast.Module]) -> bool:
+    """Whether ``from_datasets`` may get evaluation data. If a function builds the task, any call may be the one."""
+    everything = [node for tree in trees.values() for node in ast.walk(tree)]
+    calls = [node for node in nodes or everything if isinstance(node, ast.Call) and _called(node) == "from_datasets"]
+    for call in calls:
+        evaluation = dict(_members(call)).get("evaluation_data", ast.Constant(None))
+        has_starred = any(isinstance(argument, ast.Starred) for argument in call.args)
+        has_mapping = any(keyword.arg is None for keyword in call.keywords)
+        if has_starred or has_mapping or not isinstance(evaluation, ast.Constant):
+            return True
+    return not calls or any(getattr(node, "name", "") == _VALIDATION_LOADER for node in everything)
+
+
+def _lacks_source_rows(classes: Sequence[Collection[str]]) -> bool:
+    """Whether a class overrides a reader below every class that identifies the records."""
+    for members in classes:
+        if "source_rows" in members:
+            return False
+        if "train_data" in members or "evaluation_data" in members:
+            return True
+    return False
 
 
 def _opted_in(nodes: Sequence[ast.ClassDef | ast.Call]) -> tuple[str, ...]:
@@ -231,5 +267,10 @@ def _outline(
             "anything else in it is ignored"
         )
     return Outline(
-        frozenset[str]().union(*classes), frozenset(used), valid, tuple(dict.fromkeys(warnings)), opted_in=opted_in
+        frozenset[str]().union(*classes),
+        frozenset(used),
+        valid,
+        tuple(dict.fromkeys(warnings)),
+        opted_in=opted_in,
+        sets_may_overlap=_lacks_source_rows(classes),
     )

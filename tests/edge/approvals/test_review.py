@@ -320,3 +320,14 @@ def test_a_review_in_a_pager_has_the_width_of_the_terminal(monkeypatch):
         assert terminal.current_width() == 61
     with contextlib.redirect_stderr(io.StringIO()):
         assert terminal.current_width() == terminal.DEFAULT_WIDTH
+
+
+@pytest.mark.parametrize(
+    ("readers", "is_planned", "is_stated"), [("a, b", False, True), ("a, b", True, False), ("a", False, False)]
+)
+def test_the_review_gives_the_epsilon_of_a_record_in_both_sets(home, readers, is_planned, is_stated):
+    bundle = task_bundle({"mine.py": f"Task = fl.Task.from_datasets(Net, {readers}, independent=True)".encode()})
+    tables = {"secagg": {}, "privacy": {"epsilon": 4.0, "sets_may_overlap": is_planned}}
+    review = build(home, submit(home, CUSTOM, bundle=bundle, tables=tables))
+    assert any("only ε ≤ 5.97" in warning for warning in review.warnings) == is_stated
+    assert any("also holds" in text for text in texts(review, "protection")) == is_planned

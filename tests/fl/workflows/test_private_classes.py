@@ -268,3 +268,15 @@ def test_a_regression_is_learned_with_only_epsilon_and_rounds_set(tmp_path):
     task = {"name": "tabular", "target": "y", "columns": ["x"], "scale": {"x": [0, 1]}, "path": str(file)}
     state = simulate(config({**task, "centre": str(file)}, 30, evaluation={"centre_every": 30}), tmp_path / "run")
     assert state.rounds[30].evaluated["centre"].metrics["loss"] < 0.25  # 1.09 for a constant, 0.09 at best
+
+
+def test_a_masked_run_that_plans_for_overlapping_sets_names_older_sites_and_then_completes(tmp_path, table):
+    what = config(table, 1, "distributed")
+    what = dataclasses.replace(what, privacy=dataclasses.replace(what.privacy, sets_may_overlap=True))
+    sites = TableSites(tmp_path, what)
+    sites.capabilities["site-2"] = CAPABILITIES - {"overlapping-sets"}
+    with pytest.raises(RunError, match=r"privacy.sets_may_overlap needs a newer release .* at site-2$"):
+        run(tmp_path / "run", sites, what)
+    assert not any(sites.ledger(site).read().runs for site in sites.workers)
+    sites.capabilities.clear()
+    assert run(tmp_path / "run", sites, what).status == "completed"
