@@ -41,6 +41,7 @@ from fl.journal.events import KINDS
 from fl.policy.loader import Policy
 from fl.report.prices import Prices
 from fl.runfile import RunConfig
+from fl.runfile._defaults import Default
 from fl.strategies.registry import STRATEGIES
 from fl.tasks import registry
 from server.settings.access import AccessConfig, OidcConfig
@@ -315,6 +316,8 @@ def _key_rows(cls: type) -> Iterator[tuple[str, str, str, str, str]]:
         if docs[field.name].startswith("Internal:"):
             continue
         default = "required" if is_required(field) else _value(default_of(field))
+        if isinstance(field.default, Default):  # writing the number would change the run
+            default = _value(None)
         key = DOCUMENTED_KEYS.get(field.name, field.name)
         yield f"`{key}`", _type(hints[field.name]), default, ranges.get(key, ""), docs[field.name]
 

@@ -20,7 +20,7 @@ from fl.journal.event_log import Journal, load_config, load_state
 from fl.report.condition import condition_of
 from fl.report.result import read_result
 from fl.report.summary import summarise
-from fl.runfile import RunConfig, _tables, options
+from fl.runfile import RunConfig, _site_minimum, _tables, options
 from fl.system.files import storage_error, timestamped_path
 from fl.tasks import registry
 from fl.tasks.weights import _adapters, hub
@@ -130,6 +130,7 @@ def validate_config(config: RunConfig, beside: Path, *, for_centre: bool = False
         ConfigError: If the configuration is invalid. The message names the key.
     """
     check_deployed(config)
+    _site_minimum.check_listed(config)
     check_task_name(config.task["name"], beside)
     from fl.aggregation.variables import check_variables
     from fl.flower.strategy_factory import create_aggregator

@@ -7,17 +7,18 @@ from collections.abc import Sequence
 from fl.aggregation import cohort
 from fl.errors import ConfigError
 from fl.journal.checkpoint import BlockAggregator
-from fl.runfile import RunConfig
+from fl.runfile import RunConfig, _site_minimum
 from fl.system.text import counted
 
 
 def check(config: RunConfig, aggregator: BlockAggregator, names: Sequence[str]) -> None:
-    """Raise a ``ConfigError`` if the strategy or ``[round]`` needs more sites than can take part."""
+    """Raise a ``ConfigError`` if the strategy, ``[secagg]`` or ``[round]`` needs more sites than can take part."""
     if not config.kind.has_rounds:
         return
     chosen = set(config.round.sites)
     available = len(chosen.intersection(names)) if chosen else len(names)
     add_sites = "name more existing sites in round.sites" if chosen else "simulate more sites"
+    _site_minimum.check(config, available, add_sites)
     minimum = aggregator.minimum_updates()
     if minimum > max(1, available):
         raise ConfigError(

@@ -21,11 +21,11 @@ from fl.data.partitioning import SplitConfig
 from fl.errors import ConfigError
 from fl.journal.event_log import EVENTS, load_config
 from fl.metrics.thresholds import Interval
-from fl.runfile import RunConfig, _tables, options, privacy_defaults
+from fl.runfile import RunConfig, _tables, _version, options, privacy_defaults
 from fl.runfile._defaults import is_written, without_unwritten_deadline
 from fl.runfile._effects import with_resolved_overlap, with_task_directions
 from fl.runfile._written import Written, dotted_keys, keys_in, written_of
-from fl.system import _user_packages
+from fl.system import _command_line, _user_packages
 from fl.system.text import counted
 from fl.tasks._user_code._outline import Outline
 from fl.tasks.base import Task
@@ -40,6 +40,9 @@ from simulations.world.faults import FaultConfig
 from simulations.world.population import Population, PopulationConfig
 
 RUN_TABLES = tuple(field.name for field in dataclasses.fields(RunConfig) if field.name != "simulation")
+_RUN_KEYS = ("version", *RUN_TABLES)
+_STRATEGY_KEYS = ("strategy.name", "strategy.server_learning_rate")
+"""Version 2 fills these into a written ``[strategy]``."""
 SIMULATION = "simulation"
 SHIPPED = Path(__file__).with_name("scenarios")
 
@@ -131,7 +134,7 @@ class Scenario:
     """The hyperparameter sweep for ``fl sim sweep``; ``fl sim run`` ignores it."""
 
     defaulted: Mapping[str, Any] = dataclasses.field(default_factory=dict, compare=False, repr=False)
-    """Not a table: the values of those ``privacy_defaults.KEYS`` that the file left unset, for ``changed``."""
+    """Not a table: the values of the unset keys whose defaults depend on the rest of the file, for ``changed``."""
 
     def __post_init__(self) -> None:
         if self.population.is_numbered:  # otherwise checked after the sites are loaded
@@ -189,11 +192,17 @@ class Scenario:
         written = keys_in(tables)
         added = [field.name for field in dataclasses.fields(cls) if field.name not in ("config", "defaulted")]
         for key in tables:
-            if key not in RUN_TABLES and key not in added:
-                raise _keys.unknown_key(key, "", {name: name for name in (*RUN_TABLES, *added)}, code="unknown_name")
-        unset = [key for key in privacy_defaults.KEYS if _lookup(tables, key) is None]
-        config = RunConfig.from_dict({key: tables.pop(key) for key in RUN_TABLES if key in tables})
+            if key not in _RUN_KEYS and key not in added:
+                raise _keys.unknown_key(key, "", {name: name for name in (*_RUN_KEYS, *added)}, code="unknown_name")
+        dependent = [*privacy_defaults.KEYS, *_version.KEYS]
+        if "strategy" in tables:
+            dependent += _STRATEGY_KEYS
+        unset = [key for key in dependent if _lookup(tables, key) is None]
+        version = _version.version_of(tables)
+        config = RunConfig.from_dict({key: tables.pop(key) for key in _RUN_KEYS if key in tables})
         resolved = config.to_dict()
+        if isinstance(engine := tables.get("engine", {}), Mapping):
+            resolved["engine"] = tables["engine"] = {**_version.engine_defaults(config.task, version), **engine}
         defaulted = {key: value for key in unset if (value := _lookup(resolved, key)) is not None}
         sweep = tables.pop("sweep", {})
         if not isinstance(sweep, Mapping):
@@ -256,7 +265,8 @@ class Scenario:
         if ":" in self.config.task["name"]:
             _user_packages.add_project(directory)
         config = dataclasses.replace(self.config, task=hub.with_downloaded_models(self.config.task, directory))
-        task = registry.create(config.task["name"], options(config.task), search_path=directory)
+        with _command_line.hidden(bool(self.engine.isolate_sites)):
+            task = registry.create(config.task["name"], options(config.task), search_path=directory)
         table = {
             key: str(value) if isinstance(value := getattr(task, key, option), Path) else option
             for key, option in config.task.items()
@@ -314,21 +324,26 @@ class Scenario:
     def changed(self, settings: Mapping[str, Any]) -> Scenario:
         """Return a copy with dotted keys overridden, e.g. ``{"training.learning_rate": 0.1}``.
 
-        The defaults that depend on ``[privacy]`` are resolved again, as if the file had been edited. An option of the
-        default strategy, given without a strategy's name, changes only that option.
+        The defaults of ``version`` and ``[privacy]`` are resolved again, as if the file had been edited. An option of
+        the default strategy, given without a strategy's name, changes only that option.
 
         Raises:
             ConfigError: If a key is unknown or a value is invalid.
         """
         tables = copy.deepcopy(without_unwritten_deadline(self.to_dict()))
         settings = _keys.respelled(settings, _tables.own_keys(RunConfig, tables, settings))
-        keeps_strategy = "strategy.name" not in settings and any(key.startswith("strategy.") for key in settings)
-        for key, value in () if keeps_strategy else self.defaulted.items():
+        known = written_of(self.defaulted)
+        written = dict(known or {})
+        if known is None:
+            _version.check_unresolved(settings)
+        tables["version"] = _version.version_of({**written, **settings})
+        keeps_strategy = tables["version"] == 1 and _tables.keeps_strategy(settings)
+        for key, value in self.defaulted.items():
+            if keeps_strategy and key not in _version.KEYS:
+                continue
             table, _, name = key.rpartition(".")
             if _lookup(tables, key) == value:  # unless a program has replaced it since
                 del (tables[table] if table else tables)[name]
-        known = written_of(self.defaulted)
-        written = dict(known or {})
         if written.get("personalisation.method") == "none":  # its other keys apply again if the method changes
             kept = {key.partition(".")[2]: written[key] for key in written if key.startswith("personalisation.")}
             tables.setdefault("personalisation", kept)

@@ -155,6 +155,8 @@ def upgrade(
             console.say(f"  {change}")
         if before == 1 and not found.apps.builtin:
             console.say("apps.builtin = false is added, so that apps.allow still limits the built-in tasks")
+        if version < 3:
+            console.say("the newest version is 3; --policy-version 3 is stricter still")
         for gap in policy_report.gaps(found, offered):
             if gap.key != "datasets":
                 console.warn(gap.message)

@@ -96,4 +96,6 @@ def suggesting(keys: Callable[[], Iterable[str]], tables: Mapping[str, Any]) -> 
             here = [it for end in (name, *map(ends.get, usual)) if (it := f"{table}.{end}") in ends]
             if found := here[:1] or usual[:1] or [it for it in ends if ends[it] == name][:3]:
                 err.hint = f"did you mean {' or '.join(found)}?"
+                if table and found == ["version"]:
+                    err.hint = "move it to the top of the file, before the first table"
         raise

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 from collections import defaultdict
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from fl.protocol import _time_parts
@@ -13,10 +13,13 @@ from fl.report import formatting
 from fl.report._overheads import Overhead, overheads
 
 if TYPE_CHECKING:
+    from fl.journal._critical_path import RoundPath
     from fl.journal.state import RunState
 
 MAX_ROUNDS = 100
 """The mean covers only the latest rounds, because the centre computes it for each batch of events."""
+SLOW_TRAINING_S = 20.0
+"""From this time per round, training on one CPU thread gets a note."""
 _UNDIVIDED = "the centre cannot separate training from starting, transfer and loading"
 
 
@@ -33,7 +36,7 @@ class RoundTime:
     parts_s: Mapping[str, float]
     """The seconds of each part that was measured. They add up to ``total_s``."""
     note: str = ""
-    """What the part ``undivided`` contains, and why."""
+    """What the part ``undivided`` contains, and why; or that slow training used one CPU thread."""
     overheads: tuple[Overhead, ...] = ()
     """The causes, the largest first, if training is less than half of a long round."""
 
@@ -92,15 +95,25 @@ def round_time(state: RunState, config: Mapping[str, Any]) -> RoundTime | None:
         return None
     is_warm_up = paths[0].is_warm_up
     has_advice = not (is_simulated or is_warm_up or state.is_app) and _time_parts.is_mostly_overhead(parts_s)
+    note = _note(config, is_app=state.is_app) if "undivided" in parts_s else ""
+    if not (note or is_simulated) and parts_s.get("training", 0.0) >= SLOW_TRAINING_S:
+        note = _about_threads(paths, config)
     return RoundTime(
         rounds=len(paths),
         is_warm_up=is_warm_up,
         is_simulated=is_simulated,
         total_s=round(sum(parts_s.values()), 3),
         parts_s=parts_s,
-        note=_note(config, is_app=state.is_app) if "undivided" in parts_s else "",
+        note=note,
         overheads=overheads(steps_s, paths, config) if has_advice else (),
     )
+
+
+def _about_threads(paths: Sequence[RoundPath], config: Mapping[str, Any]) -> str:
+    is_on_cpu = any(path.last_update and path.last_update.report.get("device") == "cpu" for path in paths)
+    if is_on_cpu and config.get("training", {}).get("cpu_threads") == 1:
+        return "the slowest site trained on one CPU thread, so raise training.cpu_threads if it has more cores"
+    return ""
 
 
 def _note(config: Mapping[str, Any], *, is_app: bool) -> str:

@@ -20,7 +20,7 @@ from fl.data.holdout import Holdout
 from fl.errors import ConfigError
 from fl.metrics import pooled
 from fl.privacy.section import PrivacySection
-from fl.runfile import _defaults, _tables, _written, analysis_rules, privacy_defaults, privacy_rules
+from fl.runfile import _defaults, _tables, _version, _written, analysis_rules, privacy_rules
 from fl.runfile._labels import LabelsSection
 from fl.runfile.sections import (
     AnalysisSection,
@@ -98,6 +98,7 @@ class RunConfig(_written.RemembersKeys):
     Unless it protects whole sites, it changes the default of ``run.rounds`` to 100. If the run file sets neither
     ``[strategy]`` nor ``training.learning_rate``, the defaults are also ``fedadam``, a ``training.learning_rate`` of 1,
     and a ``server_learning_rate`` and ``privacy.clip`` that suit the model; ``fl run privacy`` shows them.
+    Version 2 also has these defaults for other strategies.
     """
 
     journal: JournalConfig = dataclasses.field(default_factory=JournalConfig)
@@ -313,7 +314,7 @@ class RunConfig(_written.RemembersKeys):
     def from_dict(cls, values: Mapping[str, Any]) -> RunConfig:
         """Validate a run file's tables and build the configuration.
 
-        With ``[privacy]``, unset keys get the defaults of a private run (``fl.runfile.privacy_defaults``). The
+        Unset keys get the defaults of the file's ``version``, and with ``[privacy]`` those of a private run. The
         constructor cannot tell which keys are unset, so it takes the values of its sections as they are.
         The tables of a simulation, such as ``[population]``, are ignored with a logged note.
 
@@ -325,7 +326,7 @@ class RunConfig(_written.RemembersKeys):
         if isinstance(training, Mapping) and "personalisation" in training:
             raise ConfigError("training.personalisation is not a run file key", hint="use the table [personalisation]")
         with _keys.suggesting(lambda: _tables.suggested_keys(RunConfig, values), values):
-            config = load(cls, privacy_defaults.resolve(_without_disabled(values)))
+            config = load(cls, _version.expanded(_without_disabled(values), lambda tables: load(cls, tables)))
         object.__setattr__(config, "_written", _written.keys_in(values))
         if config.analysis:
             analysis_rules.check_written(values)

@@ -8,12 +8,13 @@ these keys, so loading it again changes nothing. ``docs/design/privacy.md`` desc
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from fl.config._run_kinds import kind_of
 from fl.config._task_specs import spec_of
 from fl.config.overrides import flattened
+from fl.errors import ConfigError
 from fl.tasks import registry
 
 ROUNDS = 100
@@ -21,14 +22,17 @@ ROUNDS = 100
 STEPS = {"linear": (0.05, 1.0), "mlp": (0.025, 4.0), "large": (0.01, 4.0)}
 """By kind of model, FedAdam's ``server_learning_rate`` and ``privacy.clip``, for a ``training.learning_rate`` of 1.
 
-They were tuned together, so they apply only to a run file that sets neither a strategy nor a learning rate.
+They were tuned together, so version 1 applies them only to a file that sets neither a strategy nor a learning rate.
 """
+
+_STEP_FACTORS = {"fedadam": 1, "fedyogi": 1, "fedadagrad": 4, "fedavgm": 10, "fedavg": 80}
+"""The strategies that have defaults in version 2, and their step as a multiple of FedAdam's."""
 
 KEYS = ("run.rounds", "strategy", "training.learning_rate", "privacy.clip", "privacy.metric_limits")
 """The tables and keys whose default depends on the rest of the run file."""
 
 
-def resolve(tables: Mapping[str, Any]) -> Mapping[str, Any]:
+def resolve(tables: Mapping[str, Any], *, version: int = 1) -> Mapping[str, Any]:
     """Return a run file's tables with the defaults of a private run; the argument is not modified.
 
     Site-level privacy keeps the general defaults, because its sites train as usual. Malformed tables are returned as
@@ -45,12 +49,46 @@ def resolve(tables: Mapping[str, Any]) -> Mapping[str, Any]:
         return resolved
     if isinstance(run, Mapping):
         resolved["run"] = {"rounds": ROUNDS, **run}
-    if isinstance(training, Mapping) and "learning_rate" not in training and "strategy" not in tables:
-        server_learning_rate, clip = STEPS[_model_kind(task)]
-        resolved["strategy"] = {"name": "fedadam", "server_learning_rate": server_learning_rate}
+    strategy = tables.get("strategy", {})
+    if not (isinstance(training, Mapping) and isinstance(strategy, Mapping)) or "learning_rate" in training:
+        return resolved
+    name = str(strategy.get("name", "fedadam"))
+    if name not in _STEP_FACTORS or (version == 1 and "strategy" in tables):
+        return resolved
+    step, clip = STEPS[_model_kind(task)]
+    step = round(step * _STEP_FACTORS[name], 6)
+    if name == "fedavg":  # it has no rate of its own
+        resolved["training"] = {"learning_rate": step, **training}
+    else:
+        resolved["strategy"] = {"name": name, "server_learning_rate": step, **strategy}
         resolved["training"] = {"learning_rate": 1.0, **training}
-        resolved["privacy"] = {"clip": clip, **privacy}
+    resolved["privacy"] = {"clip": clip, **privacy}
     return resolved
+
+
+def _takes_single_steps(config: Mapping[str, Any]) -> bool:
+    """Whether each round of a run is one private full-batch step."""
+    return config["privacy"] is not None and config["privacy"].protects != "site" and kind_of(config).has_rounds
+
+
+def _check_complete(strategy: str, present: Collection[str]) -> None:
+    """Refuse a resolved file of version 2 that has neither the tuned defaults nor its own value for each of them."""
+    missing = [key for key in ("strategy.name", "training.learning_rate", "privacy.clip") if key not in present]
+    if not missing:
+        return
+    if strategy in _STEP_FACTORS:
+        cause = "training.learning_rate is set"
+        fix = "leave training.learning_rate out, because a private round needs a much larger rate than a plain one"
+    else:
+        cause = f"the strategy is {strategy}"
+        fix = "leave [strategy] and training.learning_rate out"
+    keys = " and ".join(missing)
+    raise ConfigError(
+        f"[privacy] has no default for {keys}, because {cause}",
+        hint=f"{fix}; or set {keys}, and try the file with fl sim run",
+        code="missing_key",
+        key=missing[0],
+    )
 
 
 def _describe(resolved: Mapping[str, Any], written: Mapping[str, Any] | None) -> str | None:
@@ -59,7 +97,8 @@ def _describe(resolved: Mapping[str, Any], written: Mapping[str, Any] | None) ->
     if written is None or not privacy or privacy["protects"] == "site" or not kind_of(resolved).has_rounds:
         return None
     keys = ["run.rounds"]
-    if not written.keys() & {"strategy.name", "training.learning_rate"}:
+    has_own_strategy = "strategy.name" in written and written.get("version", 1) == 1
+    if not has_own_strategy and "training.learning_rate" not in written:
         keys += ["strategy.name", "strategy.server_learning_rate", "training.learning_rate", "privacy.clip"]
     values = flattened(resolved)
     selected = [f"{key} = {json.dumps(values[key])}" for key in keys if key in values and key not in written]

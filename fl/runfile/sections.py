@@ -100,8 +100,9 @@ class RoundConfig:
     """Lower bound of the ``"auto"`` deadline, in seconds. It allows for a site's restart, which takes a minute."""
 
     deadline_max_s: float = Default(43_200.0)
-    """Seconds after which the ``"auto"`` deadline cuts off a site that is still working. If the key is written, time
-    behind other runs counts too, and it is also the deadline of a silent site until a round has been timed."""
+    """Seconds after which the ``"auto"`` deadline cuts off a site that is still working; unset: 12 hours. If the key
+    is written, time behind other runs counts too, and it replaces the hour that a silent site gets until a round has
+    been timed."""
 
     deadline_factor: Annotated[float, Range(at_least=1)] = 3.0
     """A working site is a straggler after this factor times the longest of its own last five times. The ``"auto"``
@@ -222,7 +223,7 @@ class SecAggSection:
     clip: Annotated[float, Range(above=0, at_most=1e30)] = Default(1.0)
     """Maximum absolute change of a parameter at one site in one round. Larger values are clipped, with a warning.
 
-    Unless the key is written, this is the range of the first round, and a tensor's range grows with its updates.
+    Unset: the range is 1 in the first round, and a tensor's range then grows with its updates.
     """
 
     clip_grows: bool | None = None

@@ -32,6 +32,7 @@ from fl.journal.event_log import load_config
 from fl.protocol.study import DEFAULT_DATASET, check_study
 from fl.runfile import RunConfig
 from fl.runfile._effects import check_methods, with_resolved_overlap, with_task_directions
+from fl.runfile._site_minimum import check_listed
 from fl.system import state_directory
 from fl.system._file_errors import writing
 from fl.system.files import write_atomic
@@ -110,6 +111,7 @@ class RunActions:
         config = self.validate(actor, wanted, row.project, beside=beside, upload=upload)
         check_base(self._context.home, row.project, config)
         config = self.select_sites(config, row.project, labels)
+        check_listed(config)
         task = str(config.task["name"])
         code = config.code
         if config.measure and config.measure.models and not beside and not upload:

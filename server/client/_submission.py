@@ -28,10 +28,16 @@ def size_query(*uploads: object) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def explaining_old_centre() -> Iterator[None]:
-    """Give the cause if the centre does not know ``[code]``."""
+    """Give the cause if the centre does not know ``[code]``, or another key that ``version = 2`` selects."""
     try:
         yield
     except InputError as err:
+        from fl.runfile._version import KEYS  # its package imports NumPy
+
+        if err.code == "unknown_key" and err.key != "code" and err.key in KEYS:
+            hint = "ask its admin to upgrade it; or leave out that key, and version = 2, which selects it"
+            message = f"the centre's release is too old for {err.key}"
+            raise ConfigError(message, hint=hint, code=err.code, key=err.key) from err
         if (err.code, err.key) != ("unknown_key", "code"):
             raise
         hint = "ask its admin to upgrade it; without the table, only the task's own module is sent"

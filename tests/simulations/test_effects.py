@@ -35,7 +35,7 @@ SIMULATED = [
     ("", "round.count_late=true"),
     ("", "faults.jitter=0.5"),
     ("devices=[{name='phone',availability='always'}]", "faults.straggler_factor=9"),
-    ("training.optimiser=adam", "training.momentum=0"),
+    ("training.optimiser=adam training.learning_rate=0.001", "training.momentum=0"),
     ("strategy.name=fedprox", "training.proximal_mu=5"),
     ("run.rounds=1", "training.schedule=cosine"),
     ("personalisation.method=none", "personalisation.ditto_lambda=2"),
@@ -137,4 +137,5 @@ def test_switching_personalisation_on_again_keeps_its_keys():
 def test_a_check_prints_the_defaults_that_privacy_selected(tmp_path, capsys, tables, selected):
     (file := tmp_path / "run.toml").write_text(f"[task]\nname = 'digits'\n[secagg]\n[privacy]\nepsilon = 3\n{tables}")
     check(file, as_json=False)
-    assert capsys.readouterr().err.strip() == (selected and f"note: [privacy] selected the defaults {selected}")
+    notes = [line for line in capsys.readouterr().err.splitlines() if line.startswith("note: [privacy]")]
+    assert notes == ([f"note: [privacy] selected the defaults {selected}"] if selected else [])

@@ -16,7 +16,8 @@ def read(task: str, directory: Path, code: CodeSection | None) -> dict[str, byte
     """Return a project's files by relative path, with its manifest and any signature.
 
     Returns:
-        ``None`` if the run has no ``[code]``, and the directory is not the copy of a project either.
+        ``None`` if the run has no ``[code]``, and the directory is not the copy of a project either. Also if the
+        table is empty and the task is not in the directory, because a simulation can use an installed one.
 
     Raises:
         ConfigError: If a file is missing or cannot be sent.
@@ -31,6 +32,8 @@ def read(task: str, directory: Path, code: CodeSection | None) -> dict[str, byte
             described = _describe(task, directory, code, signature)
         except OSError as err:
             raise ConfigError(f"cannot read {err.filename}: {err.strerror}") from err
+        if described is None:
+            return None
     files = {manifest.FILE: described.encode()}
     signatures = [signature] if (directory / signature).is_file() else []
     for path in (*described.files, *signatures):
@@ -40,11 +43,13 @@ def read(task: str, directory: Path, code: CodeSection | None) -> dict[str, byte
     return files
 
 
-def _describe(task: str, directory: Path, code: CodeSection, signature: str) -> Manifest:
+def _describe(task: str, directory: Path, code: CodeSection, signature: str) -> Manifest | None:
     module = task.partition(":")[0]
     modules = Modules(directory)
     modules.add_module(module)
     if not modules.files:
+        if code == CodeSection():
+            return None
         raise ConfigError(f"task.name is {task!r}, but there is no {module.replace('.', '/')}.py in {directory}")
     listed = listing.expand(code.files, directory) - {signature}
     for path in sorted(listed):

@@ -44,7 +44,7 @@ def _run_file(path: Path, overrides: Sequence[str]) -> dict[str, Any]:
         report.check(config.task, files, base_dir)
         report.list_contents(files)
     _weights.check(config, base_dir)
-    review(loaded, path)
+    review(loaded, path, explains_version=True)
     return {"task": name, "strategy": config.strategy["name"], "rounds": config.run.rounds}
 
 

@@ -454,7 +454,7 @@ def test_a_roster_that_is_signed_during_a_round_counts_from_the_next(tmp_path, c
 
 def test_two_sites_are_too_few(tmp_path: Path) -> None:
     credentials, simulator = secure_simulator(tmp_path / "keys", secure_sites(2))
-    with pytest.raises(TooFewSitesError, match="2 sites online, 3 needed"):
+    with pytest.raises(TooFewSitesError, match=r"2 sites online, 3 needed.*; secure aggregation needs 3 sites"):
         run_securely(tmp_path / "run", simulator, secure_config(1), credentials)
 
 

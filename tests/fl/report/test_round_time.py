@@ -70,6 +70,13 @@ def test_there_is_no_advice_from_a_first_round_or_if_training_is_half(tmp_path):
     assert not gather(journal(tmp_path / "b", Reporting({"times": {"training": 12.5}}))).summary.round_time.overheads
 
 
+@pytest.mark.parametrize(("device", "threads", "is_named"), [("cpu", 1, True), ("cpu", 4, False), ("cuda", 1, False)])
+def test_slow_training_on_one_cpu_thread_names_the_key(tmp_path, device, threads, is_named):
+    sites = Reporting({"times": {"training": 24.0}, "device": device})
+    summary = gather(journal(tmp_path / "run", sites, training={"cpu_threads": threads})).summary
+    assert ("training.cpu_threads" in dict(summary.rows(None))["mean round"]) == is_named
+
+
 def test_a_round_that_is_still_evaluating_is_not_in_the_mean(tmp_path):
     run = journal(tmp_path / "run", Reporting({"times": TIMES}), evaluation={"sites_every": 1})
     cut(run, after(run, lambda record: isinstance(record.event, events.EvaluationOpened) and record.event.round == 3))

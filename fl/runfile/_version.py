@@ -1,0 +1,199 @@
+"""Expands ``version = 2`` into ordinary keys, so that engines, sites and journals never see the version.
+
+A written key always wins. A key is selected only where it is valid and has an effect, so that the version causes no
+warning. The defaults of a private run are in ``privacy_defaults``, because a file cannot be validated without them.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Any
+
+from fl.config._fields import field_values
+from fl.config._run_kinds import kind_of
+from fl.config._task_specs import spec_of
+from fl.errors import ConfigError
+from fl.runfile import privacy_defaults
+from fl.runfile._timeouts import TRAINING_WINDOW_WAIT_S
+from fl.runfile._written import Written, dotted_keys
+from fl.runfile.sections import RoundConfig
+
+VERSIONS = (1, 2)
+
+ADAM_LEARNING_RATE = 0.001
+"""The default of ``torch.optim.Adam`` and ``AdamW`` in PyTorch 2.13."""
+
+KEYS = (
+    "code",
+    "data",
+    "data.optional",
+    "data.scale",
+    "data.training_only",
+    "engine.isolate_sites",
+    "evaluation.assume_pretrained",
+    "journal.keep_best",
+    "privacy.sets_may_overlap",
+    "round.owner_wait_s",
+    "run.keep_loaded",
+    "secagg.count_rows",
+    "secagg.weight_cap",
+    "task.keep_head",
+    "task.truncate",
+)
+"""With ``privacy_defaults.KEYS``: the tables and keys whose absence matters. A table precedes its keys."""
+
+QUERIES = {
+    "data.scale": "a data check, and each column's count, sum and sum of squares over the training rows",
+    "secagg.count_rows": "a masked sum of the numbers of rows, each rounded down to tens",
+}
+"""By selected key, what the sites are asked before round 1."""
+
+Sections = Mapping[str, Any]
+"""The fields of a ``RunConfig``, by name."""
+
+_Settings = Iterator[tuple[str, Any]]
+
+
+def version_of(tables: Mapping[str, Any]) -> int:
+    """Return the version of a run file, or raise a ``ConfigError``."""
+    version = tables.get("version", 1)
+    if type(version) is not int or version not in VERSIONS:
+        is_newer = type(version) is int and version > VERSIONS[-1]
+        hint = "upgrade fedfleet, or write version = 2" if is_newer else "version = 2"
+        raise ConfigError(f"version is {version!r}, must be 1 or 2", hint=hint, code="invalid_value", key="version")
+    return version
+
+
+def expanded(tables: Mapping[str, Any], load: Callable[[Mapping[str, Any]], Any]) -> Mapping[str, Any]:
+    """Return a run file's tables with the keys that its version selects, and without ``version``.
+
+    Args:
+        tables: The tables in British spelling; not modified.
+        load: Builds a ``RunConfig`` from tables that have no version.
+
+    Raises:
+        ConfigError: If the version is unknown, or a file of version 2 is invalid.
+    """
+    version = version_of(tables)
+    tables = {name: table for name, table in tables.items() if name != "version"}
+    resolved = dict(privacy_defaults.resolve(tables, version=version))
+    if version == 1:
+        return resolved
+    if isinstance(resolved.get("strategy"), Mapping):
+        resolved["strategy"] = {"name": "fedavg", **resolved["strategy"]}
+    config = field_values(load(resolved))
+    present = {key for name, table in resolved.items() for key, _ in dotted_keys(name, table)}
+    if privacy_defaults._takes_single_steps(config):
+        privacy_defaults._check_complete(config["strategy"]["name"], present)
+    for key, value in selected(config, present).items():
+        name, _, option = key.partition(".")
+        table = resolved.get(name, {})
+        if isinstance(table, Mapping):  # a section's dataclass has a value for every key
+            resolved[name] = {**table, option: value} if option else value
+    return resolved
+
+
+def selected(config: Sections, written: Collection[str]) -> dict[str, Any]:
+    """Return the values that version 2 gives to a file with these dotted keys. ``config`` may already have them."""
+    settings = dict(_for_any_run(config))
+    if kind_of(config).has_rounds:
+        settings.update(_for_training(config, written))
+        settings.update(_for_tables(config, written))
+        settings.update(_for_text(config))
+    return {key: value for key, value in settings.items() if key not in written}
+
+
+def engine_defaults(task: Mapping[str, Any], version: int) -> dict[str, Any]:
+    """Return the keys of a simulation's ``[engine]`` that a version selects. A centre never gets them."""
+    return {"isolate_sites": True} if version > 1 and ":" in task["name"] else {}
+
+
+def _for_any_run(config: Sections) -> _Settings:
+    if ":" in config["task"]["name"]:
+        yield "code", {}
+        if not config["privacy"]:
+            yield "run.keep_loaded", True
+        elif config["privacy"].protects == "record":
+            yield "privacy.sets_may_overlap", "auto"
+    if config["round"].wait_s != RoundConfig().wait_s:
+        yield "round.owner_wait_s", TRAINING_WINDOW_WAIT_S
+
+
+def _for_training(config: Sections, written: Collection[str]) -> _Settings:
+    if config["training"].optimiser in ("adam", "adamw"):
+        yield "training.learning_rate", ADAM_LEARNING_RATE
+    has_own_weights = config["privacy"] or config["strategy"]["name"] == "scaffold" or "secagg.weight_cap" in written
+    if config["secagg"] and not has_own_weights:
+        yield "secagg.count_rows", True
+    has_test_set = not (config["holdout"] and config["holdout"].is_empty)
+    sites_report_metrics = not (config["privacy"] and config["privacy"].protects == "site")
+    if config["evaluation"].centre_every or (
+        config["evaluation"].sites_every and has_test_set and sites_report_metrics
+    ):
+        yield "journal.keep_best", True
+    if config["run"].initial_model and config["evaluation"].split != "position":
+        yield "evaluation.assume_pretrained", True
+
+
+def _for_tables(config: Sections, written: Collection[str]) -> _Settings:
+    if config["privacy"] or not spec_of(config["task"]).standardises:
+        return
+    if "data.scale" in written:
+        if config["data"] and config["data"].scale == "all":
+            yield "data.training_only", True
+    elif _lacks_statistics(config["task"]):
+        yield "data.scale", "all"
+        yield "data.training_only", True
+        # A run that asks for the categories or classes that occur cannot do without the query.
+        if not (config["data"] and "found" in (config["data"].categories, config["data"].classes)):
+            yield "data.optional", True
+
+
+def _lacks_statistics(task: Mapping[str, Any]) -> bool:
+    """Whether ``[task]`` leaves out a statistic that ``data.scale`` computes. Its options are not yet validated."""
+
+    def names_in(option: str) -> set[str]:
+        value = task.get(option)
+        return set(map(str, value)) if isinstance(value, Collection) else set()
+
+    indicators = names_in("categories") | names_in("yes_no")
+    lacks_scale = bool(names_in("columns") - indicators - names_in("scale"))
+    lacks_shares = task.get("missing") == "mean" and bool(indicators - names_in("shares"))
+    lacks_target_scale = not task.get("classes") and not task.keys() & {"target_mean", "target_std"}
+    return lacks_scale or lacks_shares or lacks_target_scale
+
+
+def _for_text(config: Sections) -> _Settings:
+    task = config["task"]
+    if spec_of(task).outcome != "classes_or_text":
+        return
+    if task.get("classes"):
+        if config["run"].send_base:  # otherwise the head's weights are the site's, and would leave it
+            yield "task.keep_head", True
+    elif task.get("prompt") or task.get("chat"):
+        yield "task.truncate", "middle"
+
+
+def notes(config: Sections, written: Written) -> list[str]:
+    """Describe what version 2 has selected for a file, with each added query, or else what it would select."""
+    if written is None or not (settings := selected(config, written)):
+        return []
+    listed = ", ".join(f"{key} = {json.dumps(value)}" if "." in key else f"[{key}]" for key, value in settings.items())
+    if "version" not in written:
+        return [f"version = 2 in the first line would select {listed}"]
+    if version_of(written) == 1:
+        return []
+    queries = [f"{key} adds a query before round 1: {QUERIES[key]}" for key in settings if key in QUERIES]
+    return [f"version 2 selected {listed}", *queries]
+
+
+def check_unresolved(changes: Mapping[str, Any]) -> None:
+    """Refuse to change the version of a loaded configuration, whose defaults look like written keys."""
+    if version_of(changes) != 1:
+        raise ConfigError(
+            "version cannot be set for a RunConfig or a stored run, whose defaults are already filled in",
+            hint="set it in the run file, or in the dictionary of its tables",
+            code="conflict",
+            key="version",
+        )

@@ -1,0 +1,190 @@
+"""``version = 2`` gives the same run as the keys that it stands for, however the file is loaded or changed."""
+
+import inspect
+
+import pytest
+import torch
+
+from fl.config.overrides import flattened
+from fl.errors import ConfigError
+from fl.runfile import RunConfig, _effects
+from fl.runfile._tables import overridden, settings
+from fl.runfile._timeouts import Timeouts
+from fl.runfile._written import written_of
+from fl.tasks._user_code._outline import Outline
+from simulations import Scenario
+from tests.support.errors import raises_error
+
+DIGITS = {"task": {"name": "digits"}}
+TABULAR = "task={name='tabular',columns=['a','b'],target='y',classes=[0,1]}"
+TEXT = "task={name='text',base='model'}"
+CUSTOM = "task.name=mine:Task"
+PRIVATE = "secagg={} privacy.epsilon=8"
+BEST = "journal.keep_best=true"
+SCALED = f"{BEST} data.scale=all data.training_only=true"
+ADAM_RATE = inspect.signature(torch.optim.Adam).parameters["lr"].default
+ADAMW_RATE = inspect.signature(torch.optim.AdamW).parameters["lr"].default
+
+CASES = [
+    ("", BEST),
+    ("journal.keep_best=false", ""),
+    ("evaluation.sites_every=0", ""),
+    ("holdout.fraction=0.0", ""),
+    ("training.optimizer=adam", f"{BEST} training.learning_rate={ADAM_RATE}"),
+    ("training.optimiser=adamw", f"{BEST} training.learning_rate={ADAMW_RATE}"),
+    ("training.optimiser=adam training.learning_rate=0.02", BEST),
+    ("round.wait_s=301", f"{BEST} round.owner_wait_s=691200"),
+    ("run.initial_model=mine.safetensors", f"{BEST} evaluation.assume_pretrained=true"),
+    ("secagg={}", f"{BEST} secagg.count_rows=true"),
+    ("secagg.weight_cap=10000", BEST),
+    ("secagg={} strategy.name=scaffold", BEST),
+    (PRIVATE, BEST),
+    (f"{PRIVATE} privacy.protects=site", ""),
+    (f"{PRIVATE} strategy.name=fedavg", f"{BEST} training.learning_rate=0.8 privacy.clip=4.0"),
+    (
+        f"{PRIVATE} strategy.name=fedyogi privacy.clip=2.0",
+        f"{BEST} training.learning_rate=1 strategy.server_learning_rate=0.01",
+    ),
+    (f"{PRIVATE} strategy.name=fedavg training.learning_rate=0.1 privacy.clip=2.0", BEST),
+    (TABULAR, f"{SCALED} data.optional=true"),
+    (f"{TABULAR} task.scale={{a=[0,1]}}", f"{SCALED} data.optional=true"),
+    (f"{TABULAR} task.scale={{a=[0,1],b=[0,1]}}", BEST),
+    (f"{TABULAR} data.scale=all", SCALED),
+    (f"{TABULAR} data.classes=found", SCALED),
+    (f"{TABULAR} data.scale=site", BEST),
+    (f"{TABULAR} {PRIVATE}", BEST),
+    (CUSTOM, f"{BEST} code={{}} run.keep_loaded=true"),
+    (f"{CUSTOM} code.files=['a.yaml'] run.keep_loaded=false", BEST),
+    (f"{CUSTOM} {PRIVATE}", f"{BEST} code={{}} privacy.sets_may_overlap=auto"),
+    (TEXT, BEST),
+    (f"{TEXT} task.chat=true", f"{BEST} task.truncate=middle"),
+    (f"{TEXT} task.classes=[0,1]", BEST),
+    (f"{TEXT} task.classes=[0,1] run.send_base=true", f"{BEST} task.keep_head=true"),
+]
+"""What a file sets, and what version 2 adds to it."""
+
+
+def tables_with(text):
+    return overridden(RunConfig, DIGITS, settings(text.split()))
+
+
+def load(text):
+    return RunConfig.from_dict(tables_with(text))
+
+
+def warnings_of(config):
+    return _effects.warnings(config, Outline(), written_of(config))
+
+
+@pytest.mark.parametrize(("written", "added"), CASES)
+def test_the_version_equals_the_keys_that_it_stands_for(written, added):
+    config = load(f"version=2 {written}")
+    assert config == load(f"{written} {added}")
+    assert "version" not in config.to_dict()
+    stored = RunConfig.from_dict(config.to_dict())
+    assert stored == config
+    assert warnings_of(config) == warnings_of(stored) == []
+
+
+@pytest.mark.parametrize("written", [written for written, _ in CASES])
+def test_changing_a_scenario_equals_editing_its_file(written):
+    edited = Scenario.from_dict(tables_with(f"version=2 {written}"))
+    assert Scenario.from_dict({"version": 2, **DIGITS}).changed(settings(written.split())) == edited
+    assert edited.changed({}).changed({}) == edited
+    unversioned = Scenario.from_dict(tables_with(written))
+    assert unversioned.changed({}).changed({"version": 2}) == edited
+    assert edited.changed({"version": 1}) == unversioned
+
+
+@pytest.mark.parametrize(
+    ("before", "change"),
+    [
+        (f"{TABULAR} secagg={{}}", "privacy.epsilon=8"),
+        (CUSTOM, PRIVATE),
+        (CUSTOM, "task.name=digits"),
+        ("secagg={}", "secagg.weight_cap=10000"),
+        (f"{PRIVATE} strategy.name=fedavgm", "strategy.name=fedavg"),
+        (f"{PRIVATE} strategy.beta_1=0.5", "task.network=linear"),
+    ],
+)
+def test_a_change_removes_the_selected_keys_that_no_longer_apply(before, change):
+    scenario = Scenario.from_dict(tables_with(f"version=2 {before}")).changed(settings(change.split()))
+    assert scenario == Scenario.from_dict(tables_with(f"version=2 {before} {change}"))
+
+
+def test_an_analysis_gets_no_key_of_training():
+    analysis = "task={name='glm',columns=['a'],target='y'} secagg={}"
+    assert Scenario.from_dict(tables_with(f"version=2 {analysis}")).changed({}).config == load(analysis)
+
+
+def test_an_option_without_a_strategys_name_applies_to_the_default_strategy():
+    assert load(f"version=2 {PRIVATE} strategy.beta_1=0.5").strategy == load(PRIVATE).strategy | {"beta_1": 0.5}
+
+
+def test_each_variant_of_a_sweep_gets_its_own_defaults():
+    scenario = Scenario.from_dict({"version": 2, **DIGITS, "sweep": {"training.optimiser": ["adam", "sgd"]}})
+    assert [variant.scenario.config.training.learning_rate for variant in scenario.variants()] == [ADAM_RATE, 0.05]
+
+
+def test_only_simulations_of_custom_tasks_isolate_their_sites():
+    texts = (f"version=2 {CUSTOM}", f"version=2 {CUSTOM} engine.isolate_sites=false", "version=2", CUSTOM)
+    assert [Scenario.from_dict(tables_with(text)).engine.isolate_sites for text in texts] == [True, False, None, None]
+
+
+def test_a_longer_wait_for_sites_does_not_shorten_the_wait_for_approvals():
+    assert Timeouts.of(load("version=2 round.wait_s=301").round).owner_s == 8 * 86_400
+
+
+def test_loading_does_not_change_the_callers_tables():
+    tables = tables_with(f"version=2 {TABULAR} secagg.profile=standard")
+    before = flattened(tables)
+    Scenario.from_dict(tables)
+    assert flattened(tables) == before
+
+
+@pytest.mark.parametrize("version", [0, 3, "2", 2.0, True, {}])
+@pytest.mark.parametrize("kind", [RunConfig, Scenario])
+def test_an_unknown_version_is_refused(kind, version):
+    with raises_error(ConfigError, "invalid_value", key="version"):
+        kind.from_dict({"version": version, **DIGITS})
+
+
+@pytest.mark.parametrize("kind", [RunConfig, Scenario])
+def test_a_version_inside_a_table_gets_a_hint(kind):
+    with pytest.raises(ConfigError) as caught:
+        kind.from_dict({**DIGITS, "run": {"version": 2}})
+    assert "top of the file" in caught.value.hint
+
+
+def test_a_stored_run_cannot_change_its_version():
+    with raises_error(ConfigError, "conflict", key="version"):
+        Scenario.from_dict(load("").to_dict()).changed({"version": 2})
+
+
+@pytest.mark.parametrize(
+    ("written", "missing"),
+    [
+        ("training.learning_rate=0.05", "strategy.name"),
+        ("training.learning_rate=0.05 strategy.name=fedavg", "privacy.clip"),
+        ("strategy.name=mine:Strategy", "training.learning_rate"),
+    ],
+)
+def test_a_private_file_without_tuned_defaults_must_set_all_their_keys(written, missing):
+    with raises_error(ConfigError, "missing_key", key=missing):
+        load(f"version=2 {PRIVATE} {written}")
+
+
+@pytest.mark.parametrize(
+    ("written", "words"),
+    [
+        (f"{PRIVATE} strategy.name=fedavg", "may spend the budget on a poor model"),
+        (f"{PRIVATE} training.learning_rate=0.02", "may spend the budget on a poor model"),
+        ("training.optimiser=adam", "Adam gets the default rate of SGD"),
+        ("training.optimiser=adamw", "AdamW gets the default rate of SGD"),
+    ],
+)
+def test_a_ruinous_default_of_version_1_gives_the_same_warning_to_the_author_and_at_the_centre(written, words):
+    config = load(written)
+    (warning,) = warnings_of(config)
+    assert words in warning
+    assert warnings_of(RunConfig.from_dict(config.to_dict())) == [warning]

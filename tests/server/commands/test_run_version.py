@@ -1,0 +1,131 @@
+"""Every way to submit a run file expands its version, and refuses a secure run with too few listed sites."""
+
+import sys
+import tomllib
+
+import pytest
+
+import fl
+from fl import cli
+from fl.errors import ConfigError
+from server.client._submission import explaining_old_centre
+from server.commands.pipeline import pipeline_files
+from server.settings.pipeline import PipelineConfig
+from tests.server.web.test_pages import csrf_of, sign_in
+from tests.support import control_planes
+from tests.support.errors import raises_error
+
+ADAM = 'version = 2\n[task]\nname = "digits"\n[training]\noptimizer = "adam"\n'
+TABLE = '[task]\nname = "tabular"\ntarget = "y"\nclasses = [0, 1]\ncolumns = ["age"]\n[secagg]\n'
+TASK = """
+import fl, torch
+from versioned_network import network
+
+def read(site):
+    return torch.rand(20, 2), torch.arange(20) % 2
+
+task = fl.Task.from_datasets(network, read)
+"""
+
+
+@pytest.fixture
+def control_plane(tmp_path):
+    made = control_planes.create(tmp_path)
+    control_planes.fill(made.store, tmp_path)
+    yield made
+    made.store.close()
+
+
+@pytest.fixture
+def federation(control_plane, tmp_path):
+    token = tmp_path / "token"
+    token.touch(0o600)
+    token.write_text(control_planes.LOCAL_TOKEN)
+    with control_planes.served(control_plane) as url, fl.connect(url, token_file=token) as connected:
+        yield connected
+
+
+def notes_of(text, tmp_path, capsys, *options):
+    (tmp_path / "run.toml").write_text(text)
+    assert cli.run(["run", "check", str(tmp_path / "run.toml"), *options]) == 0
+    return capsys.readouterr().err.splitlines()
+
+
+def test_the_check_shows_the_selected_keys_and_each_added_query(tmp_path, capsys):
+    selected, count, scale = notes_of(TABLE, tmp_path, capsys, "--set", "version=2")
+    keys = 'secagg.count_rows = true, journal.keep_best = true, data.scale = "all", data.training_only = true'
+    assert selected == f"note: version 2 selected {keys}, data.optional = true"
+    assert count.startswith("note: secagg.count_rows adds a query")
+    assert scale.startswith("note: data.scale adds a query")
+
+
+def test_a_file_without_a_version_gets_one_note_of_the_differences_that_affect_it(tmp_path, capsys):
+    text = '[task]\nname = "digits"\n'
+    (note,) = notes_of(text, tmp_path, capsys)
+    assert note.endswith("would select journal.keep_best = true")
+    assert notes_of(text, tmp_path, capsys, "--set", "journal.keep_best=false") == []
+    assert notes_of(f"version = 1\n{text}", tmp_path, capsys) == []
+
+
+def test_the_api_the_dashboard_and_python_store_the_same_keys(control_plane, federation):
+    tables = tomllib.loads(ADAM)
+    names = [federation.start_run(file=ADAM), federation.start_run(config=tables), federation.submit(tables).name]
+    browser = sign_in(control_plane, "rosa")
+    answer = browser.post("/runs/new", data={"file": ADAM, "project": "default", "csrf": csrf_of(browser)})
+    names.append(answer.headers["location"].rpartition("/")[2])
+    first, *others = (federation.run(name).config for name in names)
+    assert others == [first] * 3
+    assert first["training"]["learning_rate"] == 0.001
+    assert "version" not in first
+
+
+def test_a_pipeline_sends_the_expanded_run_file(tmp_path):
+    (tmp_path / "run.toml").write_text(ADAM)
+    (tmp_path / "weekly.toml").write_text('run = "run.toml"\n')
+    definition = pipeline_files.read(tmp_path).definitions["weekly"]
+    assert "version" not in definition["run"]
+    assert definition["run"]["training"] == {"optimiser": "adam", "learning_rate": 0.001}
+    through_api = PipelineConfig.from_dict({"run": tomllib.loads(ADAM)})
+    assert through_api.run_config() == PipelineConfig.from_dict(definition).run_config()
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("version", [None, 2])
+def test_a_task_object_is_sent_with_its_modules_only_under_version_2(
+    federation, tmp_path, monkeypatch, capsys, version
+):
+    project = tmp_path / "project"
+    project.mkdir()
+    (project / "versioned_network.py").write_text("import torch\nnetwork = lambda: torch.nn.Linear(2, 2)\n")
+    (project / "versioned_task.py").write_text(TASK)
+    monkeypatch.syspath_prepend(project)
+    try:
+        run = federation.submit(__import__("versioned_task").task, version=version)
+    finally:
+        del sys.modules["versioned_task"], sys.modules["versioned_network"]
+    is_versioned = version == 2
+    assert any((tmp_path / "home").rglob("versioned_network.py")) == is_versioned
+    assert federation.run(run.name).config["run"].get("keep_loaded", False) == is_versioned
+    assert ("pass version=2" in capsys.readouterr().err) != is_versioned
+
+
+def test_a_loaded_configuration_cannot_take_a_version(federation):
+    with raises_error(ConfigError, "conflict", key="version"):
+        federation.submit(fl.RunConfig.from_dict({"task": {"name": "digits"}}), version=2)
+
+
+def test_an_older_centres_refusal_of_a_selected_key_names_the_version():
+    with pytest.raises(ConfigError, match="too old") as caught, explaining_old_centre():
+        raise ConfigError("unknown key secagg.count_rows", code="unknown_key", key="secagg.count_rows")
+    assert "version = 2" in caught.value.hint
+
+
+def test_two_sites_are_refused_for_a_secure_run_only_if_they_are_listed(control_plane, federation, capsys):
+    tables = {"task": {"name": "digits"}, "secagg": {}}
+    listed = tables | {"round": {"sites": ["north", "south"]}}
+    with raises_error(ConfigError, "too_few_sites", key="secagg"):
+        federation.submit(listed)
+    assert control_plane.client().post("/api/v1/runs", json={"config": listed}).json()["code"] == "too_few_sites"
+    assert fl.RunConfig.from_dict(listed).secagg  # a stored run still loads
+    assert federation.submit(tables).status == "queued"
+    assert "warning: secure aggregation needs at least 3 sites, but only 2" in capsys.readouterr().err
