@@ -163,8 +163,3 @@ def _seed(generator: Any, seed: int) -> None:
         generator.seed(seed)
     else:
         generator.seed(seed % 2**32)
-
-
-# For fl.tasks.trainer._workers.reader
-_comparable = comparable
-_find_generators = find_generators

@@ -10,7 +10,7 @@ from typing import Any
 
 from fl import seeding
 from fl.data import data_warnings
-from fl.tasks._user_code import seeds
+from fl.tasks._user_code import generator_states, seeds
 from fl.tasks.data import batches
 from fl.tasks.data._loading.worker_settings import DecodedCache, set_worker_info
 from fl.tasks.trainer._workers import hazards, transport
@@ -54,9 +54,11 @@ class Reader:
         self.dataset = dataset
         self.collate = collate
         self.objects = list(seeds.reachable([dataset, collate]))
-        self._own = list(seeds._find_generators([dataset, collate]))
+        self._own = list(seeds.find_generators([dataset, collate]))
         numbers: dict[Any, int] = {}  # generators with equal states stay equal, as for an image and its mask
-        self._groups = [numbers.setdefault(seeds._comparable(generator), len(numbers)) for generator in self._own]
+        self._groups = [
+            numbers.setdefault(generator_states.comparable(generator), len(numbers)) for generator in self._own
+        ]
 
     def seed(self, seed: int) -> None:
         """Seed all generators."""
