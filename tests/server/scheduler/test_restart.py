@@ -8,7 +8,9 @@ import pytest
 
 from fl.flower.gateway_client import GatewayClient
 from fl.journal.event_log import load_state
+from fl.runfile import RoundConfig
 from server.actions import Actions
+from server.registry import presence
 from server.store.tables import GatewayHeartbeat
 from server.views.run import queue, run_condition
 from server.views.run.waits import waits
@@ -209,3 +211,12 @@ def test_a_held_run_does_not_list_superlinks_runs_at_every_tick(centre):
     centre.superlink.runs = counted
     assert centre.held_for_s(name) == 60
     assert len(listings) == 2
+
+
+def test_a_run_waits_for_its_sites_after_a_long_upgrade_from_a_release_without_a_heartbeat(centre):
+    with centre.store.write() as session:
+        session.delete(session.get(GatewayHeartbeat, 1))
+        session.flush()
+        presence.record_heartbeat(session, centre.at_s + DAY_S, is_first=True)
+    centre.restart()
+    assert centre.held_for_s(centre.submit(rounds=3, min_online=2)) == RoundConfig().rejoin_s
