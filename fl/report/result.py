@@ -118,6 +118,23 @@ def margins(result: Mapping[str, Any]) -> dict[str, float]:
     return found
 
 
+def _margin_notes(found: Mapping[str, Any]) -> list[str]:
+    """Say what each ± of an evaluation covers."""
+    names = {name for result in found["models"] for name, margin in margins(result).items() if margin}
+    sampled = {name for result in found["models"] for name in margins({**result, "noise": {}})}
+    notes = []
+    if sampled:
+        is_noised = any(result.get("noise", {}).get("accuracy") for result in found["models"])
+        covered = "sampling error and privacy noise" if is_noised else "sampling error"
+        notes.append(
+            f"± of accuracy is a 95 % interval for {covered}. It assumes independent rows, "
+            "and is too narrow if a patient or machine has several"
+        )
+    if noised := sorted(names - sampled):
+        notes.append(f"± of {', '.join(noised)} is a 95 % interval for the privacy noise only, without sampling error")
+    return notes
+
+
 def describe_evaluation(found: Mapping[str, Any]) -> str:
     """Describe the data of an evaluation."""
     return f"{counted(found['rows'], 'example')} of {formatting.plural(len(found['sites']), 'site')}, {masking(found)}"

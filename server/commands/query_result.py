@@ -101,7 +101,7 @@ def print_statistics(found: Mapping[str, Any]) -> None:
 def print_evaluation(found: Mapping[str, Any], labels: Sequence[str]) -> None:
     """Print the pooled metrics of the labelled models, and the worst site if per-site metrics are available."""
     print_table(result.evaluation_table(found, labels))
-    for line in (result.describe_evaluation(found), *result.undefined_notes(found)):
+    for line in (result.describe_evaluation(found), *result._margin_notes(found), *result.undefined_notes(found)):
         console.say(line)
     print_notes(found)
 

@@ -244,6 +244,8 @@ def notes(found: Row) -> list[str]:
     """Return the analysis's own notes, the causes of undefined test metrics, and what the centre saw."""
     lines = [str(note) for note in found["notes"]]
     lines += [f"Test {note}." for note in result.undefined_notes({"models": [found.get("evaluation") or {}]})]
+    if evaluation := found.get("evaluation"):
+        lines += [f"{note}." for note in result._margin_notes({"models": [evaluation]})]
     if "name" in found:  # the study has the other notes
         return lines
     sums = counted(found["sums"], "sum")
