@@ -20,6 +20,7 @@ from fl._notify.errors import DeliveryRejectedError, describe_error
 from fl._notify.messages import Message, Receipt, as_json, one_line
 from fl._notify.settings import WebhookConfig
 from fl.errors import ConfigError, UnreachableError
+from fl.system import _http
 
 TIMEOUT_S = 20.0
 """Deadline for the whole request, however slowly the response arrives."""
@@ -80,11 +81,15 @@ async def _post(
 ) -> str:
     context = client_tls_context(config.ca_file)
     is_local = httpx.URL(url).scheme == "http"  # allowed only on loopback, and a proxy could read it
-    proxy = route if isinstance(route, httpx.Proxy) and not is_local else None
+    proxy: httpx.Proxy | httpx.URL | None = None
+    if route == "environment":
+        proxy = _http.proxy_for(httpx.URL(url))
+    elif isinstance(route, httpx.Proxy) and not is_local:
+        proxy = route
     # One connection per message, so that surplus response data is not mistaken for the next response.
     async with (
         asyncio.timeout(timeout_s),
-        httpx.AsyncClient(verify=context, proxy=proxy, trust_env=route == "environment", timeout=None) as client,  # noqa: S113  # see the line above
+        httpx.AsyncClient(verify=context, proxy=proxy, trust_env=False, timeout=None) as client,  # noqa: S113  # see the line above
         client.stream("POST", url, headers=headers, content=body) as response,
     ):
         status = response.status_code

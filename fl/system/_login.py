@@ -38,10 +38,15 @@ class Login:
     user: str = ""
     expires: str = ""
     """The token's expiry in ISO 8601, for display; empty if unknown."""
+    proxy: str = dataclasses.field(default="", repr=False)
+    """A URL or ``environment``; empty for a direct connection."""
 
     def encode(self) -> str:
         """Return the document as one line."""
-        return json.dumps({"format": FORMAT, **dataclasses.asdict(self)})
+        document = {"format": FORMAT, **dataclasses.asdict(self)}
+        if not self.proxy:
+            del document["proxy"]
+        return json.dumps(document)
 
 
 def decode(text: str, source: str) -> Login:

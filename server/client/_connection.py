@@ -17,12 +17,14 @@ from pydantic import TypeAdapter
 
 from fl.errors import ConfigError, FLError, InputError, RefusedError, UnreachableError
 from fl.protocol._causes import Cause, has_cause
+from fl.system import _http
 from server import views
 from server.client.errors import CentreTooOldError, error_from_response, translated_errors
 
 T = TypeVar("T")
 
 TIMEOUT_S = 30.0
+_PROXY_HINT = 'HTTPS_PROXY is used only on request: add --proxy environment, or proxy="environment" in Python'
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -46,6 +48,7 @@ class Connection:
         ca: Path | str | None = None,
         name: str | None = None,
         transport: httpx.BaseTransport | None = None,
+        proxy: str | None = None,
     ):
         self.url = url.rstrip("/")
         verify: ssl.SSLContext | bool = True
@@ -56,6 +59,13 @@ class Connection:
                 raise ConfigError(f"cannot load the CA certificates in {ca}: {err}") from err
         self._ca = ca
         self._verify = verify
+        self._has_proxy = bool(proxy)
+        if proxy and proxy != _http.ENVIRONMENT:
+            _http.parse(proxy, 'the proxy, unless it is "environment",')
+        if proxy and transport is None:
+            trusts_environment = proxy == _http.ENVIRONMENT and ca is None
+            context = None if trusts_environment else httpx.create_ssl_context(verify, trust_env=False)
+            transport = _http.Transport(context, proxy)
         self._http = httpx.Client(
             base_url=f"{self.url}/api/v1",
             verify=verify,
@@ -138,7 +148,15 @@ class Connection:
             self._reload_ca()
             if self._reconnect():
                 raise UnreachableError("the control plane was restarted", hint="try again") from err
+            if isinstance(err.__cause__, httpx.ConnectError | httpx.ConnectTimeout) and self._ignores_proxy():
+                raise UnreachableError(err.message, hint=err.hint or _PROXY_HINT) from err
             raise
+
+    def _ignores_proxy(self) -> bool:
+        """Whether the environment names a proxy for this centre, but the connection is direct."""
+        with contextlib.suppress(ConfigError):
+            return not self._has_proxy and _http.proxy_for(httpx.URL(self.url)) is not None
+        return False
 
     def _reload_ca(self) -> None:
         """Read the CA file again for the next connection, so that a long-lived client outlasts a rotation."""
@@ -176,9 +194,10 @@ class OptionalConnection(Connection):
         ca: Path | str | None = None,
         name: str | None = None,
         transport: httpx.BaseTransport | None = None,
+        proxy: str | None = None,
     ):
         if url is not None:
-            super().__init__(url, token, ca=ca, name=name, transport=transport)
+            super().__init__(url, token, ca=ca, name=name, transport=transport, proxy=proxy)
 
 
 @functools.cache

@@ -8,6 +8,7 @@ from typing import TypeVar
 import httpx
 
 from fl.errors import ConfigError, RefusedError, UnreachableError
+from fl.system import _http
 from fl.system._login import Login
 from server.client.client import Client
 
@@ -16,7 +17,7 @@ C = TypeVar("C", bound=Client)
 UNTRUSTED = "untrusted_certificate"
 
 
-class _Transport(httpx.HTTPTransport):
+class _Transport(_http.Transport):
     """Trusts the login's CAs, and explains the two ways in which a login stops working."""
 
     def __init__(self, login: Login) -> None:
@@ -24,7 +25,7 @@ class _Transport(httpx.HTTPTransport):
             context = ssl.create_default_context(cadata=login.ca or None)
         except ssl.SSLError as err:
             raise ConfigError(f"the CA certificates for {login.url} are not valid PEM", hint="check --ca") from err
-        super().__init__(verify=context, trust_env=False)
+        super().__init__(context, login.proxy)
         self._login = login
 
     def handle_request(self, request: httpx.Request) -> httpx.Response:
@@ -51,8 +52,8 @@ class _Transport(httpx.HTTPTransport):
 
 
 def open_client(kind: type[C], login: Login) -> C:
-    """Return a client for the login's address. Like every client, it follows no redirect and uses no proxy."""
-    return kind(login.url, login.token, name=login.tls_name or None, transport=_Transport(login))
+    """Return a client for the login's address. Like every client, it follows no redirect."""
+    return kind(login.url, login.token, name=login.tls_name or None, transport=_Transport(login), proxy=login.proxy)
 
 
 class LoginClient(Client):

@@ -64,6 +64,7 @@ class Client(RunMethods, ModelMethods, FileMethods, AdminMethods, ForecastMethod
         token: An access token.
         ca: PEM file of trusted CA certificates; defaults to the system's trust store.
         name: The host name in the server certificate, if it differs from the URL's.
+        proxy: An HTTP proxy's URL, or ``environment`` for ``HTTPS_PROXY``, ``NO_PROXY`` and ``SSL_CERT_FILE``.
     """
 
     def __init__(
@@ -74,9 +75,10 @@ class Client(RunMethods, ModelMethods, FileMethods, AdminMethods, ForecastMethod
         ca: Path | str | None = None,
         name: str | None = None,
         transport: httpx.BaseTransport | None = None,
+        proxy: str | None = None,
     ):
         # Unlike two of its mixins, a client needs a URL and a token.
-        super().__init__(url, token, ca=ca, name=name, transport=transport)
+        super().__init__(url, token, ca=ca, name=name, transport=transport, proxy=proxy)
 
     @classmethod
     def of_home(cls, home: Path | str, *, at: str | None = None) -> Self:
@@ -108,7 +110,15 @@ class Client(RunMethods, ModelMethods, FileMethods, AdminMethods, ForecastMethod
         return client
 
     @classmethod
-    def at(cls, url: str, token_file: Path | str, *, ca: Path | str | None = None, name: str | None = None) -> Self:
+    def at(
+        cls,
+        url: str,
+        token_file: Path | str,
+        *,
+        ca: Path | str | None = None,
+        name: str | None = None,
+        proxy: str | None = None,
+    ) -> Self:
         """Connect to a control plane by URL, with an access token from a file that only its owner can read.
 
         Raises:
@@ -116,7 +126,8 @@ class Client(RunMethods, ModelMethods, FileMethods, AdminMethods, ForecastMethod
         """
         if not url.startswith(("https://", "http://")):
             raise ConfigError(f"{url[:100]!r} is not a valid control plane URL", hint="https://HOST:8444")
-        return cls(url, read_secret(Path(token_file)), ca=ca, name=name)
+        options: dict[str, Any] = {"proxy": proxy} if proxy else {}  # an older subclass does not take it
+        return cls(url, read_secret(Path(token_file)), ca=ca, name=name, **options)
 
     def status(self) -> views.health.Status:
         """Return the health summary and the problems in order of severity."""

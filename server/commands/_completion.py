@@ -45,4 +45,4 @@ def sites(ctx: typer.Context) -> Iterator[str]:
 def _centre(ctx: typer.Context) -> Centre:
     """Return the connection options typed so far. Typer converts paths only when it calls the command."""
     home, token_file, ca = (Path(ctx.params[name]) if ctx.params.get(name) else None for name in _PATHS)
-    return Centre(home, ctx.params.get("server"), token_file, ca)
+    return Centre(home, ctx.params.get("server"), token_file, ca, ctx.params.get("proxy"))

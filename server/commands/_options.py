@@ -1,4 +1,4 @@
-"""Options that the centre's commands share. One parameter, ``centre``, stands for the four connection options."""
+"""Options that the centre's commands share. One parameter, ``centre``, stands for the connection options."""
 
 import functools
 import inspect
@@ -32,6 +32,7 @@ class Centre(NamedTuple):
     server: connect.Server = None
     token_file: connect.TokenFile = None
     ca: connect.CaFile = None
+    proxy: connect._Proxy = None
 
     @property
     def is_local_federation(self) -> bool:
@@ -51,22 +52,23 @@ class Centre(NamedTuple):
 
     def client(self) -> AbstractContextManager["Client"]:
         """Connect to the control plane; see ``connect.required_client``."""
-        return connect.required_client(*self)
+        return connect.required_client(**self._asdict())
 
     def optional_client(self) -> AbstractContextManager["Client | None"]:
         """Connect to the control plane if it is running; see ``connect.optional_client``."""
-        return connect.optional_client(*self)
+        return connect.optional_client(**self._asdict())
 
     def site_admin(self, *, is_quiet: bool = False) -> AbstractContextManager["LocalSiteAdmin | RemoteSiteAdmin"]:
         """Open the centre's registry and roster; see ``_site_admin.site_admin``."""
         from server.commands.access._site_admin import site_admin
 
-        return site_admin(*self, is_quiet=is_quiet)
+        return site_admin(**self._asdict(), is_quiet=is_quiet)
 
 
 def connected(command: Callable[..., None]) -> Callable[..., None]:
     """Replace a command's ``centre`` parameter, if any, with the fields of ``Centre``, for Typer and Python callers."""
-    return _expand(command, list(inspect.signature(Centre).parameters.values()))
+    *released, proxy = inspect.signature(Centre).parameters.values()
+    return _expand(command, [*released, proxy.replace(kind=proxy.KEYWORD_ONLY)])
 
 
 def administers(command: Callable[..., None]) -> Callable[..., None]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import json
 import os
 import shlex
@@ -32,7 +33,25 @@ ANSWERS_WITHIN_S = 5.0
 TOKEN_VARIABLE, CA_VARIABLE, SERVER_VARIABLE = "FEDFLEET_TOKEN_FILE", "FEDFLEET_CA_FILE", "FEDFLEET_SERVER"
 TLS_NAME_VARIABLE = "FEDFLEET_TLS_SERVER_NAME"
 """The name to verify in the control plane's certificate, if that lacks the host of ``--server``."""
+_PROXY_VARIABLE = "FEDFLEET_PROXY"
 
+
+def _without_password(proxy: str | None) -> str | None:
+    if proxy and "@" in proxy:
+        hint = "put the URL in HTTPS_PROXY, and pass --proxy environment"
+        raise ConfigError("--proxy has a login, which other users could read in the list of processes", hint=hint)
+    return proxy
+
+
+_Proxy = Annotated[
+    str | None,
+    typer.Option(
+        "--proxy",
+        metavar="URL",
+        callback=_without_password,
+        help="HTTP proxy, or environment for HTTPS_PROXY. [dim]FEDFLEET_PROXY[/]",
+    ),
+]
 Home = Annotated[
     Path | None,
     typer.Option("--home", help="State directory of the centre or fl up. [dim]default: .fedfleet, .fedfleet/server[/]"),
@@ -83,7 +102,7 @@ def is_local_federation(home: Path) -> bool:
 
 @contextlib.contextmanager
 def optional_client(
-    home: Path | None, server: str | None, token_file: Path | None, ca: Path | None
+    home: Path | None, server: str | None, token_file: Path | None, ca: Path | None, *, proxy: str | None = None
 ) -> Iterator[Client | None]:
     """Yield a client for the selected control plane, or ``None`` if no local one is running.
 
@@ -96,20 +115,20 @@ def optional_client(
         return
     from server.client import Client
 
-    with _open(Client, home, server, token_file, ca) as client:
+    with _open(Client, home, server, token_file, ca, proxy=proxy) as client:
         yield client
 
 
 @contextlib.contextmanager
 def required_client(
-    home: Path | None, server: str | None, token_file: Path | None, ca: Path | None
+    home: Path | None, server: str | None, token_file: Path | None, ca: Path | None, *, proxy: str | None = None
 ) -> Iterator[Client]:
     """Yield a client for the selected control plane.
 
     Raises:
         UnreachableError: If none is running.
     """
-    with optional_client(home, server, token_file, ca) as client:
+    with optional_client(home, server, token_file, ca, proxy=proxy) as client:
         if client is None:
             raise _not_running(home)
         yield client
@@ -127,7 +146,17 @@ def _is_available(home: Path | None, server: str | None) -> bool:
     return _is_remote(home, server) or _is_listening(_centre(choose_home(home)) / CONTROL)
 
 
-def _open(kind: type[_C], home: Path | None, server: str | None, token_file: Path | None, ca: Path | None) -> _C:
+def _open(
+    kind: type[_C],
+    home: Path | None,
+    server: str | None,
+    token_file: Path | None,
+    ca: Path | None,
+    *,
+    proxy: str | None = None,
+) -> _C:
+    if proxy is None:
+        proxy = os.environ.get(_PROXY_VARIABLE)
     if _login.is_selected(home, server):
         from server.client._remembered import open_client
 
@@ -137,7 +166,8 @@ def _open(kind: type[_C], home: Path | None, server: str | None, token_file: Pat
                 hint="omit them, or add --server URL",
                 code="needs_server",
             )
-        return open_client(kind, _login.load())
+        login = _login.load()
+        return open_client(kind, login if proxy is None else dataclasses.replace(login, proxy=proxy))
     url = server or os.environ.get(SERVER_VARIABLE)
     if url is None:
         return kind.of_home(_centre(choose_home(home)))
@@ -147,7 +177,7 @@ def _open(kind: type[_C], home: Path | None, server: str | None, token_file: Pat
             "--server needs an access token",
             hint="create one with fl server user token NAME, and pass --token-file FILE; or use fl server login",
         )
-    return kind.at(url, file, ca=ca or _path(CA_VARIABLE), name=os.environ.get(TLS_NAME_VARIABLE))
+    return kind.at(url, file, ca=ca or _path(CA_VARIABLE), name=os.environ.get(TLS_NAME_VARIABLE), proxy=proxy)
 
 
 def _not_running(home: Path | None) -> UnreachableError:

@@ -7,14 +7,12 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import ipaddress
 import json
 import netrc
 import os
 import re
 import ssl
 import time
-import urllib.request
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import TypeVar
@@ -24,6 +22,9 @@ import httpx
 from fl import console
 from fl.errors import ConfigError, UnreachableError
 from fl.system._backoff import backoff_s
+from fl.system._http import default_context, proxy_for
+from fl.system._http import parse as parse
+from fl.system._loopback import is_loopback
 
 T = TypeVar("T")
 
@@ -46,15 +47,6 @@ class TransientError(Exception):
     def __init__(self, cause: str, delay_s: float = 0.0) -> None:
         super().__init__(cause)
         self.delay_s = delay_s
-
-
-def parse(address: str, origin: str) -> httpx.URL:
-    """Parse an address. The error names its origin and not its text, which may have a password."""
-    with contextlib.suppress(httpx.InvalidURL, ValueError):
-        url = httpx.URL(address)
-        if url.scheme in ("http", "https") and url.host and (url.port or 0) < 1 << 16:
-            return url
-    raise ConfigError(f"{origin} is not an http:// or https:// address", hint="percent-encode special characters")
 
 
 def shown(address: str | httpx.URL) -> str:
@@ -92,8 +84,7 @@ class Client:
     def is_authentic(self, address: str) -> bool:
         """Return whether the network cannot alter the response unnoticed."""
         url = self.locate(address)
-        is_loopback = url.host == "localhost" or _is_in(url.host, "127.0.0.0/8,::1")
-        return url.scheme == "https" or is_loopback
+        return url.scheme == "https" or is_loopback(url.host)
 
     def read(self, address: str, headers: Mapping[str, str] | None = None) -> bytes:
         """Return a small document."""
@@ -187,13 +178,12 @@ class Client:
         return f"{user}:{password}"
 
     def _transport(self, url: httpx.URL) -> httpx.HTTPTransport:
-        proxy_url = _proxy(url)
+        proxy_url = proxy_for(url)
         key = (url.scheme, proxy_url)
         if key not in self._transports:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             if url.scheme == "https" or proxy_url is not None:  # loading the CAs is slow
-                context = httpx.create_ssl_context(trust_env=False)
-                context.load_default_certs()
+                context = default_context(keeps_public=True)
             if self._ca is not None:
                 _trust(context, self._ca)
             proxy = None
@@ -210,7 +200,7 @@ class Client:
         if status in TRANSIENT_STATUSES:
             delay = response.headers.get("Retry-After", "")
             raise TransientError(cause, float(delay) if delay.isdecimal() else 0.0)
-        if status == 407 or (status == 403 and _proxy(response.request.url)):
+        if status == 407 or (status == 403 and proxy_for(response.request.url)):
             raise _failure(url, cause, PROXY_HINT)
         if status in (401, 403):
             raise _failure(url, cause, "check the name; if it needs a login, put that in ~/.netrc, with mode 600")
@@ -237,7 +227,7 @@ def _retry(url: httpx.URL, attempt: Callable[[], T], received_bytes: Callable[[]
             failures = 0
         failures += 1
         cause = str(transient)
-        if proxy := _proxy(url):
+        if proxy := proxy_for(url):
             cause += f" (through the proxy {proxy.netloc.decode()})"
         if failures == ATTEMPTS:
             raise _failure(url, cause, "check the network, HTTPS_PROXY or --mirror; the same command resumes")
@@ -275,23 +265,6 @@ def _body(url: httpx.URL, response: httpx.Response) -> bytes:
         if len(body) > MAX_DOCUMENT_BYTES:
             raise _failure(url, f"it is larger than {console.human_bytes(MAX_DOCUMENT_BYTES)}")
     return bytes(body)
-
-
-def _proxy(url: httpx.URL) -> httpx.URL | None:
-    """Return the proxy for an address. httpx 0.28 cannot choose it, because it misreads CIDRs in ``NO_PROXY``."""
-    proxies = urllib.request.getproxies()
-    proxy = proxies.get(url.scheme)
-    if not proxy or urllib.request.proxy_bypass(url.netloc.decode()) or _is_in(url.host, proxies.get("no", "")):
-        return None
-    return parse(proxy if "://" in proxy else f"http://{proxy}", f"{url.scheme.upper()}_PROXY")
-
-
-def _is_in(host: str, networks: str) -> bool:
-    for network in networks.split(","):
-        with contextlib.suppress(ValueError):
-            if ipaddress.ip_address(host) in ipaddress.ip_network(network.strip(), strict=False):
-                return True
-    return False
 
 
 def _trust(context: ssl.SSLContext, ca: Path) -> None:

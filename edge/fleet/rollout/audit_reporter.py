@@ -12,7 +12,7 @@ from edge.fleet import _remembered
 from edge.fleet.config import CentreSection
 from edge.fleet.rollout.state import RolloutState
 from fl import __version__
-from fl.system import _login
+from fl.system import _http, _login
 from fl.system._file_errors import reading
 from fl.system.files import read_secret
 
@@ -48,16 +48,15 @@ class AuditReporter:
             self._http = _client_for(_login.load(), config.timeout_s)
         if config is None or config.room is None or config.token_file is None:
             return
-        verify: ssl.SSLContext | bool = True
+        context = None
         if config.ca_file is not None:
             with reading(f"centre.ca_file {config.ca_file}"):
-                verify = ssl.create_default_context(cafile=str(config.ca_file))
+                context = ssl.create_default_context(cafile=str(config.ca_file))
         self._http = httpx.Client(
             base_url=f"{config.room.rstrip('/')}/api/v1/",
-            verify=verify,
             headers={"Authorization": f"Bearer {read_secret(config.token_file)}", "User-Agent": f"fl/{__version__}"},
             timeout=config.timeout_s,
-            transport=transport,
+            transport=transport or _http.Transport(context),
         )
 
     def report(self, state: RolloutState, what: RolloutEvent, *, wave: str = "") -> None:
@@ -100,11 +99,10 @@ def _client_for(login: _login.Login, timeout_s: float) -> httpx.Client:
         context = ssl.create_default_context(cadata=login.ca or None)
     return httpx.Client(
         base_url=f"{login.url.rstrip('/')}/api/v1/",
-        verify=context,
+        transport=_http.Transport(context, login.proxy),
         headers={"Authorization": f"Bearer {login.token}", "User-Agent": f"fl/{__version__}"},
         timeout=timeout_s,
         event_hooks={"request": [name_certificate]},
-        trust_env=False,
     )
 
 

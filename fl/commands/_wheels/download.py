@@ -15,6 +15,7 @@ import httpx
 
 from fl.commands._wheels.resolution import RemoteWheel
 from fl.errors import StorageError, UnreachableError
+from fl.system import _http
 from fl.system.files import storage_error
 
 TIMEOUT_S = 120
@@ -56,7 +57,10 @@ def _read(wheel: RemoteWheel) -> Iterator[bytes]:
         return
     failure = f"cannot download {wheel.file_name} from {url.hostname}"  # the whole URL may contain a secret
     try:
-        with httpx.stream("GET", wheel.url, auth=_login(), follow_redirects=True, timeout=TIMEOUT_S) as response:
+        with (
+            httpx.Client(transport=_http.Transport(), auth=_login(), follow_redirects=True) as client,
+            client.stream("GET", wheel.url, timeout=TIMEOUT_S) as response,
+        ):
             if not response.is_success:
                 hint = "if the index needs a login, put it in ~/.netrc"
                 raise UnreachableError(f"{failure}: HTTP status {response.status_code}", hint=hint)

@@ -53,6 +53,8 @@ def login(
     timeout_s: Annotated[
         float, typer.Option("--timeout", min=0, help="Seconds to wait for a centre that is still starting.")
     ] = 60.0,
+    *,
+    proxy: connect._Proxy = None,
 ) -> None:
     """Verify and remember a centre's address, CA and your token.
 
@@ -60,6 +62,9 @@ def login(
     remembered centre. Commands use that centre unless an option, a variable or a local state directory selects one.
     """
     given = _read_login(url, token_file)
+    if proxy is None:
+        proxy = os.environ.get(connect._PROXY_VARIABLE, given.proxy)
+    given = dataclasses.replace(given, proxy=proxy)
     if ca is not None:
         given = dataclasses.replace(given, ca=_read_certificates(ca))
     try:

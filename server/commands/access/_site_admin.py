@@ -111,7 +111,13 @@ class LocalSiteAdmin:
 
 @contextlib.contextmanager
 def site_admin(
-    home: Path | None, server: str | None, token_file: Path | None, ca: Path | None, *, is_quiet: bool = False
+    home: Path | None,
+    server: str | None,
+    token_file: Path | None,
+    ca: Path | None,
+    *,
+    is_quiet: bool = False,
+    proxy: str | None = None,
 ) -> Iterator[LocalSiteAdmin | RemoteSiteAdmin]:
     """Yield the backend that the options select.
 
@@ -122,7 +128,7 @@ def site_admin(
     if server or _login.is_selected(home, server) or (has_variable and not is_local):
         from server.client._membership import RemoteSiteAdmin
 
-        with connect._open(RemoteSiteAdmin, home, server, token_file, ca) as client:
+        with connect._open(RemoteSiteAdmin, home, server, token_file, ca, proxy=proxy) as client:
             yield client
         return
     if home is None and is_local and (has_variable or _login.exists()) and not is_quiet:

@@ -192,7 +192,7 @@ def enable(name: Name, centre: Centre = Centre()) -> None:
 def _admin(centre: Centre) -> AbstractContextManager[UserAdmin]:
     from server.commands.access.user_admin import user_admin
 
-    return user_admin(*centre)
+    return user_admin(**centre._asdict())
 
 
 def _login_template(centre: Centre) -> Login:

@@ -78,13 +78,15 @@ class StoreUserAdmin:
 
 
 @contextlib.contextmanager
-def user_admin(home: Path | None, server: str | None, token_file: Path | None, ca: Path | None) -> Iterator[UserAdmin]:
+def user_admin(
+    home: Path | None, server: str | None, token_file: Path | None, ca: Path | None, *, proxy: str | None = None
+) -> Iterator[UserAdmin]:
     """Yield the API client if a control plane is running, else the store, so that the first user can be created.
 
     Raises:
         ConfigError: If neither is available.
     """
-    with optional_client(home, server, token_file, ca) as client:
+    with optional_client(home, server, token_file, ca, proxy=proxy) as client:
         if client is not None:
             yield client
             return

@@ -45,6 +45,7 @@ def connect(
     token_file: Path | str | None = None,
     ca: Path | str | None = None,
     home: Path | str | None = None,
+    proxy: str | None = None,
 ) -> Federation:
     """Connect to the federation that the ``fl`` commands would use in this directory.
 
@@ -54,6 +55,7 @@ def connect(
         token_file: A file (0600) with an access token for ``server``; by default ``FEDFLEET_TOKEN_FILE``.
         ca: The CA certificate of ``server``; by default ``FEDFLEET_CA_FILE``, or else the system's.
         home: The state directory of ``fl up`` or of a centre on this computer.
+        proxy: As for ``Client``; by default ``FEDFLEET_PROXY``, else the remembered one, else none.
 
     Raises:
         UnreachableError: If no local federation is running.
@@ -67,7 +69,7 @@ def connect(
         raise ConfigError(f"{server} needs an access token", hint="run fl server user token NAME, and pass token_file=")
     if not discovery._is_available(where, server):
         raise discovery._not_running(given)
-    federation = discovery._open(Federation, where, server, token, authority)
+    federation = discovery._open(Federation, where, server, token, authority, proxy=proxy)
     federation._has_local_sites = discovery.uses_local_federation(where, server)
     return federation
 
