@@ -5,6 +5,8 @@ A task reaches it through ``fl.tasks.current_site().state``. ``fl.worker.state_v
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import re
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -13,6 +15,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.errors import TaskError
+from fl.tasks.interface import _nested
 
 StateArrays = Mapping[str, npt.NDArray[Any]]
 
@@ -74,21 +77,23 @@ class SiteState:
         self.staged: dict[str, StateArrays] = {}
         self.results: dict[str, StateArrays] = {}
 
-    def get(self, name: str) -> dict[str, npt.NDArray[Any]] | None:
+    def get(self, name: str) -> dict[str, Any] | None:
         """Return a copy of a value as of the site's last aggregated round; ``None`` if it has none."""
         return _copy(self._values.get(name))
 
-    def put(self, name: str, arrays: Mapping[str, Any]) -> None:
+    def put(self, name: str, arrays: Mapping[str, Any], *, keep_types: bool = False) -> None:
         """Stage a copy of a value. Names that a round does not put keep their value.
 
         Args:
             name: Up to 64 letters, digits, dots, hyphens and underscores.
-            arrays: NumPy arrays, torch tensors or numbers, by name. A number becomes a 0-d array.
+            arrays: NumPy arrays, torch tensors or numbers, by name, which ``get`` returns as NumPy arrays. Or a nested
+                state dictionary, such as an optimiser's, which it returns with its types, and its tensors on the CPU.
+            keep_types: Keep the types of a flat dictionary too, as a module's or a scheduler's state needs.
 
         Raises:
             TaskError: If the name or a value is invalid, or the state would exceed its limits.
         """
-        value = _convert(name, arrays)
+        value = _convert(name, arrays, keep_types=keep_types)
         _check_limits({**self.next_values(), name: value})
         self.staged[name] = value
 
@@ -130,29 +135,43 @@ class UnavailableState(SiteState):
 _EMPTY: StateArrays = {}
 
 
-def _copy(arrays: StateArrays | None) -> dict[str, npt.NDArray[Any]] | None:
-    return None if arrays is None else {key: array.copy() for key, array in arrays.items()}
+def _copy(arrays: StateArrays | None) -> dict[str, Any] | None:
+    if arrays is None:
+        return None
+    if _nested.STRUCTURE in arrays:
+        restored: dict[str, Any] = _nested.restore(arrays)
+        return restored
+    return {key: array.copy() for key, array in arrays.items()}
 
 
-def _convert(name: str, arrays: Mapping[str, Any]) -> StateArrays:
+def _convert(name: str, arrays: Mapping[Any, Any], *, keep_types: bool = False) -> StateArrays:
     """Validate and copy a value. The names could be derived from records, so the public messages omit them."""
     if not isinstance(name, str) or not NAME.fullmatch(name):
         rule = "use up to 64 letters, digits, dots, hyphens and underscores"
         raise TaskError(f"invalid site state name {name!r:.80}", hint=rule, public="invalid site state name")
-    if not isinstance(arrays, Mapping) or not all(isinstance(key, str) for key in arrays):
-        problem = "a site state value must be a mapping from strings to arrays"
+    if not isinstance(arrays, Mapping):
+        problem = "a site state value must be a mapping from strings to arrays, or a state dictionary"
         raise TaskError(f"{name}: {problem}", hint='for one array, pass {"value": array}', public=problem)
-    converted = {}
-    for key, value in arrays.items():
-        try:
-            array = np.array(value.detach().cpu().numpy() if hasattr(value, "detach") else value, order="C")
-        except (TypeError, ValueError):  # a ragged list, or a tensor in bfloat16
-            array = np.array(None)
-        if array.dtype.str not in DTYPES.values():
-            problem = "site state holds only booleans, integers, float16, float32 and float64"
-            raise TaskError(f"{name}[{key!r:.80}]: {problem}", hint="convert the value first", public=problem)
-        converted[key] = array
-    return converted
+    to_array = functools.partial(_to_array, name)
+    if not keep_types and all(isinstance(key, str) and key != _nested.STRUCTURE for key in arrays):
+        with contextlib.suppress(TaskError):  # then it is not flat
+            return {key: to_array(value, "") for key, value in arrays.items()}
+    try:
+        return _nested.flatten(arrays, to_array)
+    except RecursionError:
+        problem = "a site state value contains itself, or is nested too deeply"
+        raise TaskError(f"{name}: {problem}", hint="store a flatter copy", public=problem) from None
+
+
+def _to_array(name: str, value: Any, path: str) -> npt.NDArray[Any]:
+    with contextlib.suppress(TypeError, ValueError, RuntimeError):  # a ragged list, or a sparse tensor
+        array = np.array(value.detach().cpu().numpy() if hasattr(value, "detach") else value, order="C")
+        if array.dtype.str in DTYPES.values():
+            return array
+    problem = "site state holds only booleans, integers, floats, arrays of them, strings and None"
+    raise TaskError(
+        f"{name}{path}: {problem}", hint="convert the value first, or store its state_dict()", public=problem
+    )
 
 
 def _check_limits(values: Mapping[str, StateArrays]) -> None:

@@ -217,9 +217,9 @@ def test_error_feedback_shares_the_store_with_the_state(site, tmp_path):
     [
         ("../a", {}, "invalid site state name"),
         ("a", np.zeros(3), "must be a mapping from strings to arrays"),
-        ("a", {"secret": "text"}, "holds only booleans"),
-        ("a", {"secret": [[1], [2, 3]]}, "holds only booleans"),
-        ("a", {"secret": torch.ones(1).bfloat16()}, "holds only booleans"),
+        ("a", {"secret": np.array(["text"])}, "holds only booleans"),
+        ("a", {"secret": [[1], {"inner": object()}]}, "holds only booleans"),
+        ("a", {"secret": torch.ones(1, dtype=torch.complex64)}, "holds only booleans"),
         ("a", {"secret": np.zeros(1 << 18)}, "exceeds the limit of 1 MiB"),
     ],
 )
