@@ -5,6 +5,7 @@ Shape letters: N rows.
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import inspect
 from collections.abc import Iterable, Sequence
@@ -23,6 +24,9 @@ Excluded = tuple[tuple[int, int], ...]
 """For each reason in turn, the numbers of rows and people that it excluded."""
 
 _parse = functools.lru_cache(maxsize=256)(parse)
+
+
+_NEWER_OPTIONS = ("filter", "formula", "contrasts", "by_site", "truncate", "keep_head", "tools_column")
 
 
 def built_in_option(task: object, key: str) -> Any:
@@ -56,7 +60,8 @@ class _OwnAttribute:
 def keep_own_attributes(cls: Any) -> None:
     """Remove the options that are newer than 0.2.0 from a custom class that uses their names for something else."""
     custom = [base for base in cls.__mro__ if not base.__module__.startswith("fl.")]
-    for key in ("filter", "formula", "contrasts", "by_site", "truncate", "keep_head", "tools_column"):
+    redeclares = False
+    for key in _NEWER_OPTIONS:
         if not any(key in vars(base) for base in cls.__mro__ if base not in custom):
             continue
         owner = next((base for base in custom if key in {**vars(base), **inspect.get_annotations(base)}), None)
@@ -65,6 +70,23 @@ def keep_own_attributes(cls: Any) -> None:
             # The annotation applies if the class is then decorated as a dataclass, and the fields if it is not.
             cls.__annotations__ = {**inspect.get_annotations(cls), key: ClassVar[Any]}
             cls.__dataclass_fields__ = {name: it for name, it in cls.__dataclass_fields__.items() if name != key}
+        elif owner is cls:
+            redeclares = True
+    if redeclares:
+        _keep_field_order(cls)
+
+
+def _keep_field_order(cls: Any) -> None:
+    """Order a class's own fields as it declares them, although a built-in base now has one of their names.
+
+    ``dataclasses`` places a field where the last base first names it, so a further base names all fields in order.
+    """
+    own = inspect.get_annotations(cls)
+    inherited = [name for name in cls.__dataclass_fields__ if not (name in own and name in _NEWER_OPTIONS)]
+    placeholders = [(name, ClassVar) for name in dict.fromkeys([*inherited, *own])]
+    ordered = dataclasses.make_dataclass("Ordered", placeholders, frozen=True)
+    members = {name: vars(ordered)[name] for name in ("__dataclass_fields__", "__dataclass_params__")}
+    cls.__bases__ += (type("FieldOrder", (), members),)
 
 
 def refuse_network(setting: object) -> None:

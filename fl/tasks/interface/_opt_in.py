@@ -104,15 +104,17 @@ def _as_given(data: Any) -> Any:
 
 
 def _as_ratios(returned: Mapping[str, Any], num_examples: int) -> dict[str, tuple[float, float]]:
+    problem = "the task's evaluate method did not return a mapping from names to means or to pairs of sums"
+    if not hasattr(returned, "items"):
+        hint = 'end it with return {"loss": loss, "dice": (numerator, denominator)}'
+        raise TaskError(problem, hint=hint, public=True)
     ratios = {}
-    try:
-        for name, value in returned.items():
+    for name, value in returned.items():
+        try:
             above, below = value if isinstance(value, tuple) else (float(value) * num_examples, num_examples)
             ratios[str(name)] = float(above), float(below)
-    except (AttributeError, TypeError, ValueError, RuntimeError) as err:
-        raise TaskError(
-            "the task's evaluate method did not return a mapping from names to means or to pairs of sums",
-            hint='end it with return {"loss": loss, "dice": (numerator, denominator)}',
-            public=True,
-        ) from err
+        except (TypeError, ValueError, RuntimeError) as err:
+            # The name is public, because it would have left the site as that of a metric.
+            hint = "leave that entry out, or return each of its numbers under a name of its own"
+            raise TaskError(f"{problem}: {str(name)!r:.80} is neither", hint=hint, public=True) from err
     return ratios

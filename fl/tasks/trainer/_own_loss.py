@@ -85,6 +85,9 @@ def default_loss(model: Any, inputs: Any, targets: Any) -> Any:
     """
     import torch
 
+    if type(model).__module__.startswith("torchvision.models.detection."):
+        hint = "give the task fit and evaluate, as in docs/how-to/train-a-detector.md"
+        raise TaskError("the default loss cannot train or evaluate a torchvision detector", hint=hint, public=True)
     outputs = _call_with_labels(model, inputs, targets)
     if (loss := loss_in(outputs)) is not None and not torch.is_tensor(outputs):
         return loss

@@ -21,7 +21,7 @@ import numpy as np
 from fl.arrays import F32, ArrayFile, Arrays, FileArrays, Layout
 from fl.errors import TaskError
 from fl.system._task_times import timed
-from fl.tasks._user_code import seeds
+from fl.tasks._user_code import code, seeds
 from fl.tasks.base import Task, assigns_roles
 from fl.tasks.interface import _kept
 from fl.tasks.runtime.determinism import deterministic
@@ -126,7 +126,8 @@ def whole_model(task: Task, entry: str) -> dict[str, F32] | None:
         return None
     with deterministic(base.seed, choose("cpu"), cpu_threads=1):
         model = build(task)
-    _check_base(model, trained_tensors(task, model), base)
+    with _explaining_unstable_names(task, model):
+        _check_base(model, trained_tensors(task, model), base)
     return get(model)
 
 
@@ -182,7 +183,8 @@ def load_model(task: Task, arrays: Arrays | Path | str, local: Arrays | None = N
         new_model = functools.partial(_new_model, task, arrays, local, base)
         run = _kept.run_of(task)
         model = run.model(base, [*arrays, *(local or ())], new_model) if run else new_model()[0]
-        _fill(task, model, arrays, local, base)
+        with _explaining_unstable_names(task, model):
+            _fill(task, model, arrays, local, base)
     return model
 
 
@@ -200,9 +202,29 @@ def _new_model(
         model = build(task, arrays, local or {})
     _adapters.check_tensors(task, model, arrays)
     trained = trained_tensors(task, model)
-    _check_base(model, trained, base)
+    with _explaining_unstable_names(task, model):
+        _check_base(model, trained, base)
     freeze_statistics(model, lambda name, _: name not in trained)
     return model, frozenset(_frozen(model, trained))
+
+
+@contextlib.contextmanager
+def _explaining_unstable_names(task: Task, model: nn.Module) -> Iterator[None]:
+    """If a custom model does not match the run's, build another, because its names may differ in each call."""
+    try:
+        yield
+    except TaskError as err:
+        if code.is_built_in(task.model):
+            raise
+        with seeds.unchanged():
+            other_names = _tensors(task.model()).keys()
+        if other_names == _tensors(model).keys():
+            raise
+        raise TaskError(
+            "two calls of the task's model method gave its tensors different names, so the weights cannot be loaded",
+            hint="give every layer a fixed name; with Keras, call keras.backend.clear_session() first in that method",
+            public=True,
+        ) from err
 
 
 def _fill(task: Task, model: nn.Module, arrays: Arrays, local: Arrays | None, base: FrozenBase | None) -> None:
@@ -288,7 +310,9 @@ def check_base_unchanged(model: nn.Module, arrays: Arrays) -> Iterator[None]:
             )
         raise TaskError(
             f"training changed {changed}, which is not shared with the centre",
-            hint="to keep such tensors at each site, set run.site_state = true and add this method to the task: "
+            hint="to average such tensors, as for an EMA copy or running statistics, add this method to the task: "
+            "def is_shared(self, name, tensor): return True. To keep them at each site instead, which leaves the "
+            "global model incomplete, set run.site_state = true and add: "
             'def role(self, name, tensor): return "shared" if self.is_shared(name, tensor) else "local"',
             public=True,
         )
