@@ -31,6 +31,7 @@ _EXPORTS = {
     "Site": "fl.tasks",
     "SiteState": "fl.tasks",
     "Strategy": "fl.strategies",
+    "Survey": "fl.tasks.data.survey",
     "Tabular": "fl.tasks.builtin.tabular",
     "Task": "fl.tasks",
     "Text": "fl.tasks.builtin.text",

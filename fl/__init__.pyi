@@ -32,6 +32,7 @@ from fl.tasks.builtin.digits import Digits as Digits
 from fl.tasks.builtin.images import Images as Images
 from fl.tasks.builtin.tabular import Tabular as Tabular
 from fl.tasks.builtin.text import Text as Text
+from fl.tasks.data.survey import Survey as Survey
 from fl.tasks.export.export_file import Exported as Exported
 from fl.tasks.shards import divide as divide
 from fl.tasks.shards import partition as partition

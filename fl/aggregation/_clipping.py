@@ -58,7 +58,7 @@ def of_sum(
     """Return all warnings about a round's sum. With ``is_uniform``, an unmasked run gives equal weights too."""
     return [
         *_of_values(number, result, section, ranges, keys),
-        *(() if is_uniform else _of_weights(number, result, section.weight_cap)),
+        *(() if is_uniform else _of_weights(number, result, config.weight_cap)),
         *_of_rounding(number, result, config, layout),
         *_of_metrics(number, result, section.metrics, withheld),
     ]
@@ -116,6 +116,11 @@ def _of_weights(number: int, result: RoundSum, cap: int) -> Iterator[str]:
         )
 
 
+def rounding_noise(clip: float, num_sites: int, steps: float) -> float:
+    """Return the standard deviation of a mean's rounding error, if ``clip`` is ``steps`` steps of the weighted sum."""
+    return clip * math.sqrt(num_sites / 6) / steps  # a rounding has a variance of 1/6 on average
+
+
 def _of_rounding(number: int, result: RoundSum, config: RoundConfig, layout: Layout) -> Iterator[str]:
     """Yield a warning if the ranges are so wide, or the weights so small, that rounding drowns the updates."""
     size, signal, ranges, wide = 0, 0.0, 0.0, set(config.wide or ())
@@ -124,7 +129,7 @@ def _of_rounding(number: int, result: RoundSum, config: RoundConfig, layout: Lay
             size, signal = size + mean.size, signal + float(np.einsum("i,i", mean.ravel(), mean.ravel()))
             ranges += mean.size * config.clips[index] ** 2
     size, steps = max(size, 1), config.ring.q_max(config.n_max) * result.side.weight
-    noise = math.sqrt(ranges / size * len(result.survivors) / 6) / steps  # a rounding has a variance of 1/6 on average
+    noise = rounding_noise(math.sqrt(ranges / size), len(result.survivors), steps)
     if noise > max(NEGLIGIBLE_NOISE, MAX_NOISE_RATIO * math.sqrt(signal / size)):
         yield (
             f"secure aggregation rounded updates coarsely: by about {noise:.1g} in round {number}, where a parameter "

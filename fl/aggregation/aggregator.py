@@ -108,6 +108,8 @@ class Aggregator:
         self.terms, self.quorum, self._queries = private.terms_of(config), 1, 0
         self.needs_all, self.refusals = False, set[str]()
         self.label = "measure"
+        self._is_optional = False
+        """Whether a site that fails still takes part in the run, so that the journal must not call it excluded."""
         self._is_analysis = bool(config.analysis) or config.task["name"] in registry.ANALYSES
         self._open_session: AggregatorSession | None = None
         self.masking = None
@@ -241,6 +243,8 @@ class Aggregator:
         is_waiting = failure.until_s is not None and (is_query or is_pending(failure.reason))
         if is_waiting or (is_query and failure.code == BUDGET_SPENT):  # the latter suspends a pipeline
             self.exchange.record_failure(reply, failure, 0.0)
+        elif self._is_optional and failure.until_s is None:
+            return
         elif not is_query and not self.exchange.journal.state.initialised:
             request = dataclasses.replace(reply.request, phase="initialise")
             self.exchange.record_failure(dataclasses.replace(reply, request=request), failure, 0.0)
@@ -282,7 +286,8 @@ class Aggregator:
         if self.needs_all:
             result = self.masking.sum_all(sites, begin, excluded=excluded, refusals=self.refusals)
         else:
-            result = self.masking.sum(sites, begin, attempts=self._config.round.attempts, excluded=excluded)
+            attempts = self._config.round.attempts
+            result = self.masking.sum(sites, begin, attempts=attempts, excluded=excluded, refusals=self.refusals)
         sum_P, survivors, noise = result.integers_P, result.survivors, 0.0
         if self.terms:
             sum_P = Noised.to_integers(result.mean_P, result.side.num_examples)

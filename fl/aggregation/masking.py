@@ -76,6 +76,7 @@ class SecureAggregator:
         *,
         attempts: int,
         excluded: dict[str, str],
+        refusals: set[str] | None = None,
     ) -> RoundSum:
         """Repeat attempts until one succeeds, each without the sites that made the previous one fail.
 
@@ -84,6 +85,7 @@ class SecureAggregator:
             begin: Opens the session and the transport of an attempt, given its number and its sites.
             attempts: The maximum number of attempts.
             excluded: The sites that are not asked, with the reasons. Further ones are added to it.
+            refusals: Receives the sites that refused an attempt.
 
         Raises:
             TooFewSitesError: If too few sites are left, or no attempt succeeds.
@@ -111,6 +113,9 @@ class SecureAggregator:
                 for site in err.missing if isinstance(err, RestartError) else ():
                     excluded.setdefault(site, NO_SHARES)
                 continue
+            finally:
+                if refusals is not None:
+                    refusals.update(site for site, fault in session.faults.items() if fault.refused)
             excluded |= {site: fault.reason for site, fault in session.faults.items() if site not in result.survivors}
             return result
         times = counted(attempts, "time")

@@ -113,9 +113,14 @@ class Broadcast:
         )
 
     def secagg_section(self) -> SecAggSection:
-        """Return the ``[secagg]`` table with the strategy's weighting."""
+        """Return the ``[secagg]`` table with the strategy's weighting, or the cap from the count of rows."""
         assert self._secagg
-        return dataclasses.replace(self._secagg, weight_cap=0) if self.is_uniform else self._secagg
+        if self.is_uniform:
+            return dataclasses.replace(self._secagg, weight_cap=0)
+        initialised = self._journal.state.initialised
+        if initialised and initialised.weight_cap:
+            return dataclasses.replace(self._secagg, weight_cap=initialised.weight_cap)
+        return self._secagg
 
     def clips(self) -> dict[str, float]:
         """Return the quantisation range of each array of the variables."""

@@ -133,6 +133,8 @@ class ModelInitialised(Event):
     """The train/evaluation split method; empty for ``position``."""
     local_tensors: int = 0
     """The number of tensors that stay local. With any, every evaluation is that of the personalised models."""
+    weight_cap: int = 0
+    """The cap that ``secagg.count_rows`` has chosen for all rounds; 0 if ``secagg.weight_cap`` applies."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

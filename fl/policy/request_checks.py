@@ -18,6 +18,7 @@ from fl.policy._request import Counts, DecodedRequest
 from fl.policy.data import check_access
 from fl.protocol import operations
 from fl.protocol.operations import Operation
+from fl.queries import Moments
 from fl.secagg.errors import PolicyError
 from fl.tasks.builtin._filter import built_in_option
 from fl.tasks.builtin.tabular_data import TableOptions
@@ -119,6 +120,8 @@ def check_result(job: DecodedRequest, rule: Rule, result: Counts) -> None:
         return
     data = job.policy.data
     data.check_rows(result.rows)
+    if isinstance(job.query, Moments) and job.query.training_only:
+        _check_both_parts(job, result)
     if job.operation.uses_split and not job.private:
         minimums._check_min_cell(job, "evaluation")
     needs_people = job.policy.is_strict and data.min_people
@@ -131,6 +134,25 @@ def check_result(job: DecodedRequest, rule: Rule, result: Counts) -> None:
         data.check_people(count_people(job.task, job.site, part))
     elif job.query.counts_people:
         data.check_people(result.people)
+
+
+def _check_both_parts(job: DecodedRequest, training: Counts) -> None:
+    """Apply the minimum counts to the evaluation rows too, because the statistics of all rows would reveal theirs."""
+    data = job.policy.data
+    if not (data.has_limits or job.policy.is_strict):
+        return
+    whole = job.task.survey(job.site)
+    num_held_out = whole.rows - training.rows
+    if not num_held_out:
+        return
+    minimums.check(job, "training", training.rows)
+    try:
+        data.check_rows(num_held_out)
+        minimums.check(job, "evaluation", num_held_out)
+        if whole.people and training.people:
+            data.check_people(whole.people - training.people)
+    except PolicyError as err:
+        raise PolicyError(f"in its evaluation set, {err.message}", key=err.key) from err
 
 
 def hides_records(job: DecodedRequest) -> bool:

@@ -41,8 +41,11 @@ _PROJECTS = "projects"
 """A site runs a ``[code]`` project with listed files, requirements or a ``src/`` layout."""
 _SENT_BASE = "sent-base"
 """A site's tasks can use the base model of ``run.send_base``."""
+_TRAINING_MOMENTS = "training-moments"
+"""A site can leave its evaluation rows out of the statistics for ``[data]``."""
 CAPABILITIES = frozenset(
     {
+        _TRAINING_MOMENTS,
         _SENT_BASE,
         _PROJECTS,
         _TASK_METHODS,

@@ -25,6 +25,7 @@ from fl.queries.limbs import COUNT_DIGITS, FLOAT_SQUARES, FLOAT_SUM, digit_array
 from fl.queries.log_histogram import Grid, LinearGrid, LogGrid
 from fl.secagg.ledger import DATA
 from fl.tasks.base import Site, Task
+from fl.tasks.data import _survey_scope
 from fl.tasks.data.survey import Column, Survey
 from fl.tasks.interface.training import TrainingConfig
 
@@ -162,9 +163,17 @@ class Statistics(Query):
 class Moments(Statistics):
     """Only counts and moments, as needed for global standardisation. The mean of a date column is a number of days."""
 
+    training_only: bool | None = None
+    """Whether a table's evaluation rows are left out under the default split too. Sites before 0.5.0 refuse it."""
+
     kind: ClassVar[str] = "moments"
     grids: ClassVar[tuple[Grid, ...]] = ()
     has_follow_up: ClassVar[bool] = False
+
+    def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
+        """See ``Query``."""
+        with _survey_scope.using(_survey_scope.Scope(training_only=bool(self.training_only))):
+            return super().answer(task, site, training, model)
 
     def read(self, sum_P: I64) -> dict[str, Any]:
         """See ``Query``."""

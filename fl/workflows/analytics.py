@@ -32,7 +32,7 @@ from fl.journal import events
 from fl.metrics import pooled, risk_scores
 from fl.protocol._causes import Cause, with_cause
 from fl.protocol.operations import CheckData, Ping
-from fl.protocol.port import _SPLIT_CATEGORIES, EXACT_QUERIES, ROW_COUNT, Failure
+from fl.protocol.port import _SPLIT_CATEGORIES, _TRAINING_MOMENTS, EXACT_QUERIES, ROW_COUNT, Failure
 from fl.queries import Evaluation, ExactEvaluation, Moments, Query, Readiness, RowCount, Statistics, Vote, suppression
 from fl.queries.legacy import MomentsV1
 from fl.queries.noised import NoisedEvaluation, NoisedStatistics
@@ -66,6 +66,10 @@ _OWN_UNITS = with_cause(
     "each model's loss is in units of its own target_std; compare mae or rmse instead", Cause.OWN_UNITS
 )
 _CLASSES_HINT = 'promote the model through a gate without [against], and train with data.classes = "listed"'
+
+
+class _DeclinedError(RunError):
+    """Too few sites answer the query of ``[data]``, which ``data.optional`` allows."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -183,28 +187,47 @@ def compute_standardisation(exchange: Exchange, config: RunConfig, credentials: 
     Raises:
         RunError: If fewer than the quorum answer in ``round.attempts`` attempts, or fewer than two classes occur.
     """
-    assert config.data
+    data = config.data
+    assert data
     analytics = Analytics(exchange, config, credentials, linger_s=config.round.linger_s)
-    purpose, cohort_size = "computing data statistics", config.data.cohort
+    analytics.aggregator._is_optional = bool(data.optional)
+    purpose = "computing data statistics"
 
     def sample_cohort() -> Sequence[str]:
         return analytics.sample_cohort(
-            exchange.await_sites(purpose, ahead_s=config.round.open_for_s or 0.0), cohort_size
+            exchange.await_sites(purpose, ahead_s=config.round.open_for_s or 0.0), data.cohort
         )
 
-    def attempt(asked: Sequence[str]) -> tuple[dict[str, Any], Participation]:
+    def attempt(asked: Sequence[str]) -> tuple[dict[str, Any], tuple[Column, ...], Participation]:
         answers = Participation()
         analytics.find_ready(answers, "refused", asked)
         num_available = len(set(asked) - exchange.closed().keys())
-        analytics.aggregator.quorum = min(num_available, share_or_count(config.round.quorum, num_available))
-        columns = analytics.agree_on_columns(answers)
-        query = (MomentsV1 if answers.legacy_sites() else Moments)(columns=columns)
-        return analytics.run(SingleQuery(Step(query)), answers).value, answers
+        quorum = min(num_available, share_or_count(config.round.quorum, num_available))
+        analytics.aggregator.quorum = 1 if data.optional else quorum
+        try:
+            query = _moments_query(analytics, answers, training_only=training_only)
+            result = analytics.run(SingleQuery(Step(query)), answers).value
+        except TooFewSitesError as err:
+            if data.optional and exchange.closed().keys().isdisjoint(asked):  # otherwise a later attempt has more sites
+                raise _DeclinedError(err.message) from err
+            raise
+        if data.optional and (len(answers.sites) < quorum or analytics.aggregator.refusals):
+            exchange.warn(f"the statistics for [data] apply to all sites, but omit some{list_reasons(answers.without)}")
+        return result, query.columns, answers
 
-    result, answers = analytics.runner.retry(purpose, sample_cohort, attempt)
+    training_only = bool(data.training_only) and holdout_of(exchange.split).is_default  # any other holdout implies it
+    result, columns, answers = analytics.runner.retry(purpose, sample_cohort, attempt)
+    has_target = bool(columns) and not columns[-1].is_input
     # "agreed" holds the overrides of [task] that all sites then use, such as feature scales and classes.
     min_cells = answers.min_cells()
-    agreed = standardisation.from_moments(config.data, config.task, result["columns"], is_suppressed=bool(min_cells))
+    agreed = standardisation.from_moments(
+        data, config.task, result["columns"], is_suppressed=bool(min_cells), has_target=has_target
+    )
+    if data.scale == "all" and len(columns) <= 1 and not agreed.keys() & {"scale", "target_std"}:
+        exchange.warn(
+            "data.scale has no effect: the task's survey has no input columns; "
+            'see "Statistics of all sites" in docs/reference/custom-tasks.md'
+        )
     agreed |= _stable_split(exchange, config.task, agreed, answers)
     result = suppression.mark(result, min_cells) | {"agreed": agreed}
     log.info(
@@ -214,6 +237,19 @@ def compute_standardisation(exchange: Exchange, config: RunConfig, credentials: 
         list_reasons(answers.without),
     )
     return analytics.write(Moments.kind, result, answers)
+
+
+def _moments_query(analytics: Analytics, answers: Participation, *, training_only: bool) -> Statistics:
+    """Return the query for ``[data]``, and exclude the sites that cannot answer it."""
+    for site in list(answers.ready):
+        if training_only and _TRAINING_MOMENTS not in answers.capabilities[site]:
+            answers.without[site] = "runs a release before 0.5.0, which lacks data.training_only"
+            analytics.aggregator.refusals.add(site)
+            del answers.ready[site]
+    columns = analytics.agree_on_columns(answers)
+    if answers.legacy_sites():
+        return MomentsV1(columns=columns)
+    return Moments(columns=columns, training_only=training_only or None)
 
 
 def _stable_split(

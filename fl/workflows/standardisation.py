@@ -23,7 +23,12 @@ KEYS = frozenset({"scale", "shares", "categories", "split_categories", "classes"
 
 
 def from_moments(
-    data: DataSection, task: Mapping[str, Any], columns: Sequence[Mapping[str, Any]], *, is_suppressed: bool = False
+    data: DataSection,
+    task: Mapping[str, Any],
+    columns: Sequence[Mapping[str, Any]],
+    *,
+    is_suppressed: bool = False,
+    has_target: bool = True,
 ) -> dict[str, Any]:
     """Derive the overrides of ``[task]`` from the pooled column statistics. A scale set in the run file is kept.
 
@@ -33,13 +38,15 @@ def from_moments(
         columns: The result of ``Moments``, with the target last.
         is_suppressed: Whether a site suppresses small counts. All classes are then kept, because a class with the
             count 0 may occur, and the site that has it would refuse to train without it.
+        has_target: If false, the last column is an input too.
 
     Raises:
         RunError: If fewer than two classes occur.
     """
     if not columns:
         return {}
-    *inputs, target = columns
+    inputs = columns[:-1] if has_target else columns
+    target = columns[-1]
     overrides: dict[str, Any] = {}
     counts = {
         feature["name"]: [*feature["values"].values(), feature.get("other", 0)]
@@ -54,7 +61,7 @@ def from_moments(
             overrides.setdefault("categories", {})[name] = [values[index] for index in kept_indices]
             kept_counts = [category_counts[index] for index in kept_indices]
             counts[name] = [*kept_counts, sum(counts[name]) - sum(kept_counts)]
-    if data.classes == "found" and task.get("classes") and not is_suppressed:
+    if data.classes == "found" and task.get("classes") and has_target and not is_suppressed:
         found = [name for name, count in zip(task["classes"], target["values"].values(), strict=True) if count]
         if len(found) < 2:
             raise RunError(
@@ -71,7 +78,7 @@ def from_moments(
                 feature["name"]: shares[feature["name"]][1:2] for feature in inputs if feature["kind"] == "yes_no"
             }
             overrides["shares"] = shares | yes_shares | task.get("shares", {})
-        if target["kind"] == "number" and not task.keys() & {"target_mean", "target_std"}:
+        if has_target and target["kind"] == "number" and not task.keys() & {"target_mean", "target_std"}:
             overrides["target_mean"], overrides["target_std"] = _scale(target)
     return overrides
 

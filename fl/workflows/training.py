@@ -35,7 +35,7 @@ from fl.aggregation._outages import is_interruption
 from fl.aggregation._reply_window import BUSY, ReplyWindow
 from fl.aggregation.overrides import strategy_options
 from fl.aggregation.transport import list_reasons
-from fl.aggregation.variables import check_variables
+from fl.aggregation.variables import Broadcast, check_variables
 from fl.arrays import ArrayFile, Arrays, FileArrays, Layout
 from fl.config import load, share_or_count
 from fl.data.holdout import holdout_of
@@ -55,7 +55,14 @@ from fl.runfile import RunConfig
 from fl.system.text import counted
 from fl.tasks.weights import _adapters
 from fl.tasks.weights.frozen import base_of, local_names
-from fl.workflows import analytics, class_counts, complete_model, personalisation, standardisation
+from fl.workflows import (
+    _weight_cap,
+    analytics,
+    class_counts,
+    complete_model,
+    personalisation,
+    standardisation,
+)
 from fl.workflows._engine import BaseEngine
 from fl.workflows._engine import CentreEvaluation as CentreEvaluation
 from fl.workflows._kinds import ENGINES
@@ -194,7 +201,7 @@ class Engine(BaseEngine):
         if not method:
             if parent:
                 data_checks.check_initial_model(parent)
-            inherited = data_checks.of_model(parent)
+            inherited = data_checks.of_model(parent, assume_pretrained=self.config.evaluation.assume_pretrained)
             method = self.mode.split(data_checks.requested(chosen, self.config.holdout, inherited))
             if inherited and data_checks.may_overlap(inherited, method):
                 self.exchange.warn(data_checks.mismatch(inherited, method))
@@ -210,13 +217,23 @@ class Engine(BaseEngine):
             with ArrayFile(newest if self.state.initialised else Path(str(self.config.run.initial_model))) as model:
                 overrides = standardisation.of_model(model)
         if not overrides and self.config.data and self.config.data.needs_query:
-            overrides = (
-                self.state.measured or analytics.compute_standardisation(self.exchange, self.config, self.credentials)
-            ).agreed
+            overrides = self._data_statistics()
         self.exchange.amend(overrides)
         centre: object = self.evaluate_centre
         if overrides and isinstance(centre, Amendable):
             centre.amend(overrides)
+
+    def _data_statistics(self) -> Mapping[str, Any]:
+        """Return the overrides that ``[data]`` derives. A run that began without them must continue so."""
+        if not (self.state.measured or self.state.initialised):
+            try:
+                analytics.compute_standardisation(self.exchange, self.config, self.credentials)
+            except analytics._DeclinedError as err:
+                self.exchange.warn(
+                    f"each site scales its columns itself, because the statistics for [data] are unavailable: "
+                    f"{err.message}; set task.scale, or the model may be worse, and cannot be exported"
+                )
+        return self.state.measured.agreed if self.state.measured else {}
 
     def _initialise(self) -> None:
         if self.state.initialised:
@@ -251,6 +268,10 @@ class Engine(BaseEngine):
         event = dataclasses.replace(event, local_tensors=len(local_names(names)))
         if (base := base_of(names)) and base.size_bytes:
             event = dataclasses.replace(event, base=base.digest, base_bytes=base.size_bytes)
+        if not Broadcast(self.journal, self.strategy).is_uniform:
+            event = dataclasses.replace(
+                event, weight_cap=_weight_cap.choose(self.exchange, self.config, self.credentials)
+            )
         self.journal.append(event)
 
     def _spool_model(self, path: Path, arrays: Arrays) -> tuple[Layout, str]:

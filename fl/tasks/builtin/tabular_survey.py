@@ -18,6 +18,7 @@ from fl.tasks.builtin import _filter
 from fl.tasks.builtin._filter_coding import find_miscoded
 from fl.tasks.builtin.tabular_data import TabularData
 from fl.tasks.builtin.tabular_split import split_rows
+from fl.tasks.data import _survey_scope
 from fl.tasks.data.survey import Column, Survey
 
 T = TypeVar("T")
@@ -62,7 +63,8 @@ def survey(task: TabularData, site: Site) -> Survey:
     attempt(lambda: task.read_targets(table))
     parts = attempt(lambda: split_rows(task, table, site_rows, site))
     # Statistics choose the preprocessing, which must not see the test set. Noised statistics never do.
-    if not (holdout_of(site.split).is_default or site.secret):
+    omits_test_set = _survey_scope.current().training_only or not holdout_of(site.split).is_default
+    if omits_test_set and not site.secret:
         if parts is None:
             return Survey(columns=columns, unreadable=tuple(refused), refused=tuple(refused))
         site_rows = parts["training" if len(parts["training"]) else "evaluation"]

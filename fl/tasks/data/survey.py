@@ -8,9 +8,10 @@ Shape letters: N rows.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 import numpy as np
 
@@ -19,7 +20,7 @@ from fl.arrays import F64, I64
 from fl.data.data_warnings import DataWarning
 from fl.data.tables import BLANK
 from fl.errors import TaskError
-from fl.tasks.data import batches
+from fl.tasks.data import _survey_scope, batches
 from fl.tasks.data._loading import loaders
 
 if TYPE_CHECKING:
@@ -39,6 +40,8 @@ class Column:
     """For a categorical or yes/no column: the values that are counted, in order. The data may have others."""
     since: str = ""
     """For a date column: the reference date from which days are counted."""
+    is_input: bool | None = None
+    """Set if the column is not the target even as the last one."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -63,11 +66,51 @@ class Survey:
     _miscoded: tuple[DataWarning, ...] = ()
     """Warnings for statistics. A data check omits them, because it also precedes a masked fit, which names no site."""
 
+    @classmethod
+    def from_columns(cls, table: Any, *, people: Any = None) -> Survey:
+        """Describe numeric inputs, so that ``data.scale = "all"`` sets the task's option ``scale``.
+
+        Args:
+            table: A data frame of pandas or Polars, or a mapping from names to arrays of shape ``(N,)``. NaN is a
+                missing value. The names leave the site, and must be the same at all sites.
+            people: The person of each row, shape ``(N,)``, for the owner's minimum counts.
+
+        Raises:
+            TaskError: If a column is not numeric, or the lengths differ.
+        """
+        values = {str(name): _numbers(table[name], name) for name in getattr(table, "columns", table)}
+        lengths = {len(column_N) for column_N in values.values()}
+        groups_N = None
+        if people is not None:
+            groups_N = np.unique(np.asarray(people), return_inverse=True)[1]
+            lengths.add(len(groups_N))
+        if not values or len(lengths) > 1:
+            problem = "the survey has no columns, or columns of different lengths"
+            raise TaskError(problem, hint="give each column, and people, one value for each row", public=True)
+        return cls(
+            rows=lengths.pop(),
+            people=None if groups_N is None else len(np.unique(groups_N)),
+            groups=groups_N,
+            columns=tuple(Column(name=name, kind="number", is_input=True) for name in sorted(values)),
+            values=values,
+        )
+
+
+def _numbers(column: Any, name: object) -> F64:
+    with contextlib.suppress(TypeError, ValueError):  # their messages quote a value
+        values_N = np.asarray(column, np.float64)
+        if values_N.ndim == 1:
+            return values_N
+    problem = f"column {name} of the survey does not have one number for each row"
+    raise TaskError(problem, hint="encode it as numbers, or leave it out", public=True)
+
 
 def survey(task: DataSource, site: Site) -> Survey:
     """Survey a site's class labels, if each example has one; this works for any task."""
     from fl.tasks.data.class_counts import _classes_and_people, count
 
+    # With small-cell suppression, the people behind the classes decide whether the site may answer.
+    needs_classes = _survey_scope.current().needs_values or site.access.min_cell > 1
     rows, counts, refused = 0, np.zeros(0, np.int64), []
     for purpose in ("training", "evaluation"):
         try:
@@ -76,7 +119,7 @@ def survey(task: DataSource, site: Site) -> Survey:
         except Exception as err:  # a researcher's task may raise anything
             refused.append(disclosure.redact_error(err))
             continue
-        if not len(dataset):
+        if not (needs_classes and len(dataset)):
             continue
         try:
             found = np.array(count(task, dataset, ignored=BLANK if site.access.is_lenient else None), np.int64)

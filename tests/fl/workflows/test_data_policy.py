@@ -52,7 +52,7 @@ class Federation:
 
     def run(self, task=None, *, at="abcd", secure=False, site=None, **tables):
         tables = {"run": {"rounds": 1}, "round": {"wait_s": 0.1, "attempts": 1}, **tables}
-        config = RunConfig.from_dict(tables | {"task": TASK | (task or {})} | ({"secagg": {}} if secure else {}))
+        config = RunConfig.from_dict(({"secagg": {}} if secure else {}) | tables | {"task": TASK | (task or {})})
         self.sites = WorkingSites(config, {name: self.directories[name] for name in at}, self.secure)
         for name, worker in self.sites.workers.items():
             self.sites.workers[name] = dataclasses.replace(worker, site=dataclasses.replace(worker.site, **site or {}))
