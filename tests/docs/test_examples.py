@@ -8,7 +8,10 @@ import sys
 
 import pytest
 
+from fl.config import read_toml
 from fl.journal.checkpoint import model_path
+from fl.runfile import RunConfig
+from server.commands._settings import review
 from server.journals import read_run_file
 from simulations import Scenario, simulate
 from tests.support.pages import ROOT
@@ -34,6 +37,15 @@ def test_every_example_is_run():
     assert {path.parent.name for path in EXAMPLES.glob("*/run.toml")} == {*REACHED, *elsewhere}
 
 
+RUN_FILES = [path for path in sorted(EXAMPLES.rglob("*.toml")) if "task" in read_toml(path)]
+
+
+@pytest.mark.parametrize("path", RUN_FILES, ids=lambda path: str(path.relative_to(EXAMPLES)))
+def test_every_run_file_has_the_newest_version_and_no_warning_about_its_settings(path):
+    assert read_toml(path)["version"] == 2
+    assert review(RunConfig.from_file(path), path) == []
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("name", REACHED)
 def test_an_example_learns(name, tmp_path, monkeypatch):
@@ -43,6 +55,7 @@ def test_an_example_learns(name, tmp_path, monkeypatch):
     config = dataclasses.replace(config, run=dataclasses.replace(config.run, rounds=rounds))
     state = simulate(config, tmp_path / "run", sites=3, search_path=EXAMPLES / name)
     assert state.status == "completed"
+    assert list(state.warnings) == []
     assert model_path(tmp_path / "run", rounds).is_file()
     evaluated = state.rounds[rounds].evaluated
     place = "centre" if config.evaluation.centre_every else "sites"

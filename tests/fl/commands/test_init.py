@@ -86,7 +86,7 @@ def test_a_project_describes_its_own_directory_and_matches_its_schema(template, 
         jsonschema.validate(tomllib.loads(text), schema)
         assert schema == as_json(capsys, "schema", "run")
         tables = tomllib.loads(text)
-        assert ":" not in tables["task"]["name"] or tables["run"]["keep_loaded"]
+        assert tables["version"] == 2
     else:
         assert _app_settings.keep_loaded(tomllib.loads((project / "pyproject.toml").read_text()))
 
