@@ -20,7 +20,7 @@ from fl._notify.errors import DeliveryRejectedError, describe_error
 from fl._notify.messages import Message, Receipt, as_json, one_line
 from fl._notify.settings import WebhookConfig
 from fl.errors import ConfigError, UnreachableError
-from fl.system import _http
+from fl.system import _proxies
 
 TIMEOUT_S = 20.0
 """Deadline for the whole request, however slowly the response arrives."""
@@ -83,7 +83,7 @@ async def _post(
     is_local = httpx.URL(url).scheme == "http"  # allowed only on loopback, and a proxy could read it
     proxy: httpx.Proxy | httpx.URL | None = None
     if route == "environment":
-        proxy = _http.proxy_for(httpx.URL(url))
+        proxy = _proxies.proxy_for(httpx.URL(url))
     elif isinstance(route, httpx.Proxy) and not is_local:
         proxy = route
     # One connection per message, so that surplus response data is not mistaken for the next response.

@@ -8,7 +8,7 @@ from typing import TypeVar
 import httpx
 
 from fl.errors import ConfigError, RefusedError, UnreachableError
-from fl.system import _http
+from fl.system import _proxies
 from fl.system._login import Login
 from server.client.client import Client
 
@@ -17,7 +17,7 @@ C = TypeVar("C", bound=Client)
 UNTRUSTED = "untrusted_certificate"
 
 
-class _Transport(_http.Transport):
+class _Transport(_proxies.Transport):
     """Trusts the login's CAs, and explains the two ways in which a login stops working."""
 
     def __init__(self, login: Login) -> None:

@@ -22,9 +22,9 @@ import httpx
 from fl import console
 from fl.errors import ConfigError, UnreachableError
 from fl.system._backoff import backoff_s
-from fl.system._http import default_context, proxy_for
-from fl.system._http import parse as parse
 from fl.system._loopback import is_loopback
+from fl.system._proxies import default_context, proxy_for
+from fl.system._proxies import parse as parse
 
 T = TypeVar("T")
 

@@ -12,7 +12,7 @@ from edge.fleet import _remembered
 from edge.fleet.config import CentreSection
 from edge.fleet.rollout.state import RolloutState
 from fl import __version__
-from fl.system import _http, _login
+from fl.system import _login, _proxies
 from fl.system._file_errors import reading
 from fl.system.files import read_secret
 
@@ -56,7 +56,7 @@ class AuditReporter:
             base_url=f"{config.room.rstrip('/')}/api/v1/",
             headers={"Authorization": f"Bearer {read_secret(config.token_file)}", "User-Agent": f"fl/{__version__}"},
             timeout=config.timeout_s,
-            transport=transport or _http.Transport(context),
+            transport=transport or _proxies.Transport(context),
         )
 
     def report(self, state: RolloutState, what: RolloutEvent, *, wave: str = "") -> None:
@@ -99,7 +99,7 @@ def _client_for(login: _login.Login, timeout_s: float) -> httpx.Client:
         context = ssl.create_default_context(cadata=login.ca or None)
     return httpx.Client(
         base_url=f"{login.url.rstrip('/')}/api/v1/",
-        transport=_http.Transport(context, login.proxy),
+        transport=_proxies.Transport(context, login.proxy),
         headers={"Authorization": f"Bearer {login.token}", "User-Agent": f"fl/{__version__}"},
         timeout=timeout_s,
         event_hooks={"request": [name_certificate]},

@@ -15,7 +15,7 @@ import httpx
 
 from fl.commands._wheels.resolution import RemoteWheel
 from fl.errors import StorageError, UnreachableError
-from fl.system import _http
+from fl.system import _proxies
 from fl.system.files import storage_error
 
 TIMEOUT_S = 120
@@ -58,7 +58,7 @@ def _read(wheel: RemoteWheel) -> Iterator[bytes]:
     failure = f"cannot download {wheel.file_name} from {url.hostname}"  # the whole URL may contain a secret
     try:
         with (
-            httpx.Client(transport=_http.Transport(), auth=_login(), follow_redirects=True) as client,
+            httpx.Client(transport=_proxies.Transport(), auth=_login(), follow_redirects=True) as client,
             client.stream("GET", wheel.url, timeout=TIMEOUT_S) as response,
         ):
             if not response.is_success:

@@ -144,7 +144,7 @@ def _copy(arrays: StateArrays | None) -> dict[str, Any] | None:
     return {key: array.copy() for key, array in arrays.items()}
 
 
-def _convert(name: str, arrays: Mapping[Any, Any], *, keep_types: bool = False) -> StateArrays:
+def _convert(name: str, arrays: object, *, keep_types: bool = False) -> StateArrays:
     """Validate and copy a value. The names could be derived from records, so the public messages omit them."""
     if not isinstance(name, str) or not NAME.fullmatch(name):
         rule = "use up to 64 letters, digits, dots, hyphens and underscores"

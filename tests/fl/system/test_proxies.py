@@ -21,7 +21,7 @@ from fl._notify import webhook
 from fl.cli import run
 from fl.commands._wheels import download as wheels
 from fl.errors import UnreachableError
-from fl.system import _http, _login
+from fl.system import _login, _proxies
 from server.api import oidc
 from tests.support.proxies import Squid, missing_squid
 
@@ -148,9 +148,9 @@ def test_every_client_follows_the_environment(network, monkeypatch, send, host, 
 
 @pytest.mark.parametrize("send", [centre, bundle, wheel, sign_on, audit, notification])
 def test_every_client_reaches_a_range_of_no_proxy_directly(network, monkeypatch, send):
-    monkeypatch.setattr(_http, "is_loopback", lambda host: False)  # the server stands for a remote one
+    monkeypatch.setattr(_proxies, "is_loopback", lambda host: False)  # the server stands for a remote one
     url = f"https://127.0.0.1:{network.port}"
-    assert _http.proxy_for(httpx.URL(url))
+    assert _proxies.proxy_for(httpx.URL(url))
     monkeypatch.setenv("NO_PROXY", "fd00::/8,127.0.0.0/24")
     send(url, network)
     assert network.routes == ["direct"]
