@@ -86,6 +86,7 @@ FIELDS: Mapping[str, str] = {
     "late_from": "with `round.count_late`, or for a Flower app: the round for which a late update was made",
     "line": "line number",
     "local_tensors": "number of tensors that stay at the sites; with any, evaluations are of the personalised models",
+    "weight_cap": "the cap that `secagg.count_rows` chose; absent if `secagg.weight_cap` applies",
     "message_type": "Flower's type of the message",
     "method": "`personalisation.method`, or `local` for a task's own local tensors",
     "metrics": "means over the examples, by name",
