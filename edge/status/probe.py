@@ -13,6 +13,8 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
+from fl.system import _cgroup, portable
+
 MIB = 1024 * 1024
 GPU_FIELDS = ("index", "name", "memory.total", "memory.used", "utilization.gpu", "driver_version")
 GPU_QUERY_TIMEOUT_S = 10.0
@@ -30,10 +32,11 @@ def facts(home: Path) -> dict[str, Any]:
         and ``gpu_problem``.
     """
     gpus, problem = nvidia_gpus()
+    limit = _cgroup.memory_limit()
     return {
-        "cores": len(os.sched_getaffinity(0)),
+        "cores": portable.cpu_count(),
         "memory_mib": _memory_mib(Path("/proc/meminfo")),
-        "memory_limit_mib": _limit_mib(Path("/sys/fs/cgroup/memory.max")),
+        "memory_limit_mib": limit.max_bytes // MIB if limit else None,
         "disk_free_mib": shutil.disk_usage(home).free // MIB,
         "kernel": platform.release(),
         "system": _system(),
@@ -100,14 +103,6 @@ def _memory_mib(path: Path) -> int | None:
     except (OSError, ValueError):
         return None
     return None
-
-
-def _limit_mib(path: Path) -> int | None:
-    try:
-        text = path.read_text().strip()
-    except OSError:
-        return None
-    return int(text) // MIB if text.isdigit() else None
 
 
 def _system() -> str:

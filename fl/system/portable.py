@@ -7,14 +7,17 @@ tests for the feature and not for the platform, so that ``tests/test_portability
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import resource
 import signal
 import sys
+import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 
 from fl.errors import InputError
+from fl.system import _cgroup
 from fl.system._handles import open_descriptor
 
 _PR_SET_PDEATHSIG = 1
@@ -43,9 +46,18 @@ def allowed_cpus() -> list[int]:
 
 
 def cpu_count() -> int:
-    """Return the number of CPUs that this process may use, at most the value of ``CPU_LIMIT_VARIABLE``."""
-    allowed, limit = len(allowed_cpus()), os.environ.get(CPU_LIMIT_VARIABLE, "")
-    return min(allowed, int(limit) or allowed) if limit.isdecimal() else allowed
+    """Return how many CPUs this process may use: its affinity, within its quota and ``CPU_LIMIT_VARIABLE``."""
+    limits = [len(allowed_cpus()), _cpu_quota(_cgroup.MOUNT, int(time.monotonic()))]
+    configured = os.environ.get(CPU_LIMIT_VARIABLE, "")
+    if configured.isdecimal():
+        limits.append(int(configured))
+    return min(filter(None, limits))
+
+
+@functools.lru_cache(maxsize=1)
+def _cpu_quota(_mount: Path, _second: int) -> int | None:
+    """Read the quota once a second at most: every mask asks for it, and Kubernetes can resize a running container."""
+    return _cgroup.cpu_limit()
 
 
 def pin_to_cpus(cpus: Iterable[int]) -> None:

@@ -355,7 +355,7 @@ class LocalFederation:
             "gateways": list(token.gateways),
             "partition_id": number,
             "num_partitions": self.config.sites,
-            "threads": max(1, (os.cpu_count() or 1) // self.config.sites),
+            "threads": max(1, portable.cpu_count() // self.config.sites),
             "serving": {"address": self._reserve_model_server(name)},
         }
         if self.config.data and self.config.data.sites:

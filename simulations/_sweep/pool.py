@@ -23,7 +23,7 @@ from pathlib import Path
 from types import FrameType
 
 from fl.errors import FLError
-from fl.system.portable import CPU_LIMIT_VARIABLE, allowed_cpus, pin_to_cpus
+from fl.system.portable import CPU_LIMIT_VARIABLE, allowed_cpus, cpu_count, pin_to_cpus
 from simulations import sources
 from simulations.engine._worker_pool import Crash, WorkerPool
 from simulations.engine.process import WorkerProcess
@@ -77,8 +77,8 @@ RunEvent = Progress | Outcome | Failed
 class RunWorker(WorkerProcess):
     """A process pinned to its share of the cores, if it has one."""
 
-    def __init__(self, cores: frozenset[int] = frozenset()) -> None:
-        super().__init__(partial(_work, cores), spawn=True)
+    def __init__(self, cores: frozenset[int] = frozenset(), *, cpus: int | None = None) -> None:
+        super().__init__(partial(_work, cores, cpus or len(cores)), spawn=True)
         self.cores = cores
 
 
@@ -94,7 +94,8 @@ def execute_runs(runs: Sequence[Run], processes: int) -> Generator[tuple[int, Ru
     """
     waiting = deque(range(len(runs)))
     shares = core_shares(min(processes, max(1, len(runs))))
-    pool = WorkerPool(lambda number: RunWorker(shares[number]), grace_s=EXIT_GRACE_S)
+    cpus = max(1, cpu_count() // len(shares))  # under a quota, fewer than a worker's cores
+    pool = WorkerPool(lambda number: RunWorker(shares[number], cpus=cpus), grace_s=EXIT_GRACE_S)
     idle = list(range(len(shares)))
     busy: dict[RunWorker, tuple[int, int]] = {}
     try:
@@ -135,11 +136,11 @@ def crash_of(status: str, log: Path) -> Failed:
 # ---- in the worker ----
 
 
-def _work(cores: frozenset[int], pipe: Connection) -> None:
+def _work(cores: frozenset[int], cpus: int, pipe: Connection) -> None:
     """Execute runs until the pipe closes."""
     if cores:
         pin_to_cpus(cores)
-        os.environ[CPU_LIMIT_VARIABLE] = str(len(cores))  # for systems without CPU affinity
+        os.environ[CPU_LIMIT_VARIABLE] = str(cpus)
     logging.getLogger(simulate.__module__).disabled = True  # the sweep reports these warnings once for all runs
     signal.signal(signal.SIGTERM, _exit_on_signal)
     while True:

@@ -6,7 +6,7 @@ import os
 import sys
 from collections.abc import Mapping
 
-from fl.system import _cgroup
+from fl.system import portable
 
 try:
     import threadpoolctl
@@ -35,8 +35,7 @@ def thread_count(original: Mapping[str, str], threads: int | None) -> int:
     configured = original.get("OMP_NUM_THREADS", "").partition(",")[0]
     if configured.isdecimal() and int(configured):
         return int(configured)
-    cores = len(os.sched_getaffinity(0))
-    return min(cores, _cgroup.cpu_limit() or cores)
+    return portable.cpu_count()
 
 
 def restore(original: Mapping[str, str], number: int) -> None:

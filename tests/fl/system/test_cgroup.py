@@ -5,7 +5,8 @@ import os
 import pytest
 
 from edge.runner.warm.threads import thread_count
-from fl.system import _cgroup
+from edge.status import probe
+from fl.system import _cgroup, portable
 
 MIB = 1 << 20
 
@@ -42,6 +43,11 @@ def test_the_lowest_visible_memory_limit_applies(mount, membership, files, expec
     assert (limit and limit.max_bytes) == expected
 
 
+def test_a_site_reports_the_memory_limit_of_cgroup_v1(mount, tmp_path):
+    mount("4:memory:/kubepods/x", {"memory/memory.limit_in_bytes": 300 * MIB})
+    assert probe.facts(tmp_path)["memory_limit_mib"] == 300
+
+
 @pytest.mark.parametrize(("limit_mib", "margin_mib"), [(400, 64), (4096, 256), (65536, 1024)])
 def test_the_margin_is_the_documented_one(tmp_path, limit_mib, margin_mib):
     assert _cgroup.MemoryLimit(tmp_path, limit_mib * MIB).margin_bytes == margin_mib * MIB
@@ -67,5 +73,5 @@ def test_caches_and_usable_swap_count_as_free(mount, swap_max, expected):
 def test_a_tasks_threads_follow_the_cpu_quota_unless_they_are_set(mount, monkeypatch, membership, files, expected):
     mount(membership, files)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(64))
-    assert thread_count({}, None) == expected
+    assert thread_count({}, None) == portable.cpu_count() == probe.facts(_cgroup.MOUNT)["cores"] == expected
     assert thread_count({}, 8) == thread_count({"OMP_NUM_THREADS": "8"}, None) == 8
