@@ -3,19 +3,21 @@
 Workers are forks, so they share the loaded data and task without copying. The global model and the updates pass through
 shared memory slots, and everything else passes through a pipe. Job groups go to whichever worker is free, and
 replies are returned in job order. A crashed worker is replaced and its jobs are repeated. A site's reply depends only
-on its job, so the result is the same for any number of workers.
+on its job, so the result is the same for any number of workers. If the workers deadlock, or one cannot be forked
+safely, this process computes the remaining jobs.
 """
 
 from __future__ import annotations
 
 import contextlib
 import dataclasses
+import itertools
 import logging
 import mmap
 import queue
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from multiprocessing.connection import Connection
 from typing import Any
 
@@ -23,6 +25,7 @@ import numpy as np
 
 from fl.arrays import F32, Layout, VectorArrays, vector_of
 from fl.protocol.port import Failure, Reply
+from fl.system import _forks
 from fl.updates.half_precision import HalfArrays
 from simulations.engine import cuda
 from simulations.engine._worker_pool import Crash, ServedProcess, Worker, WorkerPool
@@ -41,6 +44,10 @@ ATTEMPTS = 3
 
 MAX_PENDING_GROUPS = 2
 """Maximum number of groups assigned to a worker: the current one and the next."""
+
+
+class _NoWorkersError(Exception):
+    """Forks cannot compute the jobs; the message says why."""
 
 
 @dataclasses.dataclass(slots=True, eq=False)
@@ -98,6 +105,8 @@ class Pool:
         self._slots = [[mmap.mmap(-1, size_bytes) for _ in range(slots)] for _ in range(workers)]
         self._model = mmap.mmap(-1, size_bytes)
         self._on_cuda = on_cuda
+        self._is_sequential = name == "sequential"
+        self._substitute: Executor | None = None
         # This process may use CUDA itself before a worker has to be replaced, and could not be forked then.
         self._fork_server = ForkServer(self._serve) if cuda.has_gpus() else None
         self._workers = WorkerPool(self._start_worker)
@@ -114,6 +123,24 @@ class Pool:
         if model is None or not jobs or not is_portable(jobs[0]):
             yield from self._sequential.execute(jobs, model)
             return
+        done = 0
+        if self._substitute is None:
+            try:
+                with contextlib.closing(self._in_workers(jobs, model)) as replies:
+                    for reply in replies:
+                        done += 1
+                        yield reply
+                return
+            except _NoWorkersError as err:
+                log.warning("engine: one process from round %d, because %s", jobs[0].request.round, err)
+                self.close()
+                self._substitute = self._sequential if self._is_sequential else self._inner()
+        for group in groups(jobs, self._group):  # the same groups, because they affect the last digits
+            if done < len(group):
+                yield from itertools.islice(self._substitute.execute(group, model), done, None)
+            done = max(0, done - len(group))
+
+    def _in_workers(self, jobs: Sequence[Job], model: Model) -> Generator[Reply]:
         _vector(self._model, model.layout)[:] = model.vector_P
         layout = None if model.layout == self._layout else model.layout
         job_groups = [_Group(job_batch, layout) for job_batch in groups(jobs, self._group)]
@@ -136,6 +163,8 @@ class Pool:
         self._slots.clear()
         if self._fork_server:
             self._fork_server.close()
+        if self._substitute:
+            self._substitute.close()
 
     def _start_worker(self, number: int) -> _Worker:
         process = (
@@ -164,11 +193,21 @@ class Pool:
                 return Reply(site=job.site.id, request=job.request, failure=Failure(code="site_lost", reason=reason))
             if group.worker and (reply := group.worker.pop_reply(group)):
                 return reply
-            for worker, message in self._workers.receive(worker for worker in self._workers if worker.pending):
+            for worker, message in self._receive():
                 if isinstance(message, Crash):
                     self._replace(worker, message)
                 else:
                     worker.handle(*message)
+
+    def _receive(self) -> list[tuple[_Worker, Any]]:
+        """Wait for a message of any busy worker."""
+        busy = [worker for worker in self._workers if worker.pending]
+        watch = _forks.DeadlockWatch()
+        while not (messages := list(self._workers.receive(busy, _forks.POLL_S))):
+            if watch.poll([worker.pid for worker in busy]):
+                _forks.record_deadlock()
+                raise _NoWorkersError(_forks.DEADLOCKED)
+        return messages
 
     def _replace(self, worker: _Worker, crash: Crash) -> None:
         """Replace a crashed worker, and repeat its unfinished groups that are still needed.
@@ -176,6 +215,8 @@ class Pool:
         The order is preserved, because a worker whose slots are full of later replies would deadlock.
         """
         log.warning("simulation worker %d died (%s); repeating its jobs", worker.number, crash.status)
+        if not self._fork_server and (obstacle := _forks.obstacle()):
+            raise _NoWorkersError(obstacle)
         unfinished = worker.unfinished()
         successor = self._workers.ensure(worker.number)
         for index, group in enumerate(unfinished):

@@ -16,12 +16,15 @@ import weakref
 from collections.abc import Callable
 from multiprocessing import reduction
 from multiprocessing.connection import Connection
-from typing import TypeVar
+from typing import Any, TypeVar
 
-from fl.system import random_state
+from fl.system import _forks, random_state
 
 T = TypeVar("T")
 Target = Callable[[Connection], None]
+
+_EXIT_GRACE_S = 2.0
+"""Time for a child to flush its output. It may never exit, because Python waits for the threads that it has started."""
 
 _open_pipes: weakref.WeakSet[Connection] = weakref.WeakSet()
 """This process's pipe ends. A fork closes its copies, because they would hide this process's exit from the peers."""
@@ -31,8 +34,13 @@ FORK_IS_UNSAFE = "macOS does not support forking a process that has used its sys
 
 
 def is_fork_safe() -> bool:
-    """Whether a forked child may use torch. On macOS, Accelerate and the Objective-C runtime can crash in one."""
-    return sys.platform != "darwin"
+    """Whether a child that is forked now may use torch and the user's libraries."""
+    return not _fork_obstacle()
+
+
+def _fork_obstacle() -> str:
+    """Return why ``is_fork_safe`` is false. On macOS, Accelerate and the Objective-C runtime can crash in a fork."""
+    return FORK_IS_UNSAFE if sys.platform == "darwin" else _forks.obstacle()
 
 
 class WorkerProcess:
@@ -62,6 +70,15 @@ class WorkerProcess:
                 raise
         assert self.process.pid
         self.pid = self.process.pid
+
+    def _receive(self) -> Any:
+        """Wait for the child's next message. Raise ``EOFError`` if it has died or is deadlocked."""
+        watch = _forks.DeadlockWatch()
+        while not self.pipe.poll(_forks.POLL_S):
+            if watch.poll([self.pid]):
+                _forks.record_deadlock()
+                raise EOFError(_forks.DEADLOCKED)
+        return self.pipe.recv()
 
     def stop(self, grace_s: float | None = 0) -> str:
         """Close the pipe, wait up to ``grace_s`` (``None``: without limit) for the child to exit, then kill it.
@@ -93,7 +110,7 @@ def run_in_child(function: Callable[[], T]) -> T:
     """Call a function in a fork, so that its imports, threads and GPU context stay out of this process.
 
     Raises:
-        EOFError: If the child died. An exception of the function is raised as it is.
+        EOFError: If the child died or deadlocked. An exception of the function is raised as it is.
     """
 
     def call(pipe: Connection) -> None:
@@ -104,8 +121,8 @@ def run_in_child(function: Callable[[], T]) -> T:
 
     child = WorkerProcess(call)
     try:
-        outcome: tuple[T, Exception | None] = child.pipe.recv()
-        child.process.join()
+        outcome: tuple[T, Exception | None] = child._receive()
+        child.process.join(_EXIT_GRACE_S)
     finally:
         child.stop()
     result, error = outcome

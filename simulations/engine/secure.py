@@ -118,16 +118,17 @@ class ParallelStages(Sequential):
             return
         workers = 2 * cores  # each ledger entry blocks on a disk sync
         with contextlib.ExitStack() as stack:
-            pipes = []
+            processes = []
             for first in range(workers):
                 worker = WorkerProcess(partial(self._answer, jobs[first::workers]), daemon=True)
                 stack.callback(worker.stop)
-                pipes.append(worker.pipe)
+                processes.append(worker)
             for index, job in enumerate(jobs):
                 try:
-                    reply, memory = pipes[index % workers].recv()
+                    reply, memory = processes[index % workers]._receive()
                 except (EOFError, OSError) as err:
-                    raise ProcessError(f"the process that simulated {job.site.id} died", hint="out of memory?") from err
+                    hint = "out of memory?" if is_fork_safe() else f"{err}; FEDFLEET_CPUS=1 avoids forks"
+                    raise ProcessError(f"the process that simulated {job.site.id} died", hint=hint) from err
                 self._memory(job).clear()
                 self._memory(job).update(memory)
                 yield reply

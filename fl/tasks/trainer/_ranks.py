@@ -23,7 +23,7 @@ from collections.abc import Collection, Iterator
 from typing import NoReturn
 
 from fl.errors import TaskError
-from fl.system import _cuda_probe, portable
+from fl.system import _cuda_probe, _forks, portable
 from fl.system.processes import describe_status
 from fl.tasks.runtime.device import choose
 
@@ -134,6 +134,8 @@ def _size(device_name: str) -> int:
         _explain("only one GPU is visible and usable")
     elif device != "cuda" and (size == ALL_GPUS or device != "cpu"):
         _explain(f"the device is {device}")
+    elif obstacle := _forks.obstacle():
+        _explain(f"{obstacle}; use that library only inside the task's methods")
     elif not _cuda_probe.can_train_in_fork(device):
         _explain("the task has used CUDA before its training began, or has run a backward pass")
     elif not (torch.distributed.is_available() and (device == "cpu" or torch.distributed.is_nccl_available())):

@@ -29,7 +29,6 @@ from fl.flower.wire.simulation import SUPERLINK_NODE_ID, Run, run_with_ray
 from fl.protocol.site_names import NumberedSiteNames
 from fl.seeding import derive
 from fl.system import _nvml_check, random_state
-from fl.system.portable import thread_names
 from simulations.engine import cuda
 from simulations.engine.flower import keys, project, site_log
 from simulations.engine.flower.client import Client
@@ -40,7 +39,7 @@ from simulations.engine.flower.project import App
 from simulations.engine.flower.result import AppResult
 from simulations.engine.flower.seeding import preserve_global_state, seed_all
 from simulations.engine.flower.sequential import SequentialDispatcher
-from simulations.engine.process import FORK_IS_UNSAFE, is_fork_safe
+from simulations.engine.process import FORK_IS_UNSAFE, _fork_obstacle
 from simulations.engine.ray.connection import LOCAL, RayOptions, check_installed, connected, last_line
 
 _app_lock = threading.Lock()  # Flower stores the sender's identity in a process-wide global
@@ -162,10 +161,9 @@ def _dispatcher(app: App, client: Client, contexts: Contexts, workers: int, site
         return SequentialDispatcher(client, contexts)
     if multiprocessing.current_process().daemon:
         log.warning("clients run in one process: a daemonic process cannot start workers")
-    elif not is_fork_safe():
-        log.info("clients run in one process: %s", FORK_IS_UNSAFE)
-    elif _has_xla():
-        log.warning("clients run in one process: JAX or TensorFlow has started threads that do not survive a fork")
+    elif obstacle := _fork_obstacle():
+        level = logging.INFO if obstacle == FORK_IS_UNSAFE else logging.WARNING
+        log.log(level, "clients run in one process: %s", obstacle)
     elif app.directory and (held := random_state.module_generators(app.directory)):
         log.warning("clients run in one process: each worker would draw the same numbers from %s", held[0])
     elif not cuda.can_fork():
@@ -173,14 +171,6 @@ def _dispatcher(app: App, client: Client, contexts: Contexts, workers: int, site
     else:
         return ForkedDispatcher(client, contexts, min(workers, sites))
     return SequentialDispatcher(client, contexts)
-
-
-def _has_xla() -> bool:
-    """Return whether XLA threads run in this process. A forked child would wait for them forever.
-
-    JAX starts them with its first array, which many apps make when they are imported, and TensorFlow does the same.
-    """
-    return any(name.startswith("tf_") for name in thread_names())
 
 
 def _serve(app: App, grid: Grid, sites: InProcessGrid, context: Context, seed: int) -> Context:

@@ -28,6 +28,7 @@ class Obstacle(enum.Enum):
     MEMORY = "the site's memory limit leaves no room for a worker"
     DIED = "a worker ran out of memory or crashed"
     STUCK = "a worker stopped responding"
+    THREADS = "a worker would wait for threads that do not survive a fork, such as those of Polars or JAX"
     ERROR = "the dataset fails in a worker, as it does if it uses CUDA or a connection that was opened before"
     UNSENDABLE = "a batch cannot be pickled, or is not on the CPU"
     DATABASE = "the dataset holds an open SQLite connection"

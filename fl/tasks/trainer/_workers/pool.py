@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from fl import seeding
 from fl.data import data_warnings
-from fl.system import portable
+from fl.system import _forks, portable
 from fl.tasks.data import batches
 from fl.tasks.data._loading import loaders
 from fl.tasks.data._loading.worker_settings import WorkerSettings
@@ -164,6 +164,8 @@ class Pool:
     def _start(self, size: int) -> None:
         if not portable._can_fork_workers():
             raise WorkerError(Obstacle.NO_FORK)
+        if _forks.obstacle() == _forks.DEADLOCKED:  # threads alone are no reason: most datasets do not need them
+            raise WorkerError(Obstacle.THREADS)
         for number in range(size):
             seed = seeding.derive(self._seed, "worker", self._num_epochs, number)
             info = {"id": number, "num_workers": size, "seed": seed, "dataset": self._reader.dataset}
@@ -202,7 +204,7 @@ class Pool:
             future = worker.submit(dataclasses.replace(requests[0], rows=requests[0].rows[:1]))
             example = worker.result(future, self._settings.timeout).batch
         except WorkerError as err:
-            if err.obstacle is Obstacle.STUCK:
+            if err.obstacle in (Obstacle.STUCK, Obstacle.THREADS):
                 raise
             return 0  # a collate function may need several examples, and any other failure will recur
         finally:

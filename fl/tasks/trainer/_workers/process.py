@@ -14,7 +14,7 @@ import warnings
 from collections.abc import Callable, Iterator
 from concurrent import futures
 
-from fl.system import _cgroup, _task_progress, portable
+from fl.system import _cgroup, _forks, _task_progress, portable
 from fl.system._task_process import LOADER_NAME
 from fl.tasks.runtime import memory
 from fl.tasks.trainer._workers import hazards, transport
@@ -71,7 +71,11 @@ class WorkerProcess:
         """Wait for a batch, or raise ``WorkerError``. Polls are counted, so that a suspended task does not time out."""
         waited_s = asleep_s = 0.0
         activity = None
+        watch = _forks.DeadlockWatch(POLL_S)
         while not futures.wait([future], POLL_S).done:
+            if not timeout_s and watch.poll([self._pid]) and _forks.library_threads():
+                _forks.record_deadlock()  # so that later rounds do not wait again
+                raise WorkerError(Obstacle.THREADS)
             previous = activity
             activity = self._activity()
             waited_s += POLL_S

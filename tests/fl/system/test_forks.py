@@ -1,0 +1,40 @@
+"""Which threads rule out a fork, and which processes count as deadlocked."""
+
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+
+from fl.system import _forks
+
+
+@pytest.mark.parametrize(("name", "counts"), [("rayon-7", True), ("ZMQbg/IO/0", False), ("jemalloc_bg_thd", False)])
+def test_a_named_thread_counts_unless_it_is_known_to_be_harmless(name, counts):
+    with ThreadPoolExecutor(1) as pool:
+        Path(f"/proc/self/task/{pool.submit(threading.get_native_id).result()}/comm").write_text(name)
+        assert (name in _forks.library_threads()) == counts
+
+
+@pytest.mark.parametrize(
+    ("code", "is_deadlocked"),
+    [
+        ("threading.Event().wait()", True),
+        ("time.sleep(600)", False),
+        ("input()", False),
+        ("threading.Thread(target=exec, args=('while True: pass',)).start(); threading.Event().wait()", False),
+    ],
+)
+def test_only_an_idle_wait_for_a_lock_is_a_deadlock(code, is_deadlocked):
+    argv = [sys.executable, "-uc", f"import threading, time; print(); {code}"]
+    with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
+        child.stdout.readline()
+        watch = _forks.DeadlockWatch(_forks.MAX_IDLE_S / 15)
+        for _ in range(25):
+            time.sleep(0.1)
+            verdict = watch.poll([child.pid])
+        child.kill()
+    assert verdict == is_deadlocked
