@@ -21,6 +21,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import logging
+import os
 import re
 import traceback
 from collections.abc import Callable, Iterator
@@ -29,6 +30,7 @@ from pathlib import Path, PurePath
 
 from fl.errors import FLError
 from fl.system._bundle_source import BundleSource, causes_of
+from fl.system._file_errors import paths_in
 
 log = logging.getLogger(__name__)
 
@@ -139,7 +141,20 @@ def _with_location(reason: str, err: BaseException) -> str:
         if module := source.failed_module(cause):
             is_missing = isinstance(cause, ModuleNotFoundError)
             what = f"{name}, {module} is not installed" if is_missing else f"{name}, an import from {module} failed"
+        elif _is_missing_from_app(cause):
+            what = f"{name}, a file is not in the project (list it in code.files)"
     return _join_lines(f"{what}{reference} (at {location})")
+
+
+def _is_missing_from_app(err: BaseException) -> bool:
+    """Whether a file was sought in the running project's directory. Its name stays here: a record may supply it."""
+    directory = _app_directory.get()
+    if not (directory and isinstance(err, FileNotFoundError)):
+        return False
+    with contextlib.suppress(OSError):  # the working directory was deleted
+        if Path.cwd().is_relative_to(directory):
+            return any(Path(os.path.abspath(path)).is_relative_to(directory) for path in paths_in(err)[:1])
+    return False
 
 
 def _without_row_numbers(text: str) -> str:

@@ -37,8 +37,9 @@ from fl.tasks.data._loading import loaders
 from fl.tasks.interface.site import use_site
 from fl.tasks.registry import _naming
 from fl.tasks.registry._naming import MEMORY
-from simulations.engine._imports import imports_of, module_file
-from simulations.engine.process import is_fork_safe, run_in_child
+from simulations.engine import _isolation
+from simulations.engine._imports import imports_of, local_modules, module_file
+from simulations.engine.process import FORK_IS_UNSAFE, _fork_obstacle, is_fork_safe, run_in_child
 from simulations.scenario import Scenario
 from simulations.world.population import site_paths
 
@@ -52,9 +53,11 @@ MAX_READ_BYTES = 64 << 20
 
 SUBJECTS = {
     "task": "the task's code",
+    "task_modules": "the task's code",
     "object": "the task's code",
     "project": "the task's code",
     "strategy": "the strategy's code",
+    "strategy_modules": "the strategy's code",
     "files": "the data",
     "datasets": "the data",
     "held": "the data",
@@ -63,7 +66,7 @@ SUBJECTS = {
     "noise": "the argument noise",
 }
 
-_first_sources: weakref.WeakKeyDictionary[type, str] = weakref.WeakKeyDictionary()
+_first_sources: weakref.WeakKeyDictionary[type, tuple[str, str]] = weakref.WeakKeyDictionary()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -95,10 +98,17 @@ class Inputs:
         if ":" in (strategy := config.strategy["name"]):
             module = plugins.import_module(strategy, "strategy", search_path, ConfigError)
             if isinstance(found := getattr(module, strategy.partition(":")[2], None), type):
-                digests["strategy"] = _code_digest(found, warnings)
+                digests["strategy"], digests["strategy_modules"] = _code_digests(found, warnings)
+        fix = "check population.data"
         if _outline.custom_classes(task):
-            digests["task"] = _code_digest(type(task), warnings)
-            datasets = _dataset_digests(scenario, task, warnings)
+            digests["task"], digests["task_modules"] = _code_digests(type(task), warnings)
+            with _isolation.of_run(scenario.run_config(), search_path):
+                reading = _read_datasets(scenario, task)
+            datasets = reading.digests
+            warnings += reading.warnings
+            fix = "use the argument site in train_data"
+            if reading.cache:
+                fix = f"simulated sites share {reading.cache}, unlike deployed ones, so cache by site.id, and {fix}"
             digests |= {"datasets": _digest(datasets.items())} if datasets else {}
             by_site = {site: trained for site, (trained, _) in datasets.items() if trained}
             if leaking := [site for site, (_, tested) in datasets.items() if tested in by_site.values()]:
@@ -110,7 +120,6 @@ class Inputs:
         copies = [site for site, digest in by_site.items() if first_with.setdefault(digest, site) != site]
         if copies and not population.examples:  # sampled sites may coincide
             same = [site for site, digest in by_site.items() if digest == by_site[copies[0]]]
-            fix = "use the argument site in train_data" if "task" in digests else "check population.data"
             warnings.append(f"{names(same, 3)} have identical training data; {fix}")
         return cls(digests, tuple(dict.fromkeys(warnings)))
 
@@ -155,40 +164,68 @@ def _path_digest(root: Path) -> str:
     return _digest(parts)
 
 
-def _dataset_digests(scenario: Scenario, task: Task, warnings: list[str]) -> dict[str, tuple[str, str]]:
-    """Digest the first sites' training and evaluation sets in a fork, because reading may change the task's state."""
-    if isinstance(task, SelfEvaluating) or not is_fork_safe():
-        return {}
+@dataclasses.dataclass(slots=True)
+class _Reading:
+    """Each site's digests of its training and evaluation sets, the loaders' warnings, and a variable that changed."""
+
+    digests: dict[str, tuple[str, str]] = dataclasses.field(default_factory=dict)
+    warnings: list[str] = dataclasses.field(default_factory=list)
+    cache: str | None = None
+
+
+def _read_datasets(scenario: Scenario, task: Task) -> _Reading:
+    """Read the first sites' data. That may change the task's state, so use a fork, or else undo the changes."""
+    if isinstance(task, SelfEvaluating) or _fork_obstacle() == FORK_IS_UNSAFE:
+        return _Reading()
+    from fl.tasks._user_code.snapshots.walk import Snapshot
+    from simulations.engine.equivalence import WRITERS
+    from simulations.engine.executors import TRIAL_COPIES_BYTES
+
+    if _outline.of_task(task, "train_data", "evaluation_data").attributes & WRITERS:  # a fork shares the files
+        return _Reading()
+    with _isolation.trial(task):
+        if is_fork_safe():
+            try:
+                return run_in_child(lambda: _read_here(scenario, task))
+            except (EOFError, OSError, AssertionError):
+                if is_fork_safe():  # no deadlock: the task ended the child, or this process may not have one
+                    return _Reading()
+        state = Snapshot(task, "task", copies_bytes=TRIAL_COPIES_BYTES)
+        if state.iterator:  # its position could not be restored
+            return _Reading()
+        reading = _read_here(scenario, task)
+        try:
+            state.restore()
+        except ConfigError:
+            name = state.changed(thorough=True)
+            reading.warnings.append(f"the check of the sites' data has changed {name}; let the readers change a copy")
+        return reading
+
+
+def _read_here(scenario: Scenario, task: Task) -> _Reading:
     import torch
 
     from fl.tasks.runtime.determinism import deterministic
-    from simulations.engine.equivalence import WRITERS
+    from simulations.engine._shared_state import Variables
+    from simulations.engine.flower.seeding import preserve_global_state
 
-    if _outline.of_task(task, "train_data", "evaluation_data").attributes & WRITERS:  # a fork shares the files
-        return {}
-
-    def read() -> tuple[dict[str, tuple[str, str]], list[str]]:
-        found, of_loaders = {}, list[str]()
-        with (
-            contextlib.redirect_stdout(io.StringIO()),
-            contextlib.redirect_stderr(io.StringIO()),
-            data_warnings.collect(),
-            deterministic(0, torch.device("cpu"), cpu_threads=1),
-        ):
-            population = scenario.create_population(task)
-            for name in population.names[:MAX_SITES]:
-                with contextlib.suppress(Exception), use_site(site := population.site(name)):  # the site reports it
-                    data = loaders.read(task, site)
-                    of_loaders += loaders.warnings_of(task, data)
-                    found[name] = _dataset_digest(data), _dataset_digest(loaders.read(task, site, "evaluation"))
-        return found, of_loaders
-
-    try:
-        digests, of_loaders = run_in_child(read)
-    except (EOFError, OSError, AssertionError):  # the task ended the child, or this process may not have one
-        return {}
-    warnings += of_loaders
-    return digests
+    reading = _Reading()
+    with (
+        contextlib.redirect_stdout(io.StringIO()),
+        contextlib.redirect_stderr(io.StringIO()),
+        data_warnings.collect(),
+        preserve_global_state(),
+        deterministic(0, torch.device("cpu"), cpu_threads=1),
+    ):
+        population = scenario.create_population(task)
+        variables = Variables(task)
+        for name in population.names[:MAX_SITES]:
+            with contextlib.suppress(Exception), use_site(site := population.site(name)):  # the site reports it
+                data = loaders.read(task, site)
+                reading.warnings += loaders.warnings_of(task, data)
+                reading.digests[name] = _dataset_digest(data), _dataset_digest(loaders.read(task, site, "evaluation"))
+    reading.cache = variables.changed()
+    return reading
 
 
 def _held_digest(data: Any) -> str:
@@ -237,22 +274,32 @@ def _project_digest(files: Mapping[str, bytes]) -> str:
     return _digest(sorted((path, hashlib.sha256(content).digest()) for path, content in versions))
 
 
-def _code_digest(cls: type, warnings: list[str]) -> str:
-    """Digest the source files behind a class, and those of its definitions that a notebook or script holds."""
+def _code_digests(cls: type, warnings: list[str]) -> tuple[str, str]:
+    """Digest the source files behind a class, and those of its definitions that a notebook or script holds.
+
+    The first digest follows only import statements, so that it matches those of older journals. The second covers
+    every module that may be imported.
+    """
+    paths: dict[str, Path] = {}
     definitions = list(_outline.definitions([cls]))
     sources: dict[str, bytes] = {}
     for name in {definition.__module__ for definition in definitions} - {"__main__"}:
         if file := getattr(sys.modules.get(name), "__file__", None):
-            _add_sources(Path(file).parents[name.count(".") + file.endswith("__init__.py")], name, sources)
+            root = Path(file).parents[name.count(".") + file.endswith("__init__.py")]
+            _add_sources(root, name, sources)
+            paths |= local_modules(root, [name], skipped=_outline.OWN_PACKAGES)
     on_disk = _digest(sorted(sources.items()))
-    if (imported := _first_sources.setdefault(cls, on_disk)) != on_disk:
+    all_on_disk = _digest((name, paths[name].read_bytes()) for name in sorted(paths))
+    imported, all_imported = _first_sources.setdefault(cls, (on_disk, all_on_disk))
+    if all_imported != all_on_disk:
         warnings.append(
             f"the code of {cls.__module__}:{cls.__name__} changed after it was imported, and Python still runs the old "
             "code; restart Python, or use importlib.reload"
         )
     is_built = hasattr(cls, "_held_data")  # by from_datasets, whose arguments no file determines
     in_memory = (definition for definition in definitions if is_built or definition.__module__ not in sources)
-    return _digest([imported, on_disk, *(part for definition in in_memory for part in _content(definition))])
+    parts = [part for definition in in_memory for part in _content(definition)]
+    return _digest([imported, on_disk, *parts]), _digest([all_imported, all_on_disk])
 
 
 def _object_digest(task: Task) -> str:

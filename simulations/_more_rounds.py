@@ -26,6 +26,7 @@ from fl.tasks.base import Task
 from fl.tasks.interface.site import Site, use_site
 from fl.workflows import complete_model
 from simulations import _inputs
+from simulations.engine._imports import local_modules, module_file
 
 NEW_RUN_HINT = "use a new directory; run.initial_model can start that run from this one's model"
 
@@ -109,8 +110,9 @@ def find_length_attribute(task: Task, site: Site, search_path: Path | None) -> s
         with use_site(site), seeds.unchanged():
             model = task.model()
         roots += [*map(type, model.modules()), *_lightning._own_methods(model).values()]
+    root = search_path or Path.cwd()
     names: set[object] = set()
-    sources: dict[str, bytes] = {}
+    modules: set[str] = set()
     for function in filter(inspect.isfunction, [*roots, *_outline.definitions(roots)]):
         if str(function.__module__).partition(".")[0] in _outline.OWN_PACKAGES:
             continue
@@ -118,9 +120,10 @@ def find_length_attribute(task: Task, site: Site, search_path: Path | None) -> s
         for name in _outline.names_in(function.__code__):
             names.add(name)
             for module in (name, f"{function.__globals__.get('__package__')}.{name}"):  # imported in the function
-                _inputs._add_sources(search_path or Path.cwd(), module, sources)
-    for source in sources.values():
-        names.update(re.findall(r"\.(\w+)", source.decode(errors="replace")))
+                if module_file(root, module):
+                    modules.add(module)
+    for path in local_modules(root, modules, skipped=_outline.OWN_PACKAGES).values():
+        names.update(re.findall(r"\.(\w+)", path.read_text("utf-8", "replace")))
     attributes = ["num_rounds"]
     if _loops.select(task, model) is LightningLoop and "trainer" in names:
         attributes += ["max_epochs", "estimated_stepping_batches"]

@@ -28,6 +28,7 @@ from fl.tasks.base import Site
 from fl.tasks.weights._sent_base.local import with_local_base
 from fl.worker.worker import Worker
 from fl.workflows.training import Engine
+from simulations.engine import _isolation
 from simulations.engine.log_filter import deduplicated_logs
 from simulations.engine.sequential import Sequential
 from simulations.engine.site_stores import SiteStores
@@ -141,6 +142,9 @@ def prove(
     modules = run / MODULES_DIRECTORY
     search_path = search_path or (modules if modules.is_dir() else None)
     config = dataclasses.replace(deployed.config, task=with_local_base(deployed.config.task, run))
+    if config.code:
+        config = dataclasses.replace(config, simulation={"engine": {"isolate_sites": True}})
+        known = {name: path.absolute() for name, path in known.items()}
     task = create_task(config, search_path)
 
     def worker_of(site: Site) -> Worker:
@@ -152,6 +156,7 @@ def prove(
 
     with contextlib.ExitStack() as stack:
         stack.enter_context(deduplicated_logs())
+        stack.enter_context(_isolation.of_run(config, search_path))
         journal = stack.enter_context(Journal.create(directory, deployed.config.to_dict(), durable=False))
         if progress:
             journal.listener = ProgressReporter(journal, progress, None)

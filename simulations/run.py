@@ -33,6 +33,7 @@ from fl.system import _nvml_check
 from fl.system.extras import import_torch
 from fl.tasks._user_code._outline import of_task
 from fl.tasks.base import Site, Task
+from fl.tasks.interface._site_hooks import around_sites
 from fl.tasks.interface._trainer import features_of
 from fl.tasks.interface.site import use_site
 from fl.tasks.registry._naming import MEMORY
@@ -44,8 +45,10 @@ from fl.workflows.training import Engine
 from simulations import _arguments, _effects, _interrupt, _more_rounds, _progress_line, _site_count
 from simulations._inputs import Inputs
 from simulations._progress_line import Progress as Progress
+from simulations.engine import _isolation
 from simulations.engine._task_errors import as_failed_round
 from simulations.engine.choose import choose, recorded, write
+from simulations.engine.equivalence import WRITERS
 from simulations.engine.executors import ExecutorFactory
 from simulations.engine.log_filter import deduplicated_logs
 from simulations.engine.ray.connection import RayOptions
@@ -154,8 +157,27 @@ def simulate(
             f"{config.kind.noun} is simulated in this process, not on Ray", hint="leave --ray-address out"
         )
 
-    # These checks precede the journal, so that a refused run leaves none.
     own_task = create_task(config, search_path)
+    with _isolation.of_run(config, search_path):
+        return _run(
+            scenario, config, own_task, directory, search_path, exact=exact, progress=progress, noise=noise, ray=ray
+        )
+
+
+def _run(
+    scenario: Scenario,
+    config: RunConfig,
+    own_task: Task,
+    directory: Path,
+    search_path: Path | None,
+    *,
+    exact: bool,
+    progress: Callable[[Progress], None] | None,
+    noise: bool,
+    ray: RayOptions | None,
+) -> SimulatedRun:
+    """Check a loaded scenario, and run or resume it; see ``simulate``."""
+    # These checks precede the journal, so that a refused run leaves none.
     world, site_task = _build_world(scenario, config, own_task, search_path)
     site_names = world.population.names
     if not isinstance(site_task.task, SelfEvaluating):
@@ -196,6 +218,7 @@ def simulate(
         journal = stack.enter_context(_open(directory, config, virtual, own_task))
         config = _with_stored_keys(config, RunConfig.from_dict(load_config(directory)))
         _warn(journal, inputs, warnings)
+        stack.enter_context(_isolation.kept_in(directory))
         stack.enter_context(_keeping_finished_rounds(directory, result_of))
         _attach_progress(journal, config, progress, virtual, stack)
 
@@ -227,6 +250,8 @@ def simulate(
             cohort = private_cohort.BatchedCohort(engine, lambda: site_task.task, world, noise=noise)
             engine.collect = cohort
             executors.batched_cohort = cohort
+        if ":" in config.task["name"] and config.kind.has_rounds and len(site_names) > 1:
+            stack.enter_context(_watching_shared_state(site_task, search_path, engine))
         state = _run_engine(engine, port, config.round.sites or site_names)
         return result_of(state)
 
@@ -243,6 +268,8 @@ def _load_scenario(
         scenario = _scenario_of(what, num_sites, Path(data) if data else None)
         if changes:
             scenario = scenario.changed(plain(changes))
+        if scenario.engine.isolate_sites and (folder := scenario.population.data) and not Path(folder).is_absolute():
+            scenario = scenario.changed({"population.data": str(Path(folder).resolve())})
         scenario = scenario._with_converted_model()
     else:
         population: dict[str, Any] = {}
@@ -302,13 +329,25 @@ def _check_private_run(config: RunConfig, task: Task, world: SimulatedWorld, *, 
         check_task(task, config.task, config.privacy.protects, config.privacy.terms(1).metrics)
         is_custom_task = ":" in config.task["name"]
         if is_custom_task:
-            with as_failed_round(is_batched=is_batched):
+            with _isolation.trial(task), as_failed_round(is_batched=is_batched):
                 rehearse(task, _first_site(world), config.privacy.protects)
     if not (noise or is_batched):
         raise ConfigError(
             "the noise cannot be disabled, because this run needs individual site updates",
             hint="try it with fedavg or fedavgm",
         )
+
+
+def _watching_shared_state(
+    site_task: _SiteTask, search_path: Path | None, engine: BaseEngine
+) -> contextlib.AbstractContextManager[None]:
+    """Files are watched only if the task's code may write any, because other programs write to these directories."""
+    from simulations.engine._shared_state import SharedStateWatch, Variables
+
+    folders = set()
+    if Variables(site_task.task).names & WRITERS:
+        folders = {Path.cwd(), (search_path or Path.cwd()).resolve()}
+    return around_sites(SharedStateWatch(lambda: site_task.task, folders, engine.exchange.warn))
 
 
 def _worker_type(config: RunConfig) -> type[Worker]:
@@ -518,8 +557,9 @@ def _differs_only_in_rounds(directory: Path, config: RunConfig) -> bool:
 
 
 def _run_identity(config: RunConfig) -> dict[str, Any]:
-    """Return the settings that must not change on resume: everything except ``[engine]``."""
+    """Return the settings that must not change on resume: of ``[engine]``, only ``isolate_sites``."""
     tables = json.loads(json.dumps(config.to_dict()))
+    tables["isolate_sites"] = _isolation.is_requested(config)
     simulation = tables.get("simulation") or {}
     return {**tables, "simulation": {key: simulation[key] for key in simulation if key != "engine"}}
 

@@ -200,6 +200,8 @@ def prepared_journal(scenario: Scenario, directory: Path, *, search_path: Path) 
 def differences(original: Scenario, scenario: Scenario) -> list[str]:
     """Return the names of the tables that differ, ignoring those that do not affect the result."""
     ignored = ("sweep", "engine", "journal", "scenario")
+    if bool(original.engine.isolate_sites) != bool(scenario.engine.isolate_sites):
+        return ["engine"]
     scenario = dataclasses.replace(scenario, config=scenarios._with_stored_keys(scenario.config, original.config))
     original_tables, other = original.to_dict(), scenario.to_dict()
     return sorted(

@@ -38,7 +38,7 @@ from fl.journal.event_log import Journal, load_config
 from fl.report.scaling import scaling_warning
 from fl.runfile import RunConfig, _effects
 from fl.runfile._timeouts import Timeouts
-from fl.system import state_directory
+from fl.system import _command_line, state_directory
 from fl.system.logs import log_records
 from fl.tasks._user_code._outline import Outline, of_source
 from fl.tasks.weights import _sent_base
@@ -59,6 +59,7 @@ def main(grid: Grid, context: Context) -> None:
     plugin_directory = directory / plugins.MODULES_DIRECTORY
     with (
         _log_to_centre(directory.name, context.run_id),
+        _command_line.hidden(),
         _live.marking_full(directory),
         Journal(directory) as journal,
         _record_failure(journal),

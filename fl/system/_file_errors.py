@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -35,3 +36,11 @@ def reading(source: Path | str, error: type[FLError] = ConfigError, *, hint: str
         yield
     except OSError as err:
         raise error(f"cannot read {source}: {err.strerror or err}", hint=hint) from err
+
+
+def paths_in(err: OSError) -> list[str]:
+    """Return an error's file. NumPy and Polars name it only in their message, so all that looks like a path counts."""
+    if isinstance(err.filename, str | Path):
+        return [str(err.filename)]
+    words = re.findall(r"[\w./-]+", str(err))
+    return [word.rstrip(".") for word in words if re.search(r"[./]\w", word) and not word.startswith("...")]

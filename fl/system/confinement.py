@@ -265,6 +265,7 @@ def _main() -> None:
         os._exit(os.EX_OSERR)
     if os.getppid() != parent:  # it died before the parent death signal was set
         os._exit(1)
+    del sys.argv[1:]  # uploaded code may parse the arguments as its own
     stdlib.install([Path.home(), Path.cwd()])
     if abi < older_landlock.TRUNCATE_ABI:
         stdlib.replace_truncate()

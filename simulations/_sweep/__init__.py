@@ -78,7 +78,7 @@ def _complete(variants: Sequence[Variant], directory: Path, search_path: Path) -
             )
         state = load_state(place)
         if state.status == "completed":
-            task = create_task(variant.scenario.config, search_path)
+            task = create_task(variant.scenario.run_config(), search_path)
             stale = Inputs.of(variant.scenario, task, search_path).changes(place)
             settings = _effects.warnings(variant.scenario, task, is_on_ray=True)  # for journals of earlier releases
             state.warnings = list(dict.fromkeys([*stale, *state.warnings, *settings]))

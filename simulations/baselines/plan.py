@@ -123,7 +123,7 @@ def plan(
         raise ConfigError("k-fold and leave-one-site-out validation are mutually exclusive", hint="choose one")
     design: Design = "leave-one-site-out" if leave_one_site_out else "test set" if folds is None else "k-fold"
     scenario = scenario.unswept() if folds is None else subsets.with_fold(scenario.unswept(), 0, folds)
-    task = create_task(config, search_path)
+    task = create_task(scenario.run_config(), search_path)
     scenario, sites = _with_fixed_data(scenario, task)
     _check_design(scenario, task, design)
     empty = Plan(

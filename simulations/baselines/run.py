@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +17,7 @@ from fl.report.summary import group_by_message
 from fl.runfile._effects import NO_EFFECT
 from fl.system import _nvml_check
 from fl.tasks.trainer.loop import EvaluationResult
+from simulations.engine import _isolation
 from simulations.engine.ray.connection import RayOptions
 from simulations.outcome import Outcome
 from simulations.scenario import Scenario
@@ -92,13 +94,14 @@ def compare_baselines(
         arms=arms,
         baseline_settings=baseline_settings,
     )
-    with data_warnings.collect():  # the runs report the same warnings
+    isolated = partial(_isolation.of_run, planned.scenario.run_config(), planned.search_path)
+    with data_warnings.collect(), isolated(), _isolation.trial(planned.task):  # the runs report the same warnings
         evaluation.check_data(planned, directory)
     variants = [trial.variant for trial in planned.trials]
     outcomes = run_variants(variants, directory / RUNS, planned.search_path, jobs=jobs, ray=ray, quiet=quiet)
     if not quiet:
         console.say("testing the final models")
-    with data_warnings.collect() as found:
+    with data_warnings.collect() as found, isolated():
         result = _test(planned, directory, outcomes)
     new = [warning.message for warning in found if not any(warning.public in line for line in result.warnings)]
     result = dataclasses.replace(result, warnings=(*result.warnings, *new))
@@ -123,8 +126,9 @@ def _test(plan: Plan, directory: Path, outcomes: Mapping[str, Outcome | Failed])
             found = outcome.summary.warning_lines()
             warnings[name] = [line for line in found if trial.arm == FEDERATED or NO_EFFECT not in line]
             try:
-                for arm, site, tested in evaluation.evaluate_trial(plan, trial, outcome.directory, names):
-                    tests[arm][trial.variant.seed][site].append(tested)
+                with _isolation.trial(plan.task):  # a cached test set must not reach another fold
+                    for arm, site, tested in evaluation.evaluate_trial(plan, trial, outcome.directory, names):
+                        tests[arm][trial.variant.seed][site].append(tested)
                 continue
             except FLError as err:
                 message, hint = err.message, err.hint

@@ -20,12 +20,12 @@ from typing import Any
 
 from fl.errors import ConfigError, JournalError, TaskError
 from fl.system.files import write_atomic
-from simulations.engine import cuda
+from simulations.engine import _isolation, cuda
 from simulations.engine.config import EngineConfig
 from simulations.engine.equivalence import Comparison, StateCheck, StatefulError, _LostWarningError
 from simulations.engine.executors import ExecutorFactory, Plan
 from simulations.engine.flower.seeding import preserve_global_state
-from simulations.engine.process import FORK_IS_UNSAFE, is_fork_safe, run_in_child
+from simulations.engine.process import FORK_IS_UNSAFE, _fork_obstacle, is_fork_safe, run_in_child
 from simulations.engine.work import Executor, Job, Model, even_width
 
 log = logging.getLogger(__name__)
@@ -109,8 +109,8 @@ def choose(
     trial = _Trial(config, executors, jobs, model, left, exact=exact)
     device = executors.device.type
     if not is_fork_safe() and config.mode == "pool":
-        choice = Choice(Plan(), FORK_IS_UNSAFE, is_fallback=True)
-    elif not cuda.has_gpus() or executors.threads == 1 or config.mode == "sequential":
+        choice = Choice(Plan(), _fork_obstacle(), is_fallback=True)
+    elif not cuda.has_gpus() or executors.threads == 1 or config.mode == "sequential" or not is_fork_safe():
         choice = trial.choose()
     elif cuda.can_fork(device):
         try:  # in a child, so that this process can still fork workers afterwards
@@ -124,6 +124,9 @@ def choose(
         if choice.plan.workers > 1:
             plan = dataclasses.replace(choice.plan, workers=1)
             choice = dataclasses.replace(choice, plan=plan, why=cuda.USED_BEFORE_FORK, is_fallback=True)
+    if choice.plan.workers > 1 and (obstacle := _fork_obstacle()):  # the trial may have started a library's threads
+        plan = dataclasses.replace(choice.plan, workers=1)
+        choice = dataclasses.replace(choice, plan=plan, why=obstacle, is_fallback=True)
     executors.release_memory()
     executor = executors.executor(choice.plan)
     figures = ", ".join(f"{name} {1e3 * seconds:.3g}" for name, seconds in choice.seconds.items())
@@ -195,17 +198,22 @@ class _Trial:
 
     def choose(self) -> Choice:
         """Return the plan and the measurements."""
-        config = self._config
-        if config.mode == "sequential":
+        if self._config.mode == "sequential":
             return Choice(Plan(), "set by engine.mode")
+        with _isolation.trial(self._executors.task):
+            return self._try_modes()
+
+    def _try_modes(self) -> Choice:
+        config = self._config
         state = StateCheck(self._executors)
         try:
             if config.mode == "pool":
                 # Workers share files, so a task that writes them needs no probe, which would write them too.
                 if state.has_user_code and not state.writer:
                     state.load_data(self._jobs[0])
-                    with contextlib.suppress(EOFError):  # the pool reports workers that die
-                        run_in_child(lambda: self._probe_twice(state))  # torch's threads would not survive the forks
+                    if is_fork_safe():  # in a child, because torch's threads would not survive the forks
+                        with contextlib.suppress(EOFError):  # the pool reports workers that die
+                            run_in_child(lambda: self._probe_twice(state))
                 return Choice(Plan(workers=config.workers or self._executors.processors()), "set by engine.mode")
             if state.writer:
                 raise StatefulError(f"the task may keep state in files (its code uses {state.writer})")
@@ -213,6 +221,7 @@ class _Trial:
                 state.load_data(self._jobs[0])
                 try:
                     state.probe(self._jobs[0], self._model)
+                    state._check_files()
                     return self._fastest()
                 finally:
                     state.check()
@@ -346,7 +355,7 @@ class _Trial:
         The groups do not depend on the number of workers, even a configured one, because they affect the last digits
         of convolutions.
         """
-        if not is_fork_safe():
+        if _fork_obstacle() == FORK_IS_UNSAFE:
             return plan
         spread = dataclasses.replace(plan, workers=processors, width=self._balanced_width(plan, processors))
         may_be_faster = seconds * self._remaining > MIN_POOL_RUN_S and seconds * spread.width > MIN_WORK_UNIT_S
@@ -354,7 +363,7 @@ class _Trial:
             return dataclasses.replace(plan, workers=self._config.workers or 1)
         if self._config.workers is not None:
             return dataclasses.replace(spread, workers=self._config.workers)
-        if cuda.has_gpus():  # the trial has trained, so it cannot fork a pool to time
+        if cuda.has_gpus() or not is_fork_safe():  # no pool can be timed; ``choose`` decides whether one can start
             return spread
         number = max(processors * spread.width, min(len(self._jobs), int(SAMPLE_S / seconds)))
         pool = self._executors.executor(spread)

@@ -20,6 +20,7 @@ from fl.tasks.interface.site import use_site
 from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.runtime.device import choose
 from fl.worker.compute import training_config_for
+from simulations.engine import _isolation
 from simulations.engine.executors import ExecutorFactory
 from simulations.engine.work import Executor, Job, Model
 
@@ -99,6 +100,11 @@ class StateCheck:
         """Raise a ``StatefulError`` if the state has changed since the last snapshot."""
         if self.has_user_code and (name := self._snapshots[-1].changed(thorough=True, allow_new=allow_new)):
             raise StatefulError(f"the task keeps Python-side state in {name}")
+
+    def _check_files(self) -> None:
+        """Raise a ``StatefulError`` if an isolated site has written to its working directory."""
+        if path := _isolation.written_file():
+            raise StatefulError(f"the task may keep state in files (it writes {path})")
 
     def restore(self) -> None:
         """Return to the state before the trial."""

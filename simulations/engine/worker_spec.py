@@ -8,11 +8,12 @@ from pathlib import Path
 from typing import Any
 
 from fl.runfile import RunConfig, options
-from fl.system import _user_packages
+from fl.system import _command_line, _user_packages
 from fl.tasks import registry
 from fl.tasks.base import Site, Task
 from fl.tasks.registry.comparison import with_overrides
 from fl.tasks.weights import hub
+from simulations.engine import _isolation
 from simulations.world.attacks import Attackers, PoisonedTask
 from simulations.world.pooled import PooledTask
 
@@ -22,7 +23,11 @@ def create_task(config: RunConfig, search_path: Path | None, agreed: Mapping[str
     if search_path and ":" in config.task["name"]:
         _user_packages.add_project(search_path)
     table = hub.with_downloaded_models(config.task, search_path or Path.cwd())
-    return registry.create(table["name"], with_overrides(options(table), agreed or {}), search_path=search_path)
+    is_isolated = _isolation.is_requested(config)
+    if is_isolated and search_path:
+        search_path = search_path.absolute()  # the base of the task's paths
+    with _command_line.hidden(is_isolated):
+        return registry.create(table["name"], with_overrides(options(table), agreed or {}), search_path=search_path)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

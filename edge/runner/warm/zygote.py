@@ -153,6 +153,7 @@ def fork_and_serve(target: Callable[[Channel], None], original_threads: Mapping[
         parent_end.close()
         run_and_exit(functools.partial(target, child_end))
     child_end.close()
+    del sys.argv[1:]  # a task may parse the arguments as its own
     zygote = Zygote(parent_end, original_threads)
     zygote.watch(pid)
     zygote.serve()

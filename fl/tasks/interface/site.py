@@ -16,6 +16,7 @@ from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
 from fl.errors import TaskError
 from fl.system.files import _convert_paths
+from fl.tasks.interface import _site_hooks
 from fl.tasks.interface.state import SiteState
 
 
@@ -117,7 +118,8 @@ def use_site(site: Site) -> Iterator[None]:
     """Make ``current_site`` return ``site`` in this thread until the block ends."""
     token = _current.set(site)
     try:
-        yield
+        with _site_hooks.entered(site):
+            yield
     finally:
         _current.reset(token)
 

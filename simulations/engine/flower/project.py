@@ -20,7 +20,7 @@ from fl.errors import ConfigError, InputError
 from fl.flower.apps._exits import handling_exit
 from fl.flower.wire import apps, moved
 from fl.flower.wire.apps import Project
-from simulations.engine._imports import imports_of, module_file
+from simulations.engine._imports import local_modules
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -141,14 +141,4 @@ def own_modules(directory: Path, *names: str) -> dict[str, Path]:
         directory: The app's directory.
         names: The modules to start from. Modules outside the directory are skipped.
     """
-    found: dict[str, Path] = {}
-    waiting = list(names)
-    while waiting:
-        name = waiting.pop()
-        if name in found or (path := module_file(directory, name)) is None:
-            continue
-        found[name] = path
-        if "." in name:
-            waiting.append(name.rpartition(".")[0])
-        waiting += imports_of(path.read_bytes(), path.relative_to(directory))
-    return dict(sorted(found.items()))
+    return local_modules(directory, names)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import logging
 import pickle
@@ -15,6 +16,7 @@ import numpy.typing as npt
 from fl.errors import FLError
 from fl.protocol.port import Reply
 from fl.worker.worker import Worker
+from simulations.engine import _isolation
 from simulations.engine.choose import Choice, as_plain_training, choose
 from simulations.engine.config import EngineConfig
 from simulations.engine.equivalence import StateCheck, StatefulError
@@ -93,6 +95,7 @@ class SiteActor(ActorBase):
         self._executors: _ActorExecutors | None = None
         self._executor: Executor | None = None
         self._broadcast: Broadcast | None = None
+        self._isolation = contextlib.ExitStack()
         self._logs = _LogBuffer()
         logging.getLogger().handlers = [self._logs]
 
@@ -106,9 +109,10 @@ class SiteActor(ActorBase):
                 executors.actors = actors
                 return choose(dataclasses.replace(config, workers=1), executors, jobs, model, left=left, exact=exact)[1]
             state = StateCheck(executors)
-            if state.writer and config.mode == "sequential":
+            if state.writer and (config.mode == "sequential" or _isolation.has_directories()):
                 raise StatefulError(f"the task may keep state in files (its code uses {state.writer})")
             _warm_up(state, jobs[0], model)
+            state._check_files()  # a site's next job may go to another actor
             return Choice(Plan(), "one site at a time in each worker")
         except StatefulError as err:
             return Choice(Plan(), str(err), is_fallback=True)
@@ -141,6 +145,7 @@ class SiteActor(ActorBase):
         if self._executors is None:
             spec = broadcast.spec
             search_path = self.search_path or spec.search_path
+            self._isolation.enter_context(_isolation.of_run(spec.config, search_path))  # for the actor's life
             task, training = dataclasses.replace(spec, search_path=search_path).create_task(), spec.config.training
             sequential = Sequential(partial(Worker, task, training))
             self._executors = _ActorExecutors(task, training, sequential, broadcast.model.layout)

@@ -27,6 +27,7 @@ from fl.simulation import Scenario, simulate, simulate_app
 from simulations.engine.ray.actors import WAIT_VARIABLE
 from simulations.engine.ray.connection import connected
 from simulations.engine.site_stores import DIRECTORY
+from tests.simulations import test_isolated_sites
 from tests.support import task_projects
 from tests.support.ray_cluster import ADDRESS, BOOTSTRAP, CLIENT_ADDRESS, Cluster, check_isolated
 from tests.support.waiting import wait_until
@@ -285,6 +286,16 @@ def test_a_task_with_python_side_state_continues_in_the_driver(cluster, work, ca
     assert "sequential from round 2, because the task keeps Python-side state" in caplog.text
     sys.modules["ray_test_task"].CALLS.clear()
     assert on_ray == locally(cluster, work / "local", tables("Stateful"))
+
+
+@pytest.mark.parametrize("mode", ["auto", "pool"])
+def test_isolated_sites_that_write_files_continue_in_the_driver(cluster, work, caplog, mode):
+    task = test_isolated_sites.OPTIMISER.format(path="'opt.pth'", save="SAVE")
+    project = task_projects.write(work / "project", {"script.py": test_isolated_sites.SOURCE + task})
+    settings = {"task": {"name": "script:Script"}, "code": {}, "engine": {"mode": mode, "isolate_sites": True}}
+    on_ray = simulate(settings, sites=3, rounds=3, search_path=project, ray_address=ADDRESS)
+    assert "instead of on Ray: the task may keep state in files (it writes opt.pth)" in caplog.text
+    assert on_ray.metrics == simulate(settings, sites=3, rounds=3, search_path=project).metrics
 
 
 def test_data_that_a_node_lacks_is_reported_before_the_run(cluster, work):

@@ -1,0 +1,212 @@
+"""``engine.isolate_sites``: no command-line arguments, and a working directory for each site of a project.
+
+Every engine runs a site's code inside ``use_site``, which changes to that site's directory while ``of_run`` or
+``trial`` is active. A directory starts as a copy of the files that ``[code]`` would send. Modules are imported once,
+from the user's own directory, so sites still share their variables; ``_shared_state`` warns of that.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import dataclasses
+import os
+import re
+import shutil
+import tempfile
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from fl.config import plugins
+from fl.errors import ConfigError
+from fl.journal.event_log import EVENTS
+from fl.runfile import RunConfig
+from fl.system import _command_line
+from fl.system._bundle_source import causes_of
+from fl.system._file_errors import paths_in, writing
+from fl.tasks.base import Site, Task
+from fl.tasks.interface._site_hooks import around_sites
+from fl.tasks.registry._naming import MEMORY
+
+DIRECTORY = "site-files"
+"""The sites' working directories, inside a simulation's journal."""
+
+MAX_LISTED = 2000
+
+_NO_PARENT = re.compile(r"Parent directory (.+) does not exist")
+"""The ``RuntimeError`` of ``torch.save`` in torch 2.13."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Project:
+    """What each site's directory starts with.
+
+    Attributes:
+        source: The user's directory.
+        files: The files that would be sent.
+        folders: The empty directories where the task was imported. A site's own import would create them too.
+    """
+
+    source: Path
+    files: Mapping[str, bytes]
+    folders: tuple[Path, ...]
+
+    def copy_to(self, directory: Path) -> None:
+        """Create a site's directory in one step, because another worker may do so at the same time."""
+        with writing(directory):
+            directory.parent.mkdir(parents=True, exist_ok=True)
+            partial = Path(tempfile.mkdtemp(prefix=".", dir=directory.parent))
+            try:
+                plugins.write_files(self.files, partial)
+                for folder in self.folders:
+                    (partial / folder).mkdir(parents=True, exist_ok=True)
+                partial.rename(directory)
+            except OSError:
+                shutil.rmtree(partial, ignore_errors=True)
+                if not directory.is_dir():
+                    raise
+
+
+_current: contextvars.ContextVar[tuple[_Project, Path] | None] = contextvars.ContextVar("directories", default=None)
+
+
+def is_requested(config: RunConfig) -> bool:
+    """Whether the result of ``Scenario.run_config`` sets ``engine.isolate_sites``."""
+    return bool((config.simulation or {}).get("engine", {}).get("isolate_sites"))
+
+
+def has_directories() -> bool:
+    """Whether sites have their own working directories now."""
+    return _current.get() is not None
+
+
+@contextlib.contextmanager
+def of_run(config: RunConfig, search_path: Path | None) -> Iterator[None]:
+    """Isolate the sites during the block, if the run asks for it. The directories are temporary; see ``kept_in``."""
+    name = config.task["name"]
+    with contextlib.ExitStack() as stack:
+        stack.enter_context(_command_line.hidden(is_requested(config)))
+        is_project = config.code and ":" in name and not name.startswith(MEMORY)
+        if is_requested(config) and is_project and search_path and not has_directories():
+            files = plugins._task_files(name, search_path, config.code)
+            project = _Project(search_path.absolute(), files, _empty_folders())
+            stack.enter_context(_using(project, stack.enter_context(_scratch())))
+            stack.enter_context(around_sites(_enter))
+        yield
+
+
+@contextlib.contextmanager
+def kept_in(journal: Path) -> Iterator[None]:
+    """Keep the sites' directories in a journal, so that a resumed run finds their files."""
+    if (current := _current.get()) is None:
+        yield
+        return
+    project, _ = current
+    root = journal.absolute() / DIRECTORY
+    for directory in root.glob("*/"):
+        with writing(directory):
+            plugins.write_files(project.files, directory)  # the user may have corrected one
+    with _using(project, root):
+        yield
+
+
+@contextlib.contextmanager
+def trial(task: Task) -> Iterator[None]:
+    """Discard the files that sites write during the block, and then also the task's caches, which may name them."""
+    if (current := _current.get()) is None:
+        yield
+        return
+    from simulations.engine._shared_state import Variables
+
+    variables = Variables(task)
+    with _scratch() as root, _using(current[0], root):
+        try:
+            yield
+        finally:
+            if written_file():
+                with contextlib.suppress(ConfigError):  # a changed array names no file
+                    variables.restore()
+
+
+def written_file() -> str | None:
+    """Return the relative path of a file that a site has added to its directory, if there is one."""
+    if (current := _current.get()) is None:
+        return None
+    project, root = current
+    paths = ("/".join(path.relative_to(root).parts[1:]) for path in root.rglob("*") if path.is_file())
+    return min((path for path in paths if path not in project.files), default=None)
+
+
+def missing_file_hint(err: BaseException) -> str | None:
+    """Return a hint if an exception names a path that the user's directory has, and that is not sent."""
+    if (current := _current.get()) is None:
+        return None
+    project, root = current
+    copied = {part for path in (*map(Path, project.files), *project.folders) for part in (path, *path.parents)}
+    for named in map(Path, _paths_in(err)):
+        is_at_site = named.is_relative_to(root.resolve())
+        path = Path(*named.relative_to(root.resolve()).parts[1:]) if is_at_site else named
+        if path.is_absolute() or path in copied:
+            continue
+        if os.path.isfile(project.source / path):
+            return f"{path} is not sent to the sites; list it in code.files, or read it from site.data_dir"
+        for folder in (path, path.parent):
+            if folder not in copied and os.path.isdir(project.source / folder):
+                return f"{folder}/ is not sent to the sites; list it in code.files, or create it before each use"
+    return None
+
+
+def _paths_in(err: BaseException) -> Iterator[str]:
+    for cause in causes_of(err):
+        yield from paths_in(cause) if isinstance(cause, OSError) else _NO_PARENT.findall(str(cause))
+
+
+def entries_below(root: Path) -> Iterator[os.DirEntry[str]]:
+    """Yield the first ``MAX_LISTED`` entries below a directory, breadth first, without hidden ones and journals."""
+    folders = [str(root)]
+    count = 0
+    for folder in folders:
+        with contextlib.suppress(OSError), os.scandir(folder) as entries:
+            for entry in entries:
+                if entry.name.startswith((".", "__")):
+                    continue
+                count += 1
+                if count > MAX_LISTED:
+                    return
+                if entry.is_dir(follow_symlinks=False) and not os.path.exists(os.path.join(entry, EVENTS)):
+                    folders.append(entry.path)
+                yield entry
+
+
+def _empty_folders() -> tuple[Path, ...]:
+    """Return the empty directories below the current one whose top-level directory has no file either."""
+    folders = []
+    for top in Path().glob("[!._]*/"):
+        if not top.is_symlink() and not any(files for _, _, files in os.walk(top)):
+            folders += [top, *map(Path, entries_below(top))]
+    return tuple(folders)
+
+
+def _enter(site: Site) -> contextlib.AbstractContextManager[None]:
+    current = _current.get()
+    assert current
+    project, root = current
+    directory = root / site.id
+    if not directory.is_dir():
+        project.copy_to(directory)
+    return contextlib.chdir(directory)
+
+
+@contextlib.contextmanager
+def _using(project: _Project, root: Path) -> Iterator[None]:
+    token = _current.set((project, root))
+    try:
+        yield
+    finally:
+        _current.reset(token)
+
+
+@contextlib.contextmanager
+def _scratch() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(prefix="fl-sites-", ignore_cleanup_errors=True) as root:
+        yield Path(root)

@@ -1,0 +1,216 @@
+"""A simulated project gives the result of sites with their own files, or the run says what they share."""
+
+import os
+import sys
+import textwrap
+from pathlib import Path
+
+import pytest
+import torch
+
+import fl
+from fl import cli
+from fl.errors import FLError, JournalError
+
+SOURCE = """
+import argparse, functools, os, pathlib
+import numpy, torch
+from torch.utils.data import TensorDataset
+import fl
+from fl.tasks import current_site
+
+def rows(site, seed=0):
+    inputs = torch.randn(64, 2, generator=torch.Generator().manual_seed(seed + site.partition_id))
+    return inputs, (inputs[:, 0] > site.partition_id - 1).long()
+
+def step(model, data, optimiser):
+    optimiser.zero_grad()
+    torch.nn.functional.cross_entropy(model(data.tensors[0]), data.tensors[1]).backward()
+    optimiser.step()
+    return {}
+
+class Plain(fl.Task):
+    def model(self):
+        return torch.nn.Linear(2, 2)
+    def train_data(self, site):
+        return TensorDataset(*rows(site))
+    def evaluation_data(self, site):
+        return TensorDataset(*rows(site, 100))
+"""
+OPTIMISER = """
+SAVE = getattr(torch, "save")  # like a library, whose code the simulator does not read
+
+class Script(Plain):
+    def fit(self, model, data, training, seed):
+        optimiser = torch.optim.AdamW(model.parameters(), 0.1)
+        if os.path.exists({path}):
+            optimiser.load_state_dict(torch.load({path}))
+        step(model, data, optimiser)
+        {save}(optimiser.state_dict(), {path})
+        return {{}}
+"""
+CACHED_FILE = """
+class Script(Plain):
+    def train_data(self, site):
+        if not os.path.exists("cached_train.pt"):
+            torch.save(rows(site), "cached_train.pt")
+        return TensorDataset(*torch.load("cached_train.pt"))
+"""
+READER = """
+class Script(Plain):
+    def train_data(self, site):
+        {}
+        return TensorDataset(*rows(site))
+"""
+SHARED = "which simulated sites share"
+
+
+@pytest.fixture(autouse=True)
+def project(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.setattr(sys, "dont_write_bytecode", True)
+    yield
+    sys.modules.pop("script", None)
+
+
+def simulate(source, settings=None, *, is_isolated=True, directory=None, rounds=3):
+    Path("script.py").write_text(SOURCE + textwrap.dedent(source))
+    sys.modules.pop("script", None)
+    tables = {"task": {"name": "script:Script"}, "code": {}, "engine": {"isolate_sites": is_isolated}}
+    return fl.simulate(tables, directory, sites=3, rounds=rounds, overrides=settings)
+
+
+def with_a_file_for_each_site():
+    source = OPTIMISER.format(path="current_site().id + '.pth'", save="torch.save")
+    result = simulate(source, is_isolated=False)
+    assert not result.warnings
+    return result.model().weight
+
+
+@pytest.mark.parametrize("save", ["torch.save", "SAVE"])
+@pytest.mark.parametrize(
+    "settings", [{}, {"engine.mode": "sequential"}, {"engine.mode": "pool", "engine.workers": 2}, {"secagg": {}}]
+)
+def test_each_site_keeps_its_own_optimiser_file_and_trials_leave_none(settings, save):
+    result = simulate(OPTIMISER.format(path="'opt.pth'", save=save), settings)
+    assert os.listdir() == ["script.py"]
+    assert not result.warnings
+    tolerance = 1e-3 if "secagg" in settings else 0
+    torch.testing.assert_close(result.model().weight, with_a_file_for_each_site(), rtol=0, atol=tolerance)
+
+
+def test_a_resumed_run_finds_its_files_and_cannot_drop_the_key():
+    source = OPTIMISER.format(path="'opt.pth'", save="torch.save")
+    simulate(source, directory="run", rounds=2)
+    assert torch.equal(simulate(source, directory="run").model().weight, with_a_file_for_each_site())
+    with pytest.raises(JournalError):
+        simulate(source, directory="run", is_isolated=False)
+
+
+@pytest.mark.parametrize("settings", [{}, {"secagg": {}, "privacy.epsilon": 8}])
+def test_a_cache_file_does_not_change_the_model(settings):
+    cached = simulate(CACHED_FILE, settings).model().weight
+    assert os.listdir() == ["script.py"]
+    assert torch.equal(cached, simulate(READER.format("pass"), settings).model().weight)
+
+
+def test_a_cached_function_writes_its_file_again_after_the_trial():
+    prepare = "@functools.cache\ndef prepare(name):\n    open('ready', 'w').close()\n"
+    assert not simulate(prepare + READER.format("prepare(site.id); os.stat('ready')")).warnings
+
+
+def test_a_directory_that_the_import_creates_exists_at_every_site():
+    source = "os.makedirs('out/last', exist_ok=True)" + READER.format("torch.save(1, 'out/last/a.pt')")
+    assert not simulate(source).warnings
+
+
+@pytest.mark.parametrize(
+    ("source", "is_isolated", "name"),
+    [
+        (CACHED_FILE, False, "cached_train.pt"),
+        (OPTIMISER.format(path="'opt.pth'", save="torch.save"), False, "opt.pth"),
+        (OPTIMISER.format(path="pathlib.Path(__file__).with_name('opt.pth')", save="torch.save"), True, "opt.pth"),
+    ],
+    ids=["cache", "optimiser", "beside the module"],
+)
+def test_a_shared_file_gives_a_warning(source, is_isolated, name):
+    (warning,) = simulate(source, is_isolated=is_isolated).warnings
+    assert f"{name}, {SHARED}" in warning
+
+
+@pytest.mark.parametrize("mode", ["auto", "sequential", "pool"])
+def test_a_global_step_counter_gives_a_warning(mode):
+    source = """
+    STEPS = 0
+    class Script(Plain):
+        def fit(self, model, data, training, seed):
+            global STEPS
+            STEPS += 1
+            return step(model, data, torch.optim.SGD(model.parameters(), 1 / STEPS))
+    """
+    (warning,) = simulate(source, {"engine.mode": mode}).warnings
+    assert f"script.STEPS, {SHARED}" in warning
+
+
+@pytest.mark.parametrize("mode", ["auto", "sequential"])
+def test_a_failure_at_the_second_site_names_the_global_optimiser(mode, caplog):
+    source = """
+    KEPT = {}
+    class Script(Plain):
+        def fit(self, model, data, training, seed):
+            optimiser = KEPT.setdefault("optimiser", torch.optim.AdamW(model.parameters()))
+            scaler = KEPT.setdefault("scaler", torch.amp.GradScaler("cpu"))
+            optimiser.zero_grad()
+            scaler.scale(model(data.tensors[0]).sum()).backward()
+            scaler.step(optimiser)
+            scaler.update()
+            return {}
+    """
+    with pytest.raises(FLError):
+        simulate(source, {"engine.mode": mode})
+    assert f"script.KEPT, {SHARED}" in caplog.text
+
+
+def test_a_global_cache_is_named_unless_it_is_by_site():
+    source = "CACHE = dict()" + READER.format("return TensorDataset(*CACHE.setdefault({}, rows(site)))")
+    (warning,) = simulate(source.format("'train'")).warnings
+    assert "simulated sites share script.CACHE" in warning
+    assert not simulate(source.format("site.id")).warnings
+
+
+@pytest.mark.parametrize("read", ["open({}).close()", "numpy.loadtxt({})", "os.stat(os.path.abspath({}))"])
+@pytest.mark.parametrize("mode", ["auto", "vectorised"])
+def test_a_file_that_is_not_sent_gets_a_hint_that_works(read, mode):
+    Path("scale.txt").write_text("2")
+    source = READER.format(read.format("'scale.txt'"))
+    with pytest.raises(FLError) as raised:
+        simulate(source, {"engine.mode": mode})
+    assert "scale.txt is not sent to the sites; list it in code.files" in raised.value.hint
+    assert not simulate(source, {"code.files": ["scale.txt"], "engine.mode": mode}).warnings
+
+
+def test_a_file_that_exists_nowhere_gets_no_such_hint():
+    with pytest.raises(FLError) as raised:
+        simulate(READER.format("open('scale.txt')"))
+    assert "code.files" not in raised.value.hint
+
+
+def test_the_task_sees_no_arguments(monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["program", "--mine"])
+    parse = "argparse.ArgumentParser().parse_args()"
+    assert not simulate(parse + READER.format(parse)).warnings
+    assert sys.argv == ["program", "--mine"]
+    assert not simulate(READER.format("assert os.sys.argv[1] == '--mine'"), is_isolated=False).warnings
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("command", ["check", "run", "sweep --seeds 1-2", "baselines --seeds 1-2"])
+def test_every_command_isolates_the_sites(command, monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["fl", "sim"])
+    Path("script.py").write_text(SOURCE + "argparse.ArgumentParser().parse_args()" + CACHED_FILE)
+    Path("run.toml").write_text(
+        'task.name = "script:Script"\nrun.rounds = 2\npopulation.sites = 2\nengine.isolate_sites = true\n[code]\n'
+    )
+    assert cli.run(["sim", *command.split(), "run.toml"]) == 0
+    assert not Path("cached_train.pt").exists()
