@@ -25,7 +25,7 @@ from fl.journal.state import Record, RunState
 from fl.policy.owner_policy import SIMULATED
 from fl.queries.evaluation import SelfEvaluating
 from fl.report.summary import sums_done
-from fl.runfile import RunConfig
+from fl.runfile import RunConfig, _version
 from fl.runfile._effects import with_resolved_overlap, with_task_directions
 from fl.runfile._tables import plain
 from fl.runfile._written import written_of
@@ -48,6 +48,7 @@ from simulations._progress_line import Progress as Progress
 from simulations.engine import _isolation
 from simulations.engine._task_errors import as_failed_round
 from simulations.engine.choose import choose, recorded, write
+from simulations.engine.config import EngineConfig
 from simulations.engine.equivalence import WRITERS
 from simulations.engine.executors import ExecutorFactory
 from simulations.engine.log_filter import deduplicated_logs
@@ -90,6 +91,7 @@ def simulate(
     what: Task | type[Task] | Path | str | Mapping[str, Any] | Scenario | RunConfig,
     directory: Path | str | None = None,
     *,
+    version: int | None = None,
     rounds: int | None = None,
     overrides: Mapping[str, Any] | None = None,
     sites: int = _DEFAULT_SITES,
@@ -111,6 +113,7 @@ def simulate(
             tables, whose ``task`` may be a task; a ``Scenario``; or a ``RunConfig``.
         directory: The journal directory. It is created if it does not exist, and resumed if it does. By default it is
             temporary, and deleted when Python exits.
+        version: The run file's ``version``. Pass 2 with a task, for the better defaults of that version.
         rounds: Overrides ``run.rounds``. If the run in ``directory`` has fewer, it continues up to this number.
         overrides: Values by dotted key, as for ``--set``: ``{"secagg": {}, "training.batch_size": 8}``.
         sites: The number of sites. By default ``population.sites``; 3 for a ``RunConfig``, and for a task that does
@@ -146,6 +149,10 @@ def simulate(
     changes = dict(overrides or {})
     if rounds is not None:
         changes["run.rounds"] = rounds
+    if version is not None:
+        changes["version"] = version
+    if isinstance(what, RunConfig):
+        _version.check_unresolved(changes)
     num_sites = None if sites is _DEFAULT_SITES else sites
     search_path = Path(search_path) if search_path else None
     if directory is not None:
@@ -498,7 +505,9 @@ def _scenario_of(what: Scenario | RunConfig, sites: int | None, data: Path | Non
         return what.changed(changes) if changes else what
     population = PopulationConfig(data=str(data)) if data else PopulationConfig(sites=int(_DEFAULT_SITES))
     population = population if sites is None else dataclasses.replace(population, sites=sites)
-    return Scenario(config=what, population=population)._with_written(written_of(what))
+    written = written_of(what)
+    engine = EngineConfig(**_version.engine_defaults(what.task, _version.version_of(written or {})))
+    return Scenario(config=what, population=population, engine=engine)._with_written(written)
 
 
 def _warn(journal: Journal, inputs: Inputs, warnings: Sequence[str]) -> None:

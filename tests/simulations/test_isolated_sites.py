@@ -100,6 +100,13 @@ def test_each_site_keeps_its_own_optimiser_file_and_trials_leave_none(settings, 
     torch.testing.assert_close(result.model().weight, with_a_file_for_each_site(), rtol=0, atol=tolerance)
 
 
+def test_version_2_isolates_the_sites():
+    Path("script.py").write_text(SOURCE + OPTIMISER.format(path="'opt.pth'", save="torch.save"))
+    result = fl.simulate({"task": {"name": "script:Script"}}, "run", version=2, sites=3, rounds=1)
+    assert not result.warnings
+    assert len(list(Path("run/site-files").glob("*/opt.pth"))) == 3
+
+
 def test_a_resumed_run_finds_its_files_and_cannot_drop_the_key():
     source = OPTIMISER.format(path="'opt.pth'", save="torch.save")
     simulate(source, directory="run", rounds=2)
