@@ -116,9 +116,16 @@ def as_csv(entries: Iterable[Entry]) -> Iterator[str]:
         yield table_csv(batch[0], batch[1:])
 
 
+def _rows(entry: Entry) -> str:
+    if (rows := entry.get("rows")) is not None:
+        return f"{rows:,}"
+    return "unknown" if entry.get("claimed_protection") in ("plain", "masked") else ""
+
+
 def table_row(entry: Entry) -> list[str]:
     """Return the cells of ``TABLE_COLUMNS``."""
-    is_reply, epsilon, rows = entry["event"] == "reply", entry.get("epsilon"), entry.get("rows")
+    is_reply = entry["event"] == "reply"
+    epsilon = entry.get("epsilon")
     details = ("DAMAGED ENTRY: " if "damaged" in entry else "") + describe(entry)
     cells = [
         entry["time"].replace("T", " ").removesuffix("Z"),
@@ -126,7 +133,7 @@ def table_row(entry: Entry) -> list[str]:
         entry.get("run") or entry.get("run_id", ""),
         entry.get("request", "") if is_reply else f"({entry['event']})",
         entry.get("dataset", ""),
-        "" if rows is None else f"{rows:,}",
+        _rows(entry),
         console.human_bytes(entry.get("bytes", 0)) if is_reply else "",
         "refused" if entry.get("outcome") == "refused" else entry.get("protection", ""),
         "" if epsilon is None or not entry.get("verified") else f"+{epsilon:.3g}",

@@ -80,6 +80,7 @@ class Exchange(Waiter):
         """Whether the split has a ``[holdout]``, which older sites would ignore."""
         self._reads_texts = False
         """Whether the task is ``text``, whose data older sites read differently."""
+        self._has_own_training = False  # whether the task's code takes the steps
         self.task_methods: tuple[str, ...] = ()
         """The methods that the task opts in to, which older sites cannot load; see ``fl.tasks.interface._opt_in``."""
         self.is_fitting = False

@@ -108,6 +108,7 @@ def main(grid: Grid, context: Context) -> None:
             credentials=_credentials(config, str(run_config.get("secagg", ""))),
         )
         engine.exchange.task_methods = outline.opted_in
+        engine.exchange._has_own_training = outline.has_own_training
         if project and isinstance(sites, ProjectSites):
             engine.preflight = partial(sites.check, engine.exchange, config, project)
         if base and config.kind.has_rounds and not journal.state.initialised:

@@ -19,7 +19,7 @@ class Release:
     columns: tuple[str, ...] = ()
     """The columns that were read, by the run file's names."""
     rows: int | None = None
-    """The number of rows or examples behind the reply; ``None`` if none were read."""
+    """The number of rows or examples behind the reply; ``None`` if none were read, or their number is unknown."""
     epsilon: float | None = None
     """The increase in the ε of the dataset's privacy budget that this reply caused."""
     epsilon_total: float | None = None

@@ -44,7 +44,7 @@ STORED_BYTES_PER_S = 100e6
 """A training that produces its update faster than this is cheaper to repeat than to store in every round."""
 _TAG_BYTES = 16
 _BLOCK_BYTES = 1 << 20
-_RESULT_FIELDS = ("num_examples", "metrics", "effort", "rows", "withheld")
+_RESULT_FIELDS = ("num_examples", "metrics", "effort", "rows", "is_counted", "withheld")
 _STAGED = "staged:"
 
 

@@ -25,7 +25,7 @@ from fl.secagg._flags import MAX_CLIP
 from fl.secagg.errors import PolicyError
 from fl.tasks._user_code import late_imports
 from fl.tasks.data import holdout_marks
-from fl.tasks.data._loading import loaders
+from fl.tasks.data._loading import loaders, uncounted
 from fl.tasks.data.class_counts import _classes_and_people, count_classes
 from fl.tasks.interface import _kept, _opt_in
 from fl.tasks.interface._trainer import Feature, Trainer, features_of
@@ -75,7 +75,11 @@ def compute(job: Job) -> Result:
         if job.operation.uses_split:
             site = job.private.site if job.private else job.site
             stack.enter_context(holdout_marks.require_applied(job.task, site))
-        return _compute(job)
+        uncounted_parts = stack.enter_context(uncounted.recording())
+        result = _compute(job)
+    if isinstance(job.operation, Train):  # its rows are those of the training set
+        uncounted_parts.discard("evaluation")
+    return dataclasses.replace(result, is_counted=False) if uncounted_parts else result
 
 
 def _compute(job: Job) -> Result:

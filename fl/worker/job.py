@@ -65,6 +65,8 @@ class Result:
     """The epochs that the site trained, as a multiple of ``training.epochs``; see ``round.work = "equal_time"``."""
     rows: int = 0
     """The number of rows or examples behind the result."""
+    is_counted: bool = True
+    """False if ``rows`` is only a stated weight, or the length of something else than a dataset."""
     people: int | None = None
     """The number of distinct people in those rows, if known."""
     division: str = ""

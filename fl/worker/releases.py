@@ -73,6 +73,8 @@ def of_result(job: Job, rule: Rule, exact: Result) -> Release:
         protection, rows = "plain", exact.rows
     else:
         protection, rows = "masked" if job.is_masked else "plain" if exact.rows else "none", exact.rows
+    if not exact.is_counted:
+        rows = None
     columns, refusal = job.task.used_columns() or (), exact.withheld if protection == "none" else ""
     if (marker := holdout_of(job.site.split).column) and marker not in columns:
         columns = (*columns, marker)

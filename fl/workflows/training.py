@@ -66,6 +66,7 @@ from fl.workflows import (
 from fl.workflows._engine import BaseEngine
 from fl.workflows._engine import CentreEvaluation as CentreEvaluation
 from fl.workflows._kinds import ENGINES
+from fl.workflows._stall import check_progress
 from fl.workflows._value_checks import ValueChecks
 from fl.workflows.modes import mode_for
 
@@ -331,6 +332,7 @@ class Engine(BaseEngine):
         strategy_options(self.strategy, self.journal, self.config, number)  # if the run resumed after the round closed
         metrics = self.mode.close(number, self._record_evaluation)
         checkpoint.commit(self.journal, number, self.strategy, metrics)
+        check_progress(self.exchange, self.config, number)
         committed = self.state.round(number).committed
         assert committed
         log.info("round %d committed: %s", number, _format_metrics(committed.metrics))

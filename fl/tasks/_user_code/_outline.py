@@ -59,6 +59,11 @@ class Outline:
     sets_may_overlap: bool = False
     """It reads its two sets separately, and does not identify their records."""
 
+    @property
+    def has_own_training(self) -> bool:
+        """Whether its own code takes a round's steps."""
+        return not self.members.isdisjoint(("fit", "_fedfleet_trainer"))
+
 
 def custom_classes(task: Task) -> list[type]:
     """Return the classes of a task that fedfleet does not provide, the most derived first."""

@@ -22,6 +22,9 @@ from fl.tasks.runtime.determinism import _one_at_a_time
 
 T = TypeVar("T")
 
+Used = dict[str, int]
+"""The libraries whose global generators some code has used, each with a hash of the state that it left."""
+
 MAX_OBJECTS = 20_000
 """The search for generators visits this many objects, the nearest first."""
 
@@ -48,7 +51,7 @@ def unchanged() -> contextlib.AbstractContextManager[None]:
 
 
 @contextlib.contextmanager
-def seeded(seed: int, replaced: Mapping[str, int] | None = None) -> Iterator[set[str]]:
+def seeded(seed: int, replaced: Mapping[str, int] | None = None) -> Iterator[Used]:
     """Seed the global generators of Python, NumPy and, if it is imported, torch. Restore them afterwards.
 
     Args:
@@ -56,19 +59,20 @@ def seeded(seed: int, replaced: Mapping[str, int] | None = None) -> Iterator[set
         replaced: Other seeds, by library.
 
     Yields:
-        A set that receives, on exit, the libraries whose generators the enclosed code has used.
+        A dictionary that is filled on exit.
     """
     generators = _global_generators()
-    used: set[str] = set()
+    used: Used = {}
     with _one_at_a_time, unchanged():
         for library, generator in generators.items():
             _seed(generator, (replaced or {}).get(library, seed))
         before = global_states()
         yield used
-        used.update(library for library, generator in generators.items() if comparable(generator) != before[library])
+        after = global_states()
+        used.update({library: hash(after[library]) for library in generators if after[library] != before[library]})
 
 
-def reading(site: Site, replaced: Mapping[str, int] | None = None) -> contextlib.AbstractContextManager[set[str]]:
+def reading(site: Site, replaced: Mapping[str, int] | None = None) -> contextlib.AbstractContextManager[Used]:
     """As ``seeded``, for a task's methods that read a site's data. No request or run file changes the seed."""
     return seeded(seeding.derive(site.secret, "reading", site.id), replaced)
 

@@ -12,14 +12,14 @@ import contextvars
 import dataclasses
 import hashlib
 import hmac
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 import numpy.typing as npt
 
 from fl.data.identities import Identities
-from fl.tasks.data._loading import loaders
+from fl.tasks.data._loading import loaders, uncounted
 
 if TYPE_CHECKING:
     from torch.utils.data import Dataset
@@ -99,6 +99,8 @@ def _digest(dataset: Any) -> str:
 
     from fl.tasks.runtime.determinism import deterministic
 
+    if isinstance(dataset, uncounted.Uncounted):
+        dataset = dataset.source if isinstance(dataset.source, Sequence) else ()
     size = len(dataset)
     digest = hashlib.sha256(str(size).encode())
 

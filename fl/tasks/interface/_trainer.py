@@ -15,6 +15,7 @@ from typing import Any, ClassVar
 from fl.arrays import F32, Arrays
 from fl.errors import TaskError
 from fl.tasks.interface import _opt_in
+from fl.tasks.interface._evidence import Sets
 from fl.tasks.interface._results import EvaluationResult, TrainResult
 from fl.tasks.interface.site import Site
 from fl.tasks.interface.training import TrainingConfig
@@ -110,6 +111,10 @@ class Trainer(abc.ABC):
 
     def whole_model(self, base_entry: str) -> dict[str, F32] | None:
         """Return a new model's arrays with those of its frozen base; ``None`` if the base stays at the sites."""
+        return None
+
+    def describe_sets(self, site: Site, seed: int) -> Sets | None:
+        """For a rehearsal, compare the sets of a round with this seed; ``None`` if the examples cannot be read."""
         return None
 
     def obstacle(self, feature: Feature) -> Obstacle | None:

@@ -6,6 +6,7 @@ It selects the device and precision, is bit-identical between runs on a CPU, and
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import logging
@@ -18,8 +19,8 @@ from fl.metrics import pooled
 from fl.tasks._user_code import seeds
 from fl.tasks.base import Site, Task, assigns_roles
 from fl.tasks.data import batches, fingerprints
-from fl.tasks.data._loading import loaders, training_set
-from fl.tasks.interface import _opt_in
+from fl.tasks.data._loading import comparison, loaders, training_set
+from fl.tasks.interface import _evidence, _opt_in
 from fl.tasks.interface._results import EvaluationResult, LoopReport, TrainResult
 from fl.tasks.interface._trainer import Feature, Obstacle, Trainer, Work
 from fl.tasks.interface.training import TrainingConfig
@@ -27,7 +28,7 @@ from fl.tasks.runtime import memory
 from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.runtime.device import choose
 from fl.tasks.runtime.meter import Meter
-from fl.tasks.trainer import _changes, _lightning, _loops, _ranks, _unsent, parameters
+from fl.tasks.trainer import _changes, _first_step, _lightning, _loops, _ranks, _unsent, parameters
 from fl.tasks.trainer._epochs import epoch_examples, evaluation_epoch, num_steps, with_batch_size_of
 from fl.tasks.trainer._evaluation import Evaluation
 from fl.tasks.trainer.measurements import AutocastError
@@ -37,6 +38,9 @@ if TYPE_CHECKING:
 
 
 log = logging.getLogger("fl.tasks.trainer.loop")  # the name by which programs configure it
+
+_COMPARISON_SCALE = 32
+"""A rehearsal compares so many times as many examples as round 1."""
 
 _DECIDED_BY_MODEL = (Feature.CLASS_WEIGHTS, Feature.BUILT_IN_OPTIMISER)
 """The features for which a model is built in advance, because a ``LightningModule`` would have the run refused."""
@@ -68,6 +72,18 @@ class TorchTrainer(Trainer):
 
     def whole_model(self, base_entry: str) -> dict[str, F32] | None:
         return parameters.whole_model(self.task, base_entry)
+
+    def describe_sets(self, site: Site, seed: int) -> _evidence.Sets | None:
+        training = training_set.read(self.task, site, seed)
+        training_digest = comparison.set_digest(training, _COMPARISON_SCALE)
+        evaluation = loaders.read(self.task, site, "evaluation")
+        if not all(len(set(comparison.inputs(data))) > 2 for data in (training, evaluation)):
+            return None
+        return _evidence.Sets(
+            training=training_digest,
+            evaluation=comparison.set_digest(evaluation, _COMPARISON_SCALE),
+            do_overlap=comparison.overlaps(training, evaluation, scale=_COMPARISON_SCALE),
+        )
 
     def train(self, work: Work) -> TrainResult:
         def read() -> Any:
@@ -135,8 +151,13 @@ def _train(task: Task, read: Callable[[], Dataset[Any]], work: Work) -> TrainRes
         loop = loop_type(task, model, work, device, corrections)
 
         own_generators = seeds.own_generators([*loaders.augmenting(dataset), model], seeding.derive(work.seed, rank))
-        with _changes.checked(task, model, work.arrays), own_generators, Meter(device) as epochs_meter:
+        evidence = _evidence.wanted()
+        is_watched = loop.may_replace_weights or evidence is not None
+        watch = _first_step.watched(model) if is_watched else contextlib.nullcontext()
+        with _changes.checked(task, model, work.arrays), own_generators, watch, Meter(device) as epochs_meter:
             metrics = loop.run(dataset, num_examples, work.progress)
+        if evidence:
+            evidence.note_generators(seeds.global_states())
 
         model.zero_grad()  # frees gradients, which are as large as the model
         for hook in work.hooks:

@@ -7,7 +7,7 @@ The functional API gives bit-identical results without that import.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Protocol
 
 import torch
@@ -22,6 +22,9 @@ if TYPE_CHECKING:
 
 BETA_1, BETA_2, EPSILON = 0.9, 0.999, 1e-8
 """The constants of Adam."""
+
+_step_pre_hooks: list[Callable[[Iterable[Tensor]], None]] = []
+"""Called with an optimiser's parameters before each step. The global hooks of torch see only its own classes."""
 
 
 class Optimiser(Protocol):
@@ -85,6 +88,8 @@ class SGD:
 
     def step(self) -> None:
         """Perform one optimisation step."""
+        for hook in _step_pre_hooks:
+            hook(self._parameters)
         pairs = [(parameter, parameter.grad) for parameter in self._parameters if parameter.grad is not None]
         with torch.no_grad():
             self._update([parameter for parameter, _ in pairs], [gradient.to_dense() for _, gradient in pairs])

@@ -135,7 +135,7 @@ def synthetic(site):
         (shuffled, Plain().evaluation_data, []),
         (synthetic, synthetic, [training_set.RESAMPLED]),
         (unseeded_and_large, unseeded_and_large, [training_set.UNSTABLE]),
-        (sample, functools.partial(sample, part="test"), [training_set.FIXED_SAMPLE]),
+        (sample, functools.partial(sample, part="test"), [training_set.RESAMPLED]),
     ],
     ids=["no seed", "a slice", "oversampled", "equal by chance", "only shuffled", "generated", "large", "samples"],
 )

@@ -22,7 +22,7 @@ import numpy.typing as npt
 from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.tasks._user_code import code, late_imports, seeds
-from fl.tasks.data._loading import batch_keys, data_modules, structure, worker_settings
+from fl.tasks.data._loading import batch_keys, class_names, data_modules, structure, uncounted, worker_settings
 from fl.tasks.interface import _kept, _opt_in
 from fl.tasks.interface.site import Site
 from fl.tasks.runtime.determinism import deterministic
@@ -111,12 +111,12 @@ def read(task: Any, site: Any, part: str = "training") -> Any:
     return read_seeded(task, site, part)[0]
 
 
-def read_seeded(task: Any, site: Any, part: str, replaced: Mapping[str, int] | None = None) -> tuple[Any, set[str]]:
+def read_seeded(task: Any, site: Any, part: str, replaced: Mapping[str, int] | None = None) -> tuple[Any, seeds.Used]:
     """As ``read``, and also return the libraries whose global generators the reader used; see ``seeds.seeded``."""
     return _kept.read(task, site, None if replaced else part, lambda: _call_reader(task, site, part, replaced))
 
 
-def _call_reader(task: Any, site: Any, part: str, replaced: Mapping[str, int] | None) -> tuple[Any, set[str]]:
+def _call_reader(task: Any, site: Any, part: str, replaced: Mapping[str, int] | None) -> tuple[Any, seeds.Used]:
     with _reading(site, replaced) as used, late_imports.isolated(task):
         source = task.train_data(site) if part == "training" else task.evaluation_data(site)
         data = as_dataset(task, source, part)
@@ -125,6 +125,8 @@ def _call_reader(task: Any, site: Any, part: str, replaced: Mapping[str, int] | 
             data = dataclasses.replace(data, dataset=_Streamed(data.dataset._examples))  # its __iter__ may split
     if data is not source:
         _check_people(task, site, part, data)
+    if not code.is_built_in(task.train_data):
+        class_names.check(task, data.dataset if isinstance(data, Batched) else data)
     return data, used
 
 
@@ -134,7 +136,7 @@ def centre_data(task: Any) -> Any:
         return _without_data_module(task, task.centre_data(), "evaluation")
 
 
-def _reading(site: Site, replaced: Mapping[str, int] | None = None) -> contextlib.AbstractContextManager[set[str]]:
+def _reading(site: Site, replaced: Mapping[str, int] | None = None) -> contextlib.AbstractContextManager[seeds.Used]:
     with contextlib.suppress(ImportError):  # the task reports that
         import torch  # noqa: F401  # its generator would not be seeded if the reader imported it
     return seeds.reading(site, replaced)
@@ -142,17 +144,19 @@ def _reading(site: Site, replaced: Mapping[str, int] | None = None) -> contextli
 
 def as_dataset(task: Any, source: Any, part: str) -> Any:
     """As ``adapt``, but keep the object that a reader returned, for the task's methods that receive it."""
+    if isinstance(source, uncounted.Uncounted):
+        return source
     source = _without_data_module(task, source, part)
     is_for_fit = part == "training" and _has_fit(task)
+    is_for_evaluate = part == "evaluation" and _opt_in.uses(task, "evaluate")
+    if (is_for_fit or is_for_evaluate) and (kind := uncounted.kind_of(source)):
+        return uncounted.wrap(task, source, part, f"it is {kind}")
     try:
         data = adapt(task, source)
     except TaskError as err:
         if not is_for_fit:
             raise
-        if not _opt_in.uses(task, "site_weight"):
-            warning = "the site's weight is the length of the object that train_data returns"
-            data_warnings.warn(f"{warning}, because {err.message}", public=f"{warning}, and not its number of examples")
-        return source
+        return uncounted.wrap(task, source, part, err.message)
     is_passed_on = is_for_fit or _opt_in.uses(task, "site_weight" if part == "training" else "evaluate")
     if is_passed_on and isinstance(source, tuple) and data is not source:
         return dataclasses.replace(_batched(data), source=source)
@@ -169,7 +173,7 @@ def _without_data_module(task: Any, source: Any, part: str) -> Any:
 
 def source_of(data: Any) -> Any:
     """Return the object that the task's reader returned."""
-    return data.source if isinstance(data, Batched) else data
+    return data.source if isinstance(data, Batched | uncounted.Uncounted) else data
 
 
 def augmenting(data: Any) -> list[Any]:

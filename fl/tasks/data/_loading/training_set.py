@@ -2,38 +2,26 @@
 
 Both are read under the site's stable seed, so that a random split is the same in every request. A generator that only
 the training set's reader uses cannot have made the split. It gets the round's seed, because a task may resample on
-purpose. Under differential privacy, the stable seed always applies, and nothing is compared.
+purpose. So does one that both readers use, if ``sampling`` shows that the sets stay disjoint. Under differential
+privacy, the stable seed always applies, and nothing is compared.
 """
 
 from __future__ import annotations
 
-import collections
 import contextlib
-import hashlib
-import math
-from collections.abc import Iterator, Sequence
+import functools
+from collections.abc import Iterator
 from typing import Any
-
-import numpy as np
 
 from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.system._task_times import timed
 from fl.tasks._user_code import code, seeds
-from fl.tasks.data import fingerprints
-from fl.tasks.data._loading import loaders, structure
+from fl.tasks.data._loading import comparison, loaders, sampling
 from fl.tasks.data._reporting import unreported
 from fl.tasks.interface import _kept
 from fl.tasks.interface.site import Site
 from fl.tasks.runtime.determinism import _one_at_a_time
-
-MAX_HELD_EXAMPLES = 50_000
-MAX_LOADED_EXAMPLES = 64
-MAX_BYTES = 64 << 20
-"""The comparison uses so many of a set's first examples: of a list or ``TensorDataset``, of others, and bytes."""
-
-MIN_USED_SHARE = 0.7
-"""A random split may leave out a third set, but a smaller share of the dataset is a sample."""
 
 RESAMPLED = (
     "train_data draws random numbers, so each round has another training set; "
@@ -66,24 +54,48 @@ def _read(task: Any, site: Site, round_seed: int, *, is_first: bool) -> Any:
     training, used = loaders.read_seeded(task, site, "training")
     if not (_is_checked(task, site) and (used or is_first)):
         return training
-    evaluation, used_by_both = _evaluation_set(task, site, used)
-    if used & used_by_both and _start_alike(training, evaluation):  # two draws from one seed, and not a split
-        used_by_both = set()
-    if resampling := used - used_by_both:
-        stable_inputs = sorted(_inputs(training)) if is_first else []
+    evaluation, used_by_evaluation = _evaluation_set(task, site, used)
+    shared = used.keys() & used_by_evaluation.keys()
+    if shared and _start_alike(training, evaluation):  # two draws from one seed, and not a split
+        shared = set()
+    are_equal = all(used[library] == used_by_evaluation[library] for library in shared)
+    trial = sampling.Trial(training, evaluation, functools.partial(_probe, task, site, shared), are_equal)
+    can_resample = bool(shared) and _kept.read(task, site, "can resample", trial.can_resample)
+    is_fixed_sample = bool(shared) and is_first and not can_resample and trial.is_sample()
+    del trial  # it holds two training sets
+    if can_resample:
+        training = _resampled(task, site, training, evaluation, dict.fromkeys(used, round_seed))
+    elif resampling := used.keys() - shared:
+        stable_inputs = sorted(comparison.inputs(training)) if is_first else []
         del training
         if run:
             run.note_resampling(resampling)
         training, _ = loaders.read_seeded(task, site, "training", dict.fromkeys(resampling, round_seed))
         is_stream = isinstance(getattr(training, "dataset", None), loaders._Streamed)  # which augments as it is read
-        if is_first and not is_stream and sorted(_inputs(training)) != stable_inputs:
+        if is_first and not is_stream and sorted(comparison.inputs(training)) != stable_inputs:
             data_warnings.warn(RESAMPLED, public=RESAMPLED)
-    elif is_first and used and _is_fixed_sample(task, site, training, evaluation, used):
+    elif is_fixed_sample:
         data_warnings.warn(FIXED_SAMPLE, public=FIXED_SAMPLE)
-    if is_first and _overlaps(training, evaluation):
+    if is_first and comparison.overlaps(training, evaluation):
         data_warnings.warn(OVERLAP, public=OVERLAP)
     elif is_first and _is_unstable(task, site, training, evaluation):
         data_warnings.warn(UNSTABLE, public=UNSTABLE)
+    return training
+
+
+def _probe(task: Any, site: Site, libraries: set[str], part: str) -> Any:
+    """Read a set under another constant seed, so that every process comes to the same decision."""
+    with unreported(), _kept.using(None), _without_side_effects(task):
+        return loaders.read_seeded(task, site, part, dict.fromkeys(libraries, 0))[0]
+
+
+def _resampled(task: Any, site: Site, stable: Any, evaluation: Any, round_seeds: dict[str, int]) -> Any:
+    """Return the round's own sample, unless it has evaluation examples, which a trial of small sets can miss."""
+    training, _ = loaders.read_seeded(task, site, "training", round_seeds)
+    if sampling.takes_from(evaluation, training, stable):
+        data_warnings.warn(FIXED_SAMPLE, public=FIXED_SAMPLE)
+        return loaders.read(task, site)
+    data_warnings.warn(RESAMPLED, public=RESAMPLED)
     return training
 
 
@@ -92,13 +104,13 @@ def _is_checked(task: Any, site: Site) -> bool:
     return not (site.secret or is_built_in)
 
 
-def _evaluation_set(task: Any, site: Site, used_by_training: set[str]) -> tuple[Any, set[str]]:
+def _evaluation_set(task: Any, site: Site, used_by_training: seeds.Used) -> tuple[Any, seeds.Used]:
     """Return the evaluation set and the generators that its reader uses. An evaluation reports any error."""
     try:
         with _without_side_effects(task), unreported():
             return loaders.read_seeded(task, site, "evaluation")
     except (NotImplementedError, FileNotFoundError, TaskError):  # the site has none
-        return (), set()
+        return (), {}
     except Exception:  # a passing fault must not move the split
         return (), used_by_training
 
@@ -122,97 +134,20 @@ def _without_side_effects(task: Any) -> Iterator[None]:
                         data_warnings.warn(IN_PLACE, public=IN_PLACE)
 
 
-def _selection(data: Any) -> tuple[Any, Sequence[int]]:
-    """Return the dataset below samplers and subsets, and the indices that they select."""
-    from torch.utils.data import Subset
-
-    rows: Sequence[int] = range(len(data))
-    while type(data) in (Subset, loaders.Batched):
-        rows = np.asarray(data.indices if type(data) is Subset else data.rows, np.int64)[rows].tolist()
-        data = data.dataset
-    return data, rows
-
-
-def _inputs(data: Any, *, seed: int = 0, leading: int | None = None) -> list[bytes]:
-    """Digest the inputs of the ``leading`` examples, or else of those that come first in the underlying dataset."""
-    import torch
-
-    digests: list[bytes] = []
-    with unreported(), seeds.seeded(seed), contextlib.suppress(Exception):  # training reports an invalid example
-        dataset, rows = _selection(data)
-        has_iterator = any(isinstance(value, Iterator) for value in getattr(dataset, "__dict__", {}).values())
-        if isinstance(dataset, loaders._Stream) or has_iterator:  # it may be readable only once
-            return []
-        is_held = type(dataset) in (list, loaders._Streamed, torch.utils.data.TensorDataset)
-        limit = MAX_HELD_EXAMPLES if is_held else MAX_LOADED_EXAMPLES
-        size_bytes = 0
-        with seeds.own_generators([dataset], seed):
-            for row in rows[:leading] if leading else sorted(rows)[:limit]:
-                content = b"".join(fingerprints._contents(structure.split(dataset[row])[0]))
-                digests.append(hashlib.sha256(content).digest())
-                size_bytes += len(content)
-                if size_bytes > MAX_BYTES:
-                    break
-    return digests
-
-
 def _start_alike(training: Any, evaluation: Any) -> bool:
-    first = _inputs(training, leading=4)
-    return len(set(first)) == 4 and first == _inputs(evaluation, seed=1, leading=4)
-
-
-def _is_fixed_sample(task: Any, site: Site, training: Any, evaluation: Any, used: set[str]) -> bool:
-    """Whether the stable seed selects a subset that, with the evaluation set, leaves much of its dataset unused."""
-    with unreported(), _kept.using(None), contextlib.suppress(TypeError):  # training reports a missing length
-        dataset, rows = _selection(training)
-        if len(set(rows)) + len(evaluation) < MIN_USED_SHARE * len(dataset):
-            other, _ = loaders.read_seeded(task, site, "training", dict.fromkeys(used, 0))
-            return set(_selection(other)[1]) != set(rows)
-    return False
+    first = comparison.inputs(training, leading=4)
+    return len(set(first)) == 4 and first == comparison.inputs(evaluation, seed=1, leading=4)
 
 
 def _is_unstable(task: Any, site: Site, training: Any, evaluation: Any) -> bool:
-    """Whether a second read gives another evaluation set. It is needed only if ``_overlaps`` compares a sample."""
+    """Whether a second read gives another evaluation set. It is needed only if ``overlaps`` compares a sample."""
     from torch.utils.data import TensorDataset
 
     if type(training) in (list, TensorDataset):
         return False
-    first = _inputs(evaluation, leading=4)
-    if not first or len(evaluation) <= MAX_LOADED_EXAMPLES:
+    first = comparison.inputs(evaluation, leading=4)
+    if not first or len(evaluation) <= comparison.MAX_LOADED_EXAMPLES:
         return False
     with _kept.using(None):
-        second = _inputs(_evaluation_set(task, site, set())[0], leading=4)
+        second = comparison.inputs(_evaluation_set(task, site, {})[0], leading=4)
     return bool(second) and first != second
-
-
-def _overlaps(training: Any, evaluation: Any) -> bool:
-    """Whether more evaluation examples have a training example's inputs than chance explains."""
-    evaluated = _inputs(evaluation, seed=1)
-    if len(evaluated) < 3:  # one graph can hold both sets
-        return False
-    trained = collections.Counter(_inputs(training))
-    if not trained:
-        return False
-    dataset, training_rows = _selection(training)
-    other_dataset, evaluation_rows = _selection(evaluation)
-    if dataset is other_dataset and not set(training_rows).isdisjoint(evaluation_rows):
-        return True
-    # Distinct records can be equal. The share of repeated training examples estimates how often (Good and Turing).
-    chance = sum(count for count in trained.values() if count > 1) / trained.total()
-    if _is_continuous(dataset, training_rows):  # the repetitions are copies, as after oversampling
-        chance = min(chance, 0.01)
-    expected = chance * len(evaluated)
-    variance = expected * (1 - chance) * (1 + 2 * len(evaluated) / trained.total())
-    return sum(digest in trained for digest in evaluated) > expected + 4 * math.sqrt(variance) + 2
-
-
-def _is_continuous(dataset: Any, rows: Sequence[int]) -> bool:
-    """Whether the rows of a ``TensorDataset`` have so many distinct values that no two are equal by chance."""
-    import torch
-
-    if type(dataset) is not torch.utils.data.TensorDataset or not torch.is_tensor(inputs := dataset.tensors[0]):
-        return False
-    if inputs.ndim != 2 or inputs.layout != torch.strided or not inputs.is_floating_point():
-        return False
-    distinct = torch.unique(inputs[list(rows[:1000]), :100].nan_to_num(), dim=0)
-    return len(distinct) >= 30 and len(distinct.unique()) > 2 * len(distinct)

@@ -31,6 +31,9 @@ class Loop(abc.ABC):
     may_use_lightning_trainer = False
     """Whether the task may run a module in Lightning's ``Trainer``, so that its steps need not work without one."""
 
+    may_replace_weights = False
+    """Whether the task's code takes the steps, so that every round checks the weights from which it starts."""
+
     def __init__(
         self, task: Task, model: nn.Module, work: Work, device: torch.device, corrections: Sequence[TrainingHook]
     ) -> None:

@@ -26,6 +26,7 @@ class OwnFit(Loop):
     """Calls ``fit``, which is assumed to follow ``training``, including its ``proximal_mu``."""
 
     may_use_lightning_trainer = True
+    may_replace_weights = True
 
     def __init__(
         self, task: Task, model: nn.Module, work: Work, device: torch.device, corrections: Sequence[TrainingHook]

@@ -1,0 +1,117 @@
+"""Compares datasets by their indices, and by digests of their examples' inputs."""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import hashlib
+import math
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import numpy as np
+
+from fl.tasks._user_code import seeds
+from fl.tasks.data import fingerprints
+from fl.tasks.data._loading import loaders, structure
+from fl.tasks.data._reporting import unreported
+
+MAX_HELD_EXAMPLES = 50_000
+MAX_LOADED_EXAMPLES = 64
+MAX_BYTES = 64 << 20
+"""The comparison uses so many of a set's first examples: of a list or ``TensorDataset``, of others, and bytes."""
+
+Digest = tuple[int, bytes]
+"""The size of an example's inputs in bytes, and their hash."""
+
+
+def selection(data: Any) -> tuple[Any, Sequence[int]]:
+    """Return the dataset below samplers and subsets, and the indices that they select."""
+    from torch.utils.data import Subset
+
+    rows: Sequence[int] = range(len(data))
+    while type(data) in (Subset, loaders.Batched):
+        rows = np.asarray(data.indices if type(data) is Subset else data.rows, np.int64)[rows].tolist()
+        data = data.dataset
+    return data, rows
+
+
+def is_held(dataset: Any) -> bool:
+    """Whether a dataset has its examples in memory, and returns them unchanged."""
+    from torch.utils.data import TensorDataset
+
+    return type(dataset) in (list, loaders._Streamed, TensorDataset)
+
+
+def inputs(data: Any, *, seed: int = 0, leading: int | None = None, scale: int = 1) -> list[Digest]:
+    """Digest the inputs of the ``leading`` examples, or else of those that come first in the underlying dataset.
+
+    ``scale`` multiplies the limits.
+    """
+    digests: list[Digest] = []
+    with unreported(), seeds.seeded(seed), contextlib.suppress(Exception):  # training reports an invalid example
+        dataset, rows = selection(data)
+        has_iterator = any(isinstance(value, Iterator) for value in getattr(dataset, "__dict__", {}).values())
+        if isinstance(dataset, loaders._Stream) or has_iterator:  # it may be readable only once
+            return []
+        limit = MAX_HELD_EXAMPLES if is_held(dataset) else MAX_LOADED_EXAMPLES
+        size_bytes = 0
+        with seeds.own_generators([dataset], seed):
+            chosen = rows[:leading] if leading else sorted(rows)[: limit * scale]
+            for content in _contents(dataset, chosen):
+                digests.append((len(content), hashlib.sha256(content).digest()))
+                size_bytes += len(content)
+                if size_bytes > MAX_BYTES * scale:
+                    break
+    return digests
+
+
+def set_digest(data: Any, scale: int) -> str:
+    """Digest a set regardless of its order; empty if it is beyond the limits, or is augmented at random."""
+    digests = inputs(data, scale=scale)
+    if not digests or len(digests) < len(data) or inputs(data, leading=32) != inputs(data, leading=32, seed=1):
+        return ""
+    return hashlib.sha256(b"".join(sorted(digest for _, digest in digests))).hexdigest()
+
+
+def _contents(dataset: Any, rows: Sequence[int]) -> Iterator[bytes]:
+    from torch.utils.data import TensorDataset
+
+    if type(dataset) is TensorDataset and len(dataset.tensors) == 2:  # NumPy indexes many times faster
+        with contextlib.suppress(TypeError, RuntimeError):  # it lacks the tensor's type or layout
+            array = np.asarray(dataset.tensors[0])
+            return (array[row].tobytes() for row in rows)
+    return (b"".join(fingerprints._contents(structure.split(dataset[row])[0])) for row in rows)
+
+
+def overlaps(training: Any, evaluation: Any, *, scale: int = 1) -> bool:
+    """Whether more evaluation examples have a training example's inputs than chance explains."""
+    evaluated = inputs(evaluation, seed=1, scale=scale)
+    if len(evaluated) < 3:  # one graph can hold both sets
+        return False
+    trained = collections.Counter(inputs(training, scale=scale))
+    if not trained:
+        return False
+    dataset, training_rows = selection(training)
+    other_dataset, evaluation_rows = selection(evaluation)
+    if dataset is other_dataset and not set(training_rows).isdisjoint(evaluation_rows):
+        return True
+    # Distinct records can be equal. The share of repeated training examples estimates how often (Good and Turing).
+    chance = sum(count for count in trained.values() if count > 1) / trained.total()
+    if _is_continuous(dataset, training_rows):  # the repetitions are copies, as after oversampling
+        chance = min(chance, 0.01)
+    expected = chance * len(evaluated)
+    variance = expected * (1 - chance) * (1 + 2 * len(evaluated) / trained.total())
+    return sum(digest in trained for digest in evaluated) > expected + 4 * math.sqrt(variance) + 2
+
+
+def _is_continuous(dataset: Any, rows: Sequence[int]) -> bool:
+    """Whether the rows of a ``TensorDataset`` have so many distinct values that no two are equal by chance."""
+    import torch
+
+    if type(dataset) is not torch.utils.data.TensorDataset or not torch.is_tensor(values := dataset.tensors[0]):
+        return False
+    if values.ndim != 2 or values.layout != torch.strided or not values.is_floating_point():
+        return False
+    distinct = torch.unique(values[list(rows[:1000]), :100].nan_to_num(), dim=0)
+    return len(distinct) >= 30 and len(distinct.unique()) > 2 * len(distinct)

@@ -1,0 +1,92 @@
+"""Data for a task's own ``fit`` or ``evaluate`` whose length is not a number of examples, such as a path."""
+
+from __future__ import annotations
+
+import contextlib
+import contextvars
+import dataclasses
+import os
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+from fl.data import data_warnings
+from fl.errors import TaskError
+from fl.tasks.interface import _opt_in
+
+MAX_PARTS = 8
+"""A longer dictionary or tuple may hold examples."""
+
+_FIX = "declare the class with site_weight=True, and return that number from site_weight(self, data)"
+TRAINING = f"the site's weight is the length of the object that train_data returns, and not its number of examples; {_FIX}"
+EVALUATION = (
+    "the site's metrics are weighted by the length of the object that evaluation_data returns, and not by its number "
+    "of examples; return a list with one item for each example, such as its file"
+)
+
+_measured: contextvars.ContextVar[set[str]] = contextvars.ContextVar("uncounted parts")
+
+
+@dataclasses.dataclass(frozen=True)
+class Uncounted:
+    """A reader's object, with the number that replaces its count. It has no items, so no check compares them."""
+
+    source: Any
+    part: str
+    length: int
+
+    def __len__(self) -> int:
+        _measured.get(set()).add(self.part)
+        return self.length
+
+
+@contextlib.contextmanager
+def recording() -> Iterator[set[str]]:
+    """Collect the parts whose replaced count the enclosed code has used."""
+    parts: set[str] = set()
+    token = _measured.set(parts)
+    try:
+        yield parts
+    finally:
+        _measured.reset(token)
+
+
+def kind_of(source: Any) -> str:
+    """Describe an object whose length is plainly not a number of examples; empty for any other."""
+    from torch.utils.data import DataLoader, Dataset
+
+    if isinstance(source, str | bytes | os.PathLike):
+        return "a path"
+    if not isinstance(source, Mapping | list | tuple) or not source:
+        return ""
+    first = next(iter(source.values() if isinstance(source, Mapping) else source))
+    if isinstance(first, DataLoader | Dataset) or hasattr(first, "column_names"):
+        return "a collection of datasets"
+    if len(source) > MAX_PARTS:
+        return ""
+    if isinstance(source, Mapping):
+        return "" if 0 in source else "a dictionary"
+    dimensions = [getattr(part, "ndim", 0) for part in source]
+    if isinstance(source, list):
+        return "a list of columns" if all(dimensions) and len(set(dimensions)) > 1 else ""
+    has_columns = any(isinstance(part, list | str | os.PathLike) for part in source)
+    return "a tuple of lists or paths" if has_columns else ""
+
+
+def wrap(task: Any, source: Any, part: str, cause: str) -> Uncounted:
+    """Count an object by the task's ``site_weight``, or else by its length, with a warning.
+
+    Raises:
+        TaskError: If training data has neither.
+    """
+    if part == "training" and (stated := _opt_in.weight(task, source)):
+        return Uncounted(source, part, stated)
+    try:
+        length = len(source)
+    except TypeError as err:
+        if part == "training":
+            problem = "the training data has no length, so its number of examples is unknown"
+            raise TaskError(problem, hint=_FIX, public=True) from err
+        length = 1
+    warning = TRAINING if part == "training" else EVALUATION
+    data_warnings.warn(f"{warning} ({cause})", public=warning)
+    return Uncounted(source, part, length)

@@ -1,0 +1,178 @@
+"""A run warns of a ``fit`` that is not federated, and of data that it cannot count or whose classes differ."""
+
+import dataclasses
+from pathlib import Path
+
+import pytest
+import torch
+from torch.utils.data import DataLoader, Subset
+
+import fl
+from edge.egress.export import TABLE_COLUMNS, table_row
+from fl.policy.owner_policy import SIMULATED
+from fl.protocol.operations import Evaluate, Train
+from fl.tasks import Site
+from fl.tasks.data._loading import class_names, uncounted
+from fl.tasks.interface.training import TrainingConfig
+from fl.tasks.trainer._first_step import OTHER_WEIGHTS
+from fl.tasks.trainer.loop import initial_arrays
+from fl.worker.worker import Worker
+from fl.workflows._stall import STALLED
+from tests.support import training_scripts as scripts
+
+DATA = scripts.examples("any", 30)
+
+
+@pytest.fixture(autouse=True)
+def in_scratch(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def warnings_of(task, rounds=3, **overrides):
+    result = fl.simulate(task, sites=3, rounds=rounds, overrides={"engine.mode": "sequential", **overrides})
+    return "\n".join(result.warnings)
+
+
+def answer(task, operation=Train):
+    worker = Worker(task, TrainingConfig(), Site("a", Path()), policy=SIMULATED)
+    return worker.answer(operation().request(round=1, attempt=1, seed=1), initial_arrays(task, 0))
+
+
+@pytest.mark.parametrize("optimiser", [None, pytest.param(torch.optim.AdamW, marks=pytest.mark.extended)])
+@pytest.mark.parametrize(
+    ("name", "expected"),
+    [
+        ("Resuming", [OTHER_WEIGHTS]),
+        ("Finished", [STALLED]),
+        ("OwnModel", [OTHER_WEIGHTS, STALLED]),
+        *((name, []) for name in ("Script", "BestOfRound", "HalfCopy", "TeacherFirst", "NewHead")),
+    ],
+)
+def test_a_run_warns_only_of_a_fit_that_ignores_the_global_model(monkeypatch, name, expected, optimiser):
+    if optimiser:
+        monkeypatch.setattr(scripts.Script, "optimiser", lambda self, parameters, training: optimiser(parameters))
+    found = warnings_of(getattr(scripts, name)())
+    assert [warning for warning in (OTHER_WEIGHTS, STALLED) if warning in found] == expected
+
+
+def test_a_secure_run_has_both_warnings():
+    found = warnings_of(scripts.OwnModel(), 2, secagg={})
+    assert OTHER_WEIGHTS in found
+    assert STALLED in found
+
+
+@pytest.mark.extended
+def test_neither_convergence_nor_the_end_of_a_schedule_is_a_stop():
+    class Descending(scripts.Converging):
+        def fit(self, model, data, training, seed):
+            self.loss(model, *data.dataset.tensors).backward()
+            self.optimiser(model.parameters(), training).step()
+            return {"loss": 0.0}
+
+    assert not warnings_of(Descending(), 30, training={"learning_rate": 0.4})
+    assert not warnings_of(scripts.Converging(), training={"learning_rate": 0.4, "momentum": 0, "epochs": 20})
+    assert not warnings_of(scripts.Script(), training={"schedule": "cosine", "final_learning_rate": 0.0})
+
+
+def returning(source, *, states_weight=False):
+    class Library(scripts.Script, evaluate=True):
+        def train_data(self, site):
+            return source
+
+        evaluation_data = train_data
+
+        def fit(self, model, data, training, seed):
+            assert data is source
+            return super().fit(model, DATA, training, seed)
+
+        def evaluate(self, model, data):
+            assert data is source
+            return {"loss": 1.0}
+
+    class Weighted(Library, site_weight=True):
+        def site_weight(self, data):
+            assert data is source
+            return 30
+
+    return Weighted() if states_weight else Library()
+
+
+UNCOUNTABLE = {
+    "path": "sites/a/data.yaml",
+    "dictionary": {"train": DATA, "validation": DATA},
+    "loaders": (DataLoader(DATA), DataLoader(DATA)),
+    "lists": (["a", "b", "c"], [0, 1, 0]),
+    "columns": list(DATA.tensors),
+}
+
+
+@pytest.mark.parametrize("source", UNCOUNTABLE.values(), ids=UNCOUNTABLE)
+def test_a_length_that_is_no_count_gives_a_warning_and_is_not_logged(source):
+    reply = answer(returning(source))
+    assert (reply.warnings, reply.num_examples) == ((uncounted.TRAINING,), len(source))
+    stated = answer(returning(source, states_weight=True))
+    assert (stated.warnings, stated.num_examples) == ((), 30)
+    assert (reply.release.protection, reply.release.rows, stated.release.rows) == ("plain", None, None)
+
+
+@pytest.mark.parametrize("kind", ["path", "loaders"])
+def test_such_data_is_not_compared_between_sets_or_sites(kind):
+    task = returning(UNCOUNTABLE[kind])
+    training, evaluation = sorted(warnings_of(task, 1).splitlines(), reverse=True)
+    assert uncounted.TRAINING in training
+    assert uncounted.EVALUATION in evaluation
+    assert answer(task, Evaluate).release.rows is None
+
+
+@pytest.mark.parametrize(("claimed", "shown"), [("masked", "unknown"), ("none", "")])
+def test_the_egress_table_distinguishes_an_unknown_count_from_a_reply_without_rows(claimed, shown):
+    entry = {"event": "reply", "time": "", "outcome": "sent", "rows": None, "claimed_protection": claimed}
+    assert table_row(entry)[TABLE_COLUMNS.index("rows")] == shown
+
+
+def test_a_path_object_needs_a_stated_weight():
+    assert "has no length" in answer(returning(Path("data.yaml"))).failure.reason
+    assert answer(returning(Path("data.yaml"), states_weight=True)).num_examples == 30
+
+
+@pytest.mark.parametrize("source", [["a.png", "b.png"], [DATA[0], DATA[1]], DATA[:2], {0: DATA[0], 1: DATA[1]}])
+def test_two_examples_are_counted(source):
+    reply = answer(returning(source))
+    assert (reply.warnings, reply.release.rows) == ((), 2)
+
+
+def folder(site, names, **attributes):
+    """Has the attributes of torchvision's ``ImageFolder``."""
+    dataset = scripts.examples(site.id)
+    vars(dataset).update(classes=names, class_to_idx={name: index for index, name in enumerate(names)})
+    vars(dataset).update(attributes)
+    return dataset
+
+
+@pytest.mark.parametrize("is_inline", [False, True])
+@pytest.mark.parametrize(
+    ("names", "attributes", "differ"),
+    [
+        (["dent", "ok"], {}, True),
+        (["crack", "dent", "patient-ida"], {}, True),
+        (["crack", "dent", "ok"], {}, False),
+        (["crack", "dent"], {}, False),
+        (["dent", "ok"], {"class_to_idx": {"dent": 1, "ok": 2}}, False),
+        (["dent", "ok"], {"target_transform": lambda label: label + 1}, False),
+    ],
+)
+def test_classes_that_differ_from_the_tasks_give_a_warning_that_names_none(names, attributes, differ, is_inline):
+    @dataclasses.dataclass(frozen=True)
+    class Defects(scripts.Plain):
+        classes: tuple[str, ...] = ("crack", "dent", "ok")
+
+        def train_data(self, site):
+            return DataLoader(Subset(folder(site, names, **attributes), range(100)), 50)
+
+    task = Defects()
+    if is_inline:
+        task = fl.Task.from_datasets(task.model, task.train_data, classes=task.classes)
+    reply = answer(task)
+    assert reply.failure is None
+    assert reply.warnings == (class_names.DIFFERENT,) * differ
+    assert "patient-ida" not in repr(reply)
