@@ -55,13 +55,18 @@ def findings(source: Source) -> Iterator[Finding]:
         yield from _of_error(result["error"], source)
 
 
+def library_path(directory: Path) -> list[str]:
+    """Return the import path without a project's directory, whose unsent modules a site would lack."""
+    hidden = {directory, directory / SOURCE_DIRECTORY, Path.cwd()} - {Path(fl.__file__).resolve().parents[1]}
+    entries = [Path(entry).resolve() for entry in sys.path]
+    return [str(entry) for entry in entries if entry not in hidden]
+
+
 def _run(source: Source, bundle: Path, result_file: Path) -> int:
     plugins.write_files(source.files, bundle)
     directory = source.directory.resolve()
-    hidden = {directory, directory / SOURCE_DIRECTORY, Path.cwd()} - {Path(fl.__file__).resolve().parents[1]}
-    entries = [Path(entry).resolve() for entry in sys.path]
     order = {
-        "path": [str(entry) for entry in entries if entry not in hidden],
+        "path": library_path(directory),
         "directory": str(directory),
         "task": dict(source.task),
         "builds_model": source.manifest is not None and "base" not in source.task,  # a base is sent separately

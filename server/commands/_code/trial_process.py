@@ -108,7 +108,7 @@ def _is_lacking(err: BaseException, bundle: Path) -> bool:
     return os.path.splitext(path)[1] != "" and (bundle / os.fsdecode(path)).is_relative_to(bundle)
 
 
-def _describe(err: BaseException, bundle: Path) -> dict[str, str]:
+def describe_error(err: BaseException, bundle: Path) -> dict[str, str]:
     from fl.errors import FLError
 
     if isinstance(err, FLError) and err.__cause__:
@@ -145,9 +145,9 @@ def _main() -> None:
         task = registry.create(options.pop("name"), options, search_path=bundle)
         check_deployable(task)
         if order["builds_model"] and (failure := _build_model(task, bundle)):
-            unchecked = _describe(failure, bundle)
+            unchecked = describe_error(failure, bundle)
     except (Exception, SystemExit) as err:  # a script may parse its arguments while it is imported
-        error = _describe(err, bundle)
+        error = describe_error(err, bundle)
     result: dict[str, object] = {"missing": watcher.missing, "outside": sorted(set(watcher.outside)), "error": error}
     result |= {"sought": sorted(watcher.sought), "unchecked": unchecked}
     Path(order["result"]).write_text(json.dumps(result), encoding="utf-8")

@@ -138,14 +138,19 @@ def check(
     as_json: AsJson = False,
     *,
     overrides: Overrides = None,
+    data: Annotated[
+        Path | None,
+        typer.Option(metavar="DIR", help="Also rehearse the training on one site's data in this directory."),
+    ] = None,
 ) -> None:
     """Validate a run file or a Flower app without running it.
 
-    Exits with status 2 if it is invalid.
+    Exits with status 2 if it is invalid. With --data, it trains seven times on this computer, and warns if the task
+    ignores the global model or the round's seed, keeps state of its own, or has unstable or overlapping sets.
     """
     from server.commands.run import run_check
 
-    run_check.check(what, as_json=as_json, overrides=overrides or ())
+    run_check.check(what, as_json=as_json, overrides=overrides or (), data=data)
 
 
 @app.command()

@@ -10,6 +10,7 @@ from typing import Any
 from fl import console
 from fl.config import plugins
 from fl.config.overrides import parse_overrides
+from fl.errors import ConfigError
 from fl.flower.strategy_factory import _preview_warnings
 from fl.runfile import RunConfig, _tables, options
 from fl.tasks import registry
@@ -21,17 +22,30 @@ from server.commands._settings import review
 from server.flower import fab
 
 
-def check(what: Path, *, as_json: bool, overrides: Sequence[str] = ()) -> None:
-    """Print a summary of the run file or app.
+def check(what: Path, *, as_json: bool, overrides: Sequence[str] = (), data: Path | None = None) -> None:
+    """Print a summary of the run file or app. With ``data``, one site's directory, also rehearse the training.
 
     Raises:
         InputError: If it is invalid.
     """
-    facts = _app(what, overrides) if what.is_dir() else _run_file(what, overrides)
+    if what.is_dir() and data:
+        raise ConfigError("--data rehearses a run file, but this is a Flower app", hint="try the app with fl sim run")
+    if what.is_dir():
+        console.print_runnable(what, _app(what, overrides), as_json=as_json)
+        return
+    config = _run_file(what, overrides)
+    facts = {"task": config.task["name"], "strategy": config.strategy["name"], "rounds": config.run.rounds}
+    if data:
+        from server.commands._rehearsal.run import rehearse  # imports the readers of data
+
+        rehearsal = rehearse(config, what.resolve().parent, data)
+        rehearsal.show()
+        if as_json:
+            facts["rehearsal"] = rehearsal.as_json()
     console.print_runnable(what, facts, as_json=as_json)
 
 
-def _run_file(path: Path, overrides: Sequence[str]) -> dict[str, Any]:
+def _run_file(path: Path, overrides: Sequence[str]) -> RunConfig:
     loaded = RunConfig.from_file(path, overrides=_tables.settings(overrides))
     config, base_dir = journals._prepare(loaded, path), path.resolve().parent
     _preview_warnings(config, base_dir)
@@ -45,7 +59,7 @@ def _run_file(path: Path, overrides: Sequence[str]) -> dict[str, Any]:
         report.list_contents(files)
     _weights.check(config, base_dir)
     review(loaded, path, explains_version=True)
-    return {"task": name, "strategy": config.strategy["name"], "rounds": config.run.rounds}
+    return config
 
 
 def _app(directory: Path, overrides: Sequence[str]) -> dict[str, Any]:

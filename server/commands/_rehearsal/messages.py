@@ -1,0 +1,64 @@
+"""What the rehearsal and its processes exchange. Both are the user's own, so the files are pickles."""
+
+from __future__ import annotations
+
+import dataclasses
+from pathlib import Path
+
+from fl.runfile import RunConfig
+from fl.tasks.interface._evidence import Evidence, Sets
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Step:
+    """One training. Models are files, named by the step that writes them."""
+
+    name: str
+    start: str
+    """The global model. ``INITIAL`` is created on first use."""
+    round: int = 1
+    seed: int = 1
+
+
+INITIAL = "initial"
+HALFWAY = "halfway"
+"""The initial model with half of the first update: another global model, whose statistics are still valid."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Order:
+    """The work of one process."""
+
+    config: RunConfig
+    data: Path
+    models: Path
+    state: Path
+    steps: tuple[Step, ...]
+    describes_sets: bool
+
+    @property
+    def is_per_example(self) -> bool:
+        """Whether sites sum per-example gradients instead of training, so that only the sets are rehearsed."""
+        return self.config.privacy is not None and self.config.privacy.protects != "site"
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Training:
+    """The result of a step."""
+
+    start: Path
+    model: Path
+    loss: float | None
+    device: str
+    evidence: Evidence
+
+
+@dataclasses.dataclass(slots=True, kw_only=True)
+class Outcome:
+    """The results of an order."""
+
+    trainings: list[Training] = dataclasses.field(default_factory=list)
+    sets: Sets | None = None
+    warnings: list[str] = dataclasses.field(default_factory=list)
+    error: str = ""
+    hint: str = ""
