@@ -25,7 +25,7 @@ STEPS = {"linear": (0.05, 1.0), "mlp": (0.025, 4.0), "large": (0.01, 4.0)}
 They were tuned together, so version 1 applies them only to a file that sets neither a strategy nor a learning rate.
 """
 
-_STEP_FACTORS = {"fedadam": 1, "fedyogi": 1, "fedadagrad": 4, "fedavgm": 10, "fedavg": 80}
+_STEP_FACTORS = {"fedadam": 1, "fedyogi": 1, "fedadagrad": 4, "fedavgm": 5, "fedavg": 50}
 """The strategies that have defaults in version 2, and their step as a multiple of FedAdam's."""
 
 KEYS = ("run.rounds", "strategy", "training.learning_rate", "privacy.clip", "privacy.metric_limits")

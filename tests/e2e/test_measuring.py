@@ -54,6 +54,7 @@ def trained(running, tmp_path_factory):
         RUN.read_text()
         .replace("rounds = 10", "rounds = 2")
         .replace('"patients.csv"', f'"{RUN.with_name("patients.csv")}"')
+        + "[data]\ntraining_only = false\n"  # so that pandas can compute the same statistics from the shards
     )
     started = fl("run", "start", tmp_path / "run.toml", home=running.home)
     assert started.returncode == 0, started.stderr

@@ -95,7 +95,7 @@ def test_a_run_file_needs_at_most_one_approval(name, tmp_path, capsys):
     owner.run("dataset", "add", "default", data, "--accept", *options)
     reviewer = Reviewer(owner.home, tables)
     if has_table and task["name"] in ("tabular", "glm", "cox", "kaplan_meier", "study"):
-        kept = {key: tables[key] for key in ("data", "holdout", "analysis") if key in tables}
+        kept = {key: tables[key] for key in ("version", "data", "holdout", "analysis") if key in tables}
         reviewer.task = {key: value for key, value in task.items() if key not in ("path", "centre")}
         kept |= {"run": {"rounds": 1}} if task["name"] == "tabular" else {}
         config = RunConfig.from_dict({"task": reviewer.task, **kept})

@@ -40,7 +40,7 @@ CASES = [
     ("secagg={} strategy.name=scaffold", BEST),
     (PRIVATE, BEST),
     (f"{PRIVATE} privacy.protects=site", ""),
-    (f"{PRIVATE} strategy.name=fedavg", f"{BEST} training.learning_rate=0.8 privacy.clip=4.0"),
+    (f"{PRIVATE} strategy.name=fedavg", f"{BEST} training.learning_rate=0.5 privacy.clip=4.0"),
     (
         f"{PRIVATE} strategy.name=fedyogi privacy.clip=2.0",
         f"{BEST} training.learning_rate=1 strategy.server_learning_rate=0.01",
