@@ -24,7 +24,7 @@ REACHED = {
     "own_task": (3, 0.6),
     "patients": (3, 0.8),
     "personalised": (3, 0.7),
-    "rare_class": (3, 0.6),
+    "rare_class": (4, 0.6),
     "site_state": (6, 0.6),
     "tabular": (3, 0.8),
 }

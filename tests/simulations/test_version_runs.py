@@ -36,7 +36,6 @@ MODES = {
 
 def accuracy_of(task, overrides, sites=3):
     result = fl.simulate({"version": 2, "task": task}, sites=sites, overrides=overrides)
-    print("ACC", result.metrics["accuracy"], result.warnings)
     assert list(result.warnings) == []
     return result.metrics["accuracy"]
 

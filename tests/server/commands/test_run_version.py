@@ -8,6 +8,7 @@ import pytest
 import fl
 from fl import cli
 from fl.errors import ConfigError
+from server import web
 from server.client._submission import explaining_old_centre
 from server.commands.pipeline import pipeline_files
 from server.settings.pipeline import PipelineConfig
@@ -31,6 +32,7 @@ task = fl.Task.from_datasets(network, read)
 @pytest.fixture
 def control_plane(tmp_path):
     made = control_planes.create(tmp_path)
+    web.install(made.app)
     control_planes.fill(made.store, tmp_path)
     yield made
     made.store.close()
@@ -72,7 +74,7 @@ def test_the_api_the_dashboard_and_python_store_the_same_keys(control_plane, fed
     names = [federation.start_run(file=ADAM), federation.start_run(config=tables), federation.submit(tables).name]
     browser = sign_in(control_plane, "rosa")
     answer = browser.post("/runs/new", data={"file": ADAM, "project": "default", "csrf": csrf_of(browser)})
-    names.append(answer.headers["location"].rpartition("/")[2])
+    names.append(answer.headers["location"].partition("?")[0].rpartition("/")[2])
     first, *others = (federation.run(name).config for name in names)
     assert others == [first] * 3
     assert first["training"]["learning_rate"] == 0.001
