@@ -74,6 +74,31 @@ def test_neither_convergence_nor_the_end_of_a_schedule_is_a_stop():
     assert not warnings_of(scripts.Script(), training={"schedule": "cosine", "final_learning_rate": 0.0})
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize("resumes", [False, True])
+def test_hugging_faces_trainer_gets_a_warning_only_if_it_resumes_a_finished_training(resumes):
+    from transformers import Trainer, TrainingArguments
+    from transformers.trainer_utils import get_last_checkpoint
+
+    class WithLoss(torch.nn.Sequential):
+        _keys_to_ignore_on_save = None
+
+        def forward(self, inputs, labels):
+            return {"loss": torch.nn.functional.cross_entropy(super().forward(inputs), labels)}
+
+    class WithTrainer(scripts.Plain):
+        def fit(self, model, data, training, seed):
+            out = fl.current_site().id
+            arguments = TrainingArguments(out, num_train_epochs=1, report_to="none", use_cpu=True, seed=seed)
+            rows = [{"inputs": inputs, "labels": label} for inputs, label in data]
+            trainer = Trainer(WithLoss(model), arguments, train_dataset=rows)
+            return {"loss": trainer.train(get_last_checkpoint(out) if resumes else None).training_loss}
+
+    found = warnings_of(WithTrainer(), 2)
+    assert OTHER_WEIGHTS not in found
+    assert (STALLED in found) == resumes
+
+
 def returning(source, *, states_weight=False):
     class Library(scripts.Script, evaluate=True):
         def train_data(self, site):
