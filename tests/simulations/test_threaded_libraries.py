@@ -7,6 +7,8 @@ import textwrap
 import numpy as np
 import pytest
 
+from fl.system import portable
+
 READERS = {
     "polars": """
 import polars
@@ -79,15 +81,16 @@ def run(tmp_path):
 
 
 @real_libraries
-@pytest.mark.parametrize("engine", ["rounds=100", "mode='pool', workers=2"])
+@pytest.mark.parametrize("engine", ["mode='auto'", "mode='pool', workers=2"])
 def test_a_run_that_would_fork_gives_the_sequential_model(run, library, engine):
     program = f"""
-    settings = dict({engine})
-    assert weights(**settings) == weights(**settings | dict(mode="sequential", workers=1))
+    from simulations.engine import choose
+    choose.MIN_TRIAL_RUN_S = choose.MIN_POOL_RUN_S = 0  # as in a long run
+    assert weights({engine}) == weights(mode="sequential")
     assert _forks.obstacle() not in ("", _forks.DEADLOCKED)
     """
     log = run(library, program)
-    assert THREADS in log or "pool" not in engine
+    assert THREADS in log or portable.cpu_count() == 1
 
 
 @real_libraries
