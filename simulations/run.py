@@ -309,7 +309,8 @@ def _build_world(
     scenario: Scenario, config: RunConfig, own_task: Task, search_path: Path | None
 ) -> tuple[SimulatedWorld, _SiteTask]:
     """Return the simulated sites and their task, which wraps the user's if they poison or pool their data."""
-    world, task = build(scenario, own_task)
+    with _isolation.trial(own_task):
+        world, task = build(scenario, own_task)
     pooled = task.members if isinstance(task, PooledTask) else ()
     spec = WorkerSpec(config, search_path, world.attackers, pooled=pooled)
     return world, _SiteTask(task, spec)

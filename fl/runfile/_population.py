@@ -34,6 +34,7 @@ from fl.tasks.base import Site, Task
 from fl.tasks.data import holdout_marks
 from fl.tasks.data._loading import loaders
 from fl.tasks.data.shared_dataset import SharedDataset
+from fl.tasks.interface import _site_hooks
 from fl.tasks.registry import _naming
 
 T = TypeVar("T")
@@ -174,7 +175,8 @@ class Population:
             self.names = sorted(set(config.include))
         is_builtin = type(task).__module__.startswith("fl.tasks.builtin.") or isinstance(task, SelfEvaluating)
         if not (holdout_of(evaluation_split).is_default or source or is_builtin):
-            with holdout_marks.require_applied(task, site := self.site(self.names[0])):
+            site = self.site(self.names[0])
+            with holdout_marks.require_applied(task, site), _site_hooks.entered(site):
                 loaders.read(task, site, "evaluation")
 
     def __len__(self) -> int:
@@ -219,7 +221,8 @@ class Population:
         if isinstance(self.task, SelfEvaluating):  # an analysis has no datasets
             summary = self.task.data_summary(site)
             return summary.training + summary.evaluation
-        return sum(len(loaders.read(self.task, site, part)) for part in ("training", "evaluation"))
+        with _site_hooks.entered(site):
+            return sum(len(loaders.read(self.task, site, part)) for part in ("training", "evaluation"))
 
     def _sample_size(self, name: str) -> int:
         return int(self.entries.get(name, {}).get("examples") or self.config.examples or 1)

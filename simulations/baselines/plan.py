@@ -19,6 +19,7 @@ from fl.report.scaling import scaling_warning
 from fl.tasks.base import Task, overrides
 from fl.tasks.builtin.tabular_data import TabularData
 from simulations import subsets
+from simulations.engine import _isolation
 from simulations.engine.worker_spec import create_task
 from simulations.scenario import Scenario, Variant
 
@@ -124,8 +125,9 @@ def plan(
     design: Design = "leave-one-site-out" if leave_one_site_out else "test set" if folds is None else "k-fold"
     scenario = scenario.unswept() if folds is None else subsets.with_fold(scenario.unswept(), 0, folds)
     task = create_task(scenario.run_config(), search_path)
-    scenario, sites = _with_fixed_data(scenario, task)
-    _check_design(scenario, task, design)
+    with _isolation.of_run(scenario.run_config(), search_path), _isolation.trial(task):
+        scenario, sites = _with_fixed_data(scenario, task)
+        _check_design(scenario, task, design)
     empty = Plan(
         scenario=scenario,
         task=task,
@@ -248,6 +250,8 @@ def _baseline(empty: Plan, scenario: Scenario, num_sites: int) -> Scenario:
         "run.rounds": config.run.rounds,  # its default depends on [privacy]
         "evaluation.sites_every": config.run.rounds if config.run.site_state else 0,  # confirms the last state
     }
+    if scenario.engine.isolate_sites is not None:
+        settings["engine.isolate_sites"] = scenario.engine.isolate_sites
     if config.training.max_batches:
         settings["training.max_batches"] = config.training.max_batches * num_sites
     if config.data:

@@ -19,6 +19,7 @@ from fl.tasks import registry
 from simulations import _effects, _site_count, sources
 from simulations._inputs import Inputs
 from simulations.commands._options import scenario_names
+from simulations.engine import _isolation
 from simulations.sources import Source
 from simulations.world.simulated import build
 
@@ -58,7 +59,8 @@ def _scenario(source: Source) -> dict[str, Any]:
         task = registry.create(
             scenario.config.task["name"], options(scenario.config.task), search_path=source.directory
         )
-        world, _ = build(scenario, task)
+        with _isolation.of_run(scenario.run_config(), source.directory), _isolation.trial(task):
+            world, _ = build(scenario, task)
         aggregator = create_aggregator(scenario.config.strategy, source.directory)
         _site_count.check(scenario.config, aggregator, world.population.names)
         note = _effects.privacy_note(scenario)

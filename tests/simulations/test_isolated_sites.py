@@ -115,7 +115,9 @@ def test_a_resumed_run_finds_its_files_and_cannot_drop_the_key():
         simulate(source, directory="run", is_isolated=False)
 
 
-@pytest.mark.parametrize("settings", [{}, {"secagg": {}, "privacy.epsilon": 8}])
+@pytest.mark.parametrize(
+    "settings", [{}, {"secagg": {}, "privacy.epsilon": 8}, {"devices": [{"name": "slow", "samples_per_s": 100}]}]
+)
 def test_a_cache_file_does_not_change_the_model(settings):
     cached = simulate(CACHED_FILE, settings).model().weight
     assert os.listdir() == ["script.py"]
