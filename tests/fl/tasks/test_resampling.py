@@ -48,6 +48,7 @@ FORMS = {
     "subsets": (lambda rows: Subset(Augmented(X, IDS), rows), lambda rows: Subset(Lazy(X, IDS), rows)),
     "lazy": (Files, Files),
     "standardised": (standardised, standardised),
+    "clamped": (lambda rows: (X[rows].clamp(-0.1, 0.1) + X[rows], rows), lambda rows: (X[rows], rows)),
     "cropped": (lambda rows: (X[rows, :4], rows), lambda rows: (X[rows], rows)),
 }
 DRAWS = {
@@ -63,7 +64,7 @@ DRAWS = {
 def expected_warning(draws, form):
     if draws in ("split", "shuffles", "three sets"):
         return None
-    is_provable = form in ("tensors", "subsets") or (draws, form) == ("sample and shuffle", "cropped")
+    is_provable = form == "subsets" or (draws == "sample and shuffle" and form in ("tensors", "clamped", "cropped"))
     return RESAMPLED if is_provable and draws != "split and sample" else FIXED_SAMPLE
 
 

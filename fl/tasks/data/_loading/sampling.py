@@ -81,10 +81,6 @@ class Trial:
             return False
         if _is_subset(self.training) and _is_subset(self.evaluation) and self._do_indices_decide():
             return True
-        if _is_compared_whole(self.training) and _is_compared_whole(self.evaluation) and self._repeated_share:
-            sizes = [{size for size, _ in comparison.inputs(data)} for data in (self.training, self.evaluation)]
-            if sizes[0] & sizes[1]:
-                return True  # no transform hides an example's identity
         if self.are_draws_equal or len(set(comparison.inputs(self.evaluation))) < 3:
             return False
         return _members(self.evaluation) == _members(self.probe("evaluation"))  # its draws select nothing
@@ -152,10 +148,6 @@ def _members(data: Any) -> tuple[list[int], list[comparison.Digest]]:
 def _is_subset(data: Any) -> bool:
     dataset, rows = comparison.selection(data)
     return len(set(rows)) < len(dataset)
-
-
-def _is_compared_whole(data: Any) -> bool:
-    return comparison.is_held(comparison.selection(data)[0]) and len(comparison.inputs(data)) == len(data)
 
 
 def _are_indices_disjoint(first: Any, second: Any) -> bool:
