@@ -13,6 +13,7 @@ import importlib.util
 import inspect
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
+from fl.config._task_specs import TASKS
 from fl.config.names import printable
 from fl.tasks._user_code.code import OWN_PACKAGES as OWN_PACKAGES
 from fl.tasks._user_code.code import definitions as definitions
@@ -121,8 +122,12 @@ def of_source(name: str, files: Mapping[str, bytes]) -> Outline:
     holds_data = any(_is_data(call.get(name), trees) for call in calls for name in ("train_data", "evaluation_data"))
     may_hold_data = _may_hold_data(class_name, nodes, trees)
     outline = _outline(classes, used, directions, _opted_in(nodes))
-    if trees and (calls or not nodes):
-        outline = dataclasses.replace(outline, sets_may_overlap=_may_have_two_readers(nodes, trees))
+    is_custom = bool(class_name) and module.partition(".")[0] not in OWN_PACKAGES
+    if is_custom and (calls or not nodes):
+        certain_nodes = () if _is_reassigned(class_name, trees) else nodes
+        outline = dataclasses.replace(outline, sets_may_overlap=_may_have_two_readers(certain_nodes, trees))
+    elif is_custom and "source_rows" not in classes[0] and _has_unknown_base(nodes):
+        outline = dataclasses.replace(outline, sets_may_overlap=True)
     return dataclasses.replace(
         outline,
         holds_data=holds_data,
@@ -130,6 +135,19 @@ def of_source(name: str, files: Mapping[str, bytes]) -> Outline:
         is_inline=bool(calls),
         optimiser_class=optimiser_name if optimiser_name[:1].isupper() else "",
     )
+
+
+def _is_reassigned(variable: str, trees: Mapping[str, ast.Module]) -> bool:
+    names = (node for tree in trees.values() for node in ast.walk(tree) if isinstance(node, ast.Name))
+    return sum(name.id == variable and isinstance(name.ctx, ast.Store) for name in names) > 1
+
+
+def _has_unknown_base(nodes: Sequence[ast.AST]) -> bool:
+    """Whether a base class is neither fedfleet's nor in the source, so that it may have any readers."""
+    classes = [node for node in nodes if isinstance(node, ast.ClassDef)]
+    known = {"Task", "Analysis", "ABC", *(spec.path.partition(":")[2] for spec in TASKS.values())}
+    known.update(node.name for node in classes[1:])
+    return any(ast.unparse(base).rpartition(".")[2] not in known for node in classes for base in node.bases)
 
 
 def _may_have_two_readers(nodes: Sequence[ast.AST], trees: Mapping[str, ast.Module]) -> bool:

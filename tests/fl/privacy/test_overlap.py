@@ -139,3 +139,17 @@ def test_an_approval_binds_the_plan_and_other_runs_send_no_new_key():
 def test_settings_that_the_plan_does_not_cover_are_refused(keys):
     with raises_error(ConfigError, "conflict"):
         PrivacySection(epsilon=4, sets_may_overlap=True, **keys)
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        None,
+        "from library import *\nclass task(Base): pass",
+        "import library\nclass task(library.Base): pass",
+        "task = Task.from_datasets(net, read)\nif tuned:\n    task = Task.from_datasets(net, read, validation)",
+    ],
+)
+def test_sets_may_overlap_if_the_source_does_not_show_their_readers(source):
+    files = {"own.py": source.encode()} if source else {}
+    assert of_source("own:task", files).sets_may_overlap
