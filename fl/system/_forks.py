@@ -82,7 +82,8 @@ class DeadlockWatch:
 def _waits_for_lock(pid: int) -> bool:
     """Where the kernel does not name the call in which a process sleeps, any sleep counts."""
     call = _cgroup._read(portable._process_directory(pid) / "wchan")
-    return "futex" in call or (call in ("", "0") and _stat(pid)[:1] == ["S"])
+    is_event_loop = "ep_poll" in call or "epoll" in call  # asyncio waits there for a thread pool
+    return "futex" in call or is_event_loop or (call in ("", "0") and _stat(pid)[:1] == ["S"])
 
 
 def _cpu_ticks(pid: int) -> int:

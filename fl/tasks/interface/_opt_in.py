@@ -114,7 +114,6 @@ def _as_ratios(returned: Mapping[str, Any], num_examples: int) -> dict[str, tupl
             above, below = value if isinstance(value, tuple) else (float(value) * num_examples, num_examples)
             ratios[str(name)] = float(above), float(below)
         except (TypeError, ValueError, RuntimeError) as err:
-            # The name is public, because it would have left the site as that of a metric.
             hint = "leave that entry out, or return each of its numbers under a name of its own"
-            raise TaskError(f"{problem}: {str(name)!r:.80} is neither", hint=hint, public=True) from err
+            raise TaskError(f"{problem}: {str(name)!r:.80} is neither", hint=hint, public=problem) from err
     return ratios

@@ -65,9 +65,9 @@ class _Watch:
                 self.has_other_start = not self.has_given_start
 
     def _is_given(self, tensor: Tensor) -> bool:
-        """Allow for the rounding of a perturbation that was undone, as in sharpness-aware minimisation."""
+        """Allow for manual weight decay, and for an undone perturbation as in sharpness-aware minimisation."""
         candidates = self._given[tuple(tensor.shape)]
-        is_close = np.isclose(_sample(tensor).numpy(), candidates, rtol=1e-5, atol=1e-7, equal_nan=True)
+        is_close = np.isclose(_sample(tensor).numpy(), candidates, rtol=1e-3, atol=1e-7, equal_nan=True)
         return bool(is_close.all(axis=1).any())
 
 

@@ -76,7 +76,7 @@ def test_a_vector_among_the_metrics_is_named():
 
     with pytest.raises(TaskError, match="'classes' is neither") as raised:
         loop.evaluate_at_site(Vector(), loop.initial_arrays(Vector(), 1), SITE, CPU)
-    assert "41" not in raised.value.public
+    assert "classes" not in raised.value.public  # a name may come from a record
 
 
 @pytest.mark.parametrize("slots", [False, True])

@@ -128,6 +128,8 @@ UNCOUNTABLE = {
     "loaders": (DataLoader(DATA), DataLoader(DATA)),
     "lists": (["a", "b", "c"], [0, 1, 0]),
     "columns": list(DATA.tensors),
+    "one-hot columns": [torch.ones(9, 3), torch.ones(9, 2)],
+    "pairs": (DATA.tensors, DATA.tensors),
 }
 
 

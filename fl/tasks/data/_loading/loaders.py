@@ -149,6 +149,7 @@ def as_dataset(task: Any, source: Any, part: str) -> Any:
     source = _without_data_module(task, source, part)
     is_for_fit = part == "training" and _has_fit(task)
     is_for_evaluate = part == "evaluation" and _opt_in.uses(task, "evaluate")
+    is_for_evaluate = is_for_evaluate and not isinstance(source, Mapping)  # the evaluation refuses a dictionary
     if (is_for_fit or is_for_evaluate) and (kind := uncounted.kind_of(source)):
         return uncounted.wrap(task, source, part, f"it is {kind}")
     try:

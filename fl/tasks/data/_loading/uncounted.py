@@ -17,7 +17,9 @@ MAX_PARTS = 8
 """A longer dictionary or tuple may hold examples."""
 
 _FIX = "declare the class with site_weight=True, and return that number from site_weight(self, data)"
-TRAINING = f"the site's weight is the length of the object that train_data returns, and not its number of examples; {_FIX}"
+TRAINING = (
+    f"the site's weight is the length of the object that train_data returns, and not its number of examples; {_FIX}"
+)
 EVALUATION = (
     "the site's metrics are weighted by the length of the object that evaluation_data returns, and not by its number "
     "of examples; return a list with one item for each example, such as its file"
@@ -67,8 +69,11 @@ def kind_of(source: Any) -> str:
         return "" if 0 in source else "a dictionary"
     dimensions = [getattr(part, "ndim", 0) for part in source]
     if isinstance(source, list):
-        return "a list of columns" if all(dimensions) and len(set(dimensions)) > 1 else ""
-    has_columns = any(isinstance(part, list | str | os.PathLike) for part in source)
+        if not all(dimensions):
+            return ""
+        is_aligned_pair = len(source) == 2 and len(first) == len(source[1]) and first.shape != source[1].shape
+        return "a list of columns" if is_aligned_pair or len(set(dimensions)) > 1 else ""
+    has_columns = any(isinstance(part, list | tuple | str | os.PathLike) for part in source)
     return "a tuple of lists or paths" if has_columns else ""
 
 
