@@ -163,6 +163,8 @@ class Aggregator:
         def on_failure(reply: Reply, failure: Failure, waited_s: float) -> None:
             if failure.until_s is None:
                 failures[reply.site] = failure.reason
+                if self._is_optional:
+                    return
                 reply = dataclasses.replace(reply, request=dataclasses.replace(reply.request, phase="initialise"))
             self.exchange.record_failure(reply, failure, waited_s)
 

@@ -30,6 +30,8 @@ NOT_TRAINING = (EVALUATE, CLASSES, WORK, EFFORT, QUESTION, KNOWN, NUMBERS, PRIVA
 MIN_EFFORT, MAX_EFFORT = 0.1, 4.0
 """A site clamps ``Train.effort`` to this range, so that the centre cannot make one site dominate a masked sum."""
 
+_ONLY_WEIGHT = "only_weight"
+
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:
@@ -100,10 +102,13 @@ class FetchBase(Operation):
 class CountClasses(Operation):
     """Count the training examples of each class."""
 
+    only_weight: bool = False
+    """Report only the site's weight, rounded up to a power of two. A site before 0.5.0 counts its classes instead."""
+
     phase: ClassVar[Phase] = "initialise"
 
     def options(self) -> dict[str, Any]:  # noqa: D102
-        return {COUNT: 1.0}
+        return {COUNT: 1.0, _ONLY_WEIGHT: 1.0} if self.only_weight else {COUNT: 1.0}
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -246,7 +251,7 @@ def operation_of(request: Request) -> Operation:
         case "measure":
             return CheckData(with_counts=bool(options.get(NUMBERS)))
         case "initialise" | "secagg" if COUNT in options:
-            return CountClasses()
+            return CountClasses(only_weight=_ONLY_WEIGHT in options)
         case "initialise" if FROZEN in options:
             return FetchBase(entry=options[FROZEN])
         case "initialise":

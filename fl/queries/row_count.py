@@ -1,4 +1,4 @@
-"""The row count with which a pipeline detects new data, and a secure run chooses its weight cap."""
+"""The row count with which a pipeline detects new data."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from fl.queries import suppression
 from fl.queries.base import HEAD, Query
 from fl.queries.limbs import COUNT_DIGITS, digits_of, number_of
 from fl.tasks.base import Site, Task
-from fl.tasks.data import _survey_scope
 from fl.tasks.interface.training import TrainingConfig
 
 ROUNDING = 10
@@ -41,8 +40,7 @@ class RowCount(Query):
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         """See ``Query``."""
-        with _survey_scope.using(_survey_scope.Scope(needs_values=False)):
-            survey = task.survey(site)
+        survey = task.survey(site)
         if survey.unreadable:
             raise TaskError("; ".join(survey.unreadable), public=True)
         suppression.check_size(survey, site.access.min_cell)

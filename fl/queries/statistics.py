@@ -172,7 +172,7 @@ class Moments(Statistics):
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         """See ``Query``."""
-        with _survey_scope.using(_survey_scope.Scope(training_only=bool(self.training_only))):
+        with _survey_scope.restricted(training_only=bool(self.training_only)):
             return super().answer(task, site, training, model)
 
     def read(self, sum_P: I64) -> dict[str, Any]:

@@ -45,7 +45,7 @@ KEYS = (
 
 QUERIES = {
     "data.scale": "a data check, and each column's count, sum and sum of squares over the training rows",
-    "secagg.count_rows": "a masked sum of the numbers of rows, each rounded down to tens",
+    "secagg.count_rows": "a masked sum of the numbers of training examples, each rounded up to a power of two",
 }
 """By selected key, what the sites are asked before round 1."""
 

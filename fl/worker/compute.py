@@ -24,7 +24,7 @@ from fl.queries.suppression import _counting_people, _People, check_centre, supp
 from fl.secagg._flags import MAX_CLIP
 from fl.secagg.errors import PolicyError
 from fl.tasks._user_code import late_imports
-from fl.tasks.data import holdout_marks
+from fl.tasks.data import batches, holdout_marks
 from fl.tasks.data._loading import loaders, uncounted
 from fl.tasks.data.class_counts import _classes_and_people, count_classes
 from fl.tasks.interface import _kept, _opt_in
@@ -96,6 +96,8 @@ def _compute(job: Job) -> Result:
             return Result(report={MAX_CLIP: job.policy.secagg.max_clip} if with_max_clip else {})
         case operations.CheckData(with_counts=with_counts):
             return _check_data(job, with_counts)
+        case operations.CountClasses(only_weight=True):
+            return _rounded_weight(job)
         case operations.CountClasses():
             return _count_classes(job)
         case operations.Evaluate() | operations.EvaluatePersonalised():
@@ -151,6 +153,16 @@ def _check_data(job: Job, with_counts: bool) -> Result:
     if refusal:  # not among ``unreadable``, because statistics remain possible
         report["refused"] = [refusal, *report["refused"]]
     return Result(report=report, withheld=refusal)
+
+
+def _rounded_weight(job: Job) -> Result:
+    dataset = loaders.read(job.task, job.site)
+    num_examples = batches.count(dataset, f"site {job.site.id}", "training")
+    minimums.check(job, "training", num_examples)
+    weight = _opt_in.weight(job.task, loaders.source_of(dataset)) or num_examples
+    power_of_two = 1 << (weight - 1).bit_length()
+    placeholder_P = np.zeros(1, np.float32) if job.is_masked else None
+    return Result(vector_P=placeholder_P, num_examples=power_of_two, rows=num_examples)
 
 
 def _count_classes(job: Job) -> Result:

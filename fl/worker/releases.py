@@ -40,6 +40,8 @@ def purpose(request: Request, *, operation: operations.Operation | None = None) 
         kind = operation.query.get(KIND) if isinstance(operation, operations.RunQuery) else None
     except (ConfigError, AttributeError, TypeError, ValueError):
         return "invalid request"
+    if isinstance(operation, operations.CountClasses) and operation.only_weight:
+        return "count examples"
     name = NAMES[type(operation)]
     return f"{name} {kind}" if any(kind == known for known, _ in QUERIES) else name
 

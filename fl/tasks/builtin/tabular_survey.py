@@ -63,7 +63,7 @@ def survey(task: TabularData, site: Site) -> Survey:
     attempt(lambda: task.read_targets(table))
     parts = attempt(lambda: split_rows(task, table, site_rows, site))
     # Statistics choose the preprocessing, which must not see the test set. Noised statistics never do.
-    omits_test_set = _survey_scope.current().training_only or not holdout_of(site.split).is_default
+    omits_test_set = _survey_scope.is_training_only.get() or not holdout_of(site.split).is_default
     if omits_test_set and not site.secret:
         if parts is None:
             return Survey(columns=columns, unreadable=tuple(refused), refused=tuple(refused))

@@ -20,7 +20,7 @@ from fl.arrays import F64, I64
 from fl.data.data_warnings import DataWarning
 from fl.data.tables import BLANK
 from fl.errors import TaskError
-from fl.tasks.data import _survey_scope, batches
+from fl.tasks.data import batches
 from fl.tasks.data._loading import loaders
 
 if TYPE_CHECKING:
@@ -109,8 +109,6 @@ def survey(task: DataSource, site: Site) -> Survey:
     """Survey a site's class labels, if each example has one; this works for any task."""
     from fl.tasks.data.class_counts import _classes_and_people, count
 
-    # With small-cell suppression, the people behind the classes decide whether the site may answer.
-    needs_classes = _survey_scope.current().needs_values or site.access.min_cell > 1
     rows, counts, refused = 0, np.zeros(0, np.int64), []
     for purpose in ("training", "evaluation"):
         try:
@@ -119,7 +117,7 @@ def survey(task: DataSource, site: Site) -> Survey:
         except Exception as err:  # a researcher's task may raise anything
             refused.append(disclosure.redact_error(err))
             continue
-        if not (needs_classes and len(dataset)):
+        if not len(dataset):
             continue
         try:
             found = np.array(count(task, dataset, ignored=BLANK if site.access.is_lenient else None), np.int64)

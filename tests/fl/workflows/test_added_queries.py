@@ -12,7 +12,7 @@ import fl
 from fl.errors import TaskError
 from fl.protocol.port import _TRAINING_MOMENTS, CAPABILITIES
 from fl.tasks import create
-from fl.worker import worker
+from fl.worker import compute, worker
 from tests.fl.workflows.test_data_policy import TASK, Federation
 
 SIZES = {"site-1": 80_000, "site-2": 10_000, "site-3": 10_000}
@@ -76,14 +76,28 @@ def trained_sites(journal):
     return "".join(fl.load_state(journal).round(1).closed.survivors)
 
 
-@pytest.mark.parametrize(("refusing", "cap", "warning"), [("a", 330, "omits sites"), ("ab", 0, "stays 50")])
-def test_a_site_that_refuses_the_count_still_trains(federation, refusing, cap, warning):
-    refuse_at(federation, refusing)
-    tables = {"secagg": {"count_rows": True, "weight_cap": 50}, "round": {"wait_s": 0.1}}
-    state = federation.run(secure=True, **tables)
+@pytest.mark.parametrize(("refusing", "cap", "warning"), [("a", 3 * 128, "omits 1 of 4"), ("ab", 0, "stays 50")])
+def test_a_site_that_refuses_the_count_still_trains(federation, monkeypatch, refusing, cap, warning):
+    count = compute._rounded_weight
+
+    def refuse_some(job):
+        if job.site.id in refusing:
+            raise TaskError("as an earlier release does for a regression", public=True)
+        return count(job)
+
+    monkeypatch.setattr(compute, "_rounded_weight", refuse_some)
+    state = federation.run(secure=True, secagg={"count_rows": True, "weight_cap": 50})
     assert state.initialised.weight_cap == cap
-    assert any(warning in text and "queries_per_day" in text for text in state.warnings)
+    assert any(warning in text for text in state.warnings)
     assert trained_sites(federation.journal) == "abcd"
+
+
+def test_the_count_neither_spends_a_query_nor_blocks_the_cohort_of_other_statistics(federation):
+    federation.set_policy("[data]\nqueries_per_day = 2\n")  # the statistics, and the last model's evaluation
+    assert federation.ask(secure=True)["rows"] == 400
+    state = federation.run(at="abc", secure=True, secagg={"count_rows": True})
+    assert not state.warnings
+    assert federation.ask(secure=True)["rows"] == 400
 
 
 def training_ages(federation, sites):
