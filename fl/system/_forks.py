@@ -1,7 +1,7 @@
 """Decides whether this process may be forked, and detects a fork that waits for threads that it does not have.
 
 A fork copies only the calling thread. A library whose thread pool has started then waits for ever in the child.
-``obstacle`` finds such threads by their names. An unnamed thread cannot be told from those of OpenMP, OpenBLAS and
+``obstacle`` finds such threads by their names. An unnamed thread looks like those of OpenMP, OpenBLAS and
 pyarrow, which almost every process has and which do no harm, so callers also watch their forks with ``DeadlockWatch``.
 """
 

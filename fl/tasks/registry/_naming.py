@@ -14,6 +14,7 @@ from typing import Any
 from fl.config import _task_specs, load, plugins, to_dict
 from fl.config._project.section import CodeSection
 from fl.errors import TaskError
+from fl.system import _command_line
 from fl.tasks._user_code._outline import of_source
 from fl.tasks.base import Task
 
@@ -111,7 +112,7 @@ def check_module(name: str, directory: Path | None, *, code: CodeSection | None 
     files, task = plugins._task_files(name, directory, code), None
     is_built = any(b"from_datasets" in content for content in files.values())
     if (is_built or of_source(name, files).may_hold_data) and importlib.util.find_spec("torch"):
-        with contextlib.suppress(TaskError):  # its libraries may be installed only at the sites
+        with _command_line.hidden(), contextlib.suppress(TaskError):  # its libraries may be installed only at the sites
             task = find(name, {}, directory)
     if task is None:
         check_source(name, files)
