@@ -101,7 +101,7 @@ def fl(centre, capsys, monkeypatch):
     def run(*words, status=0):
         with monkeypatch.context() as patch:
             if "--home" not in words:
-                patch.setattr(connect, "optional_client", lambda *_: contextlib.nullcontext(centre.client))
+                patch.setattr(connect, "optional_client", lambda *_, **__: contextlib.nullcontext(centre.client))
             capsys.readouterr()
             found = cli.run([str(word) for word in words])
         output = "".join(capsys.readouterr())

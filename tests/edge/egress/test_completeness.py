@@ -26,7 +26,7 @@ FIELDS = {
     Reply: "num_examples metrics sums arrays report payload vector failure warnings fingerprint"
     " | site request capabilities release",
     Failure: "code reason | until_s",
-    Column: "| name kind values since",
+    Column: "| name kind values since is_input",
     requirements.Report: "| unmet cannot_start unchecked",
     requirements.Unmet: "| index kind detail",
     SiteReport: "serving refused | version waits_for run_id outbox_bytes given_up bytes_left transfer_ends_s gpu_left_s"

@@ -26,7 +26,8 @@ NEUTRAL_TABLES = {
     "evaluation": "sites_every cohort centre_every metrics best_by directions split assume_pretrained",
     "secagg": "profile suite clip clip_grows l2_clip weight_cap count_rows metrics max_dropout_fraction "
     "stage_deadline_s",
-    "privacy": "epsilon delta protects mode clip max_dropouts spare_rounds metric_limits rounds_each question_epsilon",
+    "privacy": "epsilon delta protects mode clip max_dropouts spare_rounds metric_limits rounds_each question_epsilon "
+    "sets_may_overlap",
     "journal": "keep_updates keep_models keep_best",
     "data": "scale categories classes min_count cohort training_only optional",
     "analysis": "confidence min_cell quorum",

@@ -152,7 +152,7 @@ def test_the_offline_table_prefers_the_sites_evaluation_loss_and_has_no_site_cou
 
 
 def test_the_commands_compare_apps_and_download_their_model(play, capsys, monkeypatch, tmp_path):
-    monkeypatch.setattr("server.commands.connect.required_client", lambda *_: contextlib.nullcontext(play.client))
+    monkeypatch.setattr("server.commands.connect.required_client", lambda *_, **__: contextlib.nullcontext(play.client))
     name, longer = train(play), train(play, 3)
     capsys.readouterr()
     assert cli.run(["run", "compare", name, longer]) == 0
@@ -284,7 +284,7 @@ def test_secure_rounds_are_known_by_their_events_and_give_the_model_its_epsilon(
     run, (row,), (found,) = play.client.run(name), play.client.rounds(name), play.client.models()
     assert (run.is_secure, run.epsilon, row.outcomes, row.received_bytes) == (True, 1.25, {"landed": 2}, 200)
     assert (found.app.is_secure, found.app.epsilon, found.app.sites) == (True, 1.25, ("north", "south"))
-    monkeypatch.setattr("server.commands.connect.optional_client", lambda *_: contextlib.nullcontext(play.client))
+    monkeypatch.setattr("server.commands.connect.optional_client", lambda *_, **__: contextlib.nullcontext(play.client))
     capsys.readouterr()
     assert cli.run(["run", "show", name]) == 0
     assert "aggregation secure" in (text := shown(capsys))

@@ -51,7 +51,7 @@ def connected(control_plane, monkeypatch):
     with Client(
         "https://fl.example.org", control_planes.LOCAL_TOKEN, transport=control_plane.client()._transport
     ) as client:
-        monkeypatch.setattr("server.commands.connect.required_client", lambda *_: contextlib.nullcontext(client))
+        monkeypatch.setattr("server.commands.connect.required_client", lambda *_, **__: contextlib.nullcontext(client))
         yield client
 
 

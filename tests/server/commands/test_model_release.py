@@ -31,7 +31,7 @@ class Operator(Fleet):
         )
         self._monkeypatch = monkeypatch
         monkeypatch.chdir(folder)
-        monkeypatch.setattr(connect, "optional_client", lambda *_: contextlib.nullcontext(self.client))
+        monkeypatch.setattr(connect, "optional_client", lambda *_, **__: contextlib.nullcontext(self.client))
         monkeypatch.setattr(release_client, "POLL_S", 0.0)
         for number in (1, 2):
             lineage = {"run": "digits", "round": number, "parameters_digest": f"model-{number}"}

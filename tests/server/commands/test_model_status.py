@@ -20,7 +20,7 @@ def fleet(tmp_path, monkeypatch, capsys):
     made = Fleet(tmp_path)
     made.http = made.control_plane.client()
 
-    def connect(*_):
+    def connect(*_, **__):
         token = made.http.headers["authorization"].removeprefix("Bearer ")
         return contextlib.closing(Client("https://fl.example.org", token, transport=made.http._transport))
 

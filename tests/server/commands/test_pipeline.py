@@ -25,7 +25,7 @@ INLINE = '[run.task]\nname = "digits"\n'
 def control_plane(tmp_path, monkeypatch):
     made = control_planes.create(tmp_path)
     made.api = Client("https://fl.example.org", control_planes.LOCAL_TOKEN, transport=made.client()._transport)
-    monkeypatch.setattr(connect, "optional_client", lambda *_: contextlib.nullcontext(made.api))
+    monkeypatch.setattr(connect, "optional_client", lambda *_, **__: contextlib.nullcontext(made.api))
     monkeypatch.chdir(tmp_path)
     shutil.copytree(EXAMPLE, "dir")
     yield made

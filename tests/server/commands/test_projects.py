@@ -74,7 +74,9 @@ class Centre:
         group, *arguments = line.split()
         module = {"data": data, "model": model, "run": run, "user": user}[group]
         for target in (connect, user_admin):
-            self._monkeypatch.setattr(target, "optional_client", lambda *_: contextlib.nullcontext(self.client(name)))
+            self._monkeypatch.setattr(
+                target, "optional_client", lambda *_, **__: contextlib.nullcontext(self.client(name))
+            )
         return CliRunner().invoke(module.app, arguments, catch_exceptions=False).stdout
 
     def query(self, name, line):

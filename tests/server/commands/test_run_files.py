@@ -67,7 +67,7 @@ def centre(tmp_path_factory):
 def fl(centre, monkeypatch, tmp_path):
     url, token = "https://fl.example.org", centre.http.headers["authorization"].split()[1]
     client = Client(url, token, transport=centre.http._transport)
-    monkeypatch.setattr(connect, "optional_client", lambda *_: contextlib.nullcontext(client))
+    monkeypatch.setattr(connect, "optional_client", lambda *_, **__: contextlib.nullcontext(client))
     monkeypatch.chdir(tmp_path)
     return lambda line: CliRunner().invoke(run.app, f"{line} --server {url}", catch_exceptions=False).stdout
 

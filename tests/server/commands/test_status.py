@@ -20,7 +20,7 @@ def client(tmp_path, monkeypatch):
         "https://fl.example.org", control_planes.LOCAL_TOKEN, transport=control_plane.client()._transport
     ) as client:
         client.control_plane = control_plane
-        monkeypatch.setattr("server.commands.connect.required_client", lambda *asked: contextlib.nullcontext(client))
+        monkeypatch.setattr("server.commands.connect.required_client", lambda *_, **__: contextlib.nullcontext(client))
         yield client
     control_plane.store.close()
 

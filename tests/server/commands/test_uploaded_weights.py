@@ -91,7 +91,7 @@ def centre(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path / "project")
     monkeypatch.setenv("FEDFLEET_CACHE", str(tmp_path / "cache"))
     monkeypatch.setattr("server.client._upload.RETRY_DELAYS_S", ())
-    monkeypatch.setattr("server.commands.connect.required_client", lambda *_: contextlib.nullcontext(made.client))
+    monkeypatch.setattr("server.commands.connect.required_client", lambda *_, **__: contextlib.nullcontext(made.client))
     torch.save({"state_dict": WEIGHTS}, "w.pt")
     safetensors.torch.save_file(WEIGHTS, "w.safetensors")
     yield made

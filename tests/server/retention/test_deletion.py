@@ -375,7 +375,7 @@ def test_the_commands_confirm_and_delete_all_or_nothing(centre, monkeypatch, cap
     client = Client(
         "https://fl.example.org", control_planes.LOCAL_TOKEN, transport=centre.control_plane.client()._transport
     )
-    monkeypatch.setattr("server.commands.connect.required_client", lambda *_: contextlib.nullcontext(client))
+    monkeypatch.setattr("server.commands.connect.required_client", lambda *_, **__: contextlib.nullcontext(client))
 
     def fl(line):
         status, printed = cli.run(line.split()), capsys.readouterr()
@@ -404,7 +404,7 @@ def test_fl_run_start_leaves_the_checkpoint_of_a_deleted_run_to_the_centre(centr
     client = Client(
         "https://fl.example.org", control_planes.LOCAL_TOKEN, transport=centre.control_plane.client()._transport
     )
-    monkeypatch.setattr("server.commands.connect.required_client", lambda *_: contextlib.nullcontext(client))
+    monkeypatch.setattr("server.commands.connect.required_client", lambda *_, **__: contextlib.nullcontext(client))
     for number, status in ((2, 2), (3, 0)):
         path = model_path(centre.home.runs / "old", number)
         (tmp_path / "run.toml").write_text(f'run = {{ initial_model = "{path}" }}\ntask = {{ name = "digits" }}\n')

@@ -327,7 +327,7 @@ def test_the_commands_and_the_run_page_show_forecasts(centre, monkeypatch, tmp_p
         client = Client(
             "https://fl.example.org", control_planes.LOCAL_TOKEN, transport=centre.control_plane.client()._transport
         )
-        monkeypatch.setattr(connect, "optional_client", lambda *_: contextlib.nullcontext(client))
+        monkeypatch.setattr(connect, "optional_client", lambda *_, **__: contextlib.nullcontext(client))
         return " ".join(CliRunner().invoke(run_commands.app, arguments, catch_exceptions=False).stdout.split())
 
     web.install(centre.control_plane.app)
