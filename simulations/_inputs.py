@@ -206,7 +206,7 @@ def _read_here(scenario: Scenario, task: Task) -> _Reading:
     import torch
 
     from fl.tasks.runtime.determinism import deterministic
-    from simulations.engine._shared_state import Variables
+    from simulations.engine._variables import Variables
     from simulations.engine.flower.seeding import preserve_global_state
 
     reading = _Reading()

@@ -351,7 +351,8 @@ def _watching_shared_state(
     site_task: _SiteTask, search_path: Path | None, engine: BaseEngine
 ) -> contextlib.AbstractContextManager[None]:
     """Files are watched only if the task's code may write any, because other programs write to these directories."""
-    from simulations.engine._shared_state import SharedStateWatch, Variables
+    from simulations.engine._shared_state import SharedStateWatch
+    from simulations.engine._variables import Variables
 
     folders = set()
     if Variables(site_task.task).names & WRITERS:

@@ -145,7 +145,7 @@ class Waiter(abc.ABC):
     def _explain_minimum(self, available: int) -> str:
         """Return a clause for an error that names the strategy or the masking, if it has too few sites."""
         if self.minimum > max(self._strategy_minimum, available):
-            return f"; secure aggregation needs {self.minimum} sites"
+            return f"; secure aggregation needs {counted(self.minimum, 'site')}"
         if not self._strategy_name or self._strategy_minimum <= max(1, available):
             return ""
         return f"; strategy {self._strategy_name} with these options needs {self._strategy_minimum} valid updates"

@@ -61,7 +61,7 @@ def choose(exchange: Exchange, config: RunConfig, credentials: Credentials | Non
     cohort_size = max(MIN_SITES, min(len(online), share_or_count(config.round.cohort, len(online))))
     if cap > 2**31 or _rounding_noise(section, cohort_size, num_counted) > _clipping.NEGLIGIBLE_NOISE:
         exchange.warn(
-            f"{kept}, because the sites' total of up to {cap:,} rows would round updates too coarsely; "
+            f"{kept}, because the sites' total, at most {cap:,}, would round updates too coarsely; "
             "set it to the largest site's size"
         )
         return 0

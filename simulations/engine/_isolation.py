@@ -116,7 +116,7 @@ def trial(task: Task) -> Iterator[None]:
     if (current := _current.get()) is None:
         yield
         return
-    from simulations.engine._shared_state import Variables
+    from simulations.engine._variables import Variables
 
     variables = Variables(task)
     with _scratch() as root, _using(current[0], root):

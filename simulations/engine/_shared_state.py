@@ -8,49 +8,20 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import math
 import os
-import sys
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
 
-import numpy as np
-import torch
-
-from fl.tasks._user_code.snapshots.walk import Snapshot
 from fl.tasks.base import Site, Task
 from simulations.engine import _isolation
-from simulations.world.attacks import PoisonedTask
-from simulations.world.pooled import PooledTask
+from simulations.engine._variables import Variables
 
 log = logging.getLogger(__name__)
 
 WATCHED_SITES = 2
 WATCHED_CALLS = 3
-MAX_ARRAY_ITEMS = 4096
 SHARED = "which simulated sites share, unlike deployed ones"
-
-
-class Variables(Snapshot):
-    """A small snapshot of a task. It imports nothing, so that taking it cannot change a result."""
-
-    _max_parts = 1000
-    _max_items = 16
-
-    def __init__(self, task: Task) -> None:
-        own_task = task.inner if isinstance(task, PoisonedTask | PooledTask) else task
-        super().__init__(own_task, "task", copies_bytes=0)
-
-    def _visit(self, name: str, value: Any) -> Iterable[tuple[str, object]]:
-        is_array = isinstance(value, np.ndarray | torch.Tensor)
-        if is_array and (torch.nn.parameter.is_lazy(value) or math.prod(value.shape) > MAX_ARRAY_ITEMS):
-            return ()  # probably data, whose checksums would slow the run down
-        return super()._visit(name, value)
-
-    def _import_module(self, name: str, names: frozenset[str]) -> object:
-        return sys.modules.get(name)
 
 
 class SharedStateWatch:
