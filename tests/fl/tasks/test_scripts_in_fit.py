@@ -48,10 +48,12 @@ def answer(task, operation=Train):
         *((name, []) for name in ("Script", "BestOfRound", "HalfCopy", "TeacherFirst", "NewHead")),
     ],
 )
-def test_a_run_warns_only_of_a_fit_that_ignores_the_global_model(monkeypatch, name, expected, optimiser):
-    if optimiser:
-        monkeypatch.setattr(scripts.Script, "optimiser", lambda self, parameters, training: optimiser(parameters))
-    found = warnings_of(getattr(scripts, name)())
+def test_a_run_warns_only_of_a_fit_that_ignores_the_global_model(name, expected, optimiser):
+    class Variant(getattr(scripts, name)):
+        def optimiser(self, parameters, training):
+            return optimiser(parameters) if optimiser else super().optimiser(parameters, training)
+
+    found = warnings_of(Variant())
     assert [warning for warning in (OTHER_WEIGHTS, STALLED) if warning in found] == expected
 
 
