@@ -137,7 +137,7 @@ class _Rehearsal:
         return outcome
 
     def _hint(self, own: str) -> str:
-        hint = own or "fl sim train RUN.toml --data DIR shows the task's output; code.files lists the files that it needs"
+        hint = own or "fl sim train RUN.toml --data DIR shows the task's output; code.files lists its other files"
         entries = sorted(self.data.glob("[!.]*"))
         has_trained = (self.scratch / HALFWAY).exists()
         if entries and all(entry.is_dir() for entry in entries) and not has_trained:
