@@ -379,7 +379,7 @@ def _notes(facts: Facts, now_s: float) -> dict[str, str]:
     at_s = site.undelivered_s or site.seen_s or 0.0
     if (reasons := waits.undelivered(report.given_up)) and max(facts.succeeded_s, now_s - REFUSED_LATELY_S) < at_s:
         notes[f"could not deliver: {reasons[-1]}"] = advise(f"fl server site show {site.id}", "open")
-    elif site.waiting_since_s is None and is_offline(site, now_s):
+    elif site.waiting_since_s is None and site.disconnected_s is not None:
         # An offline site whose last report was stored by release 0.1.0 keeps the note that it had there.
         for reason in [reason for reason in report.given_up if not has_cause(reason, Cause.RUN_OVER)][-1:]:
             notes[f"could not deliver: {reason}"] = advise(f"fl server site show {site.id}", "open")

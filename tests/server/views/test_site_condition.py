@@ -348,14 +348,14 @@ def test_a_site_that_does_not_return_after_a_restart_is_offline_and_stays_so_ove
     assert it.after(0, is_connected=False) == "bad"
 
 
-@pytest.mark.parametrize("down_s", [600, 7200])
-def test_after_an_upgrade_only_the_sites_that_were_recently_online_are_unknown(it, down_s):
+@pytest.mark.parametrize(("down_s", "label"), [(600, "unknown"), (7200, "offline")])
+def test_after_an_upgrade_only_the_sites_that_were_recently_online_are_unknown(it, down_s, label):
     with it.store.write() as session:
         session.add(control_planes.a_site("riga", seen_s=it.now_s - 900))
         session.flush()
         presence.record_heartbeat(session, it.now_s + down_s, is_first=True)
     with it.store.read() as session:
-        assert [row.label for row in fleet.site_rows(session, it.now_s + down_s)] == ["unknown", "offline"]
+        assert [row.label for row in fleet.site_rows(session, it.now_s + down_s)] == [label, "offline"]
 
 
 def test_an_undelivered_reply_is_a_warning_until_a_later_one_succeeds(it):
