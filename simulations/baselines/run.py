@@ -122,9 +122,9 @@ def _test(plan: Plan, directory: Path, outcomes: Mapping[str, Outcome | Failed])
     for trial in plan.trials:
         name, outcome = trial.variant.name, outcomes[trial.variant.name]
         if isinstance(outcome, Outcome):
-            # The other arms turn evaluation and the federation off themselves, which leaves settings without effect.
-            found = outcome.summary.warning_lines()
-            warnings[name] = [line for line in found if trial.arm == FEDERATED or NO_EFFECT not in line]
+            # The plan fixes the population's seed, and turns evaluation and the federation off in the other arms.
+            own_effect = f"population.seed{NO_EFFECT}" if trial.arm == FEDERATED else NO_EFFECT
+            warnings[name] = [line for line in outcome.summary.warning_lines() if own_effect not in line]
             try:
                 with _isolation.trial(plan.task):  # a cached test set must not reach another fold
                     for arm, site, tested in evaluation.evaluate_trial(plan, trial, outcome.directory, names):

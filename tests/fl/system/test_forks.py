@@ -23,13 +23,14 @@ def test_a_named_thread_counts_unless_it_is_known_to_be_harmless(name, counts):
     ("code", "is_deadlocked"),
     [
         ("threading.Event().wait()", True),
+        ("asyncio.run(asyncio.Event().wait())", True),
         ("time.sleep(600)", False),
         ("input()", False),
         ("threading.Thread(target=exec, args=('while True: pass',)).start(); threading.Event().wait()", False),
     ],
 )
 def test_only_an_idle_wait_for_a_lock_is_a_deadlock(code, is_deadlocked):
-    argv = [sys.executable, "-uc", f"import threading, time; print(); {code}"]
+    argv = [sys.executable, "-uc", f"import asyncio, threading, time; print(); {code}"]
     with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as child:
         child.stdout.readline()
         watch = _forks.DeadlockWatch(_forks.MAX_IDLE_S / 15)

@@ -57,6 +57,16 @@ def test_a_run_warns_only_of_a_fit_that_ignores_the_global_model(name, expected,
     assert [warning for warning in (OTHER_WEIGHTS, STALLED) if warning in found] == expected
 
 
+def test_manual_weight_decay_before_the_first_step_is_no_other_start():
+    class Decaying(scripts.Script):
+        def fit(self, model, data, training, seed):
+            for parameter in model.parameters():
+                parameter.data.mul_(1 - 5e-4)
+            return super().fit(model, data, training, seed)
+
+    assert OTHER_WEIGHTS not in warnings_of(Decaying(), 1)
+
+
 def test_a_secure_run_has_both_warnings():
     found = warnings_of(scripts.OwnModel(), 2, secagg={})
     assert OTHER_WEIGHTS in found

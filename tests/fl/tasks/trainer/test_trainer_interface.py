@@ -72,6 +72,7 @@ def test_the_baselines_use_the_trainer(tmp_path):
     expected = np.mean((inputs @ pooled_descent(result.sites) - targets) ** 2)
     for arm in ("federated", "pooled"):
         assert result.arms[arm]["all rows"]["loss"].mean == pytest.approx(expected, rel=1e-5)
+    assert not [warning for warning in result.warnings if "population.seed" in warning]
 
 
 @pytest.mark.parametrize(
