@@ -225,11 +225,15 @@ def _replay_config(config: RunConfig, state: RunState) -> RunConfig:
     is_whole = not (state.initialised and state.initialised.base)
     send_frozen = config.run.send_frozen if config.uses_site_state else is_whole
     split: Literal["hash", "position"] = "position" if state.split == "position" else "hash"
+    data = config.data and dataclasses.replace(config.data, cohort=1.0)  # all sites that replied
+    if data and data.optional and state.measured is None:  # the deployed sites declined the query
+        data = None
     return dataclasses.replace(
         config,
         run=dataclasses.replace(config.run, rounds=state.committed_rounds, send_frozen=send_frozen),
         round=table,
-        data=config.data and dataclasses.replace(config.data, cohort=1.0),  # all sites that replied
+        data=data,
+        journal=dataclasses.replace(config.journal, keep_best=None),
         evaluation=dataclasses.replace(config.evaluation, sites_every=0, centre_every=0, split=split),
     )
 

@@ -59,6 +59,13 @@ def test_a_run_without_failures_is_verified(tmp_path):
     assert load_state(tmp_path / "again").model_digest == found.rounds[-1].deployed
 
 
+def test_a_run_of_version_2_is_verified(tmp_path):
+    config = RunConfig.from_dict({**RUN, "version": 2, "evaluation": {"sites_every": 1}})
+    assert config.journal.keep_best
+    simulate(config, tmp_path / "run")
+    assert prove(tmp_path / "run", tmp_path / "again").first_divergent_round is None
+
+
 def test_late_failing_and_offline_sites_are_replayed(tmp_path):
     run = {**RUN, "round": {"cohort": 4, "over_selection": 0.5, "quorum": 3, "attempts": 10, "deadline_s": 900.0}}
     run["strategy"] = {"name": "median"}

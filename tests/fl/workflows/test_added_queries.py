@@ -13,6 +13,7 @@ from fl.errors import TaskError
 from fl.protocol.port import _TRAINING_MOMENTS, CAPABILITIES
 from fl.tasks import create
 from fl.worker import compute, worker
+from simulations.parity import prove
 from tests.fl.workflows.test_data_policy import TASK, Federation
 
 SIZES = {"site-1": 80_000, "site-2": 10_000, "site-3": 10_000}
@@ -127,6 +128,15 @@ def test_training_moments_are_refused_if_their_difference_from_all_rows_covers_t
     assert state.measured is None
     assert any("scales its columns itself" in text and "evaluation set" in text for text in state.warnings)
     assert trained_sites(federation.journal) == "abcd"
+
+
+def test_a_replay_does_not_repeat_a_query_that_the_sites_declined(federation, tmp_path):
+    refuse_at(federation, "abcd")
+    assert federation.run(data=SCALING, round={"wait_s": 0.1}).measured is None
+    (tmp_path / "copies").mkdir()
+    for site, directory in federation.directories.items():
+        (tmp_path / "copies" / site).symlink_to(directory)
+    assert prove(federation.journal, tmp_path / "replay", data=tmp_path / "copies").first_divergent_round is None
 
 
 def test_sites_of_an_earlier_release_are_not_asked_for_training_moments(federation, monkeypatch):
