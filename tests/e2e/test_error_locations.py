@@ -64,7 +64,10 @@ def test_a_projects_file_is_named_by_its_path_in_the_project(running: Up, tmp_pa
     assert failing_project.line_of("look up").replace("scans/", "src/scans/") in started.stderr
 
 
-def test_a_task_in_edge_is_refused_at_submission_and_one_in_server_runs(running: Up, tmp_path: Path) -> None:
+@pytest.mark.cold  # the tests' fork server for fl up has imported the package server, unlike the real one
+def test_a_task_in_edge_is_refused_at_submission_and_one_in_server_runs(tmp_path: Path, request) -> None:
+    running = Up(tmp_path / "home", "--num-sites", "3")
+    request.addfinalizer(running.end)
     for module, status, said in (("edge", 2, "rename it"), ("server", 0, "completed")):
         (tmp_path / f"{module}.py").write_text(WORKING_TASK)
         (tmp_path / "run.toml").write_text(f'[task]\nname = "{module}:T"{RUN}')
