@@ -137,7 +137,7 @@ class Clearance:
 
 async def watch_kept_work(home: Home, site: SiteFile, waiting: Callable[[], Collection[str]]) -> None:
     """Erase withdrawn work, and the permits of messages other than those whose replies are ``waiting``."""
-    sweep_at = time.monotonic() + store.ORPHAN_S
+    sweep_at = time.monotonic()  # otherwise a link that restarts every hour would never sweep
     while True:
         await asyncio.sleep(KEPT_POLL_S)
         if _kept_replies.entries(home):

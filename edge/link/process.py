@@ -119,6 +119,10 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
     if site.health:
         servers.append(_server(Health(status), *split_address(site.health)))
     outbox.load()
+
+    def answered_messages() -> set[str]:
+        return {*outbox.direct, *exchange.replies.spooled_message_ids(), *outbox.answered_message_ids()}
+
     coroutines = [
         channel.run(),
         exchange.run(),
@@ -128,7 +132,7 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
         status.write_forever(),
         status.report_forever(),
         _upkeep.log_daily(home),
-        _clearance.watch_kept_work(home, site, lambda: {*outbox.direct, *outbox.answered_message_ids()}),
+        _clearance.watch_kept_work(home, site, answered_messages),
         marks.watch(channel),
         endpoint._stand_in.run(),
         controller.run(),

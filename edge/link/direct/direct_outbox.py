@@ -86,6 +86,10 @@ class DirectOutbox:
         """Return the ids of the messages whose replies are waiting."""
         return set(self._replies)
 
+    def spooled_message_ids(self) -> set[str]:
+        """Return the ids of the messages whose replies are in the spool, also before ``load`` has verified them."""
+        return {heads.reply_ids(envelope.head)[1] for envelope in self._inbox.replies()}
+
     def reply_ids(self) -> set[str]:
         """Return the ids of the replies in the spool, with which the names of their files start."""
         return {heads.reply_ids(envelope.head)[0] for envelope in self._inbox.replies()}

@@ -1,6 +1,7 @@
 """A reply in the outbox leaves only while the owner allows it, on both routes."""
 
 import contextlib
+import os
 import random
 
 import pytest
@@ -17,7 +18,7 @@ from tests.support.approvals import a_request
 from tests.support.egress import entries
 from tests.support.link.direct_centre import answer, arrived, id_of, scenario
 from tests.support.link.fleet_centre import reply_to
-from tests.support.link.world import until
+from tests.support.link.world import link, until
 from tests.support.permits import TRAINING, decide, declare, permit_for
 
 pytestmark = pytest.mark.guarantee
@@ -136,3 +137,19 @@ async def test_a_paused_site_downloads_nothing(it):
     await it.centre.deliver(model=b"a model")
     assert _pause.REASON in await refusal(it)
     assert not it.centre.file_calls
+
+
+@scenario(start=False)
+async def test_a_new_link_deletes_old_permits_except_those_of_waiting_replies(it, monkeypatch):
+    async with link(it):
+        needed, deliver = await admitted(it, "direct")
+    it.home.datasets.write_text("oops")  # so that the reply waits
+    await deliver()
+    orphan = store.path_of(it.home, "orphan")
+    orphan.touch()
+    for path in (needed, orphan):
+        os.utime(path, (0, 0))
+    monkeypatch.setattr(_clearance, "KEPT_POLL_S", 0)  # before the link has verified the reply's file
+    async with link(it):
+        await until(lambda: not orphan.exists())
+    assert needed.exists()
