@@ -17,7 +17,7 @@ import warnings
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from fl.system import portable
+from fl.system import _forks, portable
 
 T = TypeVar("T")
 
@@ -133,7 +133,7 @@ def _call_in_fork(function: Callable[[], T]) -> T | None:
     reader, writer = multiprocessing.Pipe(duplex=False)
     with reader, writer, contextlib.suppress(OSError, EOFError):
         with warnings.catch_warnings(action="ignore"):  # about our threads, which the child does not use
-            pid = os.fork()
+            pid = _forks.fork()
         if pid == 0:
             try:
                 portable._die_with_parent()

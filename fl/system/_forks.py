@@ -8,6 +8,7 @@ pyarrow, which almost every process has and which do no harm, so callers also wa
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import threading
 from collections.abc import Collection
@@ -52,6 +53,24 @@ def library_threads() -> list[str]:
     python_names = {thread.name[:15].strip() for thread in threading.enumerate()}  # the kernel has them since 3.14
     names = set(portable.thread_names()) - python_names - {inherited_name}
     return sorted(name for name in names if not name.startswith(HARMLESS_THREADS))
+
+
+def fork() -> int:
+    """Call ``os.fork``, and keep the child's garbage collector away from the objects that it has inherited.
+
+    Their destructors may free CUDA memory, or wait for threads that the child does not have, as that of gloo's process
+    group does. A collection would also copy the pages that the two processes share.
+    """
+    was_enabled = gc.isenabled()
+    gc.disable()  # the handlers of ``os.register_at_fork`` could start a collection
+    try:
+        pid = os.fork()
+        if pid == 0:
+            gc.freeze()
+    finally:
+        if was_enabled:
+            gc.enable()
+    return pid
 
 
 def record_deadlock() -> None:

@@ -95,6 +95,7 @@ class WorkerProcess:
 
 
 def _main(target: Target, pipe: Connection) -> None:
+    gc.freeze()  # for the reasons in ``_forks.fork``
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
@@ -156,7 +157,6 @@ class ForkServer:
 
 
 def _serve_forks(control: Connection, serve: Target) -> None:
-    gc.freeze()  # a collection would write to, and so copy, every shared page
     workers: list[WorkerProcess] = []
     try:
         while True:

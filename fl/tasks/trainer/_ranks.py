@@ -156,7 +156,7 @@ def _fork(
     _flush()
     for rank in range(1, size):
         reader, writer = multiprocessing.connection.Pipe(duplex=False)
-        if (pid := os.fork()) == 0:
+        if (pid := _forks.fork()) == 0:
             children.clear()
             portable._die_with_parent()
             if os.getppid() != parent:

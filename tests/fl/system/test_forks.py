@@ -1,9 +1,12 @@
 """Which threads rule out a fork, and which processes count as deadlocked."""
 
+import gc
+import os
 import subprocess
 import sys
 import threading
 import time
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -39,3 +42,23 @@ def test_only_an_idle_wait_for_a_lock_is_a_deadlock(code, is_deadlocked):
             verdict = watch.poll([child.pid])
         child.kill()
     assert verdict == is_deadlocked
+
+
+@pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+def test_a_fork_collects_its_own_garbage_but_not_its_parents():
+    class Cycle:
+        def __init__(self):
+            self.itself = self
+
+    cycle = Cycle()
+    inherited = weakref.ref(cycle)
+    pid = _forks.fork()
+    del cycle
+    own = weakref.ref(Cycle())
+    gc.collect()
+    if pid == 0:
+        is_correct = inherited() is not None and own() is None and gc.isenabled()
+        os._exit(0 if is_correct else 1)
+    assert os.waitpid(pid, 0)[1] == 0
+    assert inherited() is None
+    assert gc.isenabled()

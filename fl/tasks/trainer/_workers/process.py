@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import gc
 import multiprocessing
 import os
 import signal
@@ -50,7 +49,7 @@ class WorkerProcess:
         try:
             with warnings.catch_warnings():
                 warnings.simplefilter("ignore", DeprecationWarning)  # about threads; ``result`` detects a deadlock
-                self._pid = os.fork()
+                self._pid = _forks.fork()
             if self._pid == 0:
                 try:
                     _serve(self._child_end, parent, create_reader)
@@ -125,7 +124,6 @@ class WorkerProcess:
 
 
 def _serve(connection: socket.socket, parent: int, create_reader: Callable[[], WorkerReader]) -> None:
-    gc.freeze()  # the parent's garbage may hold CUDA tensors, and a collection would copy its pages
     portable._die_with_parent()
     if os.getppid() != parent:
         return

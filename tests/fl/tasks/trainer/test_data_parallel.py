@@ -1,6 +1,7 @@
 """Data-parallel training with gloo on CPU processes gives the update of one device, and fails cleanly."""
 
 import dataclasses
+import gc
 import os
 import signal
 import subprocess
@@ -75,6 +76,13 @@ def no_rank_is_left():
     before = set(psutil.Process().children())
     yield
     assert set(psutil.Process().children()) <= before
+
+
+@pytest.fixture(scope="module", autouse=True)
+def no_process_group_is_left():
+    """A failed training's traceback holds its process group, which would hang a later test's own fork."""
+    yield
+    gc.collect()
 
 
 @pytest.mark.parametrize(
@@ -169,6 +177,30 @@ def test_the_failure_of_another_rank_is_the_tasks(fault, error, words, where):
 
     with pytest.raises(error, match=words):
         train(type("Failing", (Small,), {where: fail})(), 3)
+
+
+def test_a_rank_does_not_finalise_the_process_group_of_an_earlier_failure():
+    """The group's destructor waits for threads that a fork does not have. A hang cannot be interrupted in-process."""
+    script = """
+import gc, pytest, torch._dynamo
+from tests.fl.tasks.trainer.test_data_parallel import Small, _ranks, train
+
+class Failing(Small):
+    def loss(self, model, inputs, targets):
+        if _ranks.current().rank:
+            gc.collect()
+            raise ValueError
+        return super().loss(model, inputs, targets)
+
+gc.disable()
+for _ in range(2):
+    with pytest.raises(ValueError) as failure:
+        train(Failing(), 2)
+    failure.value.cycle = failure.value
+    del failure
+"""
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=300)
+    assert done.returncode == 0, done.stderr
 
 
 def test_ranks_with_different_data_are_refused():
