@@ -1,3 +1,3 @@
 """Exports a trained model to ONNX: what a task declares (``serving``), the graph, the file and its verification."""
 
-__all__ = ["export_task"]  # a deprecated name, kept for star imports; see fl/deprecated.txt
+__all__ = ["Exported", "export_task"]  # deprecated names, kept for star imports; see fl/deprecated.txt
