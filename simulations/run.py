@@ -20,6 +20,7 @@ from fl.aggregation.encoding import encoding_of
 from fl.errors import ConfigError, JournalError, TooFewSitesError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
+from fl.journal.checkpoint import BlockAggregator
 from fl.journal.event_log import EVENTS, Journal, load_config, load_state, read
 from fl.journal.state import Record, RunState
 from fl.policy.owner_policy import SIMULATED
@@ -34,7 +35,7 @@ from fl.system.extras import import_torch
 from fl.tasks._user_code._outline import of_task
 from fl.tasks.base import Site, Task
 from fl.tasks.interface._site_hooks import around_sites
-from fl.tasks.interface._trainer import features_of
+from fl.tasks.interface._trainer import Feature, features_of
 from fl.tasks.interface.site import use_site
 from fl.tasks.registry._naming import MEMORY
 from fl.tasks.trainer._selection import trainer_of
@@ -190,7 +191,7 @@ def _run(
     if not isinstance(site_task.task, SelfEvaluating):
         import_torch()  # slow, so only after the scenario has been validated
     aggregator = create_aggregator(config.strategy, search_path)
-    trainer_of(site_task.task).require(*features_of(config.training))
+    _check_trainer(config, site_task.task, aggregator)
     _check_personalisation(config, site_task.task, world)
     worker_type = _worker_type(config)
     is_batched = False
@@ -318,6 +319,18 @@ def _build_world(
 
 def _first_site(world: SimulatedWorld) -> Site:
     return world.population.site(world.population.names[0])
+
+
+def _check_trainer(config: RunConfig, task: Task, aggregator: BlockAggregator) -> None:
+    """Refuse a run that needs a feature which the task's trainer lacks, also if only a later round does."""
+    trainer = trainer_of(task)
+    trainer.require(*features_of(config.training))
+    if not config.kind.has_rounds:
+        return
+    if config.evaluation.centre_every:
+        trainer.require(Feature.CENTRAL_DATA)
+    if aggregator.site_options().get("proximal_mu", config.round.work == "equal_time"):
+        trainer.require(Feature.PROXIMAL_TERM)
 
 
 def _check_personalisation(config: RunConfig, task: Task, world: SimulatedWorld) -> None:

@@ -21,8 +21,10 @@ from fl.tasks.data import batches, class_counts, fingerprints
 from fl.tasks.data._loading import loaders
 from fl.tasks.data.holdout_marks import require_applied
 from fl.tasks.interface import _opt_in
+from fl.tasks.interface._trainer import Feature
 from fl.tasks.interface.site import use_site
 from fl.tasks.personalisation.site import stored_model
+from fl.tasks.trainer._selection import trainer_of
 from fl.tasks.trainer.loop import EvaluationResult, evaluate, evaluate_at_site
 from fl.tasks.weights.frozen import local_names
 from fl.worker.state_versions import StateVersions
@@ -69,7 +71,7 @@ def check_data(plan: Plan, directory: Path) -> None:
                 test = batches.count(test_set, f"site {site.id}", "evaluation", may_be_empty=True)
             sizes.setdefault(site.split, {})[site.id] = [training, test, recording.fingerprint]
     has_test_examples = any(size[1] for fold in sizes.values() for size in fold.values())
-    if plan.design == "test set" and not has_test_examples and loaders.centre_data(plan.task) is None:
+    if plan.design == "test set" and not has_test_examples and _centre_data(plan.task) is None:
         raise ConfigError("no site has a test example", hint="choose a test set in [holdout], or pass --folds 5")
     path, known = directory / DATA_FILE, {}
     with contextlib.suppress(OSError, ValueError):
@@ -84,9 +86,18 @@ def check_data(plan: Plan, directory: Path) -> None:
     write_atomic(path, json.dumps(known | sizes))
 
 
+def _centre_data(task: Task) -> Any:
+    """Return the centre's test set; ``None`` if there is none, or if the task's trainer cannot evaluate on it."""
+    if Feature.CENTRAL_DATA not in trainer_of(task).features:
+        return None
+    return loaders.centre_data(task)
+
+
 def metric_names(plan: Plan) -> tuple[str, ...]:
     """Return the run file's ``evaluation.metrics``, and every built-in metric that suits the task."""
     asked, task = plan.scenario.config.evaluation.metrics or (), plan.task
+    if Feature.POOLED_METRICS not in trainer_of(task).features:
+        return asked
     if isinstance(task, TabularData) and not task.classes:
         return tuple(dict.fromkeys([*asked, *pooled.REGRESSION_METRICS]))
     if _opt_in.uses(task, "evaluate") or not _is_classifier(task, next(subsets.sites(plan.scenario, task))):
@@ -141,5 +152,5 @@ def evaluate_trial(
                 site = dataclasses.replace(site, state=StateVersions(store, state.run_id).latest())
             for name, arrays in models(site).items():
                 yield name, site.id, evaluate_at_site(task, arrays, site, training)
-        if plan.design == "test set" and is_complete and (centre := loaders.centre_data(task)) is not None:
+        if plan.design == "test set" and is_complete and (centre := _centre_data(task)) is not None:
             yield arm, CENTRE, evaluate(task, shared, centre, training)

@@ -27,12 +27,13 @@ Progress = Callable[[int, int], None]
 class Feature(enum.Enum):
     """Something that a run may need of its trainer. The value names it in a refusal.
 
-    The first four only need the trainer's own code. The others work on a torch module, so only ``TorchTrainer`` has
-    them. Any other key of ``[training]`` is the trainer's to follow, as it is for a task's own ``fit``.
+    The first four only need the trainer's own code, except that ``"balanced"`` class weights are counted with
+    ``Task.model``. The others work on a torch module, so only ``TorchTrainer`` may declare them. Any other key of
+    ``[training]`` is the trainer's to follow, as it is for a task's own ``fit``.
     """
 
     CLASS_WEIGHTS = "training.class_weights"
-    PROXIMAL_TERM = "training.proximal_mu or the strategy fedprox"
+    PROXIMAL_TERM = 'training.proximal_mu, the strategy fedprox or round.work = "equal_time"'
     POOLED_METRICS = "evaluation.metrics"
     TASK_METHODS = "a task's own evaluate or site_weight"
     CENTRAL_DATA = "training or evaluation at the centre"
@@ -96,7 +97,10 @@ class Trainer(abc.ABC):
 
     @abc.abstractmethod
     def train(self, work: Work) -> TrainResult:
-        """Train on the site's data, starting from the global arrays, which must not be modified."""
+        """Train on the site's data, starting from the global arrays, which must not be modified.
+
+        The update has their names and shapes, in any order.
+        """
 
     @abc.abstractmethod
     def evaluate(self, arrays: Arrays, site: Site, training: TrainingConfig) -> EvaluationResult:
@@ -118,7 +122,11 @@ class Trainer(abc.ABC):
         return None
 
     def obstacle(self, feature: Feature) -> Obstacle | None:
-        """Return why a feature is unavailable for this task, or ``None``. A subclass may build a model to find out."""
+        """Return why a feature is unavailable for this task, or ``None``. A subclass may build a model to find out.
+
+        Only class weights, gradient hooks, the built-in optimisers, data-parallel training and vectorised simulation
+        can depend on the task in this way. For the other features, ``features`` alone decides.
+        """
         return None if feature in self.features else _not_implemented(feature)
 
     def require(self, *needed: Feature) -> None:

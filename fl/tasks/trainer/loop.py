@@ -7,7 +7,8 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from fl import seeding
-from fl.arrays import F32, Arrays
+from fl.arrays import F32, Arrays, Layout
+from fl.errors import TaskError
 from fl.tasks.base import Site, Task
 from fl.tasks.data import batches
 from fl.tasks.data._loading import loaders, training_set
@@ -119,7 +120,19 @@ def train(
     trainer = trainer_of(task)
     trainer.require(*work.features)
     with use_site(site):
-        return trainer.train(work)
+        result = trainer.train(work)
+    return dataclasses.replace(result, update=_in_layout_of(arrays, result.update))
+
+
+def _in_layout_of(arrays: Arrays, update: dict[str, F32]) -> dict[str, F32]:
+    """Check a trainer's update, and put it in the model's order. The centre cannot check a masked vector."""
+    layout = Layout.of(arrays)
+    ordered = {name: update[name] for name in arrays if name in update}
+    ordered.update(update)
+    if difference := layout.difference(Layout.of(ordered)):
+        hint = "return one array for each of the model's, with its name and shape"
+        raise TaskError(f"the trainer's update does not fit the model: {difference}", hint=hint)
+    return ordered
 
 
 def evaluate(task: Task, arrays: Arrays, dataset: Any, training: TrainingConfig) -> EvaluationResult:

@@ -1,5 +1,6 @@
 """A trainer that the worker has never seen takes part in runs, and what it does not declare is refused."""
 
+import dataclasses
 import re
 import subprocess
 import sys
@@ -17,7 +18,7 @@ from fl.protocol.port import Request
 from fl.worker.worker import Worker
 from simulations import _arguments
 from simulations.baselines.run import compare_baselines
-from tests.fl.tasks.trainer.numpy_task import Regression, examples, stacked
+from tests.fl.tasks.trainer.numpy_task import GradientDescent, Regression, examples, stacked
 
 ROOT = Path(__file__).parents[4]
 ROUNDS = 4
@@ -48,6 +49,42 @@ def test_a_secure_simulation_equals_gradient_descent_on_the_pooled_rows(tmp_path
     assert not result.warnings
 
 
+class TwoArrays(GradientDescent):
+    """Moves each array by a constant, and returns them as the task's ``arrangement`` says."""
+
+    def initial_arrays(self, seed, *, with_frozen):
+        return {"slopes": np.zeros(3, np.float32), "table": np.zeros((1, 2), np.float32)}
+
+    def train(self, work):
+        slopes = np.float32([0.1, 0.2, 0.3])
+        table = np.float32([[0.4, 0.5]])
+        updates = {
+            "reversed": {"table": table, "slopes": slopes},
+            "transposed": {"slopes": slopes, "table": table.T},
+            "renamed": {"slopes": slopes, "other": table},
+        }
+        return dataclasses.replace(super().train(work), update=updates[self.task.arrangement])
+
+
+@dataclasses.dataclass(frozen=True)
+class Arranged(Regression):
+    _fedfleet_trainer = TwoArrays
+    arrangement: str = "reversed"
+
+
+def test_a_masked_update_is_matched_with_the_model_by_name(tmp_path):
+    fl.simulate(Arranged(), tmp_path, sites=3, rounds=1, overrides={"secagg": {}})
+    model = load_file(model_path(tmp_path, 1))
+    assert model["slopes"] == pytest.approx([0.1, 0.2, 0.3], abs=1e-4)
+    assert model["table"].ravel() == pytest.approx([0.4, 0.5], abs=1e-4)
+
+
+@pytest.mark.parametrize(("arrangement", "words"), [("transposed", "table has shape"), ("renamed", "table is missing")])
+def test_an_update_that_does_not_fit_the_model_is_refused(tmp_path, arrangement, words):
+    with pytest.raises(FLError, match=words):
+        fl.simulate(Arranged(arrangement), tmp_path, sites=3, rounds=1, overrides={"secagg": {}})
+
+
 def test_a_simulation_continues_with_more_rounds(tmp_path):
     for rounds in (1, ROUNDS):
         fl.simulate(Regression(), tmp_path, sites=2, rounds=rounds, overrides=SETTINGS)
@@ -73,6 +110,37 @@ def test_the_baselines_use_the_trainer(tmp_path):
     for arm in ("federated", "pooled"):
         assert result.arms[arm]["all rows"]["loss"].mean == pytest.approx(expected, rel=1e-5)
     assert not [warning for warning in result.warnings if "population.seed" in warning]
+
+
+@dataclasses.dataclass(frozen=True)
+class WithExtras(Regression):
+    """Looks like a classifier to the baselines, and has data at the centre."""
+
+    def model(self):
+        from torch import nn
+
+        return nn.Linear(3, 2)
+
+    def train_data(self, site):
+        return [(inputs.astype(np.float32), int(target > 0)) for inputs, target in super().train_data(site)]
+
+    def centre_data(self):
+        return examples("centre", "evaluation")
+
+
+def test_the_baselines_add_nothing_that_the_trainer_lacks(tmp_path):
+    scenario, search_path = _arguments.load(WithExtras(), {"run.rounds": 1, "population.sites": 2}, None)
+    result = compare_baselines(scenario, tmp_path, seeds=[1], search_path=search_path)
+    assert list(result.arms["federated"]["all rows"]) == ["loss"]
+
+
+@pytest.mark.parametrize(
+    "overrides", [{"strategy.name": "fedprox"}, {"round.work": "equal_time"}, {"evaluation.centre_every": 1}]
+)
+def test_a_feature_that_only_a_round_needs_is_refused_before_the_journal(tmp_path, overrides):
+    with pytest.raises(FLError, match="trainer does not support"):
+        fl.simulate(WithExtras(), tmp_path, sites=3, rounds=2, overrides=overrides)
+    assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.parametrize(
