@@ -98,9 +98,24 @@ class DeadlockWatch:
         return self._idle_polls * self._poll_s >= MAX_IDLE_S
 
 
+def wait_channel(pid: int) -> str:
+    """Return the kernel's function in which a process's main thread sleeps; empty or ``0`` if that is unknown."""
+    return _cgroup._read(portable._process_directory(pid) / "wchan")
+
+
+def children(pid: int) -> list[int]:
+    """Return the processes that any thread of a process has started."""
+    pids: list[int] = []
+    threads = portable._process_directory(pid) / "task"
+    with contextlib.suppress(OSError):
+        for thread in os.listdir(threads):
+            pids += map(int, _cgroup._read(Path(threads, thread, "children")).split())
+    return pids
+
+
 def _waits_for_lock(pid: int) -> bool:
     """Where the kernel does not name the call in which a process sleeps, any sleep counts."""
-    call = _cgroup._read(portable._process_directory(pid) / "wchan")
+    call = wait_channel(pid)
     is_event_loop = "ep_poll" in call or "epoll" in call  # asyncio waits there for a thread pool
     return "futex" in call or is_event_loop or (call in ("", "0") and _stat(pid)[:1] == ["S"])
 
@@ -108,12 +123,7 @@ def _waits_for_lock(pid: int) -> bool:
 def _cpu_ticks(pid: int) -> int:
     """Return the CPU time of a process and its descendants, such as loader workers."""
     ticks = sum(map(int, _stat(pid)[11:15]))
-    threads = portable._process_directory(pid) / "task"
-    with contextlib.suppress(OSError):
-        for thread in os.listdir(threads):
-            children = _cgroup._read(Path(threads, thread, "children")).split()
-            ticks += sum(_cpu_ticks(int(child)) for child in children)
-    return ticks
+    return ticks + sum(map(_cpu_ticks, children(pid)))
 
 
 def _stat(pid: int) -> list[str]:

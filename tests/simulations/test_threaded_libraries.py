@@ -161,6 +161,47 @@ def test_loader_workers_that_need_the_threads_are_given_up(run, library):
 
 
 @real_libraries
+def test_torchs_own_workers_fail_only_if_they_need_the_threads(run, library):
+    program = """
+    import time
+    from fl.tasks.trainer._workers.torch_workers import DEADLOCKED
+
+    class Lazy(torch.utils.data.Dataset):
+        def __init__(self, site):
+            self.site = site
+        def __len__(self):
+            return 4
+        def __getitem__(self, index):
+            return read(self.site)[index]
+
+    class Script(fl.Task):
+        def model(self):
+            return torch.nn.Linear(2, 2)
+        def train_data(self, site):
+            examples = read(site)
+            return torch.utils.data.DataLoader(Lazy(site) if IS_LAZY else examples, 1000, num_workers=2)
+        def evaluation_data(self, site):
+            return read(site)
+        def fit(self, model, data, training, seed):
+            for _ in data:
+                time.sleep(2)  # the workers are idle for longer than the limit
+            return {"loss": 1.0}
+
+    settings = {"engine.mode": "sequential", "population.include": ["a"], "round.min_online": 1}
+    IS_LAZY = False
+    fl.simulate(Script(), data="sites", rounds=1, overrides=settings)
+    IS_LAZY = True
+    try:
+        fl.simulate(Script(), data="sites", rounds=1, overrides=settings)
+    except fl.FLError as error:
+        assert DEADLOCKED in str(error), error
+    else:
+        raise AssertionError("it has trained")
+    """
+    run(library, program)
+
+
+@real_libraries
 def test_ranks_are_forked_only_before_the_library_is_used(run, library):
     program = """
     from fl.tasks.trainer import _ranks

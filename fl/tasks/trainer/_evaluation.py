@@ -20,7 +20,7 @@ from fl.tasks.interface import _opt_in
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.runtime import memory
 from fl.tasks.trainer import _lightning, _loops, _own_loss
-from fl.tasks.trainer._workers.process import torch_workers_allowed
+from fl.tasks.trainer._workers.torch_workers import torch_workers_allowed
 from fl.tasks.trainer.measurements import LossAndMetrics, Measurement
 
 if TYPE_CHECKING:

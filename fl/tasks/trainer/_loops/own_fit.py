@@ -12,7 +12,7 @@ from fl.tasks.interface._trainer import Feature, Obstacle, Progress, Work
 from fl.tasks.interface.hooks import TrainingHook
 from fl.tasks.trainer._epochs import num_steps
 from fl.tasks.trainer._loops.base import Loop
-from fl.tasks.trainer._workers.process import torch_workers_allowed
+from fl.tasks.trainer._workers.torch_workers import torch_workers_allowed
 
 if TYPE_CHECKING:
     import torch

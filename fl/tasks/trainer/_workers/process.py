@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import multiprocessing
 import os
 import signal
 import socket
 import sys
 import traceback
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent import futures
 
 from fl.system import _cgroup, _forks, _task_progress, portable
@@ -169,18 +168,3 @@ def _flush_output() -> None:
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(AttributeError, OSError, ValueError):
             stream.flush()
-
-
-@contextlib.contextmanager
-def torch_workers_allowed() -> Iterator[None]:
-    """Let a task's own method iterate a ``DataLoader`` in a simulation's daemonic process.
-
-    The rule against a daemon's children prevents orphans, but torch's workers exit when their parent has gone.
-    """
-    process = multiprocessing.current_process()
-    was_daemon = process.daemon
-    process.daemon = False
-    try:
-        yield
-    finally:
-        process.daemon = was_daemon
