@@ -3,6 +3,7 @@
 import dataclasses
 from pathlib import Path
 
+import pandas as pd
 import pytest
 import torch
 from torch.utils.data import DataLoader, Subset
@@ -142,6 +143,9 @@ UNCOUNTABLE = {
     "columns": list(DATA.tensors),
     "one-hot columns": [torch.ones(9, 3), torch.ones(9, 2)],
     "pairs": (DATA.tensors, DATA.tensors),
+    "columns as lists": [[[0.5, 1.0]] * 9, [0] * 9],
+    "frames": [pd.DataFrame({"x": range(9)}), pd.DataFrame({"x": range(3)})],
+    "files of tables": ["sites/a/train.CSV"],
 }
 
 

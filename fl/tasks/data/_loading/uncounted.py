@@ -16,6 +16,8 @@ from fl.tasks.interface import _opt_in
 MAX_PARTS = 8
 """A longer dictionary or tuple may hold examples."""
 
+TABLE_SUFFIXES = (".csv", ".csv.gz", ".tsv", ".parquet", ".jsonl", ".xlsx")
+
 _FIX = "declare the class with site_weight=True, and return that number from site_weight(self, data)"
 TRAINING = (
     f"the site's weight is the length of the object that train_data returns, and not its number of examples; {_FIX}"
@@ -67,14 +69,30 @@ def kind_of(source: Any) -> str:
         return ""
     if isinstance(source, Mapping):
         return "" if 0 in source else "a dictionary"
-    dimensions = [getattr(part, "ndim", 0) for part in source]
     if isinstance(source, list):
-        if not all(dimensions):
-            return ""
-        is_aligned_pair = len(source) == 2 and len(first) == len(source[1]) and first.shape != source[1].shape
-        return "a list of columns" if is_aligned_pair or len(set(dimensions)) > 1 else ""
+        return _kind_of_list(source)
     has_columns = any(isinstance(part, list | tuple | str | os.PathLike) for part in source)
     return "a tuple of lists or paths" if has_columns else ""
+
+
+def _kind_of_list(parts: list[Any]) -> str:
+    if all(map(_is_table, parts)):
+        return "a list of tables"
+    is_pair = len(parts) == 2
+    if is_pair and all(isinstance(part, list) for part in parts):
+        return "a list of columns" if len(parts[0]) == len(parts[1]) > MAX_PARTS else ""
+    dimensions = [getattr(part, "ndim", 0) for part in parts]
+    if not all(dimensions):
+        return ""
+    is_aligned_pair = is_pair and len(parts[0]) == len(parts[1]) and parts[0].shape != parts[1].shape
+    return "a list of columns" if is_aligned_pair or len(set(dimensions)) > 1 else ""
+
+
+def _is_table(part: Any) -> bool:
+    """Whether an object is a data frame, or the path of a table."""
+    if isinstance(part, str | os.PathLike):
+        return str(part).lower().endswith(TABLE_SUFFIXES)
+    return hasattr(part, "columns")
 
 
 def wrap(task: Any, source: Any, part: str, cause: str) -> Uncounted:
