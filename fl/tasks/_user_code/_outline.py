@@ -24,6 +24,8 @@ from fl.tasks.interface import _opt_in
 
 DIRECTIONS = "metric_directions"
 
+_READERS = ("train_data", "evaluation_data")
+
 _VALIDATION_LOADER = "val_dataloader"
 """With this method, a data module is a second reader."""
 
@@ -119,14 +121,14 @@ def of_source(name: str, files: Mapping[str, bytes]) -> Outline:
     if calls and not (isinstance(optimiser, ast.Lambda) and len(optimiser.args.args) == 1):
         used.add("learning_rate")  # a class gets it
     optimiser_name = getattr(optimiser, "attr", getattr(optimiser, "id", ""))
-    holds_data = any(_is_data(call.get(name), trees) for call in calls for name in ("train_data", "evaluation_data"))
+    holds_data = any(_is_data(call.get(name), trees) for call in calls for name in _READERS)
     may_hold_data = _may_hold_data(class_name, nodes, trees)
     outline = _outline(classes, used, directions, _opted_in(nodes))
     is_custom = bool(class_name) and module.partition(".")[0] not in OWN_PACKAGES
     if is_custom and (calls or not nodes):
         certain_nodes = () if _is_reassigned(class_name, trees) else nodes
         outline = dataclasses.replace(outline, sets_may_overlap=_may_have_two_readers(certain_nodes, trees))
-    elif is_custom and "source_rows" not in classes[0] and _has_unknown_base(nodes):
+    elif is_custom and "source_rows" not in classes[0] and (_has_unknown_base(nodes) or _has_conditional_reader(nodes)):
         outline = dataclasses.replace(outline, sets_may_overlap=True)
     return dataclasses.replace(
         outline,
@@ -150,6 +152,17 @@ def _has_unknown_base(nodes: Sequence[ast.AST]) -> bool:
     return any(ast.unparse(base).rpartition(".")[2] not in known for node in classes for base in node.bases)
 
 
+def _has_conditional_reader(nodes: Sequence[ast.AST]) -> bool:
+    """Whether a class defines a reader inside a statement such as ``if`` or ``try``, which ``_members`` omits."""
+    statements = [statement for node in nodes if isinstance(node, ast.ClassDef) for statement in node.body]
+    for statement in statements:
+        if isinstance(statement, ast.If | ast.Try | ast.With | ast.For | ast.Match):
+            inner = [node for node in ast.walk(statement) if isinstance(node, ast.stmt)]
+            if any(name in _READERS for node in inner for name, _ in _assigned(node)):
+                return True
+    return False
+
+
 def _may_have_two_readers(nodes: Sequence[ast.AST], trees: Mapping[str, ast.Module]) -> bool:
     """Whether ``from_datasets`` may get evaluation data. If a function builds the task, any call may be the one."""
     everything = [node for tree in trees.values() for node in ast.walk(tree)]
@@ -168,7 +181,7 @@ def _lacks_source_rows(classes: Sequence[Collection[str]]) -> bool:
     for members in classes:
         if "source_rows" in members:
             return False
-        if "train_data" in members or "evaluation_data" in members:
+        if any(name in members for name in _READERS):
             return True
     return False
 
@@ -198,7 +211,7 @@ def _may_hold_data(variable: str, nodes: Sequence[ast.AST], trees: Mapping[str, 
     # If a function builds the task, any of the calls may be the one.
     found = nodes or [node for tree in trees.values() for node in ast.walk(tree)]
     calls = [dict(_members(node)) for node in found if isinstance(node, ast.Call) and _called(node) == "from_datasets"]
-    data = [call.get(name, call.get("train_data")) for call in calls for name in ("train_data", "evaluation_data")]
+    data = [call.get(name, call.get("train_data")) for call in calls for name in _READERS]
     return not all(map(is_function, data))
 
 

@@ -51,6 +51,10 @@ class Inherited(Digits):
 class Anonymous(Digits):
     def train_data(self, site): ...
 
+class Conditional(Digits):
+    if True:
+        def train_data(self, site): ...
+
 class Identified(Anonymous):
     def source_rows(self, site, part): ...
 """
@@ -72,7 +76,9 @@ def request(run):
     return Train().request(round=1, attempt=1, seed=1, privacy=option(terms_of(run), "run"))
 
 
-@pytest.mark.parametrize("name", ["one", "two", "unpacked", "built", "Inherited", "Anonymous", "Identified"])
+@pytest.mark.parametrize(
+    "name", ["one", "two", "unpacked", "built", "Inherited", "Anonymous", "Conditional", "Identified"]
+)
 def test_the_source_and_the_class_agree_on_whether_the_sets_may_overlap(create, name):
     expected = name not in ("one", "Inherited", "Identified")
     assert of_task(create(name)).sets_may_overlap == expected
