@@ -181,7 +181,8 @@ def _read_datasets(scenario: Scenario, task: Task) -> _Reading:
     from simulations.engine.equivalence import WRITERS
     from simulations.engine.executors import TRIAL_COPIES_BYTES
 
-    if _outline.of_task(task, "train_data", "evaluation_data").attributes & WRITERS:  # a fork shares the files
+    writes_files = _outline.of_task(task, "train_data", "evaluation_data").attributes & WRITERS
+    if writes_files and not _isolation.has_directories():  # the run would find the files of this check
         return _Reading()
     with _isolation.trial(task):
         if is_fork_safe():
@@ -224,7 +225,7 @@ def _read_here(scenario: Scenario, task: Task) -> _Reading:
                 data = loaders.read(task, site)
                 reading.warnings += loaders.warnings_of(task, data)
                 reading.digests[name] = _dataset_digest(data), _dataset_digest(loaders.read(task, site, "evaluation"))
-    reading.cache = variables.changed()
+    reading.cache = variables.changed() or variables.grown_cache()
     return reading
 
 

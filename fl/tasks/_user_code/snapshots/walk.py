@@ -94,6 +94,13 @@ class Snapshot:
                 return part.name
         return None
 
+    def grown_cache(self) -> str | None:
+        """Return the name of a cached function that has stored another result, if there is one."""
+        for cache, size in self._cache_sizes:
+            if cache.cache_info().currsize > size:
+                return _cache_name(cache)
+        return None
+
     def restore(self) -> None:
         """Undo all changes.
 
@@ -155,7 +162,7 @@ class Snapshot:
         # functools has no public view of a cache. A bounded one refers to its values directly, and then to its table.
         held = [value for value in gc.get_referents(cache) if value is not cache.__dict__]
         table = [value for value in held if type(value) is dict][-1]
-        name = f"{getattr(cache, '__name__', 'a cached function')}()"
+        name = _cache_name(cache)
         yield from ((name, value) for value in (*held, *table.values()) if value is not table)
 
     def _visit_function(self, name: str, function: types.FunctionType) -> Iterator[tuple[str, object]]:
@@ -210,6 +217,10 @@ class Snapshot:
     def _is_user_module(self, name: str) -> bool:
         top = str(name).partition(".")[0]
         return top not in _PROJECT and top != "torch" and (top == self._package or not _is_installed(top))
+
+
+def _cache_name(cache: Any) -> str:
+    return f"{getattr(cache, '__name__', 'a cached function')}()"
 
 
 @functools.cache
