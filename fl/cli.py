@@ -28,6 +28,7 @@ from fl.commands._surface import Root, sources
 from fl.commands.help import Command, Group
 from fl.config._spelling import british
 from fl.errors import FLError, InputError, StorageError
+from fl.system import _command_line
 
 # Disable Flower's telemetry and update check, in this process and in its children.
 os.environ.setdefault("FLWR_TELEMETRY_ENABLED", "0")
@@ -211,7 +212,10 @@ def _copy(group: typer.Typer) -> typer.Typer:
 
 def main(arguments: list[str] | None = None) -> None:
     """Run the command and exit with its status."""
-    sys.exit(run(sys.argv[1:] if arguments is None else arguments))
+    if arguments is None:
+        arguments = sys.argv[1:]
+    with _command_line.hidden():  # many commands import a task, which may parse the arguments as its own
+        sys.exit(run(arguments))
 
 
 def run(arguments: list[str]) -> int:

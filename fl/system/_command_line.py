@@ -6,6 +6,15 @@ import contextlib
 import sys
 from collections.abc import Iterator
 
+_hidden: list[list[str]] = []
+"""The earlier values of ``sys.argv``, the program's own first."""
+
+
+def own_arguments() -> list[str]:
+    """Return the arguments of this program, also while they are hidden."""
+    argv = _hidden[0] if _hidden else sys.argv
+    return argv[1:]
+
 
 @contextlib.contextmanager
 def hidden(is_enabled: bool = True) -> Iterator[None]:
@@ -14,8 +23,10 @@ def hidden(is_enabled: bool = True) -> Iterator[None]:
         yield
         return
     original = sys.argv
+    _hidden.append(original)
     sys.argv = original[:1]
     try:
         yield
     finally:
         sys.argv = original
+        _hidden.pop()

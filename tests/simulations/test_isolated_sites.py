@@ -188,6 +188,12 @@ def test_a_global_cache_is_named_unless_it_is_by_site():
     assert not simulate(source.format("site.id")).warnings
 
 
+def test_a_cached_function_is_named_also_if_the_reader_writes_its_file():
+    load = "@functools.cache\ndef load():\n    return TensorDataset(*torch.load('prepared.pt'))\n"
+    (warning,) = simulate(load + READER.format("torch.save(rows(site), 'prepared.pt'); return load()")).warnings
+    assert "identical training data; simulated sites share load()" in warning
+
+
 @pytest.mark.parametrize("read", ["open({}).close()", "numpy.loadtxt({})", "os.stat(os.path.abspath({}))"])
 @pytest.mark.parametrize("mode", ["auto", "vectorised"])
 def test_a_file_that_is_not_sent_gets_a_hint_that_works(read, mode):
@@ -211,6 +217,19 @@ def test_the_task_sees_no_arguments(monkeypatch):
     assert not simulate(parse + READER.format(parse)).warnings
     assert sys.argv == ["program", "--mine"]
     assert not simulate(READER.format("assert os.sys.argv[1] == '--mine'"), is_isolated=False).warnings
+
+
+@pytest.mark.parametrize("command", ["sim train", "data inspect"])
+def test_no_command_shows_its_arguments_to_the_task(command, monkeypatch):
+    Path("script.py").write_text(SOURCE + "argparse.ArgumentParser().parse_args()")
+    Path("run.toml").write_text('version = 2\ntask.name = "script:Plain"\n')
+    Path("data").mkdir()
+    argv = ["fl", *command.split(), "run.toml", "--data", "data"]
+    monkeypatch.setattr(sys, "argv", argv)
+    with pytest.raises(SystemExit) as exited:
+        cli.main()
+    assert exited.value.code == 0
+    assert sys.argv == argv
 
 
 @pytest.mark.extended

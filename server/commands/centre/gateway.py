@@ -10,7 +10,7 @@ from typing import Annotated
 import typer
 
 from fl.flower.wire._versions import require_supported_flower
-from fl.system import portable
+from fl.system import _command_line, portable
 from server.home import choose
 
 app = typer.Typer()
@@ -30,7 +30,7 @@ def gateway(
     from server.processes.gateway import ENVIRONMENT
 
     if ENVIRONMENT.items() - os.environ.items():  # gRPC has already read its environment, so re-execute
-        restart_argv = python("fl.cli", *sys.argv[1:])
+        restart_argv = python("fl.cli", *_command_line.own_arguments())
         os.execve(sys.executable, restart_argv, {**os.environ, **ENVIRONMENT})  # noqa: S606, our own program, again
     from server.gateway.process import run
 
