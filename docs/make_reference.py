@@ -36,6 +36,7 @@ from fl.commands.help import documented_names
 from fl.config import DOCUMENTED_KEYS, field_docs, names, toml
 from fl.config._bounds import field_ranges
 from fl.config._fields import default_of, is_required
+from fl.config._project.script import Command
 from fl.errors import FLError
 from fl.journal.events import KINDS
 from fl.policy.loader import Policy
@@ -69,7 +70,7 @@ FIELDS: Mapping[str, str] = {
     "code": "machine-readable failure code; see below",
     "cohort": "the sampled sites, sorted",
     "config_digest": "SHA-256 of `config.json`",
-    "counts": "examples of each class, in the order of the model's outputs",
+    "counts": "examples of each class, in the order of the model's outputs; 0 for a script",
     "deadline_s": "deadline of the attempt; an automatic one is extended for sites that are working or busy",
     "digest": "the file's SHA-256, or CRC-32 (`crc32:…`) for a single site's update",
     "dropped": "sites that dropped out before the sum was complete",
@@ -197,6 +198,7 @@ def _pages() -> Iterator[tuple[Path, str]]:
         "compatibility.md": {"aliases": _earlier_names},
         "fleet-file.md": {"keys": _fleet_file, "site": _fleet_site, "bundle": _bundle_file},
         "exit-status.md": {"errors": _errors},
+        "scripts.md": {"keys": lambda: _keys(Command)},
         "gateway.md": {"gateway": lambda: _keys(GatewayConfig)},
         "site.md": {
             "site": lambda: f"{_keys(SiteFile)}\n\n{_sections(SiteFile, ['serving', 'console'])}",

@@ -19,6 +19,7 @@ from edge.datasets import Dataset
 from edge.egress import _pause, ledger_guard
 from edge.home import Home, SiteFile
 from edge.request import SiteRequest
+from fl.config._project import manifest, script
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError, RefusedError
@@ -29,6 +30,8 @@ from fl.protocol.protection import MinimumProtection
 
 DATA_KEYS = ("data-dir", "task-rename", "data-access", "fedfleet-row-rule")
 """The keys of Flower's node config that describe the dataset; see ``fl.flower.node``."""
+
+PRIVATE_WORK = "a work directory carries information between rounds, which differential privacy does not account for"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -73,14 +76,25 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
     _pause.check(home)
     ledger_guard.check(home, request, version=policy.version)
     _identity.notice(home)  # a removal must count even if this request is refused for it
+    _check_script(request)
+    if request.needs_work_directory and not site.work_mib:
+        raise RefusedError("the run needs a work directory, and this site's owner has not enabled any (work_mib)")
     # Without approvals, a project must not learn that a dataset exists which it may not use.
     project = None if policy.approvals.enabled else request.study.project
     dataset = datasets.resolve(home, site, request.study.dataset, project=project)
     return _decide(home, policy, request, dataset, is_repeat=False)
 
 
+def _check_script(request: SiteRequest) -> None:
+    """Refuse a command that is not the bundle's, because the owner's permission is for the bundle's digest."""
+    if request.job and request.app_directory:
+        script.check_bundled(request.job.task, manifest.of_directory(request.app_directory))
+
+
 def _decide(home: Home, policy: Policy, request: SiteRequest, dataset: Dataset, *, is_repeat: bool) -> Admission:
     """Decide on a request for a dataset. ``edge._permits`` repeats this, and a repetition stores nothing."""
+    if request.needs_work_directory and policy.needs_noise:
+        raise RefusedError(PRIVATE_WORK)
     decide = _admit_by_approval if policy.approvals.enabled else _admit_by_policy
     return decide(home, policy, request, dataset, is_repeat=is_repeat)
 

@@ -26,6 +26,7 @@
     paused               exists while the owner has paused the site, and then becomes last-pause
     kept-replies/        the last slow replies to unfinished runs (edge.spool._kept_replies)
     site-state/          what the tasks of run files keep between rounds (edge.runner.site_state)
+    work/                the runs' work directories (edge.status._work_directories)
     serving/             rollout state, counters and drift baselines of the served models (edge.serving)
     models/              the model directory, unless serving.models_dir names another
     serving-access.jsonl    the model server's access log
@@ -51,6 +52,7 @@ from typing import Annotated, Literal
 
 from fl.config import check_range, check_site_name, load, read_toml
 from fl.config._bounds import NonNegative, NonNegativeInt, Positive, PositiveInt, Range, check_bounds
+from fl.config._project.script import check_environment_name
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError
 from fl.system import state_directory
@@ -60,7 +62,17 @@ TASKS_LOG, PRIVATE_LOG = "tasks.log", "runner.log"
 DEFAULT_HOME = Path(".fedfleet/site")
 DEFAULT_PORT = 443
 
-RESERVED = ("site", "data-dir", "secagg-dir", "task-rename", "data-access", "fedfleet-row-rule", "fedfleet-ranks")
+RESERVED = (
+    "site",
+    "data-dir",
+    "secagg-dir",
+    "task-rename",
+    "data-access",
+    "fedfleet-row-rule",
+    "fedfleet-ranks",
+    "fedfleet-interpreter",
+    "fedfleet-work-dir",
+)
 """Keys of ``node_config`` that the site sets itself."""
 
 
@@ -216,6 +228,10 @@ class SiteFile:
     outbox_mib: PositiveInt = 4096
     """Maximum disk space for replies that are waiting to be uploaded."""
 
+    work_mib: NonNegativeInt = 0
+    """Maximum size of the [work directory](../how-to/host-a-project.md#work-directories) of one run; 0 refuses the
+    runs that need one."""
+
     app_state_mib: PositiveInt = 4096
     """Maximum disk space for the `context.state` and the last replies of Flower apps, which a resumed run needs."""
 
@@ -247,6 +263,10 @@ class SiteFile:
 
     wheelhouse_mib: PositiveInt = 4096
     """Maximum disk space for the packages installed from `wheelhouse`, for all apps together."""
+
+    environments: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    """The [environments](../how-to/supply-an-environment.md) that a script may select: name = absolute path of its
+    `python`. With task pods, it is a path in the pod."""
 
     pods: Path | None = None
     """Path of `pods.toml`, which configures Kubernetes task pods; unset runs tasks as local processes."""
@@ -287,6 +307,11 @@ class SiteFile:
             check_range("data_parallel", self.data_parallel, at_least=1, at_most=64)
         for key, value in self.node_config.items():
             _check_node_config(key, value)
+        for name, interpreter in self.environments.items():
+            check_environment_name(name, "environments")
+            if not (isinstance(interpreter, str) and interpreter.startswith("/")):
+                hint = f'{name} = "/opt/{name}/bin/python"'
+                raise ConfigError(f"environments.{name} is not an absolute path", hint=hint, key="environments")
         if not self.gateways:
             raise ConfigError(
                 "gateways is empty", hint='gateways = ["gateway.example.org:443"]', code="empty", key="gateways"

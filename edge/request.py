@@ -40,5 +40,7 @@ class SiteRequest:
     """The run file's ``run.keep_loaded``."""
     sent_base: str = dataclasses.field(default="", repr=False)
     """The centre's description of the base model that the run sends, if any."""
+    needs_work_directory: bool = False
+    """Whether the bundle asks for a work directory."""
     job: Job | None = None
     """The request and the run file's ``[task]`` and ``[training]`` tables, if the app is a run file's."""

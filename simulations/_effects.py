@@ -131,6 +131,11 @@ RULES = (
     ),
     # [engine]
     Rule(
+        "engine.width engine.compile",
+        lambda c: c.task.script_settings is not None,
+        "a script is not vectorised",
+    ),
+    Rule(
         "engine.mode",
         lambda c: c["engine.mode"] in ("pool", "vectorised") and (c["privacy"] or c["round.work"] == "equal_time"),
         'with [privacy] or round.work = "equal_time", the sites run in this process',

@@ -24,6 +24,7 @@ from typing import Any
 
 from fl.config import plugins
 from fl.config._project import manifest
+from fl.config._project.script import Command
 from fl.data import data_warnings
 from fl.errors import ConfigError
 from fl.journal.event_log import EVENTS
@@ -116,6 +117,8 @@ class Inputs:
                     f"the evaluation set of {names(leaking, 3)} is identical to a training set, so the metrics are "
                     "those of training data; return held-out examples from evaluation_data"
                 )
+        if isinstance(task, Command) and task.placeholders.isdisjoint(("data", "site")):
+            warnings.append("all simulated sites run the same command, and so read the same data; use {data} in it")
         first_with: dict[str, str] = {}
         copies = [site for site, digest in by_site.items() if first_with.setdefault(digest, site) != site]
         if copies and not population.examples:  # sampled sites may coincide

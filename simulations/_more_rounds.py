@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from fl.arrays import ArrayFile
+from fl.config._project.script import Command
 from fl.errors import JournalError
 from fl.journal import _rewrite, checkpoint, events, spool
 from fl.journal.best_round import best_round
@@ -94,6 +95,8 @@ def _obstacle(config: RunConfig, state: RunState, length_attribute: str, *, is_t
 
 def find_length_attribute(task: Task, site: Site, search_path: Path | None) -> str:
     """Return an attribute through which a task's code may read the number of rounds; empty if it names none."""
+    if isinstance(task, Command):
+        return "total_epochs"  # the module gives it to a script's schedules
     classes = _outline.custom_classes(task)
     if not classes:
         return ""

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fl.aggregation.encoding import encoding_of
+from fl.config._project.script import is_script
 from fl.errors import ConfigError, JournalError, TooFewSitesError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
@@ -165,6 +166,17 @@ def simulate(
             f"{config.kind.noun} is simulated in this process, not on Ray", hint="leave --ray-address out"
         )
 
+    if config.code and config.code.work_directory and (ray or config.task["name"].startswith(MEMORY)):
+        raise ConfigError(
+            "code.work_directory needs a task in a module, and sites on this computer",
+            hint="define the task in a file, and leave --ray-address out",
+            code="conflict",
+        )
+    if is_script(config.task["name"]):
+        from simulations.engine._scripts import check_scenario
+
+        check_scenario(scenario, is_on_ray=bool(ray))
+
     own_task = create_task(config, search_path)
     with _isolation.of_run(config, search_path):
         return _run(
@@ -188,7 +200,7 @@ def _run(
     # These checks precede the journal, so that a refused run leaves none.
     world, site_task = _build_world(scenario, config, own_task, search_path)
     site_names = world.population.names
-    if not isinstance(site_task.task, SelfEvaluating):
+    if not (isinstance(site_task.task, SelfEvaluating) or is_script(config.task["name"])):
         import_torch()  # slow, so only after the scenario has been validated
     aggregator = create_aggregator(config.strategy, search_path)
     _check_trainer(config, site_task.task, aggregator)
@@ -259,7 +271,8 @@ def _run(
             cohort = private_cohort.BatchedCohort(engine, lambda: site_task.task, world, noise=noise)
             engine.collect = cohort
             executors.batched_cohort = cohort
-        if ":" in config.task["name"] and config.kind.has_rounds and len(site_names) > 1:
+        shares_process = ":" in config.task["name"] and not is_script(config.task["name"])
+        if shares_process and config.kind.has_rounds and len(site_names) > 1:
             stack.enter_context(_watching_shared_state(site_task, search_path, engine))
         state = _run_engine(engine, port, config.round.sites or site_names)
         return result_of(state)
@@ -455,6 +468,8 @@ class _Executors:
         # A privacy ledger is not copied to other processes, and equal_time measures the sites in this one.
         if config.privacy or config.kind.runs_task_at_centre or config.round.work == "equal_time":
             return self.batched_cohort or self.sequential
+        if scripts := _isolation.script_sites():
+            return scripts.executor(self.sequential, self.scenario.engine, config.training)
         jobs_left = (config.run.rounds - self.journal.state.committed_rounds) * len(jobs)
         factory = ExecutorFactory(self.site_task.task, config.training, self.sequential, model.layout)
         settings = recorded(self.directory, self.scenario.engine)

@@ -51,6 +51,22 @@ def defaults(quick: bool) -> Iterator[Row]:
                     yield _ratio(f"defaults_{kind}_{place}", round_s, limit)
 
 
+def script(quick: bool) -> Iterator[Row]:
+    """Compare the waiting variant as a script with the same task, in alternating runs on one federation."""
+    batches = 2 if quick else 30
+    with workload(batches, ROUNDS, epoch_wait_s=2.0 if quick else EPOCH_S) as work, federation(work) as running:
+        for kind in TARGETS:
+            times_s = defaultdict[bool, list[float]](list)
+            for is_script in (False, True, True, False):
+                times_s[is_script].append(
+                    running.round_s(is_secure=kind == "secure", is_kept=True, is_script=is_script)
+                )
+            script_s = statistics.mean(times_s[True])
+            task_s = statistics.mean(times_s[False])
+            ratio = script_s / task_s
+            yield Row(f"script_{kind}", ratio, f"×: {script_s:.2f} s", f"{task_s:.2f} s", "1", "≤ 1.05", ratio <= 1.05)
+
+
 def memory(quick: bool) -> Iterator[Row]:
     """Compare a single site's median memory in rounds 96 to 100 with that in rounds 6 to 10, with short epochs."""
     rounds = 15 if quick else 100
@@ -107,4 +123,4 @@ def _ratio(
 
 
 if __name__ == "__main__":
-    main(str(__doc__), [waiting, computing, defaults, memory])
+    main(str(__doc__), [waiting, computing, defaults, script, memory])

@@ -38,7 +38,14 @@ class Federation:
     work: Workload
     sites: int
 
-    def round_s(self, *, is_secure: bool, is_kept: bool, on_sample: Callable[[int], None] = lambda _: None) -> float:
+    def round_s(
+        self,
+        *,
+        is_secure: bool,
+        is_kept: bool,
+        is_script: bool = False,
+        on_sample: Callable[[int], None] = lambda _: None,
+    ) -> float:
         """Run the workload, and return the median time between two commits.
 
         ``on_sample`` is called twice a second with the number of committed rounds.
@@ -46,7 +53,7 @@ class Federation:
         centre = self.centre
         self.pods.created.clear()
         earlier = set(centre.home.runs.glob(f"*/{EVENTS}"))
-        run_file = self._write_project(is_secure=is_secure, is_kept=is_kept)
+        run_file = self._write_project(is_secure=is_secure, is_kept=is_kept, is_script=is_script)
         if centre.submit(str(run_file), "--detach").wait():
             raise RuntimeError("the centre refused the run")
         centre.wait(lambda: set(centre.home.runs.glob(f"*/{EVENTS}")) != earlier, "the run's start")
@@ -78,7 +85,7 @@ class Federation:
         rollups = (read_counters(Path(f"/proc/{pid}/smaps_rollup")) for pid in (site, *descendants(site)))
         return sum(rollup.get("Pss", 0) for rollup in rollups) / 2**20
 
-    def _write_project(self, *, is_secure: bool, is_kept: bool) -> Path:
+    def _write_project(self, *, is_secure: bool, is_kept: bool, is_script: bool) -> Path:
         directory = self.centre.directory
         shutil.copyfile(APP / "task.py", directory / "photo_task.py")
         shutil.copyfile(APP / "workload.py", directory / "workload.py")
@@ -89,6 +96,10 @@ class Federation:
             "round": {"min_online": self.sites},
             "training": {"learning_rate": 0.01, "batch_size": BATCH_SIZE},
         }
+        if is_script:
+            shutil.copyfile(APP / "script.py", directory / "train.py")
+            config["task"] = {"name": "train.py", "arguments": f"{{data}} {self.work.wait_s}"}
+            del config["training"]
         if is_kept:
             config["run"]["keep_loaded"] = True
         if is_secure:

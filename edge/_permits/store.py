@@ -5,6 +5,7 @@
     permits/<message id>.json       until the reply to that message has left
     permits/<digest>.fab            custom code, whose signatures admission checks
     kept-replies/*/permit.json      as long as that reply
+    work/*/permit.json              as long as that work directory
 
 A permit is written before its reply. A reply without one is an error of the site itself, or was stored by 0.4.0.
 """
@@ -24,6 +25,7 @@ from edge import datasets
 from edge.home import Home
 from edge.request import SiteRequest
 from edge.spool import _kept_replies
+from edge.status import _work_directories
 from fl.config import load, to_dict
 from fl.config._fields import field_values
 from fl.data.access import DataAccess
@@ -111,7 +113,7 @@ def delete(home: Home, message_id: str) -> None:
 
 def sweep(home: Home, waiting: Collection[str]) -> None:
     """Delete the old files that no reply needs, given the messages whose replies are in the outbox."""
-    is_code_needed = bool(waiting or _kept_replies.entries(home))
+    is_code_needed = bool(waiting or _kept_replies.entries(home) or _work_directories.entries(home))
     for path in _directory(home).glob("*"):
         is_needed = is_code_needed if path.suffix == ".fab" else path.stem in waiting
         with contextlib.suppress(OSError):

@@ -14,11 +14,13 @@ from fl.commands._output import print_rows
 from fl.config.names import printable
 from fl.errors import ConfigError, StorageError
 from fl.protocol.study import DEFAULT_DATASET
+from fl.system._trees import remove_tree
 from fl.system.disk import size_bytes
 
 if TYPE_CHECKING:
     from edge.runner._data_versions import StoredVersions
     from edge.runner.site_state import StoredRun
+    from edge.status._work_directories import Entry
     from edge.status._working_copies import WorkingCopy
 
 app = typer.Typer(help="List or delete the state that runs keep at this site.", no_args_is_help=True)
@@ -26,17 +28,18 @@ app = typer.Typer(help="List or delete the state that runs keep at this site.", 
 
 @app.command("list")
 def list_runs(home: HomeOption = None, as_json: AsJson = False) -> None:
-    """List site state, working copies and data digests, latest first.
+    """List site state, the files of runs, and data digests.
 
     The round is the last one in which the centre reported the site's update as aggregated.
     """
     from edge.runner import _data_versions
     from edge.runner.site_state import stored_runs
-    from edge.status import _working_copies
+    from edge.status import _work_directories, _working_copies
 
     site = home_of(home)
     site.site()
     facts = [*map(_describe_state, stored_runs(site.path)), *map(_describe_copy, _working_copies.read_all(site))]
+    facts += map(_describe_work, _work_directories.entries(site))
     facts += map(_describe_digests, _data_versions.stored(site))
     facts.sort(key=lambda fact: fact["used"], reverse=True)
     rows = [
@@ -83,6 +86,20 @@ def _describe_copy(copy: WorkingCopy) -> dict[str, Any]:
     }
 
 
+def _describe_work(entry: Entry) -> dict[str, Any]:
+    return {
+        "run": entry.run,
+        "id": entry.run,
+        "dataset": entry.dataset,
+        "round": 0,
+        "results": [],
+        "size_bytes": size_bytes(entry.path),
+        "used": _utc(entry.used_s),
+        "kind": "work directory",
+        "path": str(entry.path),
+    }
+
+
 def _describe_digests(stored: StoredVersions) -> dict[str, Any]:
     return {
         "run": "",
@@ -105,23 +122,24 @@ def _utc(at_s: float) -> str:
 def delete(
     run: Annotated[str, typer.Argument(help="The run's name, as fl site state list shows it.")], home: HomeOption = None
 ) -> None:
-    """Delete a run's site state, personalised model and working copy.
+    """Delete a run's site state, personalised model and files.
 
     If the run continues, this site starts again with an empty state, and the run shows a warning.
     """
     from edge.runner.site_state import stored_runs
-    from edge.status import _working_copies
+    from edge.status import _work_directories, _working_copies
 
     site = home_of(home)
     site.site()
     found = [stored for stored in stored_runs(site.path) if run in (stored.name, stored.run)]
     names = {run, *(stored.name for stored in found)}
     copies = [copy for copy in _working_copies.read_all(site) if copy.run in names]
-    if not found and not copies:
+    work_paths = [entry.path for entry in _work_directories.entries(site) if entry.run in names]
+    if not (found or copies or work_paths):
         raise ConfigError(f"the run {run!r:.140} has no state at this site", hint="fl site state list")
     if len({stored.run for stored in found}) > 1:
         raise ConfigError(f"several runs are named {run!r:.140}", hint="give the id from fl site state list --json")
-    paths = [stored.path for stored in found] + [copy.path for copy in copies if copy.path]
+    paths = [stored.path for stored in found] + [copy.path for copy in copies if copy.path] + work_paths
     if any(copy.path is None for copy in copies):
         problem = f"the working copy of {run!r:.140} is in a task pod, where this command cannot delete it"
         hint = "revoke its study, or pause the site"
@@ -131,7 +149,7 @@ def delete(
     freed_bytes = sum(map(size_bytes, paths))
     for path in paths:
         try:
-            _working_copies.remove(path)
+            remove_tree(path)
         except OSError as err:
             raise StorageError(f"cannot delete {path}: {err.strerror}") from err
     console.say(f"deleted {console.human_bytes(freed_bytes)} of site state")

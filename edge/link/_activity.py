@@ -27,7 +27,7 @@ from edge.link.direct.exchange import Exchange
 from edge.link.status import Status
 from edge.link.superlink.endpoint import Endpoint
 from edge.spool import _kept_replies, datagrams
-from edge.status import _pending_pod
+from edge.status import _pending_pod, _work_directories
 from fl.errors import RefusedError
 from fl.link import link_pb2 as link
 from fl.protocol._activity import State
@@ -43,6 +43,8 @@ RUNNER_START_S = 60.0
 """How long a request is starting while no runner process exists, as after standby."""
 REVIEW_EVERY_S = 3600.0
 """How often the kept replies are reviewed, because a site can miss the end of a run."""
+
+_Kept = _kept_replies.Entry | _work_directories.Entry
 
 
 @dataclasses.dataclass(slots=True)
@@ -157,15 +159,17 @@ class ActivityReporter:
         self._waiting_runs_at = now
         return await asyncio.to_thread(_waiting.open_runs, self._home)
 
-    def _replies_to_review(self, now: float) -> list[_kept_replies.Entry]:
+    def _replies_to_review(self, now: float) -> list[_Kept]:
         occasion = self._intake.interruptions, now // REVIEW_EVERY_S
         if occasion == self._reviewed:
             return []
         self._reviewed = occasion
         _kept_replies.sweep(self._home)
-        return _kept_replies.entries(self._home)
+        _work_directories.sweep(self._home)
+        named = [entry for entry in _work_directories.entries(self._home) if entry.run]
+        return [*_kept_replies.entries(self._home), *named]
 
-    def _encode(self, states: Mapping[str, State], kept: list[_kept_replies.Entry]) -> link.ActivityReport:
+    def _encode(self, states: Mapping[str, State], kept: list[_Kept]) -> link.ActivityReport:
         report = link.ActivityReport()
         for message_id, state in states.items():
             request = report.requests.add(message_id=message_id, state=state)

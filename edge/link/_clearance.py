@@ -15,6 +15,7 @@ from edge.egress import _pause, _withheld
 from edge.egress.entries import _record_withheld
 from edge.home import Home, SiteFile
 from edge.spool import _kept_replies
+from edge.status import _work_directories
 from fl import disclosure
 from fl.errors import InputError, NotNowError, StorageError
 from fl.protocol._causes import with_retry_time
@@ -26,6 +27,7 @@ log = logging.getLogger(__name__)
 
 POLL_S = 1.0
 KEPT_POLL_S = 3.0
+UNPERMITTED_S = 60.0
 DAMAGED = "the site has lost the record of this request's admission"
 UNLOGGED = "the site has held back its reply; see the site's log"
 
@@ -140,7 +142,7 @@ async def watch_kept_work(home: Home, site: SiteFile, waiting: Callable[[], Coll
     sweep_at = time.monotonic()  # otherwise a link that restarts every hour would never sweep
     while True:
         await asyncio.sleep(KEPT_POLL_S)
-        if _kept_replies.entries(home):
+        if _kept_replies.entries(home) or _work_directories.entries(home):
             await asyncio.to_thread(erase_withdrawn, home, site)
         if time.monotonic() >= sweep_at:
             sweep_at = time.monotonic() + store.ORPHAN_S
@@ -148,7 +150,10 @@ async def watch_kept_work(home: Home, site: SiteFile, waiting: Callable[[], Coll
 
 
 def erase_withdrawn(home: Home, site: SiteFile) -> None:
-    """Erase the kept replies and updates whose requests are no longer allowed. They outlast a pause."""
+    """Erase the kept replies, updates and work directories that are no longer allowed. They outlast a pause."""
+    for directory in _work_directories.entries(home):
+        if _is_work_withdrawn(home, site, directory):
+            directory.delete()
     for entry in _kept_replies.entries(home):
         permit = store.read(home, entry.path / store.OF_KEPT_REPLY)
         refusal = permit.check(home, site).refusal if permit else None
@@ -159,3 +164,11 @@ def erase_withdrawn(home: Home, site: SiteFile) -> None:
             _record_withheld(home, permit.request, "erased", disclosure.public(refusal), study_id=permit.study_id)
         except StorageError as err:
             log.warning("%s", err.message)
+
+
+def _is_work_withdrawn(home: Home, site: SiteFile, directory: _work_directories.Entry) -> bool:
+    permit = store.read(home, directory.path / store.OF_KEPT_REPLY)
+    if permit is None:  # the runner is creating the directory, or a power failure has damaged the file
+        return directory.used_s < time.time() - UNPERMITTED_S
+    refusal = permit.check(home, site).refusal
+    return not site.work_mib or (refusal is not None and refusal.code != _pause.CODE)

@@ -27,6 +27,7 @@ from edge.link import _upkeep
 from edge.link._site_status import Failure, LinkStatus, OutboxStatus, UsageToday
 from edge.spool import _standby
 from edge.status import _isolation, _pending_pod, crashes, devices
+from fl.config._project import manifest
 from fl.errors import FLError
 from fl.link import link_pb2, waits
 from fl.link.envelope import DIRECT_PROTOCOL
@@ -304,6 +305,7 @@ class Status:
             has_approvals=policy.approvals.enabled,
             checks_requirements=True,
             runs_projects=True,
+            project_format=manifest.FORMAT,
             pending=tuple(sorted({entry.study.run for entry in pending}))[:PENDING_REPORTED],
             pending_studies=tuple(sorted(entry.id for entry in pending)),
             policy_changed_s=self._policy_changed_s(),

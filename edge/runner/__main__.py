@@ -63,6 +63,7 @@ def _run_in_pods(arguments: RunnerArguments, site: SiteFile, pods: Path) -> int:
         say=console.say,
         wheelhouse=site.wheelhouse,
         wheelhouse_mib=site.wheelhouse_mib,
+        work_mib=site.work_mib,
     )
     conformance.serve(arguments.home, executor, config)
     try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 from collections.abc import Callable
 from pathlib import Path
 
@@ -191,10 +192,14 @@ class Answerer:
 
         def beat() -> None:
             watch.beat()
+            if work:
+                work.check_if_due()
             if delete_copy := getattr(self._executor, "delete_working_copy", None):
                 self._kept_runs.review_copies(admitted.step.run, delete_copy)
 
         step = admitted.step
+        work = oversight.work_directory(step)
+        release = functools.partial(self._executor.release, run=step.run)
         keeper = admitted.keeper
         site_state = admitted.site_state
         self._heartbeat.shares_progress = oversight.shares_progress
@@ -210,6 +215,7 @@ class Answerer:
         data_version = oversight.data_version() if self._kept else None
         self.timer.lap("starting")
         with (
+            work.offered(self._received, release) if work else contextlib.nullcontext(),
             self._kept_runs.running(task, step, oversight, is_project=admitted.app.project is not None),
             offered as kept_state,
             changes.offered(kept_state) as task_state,

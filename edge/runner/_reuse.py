@@ -9,6 +9,7 @@ from collections.abc import Mapping
 
 from edge.home import SiteFile
 from edge.request import SiteRequest
+from fl.config._project.script import is_script
 from fl.errors import ConfigError
 from fl.flower import _app_settings, signing
 from fl.flower.node import STAGE_RECORD
@@ -40,7 +41,7 @@ def decide(
 ) -> Reuse:
     """Decide for a request, given its serialised ``ConfigRecord`` objects."""
     keep_loaded = request.keep_loaded if request.is_run_file else _read_app(request.bundle).keep_loaded
-    if not request.is_builtin and (policy.needs_noise or _is_private(request, message_id, configs)):
+    if not request.is_builtin and (policy.needs_noise or is_private(request, message_id, configs)):
         _private_runs.add(request.run_id)
     obstacle = _obstacle(site, request)
     if not keep_loaded:
@@ -55,12 +56,14 @@ def _obstacle(site: SiteFile, request: SiteRequest) -> str:
     if request.run_id in _private_runs:
         return "it runs custom code with differential privacy"
     has_ranks = site.data_parallel is True or site.data_parallel > 1
-    if has_ranks and request.job and request.job.task.get("name") not in registry.ANALYSES:
+    name = request.job.task.get("name") if request.job else None
+    if has_ranks and request.job and name not in registry.ANALYSES and not is_script(name):
         return "the site sets data_parallel, whose ranks need a new process"
     return ""
 
 
-def _is_private(request: SiteRequest, message_id: str, configs: Mapping[str, bytes]) -> bool:
+def is_private(request: SiteRequest, message_id: str, configs: Mapping[str, bytes]) -> bool:
+    """Return whether a request is part of a run with differential privacy."""
     if request.job is None:
         stage = messages.config_record(message_id, configs, STAGE_RECORD)
         return bool(stage and "privacy" in stage) or _read_app(request.bundle).has_privacy_mod

@@ -44,6 +44,7 @@ from fl.protocol.release import Release
 from fl.protocol.requirements import REPORT_KEY, Report
 from fl.system._bundle_source import write_manifest
 from fl.system._file_errors import writing
+from fl.tasks.runtime import _work_directory
 
 OBJECT = "object/"
 MAX_FAILURE_REPLY_BYTES = 1 << 20
@@ -152,8 +153,21 @@ def describe(request: SiteRequest, app: App, run_config: Mapping[str, Any], job:
         is_run_file=is_run_file,
         is_builtin=is_builtin,
         run_config=run_config,
+        needs_work_directory=bool(app.project and app.project.work_directory)
+        if is_run_file
+        else _asks_work(app.bundle),
         job=job,
     )
+
+
+@functools.lru_cache(maxsize=1)
+def _asks_work(bundle: bytes) -> bool:
+    from fl.flower import _app_settings, signing  # task processes do not need them
+
+    try:
+        return _app_settings.work_directory(signing.project_of(signing.read_bundle(bundle)))
+    except (ConfigError, ValueError):  # Flower runs such an app anyway
+        return False
 
 
 @functools.lru_cache(maxsize=1)
@@ -399,6 +413,9 @@ def _open(received: Path) -> tuple[Context, Message, str]:
     task = Task.from_json(json.loads(pieces.pop("task")))
     messages.identify(task.run_id, task.task_id, task.node_id)
     context = messages.context_from_bytes(pieces.pop("context"))
+    context.node_config.pop(_work_directory.NODE_CONFIG_KEY, None)  # of the run's previous task
+    if (work := _work_directory.link_beside(received)).is_symlink():
+        context.node_config[_work_directory.NODE_CONFIG_KEY] = str(work.readlink() / _work_directory.FILES)
     folder = pieces.pop("folder", b"").decode()
     contents = {name.removeprefix(OBJECT): pieces.pop(name) for name in list(pieces)}
     if objects_path(received).exists():

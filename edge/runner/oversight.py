@@ -13,7 +13,7 @@ from pathlib import Path
 from edge import egress
 from edge._permits import store as permits
 from edge._permits.permit import Permit, Verdict
-from edge.admission import Admission, admit
+from edge.admission import PRIVATE_WORK, Admission, admit
 from edge.approvals import _base
 from edge.egress import _pause, _withheld
 from edge.egress.entries import _record_withheld
@@ -24,15 +24,18 @@ from edge.runner._kept_reply import MESSAGE_TYPES, KeptReply
 from edge.runner._kept_update import UpdateKeeper
 from edge.runner._small_changes import ChangeCheck
 from edge.runner._withdrawal import WithdrawnError
+from edge.runner._work_directory import WorkDirectory
 from edge.runner.app_state import AppState
 from edge.runner.app_state_store import Store
 from edge.runner.clientapp import App
 from edge.runner.run_step import RunStep
 from edge.runner.task_state import TaskState
 from edge.spool import _kept_replies, datagrams, studies
+from edge.status import _work_directories
 from edge.status.usage import Usage
 from fl import disclosure
 from fl.errors import FLError, InputError, NotNowError, RefusedError, StorageError
+from fl.flower.node import INTERPRETER
 from fl.flower.records import Job, _read_keep_loaded, _read_min_cell, _read_sent_base, read_split, request_content
 from fl.flower.wire import messages
 from fl.flower.wire._work import work_of
@@ -115,6 +118,7 @@ class Oversight:
         assert self._permit
         if withdrawal.refusal.code != _pause.CODE:
             _kept_replies.erase_run(self._home, self._request.study.run)
+            _work_directories.erase_run(self._home, self._request.study.run or str(self._request.run_id))
         reason = disclosure.public(withdrawal.refusal)
         _record_withheld(self._home, self._request, withdrawal.outcome, reason, study_id=self._permit.study_id)
 
@@ -174,6 +178,10 @@ class Oversight:
                 keep_loaded=_read_keep_loaded(content),
                 sent_base=_read_sent_base(content),
             )
+        if self._request.needs_work_directory and _reuse.is_private(
+            self._request, self._task.message_id, configs or {}
+        ):
+            raise RefusedError(PRIVATE_WORK)
         policy = reloading.current(self._home.policy)
         last_pause_ns = _pause.last_ns(self._home)
         self._admission = admit(self._home, self._site, policy, self._request)
@@ -190,6 +198,10 @@ class Oversight:
         node_config = self._admission.node_config(current)
         if self._request.study.run:
             node_config["run-name"] = self._request.study.run
+        node_config.pop(INTERPRETER, None)  # the owner may have removed it since the run's previous task
+        environment = app.project and app.project.script and app.project.script.get("environment")
+        if environment in self._site.environments:
+            node_config[INTERPRETER] = self._site.environments[str(environment)]
         self._node_config = node_config
         if node_config != current:
             context = messages.with_node_config(context, node_config)
@@ -250,6 +262,20 @@ class Oversight:
         dataset, budget = self._admission.dataset.name, self._admission.access.budget
         job, name = self._request.job, self._request.study.run
         return site_state.for_task(self._home, dataset, budget, job, self._task.message_id, configs, name)
+
+    def work_directory(self, step: RunStep) -> WorkDirectory | None:
+        """Return an admitted task's work directory, if it can use one; raises ``StorageError``."""
+        assert self._admission
+        assert self._permit
+        request = self._request
+        reads_no_data = request.is_run_file and (step.is_ping or not step.needs_data)
+        if not request.needs_work_directory or reads_no_data:
+            return None
+        data = self._node_config.get("data-dir")
+        dataset = self._admission.dataset.name
+        work = WorkDirectory(self._home, self._site, request, dataset, Path(str(data)) if data else None)
+        permits.write(self._home, work.entry.path / permits.OF_KEPT_REPLY, self._permit)
+        return work
 
     def change_check(self) -> ChangeCheck:
         """Return the check of an admitted task's data for a small change."""

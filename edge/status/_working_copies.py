@@ -9,8 +9,6 @@ import contextlib
 import dataclasses
 import hashlib
 import json
-import os
-import shutil
 from pathlib import Path
 
 from edge.home import Home
@@ -60,23 +58,6 @@ def read_all(home: Home) -> list[WorkingCopy]:
                 copies.append(copy)
             copies += [dataclasses.replace(copy, path=path) for path in _directories(home, run)]
     return sorted(copies, key=lambda copy: -copy.used_s)
-
-
-def remove(directory: Path) -> None:
-    """Delete a copy, even if its task has made directories read-only. Links are not followed.
-
-    Raises:
-        OSError: If it cannot be deleted.
-    """
-    if directory.is_symlink():
-        directory.unlink()
-        return
-    directory.chmod(0o700)
-    for parent, names, _ in os.walk(directory):
-        for child in (Path(parent, name) for name in names):
-            if not child.is_symlink():
-                child.chmod(0o700)
-    shutil.rmtree(directory)
 
 
 def _record_path(home: Home, run: str) -> Path:

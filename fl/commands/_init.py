@@ -10,14 +10,17 @@ from typing import Annotated, Any
 import typer
 
 from fl import console
-from fl.commands import _schema, example
+from fl.commands import _init_script, _schema, example
 from fl.commands._options import AsJson
 from fl.commands._output import print_result, print_rows
 from fl.config import read_toml, unknown
 from fl.errors import ConfigError
 from fl.system import extras, resources
 
-Name = Annotated[str | None, typer.Argument(help="A template or an example.", autocompletion=lambda: list(_choices()))]
+Name = Annotated[
+    str | None,
+    typer.Argument(help="A template, an example, or your own script.", autocompletion=lambda: list(_choices())),
+]
 Directory = Annotated[Path | None, typer.Argument(metavar="[DIR]", help="Where to write it. [dim]default: NAME[/]")]
 
 
@@ -78,6 +81,8 @@ def init(
     Without NAME, lists the templates and examples. A template is a small project with sample data that runs at once.
     An example is copied to examples/NAME by default; give that as NAME if a template has the same name.
 
+    With your own training script, as in fl init train.py, it adds fedfleet_script.py and a run file next to it.
+
     With hosts, fl init fleet examines them over SSH, and writes the files that fl fleet needs to roll them out.
     All options but --json are for that.
     """
@@ -106,6 +111,8 @@ def init(
         columns = ("name", "kind", "description")
         rows = [(it, "template" if it in templates else "example", example._title(at)) for it, at in choices.items()]
         print_rows([dict(zip(columns, row, strict=True)) for row in rows], columns, rows, as_json=as_json)
+    elif name.endswith(".py"):
+        _init_script.prepare(Path(name), to, as_json=as_json)
     elif name.startswith("examples/") or (name in choices and name not in templates):
         path = str(example._copy(name.removeprefix("examples/").rstrip("/"), to))
         if name == "fleet" and not as_json:
@@ -130,6 +137,8 @@ def _write_project(template: dict[str, Any], own_files: Path, to: Path) -> None:
     for name, source in ({it.name: it for it in own_files.glob("*.*")} | template.get("files", {})).items():
         (to / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copyfile(resources.folder("examples") / source, to / name)
+    if template.get("module"):
+        _init_script.copy_module(to)
     if script := template.get("script"):
         runpy.run_path(str(to / script))["main"](to)
     if (run_file := to / "run.toml").exists():

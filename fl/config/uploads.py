@@ -15,7 +15,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from fl.config._project import limits, manifest
+from fl.config._project import limits, manifest, script
 from fl.config.plugins import SIGNATURE_SUFFIX
 from fl.errors import ConfigError, JournalError
 from fl.system.files import write_atomic
@@ -38,7 +38,7 @@ def check(task: str, files: Mapping[str, bytes]) -> None:
     Raises:
         ConfigError: If they are not.
     """
-    match = _TASK.fullmatch(task)
+    match = _TASK.fullmatch(task) or script.NAME.fullmatch(task)
     if not match:
         raise ConfigError(f"task.name is {task[:200]!r}, but an upload needs the form my_module:MyTask")
     package = match[1]

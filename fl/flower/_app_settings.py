@@ -12,10 +12,19 @@ def keep_loaded(project: Mapping[str, Any]) -> bool:
     Raises:
         ValueError: If the table is invalid.
     """
+    return _table(project).get("keep_loaded", False)
+
+
+def work_directory(project: Mapping[str, Any]) -> bool:
+    """Return whether the app asks each site for a work directory. Raises as ``keep_loaded`` does."""
+    return _table(project).get("work_directory", False)
+
+
+def _table(project: Mapping[str, Any]) -> dict[str, bool]:
     table = project.get("tool", {}).get("fedfleet", {})
-    if not isinstance(table, dict) or table.keys() - {"keep_loaded"}:
-        raise ValueError(f"[tool.fedfleet] is {table!r}, but its only key is keep_loaded")
-    value = table.get("keep_loaded", False)
-    if not isinstance(value, bool):
-        raise ValueError(f"tool.fedfleet.keep_loaded is {value!r}, must be true or false")
-    return value
+    if not isinstance(table, dict) or table.keys() - {"keep_loaded", "work_directory"}:
+        raise ValueError(f"[tool.fedfleet] is {table!r}, but its only keys are keep_loaded and work_directory")
+    for key, value in table.items():
+        if not isinstance(value, bool):
+            raise ValueError(f"tool.fedfleet.{key} is {value!r}, must be true or false")
+    return table

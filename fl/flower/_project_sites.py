@@ -33,14 +33,15 @@ OUTDATED = with_cause("[code] needs a newer release of fedfleet at this site", C
 class ProjectSites(GridSites):
     """Refuses on behalf of the sites that are too old, which could run the task without one of its files."""
 
-    def __init__(self, *arguments: Any, **options: Any) -> None:
+    def __init__(self, *arguments: Any, project_format: int = 1, **options: Any) -> None:
         super().__init__(*arguments, **options)
+        self._format = project_format
         self._refusals: list[Reply] = []
 
     def outdated(self, sites: Collection[str]) -> set[str]:
         """Return those of ``sites`` whose status lacks the capability."""
-        is_capable = self.grid.gateway.runs_projects()
-        return {site for site in sites if is_capable.get(site) is False}
+        formats = self.grid.gateway.runs_projects()
+        return {site for site in sites if formats.get(site, self._format) < self._format}
 
     def ask(
         self,
@@ -71,9 +72,10 @@ class ProjectSites(GridSites):
         if any(entry.opened for entry in state.rounds.values()) or state.sums or state.measured:
             return
         if config.kind.has_rounds:
-            _refuse_outdated(self.outdated(exchange.online()))
+            _refuse_outdated(self.outdated(exchange.online()), project)
             reports = _ask(exchange, config, project, exchange.await_sites("checking the sites for [code]"))
-            _refuse_outdated([site for site, report in reports.items() if has_cause(report.unchecked, Cause.OLD_SITE)])
+            outdated = [site for site, report in reports.items() if has_cause(report.unchecked, Cause.OLD_SITE)]
+            _refuse_outdated(outdated, project)
         elif project.requirements and not (config.measure and config.measure.cohort):  # else only a sample is asked
             reports = _ask(exchange, config, project, exchange.online())
         else:
@@ -101,9 +103,12 @@ def _refusal(site: str, request: Request) -> Reply:
     return Reply(site=site, request=request, failure=Failure(code="refused", reason=OUTDATED))
 
 
-def _refuse_outdated(sites: Collection[str]) -> None:
+def _refuse_outdated(sites: Collection[str], project: Manifest) -> None:
+    feature = "[code] with files, requirements or src/"
+    if project.format > 1:
+        feature = "a script" if project.script else "code.work_directory"
     if names := join_names(sorted(sites)):  # the journal records no hint
         raise RunError(
-            f"[code] with files, requirements or src/ needs a newer release of fedfleet at {names}: "
+            f"{feature} needs a newer release of fedfleet at {names}: "
             "upgrade these sites and their task images, then fl run resume; or list the others in round.sites"
         )

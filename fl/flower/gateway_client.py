@@ -120,8 +120,8 @@ class GatewayClient:
         """Return, for each site that has sent its status, whether it can check an app's requirements."""
         return self._query("requirements")
 
-    def runs_projects(self) -> Mapping[str, bool]:
-        """Return, for each site that has sent its status, whether it can run a ``[code]`` project."""
+    def runs_projects(self) -> Mapping[str, int]:
+        """Return, for each site that has sent its status, the newest format of projects that it runs, or false."""
         return self._query("projects")
 
     def files(self) -> tuple[Path | None, Mapping[int, bool]]:

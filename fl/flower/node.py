@@ -25,12 +25,16 @@ from fl.errors import ConfigError
 from fl.protocol.release import Release
 from fl.secagg.storage import IDENTITY
 from fl.tasks.base import Site
+from fl.tasks.runtime._work_directory import NODE_CONFIG_KEY as WORK_DIR
 from fl.worker.secagg import SecureSite
 
 RECORD, RELEASE = "secagg", "fedfleet.release"
 STAGE_RECORD, STEP = "fedfleet.secagg", "step"
 """A message's record for secure aggregation, and its key that is the same for all attempts at one of an app's rounds.
 They are here because the runner reads them, and importing ``fl.flower.secagg`` loads the server side."""
+
+INTERPRETER = "fedfleet-interpreter"
+"""The key of ``node_config`` with the interpreter of a script's environment."""
 
 
 def site_of(context: Context) -> Site:
@@ -47,6 +51,8 @@ def site_of(context: Context) -> Site:
         num_partitions=int(config.get("num-partitions", 1)),
         task=SiteTask.decode(str(config["task-rename"])) if "task-rename" in config else SiteTask(),
         access=access,
+        work_dir=Path(str(config[WORK_DIR])) if config.get(WORK_DIR) else None,
+        _interpreter=str(config.get(INTERPRETER, "")),
     )
 
 

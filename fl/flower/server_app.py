@@ -13,7 +13,7 @@ import logging
 import os
 import sys
 import traceback
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from pathlib import Path
 
@@ -76,7 +76,9 @@ def main(grid: Grid, context: Context) -> None:
         outline = of_source(config.task["name"], files)
         _warn_about_settings(config, outline, journal)
         project = manifest.of_files(files)
-        sites_type = ProjectSites if project and project.needs_site_support else GridSites
+        sites_type: Callable[..., GridSites] = GridSites
+        if project and project.needs_site_support:
+            sites_type = partial(ProjectSites, project_format=project.format)
         base = SentBase.of(config, directory)
         base_folder = None
         if base and _effects.evaluates_at_centre(config):

@@ -132,6 +132,8 @@ class SiteReport:
     """Whether the site's runner answers the message of ``fl.protocol.requirements``."""
     runs_projects: bool = dataclasses.field(default=False, kw_only=True)
     """Whether the site has the capability ``projects``, which the centre needs before any request is admitted."""
+    project_format: int = dataclasses.field(default=1, kw_only=True)
+    """With ``runs_projects``: the newest format of a project's manifest that the site reads."""
     pending: tuple[str, ...] = ()
     """The names of the runs that wait for the owner's approval."""
     ledger_marks: Mapping[str, str] = dataclasses.field(default_factory=dict)
@@ -219,6 +221,7 @@ def from_json(text: str) -> SiteReport:
             raise ValueError("clock_ahead_s is out of range")
         values["lacks_room"] = bool(values.get("lacks_room"))
         values["runs_projects"] = bool(values.get("runs_projects"))
+        values["project_format"] = int(values.get("project_format", 1))
         values["checks_requirements"] = bool(values.get("checks_requirements"))
         if values.get("has_policy_file") is not None:
             values["has_policy_file"] = bool(values["has_policy_file"])

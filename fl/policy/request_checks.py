@@ -155,6 +155,15 @@ def _check_both_parts(job: DecodedRequest, training: Counts) -> None:
         raise PolicyError(f"in its evaluation set, {err.message}", key=err.key) from err
 
 
+def check_initial_model(job: DecodedRequest) -> None:
+    """Refuse to send an initial model that may depend on the records, if the owner requires noise.
+
+    Raises:
+        PolicyError: Naming the key.
+    """
+    job.policy.check_non_private()
+
+
 def hides_records(job: DecodedRequest) -> bool:
     """Whether differential privacy applies, so that no text or digest that depends on a record may leave the site."""
     return bool(job.private) or job.policy.needs_noise

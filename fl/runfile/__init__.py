@@ -13,6 +13,7 @@ from typing import Any
 
 from fl.config import _keys, check_range, load, read_toml, to_dict
 from fl.config._fields import field_values
+from fl.config._project import script
 from fl.config._project.section import CodeSection
 from fl.config._run_kinds import RunKind, kind_of
 from fl.config._task_specs import analysis_spec, spec_of
@@ -20,7 +21,7 @@ from fl.data.holdout import Holdout
 from fl.errors import ConfigError
 from fl.metrics import pooled
 from fl.privacy.section import PrivacySection
-from fl.runfile import _defaults, _tables, _version, _written, analysis_rules, privacy_rules
+from fl.runfile import _defaults, _script_rules, _tables, _version, _written, analysis_rules, privacy_rules
 from fl.runfile._labels import LabelsSection
 from fl.runfile.sections import (
     AnalysisSection,
@@ -126,6 +127,9 @@ class RunConfig(_written.RemembersKeys):
             if not isinstance(name, str) or not name:
                 raise ConfigError(f"{table}.name is missing", hint=f'[{table}]\nname = "…"')
         object.__setattr__(self, "task", _tables.respelled(RunConfig, {"task": self.task})["task"])
+        object.__setattr__(self, "task", script.normalised(self.task))
+        object.__setattr__(self, "code", _script_rules.code_for(self.task, self.code))
+        _script_rules.check(field_values(self))
         if self.measure:
             object.__setattr__(self, "analysis", None)
             object.__setattr__(self, "labels", None)
@@ -201,6 +205,13 @@ class RunConfig(_written.RemembersKeys):
                 code="conflict",
                 key="run.site_state",
             )
+        if self.privacy and self.code and self.code.work_directory:
+            raise ConfigError(
+                "code.work_directory carries information between rounds, which [privacy] does not account for",
+                hint="leave out one of them",
+                code="conflict",
+                key="code.work_directory",
+            )
         if self.privacy:
             privacy_rules.check(
                 self.privacy,
@@ -227,6 +238,8 @@ class RunConfig(_written.RemembersKeys):
     @property
     def uses_site_state(self) -> bool:
         """Whether the sites keep state between rounds; see ``fl.tasks.interface.state``."""
+        if script.is_script(self.task["name"]) and self.run.site_state is None:
+            return not self.measure
         return self.strategy["name"] == "scaffold" or bool(self.run.site_state or self.training.personalisation)
 
     def analysis_split(self) -> str:
@@ -347,6 +360,7 @@ class RunConfig(_written.RemembersKeys):
         """Convert to plain data; the inverse of ``from_dict``."""
         tables = to_dict(self)
         tables["training"].pop("personalisation", None)  # the sites' copy of its own table
+        tables.get("code", {}).pop("command", None)  # the manifest's copy of [task]
         if not _defaults.is_written(self.round.deadline_max_s):
             tables["round"] |= _defaults.UNWRITTEN_DEADLINE
         return tables

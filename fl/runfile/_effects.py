@@ -86,6 +86,17 @@ def _unread(method: str, keys: str, *readers: str) -> Iterator[Rule]:
         yield Rule(f"training.{key}", applies, f"the task has its own {method} method", "read the key there")
 
 
+def _unread_by_script(keys: str, name: str | None = None) -> Iterator[Rule]:
+    """Yield the rules for keys of ``[training]`` that reach a script as the setting ``name``; by default their own."""
+    for key in keys.split():
+
+        def applies(c: Context, setting: str = name or key) -> bool:
+            return c.task.script_settings is not None and c.task.script_settings.isdisjoint((setting, "*"))
+
+        fix = f'read it there with setting("{name or key}"), or pass it in task.arguments'
+        yield Rule(f"training.{key}", applies, "the script does not read it", fix)
+
+
 def _sets_own_rate(context: Context) -> bool:
     rules = (*_unread("optimiser", "learning_rate"), *_unread("fit", "learning_rate", "optimiser"))
     return any(rule.applies(context) for rule in rules)
@@ -109,6 +120,9 @@ RULES = (
         "with [privacy], custom code gets a new process for each request",
     ),
     # [training]
+    *_unread_by_script("batch_size learning_rate momentum weight_decay optimiser device precision"),
+    *_unread_by_script("max_batches max_gradient_norm"),
+    *_unread_by_script("schedule warmup_rounds final_learning_rate decay_factor decay_rounds", "learning_rate"),
     Rule(
         "training.momentum training.batch_size",
         lambda c: c.takes_one_step,
@@ -312,7 +326,7 @@ RULES = (
 
 ALWAYS = {
     "run": "name rounds seed initial_model send_frozen send_base purpose site_state",
-    "training": "device metrics personalisation",
+    "training": "metrics personalisation",
     "personalisation": "method",
     "round": "deadline_grows cohort min_online quorum attempts wait_s owner_wait_s outage_wait_s work encoding sites",
     "evaluation": "centre_every directions split",
@@ -322,7 +336,7 @@ ALWAYS = {
     "journal": "keep_updates keep_models",
     "data": "scale",
     "analysis": "min_cell quorum",
-    "code": "files requirements",
+    "code": "files requirements work_directory",
     "labels": "title analyses columns units levels terms",
     "measure": "question models metrics cohort quorum model_options wait_for_sites counts count_sites selected_sites",
     "strategy": "server_learning_rate server_momentum tau second_moment_start beta_1 beta_2 bias_correction "
@@ -394,7 +408,10 @@ def warnings(
     found += task.warnings
     if privacy_defaults._takes_single_steps(loaded):
         found += _about_private_step(Context(loaded, task), written)
-    found += _about_default_rate(Context(loaded, task), written)
+    if task.script_settings is None:
+        found += _about_default_rate(Context(loaded, task), written)
+    elif written is not None:
+        found += _about_script_defaults(Context(loaded, task), written)
     if loaded.get("has_owners", True):  # a scenario may have neither approvals nor training windows
         found += Timeouts.of(config.round).warnings()
     if task.sets_may_overlap and config.kind.has_rounds:
@@ -433,6 +450,16 @@ def _about_default_rate(context: Context, written: Mapping[str, Any] | None) -> 
         return []
     rate = context["training.learning_rate"]
     return [f"{name} gets the default rate of SGD, {rate}, and not its own; set training.learning_rate"]
+
+
+def _about_script_defaults(context: Context, written: Mapping[str, Any]) -> list[str]:
+    """Warn if a script reads a key that the run file leaves out, because the script's own value does not apply."""
+    found = []
+    for name in sorted((context.task.script_settings or set()) - {"epochs", "cpu_threads"}):
+        key = f"training.{name}"
+        if context[key] is not None and not _is_set(context, written, key):
+            found.append(f"the script reads {key}, and gets its default, {context[key]}; set it in the run file")
+    return found
 
 
 def with_resolved_overlap(config: RunConfig, task: Outline) -> RunConfig:

@@ -217,11 +217,15 @@ class Population:
             return self._sample_size(name)
         if self._parts is not None:
             return len(self._parts[_index(self._all_names, name)])
+        from fl.tasks.trainer._selection import trainer_of
+
         site = self.site(name)
         if isinstance(self.task, SelfEvaluating):  # an analysis has no datasets
             summary = self.task.data_summary(site)
             return summary.training + summary.evaluation
         with _site_hooks.entered(site):
+            if stated := trainer_of(self.task).stated_count(site):
+                return stated
             return sum(len(loaders.read(self.task, site, part)) for part in ("training", "evaluation"))
 
     def _sample_size(self, name: str) -> int:

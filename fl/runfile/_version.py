@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 from fl.config._fields import field_values
+from fl.config._project.script import is_script
 from fl.config._run_kinds import kind_of
 from fl.config._task_specs import spec_of
 from fl.errors import ConfigError
@@ -106,12 +107,14 @@ def selected(config: Sections, written: Collection[str]) -> dict[str, Any]:
 
 def engine_defaults(task: Mapping[str, Any], version: int) -> dict[str, Any]:
     """Return the keys of a simulation's ``[engine]`` that a version selects. A centre never gets them."""
-    return {"isolate_sites": True} if version > 1 and ":" in task["name"] else {}
+    is_isolated = is_script(task["name"]) or (version > 1 and ":" in task["name"])
+    return {"isolate_sites": True} if is_isolated else {}
 
 
 def _for_any_run(config: Sections) -> _Settings:
     if ":" in config["task"]["name"]:
-        yield "code", {}
+        if not is_script(config["task"]["name"]):  # which always has the table
+            yield "code", {}
         if not config["privacy"]:
             yield "run.keep_loaded", True
         elif config["privacy"].protects == "record":

@@ -58,8 +58,8 @@ class RunSection:
     """Why the data is needed, in up to 2,000 characters. Site owners see it in approvals and in their egress log."""
 
     site_state: bool | None = None
-    """Whether the task keeps state at each site, through ``current_site().state`` or local parameters. Unset: only if
-    the strategy or the personalisation method needs it. It cannot be combined with ``[privacy]``."""
+    """Whether the task keeps state at each site, through ``current_site().state`` or local parameters. Unset: only for
+    a script, or if the strategy or the personalisation method needs it. It cannot be combined with ``[privacy]``."""
 
     keep_loaded: bool | None = None
     """Whether each site keeps one process for the run, with its imports, data and frozen base. Unset: only for a

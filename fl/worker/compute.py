@@ -97,9 +97,9 @@ def _compute(job: Job) -> Result:
         case operations.CheckData(with_counts=with_counts):
             return _check_data(job, with_counts)
         case operations.CountClasses(only_weight=True):
-            return _rounded_weight(job)
+            return _rounded_weight(job, trainer)
         case operations.CountClasses():
-            return _count_classes(job)
+            return _count_classes(job, trainer)
         case operations.Evaluate() | operations.EvaluatePersonalised():
             return _evaluate(job)
         case operations.Personalise() as operation:
@@ -121,6 +121,8 @@ def _needed_features(job: Job) -> list[Feature]:
 
 
 def _initialise(job: Job, operation: operations.Initialise, trainer: Trainer) -> Result:
+    if trainer.reads_data_first:
+        request_checks.check_initial_model(job)
     if operation.protects:
         from fl.tasks.per_example._preflight import rehearse  # imports torch
 
@@ -155,9 +157,12 @@ def _check_data(job: Job, with_counts: bool) -> Result:
     return Result(report=report, withheld=refusal)
 
 
-def _rounded_weight(job: Job) -> Result:
-    dataset = loaders.read(job.task, job.site)
-    num_examples = batches.count(dataset, f"site {job.site.id}", "training")
+def _rounded_weight(job: Job, trainer: Trainer) -> Result:
+    dataset = None
+    num_examples = trainer.stated_count(job.site)
+    if num_examples is None:
+        dataset = loaders.read(job.task, job.site)
+        num_examples = batches.count(dataset, f"site {job.site.id}", "training")
     minimums.check(job, "training", num_examples)
     weight = _opt_in.weight(job.task, loaders.source_of(dataset)) or num_examples
     power_of_two = 1 << (weight - 1).bit_length()
@@ -165,17 +170,29 @@ def _rounded_weight(job: Job) -> Result:
     return Result(vector_P=placeholder_P, num_examples=power_of_two, rows=num_examples)
 
 
-def _count_classes(job: Job) -> Result:
+def _count_classes(job: Job, trainer: Trainer) -> Result:
     check_centre(job.site)
+    num_classes = trainer.stated_classes(job.site, job.training)
+    if num_classes is None:
+        rows, sums = _class_sums(job)
+        weight = rows
+    else:
+        rows = trainer.stated_count(job.site) or 0
+        minimums.check(job, "training", rows)
+        sums = {pooled.OUTPUTS: float(num_classes), pooled._KNOWS_OUTPUTS: float(num_classes > 0)}
+        weight = 1
+    if not job.is_masked:
+        return Result(num_examples=weight, sums=sums, rows=rows)
+    means = dict.fromkeys(pooled.CLASS_SUMS, 0.0) | {name: value / weight for name, value in sums.items()}
+    return Result(vector_P=np.zeros(1, np.float32), num_examples=weight, metrics=means, rows=rows)
+
+
+def _class_sums(job: Job) -> tuple[int, dict[str, float]]:
     num_examples, sums = count_classes(job.task, job.site)
     minimums.check(job, "training", num_examples)
     identified = _classes_and_people(job.task, job.site, "training")
     people = _People(classes=_people.count(*identified).tolist()) if identified else None
-    sums = suppress_sums(sums, job.site.access.min_cell, is_masked=job.is_masked, people=people)
-    if not job.is_masked:
-        return Result(num_examples=num_examples, sums=sums, rows=num_examples)
-    means = dict.fromkeys(pooled.CLASS_SUMS, 0.0) | {name: value / num_examples for name, value in sums.items()}
-    return Result(vector_P=np.zeros(1, np.float32), num_examples=num_examples, metrics=means, rows=num_examples)
+    return num_examples, suppress_sums(sums, job.site.access.min_cell, is_masked=job.is_masked, people=people)
 
 
 def _evaluate(job: Job) -> Result:
@@ -255,7 +272,10 @@ def _train(job: Job, operation: Train) -> Result:
 
 def _data_parallel(job: Job, training: TrainingConfig) -> contextlib.AbstractContextManager[int]:
     """Return a context that the owner's number of ranks executes, and that yields the rank."""
-    if obstacle := trainer_of(job.task).obstacle(Feature.DATA_PARALLEL):
+    trainer = trainer_of(job.task)
+    if trainer.starts_own_ranks:
+        return contextlib.nullcontext(0)
+    if obstacle := trainer.obstacle(Feature.DATA_PARALLEL):
         _ranks.decline(obstacle.cause)
         return contextlib.nullcontext(0)
     return _ranks.started(training.device)

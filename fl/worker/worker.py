@@ -139,7 +139,8 @@ class Worker:
         owner_policy = self.policy or OwnerPolicy.read(directory)
         protects = None if privacy is None else privacy["terms"].get("protects", "record")
         site = owner_policy.restrict(self.site, protects, is_masked=request.phase == "secagg")
-        site = dataclasses.replace(site, round=request.round, state=site_state.unavailable(is_private))
+        no_state = site_state.unavailable(is_private)
+        site = dataclasses.replace(site, round=request.round, state=no_state, _training=self.training)
         worker = dataclasses.replace(self, site=site, policy=owner_policy)
         operation = operation_of(request)
         job = Job(

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from fl.aggregation.aggregator import Aggregator, MetricSum
 from fl.aggregation.exchange import Exchange
+from fl.config._project.script import is_script
 from fl.journal import events
 from fl.metrics import pooled
 from fl.protocol.operations import CountClasses
@@ -53,9 +54,12 @@ def count(exchange: Exchange, config: RunConfig, credentials: Credentials | None
         await_hours=False,
         hint="the journal records each site's error",
     )
-    num_classes = round(total.sums.get(pooled.OUTPUTS, 0) / max(1, total.num_examples))
-    counts = tuple(round(total.sums.get(pooled.class_sum_name(label), 0)) for label in range(num_classes))
+    sums = dict(total.sums)
+    weight = round(sums.pop(pooled._KNOWS_OUTPUTS, 0)) if is_script(config.task["name"]) else total.num_examples
+    num_classes = round(sums.get(pooled.OUTPUTS, 0) / max(1, weight))
+    counts = tuple(round(sums.get(pooled.class_sum_name(label), 0)) for label in range(num_classes))
     exchange.journal.append(
         events.ClassesCounted(sites=total.num_sites, num_examples=total.num_examples, counts=counts)
     )
-    log.info("classes: %s", ", ".join(map(str, counts)))
+    if any(counts):  # a script states only their number
+        log.info("classes: %s", ", ".join(map(str, counts)))

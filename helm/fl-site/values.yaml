@@ -60,6 +60,11 @@ site:
   outboxMiB: 4096
   # Disk space limit for the `context.state` and last replies of Flower apps, in MiB; unset: 4096.
   appStateMiB: null
+  # Size limit of one run's work directory, in MiB; 0 refuses the runs that need one. It counts towards
+  # `storage.size`, and twice towards `tasks.scratchMiB`.
+  workMiB: 0
+  # The environments that a script may select: name = absolute path of its `python` where tasks run.
+  environments: {}
   # Maximum backoff between attempts to connect to the gateway, in seconds.
   longestBackoffSeconds: 30
   # How messages reach the site: `direct`, or through `superlink`, which is slower; unset: `direct`.

@@ -60,7 +60,7 @@ class Notices:
         self._runs: Counter[int] = Counter()
         self._hours: dict[str, Spans] = {}
         self._approvals: dict[str, bool] = {}
-        self._runs_projects: dict[str, bool] = {}
+        self._runs_projects: dict[str, int] = {}
         self._checks_requirements: dict[str, bool] = {}
 
     def is_noticed(self, run_id: int) -> bool:
@@ -83,9 +83,9 @@ class Notices:
         """Store whether a site can check a Flower app's requirements."""
         self._checks_requirements[site] = checks_requirements
 
-    def set_runs_projects(self, site: str, runs_projects: bool) -> None:
-        """Store whether a site can run a ``[code]`` project."""
-        self._runs_projects[site] = runs_projects
+    def set_runs_projects(self, site: str, runs_projects: bool, *, newest: int = 1) -> None:
+        """Store whether a site can run a ``[code]`` project, and the newest format of its manifest."""
+        self._runs_projects[site] = newest if runs_projects and newest > 1 else runs_projects
 
     def landed(self, run_id: int, message_id: str) -> None:
         """Notify a run's ServerApp that the reply to one of its messages is complete."""

@@ -228,7 +228,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
             self._calls.notices.set_training_windows(admitted.site, parsed.hours)
             self._calls.notices.set_has_approvals(admitted.site, bool(parsed.has_approvals))
             self._calls.notices.set_checks_requirements(admitted.site, parsed.checks_requirements)
-            self._calls.notices.set_runs_projects(admitted.site, parsed.runs_projects)
+            self._calls.notices.set_runs_projects(admitted.site, parsed.runs_projects, newest=parsed.project_format)
             return link.ReportReply(
                 state=admitted.state,
                 roster_version=self._admission.registry.roster_version(),

@@ -16,8 +16,10 @@ import shutil
 import tempfile
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from fl.config import plugins
+from fl.config._project.script import is_script
 from fl.errors import ConfigError
 from fl.journal.event_log import EVENTS
 from fl.runfile import RunConfig
@@ -27,6 +29,10 @@ from fl.system._file_errors import paths_in, writing
 from fl.tasks.base import Site, Task
 from fl.tasks.interface._site_hooks import around_sites
 from fl.tasks.registry._naming import MEMORY
+from fl.tasks.runtime import _work_directory
+
+if TYPE_CHECKING:
+    from simulations.engine._scripts import ScriptSites
 
 DIRECTORY = "site-files"
 """The sites' working directories, inside a simulation's journal."""
@@ -50,6 +56,21 @@ class _Project:
     source: Path
     files: Mapping[str, bytes]
     folders: tuple[Path, ...]
+    scripts: ScriptSites | None = None
+    work_directories: set[Path] | None = None
+    """If the run has them: those that this process has compared with their data."""
+
+    @contextlib.contextmanager
+    def enter(self, site: Site, directory: Path) -> Iterator[None]:
+        """Run a site's code in its directory. Scripts run side by side, so this process stays where it is."""
+        if self.work_directories is not None:
+            root = directory.with_name(f"{site.id}.work")
+            if root not in self.work_directories:
+                _work_directory.renew(root, site.data_dir)
+                self.work_directories.add(root)
+            object.__setattr__(site, "work_dir", root / _work_directory.FILES)  # a trial has other directories
+        with self.scripts.placed(site, directory) if self.scripts else contextlib.chdir(directory):
+            yield
 
     def copy_to(self, directory: Path) -> None:
         """Create a site's directory in one step, because another worker may do so at the same time."""
@@ -71,8 +92,16 @@ _current: contextvars.ContextVar[tuple[_Project, Path] | None] = contextvars.Con
 
 
 def is_requested(config: RunConfig) -> bool:
-    """Whether the result of ``Scenario.run_config`` sets ``engine.isolate_sites``."""
+    """Whether the result of ``Scenario.run_config`` sets ``engine.isolate_sites``, or cannot do without it."""
+    if is_script(config.task["name"]) or (config.code and config.code.work_directory):
+        return True
     return bool((config.simulation or {}).get("engine", {}).get("isolate_sites"))
+
+
+def script_sites() -> ScriptSites | None:
+    """Return the sites' scripts, if the current run has any."""
+    current = _current.get()
+    return current[0].scripts if current else None
 
 
 def has_directories() -> bool:
@@ -90,6 +119,13 @@ def of_run(config: RunConfig, search_path: Path | None) -> Iterator[None]:
         if is_requested(config) and is_project and search_path and not has_directories():
             files = plugins._task_files(name, search_path, config.code)
             project = _Project(search_path.absolute(), files, _empty_folders())
+            if config.code and config.code._needs_work_directory:
+                project = dataclasses.replace(project, work_directories=set())
+            if is_script(name):
+                from simulations.engine._scripts import ScriptSites
+
+                scripts = ScriptSites(may_stay=bool(config.run.keep_loaded))
+                project = dataclasses.replace(project, folders=(), scripts=scripts)
             stack.enter_context(_using(project, stack.enter_context(_scratch())))
             stack.enter_context(around_sites(_enter))
         yield
@@ -103,7 +139,7 @@ def kept_in(journal: Path) -> Iterator[None]:
         return
     project, _ = current
     root = journal.absolute() / DIRECTORY
-    for directory in root.glob("*/"):
+    for directory in (path for path in root.glob("*/") if path.suffix != ".work"):
         with writing(directory):
             plugins.write_files(project.files, directory)  # the user may have corrected one
     with _using(project, root):
@@ -116,14 +152,16 @@ def trial(task: Task) -> Iterator[None]:
     if (current := _current.get()) is None:
         yield
         return
-    from simulations.engine._variables import Variables
+    variables = None
+    if current[0].scripts is None:  # a script's variables are in its own process
+        from simulations.engine._variables import Variables
 
-    variables = Variables(task)
+        variables = Variables(task)
     with _scratch() as root, _using(current[0], root):
         try:
             yield
         finally:
-            if written_file():
+            if variables and written_file():
                 with contextlib.suppress(ConfigError):  # a changed array names no file
                     variables.restore()
 
@@ -134,7 +172,8 @@ def written_file() -> str | None:
         return None
     project, root = current
     paths = ("/".join(path.relative_to(root).parts[1:]) for path in root.rglob("*") if path.is_file())
-    return min((path for path in paths if path not in project.files), default=None)
+    unwritten = {*project.files, _work_directory.VERSION}
+    return min((path for path in paths if path not in unwritten), default=None)
 
 
 def missing_file_hint(err: BaseException) -> str | None:
@@ -194,7 +233,7 @@ def _enter(site: Site) -> contextlib.AbstractContextManager[None]:
     directory = root / site.id
     if not directory.is_dir():
         project.copy_to(directory)
-    return contextlib.chdir(directory)
+    return project.enter(site, directory)
 
 
 @contextlib.contextmanager
@@ -204,6 +243,8 @@ def _using(project: _Project, root: Path) -> Iterator[None]:
         yield
     finally:
         _current.reset(token)
+        if project.scripts:
+            project.scripts.processes.close()  # their directories are no longer in use
 
 
 @contextlib.contextmanager

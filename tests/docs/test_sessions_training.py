@@ -21,6 +21,7 @@ BASELINES = "docs/how-to/evaluate-training.md#compare-with-local-and-pooled-trai
 PERSONALISE = "docs/how-to/choose-a-strategy.md#personalise-models"
 STUDY = "docs/tutorials/multi-site-study.md"
 OWN_ANALYSIS = "docs/how-to/federated-statistics.md#write-a-custom-analysis"
+SCRIPT = "docs/tutorials/federate-a-script.md"
 OWN_MODEL = "docs/tutorials/bring-your-own-model.md"
 SCORE_ADAPTER = """
 import pandas, torch
@@ -112,6 +113,39 @@ def test_a_forecaster_goes_from_ten_lines_to_a_served_prediction_as_the_tutorial
     assert "sum_landed" in (journal / "events.jsonl").read_text()
     forecast, actual = map(json.loads, session.python(request.replace("8080", port)).splitlines())
     assert forecast == pytest.approx(actual, abs=0.5)
+
+
+def test_the_diff_of_the_script_is_all_that_the_example_has_of_fedfleet():
+    example = pages.ROOT / "examples/script"
+    (diff,) = pages.fences(SCRIPT, "diff")
+    assert pages.fences("README.md", "diff") == [diff]
+    lines = (example / "train.py").read_text().splitlines()
+    added = [line[1:] for line in diff.splitlines() if line.startswith("+")]
+    assert [line for line in lines if "fedfleet" in line or "rounds" in line] == added
+    assert (example / "run.toml").read_text().endswith(*pages.fences(SCRIPT, "toml"))
+
+
+@pytest.mark.extended
+@pytest.mark.federation
+@pytest.mark.timeout(900)
+def test_a_script_is_trained_securely_and_loaded_as_the_tutorial_says(session, monkeypatch):
+    (loading,) = pages.fences(SCRIPT, "python")
+    project = session.directory / "project"
+    project.mkdir()
+    session.directory = project
+    monkeypatch.chdir(project)
+    session.follow(SCRIPT)
+    assert "epoch 9 is done" in (project / "runs/script/site-files/north.log").read_text()
+    (project / "gate.toml").write_text("[sites.accuracy]\nat_least = 0.9\n")
+    session.prepare("fl model promote 1 production --gate gate.toml")
+    (journal,) = (project / ".fedfleet/runs").glob("*-script")
+    assert "sum_landed" in (journal / "events.jsonl").read_text()
+    score = """
+import train
+images, labels = train.read("clinics/north/test.npz").tensors
+print((model(images).argmax(1) == labels).float().mean().item())
+"""
+    assert float(session.python(loading + score)) > 0.9
 
 
 def test_the_pages_on_analyses_show_the_examples_files():

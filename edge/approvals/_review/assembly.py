@@ -13,7 +13,7 @@ from edge import datasets
 from edge.approvals import _code, _coverage, _people
 from edge.approvals._people import People
 from edge.approvals._quoting import quote
-from edge.approvals._review import code, counts, history, plan, refusals, study
+from edge.approvals._review import code, counts, execution, history, plan, refusals, study
 from edge.approvals._review.model import Review, Section, Statement, warning
 from edge.approvals._summary import StudySummary, study_summary
 from edge.approvals.store import Entry
@@ -79,6 +79,10 @@ def build(
         study.protection(summary, declared, sets_may_overlap=sets_may_overlap),
         study.unbound(entry),
     ]
+    if scope.app:
+        request[2:2] = execution.sections(
+            _code.read_code(home, scope.app), home.site(), is_app=scope.kind == "Flower app"
+        )
     appendices = [history.waivers(entry, need)] if policy.approvals.enabled else []
     if scope.base:
         appendices.append(code.base_model(scope.base))

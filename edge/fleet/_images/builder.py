@@ -156,6 +156,8 @@ class Job:
         options += ["--network=host", f"--platform=linux/{recipe.architecture}", f"--tag={self._tag}"]
         options += [f"--build-arg={name}={value}" for name, value in arguments.items()]
         options += [f"--label={name}={value}" for name, value in labels.items()]
+        for environment in recipe.environments:
+            options += [f"--build-context={name}={path.resolve()}" for name, path in environment.contexts().items()]
         for name, content in pip.secrets.items():
             write_atomic(self.scratch / name, content, mode=0o600, sync=False)
             options.append(f"--secret=id={name},src={self.scratch / name}")

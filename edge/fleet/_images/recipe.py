@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from edge.fleet._images.environments import Environment
 from fl import __version__
 from fl.config.toml import read_toml
 from fl.errors import InputError
@@ -53,6 +54,7 @@ class Recipe:
     base: str
     extras: tuple[str, ...] = ()
     requirements: Path | None = None
+    environments: tuple[Environment, ...] = ()
     epoch: int = EPOCH
     """The timestamp of the image's files. A fixed one lets releases share the layer of their dependencies."""
     host_pip: Path | None = None
@@ -67,6 +69,8 @@ class Recipe:
             raise InputError(f"the base {self.base!r} is not an image reference", hint=f"for example {DEFAULT_BASE}")
         if self.requirements and not self.requirements.is_file():
             raise InputError(f"no such file: {self.requirements}, the image's requirements")
+        if self.environments and not self.name.startswith("site"):
+            raise InputError(f"the image {self.name} runs no scripts", hint="leave it or --environment out")
         known = read_toml(root() / "pyproject.toml")["project"]["optional-dependencies"].keys() - {"dev"}
         for extra in self.extras:
             if extra not in known:
@@ -102,6 +106,8 @@ class Recipe:
             for name in names:
                 for path in _files(parent / name, ignored):
                     context[path.relative_to(parent).as_posix()] = path.read_bytes()
+        for environment in self.environments:
+            context["Containerfile"] += environment.steps().encode()
         return context
 
 

@@ -44,15 +44,21 @@ def images(
     ] = None,
     refresh: Annotated[bool, typer.Option("--refresh", help="Pull the base again, and rebuild every layer.")] = False,
     as_json: AsJson = False,
+    *,
+    environment: Annotated[
+        list[str] | None,
+        typer.Option(metavar="NAME=DIR", help="A Python environment to copy into the task images; repeatable."),
+    ] = None,
 ) -> None:
     """Build the container images, and push them for the charts.
 
     Without --push, it prints the paths of their OCI archives. Unchanged images are not built again.
     """
-    from edge.fleet._images import builder, chart_values
+    from edge.fleet._images import builder, chart_values, environments
     from edge.fleet._images.recipe import Recipe, native_architecture, select_base
 
     _check_destination(push, tag, out)
+    copied = environments.parse_all(environment or ())
     selected = list(names or DEFAULT_NAMES)
     if gpu:
         selected.append("site-cuda")
@@ -65,6 +71,7 @@ def images(
             base=select_base(name, base),
             extras=tuple(extras.replace(",", " ").split()) if is_extended else (),
             requirements=requirements if is_extended else None,
+            environments=copied if is_extended else (),
         )
         recipes.append(recipe)
     program = builder.select_engine(recipes[0], engine)

@@ -11,7 +11,7 @@ from pathlib import Path
 from edge.runner import clientapp
 from edge.runner.config import Limits
 from edge.runner.outcome import Outcome
-from edge.runner.pods import _base_files, secagg_files, state_files
+from edge.runner.pods import _base_files, _work_files, secagg_files, state_files
 from edge.runner.pods._pod import PodTask
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.endpoint import Job
@@ -42,6 +42,8 @@ class Jobs:
     settings: dict[str, object]
     """The part of an order that is the same for all tasks."""
     numbers: Iterator[int]
+    work_mib: int = 0
+    """The limit of a run's work directory."""
 
     def create(self, task: PodTask) -> Job:
         """Write a task's input files, and return its job."""
@@ -55,12 +57,15 @@ class Jobs:
             inputs["state"] = self.work / "state.out"
             state_files.pack(task.state, inputs["state"])
         base = _base_files.offer(task.received, inputs)
+        work_files = None if task.is_check else _work_files.offer(task.received, inputs, self.work_mib)
         outputs = {
             "answered": task.answered,
             "file": task_file.attachment_path(task.answered),
             "secagg": self.work / "secagg.in",
             "state": self.work / "state.in",
         }
+        if work_files:
+            outputs[_work_files.NAME] = self.work / "work.in"
         for path in outputs.values():  # an earlier attempt, or a crash of the runner, may have left it
             path.unlink(missing_ok=True)
         left_s = max(1.0, task.began + self.limits.time_s - time.monotonic())
@@ -68,6 +73,7 @@ class Jobs:
             "digest": workload.app.digest,
             "task": workload.app.task,
             "project": bool(workload.app.project and workload.app.project.needs_site_support),
+            "project_format": workload.app.project.format if workload.app.project else 0,
             "limits": dataclasses.asdict(dataclasses.replace(self.limits, time_s=left_s)),
             "gpu_left_s": task.gpu_left_s,
             "check": task.is_check,
@@ -75,6 +81,7 @@ class Jobs:
             "model": "model" in inputs,
             "state": "state" in inputs,
             "base": base,
+            _work_files.NAME: work_files,
             "reuse_key": task.reuse_key,
             "keep_loaded": task.keep_loaded,
             "step": dataclasses.asdict(task.step) if task.step else None,
@@ -96,10 +103,12 @@ class Jobs:
             state_files.keep(job.outputs["state"], task.state)
         if job.outputs["secagg"].exists():
             secagg_files.keep(job.outputs["secagg"], self.secagg)
+        if (upload := job.outputs.get(_work_files.NAME)) and upload.exists():
+            _work_files.keep(upload, (job.outcome or {}).get(_work_files.NAME), task.received, self.work_mib)
 
     def clear(self) -> None:
         """Delete the copies of the site's keys and state."""
-        for name in ("secagg.out", "secagg.in", "state.out", "state.in"):
+        for name in ("secagg.out", "secagg.in", "state.out", "state.in", "work.in"):
             (self.work / name).unlink(missing_ok=True)
 
 

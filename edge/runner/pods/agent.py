@@ -27,7 +27,7 @@ from edge.runner import clientapp  # noqa: E402
 from edge.runner.clientapp import App, AppError  # noqa: E402
 from edge.runner.config import PRELOAD, Limits  # noqa: E402
 from edge.runner.outcome import Outcome  # noqa: E402
-from edge.runner.pods import _base_files, datasets, secagg_files, state_files  # noqa: E402
+from edge.runner.pods import _base_files, _work_files, datasets, secagg_files, state_files  # noqa: E402
 from edge.runner.pods.agent_log import AgentLog  # noqa: E402
 from edge.runner.pods.client import OrphanedError, RunnerClient, TaskCancelledError  # noqa: E402
 from edge.runner.pods.meter import Meter  # noqa: E402
@@ -39,7 +39,7 @@ from edge.runner.warm.zygote import fork_and_serve  # noqa: E402
 from edge.runner.warm.zygotes import ZygoteGoneError, Zygotes  # noqa: E402
 from edge.runner.wheelhouse.supply import Supply  # noqa: E402
 from fl import console, disclosure  # noqa: E402
-from fl.errors import ConfigError, StorageError  # noqa: E402
+from fl.errors import ConfigError, RefusedError, StorageError  # noqa: E402
 from fl.link import task_file  # noqa: E402
 from fl.privacy.ledger import ANSWERS  # noqa: E402
 from fl.system import _nvml_check  # noqa: E402
@@ -67,6 +67,7 @@ class Agent:
         self._zygotes = Zygotes(base, PRELOAD, 1, console.say)
         self._work = work
         self._bases = Cache(work / "bases")
+        self._work_copy = _work_files.PodCopy(work)
         (work / "apps").mkdir(parents=True, exist_ok=True)
         self._beat_at = 0.0
         self._sequence = itertools.count(1)
@@ -94,6 +95,7 @@ class Agent:
         if self._executor is not None:
             for run in released_runs:
                 self._executor.release(run=run)
+                self._work_copy.delete(run)
             self._executor.idle()
 
     def _executor_for(self, order: dict[str, Any]) -> Executor:
@@ -130,6 +132,7 @@ class Agent:
             for name, path in (("secagg", secagg_input), ("received", message_file)):
                 self._runner.fetch(number, name, path)
             data_version = _data_version(message_file) if order.get("data_version") else None
+            self._receive_work_files(order, message_file, executor)
             before = secagg_files.unpack(secagg_input, secagg)
             if state is None:  # a ledger then stores its answer itself, and the in-memory volume is too small for it
                 state_directory.mkdir(mode=0o700, exist_ok=True)
@@ -166,6 +169,10 @@ class Agent:
                     )
             usage = self._meter.report()
             if not outcome.failure:
+                if entry := order.get(_work_files.NAME):
+                    usage[_work_files.NAME] = self._work_copy.send(
+                        entry, functools.partial(self._runner.upload, number)
+                    )
                 if state and state_files.changed(state_directory, state_keys, state_file):
                     self._runner.upload(number, "state", state_file)
                 if secagg_files.changed(secagg, before, secagg_output):
@@ -187,7 +194,7 @@ class Agent:
             }
             self._runner.post_status(number, "outcome", report)
             self._log.task_ended(number, outcome)
-        except ConfigError as err:
+        except (ConfigError, RefusedError) as err:
             self._runner.post_status(number, "outcome", {"failure": f"in the task's pod: {disclosure.public(err)}"})
         except (OSError, StorageError) as err:
             cause = err.__cause__ if isinstance(err, StorageError) else err
@@ -202,6 +209,18 @@ class Agent:
             for file in secagg.rglob("*") if secagg.is_dir() else ():
                 if file.is_file():
                     file.unlink()
+
+    def _receive_work_files(self, order: dict[str, Any], message_file: Path, executor: Executor) -> None:
+        entry = order.get(_work_files.NAME)
+        step = _step_of(order)
+        self._work_copy.receive(
+            entry,
+            step.run if step else "",
+            message_file,
+            _data_directory(message_file) if entry else None,
+            fetch=functools.partial(self._runner.fetch, int(order["number"])),
+            release=lambda run: executor.release(run=run),
+        )
 
     def _fetch_state(self, number: int, file: Path, directory: Path) -> list[str]:
         """Download the run's site state to the pod's disk, and return the keys of its files."""
@@ -223,9 +242,14 @@ class Agent:
             self._beat_at = time.monotonic() + HEARTBEAT_S
 
 
-def _data_version(message_file: Path) -> str | None:
+def _data_directory(message_file: Path) -> Path | None:
     directory = datasets._node_config(message_file).get("data-dir")
-    return metadata_digest(Path(str(directory))) if directory else ""
+    return Path(str(directory)) if directory else None
+
+
+def _data_version(message_file: Path) -> str | None:
+    directory = _data_directory(message_file)
+    return metadata_digest(directory) if directory else ""
 
 
 def _step_of(order: dict[str, Any]) -> RunStep | None:

@@ -29,6 +29,8 @@ _KEEPS_PROCESSES = "keeps-processes"
 """The capability of an image that keeps a run's process, and understands the order to release it."""
 _PROJECTS = "projects"
 """The capability of an image that runs a project with listed files, requirements or a ``src/`` layout."""
+_SCRIPTS = "scripts"
+"""The capability of an image that runs scripts, and receives work directories."""
 _LEDGER_EXCERPTS = "ledger-excerpts"
 """The capability of an image that needs only the totals of the privacy ledgers."""
 
@@ -59,7 +61,7 @@ class RunnerClient:
         self._tls.minimum_version = ssl.TLSVersion.TLSv1_3
         self._connection: http.client.HTTPConnection | None = None
         self._secrets = secrets
-        self._capabilities = [OWNER_CONTROLS, REQUIREMENTS, _PROJECTS, _KEEPS_PROCESSES, _LEDGER_EXCERPTS]
+        self._capabilities = [OWNER_CONTROLS, REQUIREMENTS, _PROJECTS, _KEEPS_PROCESSES, _LEDGER_EXCERPTS, _SCRIPTS]
 
     def probe_isolation(self) -> None:
         """Test the pod's NetworkPolicy. Call it before ``ask``, because the runner trusts only the first request."""

@@ -43,6 +43,7 @@ from edge.runner.pods.client import (
     _KEEPS_PROCESSES,
     _LEDGER_EXCERPTS,
     _PROJECTS,
+    _SCRIPTS,
     CAPABILITIES_HEADER,
     OWNER_CONTROLS,
     REQUIREMENTS,
@@ -64,6 +65,9 @@ OUTDATED_IMAGE = (
 IMAGE_CANNOT_CHECK = "the site's task image is too old for the check"
 _IMAGE_LACKS_PROJECTS = with_cause(
     "the site's task image is too old for [code]; its owner must upgrade it", Cause.OLD_SITE
+)
+_IMAGE_LACKS_SCRIPTS = with_cause(
+    "the site's task image is too old for scripts and work directories; its owner must upgrade it", Cause.OLD_SITE
 )
 
 
@@ -380,6 +384,9 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         capabilities = self._capabilities()
         if job.order.get("project") and _PROJECTS not in capabilities:
             return _IMAGE_LACKS_PROJECTS
+        needs_scripts = job.order.get("project_format", 1) > 1 or job.order.get("work")
+        if needs_scripts and _SCRIPTS not in capabilities:
+            return _IMAGE_LACKS_SCRIPTS
         if job.needs_owner_controls and OWNER_CONTROLS not in capabilities:
             return OUTDATED_IMAGE
         return IMAGE_CANNOT_CHECK if job.order.get("check") and REQUIREMENTS not in capabilities else ""

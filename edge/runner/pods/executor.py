@@ -71,6 +71,7 @@ class PodExecutor:
         say: Callback for log messages.
         wheelhouse: The owner's directory of wheels, as a path inside the pods.
         wheelhouse_mib: Limit of the packages that a pod installs from it.
+        work_mib: Limit of a run's work directory.
 
     Raises:
         FLError: If permissions are missing, or the configuration does not work with this cluster.
@@ -89,6 +90,7 @@ class PodExecutor:
         say: Callable[[str], None],
         wheelhouse: Path | None = None,
         wheelhouse_mib: int = 0,
+        work_mib: int = 0,
     ) -> None:
         host = config.host or os.environ.get("FEDFLEET_POD_IP", "")
         if not host:
@@ -130,7 +132,12 @@ class PodExecutor:
             "wheelhouse_mib": min(wheelhouse_mib, config.scratch_mib // 2),
         }
         self._jobs = _jobs.Jobs(
-            work=work, secagg=home / "secagg", limits=limits, settings=settings, numbers=itertools.count(1)
+            work=work,
+            secagg=home / "secagg",
+            limits=limits,
+            settings=settings,
+            numbers=itertools.count(1),
+            work_mib=work_mib,
         )
         self.sweep()
         self._devices = DeviceWatch(cluster, config, Home(home), say)

@@ -14,7 +14,8 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 
 from edge.runner.clientapp import App
-from edge.status._working_copies import remove, suffix_of
+from edge.status._working_copies import suffix_of
+from fl.system._trees import remove_tree
 
 MAX_COPIES = 8
 
@@ -72,13 +73,13 @@ class WorkingCopies:
         for name, copy in self._copies.items():
             if name.endswith(suffix_of(run)):
                 with contextlib.suppress(OSError):
-                    remove(copy.app.directory)
+                    remove_tree(copy.app.directory)
 
     def _delete(self, name: str, reason: str) -> None:
         app = self._copies.pop(name).app
         self._end_processes(app, reason)
         with contextlib.suppress(OSError):
-            remove(app.directory)
+            remove_tree(app.directory)
 
 
 def _create(app: App, name: str) -> _Copy:

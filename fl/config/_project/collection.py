@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import dataclasses
 from pathlib import Path
 
-from fl.config._project import limits, listing, manifest, requirements
+from fl.config._project import limits, listing, manifest, requirements, script
 from fl.config._project.manifest import Manifest
 from fl.config._project.modules import Modules
 from fl.config._project.section import CodeSection
@@ -46,12 +47,16 @@ def read(task: str, directory: Path, code: CodeSection | None) -> dict[str, byte
 def _describe(task: str, directory: Path, code: CodeSection, signature: str) -> Manifest | None:
     module = task.partition(":")[0]
     modules = Modules(directory)
-    modules.add_module(module)
+    modules.add_task(task)
     if not modules.files:
         if code == CodeSection():
             return None
+        if script.is_script(task):
+            raise ConfigError(f"task.name is {script.file_of(task)}, but there is no such file in {directory}")
         raise ConfigError(f"task.name is {task!r}, but there is no {module.replace('.', '/')}.py in {directory}")
     listed = listing.expand(code.files, directory) - {signature}
+    if isinstance(code, script.ScriptCode):
+        listed = {path for path in listed if path.rpartition("/")[2] != f"{script.MODULE}.py"}
     for path in sorted(listed):
         limits.check_path(path)
         if path.endswith(".py"):
@@ -61,5 +66,16 @@ def _describe(task: str, directory: Path, code: CodeSection, signature: str) -> 
     for path in modules.files:
         limits.check_path(path)
     libraries = requirements.resolve(code.requirements, directory)
-    task_root, _ = modules.locate(module)
-    return Manifest(files=tuple(paths), requirements=libraries, uses_src=modules.uses_src, task_in_src=bool(task_root))
+    described = Manifest(
+        files=tuple(paths), requirements=libraries, uses_src=modules.uses_src, work_directory=code._needs_work_directory
+    )
+    if not isinstance(code, script.ScriptCode):
+        task_root, _ = modules.locate(module)
+        return dataclasses.replace(described, task_in_src=bool(task_root))
+    if not modules.imports_supplied:
+        raise ConfigError(
+            f"{script.file_of(task)} never imports {script.MODULE}, so it would train alone at each site",
+            hint=f"add from {script.MODULE} import rounds, and use it as its epoch loop; fl init script has an example",
+            key="task.name",
+        )
+    return dataclasses.replace(described, script=script.as_table(task, code.command))

@@ -10,11 +10,13 @@ import dataclasses
 import json
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 from fl.errors import ConfigError
 
 FILE = "fedfleet-project.json"
-FORMAT = 1
+FORMAT = 2
+"""Format 2 adds ``script`` and ``work_directory``. A project without them has format 1, and so keeps its digest."""
 SOURCE_DIRECTORY = "src"
 
 
@@ -27,12 +29,21 @@ class Manifest:
         requirements: Its libraries, which are also the ``dependencies`` of the bundle's ``pyproject.toml``.
         uses_src: Whether ``src/`` is on the import path.
         task_in_src: Whether the task is there. Only then does ``src/`` come before the libraries, as in a simulation.
+        script: The ``[task]`` table, if the task is a script.
+        work_directory: Whether the task needs a work directory.
     """
 
     files: tuple[str, ...]
     requirements: tuple[str, ...] = ()
     uses_src: bool = False
     task_in_src: bool = False
+    script: Mapping[str, Any] | None = dataclasses.field(default=None, hash=False)
+    work_directory: bool = False
+
+    @property
+    def format(self) -> int:
+        """The earliest format that can describe the project."""
+        return 2 if self.script or self.work_directory else 1
 
     @property
     def resources(self) -> tuple[str, ...]:
@@ -42,11 +53,13 @@ class Manifest:
     @property
     def needs_site_support(self) -> bool:
         """Whether a site must know this file to run the project. Any release can import plain modules."""
-        return bool(self.requirements or self.uses_src or self.resources)
+        return bool(self.requirements or self.uses_src or self.resources or self.format > 1)
 
     def encode(self) -> bytes:
         """Return the file's content."""
-        fields = {"format": FORMAT, **dataclasses.asdict(self)}
+        fields = {"format": self.format, **dataclasses.asdict(self)}
+        if self.format == 1:
+            del fields["script"], fields["work_directory"]
         return json.dumps(fields, indent=2).encode() + b"\n"
 
 
@@ -74,17 +87,21 @@ def _decode(content: bytes) -> Manifest:
     damaged = ConfigError(f"the project's {FILE} is damaged", hint="submit the run again with fl run start")
     try:
         fields = json.loads(content)
-        if fields["format"] != FORMAT:
+        if fields["format"] not in (1, FORMAT):
             raise ConfigError(f"the project's {FILE} has a newer format than {FORMAT}", hint="upgrade fedfleet")
         files = fields["files"]
         requirements = fields["requirements"]
         flags = {key: fields[key] for key in ("uses_src", "task_in_src")}
+        script = None
+        if fields["format"] == 2:
+            flags["work_directory"] = fields["work_directory"]
+            script = fields["script"]
     except (ValueError, LookupError, TypeError, RecursionError) as err:
         raise damaged from err
     has_types = _is_text_list(files) and _is_text_list(requirements) and set(map(type, flags.values())) == {bool}
-    if not has_types or not all(map(is_plain_path, files)):
+    if not (has_types and isinstance(script, dict | None) and all(map(is_plain_path, files))):
         raise damaged
-    return Manifest(files=tuple(files), requirements=tuple(requirements), **flags)
+    return Manifest(files=tuple(files), requirements=tuple(requirements), script=script, **flags)
 
 
 def _is_text_list(value: object) -> bool:

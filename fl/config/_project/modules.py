@@ -11,7 +11,7 @@ import os
 import sys
 from pathlib import Path
 
-from fl.config._project import imports, limits, listing
+from fl.config._project import imports, limits, listing, script
 from fl.config._project.imports import Import, Need
 from fl.config._project.manifest import SOURCE_DIRECTORY
 
@@ -34,9 +34,13 @@ class Modules:
         files: Their content, by path relative to the directory.
         outside: Their imports of other modules, without those of the standard library.
         uses_src: Whether any was found with ``src/`` on the import path.
+        imports_supplied: Whether any imports the module that a site supplies to a script.
     """
 
     def __init__(self, directory: Path) -> None:
+        self.imports_supplied = False
+        self._is_script = False
+        self._roots = ["", _SOURCE_PREFIX]
         self.files: dict[str, bytes] = {}
         self.outside: list[Outside] = []
         self.uses_src = False
@@ -44,6 +48,19 @@ class Modules:
         self._sizes: dict[str, int] = {}
         self._needs: dict[tuple[str, str], Need] = {}
         self._pending: list[tuple[str, str, Need]] = []
+
+    def add_task(self, name: str) -> None:
+        """Add a task's module or script, and all that it imports. Raises as ``add_module`` does."""
+        if not script.is_script(name):
+            self.add_module(name.partition(":")[0])
+            return
+        path = script.file_of(name)
+        root = path.removesuffix(path.rpartition("/")[2])  # Python searches the script's directory first
+        self._is_script = True
+        self._roots = list(dict.fromkeys([root, *self._roots]))
+        if self._is_file(path):
+            self._pending.append((root, path, Need.ALWAYS))
+            self._read_pending()
 
     def add_module(self, name: str) -> None:
         """Add a module and all that it imports.
@@ -74,7 +91,7 @@ class Modules:
             return "", []
         if parts[0] in limits.RESERVED_MODULES and self._directory.resolve() == _FEDFLEET_ROOT:
             return "", []
-        for root in ("", _SOURCE_PREFIX):
+        for root in self._roots:
             if paths := self._files_of(root, parts):
                 return root, paths
         return "", []
@@ -94,19 +111,22 @@ class Modules:
 
     def _follow(self, found: Import) -> bool:
         """Queue the files of an import, and return whether there are any."""
+        if self._is_script and found.name.partition(".")[0] == script.MODULE:
+            self.imports_supplied = True
+            return True
         root, paths = self.locate(found.name)
-        self.uses_src |= bool(root)
+        self.uses_src |= root == _SOURCE_PREFIX
         self._pending += [(root, path, found.need) for path in paths]
         parts = found.name.split(".")
         if found.is_package and all(map(_is_file_name, parts)) and parts[0] not in limits.RESERVED_MODULES:
-            for candidate in [root] if paths else ["", _SOURCE_PREFIX]:
+            for candidate in [root] if paths else self._roots:
                 self._follow_package(candidate, self._directory.joinpath(candidate, *parts))
         return bool(paths)
 
     def _follow_package(self, root: str, package: Path) -> None:
         for file in listing.matches(package, ["**", "*.py"]) if os.path.isdir(package) else ():
             if file.suffix == ".py" and file.is_file():
-                self.uses_src |= bool(root)
+                self.uses_src |= root == _SOURCE_PREFIX
                 self._pending.append((root, file.relative_to(self._directory).as_posix(), Need.OPTIONAL))
 
     def _read_pending(self) -> None:

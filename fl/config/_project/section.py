@@ -19,6 +19,14 @@ class CodeSection:
     """The libraries that the task needs: a list such as ``["monai>=1.4"]``, or the path of a ``pyproject.toml`` or
     ``requirements.txt``."""
 
+    work_directory: bool | None = None
+    """Whether the task gets a directory whose files last for the run, as ``site.work_dir``. Each site's owner must
+    enable it. Unset: only if a script's command has ``{work}``."""
+
+    @property
+    def _needs_work_directory(self) -> bool:
+        return bool(self.work_directory)
+
     def __post_init__(self) -> None:
         for entry in self.files:
             first_part = posixpath.normpath(entry).partition("/")[0]

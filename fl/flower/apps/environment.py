@@ -19,7 +19,7 @@ from packaging.requirements import InvalidRequirement, Requirement
 from packaging.utils import canonicalize_name
 from packaging.version import InvalidVersion
 
-from fl.config._project import manifest
+from fl.config._project import manifest, script
 from fl.config.names import printable
 from fl.errors import ConfigError
 from fl.flower import signing
@@ -93,6 +93,10 @@ class Declaration:
             supplied: Top-level modules that are available in addition.
         """
         needed = unconditional_imports(self.files, self.components.get(component, ""))
+        if script.is_script(self.components.get(component)):
+            siblings = {path.rpartition("/")[2].removesuffix(".py") for path in self.files}
+            folders = {part for path in self.files for part in path.split("/")[:-1]}
+            needed -= {script.MODULE, *siblings, *folders}
         return [module for module in sorted(needed) if module not in supplied and not is_importable(module)]
 
 

@@ -13,6 +13,7 @@ import importlib.util
 import inspect
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
+from fl.config._project import imports, script
 from fl.config._task_specs import TASKS
 from fl.config.names import printable
 from fl.tasks._user_code.code import OWN_PACKAGES as OWN_PACKAGES
@@ -61,11 +62,13 @@ class Outline:
     """The name of the class that ``from_datasets`` gets as its optimiser."""
     sets_may_overlap: bool = False
     """It reads its two sets separately, and does not identify their records."""
+    script_settings: frozenset[str] | None = None
+    """For a script: the names that it passes to ``setting``. ``*`` stands for a name that it computes."""
 
     @property
     def has_own_training(self) -> bool:
         """Whether its own code takes a round's steps."""
-        return not self.members.isdisjoint(("fit", "_fedfleet_trainer"))
+        return self.script_settings is not None or not self.members.isdisjoint(("fit", "_fedfleet_trainer"))
 
 
 def custom_classes(task: Task) -> list[type]:
@@ -76,6 +79,8 @@ def custom_classes(task: Task) -> list[type]:
 
 def of_task(task: Task, *methods: str) -> Outline:
     """Inspect a task's class. With ``methods``, ``attributes`` has only the names that these use, also indirectly."""
+    if isinstance(of_script := getattr(task, "_outline", None), Outline):
+        return of_script
     classes, options = custom_classes(task), {field.name for field in dataclasses.fields(task)}
     members = [(name, member) for cls in classes for name, member in vars(cls).items()]
     used, before = set(methods), -1
@@ -98,6 +103,8 @@ def of_task(task: Task, *methods: str) -> Outline:
 
 def of_source(name: str, files: Mapping[str, bytes]) -> Outline:
     """Read ``module:Class`` or ``module:variable`` from its modules, by relative path, without executing them."""
+    if script.is_script(name):
+        return _of_script(files)
     try:
         trees = {
             path.removesuffix(".py").replace("/", "."): ast.parse(content)
@@ -137,6 +144,17 @@ def of_source(name: str, files: Mapping[str, bytes]) -> Outline:
         is_inline=bool(calls),
         optimiser_class=optimiser_name if optimiser_name[:1].isupper() else "",
     )
+
+
+def _of_script(files: Mapping[str, bytes]) -> Outline:
+    trees = [imports.parse(content) for path, content in files.items() if path.endswith(".py")]
+    nodes = [node for tree in trees for node in ast.walk(tree)]
+    aliases = {node.asname for node in nodes if isinstance(node, ast.alias) and node.name == "setting"}
+    settings = set()
+    for call in (node for node in nodes if isinstance(node, ast.Call) and _called(node) in {"setting", *aliases}):
+        name = call.args[0] if call.args else None
+        settings.add(str(name.value) if isinstance(name, ast.Constant) else "*")
+    return Outline(attributes=frozenset(settings), script_settings=frozenset(settings))
 
 
 def _is_reassigned(variable: str, trees: Mapping[str, ast.Module]) -> bool:

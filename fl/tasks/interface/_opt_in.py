@@ -82,10 +82,17 @@ def evaluate(
     if isinstance(data, Mapping):
         problem = "the evaluation data is a dictionary, whose examples cannot be counted"
         raise TaskError(problem, hint="return a dataset, a DataLoader, or a tuple of arrays", public=True)
+    return split_metrics(task.evaluate(model, _as_given(data)), num_examples, names)
+
+
+def split_metrics(
+    returned: Mapping[str, Any], num_examples: int, names: Sequence[str]
+) -> tuple[dict[str, float], dict[str, float]]:
+    """Divide a user's means and pairs of sums into means, and the sums of the metrics that ``names`` asks to pool."""
     built_in = (*pooled.of_classes(names), *pooled.REGRESSION_METRICS)
     means: dict[str, float] = {}
     sums: dict[str, float] = {}
-    for name, (above, below) in _as_ratios(task.evaluate(model, _as_given(data)), num_examples).items():
+    for name, (above, below) in _as_ratios(returned, num_examples).items():
         if name in names and name not in built_in:
             sums |= {f"{name}/above": above, f"{name}/below": below}
             continue

@@ -86,6 +86,9 @@ class Trainer(abc.ABC):
     features: ClassVar[frozenset[Feature]] = frozenset()
     """What the class implements. A run that needs anything else is refused."""
 
+    reads_data_first: ClassVar[bool] = False
+    """Whether the initial model is built by code that has read the site's data, so that it may depend on records."""
+
     def __init__(self, task: Any) -> None:
         self.task = task
         if _opt_in.methods_of(task):
@@ -108,6 +111,19 @@ class Trainer(abc.ABC):
 
         The centre notices a changed set only if ``fl.divide`` or ``fingerprints.evaluation_data`` has selected it.
         """
+
+    @property
+    def starts_own_ranks(self) -> bool:
+        """Whether the trainer applies the owner's ``data_parallel`` itself."""
+        return False
+
+    def stated_count(self, site: Site) -> int | None:
+        """Return the number of training examples; ``None`` if the worker can count ``Task.train_data``."""
+        return None
+
+    def stated_classes(self, site: Site, training: TrainingConfig) -> int | None:
+        """Return the model's number of classes, or 0 if unknown here; ``None`` if the worker can count each class."""
+        return None
 
     def buffer_names(self, seed: int) -> list[str]:
         """Return the arrays that are running statistics, for which secure aggregation needs a wider range."""

@@ -18,6 +18,7 @@ from fl.errors import TaskError
 from fl.system.files import _convert_paths
 from fl.tasks.interface import _site_hooks
 from fl.tasks.interface.state import SiteState
+from fl.tasks.interface.training import TrainingConfig
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -64,6 +65,15 @@ class Site:
 
     num_rounds: int = dataclasses.field(default=0, compare=False, repr=False, kw_only=True)
     """The run's number of rounds; 0 if it is unknown, as with a centre before 0.4.0."""
+
+    work_dir: Path | None = dataclasses.field(default=None, compare=False, repr=False, kw_only=True)
+    """With ``code.work_directory``: a directory whose files last for the run. It is not rolled back on a resume."""
+
+    _training: TrainingConfig | None = dataclasses.field(default=None, compare=False, repr=False, kw_only=True)
+    """The run file's ``[training]``, without a round's changes."""
+
+    _interpreter: str = dataclasses.field(default="", compare=False, repr=False, kw_only=True)
+    """The owner's interpreter for a script's ``task.environment``."""
 
     def __post_init__(self) -> None:
         _convert_paths(self, "data_dir")

@@ -14,12 +14,15 @@ from typing import Any
 
 from fl.config import _keys, _keys_of, _task_specs, load, plugins, unknown
 from fl.config._keys import closest
+from fl.config._project import script
 from fl.errors import ConfigError, TaskError
 from fl.tasks.base import Task
 from fl.tasks.registry import _naming, _unsupported
 from fl.tasks.weights import _adapters, _sent_base
 
 BUILT_IN = {name: spec.path for name, spec in _task_specs.TASKS.items()}
+
+_SCRIPT = "fl.tasks._script.task:Script"
 
 ANALYSES = tuple(_task_specs.ANALYSES)
 """The built-in tasks that are fitted from sums; see ``fl.analyses``."""
@@ -29,7 +32,7 @@ def create(name: str, options: Mapping[str, Any], *, search_path: Path | str | N
     """Create a task from its name and options.
 
     Args:
-        name: A built-in name, ``package.module:Class``, or ``package.module:variable`` for a task object.
+        name: A built-in name, ``package.module:Class``, ``package.module:variable`` for a task object, or a script.
         options: The other keys of the ``[task]`` table.
         search_path: A directory to search first for the module, such as the run file's. It stays on ``sys.path``, and
             relative paths in the options are resolved against it.
@@ -39,6 +42,11 @@ def create(name: str, options: Mapping[str, Any], *, search_path: Path | str | N
         TaskError: If the class cannot be imported, or is not a complete task.
     """
     search_path = None if search_path is None else Path(search_path)
+    name = script.normalised({"name": name})["name"]
+    if script.is_script(name):
+        script_type: Any = _import(_SCRIPT)
+        created: Task = script_type.create(name, options, search_path)
+        return created
     if name in BUILT_IN:
         cls = _import(BUILT_IN[name])
     elif ":" in name:

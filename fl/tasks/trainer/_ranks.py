@@ -70,6 +70,11 @@ def allowed(size: int) -> Iterator[None]:
         _allowed.reset(token)
 
 
+def allowed_size() -> int:
+    """Return the number of ranks that the owner allows, or ``ALL_GPUS``."""
+    return _allowed.get()
+
+
 def current() -> Ranks | None:
     """Return the ranks that train together; ``None`` if this process trains alone."""
     ranks = _current.get()

@@ -181,6 +181,8 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- if not (kindIs "invalid" $v.site.standbyAfterSeconds) }}{{ $_ := set $toml "standby_after_s" (float64 $v.site.standbyAfterSeconds) }}{{ end -}}
 {{- if $v.site.threads }}{{ $_ := set $toml "threads" (int $v.site.threads) }}{{ end -}}
 {{- if $v.site.appStateMiB }}{{ $_ := set $toml "app_state_mib" (int $v.site.appStateMiB) }}{{ end -}}
+{{- if $v.site.workMiB }}{{ $_ := set $toml "work_mib" (int $v.site.workMiB) }}{{ end -}}
+{{- with $v.site.environments }}{{ $_ := set $toml "environments" . }}{{ end -}}
 {{- if $v.site.taskSeconds }}{{ $_ := set $toml "time_s" (float64 $v.site.taskSeconds) }}{{ end -}}
 {{- if $v.site.taskMemoryMiB }}{{ $_ := set $toml "memory_mib" (int $v.site.taskMemoryMiB) }}{{ end -}}
 {{- $wheelhouse := default dict $v.wheelhouse -}}

@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from fl.config._project import imports, limits, manifest
+from fl.config._project import imports, limits, manifest, script
 from fl.config._project.imports import Need
 from fl.config._project.modules import Modules
 from fl.errors import ConfigError
@@ -54,11 +54,12 @@ class Source:
         self.libraries = Libraries(self.manifest.requirements if self.manifest else ())
         self._module = str(task["name"]).partition(":")[0]
         self._modules = Modules(directory)
+        self.is_script = script.is_script(task["name"])
 
     def findings(self) -> list[Finding]:
         """Return what can be found without running the code."""
         try:
-            self._modules.add_module(self._module)
+            self._modules.add_task(str(self.task["name"]))
             for path in self.manifest.files if self.manifest else ():
                 if path.endswith(".py") and path not in self._modules.files:
                     self._modules.add_file(path)
@@ -93,6 +94,8 @@ class Source:
             yield Finding(frozenset(omitted), cause, fix)
 
     def _undeclared_libraries(self) -> Iterator[Finding]:
+        if self.is_script and self.task.get("environment"):  # only its owners know its libraries
+            return
         # Code that extends sys.path can import any of its files by a short name.
         own_names = {Path(path).stem for path in self.files if path.endswith(".py")}
         own_names |= {part for path in self.files for part in path.split("/")[:-1]}
@@ -118,7 +121,7 @@ class Source:
 
     def _named_files(self) -> Iterator[Finding]:
         """Find unsent files that the code or its settings name. They may be a simulation's data, so none is certain."""
-        reported = set(self.files) | set(self._modules.files)
+        reported = {*self.files, *self._modules.files, f"{script.MODULE}.py"}
         for location, text in self._texts():
             for path in self._files_named(text, location.rpartition(":")[0]):
                 if path not in reported:
@@ -142,6 +145,8 @@ class Source:
         for key, value in self.task.items():
             if isinstance(value, str) and key != "name":
                 yield f"task.{key}", value
+            elif key == "arguments" and self.is_script and isinstance(value, list):
+                yield from (("task.arguments", str(argument).rpartition("=")[2]) for argument in value)
         for path, content in self._modules.files.items():
             for node, need in imports.walk(imports.parse(content)):
                 if isinstance(node, ast.expr) and need != Need.OPTIONAL and (text := _path_text(node)):

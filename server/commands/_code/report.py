@@ -28,7 +28,7 @@ def check(task: Mapping[str, object], files: Mapping[str, bytes], directory: Pat
     """
     source = Source(task, files, directory)
     found = source.findings()
-    if may_import:
+    if may_import and not source.is_script:  # importing a script would run it
         found += trial.findings(source)
     faults = []
     for finding in _distinct(found):

@@ -52,6 +52,14 @@ _CARRIES_STATE = (
     "round 2 differs between a kept and a new process, so a restart or a task pod changes the model; "
     "keep values between rounds in fl.current_site().state, and not in files or global variables"
 )
+FOR_SCRIPTS = {
+    _UNREPEATABLE: "two trainings with the same model and seed differ, so a resumed run gives another model; "
+    'seed each generator that the script creates with setting("seed"), and sort its file lists',
+    _IGNORES_MODEL: "training ignores the global model; pass the model that the script trains to rounds",
+    _CARRIES_STATE: "round 2 differs between a kept and a new process, so a restart or a task pod changes the model; "
+    "list each optimiser, scheduler and generator in keep, and turn off a loader's persistent_workers",
+}
+"""The warnings whose fix differs for a script."""
 _UNSTABLE = "the {} set changes between processes or rounds; split with fl.divide, or sort the data and seed the split"
 
 

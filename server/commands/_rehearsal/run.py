@@ -18,12 +18,13 @@ from typing import Any
 
 from fl import console
 from fl.config import plugins
+from fl.config._project.script import is_script
 from fl.config.names import printable
 from fl.errors import ConfigError, TaskError
 from fl.runfile import RunConfig
 from fl.system._formatting import one_line
 from server.commands._code.trial import library_path
-from server.commands._rehearsal.answers import QUESTIONS, Answer, Trainings, about_sets
+from server.commands._rehearsal.answers import FOR_SCRIPTS, QUESTIONS, Answer, Trainings, about_sets
 from server.commands._rehearsal.messages import HALFWAY, INITIAL, Order, Outcome, Step
 
 _WORDS = {True: "yes", False: "no", None: "unknown"}
@@ -65,6 +66,8 @@ def rehearse(config: RunConfig, directory: Path, data: Path) -> Report:
         rehearsal = _Rehearsal(config, files, directory, data.resolve(), Path(scratch).resolve())
         answers = rehearsal.answers()
     warnings = [answer.warning for answer in answers.values() if answer.warning]
+    if is_script(config.task["name"]):
+        warnings = [FOR_SCRIPTS.get(warning, warning) for warning in warnings]
     return Report(answers, list(dict.fromkeys([*warnings, *rehearsal.warnings])))
 
 
@@ -138,6 +141,8 @@ class _Rehearsal:
 
     def _hint(self, own: str) -> str:
         hint = own or "fl sim train RUN.toml --data DIR shows the task's output; code.files lists its other files"
+        if is_script(self.config.task["name"]) and (not own or "log" in own):
+            hint = "run the script by hand to see its output; code.files lists its other files"
         entries = sorted(self.data.glob("[!.]*"))
         has_trained = (self.scratch / HALFWAY).exists()
         if entries and all(entry.is_dir() for entry in entries) and not has_trained:

@@ -33,6 +33,7 @@ from fl.tasks.base import Site, Task
 from fl.tasks.data._reporting import unreported
 from fl.tasks.interface import _evidence, _kept
 from fl.tasks.interface.site import use_site
+from fl.tasks.runtime import _work_directory
 from fl.tasks.trainer._selection import trainer_of
 from fl.worker.job import Job
 from fl.worker.state_store import DirectoryStore
@@ -108,6 +109,11 @@ class _Session:
     def _site(self) -> Site:
         config = self._config
         mapping = self._order.data / "site.toml"
+        work_dir = None
+        if config.code and config.code._needs_work_directory:
+            root = self._order.state.with_suffix(".work")
+            _work_directory.renew(root, None)
+            work_dir = root / _work_directory.FILES
         return Site(
             self._order.data.name,
             self._order.data,
@@ -115,6 +121,7 @@ class _Session:
             secret=int(config.privacy is not None),
             split=data_checks.requested(config.evaluation.split, config.holdout, None),
             num_rounds=max(2, config.run.rounds),
+            work_dir=work_dir,
         )
 
     def _ask(self, operation: Operation, arrays: Arrays | None, *, number: int, seed: int) -> Reply:

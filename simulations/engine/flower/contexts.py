@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 from flwr.app import Context, RecordDict, UserConfig
 
 from fl.errors import ConfigError
+from fl.tasks.runtime import _work_directory
 from simulations.engine.flower.keys import Keys
 from simulations.engine.flower.records import copy_context
 
@@ -37,6 +39,7 @@ class Contexts:
         run_config: The app's run config.
         node_config: Entries of every node's ``node_config`` besides its partition.
         keys: The sites' keys, if the app uses secure aggregation.
+        work: The parent of the nodes' work directories, if the app asks for them.
     """
 
     def __init__(
@@ -46,7 +49,10 @@ class Contexts:
         run_config: UserConfig,
         node_config: UserConfig | None = None,
         keys: Keys | None = None,
+        *,
+        work: Path | None = None,
     ) -> None:
+        self._work = work
         self._run_id = run_id
         self._node_ids = node_ids
         self._run_config = run_config
@@ -79,4 +85,8 @@ class Contexts:
             "partition-id": partition,
             "num-partitions": len(self._node_ids),
         }
+        if self._work:
+            directory = self._work / str(partition)
+            directory.mkdir(exist_ok=True)
+            node_config[_work_directory.NODE_CONFIG_KEY] = str(directory)
         return Context(self._run_id, node_id, node_config, RecordDict(), dict(self._run_config))

@@ -9,6 +9,7 @@ import multiprocessing
 import os
 import pickle
 import sys
+import tempfile
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
@@ -19,7 +20,9 @@ from flwr.app import Context, RecordDict, UserConfig
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
+from fl.config import read_toml
 from fl.errors import BusyError, ConfigError, RunError, StorageError
+from fl.flower import _app_settings
 from fl.flower.apps._exits import handling_exit
 from fl.flower.apps._waiting import on_too_few_nodes
 from fl.flower.apps.seed import seeded
@@ -88,6 +91,11 @@ def run_app(
                 found = stack.enter_context(project.loaded(app, run_config))
         else:
             found = project.from_objects(app, run_config)
+        work = None
+        if isinstance(app, Path) and _asks_for_work_directory(app):
+            if with_ray:
+                raise ConfigError("Flower's Ray backend has no work directories", hint="use the default backend")
+            work = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fl-work-", ignore_cleanup_errors=True)))
         if with_ray:
             return _run_with_ray(found, run_config, ray, sites=sites, workers=workers, seed=seed)
         site_keys = None
@@ -97,8 +105,23 @@ def run_app(
         client = Client(found.client, seed, threads)
         run = _flower_run(found, run_config, seed)
         return _run(
-            found, run, client, site_keys, sites=sites, workers=workers, node_config=node_config, journal=journal
+            found,
+            run,
+            client,
+            site_keys,
+            sites=sites,
+            workers=workers,
+            node_config=node_config,
+            journal=journal,
+            work=work,
         )
+
+
+def _asks_for_work_directory(directory: Path) -> bool:
+    try:
+        return _app_settings.work_directory(read_toml(directory / "pyproject.toml"))
+    except ValueError:  # the submission reports it
+        return False
 
 
 def _run(
@@ -111,12 +134,13 @@ def _run(
     workers: int,
     node_config: UserConfig,
     journal: Path | None,
+    work: Path | None,
 ) -> AppResult:
     # IDs are large, so that they cannot be mistaken for partition IDs, and consecutive, so that no list is needed.
     first = 2**62 + 2**40 * derive(client.seed, "nodes") % 2**61
     node_ids = range(first, first + sites)
     run_config = app.run_config | ({keys.RUN_CONFIG_KEY: str(site_keys.directory)} if site_keys else {})
-    contexts = Contexts(run.run_id, node_ids, run_config, node_config, site_keys)
+    contexts = Contexts(run.run_id, node_ids, run_config, node_config, site_keys, work=work)
     with contextlib.closing(_dispatcher(app, client, contexts, workers, sites)) as dispatcher:
         errors = site_log.SiteLog(journal and journal / site_log.NAME)
         grid = InProcessGrid(run, node_ids, dispatcher, errors, has_names=site_keys is not None)

@@ -16,10 +16,12 @@ import pytest
 from fl import cli
 from fl.commands import _schema
 from fl.flower import _app_settings
+from fl.runfile import RunConfig
 from fl.system import resources
+from fl.tasks._script.supplied import fedfleet_script
 from tests.support.pretrained import pretrained
 
-TEMPLATES = ["tabular", "images", "text", "time-series", "segmentation", "study", "flower-app"]
+TEMPLATES = ["tabular", "images", "text", "time-series", "segmentation", "script", "study", "flower-app"]
 
 
 @pytest.fixture(autouse=True)
@@ -69,6 +71,30 @@ def test_the_segmentation_template_learns(capsys):
     assert follow("segmentation", capsys, "--set", "run.rounds=3", "--mode", "sequential")["figures"]["dice"] > 0.8
 
 
+def test_a_script_gets_the_module_and_a_run_file_and_keeps_its_own_files(capsys):
+    Path("mine").mkdir()
+    Path("mine/train-2.py").write_text("import fedfleet_script\n")
+    module = Path("mine/fedfleet_script.py")
+    assert as_json(capsys, "init", "mine/train-2.py")["files"] == [str(module), "mine/run.toml"]
+    assert RunConfig.from_file(Path("mine/run.toml")).task["name"] == "train-2:__main__"
+    expected = contents("mine") | {Path("run.toml"): b"# edited"}
+    assert expected[Path(module.name)] == Path(fedfleet_script.__file__).read_bytes()
+    module.write_text("# of an earlier release")
+    Path("mine/run.toml").write_text("# edited")
+    assert as_json(capsys, "init", "mine/train-2.py")["files"] == [str(module)]
+    assert contents("mine") == expected
+
+
+@pytest.mark.parametrize(
+    ("words", "cause"), [(["lost.py"], "no such file"), (["a b.py"], "only letters"), (["a b.py", "to"], "leave DIR")]
+)
+def test_a_script_that_cannot_be_a_task_gets_no_files(words, cause, capsys):
+    Path("a b.py").touch()
+    assert cli.run(["init", *words]) == 2
+    assert cause in capsys.readouterr().err
+    assert os.listdir() == ["a b.py"]
+
+
 @pytest.mark.parametrize("template", TEMPLATES)
 def test_a_project_describes_its_own_directory_and_matches_its_schema(template, capsys):
     result = as_json(capsys, "init", template)
@@ -93,8 +119,8 @@ def test_a_project_describes_its_own_directory_and_matches_its_schema(template, 
 
 def test_the_list_has_the_templates_and_then_every_example(capsys):
     rows = as_json(capsys, "init")
-    assert [(row["name"], row["kind"]) for row in rows[:7]] == [(name, "template") for name in TEMPLATES]
-    examples = [{"name": row["name"].removeprefix("examples/"), "description": row["description"]} for row in rows[7:]]
+    assert [(row["name"], row["kind"]) for row in rows[:8]] == [(name, "template") for name in TEMPLATES]
+    examples = [{"name": row["name"].removeprefix("examples/"), "description": row["description"]} for row in rows[8:]]
     assert examples == as_json(capsys, "example", "list")
     assert cli.run(["init"]) == 0
     assert [line.split()[0] for line in capsys.readouterr().out.splitlines()[1:]] == [row["name"] for row in rows]

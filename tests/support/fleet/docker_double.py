@@ -53,7 +53,7 @@ def build(arguments):
     parser = argparse.ArgumentParser(allow_abbrev=False)
     for flag in ("--load", "--pull", "--no-cache"):
         parser.add_argument(flag, action="store_true")
-    for option in ("--build-arg", "--label", "--secret"):
+    for option in ("--build-arg", "--build-context", "--label", "--secret"):
         parser.add_argument(option, action="append", default=[])
     parser.add_argument("--progress", choices=["plain"])
     parser.add_argument("--provenance", choices=["false"])

@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from edge.fleet import _images, bundle
-from edge.fleet._images import chart_values, engines, recipe
+from edge.fleet._images import chart_values, engines, environments, recipe
 from edge.fleet.manifest import BLOBS
 from fl import __version__
 from tests.support.fleet import made
@@ -195,3 +195,49 @@ def test_an_engine_gets_only_one_of_the_options_that_set_the_time(name, option, 
 def test_docker_does_not_ignore_a_local_directory_of_wheels(refused, checkout, monkeypatch):
     monkeypatch.setenv("PIP_FIND_LINKS", str(checkout))
     assert "which a Docker build cannot mount" in refused("site")
+
+
+def write_environment(directory, home=None):
+    Path(directory, "bin").mkdir(parents=True)
+    Path(directory, "bin/python").touch()
+    if home:
+        Path(directory, "pyvenv.cfg").write_text(f"home = {home}\nversion = 3.10.1\n")
+
+
+def test_only_task_images_get_an_environment_and_only_its_change_builds_again(images, docker, tmp_path, monkeypatch):
+    monkeypatch.setattr(environments, "REPLACED", ())
+    write_environment("base")
+    write_environment("venv", home=tmp_path / "base/bin")
+    images("--environment old=venv")
+    *others, task_image = calls(docker, "build")
+    assert [line for line in others if "--build-context" in line] == []
+    assert f"=environment-old-0={tmp_path}/venv --build-context=environment-old-1={tmp_path}/base " in task_image
+    Path("venv/__pycache__").mkdir()
+    Path("venv/__pycache__/module.pyc").touch()
+    images("site-torch --environment old=venv")
+    assert len(calls(docker, "build")) == 3
+    Path("base/package.py").touch()
+    images("site-torch --environment old=venv")
+    assert len(calls(docker, "build")) == 4
+
+
+@pytest.mark.parametrize(
+    ("arguments", "cause"),
+    [
+        ("--environment conda", "must be NAME=DIR"),
+        ("--environment Old=conda", "must be the name of an environment"),
+        ("--environment old=conda/bin", "has no bin/python"),
+        ("--environment old=system", "uses the Python of /usr"),
+        ("--environment old=$(id)", "special character"),
+        ("--environment old=mounted/conda", "has other files in a task pod"),
+        ("--environment old=conda --environment old=conda", "the same name twice"),
+        ("server --environment old=conda", "runs no scripts"),
+    ],
+)
+def test_an_environment_that_cannot_work_in_a_pod_is_refused(arguments, cause, refused, docker, tmp_path, monkeypatch):
+    monkeypatch.setattr(environments, "REPLACED", (str(tmp_path / "mounted"),))
+    for directory in ("conda", "$(id)", "mounted/conda"):
+        write_environment(directory)
+    write_environment("system", home="/usr/bin")
+    assert cause in refused(arguments)
+    assert calls(docker, "build") == []

@@ -12,7 +12,7 @@ import httpx
 import pytest
 
 from edge.fleet import _images, bundle
-from edge.fleet._images import recipe
+from edge.fleet._images import environments, recipe
 from edge.fleet.manifest import BLOBS
 from fl.system.ports import free_port
 from tests.support.cluster import registry
@@ -69,6 +69,26 @@ def test_a_build_sees_the_mirror_and_proxy_and_the_image_keeps_no_password(image
         manifest = httpx.get(url, headers={"Accept": "application/vnd.oci.image.manifest.v1+json"})
     assert pushed["digest"] == f"sha256:{hashlib.sha256(manifest.content).hexdigest()}"
     assert "STEP" not in Path("cache/images/built/site.log").read_text()
+
+
+def test_an_environment_is_copied_to_its_own_path_and_must_run_there(images, refused, checkout, tmp_path, monkeypatch):
+    (checkout / "images/step.sh").write_text("true")
+    (checkout / "Containerfile").write_text(CONTAINERFILE + "COPY --chmod=755 images/busybox /bin/chmod\n")
+    monkeypatch.setattr(environments, "REPLACED", ())
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as private:  # a build mounts over /dev/shm
+        python = Path(private, "old/bin/python")
+        python.parent.mkdir(parents=True)
+        option = f"site --environment my-old={private}/old"
+        python.write_text("#!/bin/sh\nexit 1\n")
+        python.chmod(0o755)
+        assert f"{python} is older than 3.8, or does not run" in refused(option, 1)
+        python.write_text("#!/bin/sh\nexit 0 # the repaired one\n")
+        built = images(option)["site"]
+    bundle.build(made.bundle_source(tmp_path / "source", images=[built]), tmp_path / "bundle")
+    blobs = [path.read_bytes() for path in (tmp_path / "bundle" / BLOBS).iterdir()]
+    content = b"".join(gzip.decompress(blob) if blob.startswith(b"\x1f\x8b") else blob for blob in blobs)
+    assert b"the repaired one" in content
+    assert f"FEDFLEET_ENVIRONMENT_MY_OLD={python}".encode() in content
 
 
 def test_two_commands_at_once_build_and_export_only_once(checkout):

@@ -1,0 +1,74 @@
+"""Gives an admitted task its run's work directory, and bounds that directory while the task runs."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from edge.home import Home, SiteFile
+from edge.request import SiteRequest
+from edge.runner._withdrawal import WithdrawnError
+from edge.runner.warm._family import Pace
+from edge.runner.warm.limits import MIB
+from edge.status import _work_directories
+from fl.errors import RefusedError
+from fl.protocol.study import DEFAULT_DATASET
+from fl.system._file_errors import writing
+from fl.system.disk import size_bytes
+from fl.tasks.runtime import _work_directory
+
+SIZE_CPU_FRACTION = 0.01
+"""The part of a core for measuring the directory."""
+
+
+class WorkDirectory:
+    """The work directory of one task.
+
+    Args:
+        home: The state directory.
+        site: The site's configuration.
+        request: The admitted request.
+        dataset: The name of its dataset; empty at a site that declares none.
+        data: The path of its data.
+    """
+
+    def __init__(self, home: Home, site: SiteFile, request: SiteRequest, dataset: str, data: Path | None) -> None:
+        self._home = home
+        self._site = site
+        self._data = data
+        run = request.study.run or str(request.run_id)
+        self.entry = _work_directories.note_use(home, run, request.run_id, dataset or DEFAULT_DATASET)
+        self._measurements = Pace(cpu_fraction=SIZE_CPU_FRACTION)
+
+    @contextlib.contextmanager
+    def offered(self, received: Path, release: Callable[[], None]) -> Iterator[None]:
+        """Enclose the executor's ``run``. ``release`` ends a kept process, which may rely on files that are gone.
+
+        Raises:
+            StorageError: If the directory cannot be created.
+            WithdrawnError: If it is too large afterwards.
+        """
+        _work_directories.sweep(self._home)
+        # A pod compares the data itself, because only it sees the data.
+        if self._site.pods is None and _work_directory.renew(self.entry.content, self._data):
+            release()
+        link = _work_directory.link_beside(received)
+        with writing(link):
+            link.unlink(missing_ok=True)
+            link.symlink_to(self.entry.content)
+        try:
+            yield
+        finally:
+            link.unlink(missing_ok=True)
+        self._check_size()
+
+    def check_if_due(self) -> None:
+        """Raise ``WithdrawnError`` if the directory is too large. Call this often while the task runs."""
+        if self._site.pods is None and not self._measurements.left_s:
+            with self._measurements.acting():
+                self._check_size()
+
+    def _check_size(self) -> None:
+        if size_bytes(self.entry.content) > self._site.work_mib * MIB:
+            raise WithdrawnError(RefusedError(_work_directory.too_large(self._site.work_mib)), "stopped")

@@ -1,0 +1,152 @@
+"""Turns what a script's ``evaluate`` returned into metrics. The values for single examples go no further.
+
+Shape letters: N examples, C classes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from fl.arrays import F64
+from fl.errors import TaskError
+from fl.metrics import pooled
+from fl.tasks._script.messages import Array, Message, malformed
+from fl.tasks.interface import _opt_in
+from fl.tasks.interface._results import EvaluationResult
+
+MAX_METRICS = 1000
+MAX_NAME_CHARS = 100
+SMALLEST_PROBABILITY = 1e-300
+SUM_TOLERANCE = 0.02
+"""How far the probabilities of an example may be from a sum of 1. It allows for bfloat16."""
+
+_OUTPUTS = ("logits", "probabilities", "predictions")
+_CLASS_ENTRIES = '"labels", and "logits" or "probabilities"'
+
+
+def metrics_of(message: Message) -> dict[str, Any]:
+    """Return a result's metrics, each a number or a pair of numbers; raise a ``TaskError`` if they are invalid."""
+    metrics = message.field("metrics", dict)
+    if len(metrics) > MAX_METRICS or not all(name.isprintable() and len(name) <= MAX_NAME_CHARS for name in metrics):
+        problem = f"the script has over {MAX_METRICS:,} metrics, or a name that is too long or cannot be printed"
+        raise TaskError(problem, hint="give each metric a short, fixed name", public=True)
+    converted = {name: tuple(value) if isinstance(value, list) else value for name, value in metrics.items()}
+    for value in converted.values():
+        numbers = value if isinstance(value, tuple) and len(value) == 2 else (value,)
+        if not all(type(number) is float for number in numbers):
+            raise malformed()
+    return converted
+
+
+def result_of(message: Message, names: Sequence[str]) -> EvaluationResult:
+    """Return the evaluation, with the sums for the pooled metrics ``names``.
+
+    Raises:
+        TaskError: If the count is missing, the arrays do not match, or a pooled metric lacks its input.
+    """
+    metrics = metrics_of(message)
+    num_examples = _count(metrics.pop("examples", None), message.arrays)
+    if not num_examples:
+        return EvaluationResult(0, {})
+    means, sums = _opt_in.split_metrics(metrics, num_examples, names)
+    classification = pooled.of_classes(names)
+    regression = [name for name in names if name in pooled.REGRESSION_METRICS]
+    arrays = message.arrays
+    if "logits" in arrays or "probabilities" in arrays:
+        scores_NC = _logits(arrays)
+        labels_N = _classes(arrays["labels"], scores_NC.shape[1])
+        means = _classification_means(scores_NC, labels_N) | means
+        if classification:
+            sums |= pooled.classification_sums(classification, scores_NC, labels_N)
+    elif classification:
+        raise _lacks_input(classification[0], _CLASS_ENTRIES)
+    if "predictions" in arrays:
+        predictions_N = _vector(arrays["predictions"], "predictions")
+        targets_N = _vector(arrays["labels"], "labels")
+        means = {"mae": float(np.abs(predictions_N - targets_N).mean())} | means
+        if regression:
+            sums |= pooled.regression_sums(predictions_N, targets_N)
+    elif regression:
+        raise _lacks_input(regression[0], '"labels" and "predictions"')
+    for name in names:
+        if name not in (*classification, *regression) and f"{name}/above" not in sums:
+            raise _lacks_input(name, f'"{name}": (numerator, denominator)')
+    return EvaluationResult(num_examples, means | pooled.values(names, sums), sums=sums)
+
+
+def num_classes(message: Message) -> int:
+    """Return the number of classes of an evaluation, or 0 if it has no examples; raises ``TaskError``."""
+    arrays = message.arrays
+    if not _count(metrics_of(message).get("examples"), arrays):
+        return 0
+    if "logits" not in arrays and "probabilities" not in arrays:
+        raise _lacks_input("a metric of classes", _CLASS_ENTRIES)
+    return int(_logits(arrays).shape[1])
+
+
+def _count(stated: Any, arrays: Mapping[str, Array]) -> int:
+    outputs = [name for name in _OUTPUTS if name in arrays]
+    if arrays and not (len(outputs) == 1 and arrays.keys() == {"labels", *outputs}):
+        hint = f'return "labels" and one of {", ".join(_OUTPUTS)}'
+        raise TaskError("the script's evaluate does not pair its labels with one output", hint=hint, public=True)
+    counts = {float(len(array)) if array.ndim else -1.0 for array in arrays.values()}
+    if stated is not None:
+        counts.add(stated)
+    if not counts:
+        hint = 'add "examples": len(dataset) to its result'
+        raise TaskError("the script's evaluate does not state its number of examples", hint=hint, public=True)
+    count = counts.pop()
+    if counts or not (type(count) is float and 0 <= count <= _opt_in.MAX_WEIGHT and count.is_integer()):
+        hint = "return one label and one output for each example, joined over all batches"
+        raise TaskError("the script's evaluate has no single, whole number of examples", hint=hint, public=True)
+    return int(count)
+
+
+def _logits(arrays: Mapping[str, Array]) -> F64:
+    """Return a logit for each class. A single value is that of the second of two classes."""
+    name = "logits" if "logits" in arrays else "probabilities"
+    values: F64 = arrays[name].astype(np.float64)
+    if values.ndim > 2 or not values.size:
+        hint = "for a segmentation, return sums such as those of the Dice score"
+        raise TaskError(f"the script's {name} have more axes than examples and classes", hint=hint, public=True)
+    values_NC = values.reshape(len(values), -1)
+    is_single = values_NC.shape[1] == 1
+    if name == "logits":
+        return np.hstack([np.zeros_like(values_NC), values_NC]) if is_single else values_NC
+    if is_single:
+        values_NC = np.hstack([1 - values_NC, values_NC])
+    if (values_NC < 0).any() or (np.abs(values_NC.sum(1) - 1) > SUM_TOLERANCE).any():
+        hint = 'if they are logits, name them "logits"'
+        raise TaskError("the script's probabilities are not distributions over classes", hint=hint, public=True)
+    logits_NC: F64 = np.log(np.maximum(values_NC, SMALLEST_PROBABILITY))
+    return logits_NC
+
+
+def _classes(labels: Array, num_classes: int) -> Array:
+    labels_N = _vector(labels, "labels")
+    if not np.isin(labels_N, np.arange(num_classes)).all():
+        hint = "number the classes from 0, in the order of the model's outputs"
+        raise TaskError("the script's labels are not the numbers of its model's classes", hint=hint, public=True)
+    return labels_N.astype(np.int64)
+
+
+def _vector(values: Array, name: str) -> F64:
+    if values.size != len(values):
+        hint = "return one number for each example, such as its class"
+        raise TaskError(f"the script's {name} have several values for an example", hint=hint, public=True)
+    return values.astype(np.float64).reshape(-1)
+
+
+def _classification_means(scores_NC: F64, labels_N: Array) -> dict[str, float]:
+    with np.errstate(invalid="ignore"):
+        losses_N = np.logaddexp.reduce(scores_NC, axis=1) - scores_NC[np.arange(len(labels_N)), labels_N]
+    accuracy = float("nan") if np.isnan(scores_NC).any() else float((scores_NC.argmax(1) == labels_N).mean())
+    return {"loss": float(losses_N.mean()), "accuracy": accuracy}
+
+
+def _lacks_input(metric: str, entries: str) -> TaskError:
+    problem = f"evaluation.metrics has {metric}, but the script's evaluate does not return what it needs"
+    return TaskError(problem, hint=f"add {entries} to its result", public=True)

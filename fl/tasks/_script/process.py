@@ -1,0 +1,236 @@
+"""Starts a script, passes orders to its ranks, and notices when it fails or ends.
+
+Each launcher and each rank connects to a Unix socket in a private directory. A launcher sends only an exception.
+Closing its connection makes its watchdog kill its process group, which also happens if this process is killed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+import selectors
+import shutil
+import signal
+import socket
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import NoReturn
+
+from fl.errors import TaskError
+from fl.system.portable import socket_name
+from fl.system.processes import describe_status
+from fl.tasks._script import failures
+from fl.tasks._script.command import Launch
+from fl.tasks._script.messages import POLL_S, ClosedError, Connection, Message, is_shape, malformed
+from fl.tasks._script.supplied import fedfleet_script
+from fl.tasks.interface._opt_in import MAX_WEIGHT
+
+MAX_RANKS = 1024
+EXIT_WITHIN_S = 60.0
+"""How long a script that has left its loop may go on, so that its exception or its status can be reported."""
+
+_FOREIGN_VARIABLES = ("PYTHONHOME", "PYTHONSAFEPATH", "RANK", "LOCAL_RANK", "WORLD_SIZE")
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Description:
+    """What a script has passed to ``rounds``."""
+
+    examples: int
+    shapes: Mapping[str, tuple[int, ...]]
+    buffers: tuple[str, ...]
+    has_keep: bool
+    has_evaluate: bool
+
+    @classmethod
+    def of(cls, message: Message) -> Description:
+        """Validate the first message of a rank, or raise a ``TaskError``."""
+        shapes = message.field("shapes", dict)
+        buffers = message.field("buffers", list)
+        if not (shapes and all(map(is_shape, shapes.values()))):
+            raise malformed()
+        examples = message.field("examples", int)
+        if not 1 <= examples <= MAX_WEIGHT:
+            problem = f"the script's number of examples is not from 1 to {MAX_WEIGHT:,}"
+            raise TaskError(problem, hint="check that it finds the site's data", public=True)
+        listed = set(map(str, buffers))
+        return cls(
+            examples=examples,
+            shapes={name: tuple(shape) for name, shape in shapes.items()},
+            buffers=tuple(name for name in shapes if name in listed),
+            has_keep=message.field("has_keep", bool),
+            has_evaluate=message.field("has_evaluate", bool),
+        )
+
+
+class ScriptProcess:
+    """A script's processes. After any error, they must be closed.
+
+    Args:
+        launch: How to start it.
+        log: The file to which its output is appended; by default it shares this process's output.
+
+    Attributes:
+        is_ready: Whether the script has reached its loop.
+        has_global_model: Whether an order has replaced the model that the script built.
+    """
+
+    description: Description
+
+    def __init__(self, launch: Launch, log: Path | None = None) -> None:
+        self.launch = launch
+        self.has_global_model = False
+        self._log = log
+        self._launchers: list[Connection] = []
+        self._ranks: dict[int, Connection] = {}
+        self._accepted: list[Connection] = []
+        self._process: subprocess.Popen[bytes] | None = None
+        self.is_ready = False
+
+    def start(self) -> None:
+        """Start the script, and wait until it reaches its loop.
+
+        Raises:
+            Exception: The script's own, or a ``TaskError`` if it ends without one.
+        """
+        with _listening() as (listener, path):
+            self._spawn(path)
+            self.description = self._await_ranks(listener)
+        self.is_ready = True
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the process still exists."""
+        return self._process is not None and self._process.poll() is None
+
+    def ask(self, order: Message) -> Message:
+        """Send an order to all ranks, and return the result of rank 0. Raises as ``start`` does."""
+        self.has_global_model |= bool(order.arrays)
+        results: dict[Connection, Message] = {}
+        try:
+            for connection in self._ranks.values():
+                connection.send(order)
+            while len(results) < len(self._ranks):
+                for connection in self._readable([rank for rank in self._ranks.values() if rank not in results]):
+                    results[connection] = connection.receive()
+        except ClosedError:
+            self._explain_end()
+        return results[self._ranks[0]]
+
+    def kill(self) -> None:
+        """Kill the script's process group. Unlike the other methods, any thread may call this."""
+        if process := self._process:
+            with contextlib.suppress(ProcessLookupError, PermissionError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+    def close(self) -> None:
+        """End all processes of the script."""
+        self.kill()  # before the watchdog exits, so that the group's id cannot belong to another process yet
+        for connection in self._accepted:
+            connection.close()
+        if self._process:
+            self._process.wait()
+            self._process = None
+
+    def _spawn(self, socket_path: Path) -> None:
+        inherited = {name: value for name, value in os.environ.items() if name not in _FOREIGN_VARIABLES}
+        variables = {**inherited, **self.launch.variables, fedfleet_script._SOCKET_VARIABLE: str(socket_path)}
+        with self._log.open("ab") if self._log else contextlib.nullcontext() as output:
+            self._process = subprocess.Popen(
+                self.launch.command_line(),
+                cwd=self.launch.directory,
+                env=variables,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
+
+    def _await_ranks(self, listener: socket.socket) -> Description:
+        description = None
+        size = 1
+        while description is None or len(self._ranks) < size:
+            if not self._readable([listener]):
+                continue
+            connection = Connection(listener.accept()[0], self._check)
+            self._accepted.append(connection)
+            try:
+                message = connection.receive()
+            except ClosedError:
+                self._explain_end()
+            if message.header.get("kind") == "launcher":
+                self._launchers.append(connection)
+                continue
+            rank = message.field("rank", int)
+            size = message.field("size", int)
+            if not 0 <= rank < size <= MAX_RANKS or rank in self._ranks:
+                raise malformed()
+            self._ranks[rank] = connection
+            if rank == 0:
+                description = Description.of(message)
+        return description
+
+    def _readable(self, sources: list[Connection] | list[socket.socket]) -> list[Connection]:
+        """Wait briefly for some sources. If all are silent, check that the script is still running."""
+        ready = _select([*sources, *self._launchers], POLL_S)
+        found = [source for source in sources if source in ready]
+        if not found:
+            self._check()
+        return found  # type: ignore[return-value]
+
+    def _check(self) -> None:
+        """Raise the script's exception, or a ``TaskError`` if it has ended."""
+        assert self._process
+        status = self._process.poll()  # first, because an exception is sent before the process ends
+        self._raise_exception()
+        if status is None:
+            return
+        stage = "inside its loop" if self.is_ready else "before it called rounds"
+        problem = f"the script {describe_status(status)} {stage}"
+        hint = f"its output is in {self._log or 'the log of the site'}"
+        if status == 0 and self.is_ready:
+            hint = "do not leave the loop with break, return or exit; the site ends the script after the last round"
+        elif status == 0:
+            hint = "make its epoch loop: for epoch in rounds(model, examples=len(dataset), alone=args.epochs)"
+        raise TaskError(problem, hint=hint, public=True)
+
+    def _raise_exception(self) -> None:
+        """Raise an exception that a launcher has sent. Torchrun's own, which only follows a rank's, comes last."""
+        ready = _select(self._launchers, 0)
+        for connection in [launcher for launcher in reversed(self._launchers) if launcher in ready]:
+            self._launchers.remove(connection)
+            with contextlib.suppress(ClosedError):
+                raise failures.rebuild(connection.receive())
+
+    def _explain_end(self) -> NoReturn:
+        """Raise the reason why a rank has closed its connection."""
+        ends_at = time.monotonic() + EXIT_WITHIN_S
+        while time.monotonic() < ends_at:
+            self._check()
+            _select(self._launchers, POLL_S)
+        hint = "do not leave the loop with break or return; the site ends the script after the last round"
+        raise TaskError("the script has left its loop", hint=hint, public=True)
+
+
+def _select(sources: list[Connection | socket.socket] | list[Connection], timeout_s: float) -> list[object]:
+    with selectors.PollSelector() as selector:
+        for source in sources:
+            selector.register(source, selectors.EVENT_READ)
+        return [key.fileobj for key, _ in selector.select(timeout_s)]
+
+
+@contextlib.contextmanager
+def _listening() -> Iterator[tuple[socket.socket, Path]]:
+    directory = Path(tempfile.mkdtemp(prefix="fl-script-"))
+    try:
+        with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
+            with socket_name(directory / "socket") as name:
+                listener.bind(name)
+            listener.listen(MAX_RANKS)
+            yield listener, directory / "socket"
+    finally:
+        shutil.rmtree(directory, ignore_errors=True)

@@ -1,0 +1,185 @@
+"""The trainer of a script: turns each request into an order for the script's process, and validates the result."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from fl.arrays import F32, Arrays, Layout
+from fl.data import data_warnings
+from fl.errors import TaskError
+from fl.system._file_errors import writing
+from fl.tasks._script import command, evaluation, kept
+from fl.tasks._script.messages import Array, Message, malformed
+from fl.tasks._script.process import ScriptProcess
+from fl.tasks.interface._results import EvaluationResult, LoopReport, TrainResult
+from fl.tasks.interface._trainer import Feature, Obstacle, Trainer, Work
+from fl.tasks.interface.site import Site, current_site
+from fl.tasks.interface.state import UnavailableState
+from fl.tasks.interface.training import TrainingConfig
+
+if TYPE_CHECKING:
+    from pathlib import Path
+
+    from fl.tasks._script.task import Script
+
+STATE = "fedfleet.script"
+"""The name of the objects in ``keep`` in the site's state."""
+
+TRAINED = ".fedfleet-trained"
+"""Marks a directory in which the script may have saved a trained model."""
+
+LACKS_KEEP = (
+    "the script's optimiser or scheduler carries values between rounds, so a restart changes the model; "
+    "pass keep=[optimiser, scheduler] to rounds"
+)
+NO_EVALUATION = "the script has no evaluation, so the run has no metrics; pass evaluate= to rounds"
+
+_DEVICES = ("cpu", "cuda", "xpu", "mps")
+
+
+class ScriptTrainer(Trainer):
+    """Trains and evaluates through ``fedfleet_script.rounds``."""
+
+    features = frozenset({Feature.POOLED_METRICS})
+    reads_data_first = True
+    task: Script
+
+    def obstacle(self, feature: Feature) -> Obstacle | None:
+        if feature is Feature.DATA_PARALLEL:
+            return Obstacle("the run file does not set task.torchrun")
+        return super().obstacle(feature)
+
+    @property
+    def starts_own_ranks(self) -> bool:
+        return self.task.torchrun
+
+    def stated_count(self, site: Site) -> int:
+        with self._script(site) as script:
+            return script.description.examples
+
+    def stated_classes(self, site: Site, training: TrainingConfig) -> int:
+        with self._script(site) as script:
+            if not script.description.has_evaluate:
+                return 0
+            shapes = script.description.shapes
+            own_model = _weights(script.ask(Message({"kind": "weights"})), shapes)
+            header = {"kind": "evaluate", "settings": command.settings_of(training, site)}
+            return evaluation.num_classes(script.ask(_order(header, own_model, shapes, None)))
+
+    def initial_arrays(self, seed: int, *, with_frozen: bool) -> dict[str, F32]:
+        site = current_site()
+        if any((directory / TRAINED).exists() for directory in self._directories(site)):
+            # The script may resume from its checkpoint, and the initial model leaves without masking.
+            problem = "the script has already trained here, so its model may no longer be the initial one"
+            raise TaskError(problem, hint="start a new run, or set run.initial_model", public=True)
+        with self._script(site, is_new=True) as script:
+            return _weights(script.ask(Message({"kind": "weights"})), script.description.shapes)
+
+    def buffer_names(self, seed: int) -> list[str]:
+        with self._script(current_site()) as script:
+            return list(script.description.buffers)
+
+    def train(self, work: Work) -> TrainResult:
+        site = work.site
+        began = time.monotonic()
+        with self._script(site) as script:
+            description = script.description
+            has_state = description.has_keep or not isinstance(site.state, UnavailableState)
+            header = {
+                "kind": "train",
+                "settings": command.settings_of(work.training, site, number=site.round, seed=work.seed),
+                "earlier_epochs": max(0, site.round - 1) * work.training.epochs,
+            }
+            order = _order(header, work.arrays, description.shapes, site.state.get(STATE) if has_state else None)
+            for directory in self._directories(site):
+                with writing(directory / TRAINED):
+                    (directory / TRAINED).touch()
+            ordered = time.monotonic()
+            result = script.ask(order)
+            trained = _weights(result, description.shapes)
+            metrics = evaluation.metrics_of(result)
+        if not all(type(value) is float for value in metrics.values()):
+            raise malformed()
+        if has_state:
+            site.state.put(STATE, result.below("state"))
+        if result.header.get("lacks_keep"):
+            data_warnings.warn(LACKS_KEEP, public=LACKS_KEEP)
+        for name, array in trained.items():
+            np.subtract(array, work.arrays[name], out=array)
+        ended = time.monotonic()
+        report = LoopReport(
+            device=next((device for device in _DEVICES if device == result.header.get("device")), "cpu"),
+            precision="float32",
+            micro_batch_size=work.training.batch_size,
+            out_of_memory=0,
+            peak_memory_bytes=int(_amount(result, "peak_memory_bytes")),
+            samples_per_s=round(description.examples * work.training.epochs / (ended - ordered), 3),
+            wall_s=round(ended - began, 6),
+            energy_j=None,
+            cpu_s=_amount(result, "cpu_s"),
+        )
+        return TrainResult(trained, description.examples, metrics, report)
+
+    def evaluate(self, arrays: Arrays, site: Site, training: TrainingConfig) -> EvaluationResult:
+        with self._script(site) as script:
+            if not script.description.has_evaluate:
+                data_warnings.warn(NO_EVALUATION, public=NO_EVALUATION)
+                return EvaluationResult(0, {})
+            state = None if isinstance(site.state, UnavailableState) else site.state.get(STATE)
+            header = {"kind": "evaluate", "settings": command.settings_of(training, site, number=site.round)}
+            result = script.ask(_order(header, arrays, script.description.shapes, state))
+        return evaluation.result_of(result, training.metrics or ())
+
+    @contextlib.contextmanager
+    def _script(self, site: Site, *, is_new: bool = False) -> Iterator[ScriptProcess]:
+        place = kept.place_of(self.task.project)
+        launch = command.launch_of(self.task.command, self.task.file, place.directory, site)
+        with place.processes.lending(launch, place, site.data_dir, is_new=is_new) as script:
+            yield script
+
+    def _directories(self, site: Site) -> list[Path]:
+        """Return the directories in which the script's files outlast its process."""
+        directory = kept.place_of(self.task.project).directory
+        return [directory, site.work_dir.parent] if site.work_dir else [directory]
+
+
+def _order(
+    header: Mapping[str, object],
+    model: Arrays,
+    shapes: Mapping[str, tuple[int, ...]],
+    state: Mapping[str, Array] | None,
+) -> Message:
+    """Return an order with the global model, which must have the script's own tensors."""
+    layout = Layout.of(model)
+    if dict(layout.entries) != shapes:
+        raise TaskError(
+            f"the script's model differs from the run's: {Layout(tuple(shapes.items())).difference(layout)}",
+            hint="its tensors must not depend on a site's data; pass a size, such as the classes, as an argument",
+            public=True,
+        )
+    arrays: dict[str, Array] = {f"model/{name}": np.asarray(model[name], np.float32) for name in model}
+    arrays |= {f"state/{name}": array for name, array in (state or {}).items()}
+    return Message(header, arrays)
+
+
+def _weights(result: Message, shapes: Mapping[str, tuple[int, ...]]) -> dict[str, F32]:
+    weights = result.below("model")
+    if any(array.dtype != np.float32 for array in weights.values()):
+        raise malformed()
+    if {name: array.shape for name, array in weights.items()} != shapes:
+        hint = "build the whole model before the loop"
+        raise TaskError("the script has added, removed or resized a tensor inside its loop", hint=hint, public=True)
+    return weights
+
+
+def _amount(result: Message, name: str) -> float:
+    value = result.header.get(name)
+    if not isinstance(value, int | float) or not 0 <= value < 2**63 or not math.isfinite(value):
+        raise malformed()
+    return float(value)

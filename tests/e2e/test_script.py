@@ -1,0 +1,104 @@
+"""A script in an old Python trains securely on a host and in task pods, through kills."""
+
+import contextlib
+import json
+from pathlib import Path
+
+import numpy as np
+import pytest
+import tomli_w
+
+from edge.home import Home
+from edge.status import _work_directories
+from fl.flower.gateway_client import GatewayClient
+from fl.journal.event_log import load_state
+from tests.e2e.test_site_state import finish, kill, pods  # noqa: F401
+from tests.simulations.test_script import final_model
+from tests.support import old_release
+from tests.support.real_centre import RealCentre
+from tests.support.recovery import online_nodes
+from tests.support.script_projects import SIZES, federated_average, old_python, script, table_of
+from tests.support.task_projects import write
+from tests.support.up import fl
+
+# ruff: noqa: F811
+
+pytestmark = [pytest.mark.federation, pytest.mark.extended, pytest.mark.download]
+
+HOST, *IN_PODS = SIZES
+
+
+@pytest.fixture(scope="module")
+def centre(tmp_path_factory, pods):
+    centre = RealCentre(tmp_path_factory.mktemp("script"), sites=0)
+    common = {"work_mib": 8, "environments": {"py310": str(old_python("3.10"))}}
+    with contextlib.ExitStack() as stack:
+        stack.callback(centre.end)
+        stack.enter_context(pytest.MonkeyPatch.context()).setenv("KUBECONFIG", str(pods.kubeconfig))
+        settings = {HOST: common | {"route": "superlink"}}
+        settings |= {site: common | {"pods": pods.config_for(centre.folder / site)} for site in IN_PODS}
+        settings["old"] = {"python": old_release.install(tmp_path_factory.mktemp("released"), "4733e675")}
+        centre.start_sites(settings)
+        for site in SIZES:
+            np.save(centre.folder / site / "data/table.npy", table_of(site))
+        centre.wait(lambda: online_nodes(centre.home) == set(settings), "the sites")
+        gateway = GatewayClient(centre.home.socket)
+        centre.wait(lambda: gateway.runs_projects().keys() == settings.keys(), "the sites' reports")
+        yield centre
+
+
+def start(centre, folder, sites=()):
+    before = f"""\
+import time
+assert sys.version_info[:2] == (3, 10) and np.__version__ < "2"
+signals = pathlib.Path({str(folder)!r})
+if not (args.work / "done").exists():
+    with open(signals / "preprocessed", "a") as file:
+        file.write(os.environ["SITE"] + " ")
+    (args.work / "done").touch()
+"""
+    inside = """\
+(signals / f"reached-{os.environ['SITE']}-{epoch}").touch()
+    while (signals / f"hold-{epoch}").exists():
+        time.sleep(0.1)"""
+    task = {"name": "train.py", "arguments": "--data {data} --work {work}", "environment": "py310"}
+    config = {
+        "version": 2,
+        "run": {"rounds": 4},
+        "task": task | {"variables": {"SITE": "{site}"}},
+        "round": {"sites": list(sites), "min_online": 3, "quorum": 3},
+        "secagg": {},
+    }
+    write(folder, {"train.py": script(before=before, inside=inside), "run.toml": tomli_w.dumps(config)})
+    done = fl("run", "start", folder / "run.toml", "--detach", "--json", home=centre.home.path)
+    assert done.returncode == 0, done.stderr
+    return Path(json.loads(done.stdout)["journal"])
+
+
+def test_a_site_of_the_previous_release_is_named_before_any_script_starts(centre, tmp_path):
+    journal = start(centre, tmp_path)
+    ended = centre.wait(lambda: load_state(journal).ended, "the run")
+    assert "a script needs a newer release of fedfleet at old" in ended.reason
+    assert not (tmp_path / "preprocessed").exists()
+
+
+def test_kills_change_neither_the_model_nor_the_number_of_preprocessings(centre, pods, tmp_path):
+    for epoch in (1, 2):
+        (tmp_path / f"hold-{epoch}").touch()
+    journal = start(centre, tmp_path, SIZES)
+    for epoch in (1, 2):
+        centre.wait(lambda: len(list(tmp_path.glob(f"reached-*-{epoch}"))) == 3, "the trainings")  # noqa: B023
+        if epoch == 1:
+            for name in list(pods.pods):
+                pods.delete(name)
+            kill(centre, centre.folder / HOST)
+        else:
+            kill(centre, centre.home.path, "flwr-serverapp")
+        (tmp_path / f"hold-{epoch}").unlink()
+    state = finish(centre, journal)
+
+    assert state.sessions == 2
+    np.testing.assert_allclose(final_model(journal), federated_average(4), atol=1e-4)
+    assert sorted((tmp_path / "preprocessed").read_text().split()) == sorted(SIZES)
+    homes = [Home(centre.folder / site) for site in SIZES]
+    centre.wait(lambda: not any(map(_work_directories.entries, homes)), "the deletion of the work directories")

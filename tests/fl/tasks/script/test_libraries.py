@@ -1,0 +1,225 @@
+"""Scripts of real libraries. With one site, a run must give the model of the same script run by hand."""
+
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+
+from fl.protocol.operations import Evaluate, Initialise, Train
+from fl.tasks.trainer import _ranks
+from tests.fl.tasks.script.test_trainer import by_hand, make_site  # noqa: F401  # a fixture
+from tests.support import peers
+from tests.support.script_projects import federated_average, old_python
+
+# ruff: noqa: F811
+
+pytestmark = pytest.mark.extended
+
+HEAD = """\
+import argparse, os
+import numpy as np
+from fedfleet_script import fit, rounds
+
+parser = argparse.ArgumentParser()
+parser.add_argument("--data")
+parser.add_argument("--random", type=float, default=0.0)
+args = parser.parse_args()
+table = np.load(f"{args.data}/table.npy").astype("float32")
+x, y = table[:, :3], (table[:, 3] > 0).astype("int64")
+"""
+TORCH_HEAD = f"""{HEAD}
+import torch
+from torch import nn
+from torch.utils.data import DataLoader, TensorDataset
+
+torch.manual_seed(1)
+x, y = torch.from_numpy(x), torch.from_numpy(y)
+first = nn.Linear(3, 8, bias=False)  # the gradient of a bias would be rounding noise, which Adam magnifies
+net = nn.Sequential(first, nn.BatchNorm1d(8, momentum=None), nn.Dropout(args.random), nn.Linear(8, 2))
+loader = DataLoader(TensorDataset(x[5:], y[5:]), 8, shuffle=bool(args.random))
+held_out = DataLoader(TensorDataset(x[:5], y[:5]), 2)
+"""
+SAVE_TORCH = 'np.savez("alone", *[t.detach().numpy() for t in net.state_dict().values() if t.is_floating_point()])\n'
+
+TORCH = f"""{TORCH_HEAD}
+optimiser = torch.optim.AdamW(net.parameters(), 0.05)
+schedules = [torch.optim.lr_scheduler.LambdaLR(optimiser, lambda epoch: 0.8**epoch)]
+schedules.append(torch.optim.lr_scheduler.MultiStepLR(optimiser, [2]))
+model = torch.compile(nn.DataParallel(net), backend="eager")
+validate = lambda: dict(logits=model(x[:5]), labels=y[:5])
+for _ in rounds(model, examples=40, keep=[optimiser, *schedules, None], evaluate=validate, alone=3):
+    for inputs, labels in loader:
+        optimiser.zero_grad()
+        nn.functional.cross_entropy(net(inputs), labels).backward()
+        optimiser.step()
+    for schedule in schedules:
+        schedule.step()
+{SAVE_TORCH}"""
+
+TRANSFORMERS = f"""{TORCH_HEAD}
+from transformers import Trainer, TrainingArguments
+
+class Model(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.net = net
+    def forward(self, inputs, labels):
+        logits = self.net(inputs)
+        return dict(loss=nn.functional.cross_entropy(logits, labels), logits=logits)
+
+rows = [dict(inputs=inputs, labels=label) for inputs, label in zip(x, y)]
+settings = TrainingArguments(
+    "out", num_train_epochs=3, per_device_train_batch_size=8, gradient_accumulation_steps=2, learning_rate=0.05,
+    warmup_steps=2, data_seed=4, report_to="none", use_cpu=True,
+    train_sampling_strategy="random" if args.random else "sequential",
+)
+fit(Trainer(Model(), settings, train_dataset=rows[5:], eval_dataset=rows[:5]))
+{SAVE_TORCH}"""
+
+LIGHTNING = f"""{TORCH_HEAD}
+import lightning
+
+class Model(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.net = net
+    def training_step(self, batch):
+        loss = nn.functional.cross_entropy(self.net(batch[0]), batch[1])
+        return loss * (1 + self.current_epoch) * (1 + self.global_step % 3)
+    def validation_step(self, batch):
+        self.log("val_loss", nn.functional.cross_entropy(self.net(batch[0]), batch[1]))
+    def configure_optimizers(self):
+        optimiser = torch.optim.SGD(self.parameters(), 0.05, momentum=0.9)
+        schedule = torch.optim.lr_scheduler.OneCycleLR(optimiser, 0.05, self.trainer.estimated_stepping_batches)
+        return [optimiser], [dict(scheduler=schedule, interval="step")]
+
+fit(lightning.Trainer(max_epochs=3, accelerator="cpu", logger=False), Model(), loader, held_out)
+{SAVE_TORCH}"""
+
+KERAS = f"""{HEAD}
+os.environ["KERAS_BACKEND"] = "BACKEND_NAME"
+import keras
+
+keras.utils.set_random_seed(1)
+layers = keras.layers
+net = keras.Sequential(
+    [keras.Input((3,)), layers.Dense(8), layers.BatchNormalization(), layers.Dropout(args.random), layers.Dense(2)]
+)
+optimiser = keras.optimizers.SGD(keras.optimizers.schedules.CosineDecay(0.1, 15), momentum=0.9)
+net.compile(optimiser, keras.losses.SparseCategoricalCrossentropy(from_logits=True), metrics=["accuracy"])
+fit(net, x[5:], y[5:], 8, epochs=3, shuffle=bool(args.random), validation_data=(x[:5], y[:5]), verbose=0)
+np.savez("alone", *net.get_weights())
+"""
+
+SOURCES = {
+    "torch": TORCH,
+    "transformers": TRANSFORMERS,
+    "lightning": LIGHTNING,
+    "keras on jax": KERAS.replace("BACKEND_NAME", "jax"),
+    "keras on torch": KERAS.replace("BACKEND_NAME", "torch"),
+}
+on_each_library = pytest.mark.parametrize(
+    "library", [pytest.param(name, marks=[pytest.mark.download] if "keras" in name else []) for name in SOURCES]
+)
+
+
+@pytest.fixture
+def python(library, monkeypatch):
+    interpreter = str(peers.python("keras")) if "keras" in library else sys.executable
+    monkeypatch.setenv("FEDFLEET_ENVIRONMENT_OWN", interpreter)
+    return interpreter
+
+
+@on_each_library
+def test_the_schedule_and_the_optimiser_span_the_run(make_site, library, python):
+    site = make_site(SOURCES[library], environment="own")
+    model = site.run(repeats=True)
+    evaluated = site.succeed(Evaluate(), model)
+    by_hand(site, python=python)
+    with np.load(site.directory / "alone.npz") as alone:
+        for (name, array), expected in zip(model.items(), alone.values(), strict=True):
+            np.testing.assert_allclose(array, expected, atol=1e-5, err_msg=name)
+            assert not name.startswith(("module.", "_orig_mod."))
+    assert evaluated.num_examples == 5
+    assert 0 < evaluated.metrics["loss"] < 2
+    assert len(site.succeed(Initialise(list_buffers=True)).report["buffers"]) == 2
+
+
+@on_each_library
+def test_with_dropout_and_shuffling_a_new_process_gives_the_same_bits(make_site, library, python):
+    site = make_site(SOURCES[library], environment="own", arguments="--data {data} --random 0.3")
+    model = site.run(2, repeats=True)
+    kept = site.succeed(Train(), model, number=3)
+    site.processes.close()
+    new = site.succeed(Train(), model, number=3)
+    assert {name: array.tobytes() for name, array in kept.arrays.items()} == {
+        name: array.tobytes() for name, array in new.arrays.items()
+    }
+    assert kept.num_examples == 40
+
+
+def test_an_optimiser_that_is_not_kept_gives_a_warning(make_site):
+    site = make_site(TORCH.replace("keep=[optimiser, *schedules, None], ", ""))
+    (warning,) = site.succeed(Train(), site.succeed(Initialise()).arrays, number=1).warnings
+    assert "pass keep=" in warning
+
+
+DISTRIBUTED = f"""{HEAD}
+import torch
+torch.distributed.init_process_group("gloo")
+rank, size = torch.distributed.get_rank(), torch.distributed.get_world_size()
+net = torch.nn.Linear(3, 1, bias=False)
+torch.nn.init.zeros_(net.weight)
+model = torch.nn.parallel.DistributedDataParallel(net)
+optimiser = torch.optim.SGD(model.parameters(), 0.1, momentum=0.5)
+rows = torch.from_numpy(table[5:][rank::size])
+for epoch in rounds(model, examples=40, keep=[optimiser]):
+    optimiser.param_groups[0]["lr"] = 0.1 / (1 + epoch)
+    optimiser.zero_grad()
+    ((model(rows[:, :3])[:, 0] - rows[:, 3]).square().mean() / 2).backward()
+    optimiser.step()
+    os.write(1, f"rank {{rank}} of {{size}}\\n".encode())
+    if epoch == 3 and rank == 1:
+        raise KeyError("Kari")
+"""
+
+
+def test_torchrun_trains_on_the_ranks_that_the_owner_allows_and_reports_any_ranks_error(make_site):
+    site = make_site(DISTRIBUTED, torchrun=True)
+    with _ranks.allowed(2):
+        model = site.run()
+        reason = site.ask(Train(), model, number=4).failure.reason
+    np.testing.assert_allclose(model["weight"][0], federated_average(3, sites=["north"]), rtol=1e-5)
+    assert site.log.read_text().count("rank 1 of 2") == 4
+    assert reason.startswith("KeyError")
+    assert reason.endswith(f"(at train.py:{len(DISTRIBUTED.splitlines())})")
+
+
+def test_a_script_needs_only_torch(make_site):
+    source = """\
+import sys
+sys.modules["numpy"] = None
+import torch
+from fedfleet_script import rounds
+
+model = torch.nn.Linear(2, 2).bfloat16()
+state = {"steps": torch.zeros(1, dtype=torch.bfloat16)}
+validate = lambda: {"logits": model(torch.eye(2).bfloat16()), "labels": [0, 1]}
+for epoch in rounds(model, examples=9, keep=[state], evaluate=validate):
+    state["steps"] += 1
+    model.bias.data.copy_(state["steps"])
+"""
+    site = make_site(source)
+    np.testing.assert_allclose(site.run(repeats=True)["bias"], [3, 3], rtol=1e-6)
+
+
+@pytest.mark.download
+@pytest.mark.parametrize("version", ["3.8", "3.10"])
+def test_an_old_python_with_numpy_1_gives_the_same_model(make_site, monkeypatch, version):
+    python = old_python(version)
+    monkeypatch.setenv("FEDFLEET_ENVIRONMENT_OLD", str(python))
+    site = make_site(environment="old")
+    np.testing.assert_allclose(site.run()["slopes"], federated_average(3, sites=["north"]), rtol=1e-5)
+    assert "finished" in by_hand(site, python=python)
+    assert subprocess.run([python, "-I", "-c", "import fl"], capture_output=True).returncode

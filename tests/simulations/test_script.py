@@ -1,0 +1,140 @@
+"""A script's simulation, against a hand-written FedAvg."""
+
+import json
+import shutil
+import subprocess
+import sys
+
+import numpy as np
+import pytest
+from safetensors.numpy import load_file
+from sklearn.metrics import f1_score
+
+import fl
+from fl import cli
+from fl.errors import ConfigError, TooFewSitesError
+from fl.tasks._script.supplied import fedfleet_script
+from tests.support import script_projects
+from tests.support.errors import raises_error
+from tests.support.script_projects import SCRIPT, SIZES, federated_average, line_of, script
+from tests.support.task_projects import write
+
+RUN = """
+version = 2
+run = { rounds = 3 }
+task = { name = "train.py", arguments = "--data {data} --work {work}" }
+population = { data = "sites" }
+"""
+
+
+def project(directory, source=SCRIPT):
+    script_projects.write_sites(directory)
+    return write(directory, {"train.py": source, "run.toml": RUN}) / "run.toml"
+
+
+def simulate(directory, source=SCRIPT, name="journal", **overrides):
+    fl.simulate(project(directory, source), directory / name, overrides=overrides)
+    return final_model(directory / name)
+
+
+def final_model(journal):
+    return load_file(max(journal.glob("rounds/*/model.safetensors")))["slopes"]
+
+
+def log_of(journal, site="north"):
+    return (journal / "site-files" / f"{site}.log").read_text()
+
+
+@pytest.mark.parametrize(("overrides", "tolerance"), [({}, 1e-6), ({"secagg": {}}, 1e-4)], ids=["plain", "secure"])
+def test_the_model_is_that_of_a_hand_written_federated_average(tmp_path, overrides, tolerance):
+    slopes = simulate(tmp_path, **overrides, **{"engine.workers": 2, "training.epochs": 2})
+    np.testing.assert_allclose(slopes, federated_average(3, epochs=2), atol=tolerance)
+    for site in SIZES:
+        assert log_of(tmp_path / "journal", site).count("started") == 1
+    own = {"slopes": np.zeros(3)}
+    fedfleet_script.load(own, tmp_path / "journal/rounds/0003/model.safetensors")
+    np.testing.assert_array_equal(own["slopes"], slopes)
+
+
+def test_masked_metrics_of_classes_are_those_of_the_sites_that_have_a_test_set(tmp_path):
+    source = SCRIPT.replace(
+        """    return {"loss": np.mean(errors(test) ** 2), "examples": len(test)}""",
+        """    rows = test[:0] if args.data.name == "east" else test
+    return {"logits": rows[:, :3] * model["slopes"], "labels": np.arange(len(rows)) % 3}""",
+    )
+    overrides = {"secagg": {}, "evaluation.metrics": ["f1"], "run.rounds": 1}
+    run_file = project(tmp_path, source)
+    shutil.copytree(tmp_path / "sites/west", tmp_path / "sites/east")
+    result = fl.simulate(run_file, tmp_path / "journal", overrides=overrides)
+    rows = np.concatenate([script_projects.table_of(site)[:5, :3] for site in SIZES])
+    predicted = (rows * final_model(tmp_path / "journal")).argmax(1)
+    expected = f1_score([0, 1, 2, 0, 1] * len(SIZES), predicted, average="macro")
+    assert result.metrics["f1"] == pytest.approx(expected, abs=1e-4)
+
+
+def test_new_processes_give_the_same_bits_and_preprocess_once(tmp_path):
+    kept = simulate(tmp_path, name="kept", **{"engine.mode": "sequential"})
+    new = simulate(tmp_path, **{"run.keep_loaded": False, "engine.workers": 3})
+    assert kept.tobytes() == new.tobytes()
+    assert log_of(tmp_path / "journal").count("started") > 3
+    assert log_of(tmp_path / "journal").count("preprocessing") == 1
+
+
+def test_no_more_scripts_train_at_once_than_there_are_workers(tmp_path):
+    inside = f"""\
+import time
+    mine = pathlib.Path({str(tmp_path)!r}, f"busy-{{os.getpid()}}")
+    mine.touch()
+    time.sleep(0.2)
+    print("busy", len(list(mine.parent.glob("busy-*"))))
+    mine.unlink()"""
+    simulate(tmp_path, script(inside=inside), **{"engine.workers": 2, "run.rounds": 2})
+    lines = [line for site in SIZES for line in log_of(tmp_path / "journal", site).splitlines()]
+    assert max(line for line in lines if line.startswith("busy")) == "busy 2"
+
+
+@pytest.mark.parametrize("changes_data", [False, True])
+def test_an_interrupted_run_resumes_exactly_and_drops_the_cache_of_changed_data(tmp_path, changes_data):
+    def interrupt(progress):
+        if progress.round == 2:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        fl.simulate(project(tmp_path), tmp_path / "journal", progress=interrupt)
+    if changes_data:
+        script_projects.write_sites(tmp_path)
+    fl.simulate(tmp_path / "run.toml", tmp_path / "journal")
+    np.testing.assert_allclose(final_model(tmp_path / "journal"), federated_average(3), atol=1e-6)
+    assert log_of(tmp_path / "journal").count("preprocessing") == 1 + changes_data
+
+
+def test_the_scripts_exception_ends_the_simulation_with_its_text_and_line(tmp_path):
+    source = script(inside="{}['age']")
+    with pytest.raises(TooFewSitesError, match=rf"KeyError: 'age' \(at train.py:{line_of('age', source)},"):
+        simulate(tmp_path, source)
+
+
+@pytest.mark.parametrize(
+    "overrides",
+    [{"engine.mode": "vectorised"}, {"population.pooled": True}, {"hostile": [{"kind": "label_flip", "share": 0.5}]}],
+    ids=str,
+)
+def test_a_setting_that_needs_the_tasks_data_is_refused(tmp_path, overrides):
+    with raises_error(ConfigError, "conflict"):
+        simulate(tmp_path, **overrides)
+
+
+def test_neither_the_engine_nor_a_site_imports_torch(tmp_path):
+    program = "import fl, sys; fl.simulate(sys.argv[1], overrides={'secagg': {}}); sys.exit('torch' in sys.modules)"
+    subprocess.run([sys.executable, "-c", program, project(tmp_path)], check=True)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("has_keep", [True, False])
+def test_the_rehearsal_finds_state_that_is_missing_from_keep(tmp_path, capsys, has_keep):
+    run = project(tmp_path, SCRIPT if has_keep else SCRIPT.replace("keep=[state], ", ""))
+    assert cli.run(["run", "check", str(run), "--data", str(tmp_path / "sites/north"), "--json"]) == 0
+    answers = json.loads(capsys.readouterr().out)["rehearsal"]
+    assert answers["global_model"]
+    assert answers["new_process"] is has_keep
+    assert any("keep" in warning for warning in answers["warnings"]) is not has_keep
