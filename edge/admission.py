@@ -31,7 +31,7 @@ from fl.protocol.protection import MinimumProtection
 DATA_KEYS = ("data-dir", "task-rename", "data-access", "fedfleet-row-rule")
 """The keys of Flower's node config that describe the dataset; see ``fl.flower.node``."""
 
-PRIVATE_WORK = "a work directory carries information between rounds, which differential privacy does not account for"
+_PRIVATE_WORK = "a work directory carries information between rounds, which differential privacy does not account for"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -94,7 +94,7 @@ def _check_script(request: SiteRequest) -> None:
 def _decide(home: Home, policy: Policy, request: SiteRequest, dataset: Dataset, *, is_repeat: bool) -> Admission:
     """Decide on a request for a dataset. ``edge._permits`` repeats this, and a repetition stores nothing."""
     if request.needs_work_directory and policy.needs_noise:
-        raise RefusedError(PRIVATE_WORK)
+        raise RefusedError(_PRIVATE_WORK)
     decide = _admit_by_approval if policy.approvals.enabled else _admit_by_policy
     return decide(home, policy, request, dataset, is_repeat=is_repeat)
 

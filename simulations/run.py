@@ -44,7 +44,7 @@ from fl.worker.worker import Worker
 from fl.workflows._kinds import ENGINES
 from fl.workflows.central_evaluation import centre_evaluation
 from fl.workflows.training import Engine
-from simulations import _arguments, _effects, _interrupt, _more_rounds, _progress_line, _site_count
+from simulations import _arguments, _effects, _interrupt, _more_rounds, _progress_line, _script_rules, _site_count
 from simulations._inputs import Inputs
 from simulations._progress_line import Progress as Progress
 from simulations.engine import _isolation
@@ -173,9 +173,7 @@ def simulate(
             code="conflict",
         )
     if is_script(config.task["name"]):
-        from simulations.engine._scripts import check_scenario
-
-        check_scenario(scenario, is_on_ray=bool(ray))
+        _script_rules.check_scenario(scenario, is_on_ray=bool(ray))
 
     own_task = create_task(config, search_path)
     with _isolation.of_run(config, search_path):
@@ -469,7 +467,9 @@ class _Executors:
         if config.privacy or config.kind.runs_task_at_centre or config.round.work == "equal_time":
             return self.batched_cohort or self.sequential
         if scripts := _isolation.script_sites():
-            return scripts.executor(self.sequential, self.scenario.engine, config.training)
+            from simulations.engine import _script_executor
+
+            return _script_executor.create(scripts.processes, self.sequential, self.scenario.engine, config.training)
         jobs_left = (config.run.rounds - self.journal.state.committed_rounds) * len(jobs)
         factory = ExecutorFactory(self.site_task.task, config.training, self.sequential, model.layout)
         settings = recorded(self.directory, self.scenario.engine)

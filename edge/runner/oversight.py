@@ -13,7 +13,7 @@ from pathlib import Path
 from edge import egress
 from edge._permits import store as permits
 from edge._permits.permit import Permit, Verdict
-from edge.admission import PRIVATE_WORK, Admission, admit
+from edge.admission import _PRIVATE_WORK, Admission, admit
 from edge.approvals import _base
 from edge.egress import _pause, _withheld
 from edge.egress.entries import _record_withheld
@@ -35,7 +35,7 @@ from edge.status import _work_directories
 from edge.status.usage import Usage
 from fl import disclosure
 from fl.errors import FLError, InputError, NotNowError, RefusedError, StorageError
-from fl.flower.node import INTERPRETER
+from fl.flower.node import _INTERPRETER
 from fl.flower.records import Job, _read_keep_loaded, _read_min_cell, _read_sent_base, read_split, request_content
 from fl.flower.wire import messages
 from fl.flower.wire._work import work_of
@@ -181,7 +181,7 @@ class Oversight:
         if self._request.needs_work_directory and _reuse.is_private(
             self._request, self._task.message_id, configs or {}
         ):
-            raise RefusedError(PRIVATE_WORK)
+            raise RefusedError(_PRIVATE_WORK)
         policy = reloading.current(self._home.policy)
         last_pause_ns = _pause.last_ns(self._home)
         self._admission = admit(self._home, self._site, policy, self._request)
@@ -198,10 +198,10 @@ class Oversight:
         node_config = self._admission.node_config(current)
         if self._request.study.run:
             node_config["run-name"] = self._request.study.run
-        node_config.pop(INTERPRETER, None)  # the owner may have removed it since the run's previous task
+        node_config.pop(_INTERPRETER, None)  # the owner may have removed it since the run's previous task
         environment = app.project and app.project.script and app.project.script.get("environment")
         if environment in self._site.environments:
-            node_config[INTERPRETER] = self._site.environments[str(environment)]
+            node_config[_INTERPRETER] = self._site.environments[str(environment)]
         self._node_config = node_config
         if node_config != current:
             context = messages.with_node_config(context, node_config)

@@ -37,6 +37,20 @@ def _by_name(what: str, options: Mapping[str, Schema], definitions: Schema, *, a
     return {"type": "object", "properties": {"name": names}, "required": ["name"], **choices}
 
 
+def _with_scripts(task: Schema, definitions: Schema) -> Schema:
+    """Add to the schema of ``[task]`` that a Python file's name selects the keys of a script."""
+    name = {**_TEXT, "pattern": r"^[^:]+\.py$", "description": "A training script, such as `train.py`."}
+    arguments = {"anyOf": [_TEXT, {"type": "array", "items": {"type": ["string", "number"]}}]}
+    variables = mapping_schema({"type": ["string", "number"]})
+    table = _table("fl.config._project.script:Command", {"arguments": arguments, "variables": variables})
+    definitions["task-script"] = table | {"properties": {"name": name} | table["properties"]}
+    keys = {"$ref": "#/$defs/task-script"}
+    task["properties"]["name"]["anyOf"].append(name)
+    task["allOf"].append({"if": {"properties": {"name": name}, "required": ["name"]}, "then": keys})
+    task["anyOf"].insert(-1, keys)
+    return task
+
+
 def _run() -> Schema:
     definitions: Schema = {}
     own = {"id": _TEXT, "treatment": _TEXT, "subgroups": {}}
@@ -47,7 +61,7 @@ def _run() -> Schema:
     strategies = {name: table_schema(cls) for name, cls in resolve_name("fl.strategies.registry:STRATEGIES").items()}
     methods = _table("fl.runfile:PersonalisationConfig")["properties"]["method"]["enum"]
     run_keys: dict[str, Schema | None] = {
-        "task": _by_name("task", tasks, definitions),
+        "task": _with_scripts(_by_name("task", tasks, definitions), definitions),
         "strategy": _by_name("strategy", strategies, definitions),
         "personalisation.method": {"enum": [*methods, "none"]},
         **dict.fromkeys(

@@ -155,7 +155,7 @@ def _check_both_parts(job: DecodedRequest, training: Counts) -> None:
         raise PolicyError(f"in its evaluation set, {err.message}", key=err.key) from err
 
 
-def check_initial_model(job: DecodedRequest) -> None:
+def _check_initial_model(job: DecodedRequest) -> None:
     """Refuse to send an initial model that may depend on the records, if the owner requires noise.
 
     Raises:

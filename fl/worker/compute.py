@@ -121,8 +121,11 @@ def _needed_features(job: Job) -> list[Feature]:
 
 
 def _initialise(job: Job, operation: operations.Initialise, trainer: Trainer) -> Result:
-    if trainer.reads_data_first:
-        request_checks.check_initial_model(job)
+    rows = 0
+    if trainer.reads_data_first:  # its initial model may hold a statistic of the records, such as their mean
+        request_checks._check_initial_model(job)
+        rows = trainer.stated_count(job.site) or 0
+        minimums.check(job, "training", rows)
     if operation.protects:
         from fl.tasks.per_example._preflight import rehearse  # imports torch
 
@@ -133,7 +136,7 @@ def _initialise(job: Job, operation: operations.Initialise, trainer: Trainer) ->
     trainer_weights_classes = job.training.class_weights and operation.protects in ("", "site")
     if trainer_weights_classes and (obstacle := trainer.obstacle(Feature.CLASS_WEIGHTS)):
         raise obstacle.as_error()
-    return Result(arrays=arrays)
+    return Result(arrays=arrays, rows=rows)
 
 
 def _check_data(job: Job, with_counts: bool) -> Result:

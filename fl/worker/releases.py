@@ -67,6 +67,8 @@ def of_result(job: Job, rule: Rule, exact: Result) -> Release:
         protection, rows = "plain" if "rows" in exact.report else "none", exact.report.get("rows")
     elif isinstance(job.operation, operations.Personalise) and exact.rows:  # the fine-tuned model stays at the site
         protection, rows = "none", exact.rows
+    elif isinstance(job.operation, operations.Initialise) and exact.rows:  # a script builds it after reading the data
+        protection, rows = "plain", exact.rows
     elif not rule.releases:
         return job.release
     elif job.private:

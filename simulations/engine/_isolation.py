@@ -188,7 +188,8 @@ def missing_file_hint(err: BaseException) -> str | None:
         if path.is_absolute() or path in copied:
             continue
         if os.path.isfile(project.source / path):
-            return f"{path} is not sent to the sites; list it in code.files, or read it from site.data_dir"
+            data = "{data}" if project.scripts else "site.data_dir"
+            return f"{path} is not sent to the sites; list it in code.files, or read it from {data}"
         for folder in (path, path.parent):
             if folder not in copied and os.path.isdir(project.source / folder):
                 return f"{folder}/ is not sent to the sites; list it in code.files, or create it before each use"

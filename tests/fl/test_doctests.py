@@ -15,8 +15,9 @@ import fl
 import server
 import simulations
 
-PROGRAMS = ("__main__", "server.store.migrations.env", "edge.fleet.worker")
-"""Modules with import side effects: Alembic migrations need their context, and the worker applies gevent's patches."""
+PROGRAMS = ("__main__", "server.store.migrations.env", "edge.fleet.worker", "_fedfleet_launcher")
+"""Modules that only run as programs: Alembic migrations need their context, the worker applies gevent's patches, and a
+script's launcher imports from its own directory."""
 
 MODULES = [
     name

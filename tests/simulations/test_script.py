@@ -108,6 +108,12 @@ def test_an_interrupted_run_resumes_exactly_and_drops_the_cache_of_changed_data(
     assert log_of(tmp_path / "journal").count("preprocessing") == 1 + changes_data
 
 
+def test_a_wrong_argument_ends_the_simulation_with_the_message_of_argparse(tmp_path, capsys):
+    run_file = project(tmp_path, SCRIPT.replace("--work", "--cache"))
+    assert cli.run(["sim", "run", str(run_file), "--out", str(tmp_path / "journal")])
+    assert "train.py: error: unrecognized arguments: --work" in capsys.readouterr().err
+
+
 def test_the_scripts_exception_ends_the_simulation_with_its_text_and_line(tmp_path):
     source = script(inside="{}['age']")
     with pytest.raises(TooFewSitesError, match=rf"KeyError: 'age' \(at train.py:{line_of('age', source)},"):

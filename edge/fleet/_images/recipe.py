@@ -70,7 +70,9 @@ class Recipe:
         if self.requirements and not self.requirements.is_file():
             raise InputError(f"no such file: {self.requirements}, the image's requirements")
         if self.environments and not self.name.startswith("site"):
-            raise InputError(f"the image {self.name} runs no scripts", hint="leave it or --environment out")
+            raise InputError(
+                f"--environment is for task images, and not for {self.name}", hint="build that one separately"
+            )
         known = read_toml(root() / "pyproject.toml")["project"]["optional-dependencies"].keys() - {"dev"}
         for extra in self.extras:
             if extra not in known:

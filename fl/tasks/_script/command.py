@@ -17,6 +17,7 @@ from fl.config._project.script import Command
 from fl.errors import TaskError
 from fl.system.ports import free_port
 from fl.tasks._script.supplied import fedfleet_script
+from fl.tasks.base import Task
 from fl.tasks.interface.site import Site
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer import _ranks
@@ -26,6 +27,21 @@ LAUNCHER = SUPPLIED / "_fedfleet_launcher.py"
 
 _INTERNAL_KEYS = ("metrics", "personalisation")
 _THREAD_VARIABLES = ("OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS")
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class LocatedScript(Command, Task):
+    """A script of a project, with the options of ``Command``."""
+
+    file: str = dataclasses.field(default="", init=False)
+    """The script's path in the project."""
+    project: Path = dataclasses.field(default=Path(), init=False)
+
+    @property
+    def command(self) -> Command:
+        """The options."""
+        values = field_values(self)
+        return Command(**{field.name: values[field.name] for field in dataclasses.fields(Command)})
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -33,6 +33,7 @@ MAX_RANKS = 1024
 EXIT_WITHIN_S = 60.0
 """How long a script that has left its loop may go on, so that its exception or its status can be reported."""
 
+_TAIL_BYTES = 500
 _FOREIGN_VARIABLES = ("PYTHONHOME", "PYTHONSAFEPATH", "RANK", "LOCAL_RANK", "WORLD_SIZE")
 
 
@@ -196,6 +197,8 @@ class ScriptProcess:
             hint = "do not leave the loop with break, return or exit; the site ends the script after the last round"
         elif status == 0:
             hint = "make its epoch loop: for epoch in rounds(model, examples=len(dataset), alone=args.epochs)"
+        elif self._log and status > 0:  # as for argparse's message
+            raise TaskError(f"{problem}: {_last_line(self._log)}", hint=hint, public=f"{problem}; {hint}")
         raise TaskError(problem, hint=hint, public=True)
 
     def _raise_exception(self) -> None:
@@ -214,6 +217,12 @@ class ScriptProcess:
             _select(self._launchers, POLL_S)
         hint = "do not leave the loop with break or return; the site ends the script after the last round"
         raise TaskError("the script has left its loop", hint=hint, public=True)
+
+
+def _last_line(log: Path) -> str:
+    with log.open("rb") as file:
+        file.seek(max(0, log.stat().st_size - _TAIL_BYTES))
+        return file.read().decode(errors="replace").strip().rpartition("\n")[2]
 
 
 def _select(sources: list[Connection | socket.socket] | list[Connection], timeout_s: float) -> list[object]:

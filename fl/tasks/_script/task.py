@@ -10,25 +10,21 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from fl.config import load
-from fl.config._fields import field_values
 from fl.config._project import collection, manifest, script
-from fl.config._project.script import Command, ScriptCode
+from fl.config._project.script import ScriptCode
 from fl.errors import TaskError
+from fl.tasks._script.command import LocatedScript
 from fl.tasks._script.trainer import ScriptTrainer
 from fl.tasks._user_code._outline import Outline, of_source
-from fl.tasks.base import Site, Task
+from fl.tasks.base import Site
 from fl.tasks.data.survey import Survey
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
-class Script(Command, Task):
-    """A script of a project, with the options of ``Command``."""
+class Script(LocatedScript):
+    """The task that the registry creates for a script."""
 
     _fedfleet_trainer = ScriptTrainer
-
-    file: str = dataclasses.field(default="", init=False)
-    """The script's path in the project."""
-    project: Path = dataclasses.field(default=Path(), init=False)
 
     @classmethod
     def create(cls, name: str, options: Mapping[str, Any], directory: Path | None) -> Script:
@@ -48,12 +44,6 @@ class Script(Command, Task):
         object.__setattr__(task, "file", file)
         object.__setattr__(task, "project", directory.absolute())
         return task
-
-    @property
-    def command(self) -> Command:
-        """The options."""
-        values = field_values(self)
-        return Command(**{field.name: values[field.name] for field in dataclasses.fields(Command)})
 
     @functools.cached_property
     def _outline(self) -> Outline:

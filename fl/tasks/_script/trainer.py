@@ -6,7 +6,7 @@ import contextlib
 import math
 import time
 from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING
+from pathlib import Path
 
 import numpy as np
 
@@ -23,11 +23,6 @@ from fl.tasks.interface.site import Site, current_site
 from fl.tasks.interface.state import UnavailableState
 from fl.tasks.interface.training import TrainingConfig
 
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from fl.tasks._script.task import Script
-
 STATE = "fedfleet.script"
 """The name of the objects in ``keep`` in the site's state."""
 
@@ -37,6 +32,14 @@ TRAINED = ".fedfleet-trained"
 LACKS_KEEP = (
     "the script's optimiser or scheduler carries values between rounds, so a restart changes the model; "
     "pass keep=[optimiser, scheduler] to rounds"
+)
+STALE_RATE = (
+    'the script reads setting("learning_rate") only before its loop, so it does not follow training.schedule; '
+    "read it in each epoch"
+)
+UNCHANGED = (
+    "the script's loop did not change the model that it passed to rounds; train inside the loop, and change that "
+    "object in place"
 )
 NO_EVALUATION = "the script has no evaluation, so the run has no metrics; pass evaluate= to rounds"
 
@@ -48,7 +51,7 @@ class ScriptTrainer(Trainer):
 
     features = frozenset({Feature.POOLED_METRICS})
     reads_data_first = True
-    task: Script
+    task: command.LocatedScript
 
     def obstacle(self, feature: Feature) -> Obstacle | None:
         if feature is Feature.DATA_PARALLEL:
@@ -79,7 +82,12 @@ class ScriptTrainer(Trainer):
             problem = "the script has already trained here, so its model may no longer be the initial one"
             raise TaskError(problem, hint="start a new run, or set run.initial_model", public=True)
         with self._script(site, is_new=True) as script:
-            return _weights(script.ask(Message({"kind": "weights"})), script.description.shapes)
+            weights = _weights(script.ask(Message({"kind": "weights"})), script.description.shapes)
+        for name, array in weights.items():
+            if not np.isfinite(array).all():
+                hint = "do not share a constant such as a mask: register it with persistent=False"
+                raise TaskError(f"the script's {name} starts with NaN or infinity", hint=hint, public=True)
+        return weights
 
     def buffer_names(self, seed: int) -> list[str]:
         with self._script(current_site()) as script:
@@ -108,10 +116,15 @@ class ScriptTrainer(Trainer):
             raise malformed()
         if has_state:
             site.state.put(STATE, result.below("state"))
-        if result.header.get("lacks_keep"):
-            data_warnings.warn(LACKS_KEEP, public=LACKS_KEEP)
         for name, array in trained.items():
             np.subtract(array, work.arrays[name], out=array)
+        for text, applies in (
+            (LACKS_KEEP, result.header.get("lacks_keep")),
+            (STALE_RATE, result.header.get("has_stale_rate")),
+            (UNCHANGED, not any(array.any() for array in trained.values())),
+        ):
+            if applies:
+                data_warnings.warn(text, public=text)
         ended = time.monotonic()
         report = LoopReport(
             device=next((device for device in _DEVICES if device == result.header.get("device")), "cpu"),
@@ -156,16 +169,28 @@ def _order(
     state: Mapping[str, Array] | None,
 ) -> Message:
     """Return an order with the global model, which must have the script's own tensors."""
-    layout = Layout.of(model)
-    if dict(layout.entries) != shapes:
-        raise TaskError(
-            f"the script's model differs from the run's: {Layout(tuple(shapes.items())).difference(layout)}",
-            hint="its tensors must not depend on a site's data; pass a size, such as the classes, as an argument",
-            public=True,
-        )
+    _check_shapes(dict(Layout.of(model).entries), shapes)
     arrays: dict[str, Array] = {f"model/{name}": np.asarray(model[name], np.float32) for name in model}
     arrays |= {f"state/{name}": array for name, array in (state or {}).items()}
     return Message(header, arrays)
+
+
+def _check_shapes(expected: Mapping[str, tuple[int, ...]], own: Mapping[str, tuple[int, ...]]) -> None:
+    """Raise a ``TaskError`` for a difference. Only the run's names and shapes leave, since others come from data."""
+    if expected == own:
+        return
+    name = next(name for name in (*expected, *own) if expected.get(name) != own.get(name))
+    if name not in own:
+        difference = detail = f"it lacks {name}"
+    elif name not in expected:
+        difference = "it has an additional tensor"
+        detail = f"{difference}, {name}"
+    else:
+        difference = f"its {name} does not have the shape {list(expected[name])}"
+        detail = f"{difference}, but {list(own[name])}"
+    problem = "the script's model differs from the run's"
+    hint = "its tensors must not depend on a site's data; pass a size, such as the classes, as an argument"
+    raise TaskError(f"{problem}: {detail}", hint=hint, public=f"{problem}: {difference}; {hint}")
 
 
 def _weights(result: Message, shapes: Mapping[str, tuple[int, ...]]) -> dict[str, F32]:

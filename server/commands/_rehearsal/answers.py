@@ -54,7 +54,7 @@ _CARRIES_STATE = (
 )
 FOR_SCRIPTS = {
     _UNREPEATABLE: "two trainings with the same model and seed differ, so a resumed run gives another model; "
-    'seed each generator that the script creates with setting("seed"), and sort its file lists',
+    'seed each generator that the script creates with setting("seed") inside its loop, and sort its file lists',
     _IGNORES_MODEL: "training ignores the global model; pass the model that the script trains to rounds",
     _CARRIES_STATE: "round 2 differs between a kept and a new process, so a restart or a task pod changes the model; "
     "list each optimiser, scheduler and generator in keep, and turn off a loader's persistent_workers",

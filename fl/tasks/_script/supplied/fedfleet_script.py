@@ -10,6 +10,7 @@ script's own NumPy or torch. Do not edit it: each site supplies its own copy.
 from __future__ import annotations
 
 import collections
+import collections.abc
 import ctypes
 import gc
 import json
@@ -40,6 +41,7 @@ _PROBLEMS = {
     "ranks": "the script has several ranks, but no process group; call init_process_group before rounds",
     "keep": "keep has an object without state_dict and load_state_dict; pass a dictionary with its values",
     "state": "an object in keep holds something other than arrays, numbers and text; leave that object out",
+    "changed": "keep has other objects than in an earlier round; build the same ones at each start",
     "evaluate": 'evaluate must return a dictionary, such as {"loss": loss, "examples": len(dataset)}',
     "metric": "a metric is neither a number nor a pair of sums; return each number under a name of its own",
     "scores": 'evaluate returns "scores"; name them "logits", "probabilities" or "predictions"',
@@ -67,6 +69,8 @@ class _Run:
         self.settings: dict[str, Any] = json.loads(os.environ.get(_SETTINGS_VARIABLE, "{}"))
         self.metrics: dict[str, float] = {}
         self.has_loop = False
+        self.read_rate: float | None = None
+        """The learning rate that ``setting`` last returned."""
 
 
 _run = _Run()
@@ -88,8 +92,8 @@ def rounds(
     Args:
         model: A torch module, a Keras model, or a dictionary of named arrays or tensors.
         examples: The number of training examples, which is the site's weight.
-        keep: The objects whose state lasts between rounds: optimisers, schedulers, gradient scalers, generators, and
-            dictionaries of values. ``None`` is ignored.
+        keep: The objects whose state lasts between rounds: optimisers, schedulers, gradient scalers, generators,
+            arrays, and dictionaries of these and of values. ``None`` is ignored.
         evaluate: Measures ``model`` on held-out data; it is called only at a site. It returns ``examples``, and by name
             means or pairs of sums. With ``labels``, and ``logits``, ``probabilities`` or ``predictions``, the site
             computes ``evaluation.metrics``.
@@ -102,8 +106,13 @@ def rounds(
     if _run.has_loop:
         raise _UsageError("twice")
     _run.has_loop = True
-    first_epoch = alone.start if isinstance(alone, range) else 0
-    return _Loop(model, examples, keep, evaluate, first_epoch).epochs()
+    return _Loop(model, examples, keep, evaluate, _first_epoch(alone)).epochs()
+
+
+def _first_epoch(alone: Any) -> int:
+    if isinstance(alone, range):
+        return alone.start
+    return int(next(iter(alone), 0)) if isinstance(alone, collections.abc.Iterable) else 0
 
 
 def setting(name: str, *, alone: Any = None) -> Any:
@@ -117,6 +126,8 @@ def setting(name: str, *, alone: Any = None) -> Any:
     if name not in _run.settings:
         raise _UsageError("setting", repr(name))
     value = _run.settings[name]
+    if name == "learning_rate":
+        _run.read_rate = value
     return alone if value is None else value
 
 
@@ -420,18 +431,20 @@ def _overwritten(value: Any, block: _Block) -> Any:
 
 
 def _accessors(kept: Any) -> tuple[Callable[[], Any], Callable[[Any], Any]]:
-    """Return the functions that read and replace an object's state."""
+    """Return the functions that read and replace the state of an object in keep."""
+    if not (_own_accessors(kept) or isinstance(kept, (dict, list)) or _is_mutable_array(kept)):
+        raise _UsageError("keep", type(kept).__name__)
+    originals = _Originals(kept)
+    return lambda: originals.read(kept), originals.restore
 
-    def replace_items(state: Any) -> None:
-        kept.clear()
-        kept.update(state)
 
+def _own_accessors(kept: Any) -> tuple[Callable[[], Any], Callable[[Any], Any]] | None:
     def assign_variables(state: Any) -> None:
         for variable, value in zip(kept.variables, state):
             variable.assign(value)
 
-    if isinstance(kept, dict):
-        return lambda: kept, replace_items
+    if isinstance(kept, (type, dict)):
+        return None
     if _is_keras(kept) and hasattr(kept, "variables"):
         return lambda: [variable.numpy() for variable in kept.variables], assign_variables
     if hasattr(kept, "bit_generator"):
@@ -439,7 +452,77 @@ def _accessors(kept: Any) -> tuple[Callable[[], Any], Callable[[Any], Any]]:
     for getter, setter in (("state_dict", "load_state_dict"), ("get_state", "set_state"), ("getstate", "setstate")):
         if hasattr(kept, getter) and hasattr(kept, setter):
             return getattr(kept, getter), getattr(kept, setter)
-    raise _UsageError("keep", type(kept).__name__)
+    return None
+
+
+def _is_mutable_array(value: Any) -> bool:
+    return _is_tensor(value) or any(cls.__name__ == "ndarray" for cls in type(value).__mro__)
+
+
+class _Originals:
+    """The objects that an entry of keep contains when the loop starts.
+
+    The script's other variables may refer to them. So a state says which of its parts are still these objects, and
+    ``restore`` changes those in place.
+    """
+
+    def __init__(self, kept: Any) -> None:
+        self._objects: list[Any] = []
+        self._indices: dict[int, int] = {}
+        self._add(kept)
+
+    def _add(self, value: Any) -> None:
+        is_container = isinstance(value, (dict, list, tuple))
+        is_mutable = is_container or isinstance(value, set) or _is_mutable_array(value) or _own_accessors(value)
+        if id(value) in self._indices or not (is_mutable or callable(value)):
+            return
+        self._indices[id(value)] = len(self._objects)
+        self._objects.append(value)
+        if is_container:
+            for item in value.values() if isinstance(value, dict) else value:
+                self._add(item)
+
+    def read(self, value: Any) -> tuple[int | None, Any]:
+        """Return the object's index, if it is an original, and its content."""
+        index = self._indices.get(id(value))
+        if index is None:
+            if callable(value):
+                raise _UsageError("state", type(value).__name__)
+            return None, value
+        if isinstance(value, dict):
+            return index, {key: self.read(item) for key, item in value.items()}
+        if isinstance(value, (list, tuple)):
+            return index, [self.read(item) for item in value]
+        accessors = _own_accessors(value)
+        if accessors:
+            return index, accessors[0]()
+        return index, None if callable(value) else value
+
+    def restore(self, state: tuple[int | None, Any]) -> Any:
+        """Invert ``read``, and return the object."""
+        index, content = state
+        if index is None:
+            return content
+        if index >= len(self._objects):
+            raise _UsageError("changed")
+        value = self._objects[index]
+        accessors = _own_accessors(value)
+        if isinstance(value, dict):
+            value.clear()
+            for key, item in content.items():
+                value[key] = self.restore(item)
+        elif isinstance(value, (list, tuple)):
+            items = [self.restore(item) for item in content]
+            if isinstance(value, list):
+                value[:] = items
+        elif isinstance(value, set):
+            value.clear()
+            value.update(content)
+        elif accessors:
+            accessors[1](content)
+        elif _is_mutable_array(value):
+            return _overwritten(value, _block_of(content))
+        return value
 
 
 def _flatten(state: Any) -> dict[str, _Block]:
@@ -452,7 +535,8 @@ def _flatten(state: Any) -> dict[str, _Block]:
         if isinstance(value, Mapping):
             kind = "Counter" if isinstance(value, collections.Counter) else "dict"
             # A function is code, and a scheduler that loads a state without it keeps its own.
-            return [kind, [[encode(key), encode(item)] for key, item in value.items() if not callable(item)]]
+            items = [(key, item) for key, item in value.items() if not callable(item) or _own_accessors(item)]
+            return [kind, [[encode(key), encode(item)] for key, item in items]]
         if isinstance(value, (list, tuple, set)):
             kind = next(cls.__name__ for cls in (list, tuple, set) if isinstance(value, cls))
             return [kind, [encode(item) for item in value]]
@@ -621,6 +705,7 @@ class _Loop:
             "cpu_s": cpu_s,
             "peak_memory_bytes": peak_memory if sys.platform == "darwin" else peak_memory * 1024,
             "lacks_keep": lacks_keep,
+            "has_stale_rate": _run.read_rate not in (None, _run.settings["learning_rate"]),
         }
 
     def _evaluation(self) -> tuple[dict[str, Any], dict[str, _Block]]:
@@ -669,11 +754,16 @@ def _length(data: Any) -> int | None:
     if isinstance(data, list) and data and hasattr(data[0], "shape"):
         data = data[0]
     if hasattr(data, "batch_sampler"):
-        is_subset = type(data.sampler).__name__ == "SubsetRandomSampler"
-        data = data.sampler if is_subset else data.dataset
-    elif not hasattr(data, "shape"):
-        return None
-    return len(data) if hasattr(data, "__len__") else None
+        return _loader_length(data)
+    return len(data) if hasattr(data, "shape") and hasattr(data, "__len__") else None
+
+
+def _loader_length(loader: Any) -> int | None:
+    """Count the examples that a loader's sampler can draw at this site."""
+    sampler = loader.sampler if loader.batch_sampler is None else getattr(loader.batch_sampler, "sampler", None)
+    covers_dataset = type(sampler).__name__ in ("DistributedSampler", "RandomSampler", "_InfiniteConstantSampler")
+    parts = [loader.dataset] if covers_dataset else [loader.dataset, sampler]
+    return min(map(len, parts)) if all(hasattr(part, "__len__") for part in parts) else None
 
 
 def _fit_transformers(trainer: Any, examples: int | None, evaluate: Any) -> NoReturn:
@@ -754,6 +844,12 @@ def _fit_lightning(trainer: Any, options: dict[str, Any], examples: int | None, 
     trainer.num_sanity_val_steps = 0
     trainer.fit_loop.min_epochs = None
     trainer.fit_loop.max_epochs = setting("total_epochs")
+    if trainer.max_steps > 0:
+        epoch_batches = max(1, trainer.max_steps // setting("total_epochs")) * trainer.accumulate_grad_batches
+        if isinstance(trainer.limit_train_batches, int):
+            trainer.limit_train_batches = min(trainer.limit_train_batches, epoch_batches)
+        elif trainer.limit_train_batches == 1.0:
+            trainer.limit_train_batches = epoch_batches
     if trainer.world_size > 1:  # fit would create the process group too late for rounds
         trainer.strategy.setup_environment()
 
@@ -783,7 +879,10 @@ def _fit_lightning(trainer: Any, options: dict[str, Any], examples: int | None, 
     for epoch in rounds(model, examples=count, keep=[saved], evaluate=evaluate):  # type: ignore[arg-type]
         epoch_seed = setting("seed") + epoch * trainer.world_size + trainer.global_rank
         trainer.fit_loop.load_state_dict(saved["loop"])
+        max_steps = trainer.max_steps
+        trainer.fit_loop.epoch_loop.max_steps = -1  # with a limit, Lightning 2.6 always takes the epoch as interrupted
         trainer.fit_loop.restarting = False
+        trainer.fit_loop.epoch_loop.max_steps = max_steps
         trainer.should_stop = False
         _seed(0)  # so that a random split in setup is the same in each round
         trainer.fit(**options)

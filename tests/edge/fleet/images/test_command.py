@@ -231,7 +231,7 @@ def test_only_task_images_get_an_environment_and_only_its_change_builds_again(im
         ("--environment old=$(id)", "special character"),
         ("--environment old=mounted/conda", "has other files in a task pod"),
         ("--environment old=conda --environment old=conda", "the same name twice"),
-        ("server --environment old=conda", "runs no scripts"),
+        ("server --environment old=conda", "is for task images"),
     ],
 )
 def test_an_environment_that_cannot_work_in_a_pod_is_refused(arguments, cause, refused, docker, tmp_path, monkeypatch):

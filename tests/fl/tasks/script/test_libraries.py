@@ -97,6 +97,12 @@ class Model(lightning.LightningModule):
 fit(lightning.Trainer(max_epochs=3, accelerator="cpu", logger=False), Model(), loader, held_out)
 {SAVE_TORCH}"""
 
+LIGHTNING_WITH_LIMITS = LIGHTNING.replace(
+    "logger=False), Model(), loader, held_out)",
+    """logger=False, max_steps=1000), Model(),
+    DataLoader(TensorDataset(x, y), 8, sampler=range(5, 45)), DataLoader(TensorDataset(x, y), 2, sampler=range(5)))""",
+)
+
 KERAS = f"""{HEAD}
 os.environ["KERAS_BACKEND"] = "BACKEND_NAME"
 import keras
@@ -116,6 +122,7 @@ SOURCES = {
     "torch": TORCH,
     "transformers": TRANSFORMERS,
     "lightning": LIGHTNING,
+    "lightning with a sampler and a limit": LIGHTNING_WITH_LIMITS,
     "keras on jax": KERAS.replace("BACKEND_NAME", "jax"),
     "keras on torch": KERAS.replace("BACKEND_NAME", "torch"),
 }

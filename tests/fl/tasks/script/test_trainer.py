@@ -19,7 +19,7 @@ from fl.protocol.operations import Evaluate, Initialise, Train
 from fl.protocol.site_state import StateRef
 from fl.system._bundle_source import write_manifest
 from fl.tasks import Site, TrainingConfig, create
-from fl.tasks._script import command, kept
+from fl.tasks._script import command, kept, trainer
 from fl.worker.state_store import MemoryStore
 from fl.worker.worker import Worker
 from tests.support import script_projects
@@ -107,13 +107,63 @@ def test_kept_and_new_processes_and_repeated_rounds_give_the_same_bits(make_site
     sites = [make_site(source, may_stay=may_stay, **options) for may_stay in (True, False, True)]
     models = [sites[0].run(), sites[1].run(), sites[2].run(repeats=True)]
     assert len({model["slopes"].tobytes() for model in models}) == 1
-    assert [site.starts for site in sites] == [1, 4, 1]
+    assert [site.starts for site in sites] == [1, 5, 1]  # the count, the initial model and three rounds
 
 
-def test_the_epochs_count_from_a_ranges_first_start_even_if_the_script_later_resumes(make_site):
+@pytest.mark.parametrize("may_stay", [True, False])
+def test_the_scripts_other_variables_still_refer_to_the_objects_in_keep(make_site, may_stay):
+    before = """\
+import collections
+velocity = np.zeros(3)
+seen = collections.Counter()
+generator = np.random.default_rng(3)
+state |= {"nested": [(velocity, seen)], "generator": generator, "function": np.tanh, "best": model["slopes"]}"""
+    inside = """\
+velocity *= 0.9
+    velocity += gradient
+    seen["epochs"] += 1
+    model["slopes"] += state["function"](velocity) / seen["epochs"] + generator.random() + state["best"] * (epoch > 0)
+    state["best"] = velocity / 2"""
+    site = make_site(script(before=before, inside=inside), may_stay=may_stay)
+    model = site.run(repeats=True)
+    np.testing.assert_allclose(model["slopes"], np.array(by_hand(site).split("finished")[1].split(), float), rtol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({"before": "rate = setting('learning_rate')"}, [trainer.STALE_RATE]),
+        ({"before": "rate = setting('learning_rate')", "inside": "rate = setting('learning_rate')"}, []),
+        ({"inside": "model['slopes'] = np.zeros(3)"}, [trainer.UNCHANGED]),
+    ],
+    ids=["stale rate", "scheduled rate", "unchanged model"],
+)
+def test_a_loop_that_ignores_the_run_gets_a_warning(make_site, changes, expected):
+    site = make_site(script(**changes))
+    assert list(site.succeed(Train(overrides={"learning_rate": 0.25}), ZEROS, number=1).warnings) == expected
+
+
+@pytest.mark.guarantee
+def test_the_initial_model_is_a_plain_statistic_of_the_stated_examples(make_site):
+    site = make_site(script(before="model['slopes'] = train[:, :3].mean(0)"))
+    release = site.succeed(Initialise()).release
+    assert (release.protection, release.rows) == ("plain", 40)
+    policy = dataclasses.replace(SIMULATED, version=2, data=dataclasses.replace(SIMULATED.data, min_rows=41))
+    site.worker = dataclasses.replace(site.worker, policy=policy)
+    reply = site.ask(Initialise())
+    assert (reply.arrays, reply.failure.code) == (None, "refused")
+
+
+def test_an_infinite_constant_is_named_before_the_run(make_site):
+    site = make_site(script(before="model['mask'] = np.full(2, -np.inf)"))
+    assert "mask starts with NaN or infinity" in site.ask(Initialise()).failure.reason
+
+
+@pytest.mark.parametrize("alone", ["alone=range(first, 9)", "alone=iter(range(first, 9))"])
+def test_the_epochs_count_from_a_ranges_first_start_even_if_the_script_later_resumes(make_site, alone):
     before = "first = 5 if os.path.exists('checkpoint') else 1; open('checkpoint', 'w')"
     source = script(before=before, inside="print('epoch', epoch, setting('round'), setting('total_epochs'))")
-    site = make_site(source.replace("alone=args.epochs", "alone=range(first, 9)"), may_stay=False)
+    site = make_site(source.replace("alone=args.epochs", alone), may_stay=False)
     for number in (1, 2):
         site.succeed(Train(), ZEROS, number=number)
     assert [line for line in site.log.read_text().splitlines() if line.startswith("epoch")] == [
@@ -175,7 +225,10 @@ def test_an_exception_leaves_as_its_class_and_line(make_site, place, statement, 
         ({"before": "sys.exit()"}, "exited with status 0 before it called rounds"),
         ({"before": "sys.exit('Kari')"}, "exited with status 1 before it called rounds"),
         ({"inside": "os.fork() or __import__('time').sleep(600); os.abort()"}, "killed by SIGABRT inside its loop"),
-        ({"before": "model['slopes'] = np.zeros(4)"}, "the script's model differs from the run's"),
+        ({"before": "model['slopes'] = np.zeros(4)"}, "run's: its slopes does not have the shape [3]; its tensors"),
+        ({"before": "model['Kari'] = np.zeros(4)"}, "differs from the run's: it has an additional tensor;"),
+        ({"before": "model['Kari'] = model.pop('slopes')"}, "differs from the run's: it lacks slopes;"),
+        ({"inside": "state['Kari'] = print"}, "holds something other than arrays"),
         ({"inside": "model['more'] = np.zeros(2)"}, "added, removed or resized a tensor"),
         ({"before": "model['count'] = np.zeros(2, int)"}, "dictionary of floating-point arrays"),
         ({"before": "train = train[:0]"}, "number of examples is not from 1"),
