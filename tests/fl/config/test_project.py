@@ -138,6 +138,7 @@ def test_a_project_past_a_limit_is_refused_unread(tmp_path):
         ({}, "unlisted.py"),
         ({"requirements": ["a @ https://example.org/a.whl"]}, "t.py"),
         ({"requirements": [1]}, "t.py"),
+        ({"format": 2}, "t.py"),
         ({"format": 3}, "t.py"),
     ],
 )
