@@ -103,7 +103,7 @@ class ActivityReporter:
         self._status.has_requests.set()
 
     async def run(self) -> None:
-        """Report until cancelled. An idle site sends nothing, unless a run waits for its owner."""
+        """Report until cancelled. An idle site sends nothing, unless a run waits for its owner or has files."""
         while True:
             await asyncio.sleep(TICK_S)
             self._status.has_requests.clear()
@@ -113,7 +113,8 @@ class ActivityReporter:
             except Exception:  # if this task died, the centre would cut off every long request
                 log.exception("reporting the state of the requests failed")
             if not self._requests:
-                timeout_s = _waiting.ASK_EVERY_S if self._home.approvals.exists() else REVIEW_EVERY_S
+                has_questions = self._home.approvals.exists() or _work_directories.entries(self._home)
+                timeout_s = _waiting.ASK_EVERY_S if has_questions else REVIEW_EVERY_S
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(timeout_s):
                         await self._status.has_requests.wait()
@@ -160,13 +161,16 @@ class ActivityReporter:
         return await asyncio.to_thread(_waiting.open_runs, self._home)
 
     def _replies_to_review(self, now: float) -> list[_Kept]:
-        occasion = self._intake.interruptions, now // REVIEW_EVERY_S
+        # Only the direct route announces the end of a run, and a work directory may hold records.
+        directories = _work_directories.entries(self._home)
+        occasion = self._intake.interruptions, now // (_waiting.ASK_EVERY_S if directories else REVIEW_EVERY_S)
         if occasion == self._reviewed:
             return []
         self._reviewed = occasion
         _kept_replies.sweep(self._home)
         _work_directories.sweep(self._home)
-        named = [entry for entry in _work_directories.entries(self._home) if entry.run]
+        # The centre does not know a run without a name, and would call it ended.
+        named = [entry for entry in directories if entry.run not in ("", str(entry.run_id))]
         return [*_kept_replies.entries(self._home), *named]
 
     def _encode(self, states: Mapping[str, State], kept: list[_Kept]) -> link.ActivityReport:
