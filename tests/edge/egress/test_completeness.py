@@ -32,7 +32,8 @@ FIELDS = {
     SiteReport: "serving refused | version waits_for run_id outbox_bytes given_up bytes_left transfer_ends_s gpu_left_s"
     " approval_ends_s has_policy_file duplicate lacks_task_isolation clock_ahead_s runs_projects lacks_room"
     " bytes_per_day gpu_s_per_day budgets_reset_s certificate_ends_s hours facts policy_version datasets has_approvals"
-    " checks_requirements pending ledger_marks pending_studies policy_changed_s crashes disk_bytes lost_policy_version",
+    " project_format checks_requirements pending ledger_marks pending_studies policy_changed_s crashes disk_bytes"
+    " lost_policy_version",
     Refused: "reason | count last_s run_id until_s",
     Crash: "| process reason at_s count since_s is_hang",
     OfferedDataset: "| name description projects columns accepts_requests",
