@@ -168,11 +168,10 @@ class Agent:
                         may_keep_gpu=True,
                     )
             usage = self._meter.report()
+            work_version = ""
             if not outcome.failure:
                 if entry := order.get(_work_files.NAME):
-                    usage[_work_files.NAME] = self._work_copy.send(
-                        entry, functools.partial(self._runner.upload, number)
-                    )
+                    work_version = self._work_copy.send(entry, functools.partial(self._runner.upload, number))
                 if state and state_files.changed(state_directory, state_keys, state_file):
                     self._runner.upload(number, "state", state_file)
                 if secagg_files.changed(secagg, before, secagg_output):
@@ -189,6 +188,7 @@ class Agent:
                 "times": dict(outcome.times),
                 "not_kept": outcome.not_kept,
                 "data_version": data_version,
+                _work_files.NAME: work_version,
                 "output": self._log.take_output(),
                 **usage,
             }

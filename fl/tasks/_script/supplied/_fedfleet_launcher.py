@@ -87,7 +87,7 @@ def _describe(err: BaseException) -> dict[str, Any]:
 def _run_script(path: str) -> None:
     path = os.path.abspath(path)
     sys.path[0] = os.path.dirname(path)
-    sys.meta_path.insert(0, _Seeder())  # type: ignore[arg-type]
+    sys.meta_path.insert(0, _Seeder())
     random.seed(0)
     with open(path, "rb") as file:
         code = compile(file.read(), path, "exec", dont_inherit=True)
