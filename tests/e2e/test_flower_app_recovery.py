@@ -97,9 +97,16 @@ class Run:
         wait_until(lambda: self.pids(victim), timeout_s=60)
         pids = self.pids(victim)
         assert pids, f"no {victim} is running"
+        tasks = self.tasks_of_the_victim() if victim in ("site", "edge.runner") else []
         for pid in pids:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
+        # A fork server and the zygotes pass the kill on, and the task must not get through its gate before that.
+        wait_until(lambda: not processes_of(self.home).keys() & tasks, timeout_s=10)
+
+    def tasks_of_the_victim(self):
+        reached = (path.read_text() for path in self.gates.glob("training-*-site-2.reached"))
+        return [int(pid) for pid in reached]
 
     def end(self):
         wait_until(lambda: load_state(self.journal).status in ("completed", "failed"), timeout_s=240, tick_s=0.2)

@@ -1,5 +1,6 @@
 """Sites count their rounds in ``context.state``, and the server adds noise. A test can hold either at a gate."""
 
+import os
 import time
 from pathlib import Path
 
@@ -11,7 +12,8 @@ def gate(context, name):
     """Wait for as long as the test keeps a file of this name."""
     path = Path(context.run_config["gates"]) / name
     if path.exists():
-        path.with_suffix(".reached").touch()
+        path.with_suffix(".pid").write_text(str(os.getpid()))
+        path.with_suffix(".pid").replace(path.with_suffix(".reached"))
     while path.exists():
         time.sleep(0.05)
 
