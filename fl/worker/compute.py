@@ -97,7 +97,7 @@ def _compute(job: Job) -> Result:
         case operations.CheckData(with_counts=with_counts):
             return _check_data(job, with_counts)
         case operations.CountClasses(only_weight=True):
-            return _rounded_weight(job, trainer)
+            return _rounded_weight(job)
         case operations.CountClasses():
             return _count_classes(job, trainer)
         case operations.Evaluate() | operations.EvaluatePersonalised():
@@ -160,9 +160,9 @@ def _check_data(job: Job, with_counts: bool) -> Result:
     return Result(report=report, withheld=refusal)
 
 
-def _rounded_weight(job: Job, trainer: Trainer) -> Result:
+def _rounded_weight(job: Job) -> Result:
     dataset = None
-    num_examples = trainer.stated_count(job.site)
+    num_examples = trainer_of(job.task).stated_count(job.site)
     if num_examples is None:
         dataset = loaders.read(job.task, job.site)
         num_examples = batches.count(dataset, f"site {job.site.id}", "training")
