@@ -38,8 +38,9 @@ def list_runs(home: HomeOption = None, as_json: AsJson = False) -> None:
 
     site = home_of(home)
     site.site()
-    facts = [*map(_describe_state, stored_runs(site.path)), *map(_describe_copy, _working_copies.read_all(site))]
-    facts += map(_describe_work, _work_directories.entries(site))
+    facts = [_describe_state(stored) for stored in stored_runs(site.path)]
+    facts += [_describe_files(copy, "working copy") for copy in _working_copies.read_all(site)]
+    facts += [_describe_files(entry, "work directory") for entry in _work_directories.entries(site)]
     facts += map(_describe_digests, _data_versions.stored(site))
     facts.sort(key=lambda fact: fact["used"], reverse=True)
     rows = [
@@ -72,31 +73,17 @@ def _describe_state(stored: StoredRun) -> dict[str, Any]:
     }
 
 
-def _describe_copy(copy: WorkingCopy) -> dict[str, Any]:
+def _describe_files(files: WorkingCopy | Entry, kind: str) -> dict[str, Any]:
     return {
-        "run": copy.run,
-        "id": copy.run,
-        "dataset": copy.dataset,
+        "run": files.run,
+        "id": files.run,
+        "dataset": files.dataset,
         "round": 0,
         "results": [],
-        "size_bytes": size_bytes(copy.path) if copy.path else 0,
-        "used": _utc(copy.used_s),
-        "kind": "working copy",
-        "path": str(copy.path or ""),
-    }
-
-
-def _describe_work(entry: Entry) -> dict[str, Any]:
-    return {
-        "run": entry.run,
-        "id": entry.run,
-        "dataset": entry.dataset,
-        "round": 0,
-        "results": [],
-        "size_bytes": size_bytes(entry.path),
-        "used": _utc(entry.used_s),
-        "kind": "work directory",
-        "path": str(entry.path),
+        "size_bytes": size_bytes(files.path) if files.path else 0,
+        "used": _utc(files.used_s),
+        "kind": kind,
+        "path": str(files.path or ""),
     }
 
 

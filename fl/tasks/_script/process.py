@@ -31,7 +31,7 @@ from fl.tasks.interface._opt_in import MAX_WEIGHT
 
 MAX_RANKS = 1024
 EXIT_WITHIN_S = 60.0
-"""How long a script that has left its loop may go on, so that its exception or its status can be reported."""
+"""How long a script that has left its loop may continue, so that its exception or its status can be reported."""
 
 _TAIL_BYTES = 500
 _FOREIGN_VARIABLES = ("PYTHONHOME", "PYTHONSAFEPATH", "RANK", "LOCAL_RANK", "WORLD_SIZE")
