@@ -60,12 +60,12 @@ class Researcher:
         assert process.returncode == 0, words
         return output
 
-    def sign_in(self, centre):
-        centre.inside("fl", "server", "user", "add", "rita", "--role", "operator", "--out", "/tmp/rita.token")
-        centre.inside("fl", "server", "user", "role", "rita", "--grant", "submit-code")
+    def sign_in(self, centre, name="rita"):
+        centre.inside("fl", "server", "user", "add", name, "--role", "operator", "--out", f"/tmp/{name}.token")
+        centre.inside("fl", "server", "user", "role", name, "--grant", "submit-code")
         token = self.directory.with_name("token")
         token.touch(mode=0o600)
-        token.write_text(centre.inside("cat", "/tmp/rita.token"))
+        token.write_text(centre.inside("cat", f"/tmp/{name}.token"))
         self.environment["FEDFLEET_SERVER"] = centre.url
         self.environment["FEDFLEET_TOKEN_FILE"] = str(token)
         self.environment["FEDFLEET_CA_FILE"] = str(centre.ca)

@@ -22,6 +22,7 @@ GROUPS = {
         "test_restore",
         "test_sites",
         "test_project",
+        "test_script",
         "test_managed",
         "test_owners",
         "test_shared_machines",
