@@ -358,7 +358,10 @@ def _check_private_run(config: RunConfig, task: Task, world: SimulatedWorld, *, 
     from fl.tasks.per_example._preflight import check_task, rehearse
 
     assert config.privacy
-    if config.kind.has_rounds:
+    if is_script(config.task["name"]):
+        with use_site(site := _first_site(world)):
+            trainer_of(task).private_names(site)
+    elif config.kind.has_rounds:
         check_task(task, config.task, config.privacy.protects, config.privacy.terms(1).metrics)
         is_custom_task = ":" in config.task["name"]
         if is_custom_task:

@@ -239,7 +239,7 @@ class RunConfig(_written.RemembersKeys):
     def uses_site_state(self) -> bool:
         """Whether the sites keep state between rounds; see ``fl.tasks.interface.state``."""
         if script.is_script(self.task["name"]) and self.run.site_state is None:
-            return not self.measure
+            return not (self.measure or self.privacy)
         return self.strategy["name"] == "scaffold" or bool(self.run.site_state or self.training.personalisation)
 
     def analysis_split(self) -> str:

@@ -42,8 +42,14 @@ def _conflicts(config: Mapping[str, Any]) -> Iterator[tuple[str, str, str]]:
     own_data = "it reads and splits the data itself"
     code = config["code"]
     training = config["training"]
-    if config["privacy"]:
-        yield "[privacy]", "a site cannot bound a record's effect on the script's results", use_task
+    if (privacy := config["privacy"]) and privacy.protects != "site":
+        cause = f"a site cannot bound a {privacy.protects}'s effect on the script's results"
+        yield f'privacy.protects = "{privacy.protects}"', cause, 'protect the "site", or write a Task'
+    if privacy and not config["run"].initial_model:
+        hint = "save the script's untrained model as safetensors, and name that file there"
+        yield "[privacy] without run.initial_model", "it builds its model after reading the data", hint
+    if privacy and "work" in code.command.placeholders:
+        yield "[privacy] with {work}", "that directory carries information between rounds", "leave one of them out"
     if config["personalisation"]:
         yield "[personalisation]", own_steps, use_task
     if config["strategy"]["name"] in ("fedprox", "scaffold"):

@@ -28,7 +28,7 @@ from fl.tasks.data import batches, holdout_marks
 from fl.tasks.data._loading import loaders, uncounted
 from fl.tasks.data.class_counts import _classes_and_people, count_classes
 from fl.tasks.interface import _kept, _opt_in
-from fl.tasks.interface._trainer import Feature, Trainer, features_of
+from fl.tasks.interface._trainer import Feature, Trainer, features_of, privacy_feature
 from fl.tasks.interface.hooks import TrainingHook
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.interface.variables import StrategyVariables
@@ -75,6 +75,7 @@ def compute(job: Job) -> Result:
         if job.operation.uses_split:
             site = job.private.site if job.private else job.site
             stack.enter_context(holdout_marks.require_applied(job.task, site))
+        stack.enter_context(trainer_of(job.task).request())
         uncounted_parts = stack.enter_context(uncounted.recording())
         result = _compute(job)
     if isinstance(job.operation, Train):  # its rows are those of the training set
@@ -114,9 +115,10 @@ def _compute(job: Job) -> Result:
 
 def _needed_features(job: Job) -> list[Feature]:
     needed = features_of(job.training)
-    starts_private_run = isinstance(job.operation, operations.Initialise) and job.operation.protects
-    if job.private or starts_private_run:
-        needed.append(Feature.PRIVACY)
+    if job.private:
+        needed.append(privacy_feature(job.private.terms.protects))
+    elif isinstance(job.operation, operations.Initialise) and job.operation.protects:
+        needed.append(privacy_feature(job.operation.protects))
     return needed
 
 
@@ -126,7 +128,7 @@ def _initialise(job: Job, operation: operations.Initialise, trainer: Trainer) ->
         request_checks._check_initial_model(job)
         rows = trainer.stated_count(job.site) or 0
         minimums.check(job, "training", rows)
-    if operation.protects:
+    if operation.protects and not trainer.private_names(job.site):
         from fl.tasks.per_example._preflight import rehearse  # imports torch
 
         rehearse(job.task, job.site, operation.protects)

@@ -43,6 +43,7 @@ from fl.system.files import write_atomic
 from fl.tasks.base import Site, Task
 from fl.tasks.interface import _kept, _opt_in
 from fl.tasks.interface.training import TrainingConfig
+from fl.tasks.per_example._whole_site import clipped_update
 from fl.tasks.registry._unloaded import UnloadedTask
 from fl.updates import LocalUpdate
 
@@ -129,13 +130,11 @@ class PrivateSite:
 
     def sum_gradients(self, request: Request, arrays: Arrays) -> tuple[LocalUpdate, str]:
         """Return the sum of clipped gradients, or the clipped update, without noise; and ``Charge.division``."""
-        from fl.tasks.per_example import sums
-
         task, terms, site, seed = self.task, self.terms, self.site, self._seed(request)
         if terms.protects == "site":
             with _kept.working(task, "training"):
-                update = sums.clipped_update(task, arrays, site, self.training, clip=terms.clip, seed=seed)
-            return expand_to_layout(arrays, update.names, update.vector, 1), ""
+                vector_P, names = clipped_update(task, arrays, site, self.training, clip=terms.clip, seed=seed)
+            return expand_to_layout(arrays, names, vector_P, 1), ""
         trained, evaluated, division = records_for_round(task, site, terms, request.round)
         return sum_records(task, arrays, site, self.training, terms, (trained, evaluated), seed), division
 

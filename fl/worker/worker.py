@@ -122,7 +122,8 @@ class Worker:
             reply = self._with_data_checks(job, reply, warnings, recording)
         if job and job.site.access.is_lenient and not reply.failure and (job.release.columns or job.release.rows):
             reply = dataclasses.replace(reply, warnings=(BLANK_ROWS_WARNING,))  # for any data, so it reveals nothing
-        for note in (data_warnings._NO_ACCURACY, *_assigned_gpu.WARNINGS):  # these depend on no record
+        notes = (data_warnings._NO_ACCURACY, data_warnings._RESTARTS_KEEP, *_assigned_gpu.WARNINGS)
+        for note in notes:  # these depend on no record
             if note not in reply.warnings and any(warning.public == note for warning in warnings):
                 reply = dataclasses.replace(reply, warnings=(note, *reply.warnings))
         if job and job.state_warning:

@@ -15,6 +15,7 @@ from torch.utils.data import Subset
 from fl.aggregation import cohort
 from fl.aggregation.private import guaranteed_noisy_sites, terms_of
 from fl.arrays import ArrayFile, Arrays, Layout
+from fl.config._project.script import is_script
 from fl.errors import ConfigError, TaskError
 from fl.flower.strategy_factory import create_aggregator
 from fl.privacy.terms import Terms
@@ -59,7 +60,7 @@ def check_run(config: RunConfig, *, sites: int, examples: int, search_path: Path
     config = Scenario(config=config, population=PopulationConfig(sites=sites)).with_resolved_paths(search_path).config
     terms, task = terms_of(config), create_task(config, search_path)
     assert terms
-    model = check_task(task, config.task, terms.protects, terms.metrics)
+    model = None if is_script(config.task["name"]) else check_task(task, config.task, terms.protects, terms.metrics)
     cohort_size = _cohort_size(config, terms, sites, search_path)
     centre_evaluation(config, task)
     with use_site(Site("plan")):
@@ -71,6 +72,8 @@ def check_run(config: RunConfig, *, sites: int, examples: int, search_path: Path
     )
     if terms.protects != "site":
         privacy.check_partitions("a site", examples // sites, terms)
+    if model is None:
+        return Preflight(parameters=Layout.of(arrays).size, cohort=cohort_size, unreadable="only a site runs a script")
     return Preflight(
         parameters=sum(arrays[name].size for name in trained_names(model, arrays)),
         cohort=cohort_size,
@@ -95,7 +98,8 @@ def _initial_arrays(config: RunConfig, task: Task) -> Arrays:
         return loop.initial_arrays(task, config.run.seed, with_frozen=bool(config.run.send_frozen))
     with ArrayFile(Path(config.run.initial_model)) as file:
         arrays = {name: array.copy() for name, array in (trained_arrays(file) or file.arrays()).items()}
-    parameters.load_model(task, arrays)
+    if not is_script(config.task["name"]):
+        parameters.load_model(task, arrays)
     return arrays
 
 

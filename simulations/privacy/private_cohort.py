@@ -44,6 +44,7 @@ from fl.tasks.interface.site import use_site
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.per_example._records import Records
 from fl.tasks.per_example.sums import clipped_update
+from fl.tasks.trainer._selection import trainer_of
 from fl.updates import LocalUpdate
 from fl.worker import privacy, site_state
 from fl.worker.compute import training_config_for
@@ -101,7 +102,8 @@ class BatchedCohort:
             try:
                 if self._terms.protects == "site":
                     with self._at_site(job.site.id, job.request.round) as site:
-                        loaders.read(self._task(), site)
+                        if trainer_of(self._task()).stated_count(site) is None:
+                            loaders.read(self._task(), site)
                 else:
                     self._records(job.site.id, job.request.round)
             except Exception as err:  # a user's task may raise anything
@@ -148,6 +150,7 @@ class BatchedCohort:
             engine.exchange.warn(f"{errors[0].public}; {COUNTS_AS_ZERO}")
         for warning in warnings:
             is_sent = has_cause(warning.public or "", Cause.NO_ACCURACY)
+            is_sent |= warning.public == data_warnings._RESTARTS_KEEP
             (engine.exchange.warn if is_sent else data_warnings.log_once)(warning.message)
         std = grid.sigma / grid.scale * (1 if self._terms.mode == "central" else math.sqrt(len(survivors)))
         total = seeding.generator(opened.seed, "noise", opened.attempt).normal(summed.vector_P, std * self._noise)

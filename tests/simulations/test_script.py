@@ -7,7 +7,7 @@ import sys
 
 import numpy as np
 import pytest
-from safetensors.numpy import load_file
+from safetensors.numpy import load_file, save_file
 from sklearn.metrics import f1_score
 
 import fl
@@ -78,6 +78,41 @@ def test_new_processes_give_the_same_bits_and_preprocess_once(tmp_path):
     assert kept.tobytes() == new.tobytes()
     assert log_of(tmp_path / "journal").count("started") > 3
     assert log_of(tmp_path / "journal").count("preprocessing") == 1
+
+
+def private_project(directory, source=SCRIPT):
+    project(directory, source)
+    save_file({"slopes": np.zeros(3, np.float32)}, directory / "initial.safetensors")
+    run = RUN.replace(" --work {work}", "").replace("rounds = 3", 'rounds = 3, initial_model = "initial.safetensors"')
+    privacy = 'privacy = { protects = "site", epsilon = 8.0, clip = 0.2 }\nsecagg = {}\n'
+    return write(directory, {"run.toml": run + privacy}) / "run.toml"
+
+
+def test_site_level_privacy_averages_clipped_updates_and_restarts_the_kept_objects(tmp_path):
+    result = fl.simulate(private_project(tmp_path), tmp_path / "journal", noise=False)
+    expected = np.zeros(3)
+    for epoch in range(3):
+        tables = [script_projects.table_of(site)[5:] for site in SIZES]
+        gradients = [rows[:, :3].T @ (rows[:, :3] @ expected - rows[:, 3]) / len(rows) for rows in tables]
+        updates = [-0.1 / (1 + epoch) * gradient for gradient in gradients]
+        expected = expected + np.mean([update * min(1, 0.2 / np.linalg.norm(update)) for update in updates], axis=0)
+    np.testing.assert_allclose(final_model(tmp_path / "journal"), expected, atol=1e-3)
+    assert any("start afresh in each round" in warning for warning in result.warnings)
+
+
+def test_site_level_privacy_runs_the_sites_own_code_with_masks_and_noise(tmp_path):
+    run_file = private_project(tmp_path)
+    result = fl.simulate(run_file, tmp_path / "journal", exact=True)
+    fl.simulate(run_file, tmp_path / "quiet", noise=False)
+    assert np.abs(final_model(tmp_path / "journal") - final_model(tmp_path / "quiet")).max() > 0.01
+    assert any("start afresh in each round" in warning for warning in result.warnings)
+    assert log_of(tmp_path / "journal", "south").count("started") == 3  # once for each request
+
+
+def test_a_private_script_can_be_planned_and_rehearsed(tmp_path, capsys):
+    run_file = str(private_project(tmp_path, SCRIPT.replace("0.5 * state", "0 * state")))
+    assert cli.run(["run", "privacy", run_file, "--sites", "3", "--examples", "80"]) == 0
+    assert cli.run(["run", "check", run_file, "--data", str(tmp_path / "sites/north")]) == 0, capsys.readouterr()
 
 
 def test_no_more_scripts_train_at_once_than_there_are_workers(tmp_path):

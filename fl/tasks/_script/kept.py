@@ -89,6 +89,13 @@ class Processes:
             for process in self._working:
                 process.kill()
 
+    def end(self, directory: Path) -> None:
+        """End the process that waits in this directory, if there is one."""
+        with self._lock:
+            entry = self._waiting.pop(directory, None)
+        if entry:
+            entry.process.close()
+
     def close(self) -> None:
         """End the waiting processes."""
         while self._waiting:
@@ -114,6 +121,18 @@ _place: contextvars.ContextVar[Place | None] = contextvars.ContextVar("script's 
 def place_of(project: Path) -> Place:
     """Return the current site's place; by default that of a task process whose project is in this directory."""
     return _place.get() or Place(processes=_own, directory=project, may_stay=_task_process.current().may_stay)
+
+
+@contextlib.contextmanager
+def for_one_request(project: Path) -> Iterator[None]:
+    """Let one process serve all orders of the block, even if it may not stay for the next request."""
+    place = place_of(project)
+    try:
+        with placed(dataclasses.replace(place, may_stay=True)):
+            yield
+    finally:
+        if not place.may_stay:
+            place.processes.end(place.directory)
 
 
 @contextlib.contextmanager

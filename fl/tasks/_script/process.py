@@ -44,6 +44,7 @@ class Description:
     examples: int
     shapes: Mapping[str, tuple[int, ...]]
     buffers: tuple[str, ...]
+    trained: tuple[str, ...]
     has_keep: bool
     has_evaluate: bool
 
@@ -59,10 +60,12 @@ class Description:
             problem = f"the script's number of examples is not from 1 to {MAX_WEIGHT:,}"
             raise TaskError(problem, hint="check that it finds the site's data", public=True)
         listed = set(map(str, buffers))
+        fixed = listed | set(map(str, message.field("frozen", list)))
         return cls(
             examples=examples,
             shapes={name: tuple(shape) for name, shape in shapes.items()},
             buffers=tuple(name for name in shapes if name in listed),
+            trained=tuple(name for name in shapes if name not in fixed),
             has_keep=message.field("has_keep", bool),
             has_evaluate=message.field("has_evaluate", bool),
         )

@@ -16,7 +16,7 @@ from fl.errors import TaskError
 from fl.system._file_errors import writing
 from fl.tasks._script import command, evaluation, kept
 from fl.tasks._script.messages import Array, Message, malformed
-from fl.tasks._script.process import ScriptProcess
+from fl.tasks._script.process import Description, ScriptProcess
 from fl.tasks.interface._results import EvaluationResult, LoopReport, TrainResult
 from fl.tasks.interface._trainer import Feature, Obstacle, Trainer, Work
 from fl.tasks.interface.site import Site, current_site
@@ -44,12 +44,14 @@ UNCHANGED = (
 NO_EVALUATION = "the script has no evaluation, so the run has no metrics; pass evaluate= to rounds"
 
 _DEVICES = ("cpu", "cuda", "xpu", "mps")
+_BATCH_STATISTICS = ("running_mean", "moving_mean")
+"""The names in torch and in Keras."""
 
 
 class ScriptTrainer(Trainer):
     """Trains and evaluates through ``fedfleet_script.rounds``."""
 
-    features = frozenset({Feature.POOLED_METRICS})
+    features = frozenset({Feature.POOLED_METRICS, Feature.SITE_PRIVACY})
     reads_data_first = True
     task: command.LocatedScript
 
@@ -61,6 +63,9 @@ class ScriptTrainer(Trainer):
     @property
     def starts_own_ranks(self) -> bool:
         return self.task.torchrun
+
+    def request(self) -> contextlib.AbstractContextManager[None]:
+        return kept.for_one_request(self.task.project)
 
     def stated_count(self, site: Site) -> int:
         with self._script(site) as script:
@@ -93,12 +98,25 @@ class ScriptTrainer(Trainer):
         with self._script(current_site()) as script:
             return list(script.description.buffers)
 
+    def private_names(self, site: Site, arrays: Arrays | None = None) -> tuple[str, ...]:
+        with self._script(site) as script:
+            description = script.description
+        _check_private(description)
+        if arrays is None:
+            return description.trained
+        _check_shapes(dict(Layout.of(arrays).entries), description.shapes)
+        if description.has_keep:
+            data_warnings.warn(data_warnings._RESTARTS_KEEP, public=data_warnings._RESTARTS_KEEP)
+        trained = set(description.trained)
+        return tuple(name for name in arrays if name in trained)
+
     def train(self, work: Work) -> TrainResult:
         site = work.site
         began = time.monotonic()
         with self._script(site) as script:
             description = script.description
-            has_state = description.has_keep or not isinstance(site.state, UnavailableState)
+            needs_state = description.has_keep and not work.is_private
+            has_state = needs_state or not isinstance(site.state, UnavailableState)
             header = {
                 "kind": "train",
                 "settings": command.settings_of(work.training, site, number=site.round, seed=work.seed),
@@ -118,8 +136,11 @@ class ScriptTrainer(Trainer):
             site.state.put(STATE, result.below("state"))
         for name, array in trained.items():
             np.subtract(array, work.arrays[name], out=array)
+        if work.is_private and any(trained[name].any() for name in trained.keys() - set(description.trained)):
+            hint = "make it a parameter, or register it with persistent=False"
+            raise TaskError("the script changes a buffer or a frozen tensor, which [privacy] leaves out", hint=hint)
         for text, applies in (
-            (LACKS_KEEP, result.header.get("lacks_keep")),
+            (LACKS_KEEP, result.header.get("lacks_keep") and not work.is_private),
             (STALE_RATE, result.header.get("has_stale_rate")),
             (UNCHANGED, not any(array.any() for array in trained.values())),
         ):
@@ -191,6 +212,14 @@ def _check_shapes(expected: Mapping[str, tuple[int, ...]], own: Mapping[str, tup
     problem = "the script's model differs from the run's"
     hint = "its tensors must not depend on a site's data; pass a size, such as the classes, as an argument"
     raise TaskError(f"{problem}: {detail}", hint=hint, public=f"{problem}: {difference}; {hint}")
+
+
+def _check_private(description: Description) -> None:
+    if any(name.endswith(_BATCH_STATISTICS) for name in description.buffers):
+        hint = "use group normalisation; if those layers are frozen, pass rounds a dictionary of the trained parameters"
+        raise TaskError("the script's model keeps batch statistics, which noise would spoil", hint=hint, public=True)
+    if not description.trained:
+        raise TaskError("the script's model has no trainable tensor", hint="unfreeze a layer", public=True)
 
 
 def _weights(result: Message, shapes: Mapping[str, tuple[int, ...]]) -> dict[str, F32]:

@@ -7,6 +7,7 @@ To add a trainer, derive from ``Trainer``, and name the class in the task's attr
 from __future__ import annotations
 
 import abc
+import contextlib
 import dataclasses
 import enum
 from collections.abc import Callable, Sequence
@@ -27,7 +28,7 @@ Progress = Callable[[int, int], None]
 class Feature(enum.Enum):
     """Something that a run may need of its trainer. The value names it in a refusal.
 
-    The first four only need the trainer's own code, except that ``"balanced"`` class weights are counted with
+    The first five only need the trainer's own code, except that ``"balanced"`` class weights are counted with
     ``Task.model``. The others work on a torch module, so only ``TorchTrainer`` may declare them. Any other key of
     ``[training]`` is the trainer's to follow, as it is for a task's own ``fit``.
     """
@@ -36,6 +37,7 @@ class Feature(enum.Enum):
     PROXIMAL_TERM = 'training.proximal_mu, the strategy fedprox or round.work = "equal_time"'
     POOLED_METRICS = "evaluation.metrics"
     TASK_METHODS = "a task's own evaluate or site_weight"
+    SITE_PRIVACY = '[privacy] with protects = "site"'
     CENTRAL_DATA = "training or evaluation at the centre"
     PERSONALISATION = "[personalisation]"
     PRIVACY = "[privacy]"
@@ -76,7 +78,11 @@ class Work:
     @property
     def features(self) -> list[Feature]:
         """The features that this training needs."""
-        arguments = {Feature.HOOKS: self.hooks, Feature.PERSONALISATION: self.local, Feature.PRIVACY: self.is_private}
+        arguments = {
+            Feature.HOOKS: self.hooks,
+            Feature.PERSONALISATION: self.local,
+            Feature.SITE_PRIVACY: self.is_private,
+        }
         return features_of(self.training) + [feature for feature, argument in arguments.items() if argument]
 
 
@@ -117,6 +123,10 @@ class Trainer(abc.ABC):
         """Whether the trainer applies the owner's ``data_parallel`` itself."""
         return False
 
+    def request(self) -> contextlib.AbstractContextManager[None]:
+        """Return the context of one request, whose calls may share what they have loaded."""
+        return contextlib.nullcontext()
+
     def stated_count(self, site: Site) -> int | None:
         """Return the number of training examples; ``None`` if the worker can count ``Task.train_data``."""
         return None
@@ -128,6 +138,13 @@ class Trainer(abc.ABC):
     def buffer_names(self, seed: int) -> list[str]:
         """Return the arrays that are running statistics, for which secure aggregation needs a wider range."""
         return []
+
+    def private_names(self, site: Site, arrays: Arrays | None = None) -> tuple[str, ...] | None:
+        """For site-level privacy, return the arrays that get noise; ``None`` if the worker can inspect ``Task.model``.
+
+        A ``TaskError`` refuses the model. It leaves the site, so it must not depend on the values of ``arrays``.
+        """
+        return None
 
     def whole_model(self, base_entry: str) -> dict[str, F32] | None:
         """Return a new model's arrays with those of its frozen base; ``None`` if the base stays at the sites."""
@@ -161,6 +178,11 @@ def features_of(training: TrainingConfig) -> list[Feature]:
         Feature.PERSONALISATION: training.personalisation,
     }
     return [feature for feature, setting in settings.items() if setting]
+
+
+def privacy_feature(protects: str) -> Feature:
+    """Return the feature that a value of ``privacy.protects`` needs."""
+    return Feature.SITE_PRIVACY if protects == "site" else Feature.PRIVACY
 
 
 def _not_implemented(feature: Feature) -> Obstacle:

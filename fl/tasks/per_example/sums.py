@@ -19,7 +19,6 @@ Shape letters: N records, B records at once, P trained parameters.
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import functools
 import secrets
 from collections.abc import Sequence
@@ -30,15 +29,11 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import TensorDataset
 
-from fl import disclosure
 from fl.arrays import F64, Arrays
 from fl.errors import TaskError
-from fl.privacy.noise import clip_to_unit_norm
 from fl.tasks.base import Site, Task, check_weights
-from fl.tasks.data import batches
-from fl.tasks.data._loading import loaders
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.per_example import layers
+from fl.tasks.per_example import _whole_site, layers
 from fl.tasks.per_example._batching import sum_records
 from fl.tasks.per_example._mapping import Loss, record_gradients
 from fl.tasks.per_example._model import (
@@ -52,8 +47,7 @@ from fl.tasks.per_example._model import (
 )
 from fl.tasks.per_example._records import Records, RecordSum
 from fl.tasks.runtime.determinism import deterministic
-from fl.tasks.runtime.device import choose
-from fl.tasks.trainer import _lightning, loop
+from fl.tasks.trainer import _lightning
 
 CLIP_NORM = 1 - 2**-10
 """The L2 norm to which gradients are clipped: 1, minus a margin for rounding errors."""
@@ -168,24 +162,13 @@ def clipped_update(
 ) -> RecordSum:
     """For site-level privacy: train normally, divide the update by ``clip``, and clip it to L2 norm 1.
 
-    A training that fails or diverges contributes zero, and is reported only in the site's log, because a server could
-    send models whose failure depends on the data.
+    A training that fails or diverges contributes zero.
 
     Raises:
         TaskError: If the site has no records, or the model has buffers that change, which noise would spoil.
     """
-    dataset = loaders.read(task, site)
-    batches.count(dataset, f"site {site.id}", "training")
-    with prepared(task, arrays, dataset, dataclasses.replace(training, device="cpu"), seed) as (model, _):
-        names = trained_names(model, arrays)
-    del model
-    choose(training.device)  # a missing device does not depend on the data, so it is reported
-    try:
-        update = loop.train(task, arrays, site, training, seed=seed, pin_memory=False, is_private=True).update
-    except Exception as err:  # a user's task may raise anything
-        disclosure.redact_error(err)
-        return RecordSum(np.zeros(sum(arrays[name].size for name in names)), 1, names)
-    return RecordSum(clip_to_unit_norm(np.concatenate([update[name].ravel() for name in names]), clip), 1, names)
+    vector_P, names = _whole_site.clipped_update(task, arrays, site, training, clip=clip, seed=seed)
+    return RecordSum(vector_P, 1, names)
 
 
 def clip_and_sum(gradients: Sequence[layers.Gradient], clip: float, weights: Tensor | None = None) -> list[Tensor]:

@@ -16,6 +16,7 @@ import numpy as np
 from fl import seeding
 from fl.aggregation import data_checks
 from fl.arrays import ArrayFile, Arrays, Layout, vector_of, write_arrays
+from fl.config._project.script import is_script
 from fl.data import data_warnings
 from fl.data.column_mapping import SiteTask
 from fl.errors import TaskError
@@ -129,7 +130,8 @@ class _Session:
         if training.class_weights == "balanced":  # the centre computes them from all sites
             training = dataclasses.replace(training, class_weights=None)
         state = None
-        if self._config.uses_site_state and number:
+        is_private_script = self._config.privacy and is_script(self._config.task["name"])  # it trains plainly here
+        if (self._config.uses_site_state or is_private_script) and number:
             aggregated = number - 1 if isinstance(operation, Train) else number
             state = StateRef(run="rehearsal", round=aggregated, attempt=min(1, aggregated))
         kept = for_request("rehearsal", self._create_task)

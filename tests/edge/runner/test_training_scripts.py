@@ -15,7 +15,9 @@ from edge.link._clearance import erase_withdrawn
 from edge.spool import studies
 from edge.status import _work_directories
 from fl import cli
+from fl.config import to_dict
 from fl.flower import records, signing
+from fl.privacy.section import PrivacySection
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import CountClasses, Initialise, Train
 from fl.protocol.study import Study
@@ -37,11 +39,11 @@ PREPROCESSES = script(
 PREPROCESSES = PREPROCESSES.replace("report(loss=", "report(made_at=int(at), size=len(made), loss=")
 
 
-def ask(site, project, operation=None, *, run_id=1, run=None, task=None):
+def ask(site, project, operation=None, *, run_id=1, run=None, task=None, privacy=None):
     """Return the reply to a request, or the reason why there is none."""
     table, bundle = project
     studies.store(Home(site.home), run_id, Study(run=run or f"run-{run_id}"))
-    request = (operation or Train()).request(round=1, attempt=1, seed=1, cohort=3)
+    request = (operation or Train()).request(round=1, attempt=1, seed=1, cohort=3, privacy=privacy)
     job = records.Job(request=request, task=task or table, training={})
     message = site.ask(bundle, records.encode_job(job, records.pack(ZEROS), keep_loaded=True), run_id=run_id)
     if message.has_error():
@@ -116,6 +118,23 @@ def test_minimums_apply_to_the_stated_count_and_the_log_marks_it_unverified(site
     assert (entry["rows"], entry["verified"]) == (40, False)
     task_policy.write_text("version = 2\ndata.min_rows = 41\n")
     assert "data.min_rows" in ask(site, project, run_id=2)
+
+
+@pytest.mark.guarantee
+def test_a_policy_that_requires_noise_accepts_a_script_only_with_site_level_privacy(site, task_policy, tmp_path):  # noqa: F811
+    def privacy(protects):
+        section = PrivacySection(epsilon=1.0, protects=protects, mode="local", clip=0.1)
+        return {"run": f"{protects}-run", "terms": to_dict(section.terms(3))}
+
+    task_policy.write_text("version = 2\n" + NEEDS_NOISE)
+    project = bundled(tmp_path)
+    assert "privacy" in ask(site, project, Initialise(), run_id=21)
+    assert "does not support [privacy]" in ask(site, project, run_id=22, privacy=privacy("record"))
+    reply = ask(site, project, run_id=23, privacy=privacy("site"))
+    assert reply.num_examples == 1
+    assert "loss" not in reply.metrics
+    failing = bundled(tmp_path, script(inside="raise KeyError('Kari')"))
+    assert ask(site, failing, run_id=24, privacy=privacy("site") | {"run": "failing"}).arrays.keys() == ZEROS.keys()
 
 
 def test_output_stays_in_the_log_and_a_requirements_console_script_is_on_the_path(site, tmp_path):

@@ -311,15 +311,27 @@ def _is_floating(value: Any) -> bool:
     return bool(value.is_floating_point()) if _is_tensor(value) else "float" in str(getattr(value, "dtype", ""))
 
 
-def _unwrapped(module: Any) -> Any:
+def _wrapped_name(module: Any) -> str | None:
+    """Return the name under which a wrapper holds its module, or ``None`` for any other module."""
     nn = sys.modules["torch"].nn
-    while True:
-        if isinstance(module, (nn.DataParallel, nn.parallel.DistributedDataParallel)):
-            module = module.module
-        elif "_orig_mod" in module._modules:  # torch.compile
-            module = module._orig_mod
-        else:
-            return module
+    if isinstance(module, (nn.DataParallel, nn.parallel.DistributedDataParallel)):
+        return "module"
+    return "_orig_mod" if "_orig_mod" in module._modules else None  # torch.compile
+
+
+def _unwrapped(module: Any) -> Any:
+    name = _wrapped_name(module)
+    return _unwrapped(module._modules[name]) if name else module
+
+
+def _plain_name(module: Any, key: str) -> str:
+    """Remove from a key of the module's state what the wrappers of its parts have added."""
+    parts = []
+    for part in key.split("."):
+        if module is None or part != _wrapped_name(module):
+            parts.append(part)
+        module = None if module is None else module._modules.get(part)
+    return ".".join(parts)
 
 
 class _Weights:
@@ -344,7 +356,7 @@ class _Weights:
     def _entries(self) -> dict[str, Any]:
         if self.module is not None:
             state = self.module.state_dict(keep_vars=True)
-            return {name.replace("_orig_mod.", ""): value for name, value in state.items() if _is_tensor(value)}
+            return {_plain_name(self.module, key): value for key, value in state.items() if _is_tensor(value)}
         if isinstance(self._model, dict):
             return {str(name): value for name, value in self._model.items()}
         # The names of Keras's layers depend on how many others the process has created.
@@ -363,6 +375,11 @@ class _Weights:
             parameter_type = sys.modules["torch"].nn.Parameter
             return [name for name in self.shared if not isinstance(entries[name], parameter_type)]
         return [name for name in self.shared if not getattr(entries[name], "trainable", True)]
+
+    def frozen_names(self) -> list[str]:
+        """Return a module's tensors that get no gradient."""
+        entries = self._entries()
+        return [name for name in self.shared if self.module is not None and not entries[name].requires_grad]
 
     def counters(self) -> dict[str, Any]:
         """Return a module's integer buffers, which stay at the site."""
@@ -397,7 +414,7 @@ class _Weights:
     def _write_module(self, blocks: Mapping[str, _Block]) -> None:
         state = self.module.state_dict()
         for key in list(state):
-            name = key.replace("_orig_mod.", "")
+            name = _plain_name(self.module, key)
             if name in blocks:
                 state[key] = _tensor_of(blocks[name])
         self.module.load_state_dict(state)
@@ -650,6 +667,7 @@ class _Loop:
             "examples": self._examples,
             "shapes": self._weights.shapes(),
             "buffers": self._weights.buffer_names(),
+            "frozen": self._weights.frozen_names(),
             "has_keep": bool(self._kept),
             "has_evaluate": self._evaluate is not None,
         }

@@ -166,6 +166,20 @@ def test_with_dropout_and_shuffling_a_new_process_gives_the_same_bits(make_site,
     assert kept.num_examples == 40
 
 
+@pytest.mark.parametrize("wrapper", ["nn.DataParallel(first)", "torch.compile(first, backend='eager')"])
+def test_a_wrapper_around_a_part_does_not_change_the_model(make_site, wrapper):
+    source = TORCH.replace("nn.Sequential(first,", "nn.Sequential(nn.Sequential(OrderedDict(module=PART)),")
+    source = f"from collections import OrderedDict\n{source}"
+    plain = make_site(source.replace("PART", "first")).run(2)
+    wrapped = make_site(source.replace("PART", wrapper)).run(2)
+    assert "0.module.weight" in plain  # an ordinary part keeps this name
+    np.testing.assert_equal(wrapped, plain)
+
+
+def test_site_level_privacy_refuses_batch_statistics(make_site):
+    assert "batch statistics" in make_site(TORCH).ask(Initialise(protects="site")).failure.reason
+
+
 def test_an_optimiser_that_is_not_kept_gives_a_warning(make_site):
     site = make_site(TORCH.replace("keep=[optimiser, *schedules, None], ", ""))
     (warning,) = site.succeed(Train(), site.succeed(Initialise()).arrays, number=1).warnings

@@ -55,6 +55,7 @@ def test_an_invalid_command_is_refused(task, words):
     [
         {"privacy": {"epsilon": 3.0}},
         {"privacy": {"epsilon": 3.0, "protects": "patient"}},
+        {"privacy": {"epsilon": 3.0, "protects": "site", "mode": "local"}},  # without an initial model
         {"personalisation": {"method": "fedbn"}},
         {"strategy": {"name": "scaffold"}},
         {"strategy": {"name": "fedprox"}},
