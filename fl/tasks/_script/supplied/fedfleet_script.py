@@ -612,6 +612,15 @@ def _has_optimiser_state() -> bool:
 # ---- the loop ----
 
 
+def _persistent_loaders() -> list[Any]:
+    """Return this process's loaders of torch whose workers outlast an epoch, and with them their generators."""
+    data = sys.modules.get("torch.utils.data")
+    if data is None:
+        return []
+    loaders = [value for value in gc.get_objects() if issubclass(type(value), data.DataLoader)]
+    return [loader for loader in loaders if getattr(loader, "persistent_workers", False)]
+
+
 def _seed(seed: int) -> None:
     """Seed the global generators of the libraries that the script has imported."""
     seed %= 2**31
@@ -655,6 +664,7 @@ class _Loop:
         self._initial_state = self._state()
         modules = self._weights.module.modules() if self._weights.module is not None else ()
         self._modes = [(module, module.training) for module in modules]
+        self._loaders = _persistent_loaders()
         self._rank, self._size = _rank_and_size()
         self._may_lack_keep = not self._kept
 
@@ -705,6 +715,8 @@ class _Loop:
         self._weights.write(_below("model", blocks))  # last, because an object in keep may contain the model
         for module, is_training in self._modes:
             module.training = is_training
+        for loader in self._loaders:
+            loader._iterator = None  # in torch 2.13, its next epoch then starts and seeds new workers
         _run.settings = order["settings"]
         _run.metrics.clear()
         seed = order["settings"]["seed"] + self._rank

@@ -176,6 +176,21 @@ def test_a_wrapper_around_a_part_does_not_change_the_model(make_site, wrapper):
     np.testing.assert_equal(wrapped, plain)
 
 
+def test_persistent_workers_augment_as_those_of_a_new_process(make_site):
+    noisy = """
+class Noisy(TensorDataset):
+    def __getitem__(self, index):
+        return x[index] + torch.randn(3), y[index]
+loader = DataLoader(Noisy(x, y), 9, shuffle=True, num_workers=1, persistent_workers=True)
+"""
+    source = TORCH.replace(TORCH_HEAD, TORCH_HEAD + noisy)
+    site = make_site(source.replace('torch.compile(nn.DataParallel(net), backend="eager")', "net"))
+    model = site.run(2)
+    kept = site.succeed(Train(), model, number=3)
+    site.processes.close()
+    np.testing.assert_equal(dict(site.succeed(Train(), model, number=3).arrays), dict(kept.arrays))
+
+
 def test_site_level_privacy_refuses_batch_statistics(make_site):
     assert "batch statistics" in make_site(TORCH).ask(Initialise(protects="site")).failure.reason
 
