@@ -12,6 +12,7 @@ import typer
 from fl import console
 from fl.commands._options import AsJson, JournalDirectory, Overrides
 from fl.commands._output import print_rows
+from fl.config._project.script import is_script
 from fl.errors import ConfigError, RunError
 from fl.system.text import counted
 
@@ -77,7 +78,9 @@ def plan(
     }
     colluding = thresholds(asked).corrupt if section.mode == "distributed" else sites - 1
     warnings = _warnings(config, section, estimate, sites, examples)
-    if checked.unreadable:
+    if is_script(config.task["name"]):
+        warnings.append("the script was not tried; rehearse it with fl run check RUN.toml --data DIR")
+    elif checked.unreadable:
         warnings.append(f"the model was not tried on a record, because there is no data here: {checked.unreadable}")
     facts: dict[str, Any] = {
         "epsilon": section.epsilon,
@@ -169,7 +172,8 @@ def _warnings(config: RunConfig, section: PrivacySection, estimate: Plan, sites:
             "check with --simulate that the model learns"
         )
     if unit == "site" and sites < FEW_SITES:
-        warnings.append(f'{sites} sites are too few for site-level privacy; set protects = "patient" or "record"')
+        fix = "write a Task, and set" if is_script(config.task["name"]) else "set"
+        warnings.append(f'{sites} sites are too few for site-level privacy; {fix} protects = "patient" or "record"')
     if section.delta * (sites if unit == "site" else examples) >= 1:
         warnings.append(f"privacy.delta is {_short(section.delta)}, but should be below 1 / number of {unit}s")
     if section.mode == "central":

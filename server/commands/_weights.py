@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fl import console
+from fl.config._project.script import is_script
 from fl.config.names import printable
 from fl.errors import TaskError
 from server.commands._base_upload import with_uploaded_base
@@ -57,7 +58,8 @@ def check(config: RunConfig, directory: Path) -> None:
     converted = _weight_files.converted(path)
     data_checks.check_initial_model(converted)
     has_fixed_shape = config.data is None
-    if ":" in config.task["name"] and has_fixed_shape and importlib.util.find_spec("torch"):
+    builds_model = ":" in config.task["name"] and not is_script(config.task["name"])
+    if builds_model and has_fixed_shape and importlib.util.find_spec("torch"):
         _warn_of_mismatch(config, directory, converted)
 
 

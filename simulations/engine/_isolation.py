@@ -124,7 +124,7 @@ def of_run(config: RunConfig, search_path: Path | None) -> Iterator[None]:
             if is_script(name):
                 from simulations.engine._scripts import ScriptSites
 
-                scripts = ScriptSites(may_stay=bool(config.run.keep_loaded))
+                scripts = ScriptSites(may_stay=bool(config.run.keep_loaded) and not config.privacy)
                 project = dataclasses.replace(project, folders=(), scripts=scripts)
             stack.enter_context(_using(project, stack.enter_context(_scratch())))
             stack.enter_context(around_sites(_enter))

@@ -16,7 +16,7 @@ class ScriptSites:
     """The processes of a run's sites.
 
     Args:
-        may_stay: The run file's ``run.keep_loaded``.
+        may_stay: Whether a process may serve further requests.
     """
 
     def __init__(self, *, may_stay: bool) -> None:

@@ -73,7 +73,7 @@ def check_run(config: RunConfig, *, sites: int, examples: int, search_path: Path
     if terms.protects != "site":
         privacy.check_partitions("a site", examples // sites, terms)
     if model is None:
-        return Preflight(parameters=Layout.of(arrays).size, cohort=cohort_size, unreadable="only a site runs a script")
+        return Preflight(parameters=Layout.of(arrays).size, cohort=cohort_size, unreadable="")
     return Preflight(
         parameters=sum(arrays[name].size for name in trained_names(model, arrays)),
         cohort=cohort_size,

@@ -102,17 +102,19 @@ def test_site_level_privacy_averages_clipped_updates_and_restarts_the_kept_objec
 
 def test_site_level_privacy_runs_the_sites_own_code_with_masks_and_noise(tmp_path):
     run_file = private_project(tmp_path)
-    result = fl.simulate(run_file, tmp_path / "journal", exact=True)
+    result = fl.simulate(run_file, tmp_path / "journal", exact=True, overrides={"run.keep_loaded": True})
     fl.simulate(run_file, tmp_path / "quiet", noise=False)
     assert np.abs(final_model(tmp_path / "journal") - final_model(tmp_path / "quiet")).max() > 0.01
     assert any("start afresh in each round" in warning for warning in result.warnings)
+    assert not any("split" in warning for warning in result.warnings)
     assert log_of(tmp_path / "journal", "south").count("started") == 3  # once for each request
 
 
 def test_a_private_script_can_be_planned_and_rehearsed(tmp_path, capsys):
     run_file = str(private_project(tmp_path, SCRIPT.replace("0.5 * state", "0 * state")))
     assert cli.run(["run", "privacy", run_file, "--sites", "3", "--examples", "80"]) == 0
-    assert cli.run(["run", "check", run_file, "--data", str(tmp_path / "sites/north")]) == 0, capsys.readouterr()
+    assert cli.run(["run", "check", run_file, "--data", str(tmp_path / "sites/north")]) == 0
+    assert "cannot load" not in capsys.readouterr().err
 
 
 def test_no_more_scripts_train_at_once_than_there_are_workers(tmp_path):

@@ -64,6 +64,10 @@ class Script(LocatedScript):
         """As ``train_data``."""
         self.train_data(site)
 
+    def has_stable_split(self, site: Site) -> bool:
+        """Return true, because only a private run asks, and a script evaluates nothing there."""
+        return True
+
     def check_export(self) -> NoReturn:
         """As ``model``."""
         self.model()

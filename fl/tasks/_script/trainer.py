@@ -215,7 +215,7 @@ def _check_shapes(expected: Mapping[str, tuple[int, ...]], own: Mapping[str, tup
 
 
 def _check_private(description: Description) -> None:
-    if any(name.endswith(_BATCH_STATISTICS) for name in description.buffers):
+    if any(name.endswith(_BATCH_STATISTICS) for name in description.shapes):
         hint = "use group normalisation; if those layers are frozen, pass rounds a dictionary of the trained parameters"
         raise TaskError("the script's model keeps batch statistics, which noise would spoil", hint=hint, public=True)
     if not description.trained:

@@ -21,6 +21,7 @@ from fl.privacy.section import PrivacySection
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import CountClasses, Initialise, Train
 from fl.protocol.study import Study
+from fl.tasks.data import fingerprints
 from server.flower import fab
 from tests.edge.runner.test_long_tasks import NEEDS_NOISE, task_policy  # noqa: F401  # a fixture
 from tests.fl.tasks.script.test_trainer import ZEROS
@@ -133,6 +134,7 @@ def test_a_policy_that_requires_noise_accepts_a_script_only_with_site_level_priv
     reply = ask(site, project, run_id=23, privacy=privacy("site"))
     assert reply.num_examples == 1
     assert "loss" not in reply.metrics
+    assert reply.fingerprint != fingerprints.UNCHECKED
     failing = bundled(tmp_path, script(inside="raise KeyError('Kari')"))
     assert ask(site, failing, run_id=24, privacy=privacy("site") | {"run": "failing"}).arrays.keys() == ZEROS.keys()
 

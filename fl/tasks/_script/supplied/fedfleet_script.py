@@ -377,9 +377,11 @@ class _Weights:
         return [name for name in self.shared if not getattr(entries[name], "trainable", True)]
 
     def frozen_names(self) -> list[str]:
-        """Return a module's tensors that get no gradient."""
+        """Return the parameters of torch that get no gradient."""
         entries = self._entries()
-        return [name for name in self.shared if self.module is not None and not entries[name].requires_grad]
+        tensors = [name for name in self.shared if _is_tensor(entries[name])]
+        parameters = [name for name in tensors if isinstance(entries[name], sys.modules["torch"].nn.Parameter)]
+        return [name for name in parameters if not entries[name].requires_grad]
 
     def counters(self) -> dict[str, Any]:
         """Return a module's integer buffers, which stay at the site."""

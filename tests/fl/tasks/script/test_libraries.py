@@ -7,7 +7,9 @@ import numpy as np
 import pytest
 
 from fl.protocol.operations import Evaluate, Initialise, Train
+from fl.tasks._script.kept import placed
 from fl.tasks.trainer import _ranks
+from fl.tasks.trainer._selection import trainer_of
 from tests.fl.tasks.script.test_trainer import by_hand, make_site  # noqa: F401  # a fixture
 from tests.support import peers
 from tests.support.script_projects import federated_average, old_python
@@ -191,8 +193,18 @@ loader = DataLoader(Noisy(x, y), 9, shuffle=True, num_workers=1, persistent_work
     np.testing.assert_equal(dict(site.succeed(Train(), model, number=3).arrays), dict(kept.arrays))
 
 
-def test_site_level_privacy_refuses_batch_statistics(make_site):
-    assert "batch statistics" in make_site(TORCH).ask(Initialise(protects="site")).failure.reason
+@pytest.mark.parametrize("model", ["net", "{name: value for name, value in net.named_buffers() if value.ndim}"])
+def test_site_level_privacy_refuses_batch_statistics(make_site, model):
+    site = make_site(f"{TORCH_HEAD}for _ in rounds({model}, examples=40): pass")
+    assert "batch statistics" in site.ask(Initialise(protects="site")).failure.reason
+
+
+def test_site_level_privacy_gives_a_frozen_parameter_no_noise(make_site):
+    loop = "for _ in rounds(dict(net.named_parameters()), examples=40): pass"
+    site = make_site(f"{TORCH_HEAD}first.requires_grad_(False)\n{loop}")
+    with placed(site.place):
+        names = trainer_of(site.worker.task).private_names(site.worker.site)
+    assert names == ("1.weight", "1.bias", "3.weight", "3.bias")
 
 
 def test_an_optimiser_that_is_not_kept_gives_a_warning(make_site):
