@@ -287,7 +287,7 @@ def test_the_example_ends_with_secure_rounds_in_task_pods_that_mount_one_dataset
     for site in SITES:
         pod = task_pod(hospitals, site)
         assert pod["spec"]["containers"][0]["image"].startswith("registry.example.org/fl-site-torch")
-        assert visible_data(hospitals, pod) == ["/data/records/sepsis/patients.csv"]
+        assert visible_data(hospitals, pod) == ["/data/sepsis/patients.csv"]
 
     # The gateway ends a run after five seconds, so its pod may stay beside the next run's for its idle time.
     earlier_name = task_pod(hospitals, "berlin")["metadata"]["name"]

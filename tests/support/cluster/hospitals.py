@@ -353,11 +353,17 @@ class Hospitals:
         for name, text in files.items():
             (self.folder / name).write_text(text)
         shutil.copy(self.folder / ".ssh/id_ed25519", self.folder / ".ssh/fleet")
-        self._fleet_text = files["fleet.yaml"]
-        defaults = yaml.safe_load(self._fleet_text)["defaults"]
+        example = yaml.safe_load(files["fleet.yaml"])
+        defaults = example["defaults"]
         records = self.hosts[0].file(defaults["data"][0]["path"])
         for dataset in defaults["datasets"]:
             shutil.copytree(self.hosts[0].file("/srv/sepsis"), records / dataset["sub_path"])
+        # The tutorial's dataset keeps its path, because a new one would suspend the approval of a running study.
+        (volume,) = yaml.safe_load(self._fleet_text)["defaults"]["data"]
+        defaults["data"].append(volume)
+        defaults["datasets"][0]["volume"] = volume["name"]
+        del defaults["datasets"][0]["sub_path"]
+        self._fleet_text = yaml.safe_dump(example)
         images = [
             {
                 "reference": f"registry.example.org/fl-{name}:{__version__}",
