@@ -92,7 +92,7 @@ class Federation:
         config: dict[str, Any] = {
             "run": {"name": "photos", "rounds": self.work.rounds},
             "task": {"name": "photo_task:PhotoTask", "wait_s": self.work.wait_s},
-            "code": {},
+            "code": {"requirements": ["lightning"]},
             "round": {"min_online": self.sites},
             "training": {"learning_rate": 0.01, "batch_size": BATCH_SIZE},
         }
