@@ -69,6 +69,7 @@ RESERVED = (
     "task-rename",
     "data-access",
     "fedfleet-row-rule",
+    "fedfleet-intervals",
     "fedfleet-ranks",
     "fedfleet-interpreter",
     "fedfleet-work-dir",

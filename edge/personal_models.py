@@ -166,22 +166,27 @@ class PersonalModel:
 
 def at_site(home: Home) -> list[PersonalModel]:
     """Return a site's models, the newest first."""
-    home.site()  # fails if this is not a site's directory
-    return [PersonalModel(stored, home=home) for stored in stored_runs(home.path) if _has_model(stored)]
+    return [model for model in _runs(home, None) if _has_model(model.stored)]
 
 
 def in_simulation(journal: Path) -> list[PersonalModel]:
     """Return the models of a simulation's sites, in site order."""
+    return [model for model in _runs(None, journal) if _has_model(model.stored)]
+
+
+def _runs(home: Home | None, journal: Path | None) -> list[PersonalModel]:
+    """Return the state of all runs of a site, or of a simulation's sites, whether or not it has a model."""
+    if journal is None:
+        assert home
+        home.site()  # fails if this is not a site's directory
+        return [PersonalModel(stored, home=home) for stored in stored_runs(home.path)]
     if not (journal / "config.json").is_file():
         raise ConfigError(
             f"{journal} is not the journal of a simulation", hint="pass the directory that fl sim run wrote"
         )
-    models = [  # a simulation has a directory per site where a real site has one per dataset
-        PersonalModel(dataclasses.replace(stored, dataset=""), stored.dataset)
-        for stored in stored_runs(journal)
-        if _has_model(stored)
-    ]
-    return sorted(models, key=lambda model: model.site)
+    # A simulation has a directory per site where a real site has one per dataset.
+    runs = [PersonalModel(dataclasses.replace(stored, dataset=""), stored.dataset) for stored in stored_runs(journal)]
+    return sorted(runs, key=lambda run: run.site)
 
 
 def select(models: Sequence[PersonalModel], name: str) -> PersonalModel:

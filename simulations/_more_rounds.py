@@ -78,6 +78,8 @@ def _obstacle(config: RunConfig, state: RunState, length_attribute: str, *, is_t
     before = state.planned_rounds
     if config.run.rounds < before:
         return "rounds can only be added"
+    if state.stopped:
+        return "it has stopped early"
     if config.privacy:
         return "[privacy] has divided the budget among the original rounds"
     if config.round.count_late:

@@ -1,4 +1,4 @@
-"""The pages on the site's activity, datasets, policy and privacy budget, and the pause."""
+"""The pages on the site's activity, results, datasets, policy and privacy budget, and the pause."""
 
 from __future__ import annotations
 
@@ -42,6 +42,12 @@ async def _switch(request: Request, change: Callable[..., bool]) -> Response:
     except FLError as err:
         return page.render_error(request, err)
     return RedirectResponse("/activity", 303)
+
+
+@router.get("/results")
+async def results(request: Request) -> Response:
+    """Show how each federated model compares with the site's own."""
+    return await _show(request, "results.html", views.results, "The results")
 
 
 @router.get("/datasets")

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 LATEST_REPLIES = 10
 MAX_ENTRIES_SEARCHED = 2000
+MAX_RESULTS = 30
 
 
 def activity(home: Home) -> dict[str, Any]:
@@ -73,6 +74,15 @@ def _latest_replies(home: Home) -> list[dict[str, Any]]:
     entries = itertools.islice(Reader(home.egress).backward(), MAX_ENTRIES_SEARCHED)
     replies = (entry for entry in entries if entry["event"] == "reply" and not _is_silent_step(entry))
     return list(itertools.islice(replies, LATEST_REPLIES))
+
+
+def results(home: Home) -> dict[str, Any]:
+    """Return the facts of ``fl site personal compare``, for the latest runs."""
+    from edge.reports import _comparisons
+    from edge.runner.site_state import stored_runs
+
+    found = _comparisons.find(stored_runs(home.path))
+    return {"comparisons": [view.as_plain() for view in found[:MAX_RESULTS]], "num_hidden": len(found[MAX_RESULTS:])}
 
 
 def datasets(home: Home) -> dict[str, Any]:

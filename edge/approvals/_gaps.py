@@ -62,7 +62,7 @@ class Gaps:
 
 def find(policy: Policy, request: SiteRequest, dataset: Dataset) -> Gaps:
     """Return a request's gaps; raises ``RefusedError`` if the request is invalid."""
-    active = [*of_code(policy, request), *_of_offer(policy, request, dataset)]
+    active = [*of_code(policy, request), *_of_offer(policy, request, dataset), *of_intervals(policy, request)]
     of_analyses = _of_analyses(policy, request)
     undeclared = _undeclared(policy, request, dataset)
     if of_analyses and not _may_fit(request):  # evaluating a fitted model discloses none of the fit's sums
@@ -93,6 +93,7 @@ def of_study(home: Home, policy: Policy, entry: store.Entry, dataset: Dataset) -
         *_of_app(policy, request),
         *_of_base(policy, scope.base["digest"] if scope.base else ""),
         *_of_offer(policy, request, dataset),
+        *of_intervals(policy, request),
         *_of_analyses(policy, request),
         *of_selections(_undeclared(policy, request, dataset), dataset),
     ]
@@ -165,6 +166,14 @@ def _of_offer(policy: Policy, request: SiteRequest, dataset: Dataset) -> list[st
         each = {f"column:{name}": f"the column {name} is not among the dataset's columns" for name in unlisted}
         gaps.append(Gap.of(f"the columns {', '.join(unlisted)} are not among the dataset's columns", each))
     return gaps
+
+
+def of_intervals(policy: Policy, request: SiteRequest) -> list[str]:
+    """The centre announces these sums with the run, so that the owner decides once. Without that, the task refuses."""
+    can_be_approved = policy.data.intervals is None and not policy.needs_noise
+    if not (request.study.intervals and request.job and can_be_approved) or policy._allows_intervals:
+        return []
+    return [Gap.of("the run asks for confidence intervals, and data.intervals is not set", "intervals")]
 
 
 def _of_analyses(policy: Policy, request: SiteRequest) -> list[str]:

@@ -1,4 +1,4 @@
-"""``fl site personal``: list, evaluate, export and delete the personalised models that never leave this site."""
+"""``fl site personal``: list, evaluate, compare, export and delete the models that never leave this site."""
 
 from __future__ import annotations
 
@@ -14,12 +14,14 @@ from fl import console
 from fl.commands._options import AsJson
 from fl.commands._output import print_rows
 from fl.config.names import printable
-from fl.errors import StorageError
+from fl.errors import ConfigError, StorageError
 
 if TYPE_CHECKING:
     from edge.personal_models import PersonalModel
 
-app = typer.Typer(help="List, evaluate, export or delete this site's personalised models.", no_args_is_help=True)
+app = typer.Typer(
+    help="List, evaluate, compare, export or delete this site's personalised models.", no_args_is_help=True
+)
 
 NameArgument = Annotated[
     str, typer.Argument(help="The run's name or id, as list shows them; with --simulation, the site's name.")
@@ -77,6 +79,36 @@ def evaluate(
     rows = [(printable(metric), f"{value:.4f}") for metric, value in result.metrics.items()]
     cells = [("examples", str(result.num_examples)), *rows]
     print_rows({"examples": result.num_examples, "metrics": result.metrics}, ("", ""), cells, as_json=as_json)
+
+
+@app.command("compare")
+def _compare(
+    name: NameArgument, home: HomeOption = None, simulation: SimulationOption = None, as_json: AsJson = False
+) -> None:
+    """Show how a run's federated model compares with this site's own.
+
+    A run with a local baseline stores the comparison after its last round. The console shows it under Results.
+    """
+    from edge import personal_models
+    from edge.reports import _comparisons
+    from fl.config import to_dict
+
+    runs = personal_models._runs(None if simulation else home_of(home), simulation)
+    views = {view.stored.path: view for view in _comparisons.find(run.stored for run in runs)}
+    compared = [run for run in runs if run.stored.path in views]
+    if not any(name in (run.name, run.id) for run in compared):
+        known = ", ".join(printable(run.name) for run in compared[:10]) or "none; a run needs [baseline]"
+        raise ConfigError(f"there is no comparison of {name!r:.140}", hint=f"known: {known}")
+    view = views[personal_models.select(compared, name).stored.path]
+    if as_json:
+        console.print_json({"sentences": view.sentences, **to_dict(view.comparison)})
+        return
+    for sentence in view.sentences:
+        console.print_text(printable(sentence))
+    if view.table:
+        console.print_table(view.table.columns, view.table.rows)
+    for note in view.notes:
+        console.print_text(f"note: {printable(note)}")
 
 
 @app.command()

@@ -40,6 +40,9 @@ COMPACT_AFTER_S = error_feedback.RETENTION_S
 EXPIRE_AFTER_S = 90 * 86_400.0
 """After this long without a request, a run keeps only its results."""
 
+_INTERMEDIATE = "result-fedfleet."
+"""The start of the results that only a later request of the run needs, such as a baseline's progress."""
+
 SWEEP_INTERVAL_S = 3600.0
 
 
@@ -142,8 +145,10 @@ def _sweep_run(path: Path, versions: StateVersions | None) -> None:
     if idle_s <= COMPACT_AFTER_S:
         return
     names = {file.name for file in path.iterdir()}
-    kept = {name for name in names if name.startswith("result-")}
+    results = {name for name in names if name.startswith("result-")}
+    kept = {name for name in results if not name.startswith(_INTERMEDIATE)}
     if idle_s <= EXPIRE_AFTER_S:
+        kept |= results
         is_resumable = versions.resumable_files().__contains__ if versions else lambda name: name.startswith("state-")
         kept |= {name for name in names if name == ANSWER or is_resumable(name)}
     if not kept:

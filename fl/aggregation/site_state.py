@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from fl.journal.state import RoundState, RunState
-from fl.protocol.operations import Personalise, asks_for_update, computes, operation_of
+from fl.protocol.operations import Personalise, _is_interval_query, asks_for_update, computes, operation_of
 from fl.protocol.port import Request
 from fl.protocol.site_state import StateRef
 from fl.runfile import RunConfig
@@ -14,8 +14,12 @@ def state_ref_for(config: RunConfig, state: RunState, site: str, request: Reques
 
     A finished journal gives the same answer for a round's training and evaluation as it did during the run.
     """
-    if not config.uses_site_state or not computes(request):
+    if not config._stores_at_sites or not computes(request):
         return None
+    if not config.uses_site_state:  # the rounds stay as they are without a baseline
+        operation = operation_of(request)
+        has_results = isinstance(operation, Personalise) or _is_interval_query(operation)
+        return StateRef(run=state.run_id) if has_results else None
     if config.privacy and not isinstance(operation_of(request), Personalise):
         return None
     last = state.committed_rounds

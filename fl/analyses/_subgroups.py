@@ -8,7 +8,6 @@ from typing import Any
 
 import numpy as np
 
-from fl.analyses import distributions
 from fl.analyses._errors import TermError
 from fl.analyses._formulas.task import FormulaAnalysis
 from fl.analyses.base import Analysis
@@ -17,6 +16,7 @@ from fl.data._formula import Formula, name_of, respelled
 from fl.data._grammar import Node, parse, quote
 from fl.data.column_mapping import as_values
 from fl.errors import ConfigError
+from fl.metrics import _distributions
 
 _ONLY_OVERALL = ("contrasts", "by_site", "ph_test")
 NOT_ESTIMABLE = "not estimable"
@@ -167,4 +167,4 @@ def _interaction(rows: Sequence[Mapping[str, Any]]) -> float | None:
         return None
     estimates, weights = np.transpose(known)
     statistic = weights @ np.square(estimates - np.average(estimates, weights=weights))
-    return distributions.chi_squared_sf(float(statistic), len(known) - 1)
+    return _distributions.chi_squared_sf(float(statistic), len(known) - 1)

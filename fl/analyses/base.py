@@ -164,6 +164,10 @@ class Analysis(TableOptions, SelfEvaluating):
     def _evaluated_people(self, site: Site) -> I64 | None:
         return self.read(site, "evaluation")._persons
 
+    def _evaluated_patients(self, site: Site) -> I64 | None:
+        rows = self.read(site, "evaluation")
+        return rows.groups if rows._persons is None else rows._persons
+
     def private_query(self) -> Noised:
         """Return the one query that replaces ``workflow`` under differential privacy."""
         raise ConfigError(f"the analysis {self.kind} does not support [privacy]", hint="leave the table out")

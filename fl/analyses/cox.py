@@ -17,7 +17,6 @@ from typing import Any, ClassVar, Literal
 import numpy as np
 import numpy.typing as npt
 
-from fl.analyses import distributions
 from fl.analyses._cells import ALL, Cell, of_columns, where
 from fl.analyses._errors import TermError
 from fl.analyses._formulas.reading import UNSET
@@ -37,6 +36,7 @@ from fl.analyses.survival.time_to_event import TimeToEvent
 from fl.arrays import F64, Arrays
 from fl.config._bounds import NonNegative, check_bounds
 from fl.errors import ConfigError, RunError, TaskError
+from fl.metrics import _distributions
 from fl.system.text import counted
 
 MOMENTS, LIKELIHOOD, DIAGNOSTICS = "moments", "likelihood", "diagnostics"
@@ -327,7 +327,7 @@ class Cox(_inference.Regression, TimeToEvent):
             notes.append(f"The ridge penalty {self.ridge:g} biases the estimates, so there are no intervals or tests.")
         else:
             statistic = max(0.0, 2 * (solution.first.loss - solution.loss))
-            p_value = distributions.chi_squared_sf(statistic, solution.rank)
+            p_value = _distributions.chi_squared_sf(statistic, solution.rank)
             summary |= {"likelihood_ratio": statistic, "df": solution.rank, "p_value": p_value}
             summary["aic"] = 2 * (solution.loss + solution.rank)
             covariance_TT = _sandwich(solution, diagnostics) if self.robust else solution.covariance_PP

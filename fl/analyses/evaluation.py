@@ -17,7 +17,7 @@ from fl.analyses.rows import Rows, TableSource
 from fl.arrays import F64, Arrays
 from fl.data import data_warnings
 from fl.errors import TaskError
-from fl.metrics import pooled
+from fl.metrics import _examples, pooled
 from fl.queries.suppression import min_cell_of
 from fl.tasks.interface.site import Site
 from fl.tasks.shards import Part
@@ -86,9 +86,10 @@ def default_means(predictions_N: F64, targets_N: F64, *, is_classifier: bool) ->
     """Return the log loss and the accuracy of log-odds, or the mean squared and the mean absolute error of values."""
     if is_classifier:
         losses_N = np.logaddexp(0, np.where(targets_N == 1, -predictions_N, predictions_N))
-        return {"loss": float(losses_N.mean()), "accuracy": float(((predictions_N > 0) == (targets_N == 1)).mean())}
+        hits_N = ((predictions_N > 0) == (targets_N == 1)).astype(np.float64)
+        return {"loss": _examples.mean_of("loss", losses_N), "accuracy": _examples.mean_of("accuracy", hits_N)}
     errors_N = predictions_N - targets_N
-    return {"loss": float((errors_N**2).mean()), "mae": float(np.abs(errors_N).mean())}
+    return {"loss": _examples.mean_of("loss", errors_N**2), "mae": _examples.mean_of("mae", np.abs(errors_N))}
 
 
 def poisson_loss(means_N: F64, counts_N: F64) -> float:

@@ -28,7 +28,7 @@ SECTIONS: Mapping[str, Mapping[str, tuple[str, ...]]] = {
     },
     "run": {
         "Prepare a run": ("tasks", "check", "forecast", "backtest", "privacy", "audit-privacy", "sign", "wheels"),
-        "Control runs": ("start", "pause", "stop", "resume"),
+        "Control runs": ("start", "sweep", "pause", "stop", "resume"),
         "Read results": ("list", "show", "log", "report", "compare", "export", "files", "download", "budget", "verify"),
         "Organise runs": ("tag", "note", "retention", "delete"),
     },

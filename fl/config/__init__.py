@@ -280,8 +280,14 @@ def _convert(hint: Any, value: Any, name: str) -> Any:
         if not isinstance(value, Mapping):
             raise ConfigError(f"{name} is {value!r}, must be a table", code="wrong_type", key=name)
         item_type = (get_args(hint) or [Any])[-1]
-        return {key: as_typed(item_type, item, dotted(name, str(key))) for key, item in value.items()}
+        convert = _convert if _has_dataclass(item_type) else as_typed
+        return {key: convert(item_type, item, dotted(name, str(key))) for key, item in value.items()}
     return _convert_scalar(hint, value, name)
+
+
+def _has_dataclass(hint: Any) -> bool:
+    """Whether a type is a dataclass, or a dictionary of them."""
+    return _has_dataclass(get_args(hint)[-1]) if get_origin(hint) is dict else dataclasses.is_dataclass(hint)
 
 
 def _convert_union(options: list[Any], value: Any, name: str) -> Any:

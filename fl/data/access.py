@@ -53,6 +53,9 @@ class DataAccess:
     row_rule: Literal["terms", "columns"] | None = None
     """Whether a formula drops a row for a missing term or column, if an approval or the request decides that."""
 
+    approved_intervals: bool | None = dataclasses.field(default=None, kw_only=True)
+    """Whether the owner has approved the sums for intervals for this study."""
+
     # ``fl.policy.data.DataPolicy.restrict`` sets the following fields under a version 2 policy.
     is_strict: bool = False
     """Whether only the owner may identify people, and a private task must declare the source row of each example."""

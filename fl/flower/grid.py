@@ -103,6 +103,7 @@ class GridSites:
         await_space: Calls the check of the centre's disk space, and may repeat it while it fails.
         base: The base model that the run sends.
         awaits_room: Whether sites may postpone a task for lack of room, sent with each request.
+        needs_state: Whether, given ``state_of``, a site that keeps no state cannot take part at all.
     """
 
     mixes_releases = True
@@ -123,7 +124,9 @@ class GridSites:
         await_space: Callable[[Callable[[], None]], None] = lambda check: check(),
         base: _sent_base.SentBase | None = None,
         awaits_room: bool = False,
+        needs_state: bool = True,
     ) -> None:
+        self._needs_state = needs_state and state_of is not None
         self._awaits_room = awaits_room
         self._state_of, self._min_cell, self._await_space = state_of, min_cell, await_space
         self._rounding, self._digest_of, self._deadline_of = rounding, digest_of, deadline_of
@@ -225,7 +228,7 @@ class GridSites:
                 del self._outstanding[received.reply_to]
                 if self._base:
                     reply = _sent_base.unless_outdated(reply)
-                yield _unless_outdated(reply) if self._state_of else reply
+                yield _unless_outdated(reply) if self._needs_state else reply
                 received.confirm()
             finally:
                 if file is not None:

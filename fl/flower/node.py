@@ -44,6 +44,8 @@ def site_of(context: Context) -> Site:
     access = DataAccess.decode(str(config["data-access"])) if "data-access" in config else DataAccess()
     if config.get("fedfleet-row-rule") == "terms":
         access = dataclasses.replace(access, row_rule="terms")
+    if config.get("fedfleet-intervals"):
+        access = dataclasses.replace(access, approved_intervals=True)
     return Site(
         id=str(config.get("site", f"node-{context.node_id}")),
         data_dir=Path(str(data_dir)) if data_dir else None,

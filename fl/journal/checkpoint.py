@@ -258,7 +258,13 @@ def verify(journal: Journal) -> None:
 
 
 def prune(
-    journal: Journal, *, keep_updates: bool, keep_models: int, whole: bool = False, keep: int | None = None
+    journal: Journal,
+    *,
+    keep_updates: bool,
+    keep_models: int,
+    whole: bool = False,
+    keep: int | None = None,
+    keep_initial: bool = False,
 ) -> None:
     """Remove what the configuration does not ask to keep: updates of committed rounds, old models and states.
 
@@ -268,6 +274,7 @@ def prune(
         keep_models: See ``JournalConfig``.
         whole: Check all rounds, not only those that the latest commit has expired.
         keep: A round whose model is kept regardless of its age.
+        keep_initial: Whether the initial model is kept too.
     """
     newest = journal.state.committed_rounds
     journal.held.clear()
@@ -277,7 +284,8 @@ def prune(
             names = os.listdir(path)
         except FileNotFoundError:
             continue
-        is_old, kept = number <= newest - keep_models and number != keep, False
+        is_old = number <= newest - keep_models and number != keep and not (keep_initial and number == 0)
+        kept = False
         if updates := [path / name for name in names if spool.is_update(name) and not keep_updates]:
             journal.recycle(updates)
         for name in names:

@@ -42,6 +42,7 @@ import numpy.typing as npt
 
 from fl import __version__
 from fl.arrays import ArrayFile
+from fl.config import to_dict
 from fl.config._fields import is_required
 from fl.config._run_kinds import APP, kind_of
 from fl.errors import JournalError, StorageError
@@ -49,6 +50,7 @@ from fl.journal import events, stored_paths
 from fl.journal.environment import environment
 from fl.journal.events import Event
 from fl.journal.state import Record, RunState
+from fl.metrics._estimates import Evidence
 from fl.metrics.diagnostic import Tables
 from fl.system import state_directory
 from fl.system._file_errors import reading, writing
@@ -432,6 +434,8 @@ def _encode(record: Record, previous: str) -> tuple[bytes, str]:
         value = getattr(event, name)
         if name not in optional or value:
             fields[name] = dataclasses.asdict(value) if isinstance(value, Tables) else value
+        if isinstance(value, Evidence):
+            fields[name] = to_dict(value)
     for name in texts:
         if isinstance(text := fields.get(name), str):
             # A file name that is not UTF-8 has lone surrogates, which neither a journal nor the store can hold.

@@ -14,6 +14,7 @@ from typing import Any
 
 from fl.config import load
 from fl.errors import JournalError
+from fl.metrics._estimates import Evidence
 from fl.metrics.diagnostic import Tables
 
 FORMAT = 2
@@ -424,6 +425,31 @@ class Personalised(Event):
     """Each site's own metrics; empty with secure aggregation."""
     undefined: dict[str, str] = dataclasses.field(default_factory=dict)
     tables: Tables | None = None
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class StoppedEarly(Event):
+    """This round is the last, because a metric ``at`` the sites or the centre has not improved for some evaluations."""
+
+    round: int
+    metric: str
+    at: str
+    patience: int
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class BaselineTrained(Event):
+    """The sites have trained their local baselines up to this one of their ``rounds``."""
+
+    round: int
+    rounds: int
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class EvidenceComputed(Event):
+    """The last model's confidence intervals and curves, and its comparison with the sites' local baselines."""
+
+    evidence: Evidence
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

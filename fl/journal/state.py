@@ -12,6 +12,7 @@ from fl.journal._critical_path import CriticalPath
 from fl.journal.events import Event
 from fl.journal.participation import Participation
 from fl.metrics import last_not_finite
+from fl.metrics._estimates import Evidence
 from fl.protocol._causes import Cause, has_cause
 from fl.protocol.approval import is_pending
 
@@ -23,6 +24,7 @@ PROGRESS_EVENTS = (
     events.RoundCommitted,
     events.Evaluated,
     events.SitePersonalised,
+    events.BaselineTrained,
     events.RunEnded,
 )
 """The events after which a wait for sites has a new timeout."""
@@ -150,6 +152,9 @@ class RunState:
         training: Which sites have contributed to the training rounds, and which are absent.
         queries: The same for a Flower app's rounds of queries.
         failures: How many times the run has failed.
+        stopped: Set if the run has stopped early.
+        baseline_rounds: The rounds of the local baselines that the sites have trained.
+        evidence: Set when the intervals and the comparison with those baselines are known.
     """
 
     created: events.RunCreated | None = None
@@ -184,6 +189,9 @@ class RunState:
     training: Participation = dataclasses.field(default_factory=Participation)
     queries: Participation = dataclasses.field(default_factory=Participation)
     failures: int = 0
+    stopped: events.StoppedEarly | None = dataclasses.field(default=None, kw_only=True)
+    baseline_rounds: int = dataclasses.field(default=0, kw_only=True)
+    evidence: Evidence | None = dataclasses.field(default=None, kw_only=True)
     _opened_at: datetime.datetime | None = dataclasses.field(default=None, compare=False, repr=False)
     _critical_path: CriticalPath = dataclasses.field(default_factory=CriticalPath, compare=False, repr=False)
 
@@ -246,6 +254,12 @@ class RunState:
                 self.personalised_sites.add(event.site)
             case events.Personalised() as event:
                 self.personalised = event
+            case events.StoppedEarly() as event:
+                self.stopped = event
+            case events.BaselineTrained() as event:
+                self.baseline_rounds = event.round
+            case events.EvidenceComputed() as event:
+                self.evidence = event.evidence
             case events.ClassesCounted() as event:
                 self.classes = event
             case events.SumRecorded() as event:

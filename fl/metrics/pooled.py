@@ -13,7 +13,6 @@ Shape letters: N examples, C classes.
 
 from __future__ import annotations
 
-import contextvars
 import difflib
 import itertools
 import math
@@ -28,7 +27,7 @@ from fl.config import unknown
 from fl.config._keys import closest
 from fl.config._task_specs import ANALYSES, spec_of
 from fl.errors import ConfigError, TaskError
-from fl.metrics import diagnostic
+from fl.metrics import _examples, diagnostic
 from fl.metrics.diagnostic import CURVE, MATRIX, TABLE_OF, Tables, mean
 from fl.system.text import counted
 
@@ -180,10 +179,6 @@ def class_count(task: Mapping[str, Any]) -> int:
     return len(names) if isinstance(names := task.get("classes"), (list, tuple)) else 0
 
 
-_observed: contextvars.ContextVar[list[dict[str, I64]] | None] = contextvars.ContextVar("observed", default=None)
-"""If set, receives each example's class, prediction and score bins, so that a site can count the people in a cell."""
-
-
 def classification_sums(names: Iterable[str], scores_NC: F64, targets_N: I64) -> dict[str, float]:
     """Compute the sums for classification metrics.
 
@@ -207,9 +202,9 @@ def classification_sums(names: Iterable[str], scores_NC: F64, targets_N: I64) ->
     scores_NC, targets_N = scores_NC[is_finite], targets_N[is_finite].astype(np.int64)
     num_classes = scores_NC.shape[1]
     cells: dict[str, I64] = {"finite": np.asarray(is_finite, np.int64), "actual": targets_N}
-    if (observed := _observed.get()) is not None:
+    if examples := _examples.current():
         cells["predicted"] = scores_NC.argmax(1)
-        observed.append(cells)
+        examples.cells.append(cells)
     if wanted & NEED_COUNTS:
         predicted_N = scores_NC.argmax(1)
         for key, classes in (("hit", targets_N[predicted_N == targets_N]), ("there", targets_N), ("said", predicted_N)):
@@ -248,6 +243,8 @@ def regression_sums(outputs_N: F64, targets_N: F64) -> dict[str, float]:
     is_good = np.isfinite(outputs_N)
     bad = {BAD: int((~is_good).sum())} if not is_good.all() else {}
     outputs_N, targets_N = outputs_N[is_good], targets_N[is_good]
+    if examples := _examples.for_values():
+        examples.regression.append((outputs_N, targets_N))
     return {
         **bad,
         "examples": len(targets_N),

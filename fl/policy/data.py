@@ -71,6 +71,10 @@ class DataPolicy:
     """The `[holdout]` tables that a run without differential privacy may use, such as `[{ folds = 5 }]`, or `"any"`.
     Unset: none in version 2, or with a minimum count or required secure aggregation; otherwise any."""
 
+    intervals: bool | None = None
+    """Whether the site sends the sums behind confidence intervals, paired tests and the comparison with its local
+    baseline. Unset: only with the owner's approval, unless the policy has no version and no limit on results."""
+
     def __post_init__(self) -> None:
         check_bounds(self, "data.")
         if self.id_column is not None and not self.id_column.strip():
@@ -239,9 +243,15 @@ class DataPolicy:
             ("minimum data", f"{' and '.join(minimums)}, {scope}" if minimums else "none"),
             ("small counts", f"suppressed below {self.min_cell}" if is_suppressed else "not suppressed"),
             ("queries", ", ".join(queries)),
+            *self._intervals_rows(),
             *(("holdouts", holdout if isinstance(holdout, str) else holdout.describe()) for holdout in holdouts),
             *(("base models", f"{directory}") for directory in self.model_dirs),
         ]
+
+    def _intervals_rows(self) -> list[tuple[str, str]]:
+        if self.intervals is None:
+            return []
+        return [("intervals", "their sums are sent" if self.intervals else "their sums are never sent")]
 
 
 def check_access(task: Task, site: Site) -> None:

@@ -113,6 +113,15 @@ class Policy:
         return self.approvals.hold_small_changes and self.data.min_cell > 1 and not self.needs_noise
 
     @property
+    def _allows_intervals(self) -> bool:
+        """Whether the sums for intervals need no approval. An owner who limits any result must agree to new ones."""
+        data = self.data
+        if data.intervals is not None:
+            return data.intervals
+        has_limits = data.has_limits or data.questions_per_day is not None or bool(self.protection_key)
+        return not (self.is_strict or has_limits)
+
+    @property
     def analysis_limits(self) -> AnalysisLimits:
         """The allowed kinds of analysis, and the limits whose defaults depend on the other tables."""
         return self.analyses.in_force(self.version, self.data, self.secagg)

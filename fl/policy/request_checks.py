@@ -58,6 +58,8 @@ RULES: Mapping[type[Operation], Rule] = {
     operations.Evaluate: Rule(releases="evaluate"),
     operations.EvaluatePersonalised: Rule(releases="evaluate"),
     operations.Personalise: Rule(releases="", can_be_private=True),  # its result stays at the site
+    operations._TrainBaseline: Rule(releases="", can_be_private=True),
+    operations._CompareBaseline: Rule(releases="", can_be_private=True),
     operations.Train: Rule(releases="train", can_be_private=True, is_update=True),
     operations.RunQuery: Rule(releases="answer queries", can_be_private=True, is_query=True),
 }
@@ -95,6 +97,8 @@ def authorise(job: DecodedRequest, *, checks_budget: bool = True) -> Rule:
             analysis_checks.check_private_query(job)
     if isinstance(job.operation, operations.Personalise) and not job.private:
         job.policy.check_non_private()  # whether training fails depends on the records
+    if operations._is_interval_query(job.operation) and (refusal := _intervals_refusal(job)):
+        raise PolicyError(refusal, key="data.intervals")
     if not rule.releases:
         return rule
     if not job.is_masked:
@@ -162,6 +166,17 @@ def _check_initial_model(job: DecodedRequest) -> None:
         PolicyError: Naming the key.
     """
     job.policy.check_non_private()
+
+
+def _intervals_refusal(job: DecodedRequest) -> str:
+    """Return why the site sends no sums for intervals; empty if it does. No data is read."""
+    if hides_records(job):
+        return "the sums for intervals have no form with differential privacy"
+    if job.policy.data.intervals is False:
+        return "the site's policy sets data.intervals = false"
+    if job.policy._allows_intervals or job.site.access.approved_intervals:
+        return ""
+    return "the site's policy does not allow the sums for intervals; its owner can set data.intervals = true"
 
 
 def hides_records(job: DecodedRequest) -> bool:

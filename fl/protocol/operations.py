@@ -11,6 +11,7 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
 
+from fl.config import load
 from fl.errors import ConfigError
 from fl.protocol import requirements
 from fl.protocol.port import Phase, Request
@@ -31,6 +32,13 @@ MIN_EFFORT, MAX_EFFORT = 0.1, 4.0
 """A site clamps ``Train.effort`` to this range, so that the centre cannot make one site dominate a masked sum."""
 
 _ONLY_WEIGHT = "only_weight"
+_TRAIN_BASELINE = "train_baseline"
+_COMPARE_BASELINE = "compare_baseline"
+
+_INTERVALS = "intervals"
+_DIFFERENCES = "baseline differences"
+"""The kinds of the queries that need the owner's ``data.intervals``. The first is also the key with which a ``Ping``
+asks why the site would refuse them."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -173,6 +181,45 @@ class Personalise(Operation):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class _TrainBaseline(Personalise):
+    """Train the site's own model from the initial one, and store it. The request's seed is that of the run."""
+
+    settings: Mapping[str, Any]
+    """The ``[baseline]`` table, with its number of rounds."""
+
+    through: int
+    """The round up to which to train."""
+
+    schedule_rounds: int
+    """The rounds that the learning rate schedule spans. A run that stops early trains fewer."""
+
+    def options(self) -> dict[str, Any]:
+        fields = {"settings": self.settings, "through": self.through, "schedule_rounds": self.schedule_rounds}
+        return {_TRAIN_BASELINE: fields}
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class _CompareBaseline(Personalise):
+    """Compare the final global model with the site's own, and store the comparison for the owner."""
+
+    rounds: int
+    """The rounds after which the site's own model is complete."""
+
+    main_metric: str = ""
+    directions: Mapping[str, str] = dataclasses.field(default_factory=dict)
+
+    is_selected: bool = False
+    """Whether the sites' evaluation sets decided when the run stopped."""
+
+    def options(self) -> dict[str, Any]:
+        fields = {"main_metric": self.main_metric, "directions": self.directions, "is_selected": self.is_selected}
+        return {_COMPARE_BASELINE: {"rounds": self.rounds, **fields}}
+
+
+_BASELINE_OPERATIONS = (_TrainBaseline, _CompareBaseline)
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class EvaluatePersonalised(Operation):
     """Evaluate the stored personalised model on the site's evaluation set."""
 
@@ -194,11 +241,14 @@ class Ping(Operation):
     """Also report the policy's ``secagg.max_clip``. Sites before 0.3.0 ignore this."""
     with_requirements: bool = False
     """Have the runner reply instead, with the bundle's unmet requirements. It needs the capability ``projects``."""
+    with_intervals: bool = False
+    """Also report why the policy refuses the sums for intervals, if it does. Sites before 0.5.0 ignore this."""
 
     phase: ClassVar[Phase] = "measure"
 
     def options(self) -> dict[str, Any]:  # noqa: D102
         flags = {KNOWN: True, MAX_CLIP: self.with_max_clip, requirements.REPORT_KEY: self.with_requirements}
+        flags[_INTERVALS] = self.with_intervals
         return {key: True for key, is_set in flags.items() if is_set}
 
 
@@ -244,10 +294,18 @@ def operation_of(request: Request) -> Operation:
             return RunQuery(query=options[QUESTION])
         case "measure" if PERSONALISE in options:
             return Personalise(class_weights=tuple(options[PERSONALISE]))
+        case "measure" if _TRAIN_BASELINE in options:
+            return load(_TrainBaseline, options[_TRAIN_BASELINE], table=_TRAIN_BASELINE)
+        case "measure" if _COMPARE_BASELINE in options:
+            return load(_CompareBaseline, options[_COMPARE_BASELINE], table=_COMPARE_BASELINE)
         case "measure" if PERSONALISED in options:
             return EvaluatePersonalised()
         case "measure" if options.get(KNOWN):
-            return Ping(with_max_clip=MAX_CLIP in options, with_requirements=requirements.REPORT_KEY in options)
+            return Ping(
+                with_max_clip=MAX_CLIP in options,
+                with_requirements=requirements.REPORT_KEY in options,
+                with_intervals=_INTERVALS in options,
+            )
         case "measure":
             return CheckData(with_counts=bool(options.get(NUMBERS)))
         case "initialise" | "secagg" if COUNT in options:
@@ -270,6 +328,11 @@ def operation_of(request: Request) -> Operation:
                 method=str(options.get(METHOD, "")),
             )
     raise ConfigError(f"unknown request {request.phase!r:.40}", hint="upgrade fedfleet at this site", public=True)
+
+
+def _is_interval_query(operation: Operation) -> bool:
+    """Whether an operation asks for sums that need the owner's ``data.intervals``."""
+    return isinstance(operation, RunQuery) and operation.query.get("kind") in (_INTERVALS, _DIFFERENCES)
 
 
 def privacy_terms(request: Request) -> Mapping[str, Any] | None:

@@ -43,8 +43,11 @@ _SENT_BASE = "sent-base"
 """A site's tasks can use the base model of ``run.send_base``."""
 _TRAINING_MOMENTS = "training-moments"
 """A site can leave its evaluation rows out of the statistics for ``[data]``."""
+_EVIDENCE = "evidence"
+"""A site can sum squared influences for intervals, and train a local baseline."""
 CAPABILITIES = frozenset(
     {
+        _EVIDENCE,
         _TRAINING_MOMENTS,
         _SENT_BASE,
         _PROJECTS,

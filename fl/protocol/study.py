@@ -33,6 +33,10 @@ class Study:
     """Set for a Flower app that can resume: the key under which a site keeps ``context.state`` and its last replies."""
     initial_model: str = ""
     """``supplied`` if the run file sets ``run.initial_model``; a centre up to 0.4.0 does not state it."""
+    intervals: str = ""
+    """``requested`` if the run will ask for the sums behind confidence intervals."""
+    baseline: str = ""
+    """``requested`` if the run has ``[baseline]``."""
 
     def to_json(self) -> str:
         """Serialise the study."""

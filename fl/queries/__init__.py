@@ -4,7 +4,7 @@ At a site (``fl.worker``) a query turns local data into integers. At the server 
 all sites' integers. A query does not depend on whether that sum is masked; see ``fl.aggregation``.
 """
 
-from fl.queries import legacy  # noqa: F401  # registers the queries of version 1
+from fl.queries import _baseline, _intervals, legacy  # noqa: F401  # registers their queries
 from fl.queries.base import Query, query_of
 from fl.queries.evaluation import Evaluation, ExactEvaluation
 from fl.queries.readiness import Readiness

@@ -124,7 +124,7 @@ class Evaluation(Query):
                 metrics[name] = _quotient(total, good << self.unit, name) if good and not bad else None
         result = {"rows": rows, "metrics": metrics}
         if self.asked and rows > 0:
-            sums = self._decode_sums(rest, rows)
+            sums = self._pooled_sums(sum_P)
             for name, value in pooled.values(self.asked, sums).items():
                 metrics[name] = value if math.isfinite(value) else None
             if undefined := pooled.undefined_causes(self.asked, sums):
@@ -132,6 +132,12 @@ class Evaluation(Query):
             if tables := pooled.tables(self.asked, sums):
                 result["tables"] = to_dict(tables)
         return result
+
+    def _pooled_sums(self, sum_P: I64) -> dict[str, float]:
+        """Return the sums behind the ``asked`` metrics."""
+        rows = self.examples(sum_P)[0]
+        start = HEAD + self._metric_size * len(self.metrics)
+        return self._decode_sums(sum_P[start:], rows) if self.asked and rows > 0 else {}
 
     def _encode_sums(self, sums: Mapping[str, float], rows: int) -> list[int]:
         means = pooled.masked(self.asked, self.classes, sums, max(1, rows))

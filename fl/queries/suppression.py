@@ -22,7 +22,7 @@ import numpy.typing as npt
 
 from fl.arrays import F64, I64
 from fl.data import _people, data_warnings
-from fl.metrics import pooled
+from fl.metrics import _examples, pooled
 from fl.secagg.errors import PolicyError
 from fl.tasks.data.survey import Survey
 from fl.tasks.data.units import _protected_people
@@ -112,6 +112,13 @@ def merge_buckets(counts_B: I64, min_cell: int, *, shares_B: I64 | None = None) 
     """
     if min_cell <= 1:
         return counts_B
+    merged_B = np.zeros_like(counts_B)
+    np.add.at(merged_B, _merged_buckets(counts_B, min_cell, shares_B), counts_B)
+    return merged_B
+
+
+def _merged_buckets(counts_B: I64, min_cell: int, shares_B: I64 | None) -> I64:
+    """Return the bucket to which ``merge_buckets`` moves each bucket's values."""
     sizes_B, min_cell = (counts_B, min_cell) if shares_B is None else (shares_B, min_cell * _people.PERSON)
     runs: list[list[int]] = []
     size = min_cell
@@ -123,11 +130,11 @@ def merge_buckets(counts_B: I64, min_cell: int, *, shares_B: I64 | None = None) 
         size += int(sizes_B[bucket])
     if size < min_cell and len(runs) > 1:
         runs[-2:] = [runs[-2] + runs[-1]]
-    merged_B = np.zeros_like(counts_B)
+    targets_B = np.arange(len(counts_B))
     for run in runs:
         cumulative = np.cumsum(counts_B[run])
-        merged_B[run[int(np.searchsorted(cumulative, cumulative[-1] / 2))]] = cumulative[-1]
-    return merged_B
+        targets_B[run] = run[int(np.searchsorted(cumulative, cumulative[-1] / 2))]
+    return targets_B
 
 
 @dataclasses.dataclass
@@ -150,15 +157,18 @@ class _People:
 @contextlib.contextmanager
 def _counting_people(task: Task, site: Site | None) -> Iterator[_People]:
     """Count the people in the cells of the evaluation that runs in this context. The result is filled on exit."""
-    found, batches = _People(), list[dict[str, I64]]()
-    token = pooled._observed.set(batches if site and site.access.id_column else None)
-    try:
+    found = _People()
+    if not (site and site.access.id_column):
         yield found
-    finally:
-        pooled._observed.reset(token)
-    people_N = _protected_people(task, site, "evaluation") if site and batches else None
+        return
+    with _examples.collecting(wants_values=False) as examples:
+        yield found
+    batches = examples.cells
+    people_N = _protected_people(task, site, "evaluation") if batches else None
     if people_N is None or len(people_N) != sum(len(batch["finite"]) for batch in batches):
         return
+    if examples.places_N is not None:
+        people_N = people_N[examples.places_N]
     cells = {name: np.concatenate([batch[name] for batch in batches]) for name in batches[0]}
     actual_N, predicted_N = cells.pop("actual"), cells.pop("predicted")
     people_N, is_hit_N = people_N[cells.pop("finite") == 1], actual_N == predicted_N
@@ -172,6 +182,20 @@ def _counting_people(task: Task, site: Site | None) -> Iterator[_People]:
     for label, bins_N in cells.items():
         for key, chosen in (("of", actual_N == int(label)), ("not", actual_N != int(label))):
             found.shares[key + label] = np.bincount(bins_N[chosen], _people.shares(people_N[chosen]), pooled.BINS)
+
+
+def _merged_cells(cells: Mapping[str, I64], min_cell: int, people: _People) -> dict[str, I64]:
+    """Move each example's score bins as ``suppress_sums`` moves the counts, so that nothing varies within a cell."""
+    merged = dict(cells)
+    for label in filter(str.isdecimal, cells if min_cell > 1 else ()):
+        bins_N = cells[label].copy()
+        is_positive_N = cells["actual"] == int(label)
+        for key, is_chosen_N in (("of", is_positive_N), ("not", ~is_positive_N)):
+            counts_B = np.bincount(bins_N[is_chosen_N], minlength=pooled.BINS)
+            targets_B = _merged_buckets(counts_B, min_cell, people.shares.get(key + label))
+            bins_N[is_chosen_N] = targets_B[bins_N[is_chosen_N]]
+        merged[label] = bins_N
+    return merged
 
 
 def suppress_sums(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import datetime
+import functools
 import itertools
 import json
 import re
@@ -17,12 +18,14 @@ from fl import __version__, console
 from fl.config import load, located, read_toml, to_dict
 from fl.errors import ConfigError
 from fl.report import formatting
+from fl.report._evidence import files as evidence_files
 from fl.report._kinds import RESULT_FORMATS
 from fl.report.analysis import AnalysisResult, _labels, analysis_tables
 from fl.report.csv_format import table_csv
 from fl.report.facts import Answer, Facts, Format, Round
 from fl.report.facts.measured import SIMULATED
 from fl.report.render import _figures, plot, view
+from fl.report.summary import RunSummary
 from fl.runfile._labels import LabelsSection
 from fl.system._json_types import to_json_types
 from fl.system.files import write_atomic
@@ -31,7 +34,7 @@ JSON_FORMAT = 1
 """Version of the JSON file's keys; adding a key does not change it."""
 
 _PAPER_FORMATS: tuple[Format, ...] = ("svg", "pdf", "txt")
-"""The formats that only an analysis has."""
+"""The formats that only an analysis, or a run with intervals, has."""
 
 _Files = dict[Format, list[tuple[str, Callable[[Any], str | bytes]]]]
 """By format, the end of each file's name and the function that makes its content from the run's facts."""
@@ -47,7 +50,8 @@ def write_files(
         formats: The formats to write.
         directory: Receives ``report.html``, ``report.json``, ``report-rounds.csv``, ``report-sites.csv`` and
             ``report.png``. An analysis has one CSV file per table instead, such as ``report-coefficients.csv``.
-            The main numbers of any other result are in ``report-result.csv``.
+            The main numbers of any other result are in ``report-result.csv``. A run with intervals adds their
+            tables and figures, such as ``report-intervals.csv`` and ``report-roc.png``.
         file: Overrides the output path if there is a single format. The CSV files are named after it.
 
     Returns:
@@ -77,9 +81,17 @@ def write_files(
         figures = RESULT_FORMATS[facts.kind].figures(facts.result) if facts.result else {}
         makers["csv"].append(("-result", lambda _: table_csv(("figure", "value"), figures.items(), is_exact=True)))
         makers["png"] = [("", lambda _: plot._draw_figures(facts, figures))]
+    elif facts.summary.evidence:
+        for kind, files_of_kind in _evidence_files(facts.summary).items():
+            makers.setdefault(kind, []).extend(files_of_kind)
+        if not any(makers.get(name) for name in formats):
+            hint = 'a figure needs "auroc" of two classes in evaluation.metrics, or [baseline] without [secagg]'
+            raise ConfigError(f"run {facts.run.name} has no figure to write as {formats[0]}", hint=hint)
+        makers = {**{name: [] for name in _PAPER_FORMATS}, **makers}
     if unsupported := [name for name in formats if name not in makers]:
         raise ConfigError(
-            f"only an analysis has the format {unsupported[0]}", hint="use --format html, json, csv or png"
+            f"only an analysis, or a run with intervals, has the format {unsupported[0]}",
+            hint="use --format html, json, csv or png",
         )
     assert file is None or len(formats) == 1
     if any(makers[name] for name in formats if name in _figures.FORMATS):
@@ -205,6 +217,22 @@ def _analysis_files(found: Mapping[str, Any]) -> _Files:
     return files
 
 
+def _evidence_files(summary: RunSummary) -> _Files:
+    """Return the tables, figures and methods paragraph of a run's evidence."""
+    assert summary.evidence
+    files: _Files = {}
+    makers = list(evidence_files.makers(summary.evidence, summary.methods))
+    names = list(dict.fromkeys(name for _, name, _ in makers))
+    endings = dict(zip(names, table_file_names(names), strict=True))
+    for kind, name, make in makers:
+        files.setdefault(kind, []).append((f"-{endings[name]}", functools.partial(_without_facts, make)))
+    return files
+
+
+def _without_facts(make: Callable[[], str | bytes], _facts: object) -> str | bytes:
+    return make()
+
+
 def _formatted_csv(table: console.Table, notes: Sequence[str]) -> str:
     """Return a table as it is printed. Excel needs the byte order mark to read units such as µg."""
     rows = [[re.sub(r"^ +(?=[-+=@])", "", text) for text in row] for row in table.rows]  # no indent hides a formula
@@ -216,11 +244,21 @@ def _write_paper(name: str, found: Mapping[str, Any], directory: Path) -> None:
     """Write all files of an analysis from its result alone."""
     from fl.report.render.page import _render
 
-    files = _analysis_files(found)
+    _write_folder(_render("paper_page.html", name=name, found=found), _analysis_files(found), directory)
+
+
+def _write_evidence(name: str, summary: RunSummary, directory: Path) -> None:
+    """Write all files of a training run's evidence from its summary alone."""
+    from fl.report.render.page import _render
+
+    _write_folder(_render("evidence_page.html", name=name, summary=summary), _evidence_files(summary), directory)
+
+
+def _write_folder(page: str, files: _Files, directory: Path) -> None:
     if "svg" in files:
         plot.require_matplotlib()
     _make_directory(directory)
-    write_atomic(directory / "report.html", _render("paper_page.html", name=name, found=found))
+    write_atomic(directory / "report.html", page)
     for kind, makers in files.items():
         for ending, make in makers:
             write_atomic(directory / f"report{ending}.{kind}", make(None))

@@ -12,9 +12,11 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fl.config import load
 from fl.console import Table
 from fl.errors import ConfigError, JournalError
 from fl.metrics import _guessed_direction
+from fl.metrics._estimates import Intervals
 from fl.report import data, formatting
 from fl.system._file_errors import reading
 from fl.system.text import counted
@@ -110,6 +112,8 @@ def with_margin(name: str, result: Mapping[str, Any]) -> str:
 def margins(result: Mapping[str, Any]) -> dict[str, float]:
     """Return the half-widths of the 95 % confidence intervals of one model's evaluation: sampling error and noise."""
     found, accuracy, rows = {}, result["metrics"].get("accuracy"), result["rows"]
+    if result.get("has_intervals"):  # which count patients, unlike the margin below
+        return {}
     if accuracy is not None and 0 <= accuracy <= 1:  # a fraction, not a percentage
         share = (accuracy * rows + 2) / (rows + 4)  # Agresti and Coull 1998
         found["accuracy"] = 1.96 * math.sqrt(share * (1 - share) / (rows + 4))
@@ -133,6 +137,11 @@ def _margin_notes(found: Mapping[str, Any]) -> list[str]:
     if noised := sorted(names - sampled):
         notes.append(f"± of {', '.join(noised)} is a 95 % interval for the privacy noise only, without sampling error")
     return notes
+
+
+def _intervals_of(found: Mapping[str, Any]) -> Intervals | None:
+    """Return an evaluation's intervals; ``None`` unless they were asked for."""
+    return load(Intervals, found["intervals"]) if "intervals" in found else None
 
 
 def describe_evaluation(found: Mapping[str, Any]) -> str:

@@ -17,6 +17,7 @@ from fl import console
 from fl.config._run_kinds import kind_of
 from fl.errors import RunError
 from fl.metrics import _guessed_direction
+from fl.metrics._estimates import Evidence
 from fl.metrics.diagnostic import Tables
 from fl.report import formatting
 from fl.report._round_time import RoundTime, round_time
@@ -53,6 +54,13 @@ class BestRound:
     def how_to_keep(self) -> str:
         """The advice for a model that was not kept."""
         return KEEP_BEST if self.model else "only a Flower app's final model is stored"
+
+    @property
+    def _selection_note(self) -> str:
+        """Says that the value comes from the data that selected the round."""
+        data = "the sites' evaluation sets" if self.where == "sites" else "the centre's data"
+        best = f"Round {self.round} has the best {self.metric} on {data}."
+        return f"{best} That data selected it, so its value is optimistic."
 
     def __str__(self) -> str:
         guess = f" (guessing that {self.guessed_direction} is better)" if self.guessed_direction else ""
@@ -108,6 +116,16 @@ class RunSummary:
     """The number of sums that an analysis has completed; ``None`` for other runs."""
     round_time: RoundTime | None = dataclasses.field(default=None, compare=False)
     """Where the time of a mean round went; ``None`` until a round has finished."""
+    evidence: Evidence | None = None
+    """The last model's intervals, and its comparison with the local baselines."""
+    methods: str = ""
+    """With ``evidence``: the paragraph for a paper."""
+    selection_note: str = ""
+    """Set if the sites' evaluation sets decided when the run stopped."""
+    early_stop: str = ""
+    """After which round the run has stopped early, and why."""
+    baseline_progress: str = ""
+    """How far the sites have trained their local baselines, until that step has finished."""
 
     def as_dict(self) -> dict[str, Any]:
         """Return the summary as a dictionary."""
@@ -116,7 +134,17 @@ class RunSummary:
             del found["best"]["guessed_direction"]
         if self.best and not self.best.caveat:
             del found["best"]["caveat"]
+        for key in ("evidence", "methods", "selection_note", "early_stop", "baseline_progress"):
+            if not found[key]:
+                del found[key]
         return found
+
+    def _other_tables(self) -> Mapping[str, Tables]:
+        """Return ``tables`` without the calibration curve that ``evidence`` has too."""
+        if not (self.evidence and self.evidence.calibration_curve and "sites" in self.tables):
+            return self.tables
+        others = {**self.tables, "sites": dataclasses.replace(self.tables["sites"], calibration_curve=())}
+        return {place: tables for place, tables in others.items() if tables}
 
     def format_metric(self, name: str, value: float | None) -> str:
         """Format a metric like ``formatting.metric``, but show an undefined metric as ``undefined``."""
@@ -126,6 +154,8 @@ class RunSummary:
     def rows(self, journal: Path | None) -> list[tuple[str, str]]:
         """Return rows for a table of results; ``journal`` is the run's directory, if it is on this machine."""
         rows = self.personalisation.rows() if self.personalisation else []
+        if self.early_stop:
+            rows.append(("stopped early", "; ".join(filter(None, [self.early_stop, self.selection_note]))))
         if best := self.best:
             kept = str(journal / best.model) if journal else f"kept at the centre, as {best.model} of the journal"
             rows += [("best round", f"{best.round}: {best}")]
@@ -263,7 +293,28 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
         tables={place: event.tables for place, event in last.items() if event.tables},
         sums=sums_done(state) if kind_of(config).step == "sum" and not state.is_app else None,
         round_time=round_time(state, config),
+        **_about_evidence(state, config),
     )
+
+
+def _about_evidence(state: RunState, config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields for early stopping, intervals and the baseline."""
+    if not (state.stopped or state.evidence or state.baseline_rounds):
+        return {}
+    from fl.report._evidence import sentences
+
+    fields: dict[str, Any] = {"evidence": state.evidence, "selection_note": sentences.selection_note(state)}
+    if state.evidence:
+        fields["methods"] = sentences.methods(state, config)
+    elif state.baseline_rounds:
+        total = config["baseline"].get("rounds") or state.committed_rounds
+        fields["baseline_progress"] = f"local baselines: round {state.baseline_rounds:,} of {total:,}"
+    if stopped := state.stopped:
+        evaluations = formatting.plural(stopped.patience, "evaluation")
+        fields["early_stop"] = (
+            f"after round {stopped.round}, because {stopped.metric} had not improved in {evaluations}"
+        )
+    return fields
 
 
 def is_analysis(config: Mapping[str, Any]) -> bool:

@@ -21,7 +21,16 @@ from fl.data.holdout import Holdout
 from fl.errors import ConfigError
 from fl.metrics import pooled
 from fl.privacy.section import PrivacySection
-from fl.runfile import _defaults, _script_rules, _tables, _version, _written, analysis_rules, privacy_rules
+from fl.runfile import (
+    _defaults,
+    _evidence_rules,
+    _script_rules,
+    _tables,
+    _version,
+    _written,
+    analysis_rules,
+    privacy_rules,
+)
 from fl.runfile._labels import LabelsSection
 from fl.runfile.sections import (
     AnalysisSection,
@@ -35,6 +44,7 @@ from fl.runfile.sections import (
     SecAggSection,
 )
 from fl.tasks import registry
+from fl.tasks.interface._baseline import BaselineSection
 from fl.tasks.interface.personalisation import METHODS_BY_KEY, PersonalisationConfig
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.registry import comparison
@@ -86,6 +96,9 @@ class RunConfig(_written.RemembersKeys):
     evaluation: EvaluationConfig = dataclasses.field(default_factory=EvaluationConfig)
     """Where and how often the model is evaluated."""
 
+    baseline: BaselineSection | None = None
+    """Compares the last model with each site's own, which it trains alone and keeps. Without the table it is off."""
+
     holdout: Holdout | None = None
     """Each site's test set, and cross-validation folds. Without the table: that of ``run.initial_model`` if there is
     one, otherwise about a fifth of the examples. Analyses other than ``gbdt`` hold out nothing by default."""
@@ -133,6 +146,7 @@ class RunConfig(_written.RemembersKeys):
         if self.measure:
             object.__setattr__(self, "analysis", None)
             object.__setattr__(self, "labels", None)
+            object.__setattr__(self, "baseline", None)
         elif self.task["name"] in registry.ANALYSES and not self.analysis:
             object.__setattr__(self, "analysis", AnalysisSection())
         if self.code not in (None, CodeSection()) and ":" not in self.task["name"]:
@@ -170,6 +184,8 @@ class RunConfig(_written.RemembersKeys):
             object.__setattr__(self, "training", dataclasses.replace(self.training, personalisation=personalisation))
         if personalisation:
             self._check_personalisation(personalisation)
+        _evidence_rules.check(field_values(self))
+        object.__setattr__(self, "journal", _evidence_rules.journal_for(field_values(self)))
         if self.journal.keep_best and not (self.evaluation.sites_every or self.evaluation.centre_every):
             raise ConfigError(
                 "journal.keep_best is set, but no round is evaluated", hint="set evaluation.sites_every = 1"
@@ -241,6 +257,17 @@ class RunConfig(_written.RemembersKeys):
         if script.is_script(self.task["name"]) and self.run.site_state is None:
             return not (self.measure or self.privacy)
         return self.strategy["name"] == "scaffold" or bool(self.run.site_state or self.training.personalisation)
+
+    @property
+    def _asks_for_intervals(self) -> bool:
+        """Whether the sites are asked for the sums that need their owners' ``data.intervals``."""
+        return bool(self.evaluation.intervals or self.baseline) and not self.privacy
+
+    @property
+    def _stores_at_sites(self) -> bool:
+        """Whether any request needs the sites' state: that of rounds, a baseline, or a paired difference."""
+        is_paired = self._asks_for_intervals and self.measure is not None and len(self.measure.models) == 2
+        return self.uses_site_state or self.baseline is not None or is_paired
 
     def analysis_split(self) -> str:
         """Return the split of an analysis. Without ``[holdout]``, only boosted trees hold out a test set."""

@@ -86,7 +86,7 @@ def _unread(method: str, keys: str, *readers: str) -> Iterator[Rule]:
         yield Rule(f"training.{key}", applies, f"the task has its own {method} method", "read the key there")
 
 
-def _unread_by_script(keys: str, name: str | None = None) -> Iterator[Rule]:
+def _unread_by_script(keys: str, name: str | None = None, *, table: str = "training") -> Iterator[Rule]:
     """Yield the rules for keys of ``[training]`` that reach a script as the setting ``name``; by default their own."""
     for key in keys.split():
 
@@ -94,7 +94,7 @@ def _unread_by_script(keys: str, name: str | None = None) -> Iterator[Rule]:
             return c.task.script_settings is not None and c.task.script_settings.isdisjoint((setting, "*"))
 
         fix = f'read it there with setting("{name or key}"), or pass it in task.arguments'
-        yield Rule(f"training.{key}", applies, "the script does not read it", fix)
+        yield Rule(f"{table}.{key}", applies, "the script does not read it", fix)
 
 
 def _sets_own_rate(context: Context) -> bool:
@@ -119,6 +119,7 @@ RULES = (
         lambda c: c["privacy"] and not c.is_built_in,
         "with [privacy], custom code gets a new process for each request",
     ),
+    *_unread_by_script("batch_size learning_rate weight_decay", table="baseline"),
     # [training]
     *_unread_by_script("batch_size learning_rate momentum weight_decay optimiser device precision"),
     *_unread_by_script("max_batches max_gradient_norm"),
@@ -226,6 +227,12 @@ RULES = (
         "the analysis has no test set",
         "set holdout.fraction",
     ),
+    Rule(
+        "evaluation.patience",
+        lambda c: c["evaluation.patience"] + 1 >= c["run.rounds"],
+        "the run ends before that many evaluations can follow its first",
+        "raise run.rounds",
+    ),
     Rule("evaluation.assume_pretrained", lambda c: not c["run.initial_model"], "run.initial_model is not set"),
     # [secagg] and [privacy]
     Rule(
@@ -329,7 +336,8 @@ ALWAYS = {
     "training": "metrics personalisation",
     "personalisation": "method",
     "round": "deadline_grows cohort min_online quorum attempts wait_s owner_wait_s outage_wait_s work encoding sites",
-    "evaluation": "centre_every directions split",
+    "baseline": "rounds epochs",
+    "evaluation": "centre_every directions split intervals",
     "holdout": "fraction column values since file folder folds fold",
     "secagg": "profile suite clip_grows l2_clip max_dropout_fraction",
     "privacy": "epsilon delta protects mode clip sets_may_overlap",

@@ -36,6 +36,7 @@ USED_KEYS: Mapping[str, tuple[str, ...]] = {
     "training": (),
     "strategy": (),
     "personalisation": (),
+    "baseline": (),
     "data": (),
     "journal": (),
 }
@@ -44,6 +45,7 @@ USED_KEYS: Mapping[str, tuple[str, ...]] = {
 _HINTS = {
     "run.rounds": "leave it out: a regression iterates until it converges, and gbdt has task.trees",
     "round.cohort": "leave it out: all sites take part, or those of round.sites",
+    "evaluation.intervals": "leave it out; fl model evaluate --intervals gives those of the model's test metrics",
     "round.quorum": "use analysis.quorum",
     "[data]": "leave it out: an analysis computes the statistics that it needs",
     "[training]": "leave it out: the options of an analysis are in [task]",
@@ -129,7 +131,7 @@ def check_written(tables: Mapping[str, Any]) -> None:
 def _changed_keys(sections: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
     if sections["strategy"] != {"name": "fedavg"}:
         yield "strategy", "name"
-    yield from ((table, "") for table in ("personalisation", "data") if sections[table])
+    yield from ((table, "") for table in ("personalisation", "baseline", "data") if sections[table])
     for table in USED_KEYS:
         section = sections[table]
         for field in dataclasses.fields(section) if dataclasses.is_dataclass(section) else ():

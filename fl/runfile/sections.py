@@ -203,6 +203,14 @@ class EvaluationConfig:
     """Whether a ``run.initial_model`` that records no split, and is not known to come from a run, was trained on other
     data, so that the split is by hash. Unset: such a safetensors file selects ``position``, with a warning."""
 
+    intervals: bool | None = None
+    """Whether the last model's metrics at the sites get 95 % confidence intervals that count patients. The sites send
+    further sums for them, which an owner with limits must allow. ``[baseline]`` implies this."""
+
+    patience: PositiveInt | None = None
+    """Stop early after this many evaluations in which ``best_by`` has not improved, and keep the best model. With
+    ``[secagg]`` or ``[privacy]`` an evaluation arrives a round later, so the run trains one round more."""
+
     def __post_init__(self) -> None:
         check_bounds(self, "evaluation.")
         for name, direction in (self.directions or {}).items():

@@ -39,6 +39,7 @@ from fl.tasks.trainer._selection import trainer_of
 from fl.tasks.trainer.loop import EvaluationResult
 from fl.tasks.trainer.site_methods import SITE_METHODS, check_method
 from fl.updates.variables import Variable
+from fl.worker import _baseline
 from fl.worker.job import Job, Result
 
 DATA_MISMATCH = "the site's data does not match the run file; its owner can run `fl data inspect` for details"
@@ -93,8 +94,8 @@ def _compute(job: Job) -> Result:
             return _initialise(job, operation, trainer)
         case operations.FetchBase(entry=entry):
             return Result(arrays=trainer.whole_model(entry))
-        case operations.Ping(with_max_clip=with_max_clip):
-            return Result(report={MAX_CLIP: job.policy.secagg.max_clip} if with_max_clip else {})
+        case operations.Ping() as operation:
+            return _ping(job, operation)
         case operations.CheckData(with_counts=with_counts):
             return _check_data(job, with_counts)
         case operations.CountClasses(only_weight=True):
@@ -103,6 +104,10 @@ def _compute(job: Job) -> Result:
             return _count_classes(job, trainer)
         case operations.Evaluate() | operations.EvaluatePersonalised():
             return _evaluate(job)
+        case operations._TrainBaseline() as operation:
+            return _baseline.train(job, operation)
+        case operations._CompareBaseline() as operation:
+            return _baseline.compare(job, operation)
         case operations.Personalise() as operation:
             return _personalise(job, operation)
         case operations.Train() as operation:
@@ -120,6 +125,15 @@ def _needed_features(job: Job) -> list[Feature]:
     elif isinstance(job.operation, operations.Initialise) and job.operation.protects:
         needed.append(privacy_feature(job.operation.protects))
     return needed
+
+
+def _ping(job: Job, operation: operations.Ping) -> Result:
+    report: dict[str, float | str] = {}
+    if operation.with_max_clip:
+        report[MAX_CLIP] = job.policy.secagg.max_clip
+    if operation.with_intervals:
+        report[operations._INTERVALS] = request_checks._intervals_refusal(job)
+    return Result(report=report)
 
 
 def _initialise(job: Job, operation: operations.Initialise, trainer: Trainer) -> Result:

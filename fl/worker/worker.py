@@ -33,7 +33,7 @@ from fl.privacy.ledger import note_unprotected
 from fl.protocol._causes import Cause, with_cause
 from fl.protocol._texts import redacted
 from fl.protocol._time_parts import IS_RESUMED
-from fl.protocol.operations import CheckData, Operation, computes, operation_of, privacy_terms
+from fl.protocol.operations import _BASELINE_OPERATIONS, CheckData, Operation, computes, operation_of, privacy_terms
 from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.release import Release
 from fl.protocol.site_state import StateRef
@@ -120,6 +120,8 @@ class Worker:
                 reply = Reply(site=self.site.id, request=request, failure=self._failure(request, err, job))
         if job and (warnings or recording):
             reply = self._with_data_checks(job, reply, warnings, recording)
+        if job and job.private and isinstance(job.operation, _BASELINE_OPERATIONS):
+            return releases.attach(reply, job.release)  # any warning would show how far the work got
         if job and job.site.access.is_lenient and not reply.failure and (job.release.columns or job.release.rows):
             reply = dataclasses.replace(reply, warnings=(BLANK_ROWS_WARNING,))  # for any data, so it reveals nothing
         notes = (data_warnings._NO_ACCURACY, data_warnings._RESTARTS_KEEP, *_assigned_gpu.WARNINGS)

@@ -24,12 +24,13 @@ from fl.aggregation.aggregator import LINGER_S, Aggregator, Sum
 from fl.aggregation.exchange import Exchange, Window
 from fl.aggregation.transport import list_reasons
 from fl.arrays import ArrayFile, vector_of
-from fl.config import load, share_or_count
+from fl.config import load, share_or_count, to_dict
 from fl.config._task_specs import spec_of
 from fl.data.holdout import holdout_of
 from fl.errors import FLError, RunError, TooFewSitesError
 from fl.journal import events
 from fl.metrics import pooled, risk_scores
+from fl.metrics._estimates import Intervals
 from fl.protocol._causes import Cause, with_cause
 from fl.protocol.operations import CheckData, Ping
 from fl.protocol.port import _SPLIT_CATEGORIES, _TRAINING_MOMENTS, EXACT_QUERIES, ROW_COUNT, Failure
@@ -47,7 +48,7 @@ from fl.tasks.data.survey import Column
 from fl.tasks.registry import comparison
 from fl.tasks.weights import _adapters
 from fl.tasks.weights.frozen import IncompleteModelError, local_names
-from fl.workflows import complete_model, standardisation
+from fl.workflows import _intervals, class_counts, complete_model, standardisation
 from fl.workflows._retry import CohortPolicy
 from fl.workflows.queries import Describe, EvaluateModels, SingleQuery
 from fl.workflows.workflow import Result, Runner, Step, Workflow
@@ -136,8 +137,16 @@ def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | No
             result["row_count"] = analytics.count_rows(answers, section.count_sites or ())
     elif section.question == "evaluation":
         files = [Path(file) for file in section.models]
-        models = analytics.compare(files, section.metrics, answers)
-        result = {"rows": models[0]["rows"], "models": models, **analytics.comparability(files, models)}
+        classes = analytics._count_classes(credentials) if config.evaluation.intervals else 0
+        models = analytics.compare(files, section.metrics, answers, classes=classes)
+        obstacles = analytics.comparability(files, models)
+        result = {"rows": models[0]["rows"], "models": models, **obstacles}
+        if config.evaluation.intervals:
+            is_paired = len(files) == 2 and not obstacles
+            intervals = analytics._estimate_intervals(answers.sites, is_paired=is_paired)
+            result["intervals"] = to_dict(intervals)
+            for model in models:
+                model["has_intervals"] = intervals.units is not None
     elif section.question == "vote":
         result = analytics.vote(Path(section.models[0]), answers)
     else:
@@ -298,6 +307,8 @@ class Analytics:
         """For each compared model, the override that restricts it to the rows that the other model also held out."""
         self._outdated: list[str] = []
         """The sites of a comparison that ignore ``task.split_categories``."""
+        self._evaluated: list[_intervals.Evaluated] = []
+        """The models of the last comparison."""
         if personalised:
             self.aggregator.label = "personalised"
         # A training run sends queries before its first round and after its last.
@@ -464,11 +475,16 @@ class Analytics:
         if len(files) > 1 and self._splits_by_categories(files[0]) and not self._category_obstacle(tasks):
             self._restrict_to_common_rows(files, tasks)
         try:
-            models = list(self.run(EvaluateModels(files, prepare), answers).value["models"])
+            found = self.run(EvaluateModels(files, prepare), answers).value
         except TooFewSitesError as err:
             if problem := _class_problem(tasks):
                 raise TooFewSitesError(f"{problem}; {_CLASSES_HINT}; {err.message}") from err
             raise
+        models = list(found["models"])
+        self._evaluated = [
+            _intervals.Evaluated(file=file, result=model, asked=asked, sums=sums)
+            for file, model, (asked, sums) in zip(files, models, found["pooled"], strict=True)
+        ]
         for model, file, task in zip(models, files, tasks, strict=True):
             if self._config.privacy and private._lacks_accuracy(self._journal.state):
                 model["metrics"].pop("accuracy", None)
@@ -482,6 +498,23 @@ class Analytics:
                 is_mse = spec_of(task).standardises and not self._config.privacy
                 model["loss_unit"] = {"target_std": task["target_std"], "is_computed": is_computed, "is_mse": is_mse}
         return models
+
+    def _count_classes(self, credentials: Credentials | None) -> int:
+        """Return the number of classes that the metrics need, if ``[task]`` does not list them; otherwise 0."""
+        state = self._journal.state
+        is_unknown = not pooled.class_count(self._config.task) and state.classes is None
+        if is_unknown and pooled.of_classes(self._config.evaluation.metrics or ()):
+            try:
+                class_counts.count(self._exchange, self._config, credentials)
+            except TooFewSitesError as err:
+                self._exchange.warn(f"the metrics of classes have no intervals: {err.message}")
+        return len(state.classes.counts) if state.classes else 0
+
+    def _estimate_intervals(self, sites: Sequence[str], *, is_paired: bool) -> Intervals:
+        """Return the intervals of the last comparison, which these sites have answered."""
+        if refusal := _intervals.check_sites(self.aggregator, sites):
+            return Intervals(cause=refusal)
+        return _intervals.estimate(self.aggregator, self._evaluated, sites, self._prepare_model, is_paired=is_paired)
 
     def _task_of(self, file: Path) -> dict[str, Any]:
         return comparison.with_overrides(self._config.task, self._overrides(file))

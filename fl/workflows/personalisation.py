@@ -7,37 +7,32 @@ asks only the others. The centre receives metrics, but never a tensor of a perso
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import logging
 import math
-from collections import Counter
-from collections.abc import Collection, Iterator
-from pathlib import Path
+from collections.abc import Collection
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from fl import seeding
-from fl.aggregation import _limits, private
-from fl.aggregation._reply_window import ReplyWindow
-from fl.aggregation.exchange import OFFLINE_WAIT_S, Exchange
+from fl.aggregation.exchange import Exchange
 from fl.aggregation.overrides import site_options
 from fl.aggregation.transport import list_reasons
-from fl.arrays import F32, ArrayFile, Arrays
+from fl.arrays import F32, Arrays
 from fl.config import load
 from fl.errors import RunError, TooFewSitesError
 from fl.journal import checkpoint, events
 from fl.journal.state import RunState
 from fl.metrics import pooled, weighted_mean
 from fl.metrics.diagnostic import Tables
-from fl.protocol.operations import EvaluatePersonalised, Operation, Personalise
+from fl.protocol.operations import EvaluatePersonalised, Personalise
 from fl.protocol.port import Reply
 from fl.runfile import RunConfig
-from fl.runfile._timeouts import Timeouts
 from fl.system.text import counted
 from fl.tasks.weights.frozen import LOCAL, base_of, local_names
 from fl.workflows import analytics
+from fl.workflows._every_site import EverySite
 
 if TYPE_CHECKING:
     from fl.aggregation.credentials import Credentials
@@ -45,7 +40,6 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 PURPOSE = "personalisation"
-OFFLINE_POLL_S = 1.0
 
 LOCAL_RESTARTS = (
     "run.initial_model lacks its local tensors, which stayed in the sites' state of the earlier run, "
@@ -66,6 +60,9 @@ def check_model(config: RunConfig, names: Collection[str]) -> None:
         problem, hint = "which [privacy] cannot account for", "share all trained tensors, or leave out [privacy]"
     elif config.evaluation.centre_every:
         problem, hint = "so the centre has no complete model to evaluate", "set evaluation.centre_every = 0"
+    elif config.baseline or config.evaluation.intervals:
+        problem = "so there is no complete global model to give intervals for"
+        hint = "leave out [baseline] and evaluation.intervals"
     elif not config.uses_site_state:
         problem, hint = "which each site must keep between rounds", "set run.site_state = true"
     else:
@@ -110,6 +107,8 @@ class FinalStep:
         self._journal, self._state = exchange.journal, exchange.journal.state
         self._method = config.personalisation.method if config.personalisation else "local"
         self._model = checkpoint.model_path(self._journal.directory, self._state.committed_rounds)
+        seed = seeding.derive(config.run.seed, "personalise")
+        self._requests = EverySite(exchange, config, purpose=PURPOSE, seed=seed)
 
     def run(self) -> None:
         """Run what is left of the step, and journal its result.
@@ -140,7 +139,7 @@ class FinalStep:
         sites = state.trained.union(self._exchange.online() if self._method == "finetune" else ())
         weights = site_options(self._config, state, state.committed_rounds).get("class_weights", ())
         operation = Personalise(class_weights=tuple(weights))
-        for reply in self._ask(operation, sites - state.personalised_sites, failures, self._model):
+        for reply in self._requests.ask(operation, sites - state.personalised_sites, failures, self._model):
             self._journal.append(events.SitePersonalised(site=reply.site))
         if not state.personalised_sites:
             raise TooFewSitesError(
@@ -176,7 +175,7 @@ class FinalStep:
 
     def _evaluate_plain(self, sites: Collection[str]) -> list[Reply]:
         failures = dict[str, str]()
-        replies = list(self._ask(EvaluatePersonalised(), sites, failures, None))
+        replies = list(self._requests.ask(EvaluatePersonalised(), sites, failures, None))
         if failures:
             self._exchange.warn(f"not all personalised models were evaluated{list_reasons(failures)}")
         return replies
@@ -220,57 +219,3 @@ class FinalStep:
             undefined=found.get("undefined", {}),
             tables=load(Tables, found.get("tables", {})) or None,
         )
-
-    def _ask(
-        self, operation: Operation, sites: Collection[str], failures: dict[str, str], model: Path | None
-    ) -> Iterator[Reply]:
-        """Yield each site's successful reply, and add the other sites to ``failures``.
-
-        A site has ``round.attempts`` attempts. Because no later round makes up for a missed step, it is waited for if
-        it is offline or outside its training window.
-        """
-        exchange, table = self._exchange, self._config.round
-        pending, failed, attempt = set(sites), Counter[str](), 0
-        timeouts = Timeouts.of(table)
-        max_wait = exchange.training_window_timeout()
-        # A wait_s that also covers training windows may be days, which is too long for a site that is gone.
-        offline_wait = exchange.window(
-            min(timeouts.offline_s, OFFLINE_WAIT_S) if timeouts.is_shared else timeouts.offline_s
-        )
-        lacking_room = exchange._outages.lacking_room
-        while pending:
-            online = pending.intersection(exchange.online())
-            if asked := online - exchange.closed().keys():
-                attempt += 1
-                for reply in self._attempt(operation, attempt, asked, failures, model):
-                    pending.discard(reply.site)
-                    failures.pop(reply.site, None)
-                    yield reply
-                failed.update((asked & pending) - exchange.closed().keys() - lacking_room.keys())
-                pending -= {site for site in asked if failed[site] >= table.attempts}
-            elif not exchange.await_hours(PURPOSE, online | (pending & lacking_room.keys()), max_wait):
-                if online == pending or not offline_wait.left_s:
-                    break
-                self._journal.clock.sleep(min(OFFLINE_POLL_S, offline_wait.left_s))
-        for site in pending:
-            wait = self._state.waits.get(site) if site in exchange.closed() else None
-            failures[site] = wait.reason if wait else lacking_room.get(site, "is not online")
-
-    def _attempt(
-        self, operation: Operation, attempt: int, sites: set[str], failures: dict[str, str], model: Path | None
-    ) -> Iterator[Reply]:
-        exchange, table = self._exchange, self._config.round
-        terms = private.run_option(private.terms_of(self._config), self._state)
-        seed = seeding.derive(self._config.run.seed, "personalise")
-        request = operation.request(round=0, attempt=attempt, seed=seed, privacy=terms)
-        with ArrayFile(model) if model else contextlib.nullcontext() as file:
-            exchange.sites.ask(sorted(sites), request, file)
-        window = ReplyWindow(exchange, _limits.untimed_deadline_s(table), needed=len(sites))
-        failures |= dict.fromkeys(sites, "did not answer in time")
-        for reply, waited_s in window.replies(request, sites):
-            if reply.failure is None:
-                yield reply
-                continue
-            failures[reply.site] = reply.failure.reason
-            if reply.failure.until_s is not None:
-                exchange.record_failure(reply, reply.failure, waited_s)

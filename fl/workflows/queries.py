@@ -9,7 +9,7 @@ from typing import Any
 
 from fl.aggregation.aggregator import Sum
 from fl.errors import TooFewSitesError
-from fl.queries import Query, Statistics
+from fl.queries import Evaluation, Query, Statistics
 from fl.queries.noised import NoisedEvaluation, NoisedStatistics
 from fl.queries.statistics import Description, Refinement
 from fl.workflows.workflow import Result, Step, Workflow
@@ -90,6 +90,8 @@ class _Evaluations:
     models: list[dict[str, Any]] = dataclasses.field(default_factory=list)
     last: Sum | None = None
     query: Query | None = None
+    pooled: list[tuple[tuple[str, ...], dict[str, float]]] = dataclasses.field(default_factory=list)
+    """For each model, its pooled metrics and their sums."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -109,7 +111,7 @@ class EvaluateModels(Workflow[_Evaluations]):
 
     def next(self, state: _Evaluations) -> Step | Result:  # noqa: D102
         if state.last and len(state.models) == len(self.files):
-            return Result({"rows": state.models[0]["rows"], "models": state.models}, state.last)
+            return Result({"rows": state.models[0]["rows"], "models": state.models, "pooled": state.pooled}, state.last)
         file = self.files[len(state.models)]
         state.query = self.prepare(file, state.last)
         return Step(state.query, file)
@@ -121,7 +123,8 @@ class EvaluateModels(Workflow[_Evaluations]):
         assert query
         per_site = {site: query.read(numbers_P) for site, numbers_P in total.per_site.items()}
         model = {"model": query.to_options()["model"], **_read(query, total), "sites": per_site}
-        return _Evaluations([*state.models, model], total)
+        pooled = (query.asked, query._pooled_sums(total.vector_P)) if isinstance(query, Evaluation) else ((), {})
+        return _Evaluations([*state.models, model], total, pooled=[*state.pooled, pooled])
 
 
 def _read(query: Query, total: Sum) -> dict[str, Any]:

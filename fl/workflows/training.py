@@ -56,6 +56,8 @@ from fl.system.text import counted
 from fl.tasks.weights import _adapters
 from fl.tasks.weights.frozen import base_of, local_names
 from fl.workflows import (
+    _early_stopping,
+    _evidence,
     _weight_cap,
     analytics,
     class_counts,
@@ -126,12 +128,28 @@ class Engine(BaseEngine):
         if not self.terms and class_counts.are_needed(self.config) and self.state.classes is None:
             class_counts.count(self.exchange, self.config, self.credentials)
         self._prune(whole=True)  # including files that a crashed process left
-        for number in range(self.state.committed_rounds or 1, self.config.run.rounds + 1):
+        number = self.state.committed_rounds or 1
+        while number <= self._last_round:
             self._train(number)
             self._evaluate(number)
+            self._stop_if_exhausted(number)
             self._prune()
+            number += 1
         if personalisation.is_pending(self.config, self.state):
             personalisation.FinalStep(self.exchange, self.config, self.credentials).run()
+        if _evidence.is_pending(self.config, self.state):
+            _evidence.run(self.exchange, self.config, self.credentials)
+
+    @property
+    def _last_round(self) -> int:
+        return self.state.stopped.round if self.state.stopped else self.config.run.rounds
+
+    def _stop_if_exhausted(self, number: int) -> None:
+        """Make this round the last if ``evaluation.patience`` has run out, and evaluate it as such."""
+        if self.state.stopped is None and (event := _early_stopping.decide(self.config, self.state)):
+            self.journal.append(event)
+            log.info("stopping early after round %d", number)
+            self._evaluate(number)
 
     def _fail(self, error: RunError) -> None:
         """A run whose privacy budget is spent completes with the model that it has."""
@@ -140,6 +158,8 @@ class Engine(BaseEngine):
             self._complete_models()
             if self.config.personalisation:
                 self.exchange.warn("the run ended early, so the sites have not fine-tuned its model")
+            if self.config.baseline:
+                self.exchange.warn("the run ended early, so the sites have not trained their local baselines")
             self._end("completed", budget_error.message)
             raise budget_error from error
         super()._fail(error)
@@ -152,6 +172,9 @@ class Engine(BaseEngine):
         rounds = self.state.committed_rounds
         non_finite = self.state.not_finite
         caveat = f", and {' and '.join(non_finite)} not finite in the last evaluation" if non_finite else ""
+        if stopped := self.state.stopped:
+            evaluations = counted(stopped.patience, "evaluation")
+            caveat = f", stopped early because {stopped.metric} did not improve in {evaluations}{caveat}"
         return f"{counted(rounds, 'round')}{caveat}"
 
     def _warn_about_metric_names(self) -> None:
@@ -495,7 +518,7 @@ class Engine(BaseEngine):
         if is_useful and self._due(self.config.evaluation.sites_every, number) and "sites" not in entry.evaluated:
             if self.mode.evaluates_separately:
                 self._evaluate_at_sites(number)
-            elif self.mode.evaluates_last_model and number == self.config.run.rounds:
+            elif self.mode.evaluates_last_model and number == self._last_round:
                 self._evaluate_last(number)
         if self._due(self.config.evaluation.centre_every, number) and "centre" not in entry.evaluated:
             assert self.evaluate_centre
@@ -508,12 +531,12 @@ class Engine(BaseEngine):
             self._record_evaluation(number, "centre", num_examples, 1, metrics, tables=tables)
 
     def _due(self, every: int, number: int) -> bool:
-        return every > 0 and (number % every == 0 or number == self.config.run.rounds)
+        return every > 0 and (number % every == 0 or number == self._last_round)
 
     def _evaluate_at_sites(self, number: int) -> None:
         entry = self.state.round(number)
         if entry.evaluation is None:
-            if number == self.config.run.rounds:
+            if number == self._last_round:
                 with contextlib.suppress(TooFewSitesError):  # the summary names the sites that are missing
                     self._await_last_evaluation(number, needed=1)
             online, closed = self.exchange.online(), self.exchange.closed()
@@ -547,7 +570,7 @@ class Engine(BaseEngine):
             for reply, waited_s in window.replies(request, asked):
                 self.exchange.process_reply(reply, waited_s, partial(self._store_evaluation, waited_s))
             shortfall = quorum - len(evaluation.landed)
-            if number == self.config.run.rounds and shortfall > 0:  # no later evaluation makes up for this one
+            if number == self._last_round and shortfall > 0:  # no later evaluation makes up for this one
                 missing = pending.difference(evaluation.landed)
                 if self.exchange._await_outage("the last evaluation", missing, needed=shortfall):
                     continue
@@ -667,7 +690,12 @@ class Engine(BaseEngine):
         whole |= best != self._kept_best  # the previous best model may be anywhere
         self._kept_best = best
         checkpoint.prune(
-            self.journal, keep_updates=keep.keep_updates, keep_models=keep.keep_models, whole=whole, keep=best
+            self.journal,
+            keep_updates=keep.keep_updates,
+            keep_models=keep.keep_models,
+            whole=whole,
+            keep=best,
+            keep_initial=self.config.baseline is not None,
         )
 
     def _best_to_keep(self) -> int | None:

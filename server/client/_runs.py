@@ -21,6 +21,7 @@ from server.client.errors import CentreTooOldError
 if TYPE_CHECKING:
     from fl.report.analysis import AnalysisResult
     from server.views.run._files import RunFile
+    from server.views.run._journal import JournalCopy
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -191,6 +192,11 @@ class RunMethods(Connection):
     def set_run_note(self, name: str, note: str) -> views.run_tags.TagsAndNote:
         """Replace a run's note; an empty one removes it."""
         return self._edit_run(name, {"note": note})
+
+    def _journal(self, name: str) -> JournalCopy:
+        from server.views.run._journal import JournalCopy
+
+        return self._get(JournalCopy, f"/runs/{segment(name)}/journal")
 
     def _edit_run(self, name: str, body: Mapping[str, Any]) -> views.run_tags.TagsAndNote:
         return self._request(views.run_tags.TagsAndNote, "PATCH", f"/runs/{segment(name)}", json=body)

@@ -63,6 +63,10 @@ def line(record: Record) -> str | None:
         case events.Personalised() as event:
             stored = f"personalised models stored at {formatting.plural(len(event.survivors), 'site')}"
             return f"{stored}: {_words(event.metrics)}" if event.metrics else stored
+        case events.StoppedEarly() as event:
+            return f"round {event.round} is the last, because {event.metric} no longer improves"
+        case events.BaselineTrained() as event:
+            return f"local baselines: round {event.round} of {event.rounds}"
         case events.RunEnded() as event:
             return f"run {event.status}: {event.reason}"
         case _:
@@ -96,6 +100,14 @@ def print_warnings(summary: RunSummary) -> None:
     """Print all warnings about a run, for a reader who did not see it start."""
     for warning in filter(None, [summary.scaling_warning, *summary.warning_lines()]):
         console.warn(warning)
+
+
+def _print_evidence(summary: RunSummary) -> None:
+    """Print a run's intervals and its comparison with the local baselines, if it has any."""
+    if summary.evidence:
+        from fl.report._evidence import tables
+
+        tables.print_evidence(summary.evidence)
 
 
 def round_facts(entry: RoundState) -> dict[str, Any]:

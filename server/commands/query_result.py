@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from fl import console
+from fl.config.names import printable
 from fl.errors import JournalError
 from fl.report import data, result
 from fl.report._kinds import RESULT_FORMATS
@@ -103,6 +104,14 @@ def print_evaluation(found: Mapping[str, Any], labels: Sequence[str]) -> None:
     print_table(result.evaluation_table(found, labels))
     for line in (result.describe_evaluation(found), *result._margin_notes(found), *result.undefined_notes(found)):
         console.say(line)
+    if intervals := result._intervals_of(found):
+        from fl.report._evidence import tables
+
+        if intervals.units:
+            console.print_text("")
+            print_table(tables.intervals_table(intervals, labels))
+        for note in tables.intervals_notes(intervals):
+            console.say(printable(note))
     print_notes(found)
 
 

@@ -19,6 +19,7 @@ from server.gates.queries import (
     DEFAULT_SCOPE,
     Scope,
     TrainedModel,
+    _with_intervals,
     as_query,
     check_has_test_set,
     check_same_split,
@@ -75,8 +76,9 @@ def plan(
     runs = {}
     if gate.sites or gate.worst_site or baseline:
         compared = [model, baseline] if baseline else [model]
+        intervals = gate._needs_interval("sites") or (baseline is not None and gate._needs_interval("against"))
         runs[EVALUATION] = model_query(
-            "evaluation", compared, sites=sites, secagg=secagg, scope=scope, unattended=unattended
+            "evaluation", compared, sites=sites, secagg=secagg, scope=scope, unattended=unattended, intervals=intervals
         )
         has_loss = any(name == "loss" for _, name, _ in gate.bounds())
         if has_loss and any(_units.may_be_computed(RunConfig.from_dict(one.run_file)) for one in compared):
@@ -167,7 +169,9 @@ def check_fit(gate: Gate, config: RunConfig) -> None:
         )
     for question in [EVALUATION] * bool(needs_evaluation) + [VOTE] * bool(gate.votes):
         # This applies the rules of differential privacy for queries.
-        as_query(config, question, load(MeasureSection, {"question": question, "models": ["model"]}), sites=())
+        query = as_query(config, question, load(MeasureSection, {"question": question, "models": ["model"]}), sites=())
+        if gate._needs_interval("sites") or gate._needs_interval("against"):
+            _with_intervals(query)
 
 
 def _check_analysis(gate: Gate, config: RunConfig, subject: str) -> None:

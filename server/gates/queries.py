@@ -119,6 +119,7 @@ def model_query(
     secagg: bool = False,
     scope: Scope = DEFAULT_SCOPE,
     unattended: bool = False,
+    intervals: bool | None = False,
 ) -> RunConfig:
     """Build an evaluation of models on the same data, or a vote on one. It follows the first model's run file.
 
@@ -129,6 +130,7 @@ def model_query(
         secagg: Whether to use secure aggregation even if the first model's run did not.
         scope: The dataset and the purpose.
         unattended: See ``as_query``.
+        intervals: Whether to ask for confidence intervals. ``None``: if the first model's run did.
 
     Raises:
         ConfigError: If a Flower app trained a model, or the models' tasks read the data differently.
@@ -163,7 +165,20 @@ def model_query(
     verb = "vote" if question == "vote" else "evaluate"
     title = "-".join([verb, *(str(model.row.number or f"round-{model.row.round}") for model in models)])
     config = journals.with_study(config, scope.dataset, scope.purpose)
-    return as_query(config, title, measure, sites=sites, secagg=secagg, unattended=unattended)
+    query = as_query(config, title, measure, sites=sites, secagg=secagg, unattended=unattended)
+    has_intervals = config._asks_for_intervals if intervals is None else intervals
+    return _with_intervals(query) if has_intervals and question == "evaluation" else query
+
+
+def _with_intervals(query: RunConfig) -> RunConfig:
+    """Return an evaluation that also asks for intervals; raises ``ConfigError`` if it is private."""
+    if query.privacy:
+        raise ConfigError(
+            "confidence intervals need exact sums, but the model's run has [privacy]",
+            hint="leave out --intervals, or interval = true in a gate",
+            code="conflict",
+        )
+    return dataclasses.replace(query, evaluation=dataclasses.replace(query.evaluation, intervals=True))
 
 
 def check_has_test_set(config: RunConfig, subject: str) -> None:

@@ -10,9 +10,11 @@ from typing import TYPE_CHECKING, Any
 from fl.config import share_or_count
 from fl.errors import ConfigError, RunError
 from fl.metrics import is_better_higher
+from fl.metrics._estimates import Estimate, Intervals
 from fl.metrics.thresholds import Bound
 from fl.protocol._causes import Cause, has_cause
-from fl.report import formatting
+from fl.report import formatting, result
+from fl.report._evidence import tables
 from fl.system.text import counted
 from fl.workflows.analytics import _OWN_UNITS
 from server.gates import _units
@@ -74,6 +76,8 @@ def judge(gate: Gate, model: ModelRow, results: Mapping[str, Mapping[str, Any]])
     warnings = [warning for warning in found.get("warnings", ()) if not has_cause(warning, Cause.OWN_UNITS)]
     for where, name, bound in gate.bounds():
         verdict = _verdict(model, models, where, name, bound, has_units)
+        if gate._needs_interval(where, name) and verdict.words != NO_BASELINE:
+            verdict = _with_interval(verdict, bound, result._intervals_of(found))
         if where != "centre":
             verdict = dataclasses.replace(verdict, warnings=(*warnings, *verdict.warnings))
         if where != "centre" and verdict.words != NO_BASELINE:
@@ -117,6 +121,26 @@ def _check_same_examples(found: Mapping[str, Any]) -> None:
             hint="a site's data probably changed during the evaluation; repeat the gate",
             code="examples_differ",
         )
+
+
+def _with_interval(verdict: Verdict, bound: Bound, intervals: Intervals | None) -> Verdict:
+    """Require the whole confidence interval to meet the bound. Without an interval, the threshold is not met."""
+    verdict = dataclasses.replace(verdict, wanted=f"{verdict.wanted} over its {tables.INTERVAL}")
+    if verdict.found is None:
+        return verdict
+    estimate = Estimate(cause=intervals.cause if intervals else "the centre runs a release before 0.5.0")
+    if intervals and intervals.units:
+        estimates = intervals.differences if verdict.where == "against" else intervals.models[0]
+        estimate = estimates.get(verdict.metric, Estimate(cause="it was not computed"))
+    if estimate.value is None or estimate.lower is None or estimate.upper is None:
+        return dataclasses.replace(
+            verdict, holds=False, words=f"{verdict.words} without an interval ({estimate.cause})"
+        )
+    if not math.isclose(estimate.value, verdict.found, rel_tol=1e-6, abs_tol=1e-12):  # see ``_units``
+        return dataclasses.replace(verdict, holds=False, words=f"{verdict.words} without an interval in that unit")
+    holds = bound.holds(estimate.lower) and bound.holds(estimate.upper)
+    ends = f"{formatting.decimals(estimate.lower)} to {formatting.decimals(estimate.upper)}"
+    return dataclasses.replace(verdict, holds=holds, words=f"{verdict.words} ({ends})")
 
 
 def _with_coverage(verdict: Verdict, coverage: Coverage, needed: int) -> Verdict:

@@ -29,6 +29,9 @@ def study_of(store: Store, flower_run: int) -> Study | None:
         run = session.scalar(select(Run).where(Run.flower_run == str(flower_run)))
         if run is None:
             return None if is_submitting else Study()
+        tables = {} if run.is_app else run.run_file
+        has_baseline = tables.get("baseline") is not None
+        has_intervals = has_baseline or tables.get("evaluation", {}).get("intervals")
         return Study(
             run=run.name,
             project=run.project,
@@ -38,6 +41,8 @@ def study_of(store: Store, flower_run: int) -> Study | None:
             protection="" if run.is_app else protection.declared(run.run_file),
             state_id=_state_id(run) if run.is_app and run.has_journal else "",
             initial_model="supplied" if _ancestry.initial_path(run) else "",
+            intervals="requested" if has_intervals and tables.get("privacy") is None else "",
+            baseline="requested" if has_baseline else "",
         )
 
 

@@ -13,6 +13,8 @@ from fl.config.toml import read_toml
 from fl.errors import ConfigError
 from fl.metrics.thresholds import Bound, bounds_of
 
+_INTERVAL = "interval"
+
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Votes:
@@ -30,13 +32,15 @@ class Gate:
     """``gate.toml``: thresholds per metric."""
 
     sites: Mapping[str, Any] = dataclasses.field(default_factory=dict)
-    """Thresholds on metrics pooled over all sites' examples."""
+    """Thresholds on metrics pooled over all sites' examples. With ``interval = true``, the metric's whole 95 %
+    confidence interval must meet its threshold."""
 
     worst_site: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     """Thresholds at the site where the metric is worst."""
 
     against: Mapping[str, Any] = dataclasses.field(default_factory=dict)
-    """Thresholds on the pooled metric minus that of the baseline model. Without a baseline they are skipped."""
+    """Thresholds on the pooled metric minus that of the baseline model. Without a baseline they are skipped. With
+    ``interval = true``, the whole 95 % confidence interval of the paired difference must meet the threshold."""
 
     centre: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     """Thresholds on the centralised evaluation of the model's run."""
@@ -67,8 +71,14 @@ class Gate:
             ConfigError: If a threshold is invalid.
         """
         for table in ("sites", "worst_site", "against", "centre"):
-            for name, bound in bounds_of(getattr(self, table), table).items():
+            entries = {name: _without_interval(table, name, entry) for name, entry in getattr(self, table).items()}
+            for name, bound in bounds_of(entries, table).items():
                 yield table, name, bound
+
+    def _needs_interval(self, table: str, name: str | None = None) -> bool:
+        """Whether a metric's threshold, or any of a table, applies to a confidence interval."""
+        entries = getattr(self, table)
+        return any(entries[key].get(_INTERVAL) for key in entries if name in (None, key))
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any], *, source: str = "the gate") -> Gate:
@@ -94,3 +104,16 @@ class Gate:
     def to_dict(self) -> dict[str, Any]:
         """Convert the tables that are set to plain data; the inverse of ``from_dict``."""
         return {name: table for name, table in to_dict(self).items() if table}
+
+
+def _without_interval(table: str, name: str, entry: Any) -> Any:
+    """Return a threshold's bounds alone; raises ``ConfigError`` if its key ``interval`` is invalid."""
+    if not (isinstance(entry, Mapping) and _INTERVAL in entry):
+        return entry
+    key = f"{table}.{name}.{_INTERVAL}"
+    if not isinstance(entry[_INTERVAL], bool):
+        raise ConfigError(f"{key} is {entry[_INTERVAL]!r}, must be true or false", code="invalid_value", key=key)
+    if table not in ("sites", "against"):
+        hint = "set it under [sites] or [against]"
+        raise ConfigError(f"{key} is set, but only pooled metrics have intervals", hint=hint, code="conflict", key=key)
+    return {other: value for other, value in entry.items() if other != _INTERVAL}

@@ -128,7 +128,7 @@ def _round_variables(page: _PageRequest) -> dict[str, Any]:
         "metric": summary.format_metric,
         "charts": curve_charts(curves, summary.format_metric, by_site, is_app=run.is_app),
         "personalisation": summary.personalisation,
-        "panels": diagnostics.panels(summary.tables, found.config),
+        "panels": diagnostics.panels(summary._other_tables(), found.config),
         "grid": site_grid(by_site) if by_site else None,
         "tooltips": view.TOOLTIPS,
         "reported": formatting.reported,

@@ -282,6 +282,10 @@ def _report_outcome(outcome: Outcome, repeats: Path | None, *, as_json: bool) ->
     else:
         rows = [*figures, *summary.rows(outcome.directory), ("journal", str(outcome.directory))]
         console.print_table(["", ""], rows)
+        if summary.evidence:
+            from fl.report._evidence import tables
+
+            tables.print_evidence(summary.evidence)
     if is_query:
         console.say(f"for the whole result: fl run show {shlex.quote(str(outcome.directory))}")
     for warning in summary.failure_lines():

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import re
 import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -16,6 +15,7 @@ from fl.commands._options import AsJson
 from fl.errors import ConfigError, FLError, UnreachableError
 from fl.report.formatting import names, plural, undefined_phrases
 from fl.report.summary import MAX_MESSAGES, group_by_message
+from fl.runfile._sweep import parse_seeds as parse_seeds
 from fl.system import _nvml_check
 from fl.system.files import timestamped_path
 from simulations import sources
@@ -88,25 +88,6 @@ def sweep(
     _report_results(variants, results, directory, shlex.join(command), as_json=as_json)
 
 
-def parse_seeds(text: str) -> list[int]:
-    """Parse the value of ``--seeds``.
-
-    Raises:
-        ConfigError: If it is not a list of integers and ranges.
-
-    Example:
-        >>> parse_seeds("1-3,7")
-        [1, 2, 3, 7]
-    """
-    found: list[int] = []
-    for piece in text.split(","):
-        match = re.fullmatch(r"\s*(\d+)(?:-(\d+))?\s*", piece)
-        if match is None or int(match[1]) > int(match[2] or match[1]):
-            raise ConfigError(f"cannot read the seeds {text!r}", hint="--seeds 1,2,3 or --seeds 1-10")
-        found += range(int(match[1]), int(match[2] or match[1]) + 1)
-    return found
-
-
 def _report_results(
     variants: Sequence[Variant],
     results: Mapping[str, Outcome | Failed],
@@ -138,7 +119,7 @@ def _report_results(
         from simulations.report.comparison import compare
         from simulations.report.concerns import _direction, _personalised
         from simulations.report.find import find
-        from simulations.report.tables import comparison_table
+        from simulations.report.tables import _print_tables
 
         # In the order of `fl sim compare`, regardless of which run finished first.
         journals = sorted(outcome.directory for outcome in outcomes.values())
@@ -146,8 +127,8 @@ def _report_results(
         if are_analyses := analyses.are_analyses(found.trials):
             console.print_text(analyses.as_text(analyses.fitted(found.trials), console.out.width))
         else:
-            table = comparison_table(comparison := compare(found))
-            console.print_table(table.columns, table.rows)
+            comparison = compare(found)
+            _print_tables(comparison)
             for concern in (*_personalised(comparison), *_direction(comparison)):
                 console.say(f"note: {concern.what}: {concern.why}")
         warnings = {

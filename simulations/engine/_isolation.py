@@ -68,7 +68,8 @@ class _Project:
             if root not in self.work_directories:
                 _work_directory.renew(root, site.data_dir)
                 self.work_directories.add(root)
-            object.__setattr__(site, "work_dir", root / _work_directory.FILES)  # a trial has other directories
+            name = site.work_dir.name if site.work_dir else _work_directory.FILES  # a baseline has its own
+            object.__setattr__(site, "work_dir", root / name)  # a trial has other directories
         with self.scripts.placed(site, directory) if self.scripts else contextlib.chdir(directory):
             yield
 

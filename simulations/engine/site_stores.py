@@ -45,7 +45,7 @@ class SiteStores:
     @classmethod
     def of(cls, config: RunConfig, journal: Journal, directory: Path) -> SiteStores | None:
         """Return a run's stores; ``None`` if its sites keep nothing between rounds."""
-        return cls(config, journal, directory) if config.uses_site_state or encoding_of(config) else None
+        return cls(config, journal, directory) if config._stores_at_sites or encoding_of(config) else None
 
     def attach(self, job: Job) -> Job:
         """Add to a job what the centre would send with its request, and the site's store."""

@@ -9,8 +9,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from fl import console
 from fl.system.files import write_atomic
 
 if TYPE_CHECKING:
@@ -71,3 +72,18 @@ def write(
     path = Path(out or (paths[0] / NAME if len(paths) == 1 else NAME))
     write_atomic(path, render(compare(paths, metric=metric, target=target), title=title_of(paths)))
     return path
+
+
+def _present(journals: Sequence[Path], page: Path, *, title: str, as_json: bool) -> dict[str, Any]:
+    """For ``fl run sweep``: write the page of some journals, print their tables, and return their JSON data."""
+    from simulations.report import comparison, concerns, tables
+    from simulations.report.page import render
+
+    compared = compare(journals)
+    write_atomic(page, render(compared, title=title))
+    if not as_json:
+        tables._print_tables(compared)
+    for concern in concerns.concerns(compared):
+        if concern.level != "note":
+            console.warn(f"{concern.what}: {concern.why}")
+    return comparison.as_dict(compared)

@@ -11,6 +11,7 @@ from fl.errors import ConfigError
 from fl.report.facts import Place
 from fl.report.formatting import is_share, labelled, names
 from fl.system._json_types import to_json_types
+from simulations.report import _folds
 from simulations.report.analyses import are_analyses
 from simulations.report.find import Found
 from simulations.report.reach import Reached, best_common, reached
@@ -161,6 +162,7 @@ def _line(variant: Variant, places: Mapping[str, Place], metric: str | None, tar
 
 def as_dict(comparison: Comparison) -> dict[str, Any]:
     """Return the comparison as JSON-compatible data, in which numbers are finite or ``None``."""
+    folds = [dataclasses.asdict(combined) for combined in _folds.combine(comparison)]
     return {
         "metric": comparison.metric,
         "place": comparison.place,
@@ -169,6 +171,7 @@ def as_dict(comparison: Comparison) -> dict[str, Any]:
         "target_is_given": comparison.is_given,
         "variants": [_line_dict(line) for line in comparison.lines],
         "unread": [{"directory": str(run.directory), "why": run.why} for run in comparison.found.unread],
+        **({"folds": to_json_types(folds)} if folds else {}),
     }
 
 

@@ -12,7 +12,7 @@ from fl.report.facts import Facts
 from fl.report.render import page, view
 from fl.report.render.charts import Chart
 from fl.report.render.view import ConfigRow, Tile
-from simulations.report import curves, tables
+from simulations.report import _folds, curves, tables
 from simulations.report.comparison import Comparison, seeds_of
 from simulations.report.concerns import concerns, run_name
 from simulations.report.curves import MAX_CURVES, PlottedVariants, panels, spread
@@ -29,6 +29,7 @@ MAX_CONCERNS = 40
 def render(comparison: Comparison, *, title: str) -> str:
     """Return the HTML report of a comparison."""
     trials, drawn = comparison.trials, plotted_variants(comparison)
+    folds = _folds.table(comparison)
     return page._render(
         "page.html",
         PACKAGE,
@@ -42,7 +43,10 @@ def render(comparison: Comparison, *, title: str) -> str:
         concerns=concerns(comparison)[:MAX_CONCERNS],
         keys={variant.label: key for key, variant in drawn},
         variant_table=tables.variant_table(comparison),
-        best=comparison.best,
+        best=None if folds else comparison.best,  # the best fold is only the easiest
+        folds=folds,
+        folds_note=_folds.NOTE,
+        is_simulated=any(trial.facts.config.get(SIMULATION) for trial in trials),
         curves=[
             (name, place, [panel.chart() for panel in panels(drawn, place, name)])
             for name, place in list(comparison.metrics.items())[:MAX_METRICS]
@@ -77,7 +81,7 @@ def tiles(comparison: Comparison) -> list[Tile]:
         formatting.plural(len(seeds_of(comparison.lines)), "seed"),
     )
     found = [Tile("runs", formatting.count(len(trials)), ", ".join(kinds))]
-    if best and metric:
+    if best and metric and not _folds.combine(comparison):
         best_label = best.variant.label if len(comparison.lines) > 1 else ""
         share = partial(formatting.metric, metric)
         found.append(

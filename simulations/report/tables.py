@@ -7,12 +7,13 @@ import shlex
 from collections.abc import Callable
 from functools import partial
 
+from fl import console
 from fl.console import Table
 from fl.report import formatting
 from fl.report.summary import BestRound
 from fl.runfile._effects import NO_EFFECT
 from simulations.outcome import PERSONALISED
-from simulations.report import phrases
+from simulations.report import _folds, phrases
 from simulations.report.comparison import Comparison
 from simulations.report.concerns import run_name
 from simulations.report.reach import THRESHOLDS, reached
@@ -93,6 +94,16 @@ def comparison_table(comparison: Comparison) -> Table:
             _without_effect(line.variant),
         ))  # fmt: skip
     return without_empty(Table(tuple(columns), tuple(rows)))
+
+
+def _print_tables(comparison: Comparison) -> None:
+    """Print ``comparison_table``, and the combined folds of any cross-validation."""
+    table = comparison_table(comparison)
+    console.print_table(table.columns, table.rows)
+    if folds := _folds.table(comparison):
+        console.print_text("")
+        console.print_table(folds.columns, folds.rows)
+        console.say(f"note: {_folds.NOTE}")
 
 
 def _without_effect(variant: Variant) -> str:

@@ -82,6 +82,7 @@ class Trial:
         expected: The scenario's expectations and their results.
         is_timed: Whether its time is simulated.
         wall_s: Wall time of the simulation.
+        evaluation_rows: The examples of the last evaluation at the sites.
     """
 
     directory: Path
@@ -92,6 +93,7 @@ class Trial:
     expected: tuple[Expected, ...]
     is_timed: bool
     wall_s: float
+    evaluation_rows: int = 0
 
     @property
     def seed(self) -> int:
@@ -229,6 +231,7 @@ def read_trial(directory: Path) -> Trial:
     figures = figures_of(records, is_timed=_is_timed(tables))
     answers = [answer for entry in facts.rounds for answer in entry.answers]
     sessions = facts.run.sessions
+    evaluations = [entry.measured["sites"] for entry in facts.rounds if "sites" in entry.measured]
     trial = Trial(
         directory=directory,
         facts=dataclasses.replace(facts, rounds=(), sites=(), initialisation=()),
@@ -238,6 +241,7 @@ def read_trial(directory: Path) -> Trial:
         expected=tuple(Expected(name, bound, figures.get(name)) for name, bound in _expect(tables).items()),
         is_timed=_is_timed(tables),
         wall_s=sum((session.updated - session.started).total_seconds() for session in sessions),
+        evaluation_rows=evaluations[-1].num_examples if evaluations else 0,
     )
     event = next((record.event for record in reversed(records) if isinstance(record.event, Personalised)), None)
     return _with_personalised(trial, event.metrics, event.site_metrics) if event else trial

@@ -75,7 +75,7 @@ def build(
         study.claims(summary),
         study.data(summary, checks.offer),
         plan.section(summary),
-        study.disclosure(summary, people.inherent),
+        study.disclosure(summary, people.inherent, evidence=study.evidence(entry, policy)),
         study.protection(summary, declared, sets_may_overlap=sets_may_overlap),
         study.unbound(entry),
     ]

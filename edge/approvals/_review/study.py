@@ -23,6 +23,15 @@ _TRAINING = (
     "Training sends changes to the model in every round, with numbers of examples and measures of accuracy. Without "
     "differential privacy, a model can reveal records that it was trained on."
 )
+_INTERVALS = (
+    "For confidence intervals, the site also sends its number of patients, and sums of squares over them that show how "
+    "much each measure varies. All sites receive the pooled counts and means of the evaluation for that."
+)
+_BASELINE = (
+    "The site also trains a model on its own data alone, which doubles the training. That model stays here, and the "
+    "page Results compares it with the federated one."
+)
+_DIFFERENCES = "The site sends the difference between both models in each measure, with its variance."
 _STATES = {
     "pending": "This study waits for your decision.",
     "allowed": "This site's policy allows this study without an approval.",
@@ -88,8 +97,8 @@ def beyond_offer(summary: StudySummary, dataset: Dataset, policy: Policy) -> Ite
         yield warning(f"The dataset's columns on offer do not include {quote_all(unlisted)}. An approval gives access.")
 
 
-def disclosure(summary: StudySummary, inherent: Sequence[str] = ()) -> Section:
-    """Return what the kinds of analysis disclose, whichever rows they select."""
+def disclosure(summary: StudySummary, inherent: Sequence[str] = (), *, evidence: Sequence[str] = ()) -> Section:
+    """Return what the kinds of analysis disclose, whichever rows they select, and the sentences of ``evidence``."""
     if summary.kind == "built-in task":
         kinds = kinds_in(summary.settings)
         sentences = ["The data files stay here. Every study of this kind discloses the following."]
@@ -99,8 +108,23 @@ def disclosure(summary: StudySummary, inherent: Sequence[str] = ()) -> Section:
             sentences.append(_TRAINING)
     else:
         sentences = ["Whatever the code sends, which could include whole records."]
-    statements = [Statement(sentence) for sentence in (*sentences, *inherent)]
+    statements = [Statement(sentence) for sentence in (*sentences, *inherent, *evidence)]
     return Section("disclosure", "What leaves this site", statements, origin=origin_of(summary))
+
+
+def evidence(entry: Entry, policy: Policy) -> list[str]:
+    """Describe the intervals and the local baseline, if the latest run has asked for them."""
+    sentences = []
+    is_sent = bool(entry.study.intervals) and policy.data.intervals is not False
+    if is_sent:
+        sentences.append(_INTERVALS)
+    elif entry.study.intervals:
+        sentences.append("The run asks for confidence intervals, whose sums this site's policy withholds.")
+    if entry.study.baseline:
+        sentences.append(_BASELINE)
+    if entry.study.baseline and is_sent:
+        sentences.append(_DIFFERENCES)
+    return sentences
 
 
 def protection(summary: StudySummary, declared: MinimumProtection, *, sets_may_overlap: bool) -> Section:

@@ -14,7 +14,6 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fl.analyses import distributions
 from fl.analyses._formulas.task import FormulaAnalysis
 from fl.analyses.codec import Field, Integers
 from fl.analyses.estimates import Estimates
@@ -26,6 +25,7 @@ from fl.arrays import F64
 from fl.config import unknown
 from fl.data._formula import respelled
 from fl.errors import ConfigError
+from fl.metrics import _distributions
 from fl.tasks.builtin._filter import built_in_option
 
 MAX_COVARIANCE = 200
@@ -155,8 +155,8 @@ def statistic_row(term: str, test: str, chi_squared: float, df: int, df_denomina
     if df < 1 or math.isnan(chi_squared):
         return row
     if math.isinf(df_denominator):
-        return row | {"statistic": chi_squared, "p_value": distributions.chi_squared_sf(chi_squared, df)}
-    p_value = distributions._f_sf(chi_squared / df, df, df_denominator)
+        return row | {"statistic": chi_squared, "p_value": _distributions.chi_squared_sf(chi_squared, df)}
+    p_value = _distributions._f_sf(chi_squared / df, df, df_denominator)
     return row | {"test": "F", "statistic": chi_squared / df, "df_denominator": df_denominator, "p_value": p_value}
 
 

@@ -15,7 +15,6 @@ from typing import Any
 
 import numpy as np
 
-from fl.analyses import distributions
 from fl.analyses.codec import pack_float64
 from fl.analyses.estimates import Estimates
 from fl.analyses.regression import _by_site, _firth, _inference, newton
@@ -26,6 +25,7 @@ from fl.analyses.steps import Fit, FitOptions, Step, Total
 from fl.arrays import F64
 from fl.data import tables
 from fl.errors import RunError
+from fl.metrics import _distributions
 from fl.system.text import counted
 
 
@@ -316,7 +316,7 @@ def _compare_with_null(problem: _Problem, solution: newton.Solution, df: int, df
     found = {"adjusted_r_squared": 1 - unexplained * df_null / df}
     if slopes and not (problem.task.robust or problem.is_perfect(solution)):
         statistic = max(0.0, 1 / unexplained - 1) * df / slopes
-        found |= {"f_statistic": statistic, "df": slopes, "p_value": distributions._f_sf(statistic, slopes, df)}
+        found |= {"f_statistic": statistic, "df": slopes, "p_value": _distributions._f_sf(statistic, slopes, df)}
     return found
 
 

@@ -14,12 +14,12 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fl.analyses import distributions
 from fl.analyses.codec import Field, Reals
 from fl.analyses.regression.newton import Solution
 from fl.analyses.steps import Total
 from fl.analyses.survival._intervals import IntervalLikelihood
 from fl.arrays import F64
+from fl.metrics import _distributions
 
 _SINGULAR = 1e-9
 """The information of a product, relative to that of its term, below which there is no test."""
@@ -49,7 +49,7 @@ def table(total: Total, solution: Solution, labels: Sequence[str]) -> list[dict[
     def test(label: str, places: npt.NDArray[np.intp]) -> dict[str, Any]:
         values, vectors = np.linalg.eigh(variance_TT[np.ix_(places, places)])
         statistic = float((score_T[places] @ vectors) ** 2 @ (1 / values)) if values[0] > _SINGULAR else None
-        p_value = None if statistic is None else distributions.chi_squared_sf(statistic, len(places))
+        p_value = None if statistic is None else _distributions.chi_squared_sf(statistic, len(places))
         return {"term": label, "statistic": statistic, "df": len(places), "p_value": p_value}
 
     tests = [test(label, np.flatnonzero(labels_T == label)) for label in dict.fromkeys(labels_T.tolist())]

@@ -10,9 +10,9 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from fl.analyses import distributions
 from fl.analyses.survival.time_grid import _merge_ties
 from fl.arrays import F64
+from fl.metrics import _distributions
 
 RANK_TOLERANCE = 1e-10
 """An eigenvalue of the covariance counts as a degree of freedom above this fraction of the largest."""
@@ -59,4 +59,4 @@ def chi_squared_test(excess_G: F64, covariances_Q: F64) -> dict[str, Any]:
     if not (df := int(is_kept.sum())):
         return {"chi_squared": None, "df": 0, "p_value": None}
     statistic = float(((excess_G @ vectors_GG[:, is_kept]) ** 2 / values_G[is_kept]).sum())
-    return {"chi_squared": statistic, "df": df, "p_value": distributions.chi_squared_sf(statistic, df)}
+    return {"chi_squared": statistic, "df": df, "p_value": _distributions.chi_squared_sf(statistic, df)}

@@ -17,10 +17,10 @@ from typing import Any
 
 import numpy as np
 
-from fl.analyses.distributions import normal_isf
 from fl.analyses.survival.time_grid import TimeGrid
 from fl.arrays import F64, I64
 from fl.data._people import PERSON
+from fl.metrics._distributions import normal_isf
 
 HALF = 0.5 + 1e-12
 """The median is the first time with a survival of at most one half, which a product may miss by rounding."""

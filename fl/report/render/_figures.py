@@ -1,9 +1,10 @@
-"""Draw the figures of an analysis for a journal: 180 mm wide, legible in greyscale, and with editable text."""
+"""Draw figures for a journal: 180 mm wide, legible in greyscale, and with editable text."""
 
 from __future__ import annotations
 
 import io
 import textwrap
+from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
 from fl.config.names import printable
@@ -40,20 +41,29 @@ def names(found: Row) -> list[str]:
 
 
 def draw(found: Row, name: str, kind: Format) -> bytes:
-    """Return a figure of a labelled analysis. Only a PNG file has the title, which a journal sets itself."""
+    """Return a figure of a labelled analysis."""
+
+    def fill(figure: Figure, has_title: bool) -> None:
+        if plot := analysis_charts._row_plots(found).get(name):
+            _row_plot(figure, plot, top=0.35 if has_title else 0.05)
+        else:
+            _survival(figure, found)
+
+    return saved(fill, found["title"], kind)
+
+
+def saved(fill: Callable[[Figure, bool], None], title: str, kind: Format) -> bytes:
+    """Return the file of a figure. Only a PNG file has the title, which a journal sets itself; ``fill`` is told so."""
     import matplotlib
     from matplotlib.figure import Figure
 
     undated: dict[str, Any] = {"svg": {"Date": None}, "pdf": {"CreationDate": None}}
     with matplotlib.rc_context(SETTINGS):
         figure, content = Figure(dpi=200), io.BytesIO()
-        if plot := analysis_charts._row_plots(found).get(name):
-            _row_plot(figure, plot, top=0.35 if kind == "png" else 0.05)
-        else:
-            _survival(figure, found)
+        fill(figure, kind == "png")
         if kind == "png":
-            figure.suptitle(shorten(found["title"], 85), fontweight="bold")
-        figure.savefig(content, format=kind, metadata={"Title": printable(found["title"]), **undated.get(kind, {})})
+            figure.suptitle(shorten(title, 85), fontweight="bold")
+        figure.savefig(content, format=kind, metadata={"Title": printable(title), **undated.get(kind, {})})
     return content.getvalue()
 
 

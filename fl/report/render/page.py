@@ -12,6 +12,8 @@ from typing import Any
 import jinja2
 
 from fl.report import advice, data, diagnostics, formatting, result
+from fl.report._evidence import figures as evidence_figures
+from fl.report._evidence import tables as evidence_tables
 from fl.report._kinds import RESULT_FORMATS, model_labels
 from fl.report.analysis import _labels, _methods, analysis_charts, analysis_tables
 from fl.report.facts import Facts
@@ -52,7 +54,7 @@ def _training_variables(facts: Facts) -> dict[str, Any]:
         "progress": formatting.progress(facts.run.rounds_committed, facts.run.rounds_planned),
         "tiles": view.tiles(facts),
         "curves": view.curves(facts),
-        "panels": diagnostics.panels(facts.summary.tables, facts.config),
+        "panels": diagnostics.panels(facts.summary._other_tables(), facts.config),
         "round_charts": view.round_charts(facts),
         "sites": [(site, view.strip(site, facts.rounds)) for site in sites],
         "site_metrics": view.site_metrics(sites),
@@ -89,6 +91,7 @@ def environment(package: str = "fl.report") -> jinja2.Environment:
     environment.globals |= {"analysis_format": analysis_tables, "analysis_charts": analysis_charts}
     environment.globals |= {"analysis_labels": _labels, "analysis_methods": _methods.methods}
     environment.globals |= {"data_format": data, "result_format": result}
+    environment.globals |= {"evidence_tables": evidence_tables, "evidence_figures": evidence_figures}
     return environment
 
 

@@ -14,7 +14,7 @@ from markupsafe import Markup, escape
 from fl import __version__
 from fl.report import advice, formatting
 
-SHARED_TEMPLATES = ("parts.html", "result.html", "analysis.html")
+SHARED_TEMPLATES = ("parts.html", "result.html", "analysis.html", "evidence.html")
 """The macros that other packages' templates can import."""
 
 

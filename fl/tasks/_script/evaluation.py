@@ -12,7 +12,7 @@ import numpy as np
 
 from fl.arrays import F64
 from fl.errors import TaskError
-from fl.metrics import pooled
+from fl.metrics import _examples, pooled
 from fl.tasks._script.messages import Array, Message, malformed
 from fl.tasks.interface import _opt_in
 from fl.tasks.interface._results import EvaluationResult
@@ -30,15 +30,29 @@ _CLASS_ENTRIES = '"labels", and "logits" or "probabilities"'
 def metrics_of(message: Message) -> dict[str, Any]:
     """Return a result's metrics, each a number or a pair of numbers; raise a ``TaskError`` if they are invalid."""
     metrics = message.field("metrics", dict)
-    if len(metrics) > MAX_METRICS or not all(name.isprintable() and len(name) <= MAX_NAME_CHARS for name in metrics):
-        problem = f"the script has over {MAX_METRICS:,} metrics, or a name that is too long or cannot be printed"
-        raise TaskError(problem, hint="give each metric a short, fixed name", public=True)
+    _check_names([*metrics, *message.below("above")])
     converted = {name: tuple(value) if isinstance(value, list) else value for name, value in metrics.items()}
     for value in converted.values():
         numbers = value if isinstance(value, tuple) and len(value) == 2 else (value,)
         if not all(type(number) is float for number in numbers):
             raise malformed()
     return converted
+
+
+def _check_names(names: Sequence[str]) -> None:
+    if len(names) > MAX_METRICS or not all(name.isprintable() and len(name) <= MAX_NAME_CHARS for name in names):
+        problem = f"the script has over {MAX_METRICS:,} metrics, or a name that is too long or cannot be printed"
+        raise TaskError(problem, hint="give each metric a short, fixed name", public=True)
+
+
+def _values_of(message: Message) -> dict[str, Any]:
+    """Return the entries that have a value, or a pair of values, for each example."""
+    denominators = message.below("below")
+    values: dict[str, Any] = {}
+    for name, numerators in message.below("above").items():
+        above_N = _vector(numerators, "metrics")
+        values[name] = (above_N, _vector(denominators[name], "metrics")) if name in denominators else above_N
+    return values
 
 
 def result_of(message: Message, names: Sequence[str]) -> EvaluationResult:
@@ -51,14 +65,15 @@ def result_of(message: Message, names: Sequence[str]) -> EvaluationResult:
     num_examples = _count(metrics.pop("examples", None), message.arrays)
     if not num_examples:
         return EvaluationResult(0, {})
-    means, sums = _opt_in.split_metrics(metrics, num_examples, names)
     classification = pooled.of_classes(names)
     regression = [name for name in names if name in pooled.REGRESSION_METRICS]
     arrays = message.arrays
+    means: dict[str, float] = {}
+    sums: dict[str, float] = {}
     if "logits" in arrays or "probabilities" in arrays:
         scores_NC = _logits(arrays)
         labels_N = _classes(arrays["labels"], scores_NC.shape[1])
-        means = _classification_means(scores_NC, labels_N) | means
+        means |= _classification_means(scores_NC, labels_N)
         if classification:
             sums |= pooled.classification_sums(classification, scores_NC, labels_N)
     elif classification:
@@ -66,11 +81,14 @@ def result_of(message: Message, names: Sequence[str]) -> EvaluationResult:
     if "predictions" in arrays:
         predictions_N = _vector(arrays["predictions"], "predictions")
         targets_N = _vector(arrays["labels"], "labels")
-        means = {"mae": float(np.abs(predictions_N - targets_N).mean())} | means
+        means["mae"] = _examples.mean_of("mae", np.abs(predictions_N - targets_N))
         if regression:
             sums |= pooled.regression_sums(predictions_N, targets_N)
     elif regression:
         raise _lacks_input(regression[0], '"labels" and "predictions"')
+    own_means, own_sums = _opt_in.split_metrics(metrics | _values_of(message), num_examples, names)
+    means |= own_means
+    sums |= own_sums
     for name in names:
         if name not in (*classification, *regression) and f"{name}/above" not in sums:
             raise _lacks_input(name, f'"{name}": (numerator, denominator)')
@@ -89,7 +107,8 @@ def num_classes(message: Message) -> int:
 
 def _count(stated: Any, arrays: Mapping[str, Array]) -> int:
     outputs = [name for name in _OUTPUTS if name in arrays]
-    if arrays and not (len(outputs) == 1 and arrays.keys() == {"labels", *outputs}):
+    paired = {name for name in arrays if not name.startswith(("above/", "below/"))}
+    if paired and not (len(outputs) == 1 and paired == {"labels", *outputs}):
         hint = f'return "labels" and one of {", ".join(_OUTPUTS)}'
         raise TaskError("the script's evaluate does not pair its labels with one output", hint=hint, public=True)
     counts = {float(len(array)) if array.ndim else -1.0 for array in arrays.values()}
@@ -100,7 +119,7 @@ def _count(stated: Any, arrays: Mapping[str, Array]) -> int:
         raise TaskError("the script's evaluate does not state its number of examples", hint=hint, public=True)
     count = counts.pop()
     if counts or not (type(count) is float and 0 <= count <= _opt_in.MAX_WEIGHT and count.is_integer()):
-        hint = "return one label and one output for each example, joined over all batches"
+        hint = "give each array one entry for each example, joined over all batches"
         raise TaskError("the script's evaluate has no single, whole number of examples", hint=hint, public=True)
     return int(count)
 
@@ -143,8 +162,8 @@ def _vector(values: Array, name: str) -> F64:
 def _classification_means(scores_NC: F64, labels_N: Array) -> dict[str, float]:
     with np.errstate(invalid="ignore"):
         losses_N = np.logaddexp.reduce(scores_NC, axis=1) - scores_NC[np.arange(len(labels_N)), labels_N]
-    accuracy = float("nan") if np.isnan(scores_NC).any() else float((scores_NC.argmax(1) == labels_N).mean())
-    return {"loss": float(losses_N.mean()), "accuracy": accuracy}
+    hits_N = np.where(np.isnan(scores_NC).any(1), np.nan, scores_NC.argmax(1) == labels_N)
+    return {"loss": _examples.mean_of("loss", losses_N), "accuracy": _examples.mean_of("accuracy", hits_N)}
 
 
 def _lacks_input(metric: str, entries: str) -> TaskError:

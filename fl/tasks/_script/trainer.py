@@ -67,6 +67,10 @@ class ScriptTrainer(Trainer):
     def request(self) -> contextlib.AbstractContextManager[None]:
         return kept.for_one_request(self.task.project)
 
+    def restart(self) -> None:
+        place = kept.place_of(self.task.project)
+        place.processes.end(place.directory)
+
     def stated_count(self, site: Site) -> int:
         with self._script(site) as script:
             return script.description.examples

@@ -10,9 +10,12 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+import numpy as np
+
+from fl.arrays import F64
 from fl.data import data_warnings
 from fl.errors import TaskError
-from fl.metrics import pooled
+from fl.metrics import _examples, pooled
 from fl.tasks.interface.site import _current
 
 ARGUMENTS = {"evaluate": ("model", "data"), "site_weight": ("data",)}
@@ -118,9 +121,40 @@ def _as_ratios(returned: Mapping[str, Any], num_examples: int) -> dict[str, tupl
     ratios = {}
     for name, value in returned.items():
         try:
-            above, below = value if isinstance(value, tuple) else (float(value) * num_examples, num_examples)
-            ratios[str(name)] = float(above), float(below)
+            if name == _examples.PATIENTS and _has_one_for_each(value, num_examples):
+                _collect_patients(value)
+            else:
+                ratios[str(name)] = _as_ratio(str(name), value, num_examples)
         except (TypeError, ValueError, RuntimeError) as err:
-            hint = "leave that entry out, or return each of its numbers under a name of its own"
+            hint = "return one value for each example, or each of its numbers under a name of its own"
             raise TaskError(f"{problem}: {str(name)!r:.80} is neither", hint=hint, public=problem) from err
     return ratios
+
+
+def _as_ratio(name: str, value: Any, num_examples: int) -> tuple[float, float]:
+    """Return the sums of a mean, a pair of sums, or either of these for each example."""
+    parts = value if isinstance(value, tuple) else (value,)
+    if not all(_has_one_for_each(part, num_examples) for part in parts):
+        above, below = value if isinstance(value, tuple) else (float(value) * num_examples, num_examples)
+        return float(above), float(below)
+    above_N, below_N = map(_as_vector, value if isinstance(value, tuple) else (value, np.ones(num_examples)))
+    if examples := _examples.for_values():
+        examples.values[name] = above_N, below_N
+    return float(above_N.sum()), float(below_N.sum())
+
+
+def _has_one_for_each(value: Any, num_examples: int) -> bool:
+    shape = (len(value),) if isinstance(value, list) else tuple(getattr(value, "shape", ()))
+    return shape in ((num_examples,), (num_examples, 1))
+
+
+def _as_vector(values: Any) -> F64:
+    if isinstance(values, list):
+        return np.array([float(value) for value in values])
+    return np.asarray(values.detach().cpu().double() if hasattr(values, "detach") else values, np.float64).reshape(-1)
+
+
+def _collect_patients(values: Any) -> None:
+    if examples := _examples.for_values():
+        listed = values if isinstance(values, list) else np.asarray(values.tolist(), object).reshape(-1).tolist()
+        examples.patients_N = np.array([str(value.item() if hasattr(value, "item") else value) for value in listed])

@@ -127,6 +127,9 @@ class Trainer(abc.ABC):
         """Return the context of one request, whose calls may share what they have loaded."""
         return contextlib.nullcontext()
 
+    def restart(self) -> None:  # noqa: B027  # most trainers keep nothing
+        """End any process that is kept between requests, because the next training must not depend on earlier ones."""
+
     def stated_count(self, site: Site) -> int | None:
         """Return the number of training examples; ``None`` if the worker can count ``Task.train_data``."""
         return None

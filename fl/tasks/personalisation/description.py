@@ -33,13 +33,18 @@ class Description:
     site: Site
     """The site as the task saw it, which determines its evaluation set."""
 
+    is_baseline: bool = False
+    """Whether the site has trained the model alone, for ``[baseline]``."""
+
     @property
     def method(self) -> str:
-        """The personalisation method."""
+        """The personalisation method, or ``baseline``."""
+        if self.is_baseline:
+            return "baseline"
         return self.training.personalisation.method if self.training.personalisation else "local tensors"
 
 
-def save_description(task: Task, site: Site, training: TrainingConfig) -> None:
+def save_description(task: Task, site: Site, training: TrainingConfig, *, is_baseline: bool = False) -> None:
     """Save the description among the results of the site's state."""
     task = getattr(task.model, "__self__", task)  # the simulator may wrap a task to poison its data
     path = f"{type(task).__module__}:{type(task).__qualname__}"
@@ -51,6 +56,7 @@ def save_description(task: Task, site: Site, training: TrainingConfig) -> None:
         "data_dir": site.data_dir,
         "columns": site.task.encode(),
         "access": site.access.encode(),
+        "is_baseline": is_baseline,
     }
     arrays = {"json": np.frombuffer(json.dumps(fields, default=str).encode(), np.uint8)}
     site.state.save_result(RESULT, arrays if site.examples is None else {**arrays, "examples": site.examples})
@@ -69,7 +75,8 @@ def read_description(state: SiteState) -> Description | None:
             access=DataAccess.decode(fields["access"]),
         )
         task = {**fields["task"], "name": str(fields["task"]["name"])}
-        return Description(task=task, training=load(TrainingConfig, fields["training"], table="training"), site=site)
+        training = load(TrainingConfig, fields["training"], table="training")
+        return Description(task=task, training=training, site=site, is_baseline=bool(fields.get("is_baseline")))
     except (KeyError, TypeError, ValueError, RecursionError, ConfigError):
         return None
 

@@ -3,6 +3,7 @@
 ::
 
     files/            what the task has written; the task gets this path
+    baseline/         the same for the training of a local baseline
     data-version      a digest of the metadata of the data that those files came from
 """
 
@@ -17,6 +18,7 @@ from fl.system.files import write_atomic
 from fl.tasks.runtime._file_changes import metadata_digest
 
 FILES = "files"
+BASELINE = "baseline"
 VERSION = "data-version"
 NODE_CONFIG_KEY = "fedfleet-work-dir"
 """The key of a Flower app's ``node_config`` with the path of ``FILES``."""

@@ -10,8 +10,11 @@ import math
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
+import numpy as np
+
 from fl import disclosure
 from fl.data import data_warnings
+from fl.metrics import _examples
 from fl.tasks._user_code import code
 from fl.tasks.base import Task, _uses_training_step
 from fl.tasks.data import batches
@@ -54,7 +57,10 @@ class Evaluation:
     def run(self, dataset: Any) -> Measured:
         """Measure the dataset. The built-in loop adds any of ``evaluation.metrics`` that ``evaluate`` does not."""
         names = self._training.metrics or ()
-        if not _opt_in.uses(self._task, "evaluate"):
+        has_own_evaluation = _opt_in.uses(self._task, "evaluate")
+        if isinstance(dataset, loaders.Batched) and (examples := _examples.current()):
+            _note_order(examples, dataset, has_own_evaluation=has_own_evaluation)
+        if not has_own_evaluation:
             return self._built_in(names)
         source = loaders.source_of(dataset)
         with torch_workers_allowed():
@@ -108,8 +114,11 @@ class Evaluation:
             pieces: list[Measurement] = []
 
             def piece(start: int, stop: int) -> None:
+                def loss_of(place: int) -> Any:
+                    return loss(batch, start + place, start + place + 1)
+
                 loss(batch, start, stop)
-                pieces.append(measured.measure(stop - start))
+                pieces.append(measured.measure(stop - start, loss_of=loss_of))
 
             self._convert.attempt(lambda: self._micro_batches.run(batches.size(batch), start=pieces.clear, piece=piece))
             return pieces
@@ -124,6 +133,16 @@ class Evaluation:
         if _mentions_sum(self._task, self._model) and _is_sum(functools.partial(loss, first), count):
             data_warnings.warn(SUMMED_LOSS, public=SUMMED_LOSS)
         return result
+
+
+def _note_order(examples: _examples.Examples, dataset: loaders.Batched, *, has_own_evaluation: bool) -> None:
+    """Record how the order of a loader differs from that of its dataset, in which the task names its patients."""
+    if dataset.groups is not None:
+        places = {row: place for place, row in enumerate(dataset.rows)}
+        examples.places_N = np.array([places[row] for group in dataset.groups for row in group], np.int64)
+    # Only a task's own evaluation follows the loader's sampler.
+    is_loader = hasattr(dataset.source, "sampler")
+    examples.is_shuffled = has_own_evaluation and is_loader and (dataset.is_shuffled or dataset.draw is not None)
 
 
 def _mentions_sum(task: Task, model: nn.Module) -> bool:

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from fl.data import data_warnings
 from fl.errors import TaskError
-from fl.metrics import pooled, weighted_mean
+from fl.metrics import _examples, pooled, weighted_mean
 from fl.metrics.diagnostic import TABLE_OF
 from fl.tasks._user_code import code
 from fl.tasks.base import Task, _uses_training_step, overrides
@@ -21,6 +21,7 @@ from fl.tasks.data import batches
 from fl.tasks.data._loading import structure
 from fl.tasks.trainer import _outputs, _own_loss
 from fl.tasks.trainer._custom_metrics import CustomMetrics, Examples, OnEitherDevice, halves
+from fl.tasks.trainer._example_values import ExampleValues
 
 if TYPE_CHECKING:
     import torch
@@ -92,6 +93,10 @@ class LossAndMetrics:
         self._custom = None
         if not code.is_built_in(task.metrics):
             self._custom = CustomMetrics(OnEitherDevice(task.metrics, device.type), (*names, *pooled_later))
+        self._example_values = None
+        if _examples.for_values():
+            ratios = self._ratio_parts if self._ratios else None
+            self._example_values = ExampleValues(task, OnEitherDevice(task.metrics, device.type), ratios)
 
     def loss(self, batch: tuple[Any, Any], *, compute: Callable[[], Tensor] | None = None) -> Tensor:
         """Return the mean loss of a batch that is on the device; ``compute`` replaces the task's loss.
@@ -134,8 +139,11 @@ class LossAndMetrics:
         self._loss = loss.detach()
         return loss
 
-    def measure(self, count: int) -> Measurement:
-        """Measure the batch of the last ``loss`` call, which has ``count`` examples."""
+    def measure(self, count: int, *, loss_of: Callable[[int], Any] | None = None) -> Measurement:
+        """Measure the batch of the last ``loss`` call, which has ``count`` examples.
+
+        ``loss_of`` returns the loss of one of them, by its place; intervals may need it.
+        """
         outputs = self._last_outputs()
         targets = self._targets_of(count)
         is_reported = self._is_ambiguous and not self._model.training
@@ -160,6 +168,10 @@ class LossAndMetrics:
             if self._checks_left and count > 1:
                 self._checks_left -= 1
                 measurement["halves"] = self._ratio_parts_of_halves(outputs, targets, count)
+        if self._example_values:
+            measurement["values"] = self._example_values.of_batch(
+                measurement["means"], (outputs, targets), count, loss_of
+            )
         return measurement
 
     def record(self, measurements: Sequence[Measurement]) -> None:
@@ -167,6 +179,9 @@ class LossAndMetrics:
         if self._custom:
             for measurement in measurements:
                 self._custom.keep(measurement.pop("examples"))
+        if self._example_values:
+            for measurement in measurements:
+                self._example_values.keep(measurement.pop("values"))
         if not self._is_deferred:
             self._add(measurements)
             return
@@ -184,6 +199,8 @@ class LossAndMetrics:
             means.pop("accuracy", None)
         if self._custom:
             means |= self._custom.corrections([values for _, values in self._means], is_training=self._model.training)
+        if self._example_values and (examples := _examples.for_values()):
+            self._example_values.add_to(examples)
         return means, pooled.add_sums(self._sums)
 
     def _scalars(self, values: Mapping[str, Any]) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""API routes for a run's breakdown by site and for a query's result."""
+"""API routes for a run's breakdown by site, its journal, and a query's result."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from server.api.auth import Viewer
 from server.api.context import context_of
 from server.api.routes.runs import Name, _visible_run
 from server.views.page import find_run
+from server.views.run import _journal
 from server.views.run import run_results as views
 
 router = APIRouter(tags=["runs"])
@@ -18,6 +19,12 @@ router = APIRouter(tags=["runs"])
 def show_breakdown(request: Request, current: Viewer, name: Name) -> Breakdown:
     """Get each site's outcome in each round, and the range of each metric over the sites."""
     return views.breakdown(context_of(request).home, _visible_run(request, current, name)) or Breakdown()
+
+
+@router.get("/runs/{name}/journal")
+def _show_journal(request: Request, current: Viewer, name: Name) -> _journal.JournalCopy:
+    """Get the configuration and the events of a run file's journal, from which reports are made. It has no model."""
+    return _journal.copy_of(context_of(request).home, _visible_run(request, current, name))
 
 
 @router.get("/runs/{name}/result")

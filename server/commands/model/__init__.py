@@ -141,6 +141,15 @@ def evaluate(
     project: QueryProject = None,
     dataset: Dataset = None,
     purpose: Purpose = None,
+    *,
+    intervals: Annotated[
+        bool | None,
+        typer.Option(
+            "--intervals/--no-intervals",
+            help="Add confidence intervals, and a paired test with --against. [dim]default: as the model's run[/]",
+            show_default=False,
+        ),
+    ] = None,
 ) -> None:
     """Evaluate a model on the sites' current data."""
     from server.commands import data_client
@@ -149,7 +158,9 @@ def evaluate(
     references = [reference, beside] if beside else [reference]
     chosen, scope = data_client.parse_sites(sites), model_client.Scope(project, dataset, purpose)
     with centre.client() as client:
-        models, found = model_client.evaluate(client, references, sites=chosen, secagg=secagg, scope=scope)
+        models, found = model_client.evaluate(
+            client, references, sites=chosen, secagg=secagg, scope=scope, intervals=intervals
+        )
     print_result(found, lambda: model_client.show(models, found), as_json=as_json)
 
 

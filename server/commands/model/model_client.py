@@ -16,6 +16,7 @@ from fl.report import formatting, result
 from fl.report.result import MIN_SITES_FOR_WORST_TENTH as MIN_SITES_FOR_WORST_TENTH
 from fl.report.result import worst_site as worst_site
 from fl.report.result import worst_tenth as worst_tenth
+from fl.runfile import RunConfig
 from fl.workflows.export import NO_MODEL_HINT
 from server.client.errors import CentreTooOldError
 from server.commands import data_client, query_result
@@ -37,8 +38,11 @@ def evaluate(
     sites: Sequence[str] = (),
     secagg: bool = False,
     scope: Scope = DEFAULT_SCOPE,
+    intervals: bool | None = None,
 ) -> tuple[list[ModelRow], dict[str, Any]]:
     """Evaluate models on the same site data, and return the models and the result.
+
+    ``intervals`` asks for confidence intervals; by default if the first model's run did.
 
     Raises:
         ConfigError: If the models' tasks read the data differently.
@@ -46,7 +50,7 @@ def evaluate(
     """
     first = find(client, references[0], scope.project)
     models = [first, *(find_baseline(client, reference, first, scope.project) for reference in references[1:])]
-    found = _ask(client, "evaluation", models, sites, secagg, scope)
+    found = _ask(client, "evaluation", models, sites, secagg, scope, intervals=intervals)
     check_has_examples(found)
     for entry in found["models"]:
         entry["margins"] = result.margins(entry)
@@ -157,10 +161,28 @@ def _ask(
     sites: Sequence[str],
     secagg: bool,
     scope: Scope,
+    *,
+    intervals: bool | None = False,
 ) -> dict[str, Any]:
     with_run_files = [trained(client, model) for model in models]
-    query = queries.model_query(question, with_run_files, sites=sites or None, secagg=secagg, scope=scope)
-    return data_client.run_query(client, query, project=scope.project)
+    query = queries.model_query(
+        question, with_run_files, sites=sites or None, secagg=secagg, scope=scope, intervals=intervals
+    )
+    found = data_client.run_query(client, query, project=scope.project)
+    if query.evaluation.intervals:
+        selected = [model.label for model in with_run_files if _was_selected(model, query)]
+        warnings = [
+            f"{label} was selected on these evaluation sets, so its results may be optimistic" for label in selected
+        ]
+        found["warnings"] = [*found.get("warnings", ()), *warnings]
+    return found
+
+
+def _was_selected(model: queries.TrainedModel, query: RunConfig) -> bool:
+    """Whether a model is a run's best round, or that of an early stop, by the data on which a query evaluates."""
+    config = RunConfig.from_dict(model.run_file)
+    is_chosen = bool(config.journal.keep_best) and model.row.round < config.run.rounds
+    return is_chosen and config.evaluation.sites_every > 0 and config.run.dataset == query.run.dataset
 
 
 def show(models: Sequence[ModelRow], found: Mapping[str, Any]) -> None:

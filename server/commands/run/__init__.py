@@ -25,7 +25,7 @@ from fl.system.files import check_exists
 from server.commands import _completion, retention
 from server.commands._options import Centre, ConnectedGroup, Labels, UsedDataset, UsedSite
 from server.commands.connect import Dataset, Project, Purpose, choose_home
-from server.commands.run import offline, run_forecast
+from server.commands.run import _sweep, offline, run_forecast
 
 if TYPE_CHECKING:
     from server.client import Client
@@ -424,7 +424,7 @@ def export(
     """Export run metrics to CSV, TensorBoard or MLflow.
 
     For analyses, the CSV file has a table of their results, and report writes a folder with the HTML report, the
-    tables and the figures. Exporting again replaces the earlier export.
+    tables and the figures; it also takes a run with intervals. Exporting again replaces the earlier export.
     """
     from server.commands.run import exports
 
@@ -464,6 +464,7 @@ def _compatible_exit_status(centre: Centre) -> contextlib.AbstractContextManager
 
 
 app.command()(run_forecast.forecast)
+app.command()(_sweep.sweep)
 
 
 @app.command("backtest")

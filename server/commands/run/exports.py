@@ -13,7 +13,7 @@ from fl.commands._output import print_result
 from fl.errors import ConfigError
 from fl.report import trackers
 from fl.report.csv_format import table_csv
-from fl.report.export import _relabelled, _write_paper, stacked_csv
+from fl.report.export import _relabelled, _write_evidence, _write_paper, stacked_csv
 from fl.report.formatting import plural
 from fl.system.files import write_atomic
 from server.commands.query_result import _figures
@@ -80,12 +80,19 @@ def write_results(
 def _write_report(
     client: Client | JournalRuns, runs: Sequence[RunDetail], labels: Path | None, out: Path, *, as_json: bool
 ) -> None:
-    """Write the report, tables and figures of an analysis to a folder, and print its path."""
-    if len(runs) > 1 or not runs[0].run_kind.has_estimates:
-        raise ConfigError("--format report takes one analysis or study", hint="fl run report DIR reports any other run")
+    """Write the report, tables and figures of a run to a folder, and print its path."""
     name = runs[0].row.name
-    found = {"task": runs[0].config["task"], **client.analysis_result(name).data}
-    _write_paper(name, _relabelled(found, labels) if labels else found, out)
+    summary = runs[0].summary
+    if len(runs) == 1 and summary and summary.evidence:
+        if labels:
+            raise ConfigError(f"--labels-file is set, but {name} is not an analysis", hint="leave it out")
+        _write_evidence(name, summary, out)
+    elif len(runs) == 1 and runs[0].run_kind.has_estimates:
+        found = {"task": runs[0].config["task"], **client.analysis_result(name).data}
+        _write_paper(name, _relabelled(found, labels) if labels else found, out)
+    else:
+        problem = "--format report takes one analysis or study, or one completed run with intervals"
+        raise ConfigError(problem, hint="fl run report DIR reports any other run")
     _print_path(out, [name], as_json=as_json)
 
 

@@ -97,6 +97,7 @@ def show(home: Path, reference: str, *, as_json: bool) -> None:
             rows.append(("resumable", f"no: {printable(state.resume_disabled)}" if state.resume_disabled else "yes"))
         if rows:
             console.print_table(["", ""], rows)
+        progress._print_evidence(summary)
         progress.print_warnings(summary)
     if state.status == "completed":
         summary.check_metrics(run.id, state.not_finite, as_json=as_json)

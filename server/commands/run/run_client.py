@@ -181,6 +181,8 @@ def _follow(
             console.say(f"model: {kept}")
         for warning in summary.failure_lines():
             console.warn(warning)
+        if not as_json:
+            progress._print_evidence(summary)
         if run.run_kind.has_estimates and row.state == "completed":
             analysis = _retrying(lambda: client.analysis_result(name))
             result = {"result": analysis.data}
@@ -306,6 +308,7 @@ def show(
         return
     if run.run_kind.has_rounds:
         console.print_table(*run_tables.rounds_table(run, summary, found))
+    progress._print_evidence(summary)
     progress.print_warnings(summary)
     _check_metrics(run.row, summary, reversed(found), as_json=False)
 
@@ -485,6 +488,9 @@ class _Progress:
             line = f"{formatting.plural(sums, 'sum')} completed"
             self._sums_printed_at = self._sums_printed_at if line in self._printed else time.monotonic()
             yield line
+        if self._summary.baseline_progress and time.monotonic() - self._sums_printed_at >= SUMS_EVERY_S:
+            self._sums_printed_at = time.monotonic()
+            yield self._summary.baseline_progress
         if row.has_journal and row.resume_disabled:
             yield f"warning: the run cannot be paused or resumed: {printable(row.resume_disabled)}"
         if row.waits and row.waits.is_held_up:

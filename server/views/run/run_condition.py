@@ -106,6 +106,8 @@ def _progress(run: Run, now_s: float, summary: RunSummary | None) -> str:
             return f"{kind.name}, {rounds} so far"
         case "running" if is_open_ended:
             return f"running, {rounds} so far"
+        case "running" if summary and summary.baseline_progress:
+            return summary.baseline_progress
         case "running" if planned:
             return f"round {min(run.rounds_done + 1, planned):,} of {planned:,}"
         case "running":

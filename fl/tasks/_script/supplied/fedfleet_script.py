@@ -96,7 +96,8 @@ def rounds(
             arrays, and dictionaries of these and of values. ``None`` is ignored.
         evaluate: Measures ``model`` on held-out data; it is called only at a site. It returns ``examples``, and by name
             means or pairs of sums. With ``labels``, and ``logits``, ``probabilities`` or ``predictions``, the site
-            computes ``evaluation.metrics``.
+            computes ``evaluation.metrics``. For intervals, give a mean or both sums as arrays with a value for each
+            example, and name each example's patient in ``patients``.
         alone: The epochs without a federation, as a number or a ``range``. A run counts from the start of a range.
     """
     if not _run.settings:
@@ -756,11 +757,40 @@ class _Loop:
         for name, value in returned.items():
             if name in _PER_EXAMPLE_KEYS:
                 blocks[name] = _per_example(value)
+            elif name == "patients" and _is_sequence(value):
+                blocks[f"above/{name}"] = _per_example(_numbered(value))
+            elif _is_sequence(value):
+                blocks[f"above/{name}"] = _values(value, name)
+            elif isinstance(value, tuple) and len(value) == 2 and all(map(_is_sequence, value)):
+                blocks[f"above/{name}"] = _values(value[0], name)
+                blocks[f"below/{name}"] = _values(value[1], name)
             elif isinstance(value, tuple) and len(value) == 2:
                 metrics[str(name)] = [_number(part, name) for part in value]
             else:
                 metrics[str(name)] = _number(value, name)
         return {"metrics": metrics}, blocks
+
+
+def _is_sequence(value: Any) -> bool:
+    """Whether a value is a list or an array. An array with a single element is a number."""
+    shape = tuple(getattr(value, "shape", ()))
+    return isinstance(value, list) or any(size != 1 for size in shape)
+
+
+def _values(values: Any, name: str) -> _Block:
+    return _per_example([_number(value, name) for value in _as_list(values)])
+
+
+def _as_list(values: Any) -> list[Any]:
+    listed = values.tolist() if hasattr(values, "tolist") else list(values)
+    return [value[0] if isinstance(value, list) and len(value) == 1 else value for value in listed]
+
+
+def _numbered(patients: Any) -> list[int]:
+    """Replace identifiers with numbers that do not depend on the order of the examples."""
+    texts = [str(patient.item() if hasattr(patient, "item") else patient) for patient in _as_list(patients)]
+    numbers_by_text = {text: number for number, text in enumerate(sorted(set(texts)))}
+    return [numbers_by_text[text] for text in texts]
 
 
 def _per_example(values: Any) -> _Block:

@@ -1,0 +1,170 @@
+"""The second pass of an evaluation: each site's sum of squared influences, from which the centre computes intervals."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import math
+from collections.abc import Iterator, Sequence
+from typing import Any, ClassVar
+
+import numpy as np
+
+from fl.arrays import I64, Arrays
+from fl.errors import ConfigError, TaskError
+from fl.metrics import _influence, pooled
+from fl.metrics._influence import Influence
+from fl.protocol.operations import _INTERVALS
+from fl.queries import suppression
+from fl.queries._observation import OTHER_EXAMPLES, KeptInfluences, Observation, observe
+from fl.queries.base import HEAD, Query
+from fl.queries.evaluation import _quotient, evaluate_model
+from fl.queries.limbs import COUNT_DIGITS, FLOAT_SUM, FLOAT_UNIT, digit_array, digits_of, fixed_point, number_of
+from fl.tasks.base import Site, Task
+from fl.tasks.data.survey import Survey
+from fl.tasks.interface.training import TrainingConfig
+
+MAX_METRICS = 1000
+
+
+class Writer:
+    """Encodes an answer as digits, after its number of rows."""
+
+    def __init__(self, rows: int) -> None:
+        self._parts = [np.array(Query.head(rows, None), np.int64)]
+
+    def count(self, value: int) -> None:
+        self._parts.append(np.array(digits_of(value, COUNT_DIGITS), np.int64))
+
+    def number(self, value: float) -> None:
+        self._parts.append(digit_array(fixed_point(float(value)), FLOAT_SUM))
+
+    def answer(self) -> I64:
+        return np.concatenate(self._parts)
+
+
+class Reader:
+    """Decodes the sum of ``Writer``'s answers, in the same order."""
+
+    def __init__(self, sum_P: I64) -> None:
+        self.rows = Query.examples(sum_P)[0]
+        self._rest = sum_P[HEAD:]
+
+    def count(self) -> int:
+        return self._take(COUNT_DIGITS)
+
+    def number(self) -> float:
+        return _quotient(self._take(FLOAT_SUM), 1 << FLOAT_UNIT, "a variance")
+
+    def _take(self, size: int) -> int:
+        digits, self._rest = np.split(self._rest, [size])
+        return number_of(digits)
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class SquaredInfluences(Query):
+    """For each metric of one model, and for its difference from another model's."""
+
+    model: str
+    """SHA-256 of its parameters."""
+    metrics: tuple[str, ...]
+    asked: tuple[str, ...] = ()
+    """The pooled metrics of the first pass."""
+    totals: dict[str, float]
+    """The pooled sums of the first pass, from which each site derives placements and influences."""
+    is_kept: bool = False
+    """Whether the site keeps the influences for the next query."""
+    other: str | None = None
+    """The model whose kept influences are subtracted."""
+
+    kind: ClassVar[str] = _INTERVALS
+    counts_people: ClassVar[bool] = False
+
+    def __post_init__(self) -> None:
+        are_counts = all(value >= 0 for name, value in self.totals.items() if suppression._HISTOGRAM.fullmatch(name))
+        is_finite = all(map(math.isfinite, self.totals.values()))
+        if not (are_counts and is_finite and len(self.metrics) <= MAX_METRICS):
+            raise ConfigError("the query for intervals has invalid pooled sums, or too many metrics", public=True)
+
+    @property
+    def size(self) -> int:
+        per_metric = 2 * COUNT_DIGITS + FLOAT_SUM * (2 if self.other else 1)
+        return HEAD + 2 * COUNT_DIGITS + per_metric * len(self.metrics)
+
+    @property
+    def subjects(self) -> tuple[str, ...]:
+        """Both models, because the answer is about both."""
+        return tuple(f"model {digest[:16]}" for digest in (self.model, self.other) if digest)
+
+    def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
+        evaluate = functools.partial(evaluate_model, task, site, training, model, digest=self.model, asked=self.asked)
+        observation = observe(task, site, self.asked, evaluate)
+        num_units = observation.rows.num_units
+        min_cell = suppression.min_cell_of(site)
+        suppression.check_size(Survey(rows=num_units), min_cell)
+        influences = dict(self._influences(observation, site))
+        earlier = self._earlier(observation, site)
+        if self.is_kept:
+            KeptInfluences(model=self.model, alignment=observation.alignment(), influences=influences).save(site.state)
+        writer = Writer(observation.result.num_examples)
+        writer.count(num_units)
+        writer.count(int(observation.has_patients))
+        nothing = Influence(np.zeros(num_units), 0)
+        for name in self.metrics:
+            own = influences.get(name, nothing)
+            writer.count(int(name not in influences))
+            writer.count(own.num_informative if own.num_informative >= min_cell else 0)
+            writer.number(own.values_U @ own.values_U)
+            if earlier:
+                differences_U = own.values_U - earlier.influences.get(name, nothing).values_U
+                writer.number(differences_U @ differences_U)
+        return writer.answer()
+
+    def read(self, sum_P: I64) -> dict[str, Any]:
+        reader = Reader(sum_P)
+        found = {"rows": reader.rows, "units": reader.count(), "sites_with_patients": reader.count()}
+        metrics = {}
+        for name in self.metrics:
+            metrics[name] = {
+                "sites_without_values": reader.count(),
+                "informative": reader.count(),
+                "squares": reader.number(),
+                "paired_squares": reader.number() if self.other else None,
+            }
+        return {**found, "metrics": metrics}
+
+    def _influences(self, observation: Observation, site: Site) -> Iterator[tuple[str, Influence]]:
+        """Yield the influences on the metrics as the site has reported them: merged, or not at all."""
+        min_cell = suppression.min_cell_of(site)
+        people = observation.people
+        sent = suppression.suppress_sums(
+            observation.result.sums, min_cell, is_masked=site.access.is_masked, people=people
+        )
+        rows = observation.rows
+        rows = dataclasses.replace(rows, cells=suppression._merged_cells(rows.cells, min_cell, people))
+        withheld = withheld_metrics(self.asked, sent)
+        for name in self.metrics:
+            if name in withheld:
+                yield name, Influence(np.zeros(rows.num_units), 0)
+            elif influence := _influence.of_metric(name, self.asked, rows, self.totals):
+                yield name, influence
+
+    def _earlier(self, observation: Observation, site: Site) -> KeptInfluences | None:
+        if self.other is None:
+            return None
+        earlier = KeptInfluences.read(site.state, self.other)
+        if earlier is None:
+            raise TaskError("the site has lost its values of the first model", hint="repeat the query", public=True)
+        if earlier.alignment != observation.alignment():
+            raise TaskError(OTHER_EXAMPLES, public=True)
+        return earlier
+
+
+def withheld_metrics(asked: Sequence[str], sent: pooled.Sums) -> set[str]:
+    """Return the metrics of classes whose counts ``suppress_sums`` has removed from a site's sums."""
+    withheld: set[str] = set()
+    if not any(map(suppression._HISTOGRAM.fullmatch, sent)):
+        withheld.update(_influence.OF_HISTOGRAMS)
+    if not any(map(suppression._CONFUSION.fullmatch, sent)):
+        withheld.update(_influence.OF_CONFUSION)
+    return withheld.intersection(pooled.of_classes(asked))

@@ -1,0 +1,29 @@
+"""The files of a run's evidence: its tables, its figures and its methods."""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator
+
+from fl.metrics._estimates import Evidence
+from fl.report._evidence import figures, tables
+from fl.report.csv_format import table_csv
+from fl.report.facts import Format
+from fl.report.render import _figures
+
+
+def makers(evidence: Evidence, methods: str) -> Iterator[tuple[Format, str, Callable[[], str | bytes]]]:
+    """Yield each file's format, its name without a prefix, and the function that returns its content."""
+    if evidence.intervals.units:
+        yield "csv", "intervals", functools.partial(tables.intervals_csv, evidence)
+    if evidence.baseline and evidence.baseline.units:
+        yield "csv", "baseline", functools.partial(tables.baseline_csv, evidence.baseline)
+    if evidence.roc_curve:
+        columns = ("false_positive_rate", "true_positive_rate")
+        yield "csv", "roc", functools.partial(table_csv, columns, evidence.roc_curve, is_exact=True)
+        groups = [(group.predicted, group.observed, group.count) for group in evidence.calibration_curve]
+        yield "csv", "calibration", functools.partial(table_csv, ("predicted", "observed", "rows"), groups)
+    for name, (title, draw) in figures.drawings(evidence).items():
+        for kind in _figures.FORMATS:
+            yield kind, name, functools.partial(_figures.saved, draw, title, kind)
+    yield "txt", "methods", lambda: f"{methods}\n"

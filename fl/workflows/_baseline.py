@@ -1,0 +1,183 @@
+"""The centre's part of ``[baseline]``: has each site train alone and compare, and then sums the differences.
+
+A local training is one request for each round, so that a round's deadlines and limits apply to it.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import logging
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+from fl.aggregation.aggregator import Aggregator, Sum
+from fl.aggregation.exchange import Exchange
+from fl.aggregation.transport import list_reasons
+from fl.arrays import ArrayFile, vector_of
+from fl.config import to_dict
+from fl.errors import RunError
+from fl.journal import checkpoint, events
+from fl.metrics import _estimates, pooled
+from fl.metrics._estimates import Baseline, Comparison, Estimate, Units, Variance
+from fl.protocol.operations import Ping, _CompareBaseline, _TrainBaseline
+from fl.protocol.port import _EVIDENCE
+from fl.queries._baseline import SiteDifferences
+from fl.runfile import RunConfig
+from fl.secagg.parameters import MIN_SITES
+from fl.secagg.vectors import vector_digest
+from fl.system.text import counted
+from fl.workflows import _intervals, complete_model
+from fl.workflows._every_site import EverySite
+from fl.workflows.workflow import Result, Step, Workflow
+
+log = logging.getLogger(__name__)
+
+PURPOSE = "the local baseline"
+
+BORROWED_KEYS = ("scale", "shares")
+"""The results of ``[data]`` that a site computes itself when it is alone. The others define the model's shape or the
+unit of its loss."""
+
+UNAVAILABLE = "a class, or the evaluation set, is too small at the site, or it has no values for each example"
+
+
+def num_rounds(config: RunConfig, committed_rounds: int) -> int:
+    """Return the rounds of the local training."""
+    assert config.baseline
+    return config.baseline.rounds or committed_rounds
+
+
+def train_and_compare(exchange: Exchange, config: RunConfig) -> None:
+    """Do what is left of the sites' own work. A site's failure is only a warning, because the model is valid."""
+    state = exchange.journal.state
+    requests = EverySite(exchange, config, purpose=PURPOSE, seed=config.run.seed)
+    failures: dict[str, str] = {}
+    replies = list(requests.ask(Ping(), state.trained.union(exchange.online()), failures, None))
+    # An older site would take the requests for data checks.
+    sites = {reply.site for reply in replies if _EVIDENCE in reply.capabilities}
+    failures |= {reply.site: _intervals.OLD_SITE for reply in replies if reply.site not in sites}
+    _train(exchange, config, requests, sites, failures)
+    operation = _CompareBaseline(
+        rounds=num_rounds(config, state.committed_rounds),
+        main_metric=config.evaluation.best_by or "",
+        directions=config.evaluation.directions or {},
+        is_selected=state.stopped is not None and state.stopped.at == "sites",
+    )
+    model = checkpoint.model_path(exchange.journal.directory, state.committed_rounds)
+    not_compared: dict[str, str] = {}
+    with complete_model.trained_file(model, exchange.journal.directory) as file:
+        list(requests.ask(operation, sites, not_compared, file))
+    if failures := not_compared | failures:
+        exchange.warn(f"{counted(len(failures), 'site has', 'sites have')} no local baseline{list_reasons(failures)}")
+
+
+def _train(
+    exchange: Exchange, config: RunConfig, requests: EverySite, sites: Collection[str], failures: dict[str, str]
+) -> None:
+    assert config.baseline
+    journal = exchange.journal
+    rounds = num_rounds(config, journal.state.committed_rounds)
+    settings = to_dict(dataclasses.replace(config.baseline, rounds=rounds))
+    schedule_rounds = config.baseline.rounds or config.run.rounds
+    agreed = exchange.agreed
+    if journal.state.measured:  # otherwise they belong to the initial model
+        exchange.amend({key: value for key, value in agreed.items() if key not in BORROWED_KEYS})
+    # The last request is repeated after a resume, for the sites that had missed it.
+    for number in range(min(journal.state.baseline_rounds + 1, rounds), rounds + 1):
+        operation = _TrainBaseline(settings=settings, through=number, schedule_rounds=schedule_rounds)
+        trained = list(requests.ask(operation, sites, failures, checkpoint.model_path(journal.directory, 0)))
+        sites = [reply.site for reply in trained]
+        if not sites:
+            break
+        journal.append(events.BaselineTrained(round=number, rounds=rounds))
+        log.info("baseline round %d of %d: %s", number, rounds, counted(len(sites), "site"))
+    exchange.amend(agreed)
+
+
+def summarise(aggregator: Aggregator, config: RunConfig, model: _intervals.Evaluated, sites: Sequence[str]) -> Baseline:
+    """Return the means of the differences at the sites of the federated model's evaluation."""
+    journal = aggregator.exchange.journal
+    rounds = num_rounds(config, journal.state.committed_rounds)
+    with ArrayFile(checkpoint.model_path(journal.directory, 0)) as file:
+        initial_model = vector_digest(vector_of(file.arrays())).hex()
+    names = tuple(model.result["metrics"])
+    count = SiteDifferences(model=model.result["model"], initial_model=initial_model, counted=names)
+    minimum = MIN_SITES if aggregator.masking else 1
+    workflow = _Differences(count, minimum, _means_among(names, model.asked))
+    try:
+        result = _intervals.run_at_all(aggregator, "baseline", workflow, sites)
+    except RunError as err:
+        return Baseline(rounds=rounds, cause=err.message)
+    found = result.value
+    units = Units(
+        count=found["units"], rows=found["rows"], sites=len(sites), sites_with_patients=found["sites_with_patients"]
+    )
+    metrics = {}
+    for name, num_sites in found["counts"].items():
+        if name in found["metrics"]:
+            metrics[name] = _comparison(found["metrics"][name], has_values=name in found["with_values"])
+        else:
+            cause = f"fewer than {minimum} sites have a comparison" if minimum > 1 else "no site has a comparison"
+            metrics[name] = Comparison(difference=Estimate(cause=cause), num_sites=num_sites)
+    own = {site: _of_site(sums, names) for site, sums in found["sites"].items()}
+    return Baseline(rounds=rounds, units=units, metrics=metrics, sites=own)
+
+
+def _means_among(names: Sequence[str], asked: Sequence[str]) -> frozenset[str]:
+    """Return the metrics whose pooled value is the mean of the sites' values, weighted as the differences are."""
+    not_linear = {*pooled.of_classes(asked), *pooled.REGRESSION_METRICS} - {"brier"}
+    return frozenset(names) - not_linear
+
+
+@dataclasses.dataclass(frozen=True)
+class _Differences(Workflow[tuple[Sum, ...]]):
+    """Counts the sites that contribute to each metric, and then sums the metrics that have at least ``minimum``."""
+
+    count: SiteDifferences
+    minimum: int
+    means: frozenset[str]
+
+    def start(self) -> tuple[Sum, ...]:
+        return ()
+
+    def next(self, state: tuple[Sum, ...]) -> Step | Result:
+        if not state:
+            return Step(self.count)
+        counts = self.count.read(state[0].vector_P)["counts"]
+        query = self._query(counts, len(state[0].survivors))
+        if len(state) == 1:
+            return Step(query)
+        total = state[1]
+        own = {site: query.read(numbers_P)["metrics"] for site, numbers_P in total.per_site.items()}
+        found = query.read(total.vector_P) | {"counts": counts, "with_values": query.with_values, "sites": own}
+        return Result(found, total)
+
+    def absorb(self, state: tuple[Sum, ...], total: Sum) -> tuple[Sum, ...]:
+        return (*state, total)
+
+    def _query(self, counts: Mapping[str, int], num_sites: int) -> SiteDifferences:
+        metrics = tuple(name for name, count in counts.items() if count >= self.minimum)
+        # Subtracted from the pooled mean, the mean of the other sites would reveal that of the few without a baseline.
+        revealing = {name for name in self.means.intersection(metrics) if 0 < num_sites - counts[name] < self.minimum}
+        with_values = tuple(name for name in metrics if name not in revealing)
+        return dataclasses.replace(self.count, counted=(), metrics=metrics, with_values=with_values)
+
+
+def _comparison(sums: Mapping[str, Any], *, has_values: bool) -> Comparison:
+    weight = sums["weight"]
+    if weight <= 0 or sums["df"] <= 0:
+        return Comparison(difference=Estimate(cause=UNAVAILABLE))
+    difference = sums["difference"] / weight
+    federated = sums["federated"] / weight
+    variance = Variance(sums["variance"] / weight**2, sums["df"])
+    return Comparison(
+        federated=federated if has_values else None,
+        local=federated - difference if has_values else None,
+        difference=_estimates.of_difference(difference, variance, magnitude=abs(federated)),
+        num_sites=sums["sites"],
+    )
+
+
+def _of_site(sums: Mapping[str, Any], names: Sequence[str]) -> dict[str, Comparison]:
+    unavailable = Comparison(difference=Estimate(cause=UNAVAILABLE))
+    return {name: _comparison(sums[name], has_values=True) if name in sums else unavailable for name in names}

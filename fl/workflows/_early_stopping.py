@@ -1,0 +1,42 @@
+"""Decides from the journal whether ``evaluation.patience`` has run out."""
+
+from __future__ import annotations
+
+import math
+
+from fl.journal import events
+from fl.journal.best_round import best_round
+from fl.journal.state import RunState
+from fl.metrics import is_better_higher
+from fl.runfile import RunConfig
+
+
+def decide(config: RunConfig, state: RunState) -> events.StoppedEarly | None:
+    """Return the event that makes the latest committed round the last, if the run should stop.
+
+    With secure aggregation or differential privacy, a round's evaluation arrives with the next round's updates. An
+    open round may have brought one already, so it is finished first, and a resumed run stops where any other would.
+    """
+    evaluation = config.evaluation
+    number = state.committed_rounds
+    following = state.rounds.get(number + 1)
+    if not evaluation.patience or number >= config.run.rounds or (following and following.opened):
+        return None
+    best = best_round(state, evaluation.best_by, directions=evaluation.directions)
+    if best is None:
+        return None
+    sign = 1 if is_better_higher(best.metric, directions=evaluation.directions) else -1
+    record = -math.inf
+    without_improvement = 0
+    for _, entry in sorted(state.rounds.items()):
+        if best.at not in entry.evaluated:
+            continue
+        value = sign * entry.evaluated[best.at].metrics.get(best.metric, math.nan)
+        if math.isfinite(value) and value > record:  # a tie is no improvement
+            record = value
+            without_improvement = 0
+        elif record > -math.inf:
+            without_improvement += 1
+    if without_improvement < evaluation.patience:
+        return None
+    return events.StoppedEarly(round=number, metric=best.metric, at=best.at, patience=evaluation.patience)

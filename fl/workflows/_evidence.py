@@ -1,0 +1,111 @@
+"""The last step of a run with ``evaluation.intervals`` or ``[baseline]``. It describes the last round's model.
+
+Whatever a site refuses or lacks is only missing from the result, with its cause, because the model is valid without it.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import TYPE_CHECKING
+
+import numpy as np
+
+from fl.aggregation.exchange import Exchange
+from fl.aggregation.transport import list_reasons
+from fl.errors import TooFewSitesError
+from fl.journal import checkpoint, events
+from fl.journal.state import RunState
+from fl.metrics import diagnostic, pooled
+from fl.metrics._estimates import Baseline, Evidence, Intervals
+from fl.runfile import RunConfig
+from fl.workflows import _baseline, _intervals, analytics
+
+if TYPE_CHECKING:
+    from fl.aggregation.credentials import Credentials
+
+MAX_ROC_POINTS = 200
+
+PRIVATE = "with [privacy], only each owner sees the site's own comparison"
+
+
+def is_pending(config: RunConfig, state: RunState) -> bool:
+    """Whether a run has this step, and has not finished it."""
+    return state.evidence is None and bool(config.evaluation.intervals or config.baseline)
+
+
+def run(exchange: Exchange, config: RunConfig, credentials: Credentials | None) -> None:
+    """Do what is left of the step, and journal its result."""
+    state = exchange.journal.state
+    if config.baseline:
+        _baseline.train_and_compare(exchange, config)
+    if config.privacy:
+        evidence = _without_sums(config, state, PRIVATE)
+    else:
+        evidence = _from_sums(exchange, config, credentials)
+        if evidence.intervals.cause:
+            exchange.warn(f"the metrics have no intervals: {evidence.intervals.cause}")
+        if evidence.baseline and evidence.baseline.cause not in ("", evidence.intervals.cause):
+            exchange.warn(f"the centre has no comparison with the local baselines: {evidence.baseline.cause}")
+    exchange.journal.append(events.EvidenceComputed(evidence=evidence))
+
+
+def _without_sums(config: RunConfig, state: RunState, cause: str) -> Evidence:
+    baseline = None
+    if config.baseline:
+        baseline = Baseline(rounds=_baseline.num_rounds(config, state.committed_rounds), cause=cause)
+    return Evidence(round=state.committed_rounds, intervals=Intervals(cause=cause), baseline=baseline)
+
+
+def _from_sums(exchange: Exchange, config: RunConfig, credentials: Credentials | None) -> Evidence:
+    state = exchange.journal.state
+    file = checkpoint.model_path(exchange.journal.directory, state.committed_rounds)
+    queries = analytics.Analytics(exchange, config, credentials, linger_s=config.round.linger_s)
+    queries.aggregator.label = "evidence"
+    answers = analytics.Participation()
+    try:
+        exchange.await_sites("the intervals", returning=state.trained, needed=exchange.minimum)
+        classes = queries._count_classes(credentials)
+        queries.find_ready(answers, None)
+        # A secure run has this sum in its journal already.
+        queries.evaluate(file, _mean_metrics(config, state), answers, classes=classes)
+    except TooFewSitesError as err:
+        return _without_sums(config, state, f"the last model was not evaluated: {err.message}")
+    (model,) = queries._evaluated
+    if refusal := _intervals.check_sites(queries.aggregator, answers.sites):
+        evidence = _without_sums(config, state, refusal)
+        return _with_curves(dataclasses.replace(evidence, sites=answers.sites), model.sums)
+    if answers.without:
+        exchange.warn(f"the intervals omit some sites{list_reasons(answers.without)}")
+    intervals = _intervals.estimate(queries.aggregator, [model], answers.sites, queries._prepare_model, is_paired=False)
+    baseline = _baseline.summarise(queries.aggregator, config, model, answers.sites) if config.baseline else None
+    evidence = Evidence(round=state.committed_rounds, sites=answers.sites, intervals=intervals, baseline=baseline)
+    return _with_curves(evidence, model.sums)
+
+
+def _mean_metrics(config: RunConfig, state: RunState) -> tuple[str, ...]:
+    """Return the names of the task's own metrics, as far as the run shows them."""
+    if config.secagg:
+        return config.secagg.metrics
+    last = state.round(state.committed_rounds)
+    reports = [event.metrics for event in (*last.evaluated.values(), last.committed) if event]
+    names = dict.fromkeys(name for metrics in (pooled.MEAN_METRICS, *reports) for name in metrics)
+    return tuple(name for name in names if name not in (config.evaluation.metrics or ()))
+
+
+def _with_curves(evidence: Evidence, sums: pooled.Sums) -> Evidence:
+    """Add what the pooled histograms of two classes show."""
+    curves, risks_K = pooled._risk_curves(sums)
+    if len(curves) != 1 or sums.get(pooled.BAD) or not all(counts_K.any() for counts_K in curves[0]):
+        return evidence
+    positives_K, negatives_K = (counts_K[::-1] for counts_K in curves[0])
+    steps = np.flatnonzero(positives_K + negatives_K)
+    if len(steps) > MAX_ROC_POINTS:
+        steps = steps[np.linspace(0, len(steps) - 1, MAX_ROC_POINTS).round().astype(np.int64)]
+    false_rates = (np.cumsum(negatives_K) / negatives_K.sum())[steps].round(5).tolist()
+    true_rates = (np.cumsum(positives_K) / positives_K.sum())[steps].round(5).tolist()
+    return dataclasses.replace(
+        evidence,
+        roc_curve=((0.0, 0.0), *zip(false_rates, true_rates, strict=True)),
+        calibration_curve=diagnostic.calibration_curve(curves, risks_K),
+        curve_rows=round(positives_K.sum() + negatives_K.sum()),
+    )

@@ -1,0 +1,211 @@
+"""Follows an evaluation with the sums for its confidence intervals, and for the difference between two models.
+
+The sums must cover the same sites and rows as the evaluation. If they cannot, the result has no interval and names the
+cause; the evaluation stays valid.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from fl.aggregation.aggregator import Aggregator, Sum
+from fl.aggregation.transport import list_reasons
+from fl.errors import RunError, TooFewSitesError
+from fl.metrics import _estimates, _influence
+from fl.metrics._estimates import Estimate, Intervals, Units, Variance
+from fl.protocol.operations import _INTERVALS, Ping
+from fl.protocol.port import _EVIDENCE, Reply
+from fl.queries._intervals import SquaredInfluences
+from fl.workflows.workflow import Result, Runner, Step, Workflow
+
+OLD_SITE = "runs a release before 0.5.0"
+DATA_CHANGED = "the sites' data changed during the evaluation"
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Evaluated:
+    """The first pass for one model."""
+
+    file: Path
+    result: Mapping[str, Any]
+    """Its entry in the evaluation's result."""
+    asked: tuple[str, ...]
+    sums: Mapping[str, float]
+
+    @property
+    def totals(self) -> Mapping[str, float]:
+        return _influence.totals_of(self.result["metrics"], self.sums, self.result["rows"], self.asked)
+
+    def cause(self, name: str) -> str:
+        """Return why a metric can have no interval, whatever the sites answer."""
+        if self.result["metrics"].get(name) is None:
+            return str(self.result.get("undefined", {}).get(name, _estimates.UNDEFINED))
+        return _influence.obstacle(name, self.asked, self.sums)
+
+
+def refusal_of(reply: Reply) -> str:
+    """Return why the site that has answered a ``Ping`` would not send the sums."""
+    return str(reply.report.get(_INTERVALS, "")) if _EVIDENCE in reply.capabilities else OLD_SITE
+
+
+def check_sites(aggregator: Aggregator, sites: Sequence[str]) -> str:
+    """Return why some sites would not send the sums. No site gets the pooled counts unless all agree."""
+    reasons: dict[str, str] = {}
+    refusals = {reply.site: refusal_of(reply) for reply in aggregator.ask(Ping(with_intervals=True), sites, reasons)}
+    reasons |= {site: refusal for site, refusal in refusals.items() if refusal}
+    return f"not all sites send the sums{list_reasons(reasons)}" if reasons else ""
+
+
+def run_at_all(aggregator: Aggregator, name: str, workflow: Workflow[Any], sites: Sequence[str]) -> Result:
+    """Run a workflow whose sums need all these sites. A masked sum that lacks one is never unmasked.
+
+    Raises:
+        TooFewSitesError: If a site refuses, or fails in each of ``round.attempts`` attempts.
+    """
+    runner = Runner(aggregator, name)
+    aggregator.refusals.clear()
+    aggregator.needs_all = True
+
+    def attempt(cohort: Sequence[str]) -> Result:
+        try:
+            return runner.run(workflow, cohort, {})
+        except TooFewSitesError as err:
+            if aggregator.refusals:
+                raise RunError(err.message) from err
+            raise
+
+    try:
+        return runner.retry(f"the sums for the {name}", lambda: sites, attempt)
+    finally:
+        aggregator.needs_all = False
+
+
+def estimate(
+    aggregator: Aggregator,
+    models: Sequence[Evaluated],
+    sites: Sequence[str],
+    prepare: Callable[[Path], str],
+    *,
+    is_paired: bool,
+) -> Intervals:
+    """Return the intervals of an evaluation whose sites have passed ``check_sites``.
+
+    Args:
+        aggregator: Sums the sites' answers.
+        models: The first pass.
+        sites: Its sites.
+        prepare: Sets the sites up for a model, and returns its digest.
+        is_paired: Whether there are two models, with the same examples.
+    """
+    workflow = _SecondPass(models, prepare, is_paired)
+    try:
+        found = run_at_all(aggregator, "intervals", workflow, sites).value["models"]
+    except RunError as err:
+        return Intervals(cause=err.message)
+    if any(sums["rows"] != model.result["rows"] for sums, model in zip(found, models, strict=True)):
+        return Intervals(cause=DATA_CHANGED)
+    first = found[0]
+    units = Units(
+        count=first["units"], rows=first["rows"], sites=len(sites), sites_with_patients=first["sites_with_patients"]
+    )
+    estimates = tuple(_of_model(model, sums["metrics"]) for model, sums in zip(models, found, strict=True))
+    differences = _differences(models, [sums["metrics"] for sums in found]) if is_paired else {}
+    return Intervals(units=units, models=estimates, differences=differences)
+
+
+@dataclasses.dataclass
+class _Progress:
+    results: list[dict[str, Any]] = dataclasses.field(default_factory=list)
+    last: Sum | None = None
+    query: SquaredInfluences | None = None
+
+
+@dataclasses.dataclass(frozen=True)
+class _SecondPass(Workflow[_Progress]):
+    """One sum for each model. For a pair, the sites keep the first model's influences for the second sum."""
+
+    models: Sequence[Evaluated]
+    prepare: Callable[[Path], str]
+    is_paired: bool
+
+    def start(self) -> _Progress:
+        return _Progress()
+
+    def next(self, state: _Progress) -> Step | Result:
+        place = len(state.results)
+        if state.last and place == len(self.models):
+            return Result({"models": state.results}, state.last)
+        model = self.models[place]
+        state.query = SquaredInfluences(
+            model=self.prepare(model.file),
+            metrics=tuple(name for name in model.result["metrics"] if not model.cause(name)),
+            asked=model.asked,
+            totals=_needed_totals(model),
+            is_kept=self.is_paired and place == 0,
+            other=self.models[0].result["model"] if self.is_paired and place == 1 else None,
+        )
+        return Step(state.query, model.file)
+
+    def absorb(self, state: _Progress, total: Sum) -> _Progress:
+        assert state.query
+        return _Progress([*state.results, state.query.read(total.vector_P)], total)
+
+
+def _needed_totals(model: Evaluated) -> dict[str, float]:
+    """Leave out the counts that no interval uses, because each site receives the rest."""
+    usable = {name for name in model.asked if name in model.result["metrics"] and not model.cause(name)}
+    unused: tuple[str, ...] = ()
+    if usable.isdisjoint(_influence.OF_HISTOGRAMS):
+        unused += ("of", "not")
+    if usable.isdisjoint(_influence.OF_CONFUSION):
+        unused += ("hit", "there", "said")
+    return {name: value for name, value in model.totals.items() if "/" in name or not name.startswith(unused)}
+
+
+def _variance(name: str, model: Evaluated, squares: float, num_units: int) -> Variance:
+    is_auroc = name == "auroc" and name in model.asked
+    return Variance.of(squares, num_units, _influence.rarest_class_rows(model.sums) if is_auroc else 0)
+
+
+def _cause(name: str, model: Evaluated, sums: Mapping[str, Any]) -> str:
+    if cause := model.cause(name):
+        return cause
+    if sums[name]["sites_without_values"]:
+        return _estimates.NOT_BY_EXAMPLE
+    return _estimates.TOO_FEW if sums[name]["informative"] < _estimates.MIN_UNITS else ""
+
+
+def _of_model(model: Evaluated, sums: Mapping[str, Any]) -> dict[str, Estimate]:
+    found = {}
+    for name, value in model.result["metrics"].items():
+        if cause := _cause(name, model, sums):
+            found[name] = Estimate(value=value, cause=cause)
+        else:
+            variance = _variance(name, model, sums[name]["squares"], sums[name]["informative"])
+            found[name] = _estimates.of_metric(name, value, variance)
+    return found
+
+
+def _differences(models: Sequence[Evaluated], sums: Sequence[Mapping[str, Any]]) -> dict[str, Estimate]:
+    first, second = (model.result for model in models)
+    found = {}
+    for name in (name for name in first["metrics"] if name in second["metrics"]):
+        values = first["metrics"][name], second["metrics"][name]
+        difference = None if None in values else values[0] - values[1]
+        if name == "loss" and _loss_unit(first) != _loss_unit(second):
+            found[name] = Estimate(cause="each model's loss is in units of its own target_std")
+        elif cause := _cause(name, models[0], sums[0]) or _cause(name, models[1], sums[1]):
+            found[name] = Estimate(value=difference, cause=cause)
+        else:
+            assert difference is not None
+            num_units = min(of_model[name]["informative"] for of_model in sums)
+            variance = _variance(name, models[0], sums[1][name]["paired_squares"], num_units)
+            found[name] = _estimates.of_difference(difference, variance, magnitude=abs(values[0]))
+    return found
+
+
+def _loss_unit(result: Mapping[str, Any]) -> float:
+    return float(result.get("loss_unit", {}).get("target_std", 1))
