@@ -97,7 +97,7 @@ def approve(fleet, site, submission):
     (study,) = studies(fleet, site)
     review = as_owner(fleet, site, "fl", "site", "study", "show", study["id"])
     assert "python train.py --data" in review
-    as_owner(fleet, site, "fl", "site", "study", "approve", study["id"], "--until", "2099-12-31")
+    as_owner(fleet, site, "fl", "site", "study", "approve", study["id"], "--until", "2099-12-31", "--accept-risk")
 
 
 def kill_waiting_pod(fleet, site, submission):
