@@ -89,6 +89,10 @@ FIELDS: Mapping[str, str] = {
     "local_tensors": "number of tensors that stay at the sites; with any, evaluations are of the personalised models",
     "weight_cap": "the cap that `secagg.count_rows` chose; absent if `secagg.weight_cap` applies",
     "message_type": "Flower's type of the message",
+    "metric": "the metric whose lack of improvement stopped the run",
+    "patience": "`evaluation.patience`",
+    "evidence": "`round`, `sites`, `intervals`, `roc_curve`, `calibration_curve`, `curve_rows` and `baseline`; an "
+    "estimate has `value`, `lower`, `upper`, `standard_error`, `p_value`, and a `cause` if it has no interval",
     "method": "`personalisation.method`, or `local` for a task's own local tensors",
     "metrics": "means over the examples, by name",
     "missing": "sites of the cohort without an update",

@@ -19,6 +19,7 @@ MIN_UNITS = 5
 UNDEFINED = "the metric is undefined or not finite"
 NOT_BY_EXAMPLE = "the evaluation gives no value for each example"
 TOO_FEW = f"a class or the whole set has fewer than {MIN_UNITS} patients or rows"
+MERGED = "sites merge small counts of scores (data.min_cell), which biases it"
 NO_VARIATION = "all patients or rows give the same result"
 
 FRACTIONS = ("accuracy", "auroc", "balanced_accuracy", "f1", "sensitivity", "specificity")
@@ -72,6 +73,8 @@ class Intervals:
     """For two models: the first minus the second."""
     cause: str = ""
     """Why no metric has an interval."""
+    is_merged: bool = False
+    """Whether the AUROC's interval is wider, because sites merge small counts of scores."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -121,6 +124,8 @@ class Variance:
 
     value: float
     df: float
+    shift: float = 0.0
+    """A possible bias with its sign reversed, by which one end of the interval moves outwards."""
 
     @classmethod
     def of(cls, squares: float, num_units: int, class_rows: int = 0) -> Variance:
@@ -153,12 +158,13 @@ def of_difference(value: float, variance: Variance, *, magnitude: float) -> Esti
     if error <= _ROUNDING * magnitude:
         return Estimate(value=value, cause=NO_VARIATION)
     margin = error * _distributions.t_isf((1 - LEVEL) / 2, variance.df)
+    distance = max(0.0, min(value, value + variance.shift), -max(value, value + variance.shift))
     return Estimate(
         value=value,
-        lower=value - margin,
-        upper=value + margin,
+        lower=value - margin + min(variance.shift, 0.0),
+        upper=value + margin + max(variance.shift, 0.0),
         standard_error=error,
-        p_value=2 * _distributions.t_sf(abs(value) / error, variance.df),
+        p_value=2 * _distributions.t_sf(distance / error, variance.df),
     )
 
 

@@ -54,6 +54,22 @@ class Influence:
     """The units in the metric's rarest class or, for a ratio, with any numerator or denominator."""
 
 
+class Side(NamedTuple):
+    """The pooled positives or negatives of one class's ROC curve."""
+
+    label: int
+    is_positive: bool
+    placements_K: F64
+    """For each bin, the share of the other side that it outranks correctly."""
+    size: float
+    area: float
+    num_curves: int
+
+    def members(self, cells: Mapping[str, I64]) -> npt.NDArray[np.bool_]:
+        """Return which of a site's examples are on this side."""
+        return np.asarray((cells["actual"] == self.label) == self.is_positive)
+
+
 class _Term(NamedTuple):
     """One class's part of a metric, or the whole of a ratio."""
 
@@ -126,21 +142,24 @@ def _curves(totals: pooled.Sums) -> dict[int, tuple[F64, F64]]:
     return {label: curve for label, curve in pooled.histograms(totals).items() if curve[0].any() and curve[1].any()}
 
 
-def _of_auroc(cells: Mapping[str, I64], totals: pooled.Sums) -> Iterator[_Term]:
-    """Use DeLong's placement values, with his factor n / (n - 1) for each class."""
+def sides_of_auroc(totals: pooled.Sums) -> Iterator[Side]:
+    """Yield the positives and the negatives of each curve."""
     curves = _curves(totals)
     for label, (positives_K, negatives_K) in curves.items():
         area = pooled._auroc(positives_K, negatives_K)
         lower_negatives_K = (np.cumsum(negatives_K) - negatives_K / 2) / negatives_K.sum()
         higher_positives_K = 1 - (np.cumsum(positives_K) - positives_K / 2) / positives_K.sum()
-        is_positive_N = cells["actual"] == label
-        for is_member_N, placements_K, size in (
-            (is_positive_N, lower_negatives_K, float(positives_K.sum())),
-            (~is_positive_N, higher_positives_K, float(negatives_K.sum())),
-        ):
-            divisor = len(curves) * math.sqrt(size * max(size - 1, 1))
-            values_N = is_member_N * (placements_K[cells[str(label)]] - area) / divisor
-            yield _Term(values_N, is_member_N, size)
+        yield Side(label, True, lower_negatives_K, float(positives_K.sum()), area, len(curves))
+        yield Side(label, False, higher_positives_K, float(negatives_K.sum()), area, len(curves))
+
+
+def _of_auroc(cells: Mapping[str, I64], totals: pooled.Sums) -> Iterator[_Term]:
+    """Use DeLong's placement values, with his factor n / (n - 1) for each class."""
+    for side in sides_of_auroc(totals):
+        is_member_N = side.members(cells)
+        divisor = side.num_curves * math.sqrt(side.size * max(side.size - 1, 1))
+        values_N = is_member_N * (side.placements_K[cells[str(side.label)]] - side.area) / divisor
+        yield _Term(values_N, is_member_N, side.size)
 
 
 def _of_brier(cells: Mapping[str, I64], totals: pooled.Sums) -> Iterator[_Term]:

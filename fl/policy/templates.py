@@ -62,6 +62,7 @@ min_cell = 5                                     # smaller counts are suppressed
 # min_people = 10                                # needs the dataset's id_column
 # secagg_only = true                             # send counts and statistics only with secure aggregation
 # queries_per_day = 20
+# intervals = true                               # send the sums for confidence intervals without an approval
 # model_dirs = ["/models"]                       # base models that the text task may load
 
 # [analyses]                                     # none is allowed; what each reveals: docs/analyses-disclosure.md

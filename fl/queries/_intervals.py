@@ -5,15 +5,15 @@ from __future__ import annotations
 import dataclasses
 import functools
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, ClassVar
 
 import numpy as np
 
 from fl.arrays import I64, Arrays
 from fl.errors import ConfigError, TaskError
-from fl.metrics import _influence, pooled
-from fl.metrics._influence import Influence
+from fl.metrics import _influence, _merging, pooled
+from fl.metrics._influence import Influence, Rows
 from fl.protocol.operations import _INTERVALS
 from fl.queries import suppression
 from fl.queries._observation import OTHER_EXAMPLES, KeptInfluences, Observation, observe
@@ -89,7 +89,7 @@ class SquaredInfluences(Query):
     @property
     def size(self) -> int:
         per_metric = 2 * COUNT_DIGITS + FLOAT_SUM * (2 if self.other else 1)
-        return HEAD + 2 * COUNT_DIGITS + per_metric * len(self.metrics)
+        return HEAD + 3 * COUNT_DIGITS + 2 * FLOAT_SUM + per_metric * len(self.metrics)
 
     @property
     def subjects(self) -> tuple[str, ...]:
@@ -102,13 +102,18 @@ class SquaredInfluences(Query):
         num_units = observation.rows.num_units
         min_cell = suppression.min_cell_of(site)
         suppression.check_size(Survey(rows=num_units), min_cell)
-        influences = dict(self._influences(observation, site))
+        rows = _as_reported(observation, site)
+        influences = dict(self._influences(observation, rows, site))
+        allowance = self._allowance(rows, influences, site)
         earlier = self._earlier(observation, site)
         if self.is_kept:
             KeptInfluences(model=self.model, alignment=observation.alignment(), influences=influences).save(site.state)
         writer = Writer(observation.result.num_examples)
         writer.count(num_units)
         writer.count(int(observation.has_patients))
+        writer.count(int(min_cell > 1))
+        writer.number(allowance.shift)
+        writer.number(allowance.variance)
         nothing = Influence(np.zeros(num_units), 0)
         for name in self.metrics:
             own = influences.get(name, nothing)
@@ -123,6 +128,8 @@ class SquaredInfluences(Query):
     def read(self, sum_P: I64) -> dict[str, Any]:
         reader = Reader(sum_P)
         found = {"rows": reader.rows, "units": reader.count(), "sites_with_patients": reader.count()}
+        found["merging_sites"] = reader.count()
+        merging = {"shift": reader.number(), "variance": reader.number()}
         metrics = {}
         for name in self.metrics:
             metrics[name] = {
@@ -131,23 +138,29 @@ class SquaredInfluences(Query):
                 "squares": reader.number(),
                 "paired_squares": reader.number() if self.other else None,
             }
-        return {**found, "metrics": metrics}
+        return {**found, "merging": merging, "metrics": metrics}
 
-    def _influences(self, observation: Observation, site: Site) -> Iterator[tuple[str, Influence]]:
+    def _influences(self, observation: Observation, rows: Rows, site: Site) -> Iterator[tuple[str, Influence]]:
         """Yield the influences on the metrics as the site has reported them: merged, or not at all."""
         min_cell = suppression.min_cell_of(site)
         people = observation.people
         sent = suppression.suppress_sums(
             observation.result.sums, min_cell, is_masked=site.access.is_masked, people=people
         )
-        rows = observation.rows
-        rows = dataclasses.replace(rows, cells=suppression._merged_cells(rows.cells, min_cell, people))
         withheld = withheld_metrics(self.asked, sent)
         for name in self.metrics:
             if name in withheld:
                 yield name, Influence(np.zeros(rows.num_units), 0)
             elif influence := _influence.of_metric(name, self.asked, rows, self.totals):
                 yield name, influence
+
+    def _allowance(self, rows: Rows, influences: Mapping[str, Influence], site: Site) -> _merging.Allowance:
+        min_cell = suppression.min_cell_of(site)
+        has_auroc = "auroc" in self.asked and "auroc" in influences and influences["auroc"].num_informative > 0
+        if min_cell <= 1 or not has_auroc:
+            return _merging.Allowance()
+        rows_per_person = len(rows.units_N) / rows.num_units if site.access.id_column else 1
+        return _merging.of_site(rows.cells, self.totals, movable_rows=2 * min_cell * rows_per_person)
 
     def _earlier(self, observation: Observation, site: Site) -> KeptInfluences | None:
         if self.other is None:
@@ -158,6 +171,12 @@ class SquaredInfluences(Query):
         if earlier.alignment != observation.alignment():
             raise TaskError(OTHER_EXAMPLES, public=True)
         return earlier
+
+
+def _as_reported(observation: Observation, site: Site) -> Rows:
+    """Return the rows with the score bins of the site's merged histograms."""
+    cells = suppression._merged_cells(observation.rows.cells, suppression.min_cell_of(site), observation.people)
+    return dataclasses.replace(observation.rows, cells=cells)
 
 
 def withheld_metrics(asked: Sequence[str], sent: pooled.Sums) -> set[str]:

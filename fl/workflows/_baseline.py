@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import dataclasses
 import logging
+import math
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
@@ -115,11 +116,11 @@ def summarise(aggregator: Aggregator, config: RunConfig, model: _intervals.Evalu
     metrics = {}
     for name, num_sites in found["counts"].items():
         if name in found["metrics"]:
-            metrics[name] = _comparison(found["metrics"][name], has_values=name in found["with_values"])
+            metrics[name] = _comparison(found, name, model.asked, has_values=name in found["with_values"])
         else:
             cause = f"fewer than {minimum} sites have a comparison" if minimum > 1 else "no site has a comparison"
             metrics[name] = Comparison(difference=Estimate(cause=cause), num_sites=num_sites)
-    own = {site: _of_site(sums, names) for site, sums in found["sites"].items()}
+    own = {site: _of_site(sums, names, model.asked) for site, sums in found["sites"].items()}
     return Baseline(rounds=rounds, units=units, metrics=metrics, sites=own)
 
 
@@ -148,7 +149,7 @@ class _Differences(Workflow[tuple[Sum, ...]]):
         if len(state) == 1:
             return Step(query)
         total = state[1]
-        own = {site: query.read(numbers_P)["metrics"] for site, numbers_P in total.per_site.items()}
+        own = {site: query.read(numbers_P) for site, numbers_P in total.per_site.items()}
         found = query.read(total.vector_P) | {"counts": counts, "with_values": query.with_values, "sites": own}
         return Result(found, total)
 
@@ -163,13 +164,16 @@ class _Differences(Workflow[tuple[Sum, ...]]):
         return dataclasses.replace(self.count, counted=(), metrics=metrics, with_values=with_values)
 
 
-def _comparison(sums: Mapping[str, Any], *, has_values: bool) -> Comparison:
+def _comparison(answer: Mapping[str, Any], name: str, asked: Sequence[str], *, has_values: bool) -> Comparison:
+    """Return a metric's comparison from one site's answer, or from the sum of all."""
+    sums = answer["metrics"][name]
     weight = sums["weight"]
     if weight <= 0 or sums["df"] <= 0:
         return Comparison(difference=Estimate(cause=UNAVAILABLE))
     difference = sums["difference"] / weight
     federated = sums["federated"] / weight
-    variance = Variance(sums["variance"] / weight**2, sums["df"])
+    is_delong = name == "auroc" and name in asked and answer["units"] == answer["rows"]
+    variance = Variance(sums["variance"] / weight**2, math.inf if is_delong else sums["df"])
     return Comparison(
         federated=federated if has_values else None,
         local=federated - difference if has_values else None,
@@ -178,6 +182,6 @@ def _comparison(sums: Mapping[str, Any], *, has_values: bool) -> Comparison:
     )
 
 
-def _of_site(sums: Mapping[str, Any], names: Sequence[str]) -> dict[str, Comparison]:
-    unavailable = Comparison(difference=Estimate(cause=UNAVAILABLE))
-    return {name: _comparison(sums[name], has_values=True) if name in sums else unavailable for name in names}
+def _of_site(answer: Mapping[str, Any], names: Sequence[str], asked: Sequence[str]) -> dict[str, Comparison]:
+    unavailable = dict.fromkeys(names, Comparison(difference=Estimate(cause=UNAVAILABLE)))
+    return unavailable | {name: _comparison(answer, name, asked, has_values=True) for name in answer["metrics"]}

@@ -16,6 +16,7 @@ from fl.aggregation.transport import list_reasons
 from fl.errors import RunError, TooFewSitesError
 from fl.metrics import _estimates, _influence
 from fl.metrics._estimates import Estimate, Intervals, Units, Variance
+from fl.metrics._merging import Allowance
 from fl.protocol.operations import _INTERVALS, Ping
 from fl.protocol.port import _EVIDENCE, Reply
 from fl.queries._intervals import SquaredInfluences
@@ -111,9 +112,10 @@ def estimate(
     units = Units(
         count=first["units"], rows=first["rows"], sites=len(sites), sites_with_patients=first["sites_with_patients"]
     )
-    estimates = tuple(_of_model(model, sums["metrics"]) for model, sums in zip(models, found, strict=True))
-    differences = _differences(models, [sums["metrics"] for sums in found]) if is_paired else {}
-    return Intervals(units=units, models=estimates, differences=differences)
+    estimates = tuple(_of_model(model, sums) for model, sums in zip(models, found, strict=True))
+    differences = _differences(models, found) if is_paired else {}
+    is_merged = any(sums["merging"]["variance"] > 0 for sums in found)
+    return Intervals(units=units, models=estimates, differences=differences, is_merged=is_merged)
 
 
 @dataclasses.dataclass
@@ -165,14 +167,25 @@ def _needed_totals(model: Evaluated) -> dict[str, float]:
     return {name: value for name, value in model.totals.items() if "/" in name or not name.startswith(unused)}
 
 
-def _variance(name: str, model: Evaluated, squares: float, num_units: int) -> Variance:
-    is_auroc = name == "auroc" and name in model.asked
-    return Variance.of(squares, num_units, _influence.rarest_class_rows(model.sums) if is_auroc else 0)
+def _variance(name: str, model: Evaluated, squares: float, answers: Sequence[Mapping[str, Any]]) -> Variance:
+    """Return the variance of one model's metric, or of the difference between two."""
+    num_units = min(answer["metrics"][name]["informative"] for answer in answers)
+    if not (name == "auroc" and name in model.asked):
+        return Variance.of(squares, num_units)
+    variance = Variance.of(squares, num_units, _influence.rarest_class_rows(model.sums))
+    allowances = [Allowance(**answer["merging"]) for answer in answers]
+    shift = allowances[0].shift - sum(other.shift for other in allowances[1:])
+    # Equal models are merged alike, so their difference has no error at all.
+    added = sum(allowance.variance for allowance in allowances) if squares else 0.0
+    return Variance(variance.value + added, variance.df, shift)
 
 
-def _cause(name: str, model: Evaluated, sums: Mapping[str, Any]) -> str:
+def _cause(name: str, model: Evaluated, answer: Mapping[str, Any]) -> str:
     if cause := model.cause(name):
         return cause
+    sums = answer["metrics"]
+    if name == "brier" and name in model.asked and answer["merging_sites"]:
+        return _estimates.MERGED
     if sums[name]["sites_without_values"]:
         return _estimates.NOT_BY_EXAMPLE
     return _estimates.TOO_FEW if sums[name]["informative"] < _estimates.MIN_UNITS else ""
@@ -184,7 +197,7 @@ def _of_model(model: Evaluated, sums: Mapping[str, Any]) -> dict[str, Estimate]:
         if cause := _cause(name, model, sums):
             found[name] = Estimate(value=value, cause=cause)
         else:
-            variance = _variance(name, model, sums[name]["squares"], sums[name]["informative"])
+            variance = _variance(name, model, sums["metrics"][name]["squares"], [sums])
             found[name] = _estimates.of_metric(name, value, variance)
     return found
 
@@ -201,8 +214,7 @@ def _differences(models: Sequence[Evaluated], sums: Sequence[Mapping[str, Any]])
             found[name] = Estimate(value=difference, cause=cause)
         else:
             assert difference is not None
-            num_units = min(of_model[name]["informative"] for of_model in sums)
-            variance = _variance(name, models[0], sums[1][name]["paired_squares"], num_units)
+            variance = _variance(name, models[0], sums[1]["metrics"][name]["paired_squares"], sums)
             found[name] = _estimates.of_difference(difference, variance, magnitude=abs(values[0]))
     return found
 

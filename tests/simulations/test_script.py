@@ -181,3 +181,22 @@ def test_the_rehearsal_finds_state_that_is_missing_from_keep(tmp_path, capsys, h
     assert answers["global_model"]
     assert answers["new_process"] is has_keep
     assert any("keep" in warning for warning in answers["warnings"]) is not has_keep
+
+
+def test_a_script_has_a_local_baseline_and_intervals_by_patient(tmp_path):
+    source = SCRIPT.replace(
+        """    return {"loss": np.mean(errors(test) ** 2), "examples": len(test)}""",
+        """    return {"loss": errors(table) ** 2, "patients": [f"P{row // 2}" for row in range(len(table))]}""",
+    )
+    result = fl.simulate(project(tmp_path, source), tmp_path / "journal", overrides={"baseline": {}})
+    assert str(result.evidence.intervals.units) == "49 patients with 95 rows"
+    for site in SIZES:
+        rows = script_projects.table_of(site)
+        models = federated_average(3), federated_average(3, sites=[site])
+        federated, local = ((rows[:, :3] @ slopes - rows[:, 3]) ** 2 for slopes in models)
+        deviations = np.bincount(np.arange(len(rows)) // 2, federated - local - np.mean(federated - local))
+        error = np.sqrt(deviations @ deviations * len(deviations) / (len(deviations) - 1)) / len(rows)
+        comparison = result.evidence.baseline.sites[site]["loss"]
+        assert (comparison.federated, comparison.local) == pytest.approx((federated.mean(), local.mean()), rel=1e-4)
+        assert comparison.difference.standard_error == pytest.approx(error, rel=1e-3)
+        assert log_of(tmp_path / "journal", site).count("preprocessing") == 2  # the baseline has its own directory

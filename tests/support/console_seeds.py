@@ -25,7 +25,7 @@ from tests.support.approvals import a_request
 from tests.support.egress import make_home
 
 EXAMPLE = Path(__file__).parents[2] / "examples/study"
-READ_ONLY_PAGES = ("/activity", "/datasets", "/policy", "/privacy", "/egress")
+READ_ONLY_PAGES = ("/activity", "/results", "/datasets", "/policy", "/privacy", "/egress")
 MARKUP = "\"'><img src=x onerror=alert(1)>\u202egpj\u2066{{7*7}}" + "W" * 60
 CLAIMS = dict.fromkeys(("run", "project", "submitter", "purpose"), MARKUP)
 RECORD = "Erika Mustermann"

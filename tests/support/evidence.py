@@ -105,7 +105,9 @@ class Federation:
         credentials = self._credentials if config.secagg else None
         with Journal(self.journal, clock=SimulatedTime().clock) as journal:
             self.sites.state_of = functools.partial(state_ref_for, config, journal.state)
-            return Engine(journal, config, self.sites, create_aggregator(config.strategy), credentials=credentials).run()
+            return Engine(
+                journal, config, self.sites, create_aggregator(config.strategy), credentials=credentials
+            ).run()
 
     def model(self, number):
         return load_file(model_path(self.journal, number))

@@ -29,12 +29,12 @@ def verdict(name: str, comparison: Comparison, directions: Mapping[str, str]) ->
     if difference.value is None or difference.lower is None or difference.upper is None:
         return f"The comparison by {label} is unavailable, because {difference.cause}."
     numbers = (
-        f"its {label} is {tables.number(comparison.federated)} against {tables.number(comparison.local)}, "
+        f"the {label} is {tables.number(comparison.federated)} against {tables.number(comparison.local)}, "
         f"and the difference lies between {tables.number(difference.lower, like=difference)} and "
         f"{tables.number(difference.upper, like=difference)} with 95 % confidence"
     )
     if difference.lower <= 0 <= difference.upper:
-        return f"This site's data does not show whether the federated model is better than its own: {numbers}."
+        return f"This site's data does not show whether the federated model is better than the site's own: {numbers}."
     is_better = (difference.value > 0) == is_better_higher(name, directions=directions)
     return f"The federated model is {'better' if is_better else 'worse'} than this site's own: {numbers}."
 
@@ -91,6 +91,8 @@ def _evaluation(state: RunState, config: Mapping[str, Any], evidence: Evidence) 
             "The AUROC was computed from pooled histograms of the scores, and its variance by the method of "
             f"DeLong et al. (1988){clustered}."
         )
+    if evidence.intervals.is_merged:
+        yield "Sites merged histogram bins with small counts, and the AUROC's interval was widened to allow for that."
     if 0 < evidence.curve_rows < units.rows:
         yield f"Metrics of classes cover {evidence.curve_rows:,} rows, because sites withheld small counts."
     if selection_note(state):

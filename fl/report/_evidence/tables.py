@@ -79,6 +79,8 @@ def intervals_notes(intervals: Intervals) -> list[str]:
     if intervals.units is None:
         return [f"there are no intervals: {intervals.cause}"]
     notes = [f"the intervals cover the sampling of {intervals.units}, but not the randomness of training"]
+    if intervals.is_merged:
+        notes.append("sites merge small counts of scores, which can raise the auroc; its interval allows for that")
     of_models = {name: estimate for model in intervals.models for name, estimate in model.items() if estimate.cause}
     of_differences = {name: it for name, it in intervals.differences.items() if name not in of_models}
     return [

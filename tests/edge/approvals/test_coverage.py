@@ -227,3 +227,11 @@ def test_repeating_a_decision_writes_nothing(site, approved):
     site.home.datasets.write_text("[")
     assert ask(site.home, a_request(task=GLM, run="other"), (), "default", is_repeat=True).is_approved
     assert files() == before
+
+
+def test_an_earlier_approval_does_not_cover_the_sums_for_intervals(site, approved):
+    study = approved(STUDY)
+    assert site.wait(STUDY, intervals="requested") == study
+    assert "data.intervals is not set" in " ".join(site.fl("study", "show").split())
+    site.approve(study)
+    assert site.ask(STUDY, intervals="requested").is_approved

@@ -78,7 +78,7 @@ def test_a_read_only_user_reads_every_page_and_can_only_sign_out(http, home, cap
         if method != "GET" and path != "/sign-out":
             refusal = http.request(method, path, data={"csrf": csrf})
             assert (refusal.status_code, "access is read-only" in refusal.text) == (403, True)
-    for path in ("/", "/activity", "/datasets", "/policy", "/privacy"):
+    for path in ("/", "/activity", "/results", "/datasets", "/policy", "/privacy"):
         shown = http.get(path).raise_for_status()
         assert re.findall(r'method="post" action="(.*?)"', shown.text) == ["/sign-out"]
     submit_form(http, page, "sign-out")

@@ -23,7 +23,9 @@ NEUTRAL_TABLES = {
     "round": "cohort min_online over_selection quorum linger_s deadline_s deadline_min_s deadline_max_s "
     "deadline_grows deadline_factor attempts wait_s owner_wait_s outage_wait_s rejoin_s "
     "open_for_s work count_late encoding sites",
-    "evaluation": "sites_every cohort centre_every metrics best_by directions split assume_pretrained",
+    "evaluation": "sites_every cohort centre_every metrics best_by directions split assume_pretrained "
+    "intervals patience",
+    "baseline": "rounds epochs batch_size learning_rate weight_decay",
     "secagg": "profile suite clip clip_grows l2_clip weight_cap count_rows metrics max_dropout_fraction "
     "stage_deadline_s",
     "privacy": "epsilon delta protects mode clip max_dropouts spare_rounds metric_limits rounds_each question_epsilon "

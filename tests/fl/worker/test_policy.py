@@ -72,6 +72,7 @@ ELSEWHERE = {
     "tests/fl/worker/test_analyses.py": "analyses.allow analyses.max_terms_per_row analyses.min_time_step "
     "analyses.max_depth analyses.max_sums analyses.min_cell",
     "tests/fl/analyses/test_inference.py": "analyses.site_estimates",
+    "tests/fl/workflows/test_baseline.py": "data.intervals",
     "tests/fl/tasks/test_access.py": "data.model_dirs",
     "tests/fl/privacy": "privacy.epsilon_per_run privacy.delta privacy.modes privacy.protects privacy.group",
 }
@@ -109,7 +110,9 @@ def answer(directory, request, model, restriction=""):
 
 
 def test_every_operation_has_a_rule_and_every_key_of_the_policy_a_test():
-    assert sorted(it.__name__ for it in request_checks.RULES) == OPERATIONS
+    baselines = set(operations._BASELINE_OPERATIONS)  # kinds of Personalise
+    assert sorted(it.__name__ for it in request_checks.RULES.keys() - baselines) == OPERATIONS
+    assert {request_checks.RULES[it] for it in baselines} == {request_checks.RULES[operations.Personalise]}
     assert releases.NAMES.keys() == request_checks.RULES.keys()
     tables = {"secagg": SitePolicy, "data": DataPolicy, "analyses": AnalysisPolicy, "privacy": PrivacyPolicy}
     keys = {f"{table}.{field.name}" for table, cls in tables.items() for field in dataclasses.fields(cls)}

@@ -110,3 +110,25 @@ def test_a_private_gate_without_a_baseline_warns_only_of_thresholds_that_it_cann
 def test_a_verdict_warns_only_inside_the_95_percent_interval_of_the_noise(value, warnings):
     failed = Verdict(where="sites", metric="loss", wanted="", found=None, holds=False, words="")
     assert len(_with_value(failed, Bound(at_most=0.0), value, noise=1.0).warnings) == warnings
+
+
+@pytest.mark.parametrize(
+    ("difference", "holds", "words"),
+    [
+        ({"value": 0.02, "lower": 0.005, "upper": 0.035}, True, "(0.0050 to 0.0350)"),
+        ({"value": 0.02, "lower": -0.01, "upper": 0.05}, False, "(-0.0100 to 0.0500)"),
+        (None, False, "without an interval (oslo refuses)"),
+    ],
+)
+def test_a_gate_can_require_the_whole_interval_of_a_difference(difference, holds, words):
+    intervals = {"units": {"count": 100}, "differences": {"accuracy": difference}}
+    found = {"intervals": intervals if difference else {"cause": "oslo refuses"}}
+    models = entry(0.92), entry(0.9)
+    assert verdict({"against": {"accuracy": {"at_least": 0}}}, *models, **found).holds
+    strict = verdict({"against": {"accuracy": {"at_least": 0, "interval": True}}}, *models, **found)
+    assert (strict.holds, strict.words.endswith(words)) == (holds, True)
+
+
+def test_only_pooled_metrics_can_require_an_interval():
+    with pytest.raises(ConfigError, match="only pooled metrics have intervals"):
+        Gate.from_dict({"worst_site": {"accuracy": {"at_least": 0, "interval": True}}})

@@ -1,0 +1,68 @@
+"""What ``fl run sweep`` plans and refuses before it submits anything."""
+
+import json
+
+import pytest
+
+from fl import cli
+from fl.errors import ConfigError
+from fl.privacy.section import PrivacySection
+from server.commands.run._sweep import execution, plan
+
+RUN = 'version = 2\nrun = { rounds = 2 }\ntask = { name = "digits", network = "linear" }\n'
+RATES = '[sweep]\n"training.learning_rate" = [0.1, 0.2]\n'
+
+
+@pytest.fixture
+def file(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+    def write(text):
+        (tmp_path / "run.toml").write_text(RUN + text)
+        return tmp_path / "run.toml"
+
+    return write
+
+
+def test_the_number_of_runs_and_their_privacy_cost_come_first(file, capsys):
+    path = file("privacy = { epsilon = 1.0 }\n" + RATES)
+    assert cli.run(["run", "sweep", str(path), "--seeds", "1-2", "--dry-run", "--json"]) == 0
+    printed = capsys.readouterr()
+    assert "4 runs with 8 rounds in all" in printed.err
+    total_rho = PrivacySection(epsilon=json.loads(printed.out)["epsilon"]).terms(2).cost.rho
+    assert total_rho == pytest.approx(4 * PrivacySection(epsilon=1.0).terms(2).cost.rho, rel=0.01)
+
+    assert cli.run(["run", "sweep", str(path)]) == 2
+    assert "add --yes" in capsys.readouterr().err
+    assert not (path.parent / "run-sweep").exists()
+
+
+def test_only_secure_variants_from_the_same_model_share_a_cohort(file):
+    assert [it.shares_model for it in plan.variants(file("secagg = {}\n" + RATES), {}, None)] == [True, True]
+    assert [it.shares_model for it in plan.variants(file("secagg = {}\n"), {}, [1, 2])] == [False, False]
+    assert [it.shares_model for it in plan.variants(file(RATES), {}, None)] == [False, False]
+
+
+@pytest.mark.parametrize(
+    ("text", "words"),
+    [
+        ("", "nothing to sweep"),
+        ('[sweep]\n"population.sites" = [3, 4]\n', "no effect at real sites"),
+        ('[sweep]\n"training.epochs" = [1, 0]\n', "the variant epochs-0"),
+        ("secagg = {}\nround = { cohort = 0.8 }\n" + RATES, "samples the sites"),
+        ('secagg = {}\n[sweep]\n"round.sites" = [["a", "b", "c"], ["a", "b", "c", "d"]]\n', "need the same sites"),
+    ],
+)
+def test_an_invalid_or_revealing_sweep_is_refused(file, text, words):
+    with pytest.raises(ConfigError, match=words):
+        plan.variants(file(text), {}, None)
+
+
+def test_a_record_is_read_again_and_a_later_format_is_refused(tmp_path):
+    record = execution.Record.read(tmp_path / "sweep")
+    record.runs["seed-1"] = execution.Submitted(run="first", digest="ab")
+    record.save()
+    assert execution.Record.read(tmp_path / "sweep") == record
+    (tmp_path / "sweep" / execution.FILE).write_text('{"format": 2}')
+    with pytest.raises(ConfigError, match="from a later release"):
+        execution.Record.read(tmp_path / "sweep")
