@@ -78,7 +78,7 @@ def _latest_replies(home: Home) -> list[dict[str, Any]]:
 
 def results(home: Home) -> dict[str, Any]:
     """Return the facts of ``fl site personal compare``, for the latest runs."""
-    from edge.reports import _comparisons
+    from edge import _comparisons
     from edge.runner.site_state import stored_runs
 
     found = _comparisons.find(stored_runs(home.path))

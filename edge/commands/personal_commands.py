@@ -89,8 +89,7 @@ def _compare(
 
     A run with a local baseline stores the comparison after its last round. The console shows it under Results.
     """
-    from edge import personal_models
-    from edge.reports import _comparisons
+    from edge import _comparisons, personal_models
     from fl.config import to_dict
 
     runs = personal_models._runs(None if simulation else home_of(home), simulation)

@@ -428,7 +428,7 @@ class Personalised(Event):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class StoppedEarly(Event):
+class _StoppedEarly(Event):
     """This round is the last, because a metric ``at`` the sites or the centre has not improved for some evaluations."""
 
     round: int
@@ -438,7 +438,7 @@ class StoppedEarly(Event):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class BaselineTrained(Event):
+class _BaselineTrained(Event):
     """The sites have trained their local baselines up to this one of their ``rounds``."""
 
     round: int
@@ -446,7 +446,7 @@ class BaselineTrained(Event):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class EvidenceComputed(Event):
+class _EvidenceComputed(Event):
     """The last model's confidence intervals and curves, and its comparison with the sites' local baselines."""
 
     evidence: Evidence

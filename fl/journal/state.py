@@ -24,7 +24,7 @@ PROGRESS_EVENTS = (
     events.RoundCommitted,
     events.Evaluated,
     events.SitePersonalised,
-    events.BaselineTrained,
+    events._BaselineTrained,
     events.RunEnded,
 )
 """The events after which a wait for sites has a new timeout."""
@@ -189,7 +189,7 @@ class RunState:
     training: Participation = dataclasses.field(default_factory=Participation)
     queries: Participation = dataclasses.field(default_factory=Participation)
     failures: int = 0
-    stopped: events.StoppedEarly | None = dataclasses.field(default=None, kw_only=True)
+    stopped: events._StoppedEarly | None = dataclasses.field(default=None, kw_only=True)
     baseline_rounds: int = dataclasses.field(default=0, kw_only=True)
     evidence: Evidence | None = dataclasses.field(default=None, kw_only=True)
     _opened_at: datetime.datetime | None = dataclasses.field(default=None, compare=False, repr=False)
@@ -254,11 +254,11 @@ class RunState:
                 self.personalised_sites.add(event.site)
             case events.Personalised() as event:
                 self.personalised = event
-            case events.StoppedEarly() as event:
+            case events._StoppedEarly() as event:
                 self.stopped = event
-            case events.BaselineTrained() as event:
+            case events._BaselineTrained() as event:
                 self.baseline_rounds = event.round
-            case events.EvidenceComputed() as event:
+            case events._EvidenceComputed() as event:
                 self.evidence = event.evidence
             case events.ClassesCounted() as event:
                 self.classes = event

@@ -119,10 +119,10 @@ class SquaredInfluences(Query):
             own = influences.get(name, nothing)
             writer.count(int(name not in influences))
             writer.count(own.num_informative if own.num_informative >= min_cell else 0)
-            writer.number(own.values_U @ own.values_U)
+            writer.number(float(own.values_U @ own.values_U))
             if earlier:
                 differences_U = own.values_U - earlier.influences.get(name, nothing).values_U
-                writer.number(differences_U @ differences_U)
+                writer.number(float(differences_U @ differences_U))
         return writer.answer()
 
     def read(self, sum_P: I64) -> dict[str, Any]:

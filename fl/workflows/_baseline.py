@@ -90,7 +90,7 @@ def _train(
         sites = [reply.site for reply in trained]
         if not sites:
             break
-        journal.append(events.BaselineTrained(round=number, rounds=rounds))
+        journal.append(events._BaselineTrained(round=number, rounds=rounds))
         log.info("baseline round %d of %d: %s", number, rounds, counted(len(sites), "site"))
     exchange.amend(agreed)
 

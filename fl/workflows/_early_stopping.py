@@ -11,7 +11,7 @@ from fl.metrics import is_better_higher
 from fl.runfile import RunConfig
 
 
-def decide(config: RunConfig, state: RunState) -> events.StoppedEarly | None:
+def decide(config: RunConfig, state: RunState) -> events._StoppedEarly | None:
     """Return the event that makes the latest committed round the last, if the run should stop.
 
     With secure aggregation or differential privacy, a round's evaluation arrives with the next round's updates. An
@@ -39,4 +39,4 @@ def decide(config: RunConfig, state: RunState) -> events.StoppedEarly | None:
             without_improvement += 1
     if without_improvement < evaluation.patience:
         return None
-    return events.StoppedEarly(round=number, metric=best.metric, at=best.at, patience=evaluation.patience)
+    return events._StoppedEarly(round=number, metric=best.metric, at=best.at, patience=evaluation.patience)

@@ -46,7 +46,7 @@ def run(exchange: Exchange, config: RunConfig, credentials: Credentials | None) 
             exchange.warn(f"the metrics have no intervals: {evidence.intervals.cause}")
         if evidence.baseline and evidence.baseline.cause not in ("", evidence.intervals.cause):
             exchange.warn(f"the centre has no comparison with the local baselines: {evidence.baseline.cause}")
-    exchange.journal.append(events.EvidenceComputed(evidence=evidence))
+    exchange.journal.append(events._EvidenceComputed(evidence=evidence))
 
 
 def _without_sums(config: RunConfig, state: RunState, cause: str) -> Evidence:

@@ -63,9 +63,9 @@ def line(record: Record) -> str | None:
         case events.Personalised() as event:
             stored = f"personalised models stored at {formatting.plural(len(event.survivors), 'site')}"
             return f"{stored}: {_words(event.metrics)}" if event.metrics else stored
-        case events.StoppedEarly() as event:
+        case events._StoppedEarly() as event:
             return f"round {event.round} is the last, because {event.metric} no longer improves"
-        case events.BaselineTrained() as event:
+        case events._BaselineTrained() as event:
             return f"local baselines: round {event.round} of {event.rounds}"
         case events.RunEnded() as event:
             return f"run {event.status}: {event.reason}"

@@ -7,17 +7,11 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Callable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
 
-from fl.console import Table
-from fl.report import formatting
-from simulations.report import phrases
 from simulations.report.trial import Trial
 from simulations.report.variants import Stat, Variant, _labels
-
-if TYPE_CHECKING:
-    from simulations.report.comparison import Comparison
 
 FOLD = "holdout.fold"
 MAX_METRICS = 6
@@ -40,11 +34,11 @@ class Combined:
     """With ``[baseline]``: the federated minus the local models."""
 
 
-def combine(comparison: Comparison) -> list[Combined]:
-    """Return the cross-validations among the variants; nothing unless variants differ in their fold."""
+def combine(variants: Sequence[Variant], places: Mapping[str, str]) -> list[Combined]:
+    """Return the cross-validations among the variants, for the metrics that were not measured in training."""
     groups: dict[str, list[Variant]] = {}
     settings: dict[str, dict[str, Any]] = {}
-    for variant in comparison.variants:
+    for variant in variants:
         if FOLD in variant.settings and _holdout(variant.trials[0]).get("folds"):
             others = {key: value for key, value in variant.settings.items() if key != FOLD}
             key = json.dumps(others, sort_keys=True)
@@ -53,28 +47,8 @@ def combine(comparison: Comparison) -> list[Combined]:
     if not groups:
         return []
     labels = _labels(list(settings.values())) if len(groups) > 1 else ["all folds"]
-    metrics = [name for name, place in comparison.metrics.items() if place != "training"]
+    metrics = [name for name, place in places.items() if place != "training"]
     return [_combined(label, group, metrics) for label, group in zip(labels, groups.values(), strict=True)]
-
-
-def table(comparison: Comparison) -> Table | None:
-    """Return one row for each cross-validation."""
-    found = combine(comparison)
-    if not found:
-        return None
-    names = dict.fromkeys(name for it in found for name in it.metrics)
-    metrics = sorted(names, key=lambda name: name != comparison.metric)[:MAX_METRICS]
-    differences = [name for name in metrics if any(name in it.differences for it in found)]
-    columns = ["folds combined", "folds", "seeds", *metrics, *(f"{name} minus local" for name in differences)]
-    rows = []
-    for it in found:
-        stats = [(name, it.metrics.get(name)) for name in metrics]
-        stats += [(name, it.differences.get(name)) for name in differences]
-        cells = [
-            phrases.of_metric(name, stat, of=len(it.seeds)) if stat else formatting.NOTHING for name, stat in stats
-        ]
-        rows.append((it.label, str(it.num_folds), str(len(it.seeds)) if it.seeds else "none has all folds", *cells))
-    return Table(columns, rows)
 
 
 def _holdout(trial: Trial) -> dict[str, Any]:

@@ -162,7 +162,7 @@ def _line(variant: Variant, places: Mapping[str, Place], metric: str | None, tar
 
 def as_dict(comparison: Comparison) -> dict[str, Any]:
     """Return the comparison as JSON-compatible data, in which numbers are finite or ``None``."""
-    folds = [dataclasses.asdict(combined) for combined in _folds.combine(comparison)]
+    folds = [dataclasses.asdict(it) for it in _folds.combine(comparison.variants, comparison.metrics)]
     return {
         "metric": comparison.metric,
         "place": comparison.place,

@@ -29,7 +29,7 @@ MAX_CONCERNS = 40
 def render(comparison: Comparison, *, title: str) -> str:
     """Return the HTML report of a comparison."""
     trials, drawn = comparison.trials, plotted_variants(comparison)
-    folds = _folds.table(comparison)
+    folds = tables._folds_table(comparison)
     return page._render(
         "page.html",
         PACKAGE,
@@ -81,7 +81,7 @@ def tiles(comparison: Comparison) -> list[Tile]:
         formatting.plural(len(seeds_of(comparison.lines)), "seed"),
     )
     found = [Tile("runs", formatting.count(len(trials)), ", ".join(kinds))]
-    if best and metric and not _folds.combine(comparison):
+    if best and metric and not _folds.combine(comparison.variants, comparison.metrics):
         best_label = best.variant.label if len(comparison.lines) > 1 else ""
         share = partial(formatting.metric, metric)
         found.append(

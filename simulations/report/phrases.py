@@ -5,14 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from fl.report import formatting
+from simulations.report.comparison import Comparison, VariantSummary
 from simulations.report.reach import Reached
 from simulations.report.variants import Stat
-
-if TYPE_CHECKING:
-    from simulations.report.comparison import Comparison, VariantSummary
 
 Text = Callable[[float | None], str]
 

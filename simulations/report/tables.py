@@ -100,10 +100,30 @@ def _print_tables(comparison: Comparison) -> None:
     """Print ``comparison_table``, and the combined folds of any cross-validation."""
     table = comparison_table(comparison)
     console.print_table(table.columns, table.rows)
-    if folds := _folds.table(comparison):
+    if folds := _folds_table(comparison):
         console.print_text("")
         console.print_table(folds.columns, folds.rows)
         console.say(f"note: {_folds.NOTE}")
+
+
+def _folds_table(comparison: Comparison) -> Table | None:
+    """Return one row for each cross-validation."""
+    found = _folds.combine(comparison.variants, comparison.metrics)
+    if not found:
+        return None
+    names = dict.fromkeys(name for it in found for name in it.metrics)
+    metrics = sorted(names, key=lambda name: name != comparison.metric)[: _folds.MAX_METRICS]
+    differences = [name for name in metrics if any(name in it.differences for it in found)]
+    columns = ["folds combined", "folds", "seeds", *metrics, *(f"{name} minus local" for name in differences)]
+    rows = []
+    for it in found:
+        stats = [(name, it.metrics.get(name)) for name in metrics]
+        stats += [(name, it.differences.get(name)) for name in differences]
+        cells = [
+            phrases.of_metric(name, stat, of=len(it.seeds)) if stat else formatting.NOTHING for name, stat in stats
+        ]
+        rows.append((it.label, str(it.num_folds), str(len(it.seeds)) if it.seeds else "none has all folds", *cells))
+    return Table(columns, rows)
 
 
 def _without_effect(variant: Variant) -> str:

@@ -50,7 +50,7 @@ def forests(baseline: Baseline | None) -> dict[str, RowPlot]:
     """Return a plot of each site's difference for the main metrics; nothing with secure aggregation."""
     if baseline is None or not baseline.sites:
         return {}
-    plots = {}
+    plots: dict[str, RowPlot] = {}
     for name in tables.ordered(baseline.metrics):
         rows = [(site, metrics.get(name, Comparison())) for site, metrics in sorted(baseline.sites.items())]
         note = f"The first {MAX_SITES} of {len(rows):,} sites are shown." if len(rows) > MAX_SITES else ""

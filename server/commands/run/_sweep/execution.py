@@ -112,7 +112,8 @@ def submit(client: Client, record: Record, variants: Sequence[Variant], file: Pa
     _fix_cohort(client, record, variants, submission.get("sites") or {})
     record.save()  # first, so that a repeated command has the same idempotency keys
     for variant in variants:
-        if submitted := record.runs.get(variant.name):
+        if variant.name in record.runs:
+            submitted = record.runs[variant.name]
             if client.run_state(submitted.run).state in _RESUMABLE:
                 run_client.resume(client, submitted.run)
                 console.say(f"{variant.name}: run {submitted.run} is resumed")

@@ -50,7 +50,7 @@ def variants(file: Path, overrides: Mapping[str, Any], seeds: Sequence[int] | No
     if note := _tables.ignored_note(tables):
         console.say(f"note: {note}")
     tables = _tables.deployed(tables)
-    found = []
+    found: list[Variant] = []
     for point in sweep.points():
         if len(found) == MAX_RUNS:
             raise ConfigError(f"the sweep has more than {MAX_RUNS} runs", hint="narrow it down with fl sim sweep first")
