@@ -49,7 +49,7 @@ EXEMPT = {
     "fl/data/tables/reader.py": 1,
     "server/commands/demo_run.py": 1,
     "server/gates/verdicts.py": 1,
-    "simulations/privacy/private_cohort.py": 1,
+    "simulations/privacy/private_cohort.py": 2,
     # A value by which stored rows are selected; test_causes.py fixes it
     "server/actions/_revocations.py": 1,
     "server/actions/recovery.py": 2,

@@ -10,6 +10,7 @@ import math
 
 from fl.metrics import _distributions
 from fl.metrics.diagnostic import RiskGroup
+from fl.system.text import counted
 
 LEVEL = 0.95
 
@@ -30,7 +31,7 @@ _ROUNDING = 1e-7
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Estimate:
+class MetricEstimate:
     """A metric or a difference, with its confidence interval."""
 
     value: float | None = None
@@ -54,10 +55,11 @@ class Units:
     """The sites whose unit is the patient. At the others it is the row."""
 
     def __str__(self) -> str:
+        rows = counted(self.rows, "row")
         if not self.sites_with_patients:
-            return f"{self.rows:,} rows, which are assumed to be independent"
+            return f"{rows}, which are assumed to be independent"
         if self.sites_with_patients == self.sites:
-            return f"{self.count:,} patients with {self.rows:,} rows"
+            return f"{counted(self.count, 'patient')} with {rows}"
         where = f"{self.sites_with_patients} of {self.sites} sites"
         return f"{self.count:,} units: patients at {where}, and rows, assumed to be independent, at the others"
 
@@ -67,9 +69,9 @@ class Intervals:
     """The intervals of one evaluation."""
 
     units: Units | None = None
-    models: tuple[dict[str, Estimate], ...] = ()
+    models: tuple[dict[str, MetricEstimate], ...] = ()
     """By metric, for each model."""
-    differences: dict[str, Estimate] = dataclasses.field(default_factory=dict)
+    differences: dict[str, MetricEstimate] = dataclasses.field(default_factory=dict)
     """For two models: the first minus the second."""
     cause: str = ""
     """Why no metric has an interval."""
@@ -78,12 +80,12 @@ class Intervals:
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class Comparison:
+class LocalComparison:
     """One metric of the federated and the local model: at one site, or as a mean over sites."""
 
     federated: float | None = None
     local: float | None = None
-    difference: Estimate = Estimate()
+    difference: MetricEstimate = MetricEstimate()
     """Federated minus local."""
     num_sites: int = 0
 
@@ -94,9 +96,9 @@ class Baseline:
 
     rounds: int
     units: Units | None = None
-    metrics: dict[str, Comparison] = dataclasses.field(default_factory=dict)
+    metrics: dict[str, LocalComparison] = dataclasses.field(default_factory=dict)
     """The means over the sites, weighted by their evaluation rows."""
-    sites: dict[str, dict[str, Comparison]] = dataclasses.field(default_factory=dict)
+    sites: dict[str, dict[str, LocalComparison]] = dataclasses.field(default_factory=dict)
     """Each site's own; empty with secure aggregation."""
     cause: str = ""
     """Why the centre has no comparison."""
@@ -142,7 +144,7 @@ class Variance:
         return cls(squares * factor, num_units - 1)
 
 
-def of_metric(name: str, value: float, variance: Variance) -> Estimate:
+def of_metric(name: str, value: float, variance: Variance) -> MetricEstimate:
     """Return a metric with its interval."""
     found = of_difference(value, variance, magnitude=abs(value))
     if found.lower is None or found.upper is None or name not in FRACTIONS or not 0 <= value <= 1:
@@ -150,16 +152,16 @@ def of_metric(name: str, value: float, variance: Variance) -> Estimate:
     return dataclasses.replace(found, lower=max(found.lower, 0.0), upper=min(found.upper, 1.0), p_value=None)
 
 
-def of_difference(value: float, variance: Variance, *, magnitude: float) -> Estimate:
+def of_difference(value: float, variance: Variance, *, magnitude: float) -> MetricEstimate:
     """Return a difference with its interval and p-value. ``magnitude`` is the size of its operands."""
     error = math.sqrt(max(variance.value, 0.0))
     if not math.isfinite(error):
-        return Estimate(value=value, cause=UNDEFINED)
+        return MetricEstimate(value=value, cause=UNDEFINED)
     if error <= _ROUNDING * magnitude:
-        return Estimate(value=value, cause=NO_VARIATION)
+        return MetricEstimate(value=value, cause=NO_VARIATION)
     margin = error * _distributions.t_isf((1 - LEVEL) / 2, variance.df)
     distance = max(0.0, min(value, value + variance.shift), -max(value, value + variance.shift))
-    return Estimate(
+    return MetricEstimate(
         value=value,
         lower=value - margin + min(variance.shift, 0.0),
         upper=value + margin + max(variance.shift, 0.0),

@@ -9,7 +9,7 @@ from typing import Any, ClassVar
 from fl.arrays import I64, Arrays
 from fl.config import load, to_dict
 from fl.errors import ConfigError, TaskError
-from fl.metrics._estimates import MIN_UNITS, NO_VARIATION, Comparison, Units
+from fl.metrics._estimates import MIN_UNITS, NO_VARIATION, LocalComparison, Units
 from fl.protocol.operations import _DIFFERENCES
 from fl.queries import suppression
 from fl.queries._intervals import MAX_METRICS, Reader, Writer
@@ -49,7 +49,7 @@ class SiteComparison:
     rounds: int = 0
     """The rounds of the local training."""
     units: Units = dataclasses.field(default_factory=Units)
-    metrics: dict[str, Comparison] = dataclasses.field(default_factory=dict)
+    metrics: dict[str, LocalComparison] = dataclasses.field(default_factory=dict)
     """The main metric is first."""
     cells: dict[str, Cells] = dataclasses.field(default_factory=dict)
     directions: dict[str, str] = dataclasses.field(default_factory=dict)
@@ -118,7 +118,7 @@ class SiteDifferences(Query):
         for name in self.counted:
             writer.count(int(name in allowed))
         for name in self.metrics:
-            comparison = allowed.get(name, Comparison())
+            comparison = allowed.get(name, LocalComparison())
             weight = units.rows if name in allowed else 0
             writer.count(int(name in allowed))
             writer.count(weight)
@@ -145,7 +145,7 @@ class SiteDifferences(Query):
         return {**found, "counts": counts, "metrics": metrics}
 
 
-def _allowed(stored: SiteComparison, site: Site) -> Iterator[tuple[str, Comparison]]:
+def _allowed(stored: SiteComparison, site: Site) -> Iterator[tuple[str, LocalComparison]]:
     """Yield the comparisons that have a variance, and none of whose counts the site would suppress."""
     min_cell = suppression.min_cell_of(site)
     for name, cells in stored.cells.items():

@@ -301,11 +301,11 @@ def _about_evidence(state: RunState, config: Mapping[str, Any]) -> dict[str, Any
     """Return the fields for early stopping, intervals and the baseline."""
     if not (state.stopped or state.evidence or state.baseline_rounds):
         return {}
-    from fl.report._evidence import sentences
+    from fl.report._evidence import methods
 
-    fields: dict[str, Any] = {"evidence": state.evidence, "selection_note": sentences.selection_note(state)}
+    fields: dict[str, Any] = {"evidence": state.evidence, "selection_note": methods.selection_note(state)}
     if state.evidence:
-        fields["methods"] = sentences.methods(state, config)
+        fields["methods"] = methods.paragraph(state, config)
     elif state.baseline_rounds:
         total = config["baseline"].get("rounds") or state.committed_rounds
         fields["baseline_progress"] = f"local baselines: round {state.baseline_rounds:,} of {total:,}"

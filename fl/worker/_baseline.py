@@ -19,7 +19,7 @@ from fl.arrays import Arrays, vector_of
 from fl.config import load, to_dict
 from fl.errors import ConfigError, TaskError
 from fl.metrics import _estimates, _influence, pooled
-from fl.metrics._estimates import Comparison, Estimate, Units, Variance, finite
+from fl.metrics._estimates import LocalComparison, MetricEstimate, Units, Variance, finite
 from fl.metrics._influence import Influence
 from fl.protocol.operations import _CompareBaseline, _TrainBaseline
 from fl.queries import suppression
@@ -200,21 +200,21 @@ def _with_metrics(
         own = local.facts["metrics"].get(name)
         if federated is None or own is None:
             undefined = pooled.undefined_causes(asked, observation.result.sums)
-            difference = Estimate(cause=undefined.get(name, _estimates.UNDEFINED))
+            difference = MetricEstimate(cause=undefined.get(name, _estimates.UNDEFINED))
         elif name not in influences or name not in local.influences:
             cause = _influence.obstacle(name, asked, totals) or _estimates.NOT_BY_EXAMPLE
-            difference = Estimate(value=federated - own, cause=cause)
+            difference = MetricEstimate(value=federated - own, cause=cause)
         else:
             is_auroc = name == "auroc" and name in asked
             class_rows = _influence.rarest_class_rows(totals) if is_auroc else 0
             num_units = min(influences[name].num_informative, local.influences[name].num_informative)
-            difference = Estimate(cause=_estimates.TOO_FEW)
+            difference = MetricEstimate(cause=_estimates.TOO_FEW)
             if num_units >= _estimates.MIN_UNITS:
                 differences_U = influences[name].values_U - local.influences[name].values_U
                 variance = Variance.of(float(differences_U @ differences_U), num_units, class_rows)
                 difference = _estimates.of_difference(federated - own, variance, magnitude=abs(federated))
             cells[name] = _cells(name, asked, num_units, (facts, local.facts))
-        metrics[name] = Comparison(federated=federated, local=own, difference=difference, num_sites=1)
+        metrics[name] = LocalComparison(federated=federated, local=own, difference=difference, num_sites=1)
     return dataclasses.replace(
         stored, initial_model=local.facts["initial_model"], rounds=local.facts["rounds"], metrics=metrics, cells=cells
     )

@@ -19,7 +19,7 @@ from fl.config import to_dict
 from fl.errors import RunError
 from fl.journal import checkpoint, events
 from fl.metrics import _estimates, pooled
-from fl.metrics._estimates import Baseline, Comparison, Estimate, Units, Variance
+from fl.metrics._estimates import Baseline, LocalComparison, MetricEstimate, Units, Variance
 from fl.protocol.operations import Ping, _CompareBaseline, _TrainBaseline
 from fl.protocol.port import _EVIDENCE
 from fl.queries._baseline import SiteDifferences
@@ -118,8 +118,8 @@ def summarise(aggregator: Aggregator, config: RunConfig, model: _intervals.Evalu
         if name in found["metrics"]:
             metrics[name] = _comparison(found, name, model.asked, has_values=name in found["with_values"])
         else:
-            cause = f"fewer than {minimum} sites have a comparison" if minimum > 1 else "no site has a comparison"
-            metrics[name] = Comparison(difference=Estimate(cause=cause), num_sites=num_sites)
+            cause = "fewer than three sites have a comparison" if minimum > 1 else "no site has a comparison"
+            metrics[name] = LocalComparison(difference=MetricEstimate(cause=cause), num_sites=num_sites)
     own = {site: _of_site(sums, names, model.asked) for site, sums in found["sites"].items()}
     return Baseline(rounds=rounds, units=units, metrics=metrics, sites=own)
 
@@ -164,17 +164,17 @@ class _Differences(Workflow[tuple[Sum, ...]]):
         return dataclasses.replace(self.count, counted=(), metrics=metrics, with_values=with_values)
 
 
-def _comparison(answer: Mapping[str, Any], name: str, asked: Sequence[str], *, has_values: bool) -> Comparison:
+def _comparison(answer: Mapping[str, Any], name: str, asked: Sequence[str], *, has_values: bool) -> LocalComparison:
     """Return a metric's comparison from one site's answer, or from the sum of all."""
     sums = answer["metrics"][name]
     weight = sums["weight"]
     if weight <= 0 or sums["df"] <= 0:
-        return Comparison(difference=Estimate(cause=UNAVAILABLE))
+        return LocalComparison(difference=MetricEstimate(cause=UNAVAILABLE))
     difference = sums["difference"] / weight
     federated = sums["federated"] / weight
     is_delong = name == "auroc" and name in asked and answer["units"] == answer["rows"]
     variance = Variance(sums["variance"] / weight**2, math.inf if is_delong else sums["df"])
-    return Comparison(
+    return LocalComparison(
         federated=federated if has_values else None,
         local=federated - difference if has_values else None,
         difference=_estimates.of_difference(difference, variance, magnitude=abs(federated)),
@@ -182,6 +182,6 @@ def _comparison(answer: Mapping[str, Any], name: str, asked: Sequence[str], *, h
     )
 
 
-def _of_site(answer: Mapping[str, Any], names: Sequence[str], asked: Sequence[str]) -> dict[str, Comparison]:
-    unavailable = dict.fromkeys(names, Comparison(difference=Estimate(cause=UNAVAILABLE)))
+def _of_site(answer: Mapping[str, Any], names: Sequence[str], asked: Sequence[str]) -> dict[str, LocalComparison]:
+    unavailable = dict.fromkeys(names, LocalComparison(difference=MetricEstimate(cause=UNAVAILABLE)))
     return unavailable | {name: _comparison(answer, name, asked, has_values=True) for name in answer["metrics"]}

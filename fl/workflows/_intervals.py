@@ -15,7 +15,7 @@ from fl.aggregation.aggregator import Aggregator, Sum
 from fl.aggregation.transport import list_reasons
 from fl.errors import RunError, TooFewSitesError
 from fl.metrics import _estimates, _influence
-from fl.metrics._estimates import Estimate, Intervals, Units, Variance
+from fl.metrics._estimates import Intervals, MetricEstimate, Units, Variance
 from fl.metrics._merging import Allowance
 from fl.protocol.operations import _INTERVALS, Ping
 from fl.protocol.port import _EVIDENCE, Reply
@@ -191,27 +191,27 @@ def _cause(name: str, model: Evaluated, answer: Mapping[str, Any]) -> str:
     return _estimates.TOO_FEW if sums[name]["informative"] < _estimates.MIN_UNITS else ""
 
 
-def _of_model(model: Evaluated, sums: Mapping[str, Any]) -> dict[str, Estimate]:
+def _of_model(model: Evaluated, sums: Mapping[str, Any]) -> dict[str, MetricEstimate]:
     found = {}
     for name, value in model.result["metrics"].items():
         if cause := _cause(name, model, sums):
-            found[name] = Estimate(value=value, cause=cause)
+            found[name] = MetricEstimate(value=value, cause=cause)
         else:
             variance = _variance(name, model, sums["metrics"][name]["squares"], [sums])
             found[name] = _estimates.of_metric(name, value, variance)
     return found
 
 
-def _differences(models: Sequence[Evaluated], sums: Sequence[Mapping[str, Any]]) -> dict[str, Estimate]:
+def _differences(models: Sequence[Evaluated], sums: Sequence[Mapping[str, Any]]) -> dict[str, MetricEstimate]:
     first, second = (model.result for model in models)
     found = {}
     for name in (name for name in first["metrics"] if name in second["metrics"]):
         values = first["metrics"][name], second["metrics"][name]
         difference = None if None in values else values[0] - values[1]
         if name == "loss" and _loss_unit(first) != _loss_unit(second):
-            found[name] = Estimate(cause="each model's loss is in units of its own target_std")
+            found[name] = MetricEstimate(cause="each model's loss is in units of its own target_std")
         elif cause := _cause(name, models[0], sums[0]) or _cause(name, models[1], sums[1]):
-            found[name] = Estimate(value=difference, cause=cause)
+            found[name] = MetricEstimate(value=difference, cause=cause)
         else:
             assert difference is not None
             variance = _variance(name, models[0], sums[1]["metrics"][name]["paired_squares"], sums)

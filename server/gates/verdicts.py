@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from fl.config import share_or_count
 from fl.errors import ConfigError, RunError
 from fl.metrics import is_better_higher
-from fl.metrics._estimates import Estimate, Intervals
+from fl.metrics._estimates import Intervals, MetricEstimate
 from fl.metrics.thresholds import Bound
 from fl.protocol._causes import Cause, has_cause
 from fl.report import formatting, result
@@ -76,7 +76,7 @@ def judge(gate: Gate, model: ModelRow, results: Mapping[str, Mapping[str, Any]])
     warnings = [warning for warning in found.get("warnings", ()) if not has_cause(warning, Cause.OWN_UNITS)]
     for where, name, bound in gate.bounds():
         verdict = _verdict(model, models, where, name, bound, has_units)
-        if gate._needs_interval(where, name) and verdict.words != NO_BASELINE:
+        if gate._needs_interval(where, name):
             verdict = _with_interval(verdict, bound, result._intervals_of(found))
         if where != "centre":
             verdict = dataclasses.replace(verdict, warnings=(*warnings, *verdict.warnings))
@@ -128,10 +128,10 @@ def _with_interval(verdict: Verdict, bound: Bound, intervals: Intervals | None) 
     verdict = dataclasses.replace(verdict, wanted=f"{verdict.wanted} over its {tables.INTERVAL}")
     if verdict.found is None:
         return verdict
-    estimate = Estimate(cause=intervals.cause if intervals else "the centre runs a release before 0.5.0")
+    estimate = MetricEstimate(cause=intervals.cause if intervals else "the centre runs a release before 0.5.0")
     if intervals and intervals.units:
         estimates = intervals.differences if verdict.where == "against" else intervals.models[0]
-        estimate = estimates.get(verdict.metric, Estimate(cause="it was not computed"))
+        estimate = estimates.get(verdict.metric, MetricEstimate(cause="it was not computed"))
     if estimate.value is None or estimate.lower is None or estimate.upper is None:
         return dataclasses.replace(
             verdict, holds=False, words=f"{verdict.words} without an interval ({estimate.cause})"

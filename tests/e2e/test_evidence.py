@@ -65,6 +65,7 @@ def study(tmp_path_factory):
         patch.chdir(study.directory)
         study.page.substitutions["make_tables.py"] = f"make_tables.py {os.environ.get('FEDFLEET_HEART_DATA', '')}"
         study.page.run("fl init")
+        assert study.page.remaining.pop(0).text in (study.directory / "examples/heart/run.toml").read_text()
         up = Beside(study.page.take("fl up"), study.directory / "up.log")
         try:
             up.until("ready at")

@@ -189,7 +189,7 @@ def test_a_script_has_a_local_baseline_and_intervals_by_patient(tmp_path):
         """    return {"loss": errors(table) ** 2, "patients": [f"P{row // 2}" for row in range(len(table))]}""",
     )
     result = fl.simulate(project(tmp_path, source), tmp_path / "journal", overrides={"baseline": {}})
-    assert str(result.evidence.intervals.units) == "49 patients with 95 rows"
+    assert str(result.evidence.intervals.units) == "48 patients with 95 rows"
     for site in SIZES:
         rows = script_projects.table_of(site)
         models = federated_average(3), federated_average(3, sites=[site])

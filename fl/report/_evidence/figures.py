@@ -7,7 +7,7 @@ import functools
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from fl.metrics._estimates import Baseline, Comparison, Evidence
+from fl.metrics._estimates import Baseline, Evidence, LocalComparison
 from fl.report import diagnostics, formatting
 from fl.report._evidence import tables
 from fl.report.analysis.analysis_charts import MARGIN, PlotRow, RowPlot, _linear_ticks
@@ -52,7 +52,7 @@ def forests(baseline: Baseline | None) -> dict[str, RowPlot]:
         return {}
     plots: dict[str, RowPlot] = {}
     for name in tables.ordered(baseline.metrics):
-        rows = [(site, metrics.get(name, Comparison())) for site, metrics in sorted(baseline.sites.items())]
+        rows = [(site, metrics.get(name, LocalComparison())) for site, metrics in sorted(baseline.sites.items())]
         note = f"The first {MAX_SITES} of {len(rows):,} sites are shown." if len(rows) > MAX_SITES else ""
         plot = forest([*rows[:MAX_SITES], ("mean of the sites", baseline.metrics[name])], "Site", name, note)
         if plot and len(plots) < MAX_FORESTS:
@@ -60,7 +60,9 @@ def forests(baseline: Baseline | None) -> dict[str, RowPlot]:
     return plots
 
 
-def forest(rows: Sequence[tuple[str, Comparison]], heading: str, subject: str = "", note: str = "") -> RowPlot | None:
+def forest(
+    rows: Sequence[tuple[str, LocalComparison]], heading: str, subject: str = "", note: str = ""
+) -> RowPlot | None:
     """Lay out labelled differences on a common axis; ``None`` if none has an interval."""
     ends = [end for _, it in rows for end in (it.difference.lower, it.difference.upper) if end is not None]
     if not ends:
@@ -82,7 +84,7 @@ def forest(rows: Sequence[tuple[str, Comparison]], heading: str, subject: str = 
     )
 
 
-def _row(label: str, comparison: Comparison, x: charts.Axis) -> PlotRow:
+def _row(label: str, comparison: LocalComparison, x: charts.Axis) -> PlotRow:
     difference = comparison.difference
     values = ""
     if comparison.federated is not None:
@@ -93,7 +95,7 @@ def _row(label: str, comparison: Comparison, x: charts.Axis) -> PlotRow:
     return PlotRow(label, _text(comparison), x(difference.value), span, counts=values, p=p_value(difference.p_value))
 
 
-def _text(comparison: Comparison) -> str:
+def _text(comparison: LocalComparison) -> str:
     return tables.with_interval(comparison.difference, is_signed=True)
 
 

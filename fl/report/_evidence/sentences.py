@@ -1,28 +1,15 @@
-"""The paragraph of methods, the note on model selection, and an owner's answer in one sentence."""
+"""An owner's answer in one sentence."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from typing import TYPE_CHECKING, Any
+from collections.abc import Mapping
 
 from fl.metrics import is_better_higher
-from fl.metrics._estimates import Comparison, Evidence
+from fl.metrics._estimates import LocalComparison
 from fl.report._evidence import tables
-from fl.report.analysis._sentences import joined
-from fl.system.text import counted
-
-if TYPE_CHECKING:
-    from fl.journal.state import RunState
-
-SELECTED = "these evaluation sets also decided when the training stopped, so the results may be optimistic"
 
 
-def selection_note(state: RunState) -> str:
-    """Say so if the data behind the last model's results has selected that model."""
-    return SELECTED if state.stopped and state.stopped.at == "sites" else ""
-
-
-def verdict(name: str, comparison: Comparison, directions: Mapping[str, str]) -> str:
+def verdict(name: str, comparison: LocalComparison, directions: Mapping[str, str]) -> str:
     """Answer a site's question for one metric."""
     difference = comparison.difference
     label = "AUROC" if name == "auroc" else name.replace("_", " ")
@@ -37,93 +24,3 @@ def verdict(name: str, comparison: Comparison, directions: Mapping[str, str]) ->
         return f"This site's data does not show whether the federated model is better than the site's own: {numbers}."
     is_better = (difference.value > 0) == is_better_higher(name, directions=directions)
     return f"The federated model is {'better' if is_better else 'worse'} than this site's own: {numbers}."
-
-
-def methods(state: RunState, config: Mapping[str, Any]) -> str:
-    """Return the paragraph for a paper, from a journal that has evidence."""
-    assert state.evidence
-    sentences = [
-        *_training(state, config),
-        *_evaluation(state, config, state.evidence),
-        *_baseline(config, state.evidence),
-    ]
-    return " ".join(sentences)
-
-
-def _training(state: RunState, config: Mapping[str, Any]) -> Iterator[str]:
-    assert state.created
-    training = config["training"]
-    yield (
-        f"A model (task {config['task']['name']}) was trained at {counted(len(state.trained), 'site')} with fedfleet "
-        f"{state.created.fedfleet}, without pooling the records, by {config['strategy']['name']} over "
-        f"{counted(state.committed_rounds, 'round')} with seed {config['run']['seed']}."
-    )
-    settings = [counted(training["epochs"], "local epoch")]
-    if ":" not in config["task"]["name"] and not config.get("privacy"):  # custom code may use settings of its own
-        schedule = f" ({training['schedule']} schedule)" if training.get("schedule") else ""
-        settings.append(f"batches of {training['batch_size']}")
-        settings.append(f"{training['optimiser']} at a learning rate of {training['learning_rate']:g}{schedule}")
-    if not config.get("privacy"):
-        yield f"Each round used {joined(settings)}."
-    if state.measured and "scale" in state.measured.agreed:
-        yield "Inputs were standardised with statistics pooled over the sites."
-    if config.get("secagg") is not None:
-        yield "With secure aggregation, the coordinating centre received only sums over the sites."
-    if privacy := config.get("privacy"):
-        terms = f"ε = {privacy['epsilon']:g} and δ = {privacy['delta']:g} for each {privacy['protects']}"
-        yield f"Training was differentially private, with {terms}."
-    if stopped := state.stopped:
-        place = "the same evaluation sets as below" if stopped.at == "sites" else "the centre's own data"
-        evaluations = counted(stopped.patience, "evaluation")
-        yield f"Training stopped when {stopped.metric} on {place} had not improved in {evaluations}."
-
-
-def _evaluation(state: RunState, config: Mapping[str, Any], evidence: Evidence) -> Iterator[str]:
-    units = evidence.intervals.units
-    if units is None:
-        return
-    yield f"The last round's model was evaluated at {counted(units.sites, 'site')} on {_test_set(config)}: {units}."
-    errors = ", with cluster-robust standard errors by patient" if units.sites_with_patients else ""
-    yield f"Confidence intervals are Wald intervals at the 95 % level{errors}."
-    if "auroc" in evidence.intervals.models[0] and "auroc" in (config["evaluation"].get("metrics") or ()):
-        clustered = ", extended to clusters as by Obuchowski (1997)" if units.count < units.rows else ""
-        yield (
-            "The AUROC was computed from pooled histograms of the scores, and its variance by the method of "
-            f"DeLong et al. (1988){clustered}."
-        )
-    if evidence.intervals.is_merged:
-        yield "Sites merged histogram bins with small counts, and the AUROC's interval was widened to allow for that."
-    if 0 < evidence.curve_rows < units.rows:
-        yield f"Metrics of classes cover {evidence.curve_rows:,} rows, because sites withheld small counts."
-    if selection_note(state):
-        yield "No separate validation set was used, so these results may be optimistic."
-
-
-def _test_set(config: Mapping[str, Any]) -> str:
-    holdout = config.get("holdout") or {}
-    if holdout.get("folds"):
-        return f"one of {holdout['folds']} cross-validation folds"
-    if holdout.keys() & {"column", "file", "folder"}:
-        return "test sets that the sites had marked in advance"
-    return "each site's held-out examples"
-
-
-def _baseline(config: Mapping[str, Any], evidence: Evidence) -> Iterator[str]:
-    baseline = evidence.baseline
-    if baseline is None:
-        return
-    own = [f"{key.replace('_', ' ')} {value:g}" for key, value in config["baseline"].items() if key != "rounds"]
-    settings = f"with {joined(own)}" if own else "with the same settings"
-    yield (
-        "For comparison, each site trained a model on its own data alone, from the same initial parameters, "
-        f"for {counted(baseline.rounds, 'round')} {settings}."
-    )
-    if baseline.units is None:
-        yield "These comparisons stayed at the sites."
-        return
-    yield (
-        "Both last-round models were compared within each site by paired differences, which were averaged over the "
-        "sites in proportion to their evaluation rows. These intervals cover the sampling of patients or rows for "
-        "these sites and models, and not the choice of sites or the randomness of training. P-values are two-sided "
-        "and were not adjusted for multiple comparisons."
-    )

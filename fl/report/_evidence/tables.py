@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from fl import console
 from fl.config.names import printable
 from fl.console import Table
-from fl.metrics._estimates import Baseline, Comparison, Estimate, Evidence, Intervals
+from fl.metrics._estimates import Baseline, Evidence, Intervals, LocalComparison, MetricEstimate
 from fl.report import formatting
 from fl.report.analysis.analysis_tables import p_value
 from fl.report.csv_format import table_csv
@@ -27,7 +27,7 @@ def ordered(names: Sequence[str] | Mapping[str, object]) -> list[str]:
     return main + sorted((name for name in names if name not in main), key=lambda name: name == "loss")
 
 
-def number(value: float | None, *, is_signed: bool = False, like: Estimate | None = None) -> str:
+def number(value: float | None, *, is_signed: bool = False, like: MetricEstimate | None = None) -> str:
     """Format a metric with three decimals, or with as many as show two digits of an interval's width.
 
     Example:
@@ -44,11 +44,11 @@ def number(value: float | None, *, is_signed: bool = False, like: Estimate | Non
     return f"{value:{sign}.{decimals}f}"
 
 
-def with_interval(estimate: Estimate, *, is_signed: bool = False) -> str:
+def with_interval(estimate: MetricEstimate, *, is_signed: bool = False) -> str:
     """Format an estimate, with its interval if it has one.
 
     Example:
-        >>> with_interval(Estimate(value=0.05, lower=-0.01, upper=0.11), is_signed=True)
+        >>> with_interval(MetricEstimate(value=0.05, lower=-0.01, upper=0.11), is_signed=True)
         '+0.050 (-0.010 to 0.110)'
     """
     if estimate.value is None:
@@ -66,9 +66,9 @@ def intervals_table(intervals: Intervals, labels: Sequence[str]) -> Table:
         columns += [f"difference ({INTERVAL})", "p"]
     rows = []
     for name in ordered(dict.fromkeys(name for model in intervals.models for name in model)):
-        row = [printable(name), *(with_interval(model.get(name, Estimate())) for model in intervals.models)]
+        row = [printable(name), *(with_interval(model.get(name, MetricEstimate())) for model in intervals.models)]
         if intervals.differences:
-            difference = intervals.differences.get(name, Estimate())
+            difference = intervals.differences.get(name, MetricEstimate())
             row += [with_interval(difference, is_signed=True), p_value(difference.p_value)]
         rows.append(row)
     return Table(columns, rows)
@@ -90,7 +90,7 @@ def intervals_notes(intervals: Intervals) -> list[str]:
     ]
 
 
-def comparison_table(metrics: Mapping[str, Comparison], *, num_sites: int = 0, names: Sequence[str] = ()) -> Table:
+def comparison_table(metrics: Mapping[str, LocalComparison], *, num_sites: int = 0, names: Sequence[str] = ()) -> Table:
     """Return the federated against the local model. With ``num_sites``, each row says how many sites it covers."""
     columns = ["metric", "sites", "federated", "local", f"difference ({INTERVAL})", "p"]
     rows = []
@@ -108,7 +108,7 @@ def comparison_table(metrics: Mapping[str, Comparison], *, num_sites: int = 0, n
     return table if num_sites else table.select([0, 2, 3, 4, 5])
 
 
-def comparison_causes(metrics: Mapping[str, Comparison]) -> list[str]:
+def comparison_causes(metrics: Mapping[str, LocalComparison]) -> list[str]:
     """Say why any difference has no interval."""
     return _causes({name: comparison.difference for name, comparison in metrics.items()}, "no comparison in")
 
@@ -133,7 +133,8 @@ def pooled_notes(evidence: Evidence) -> list[str]:
     notes = intervals_notes(evidence.intervals)
     units = evidence.intervals.units
     if units and 0 < evidence.curve_rows < units.rows:
-        notes.append(f"metrics of classes, such as auroc, cover {evidence.curve_rows:,} rows; a site withheld the rest")
+        rows = formatting.plural(evidence.curve_rows, "row")
+        notes.append(f"metrics of classes, such as auroc, cover {rows}; a site withheld the rest")
     return notes
 
 
@@ -180,7 +181,7 @@ def baseline_csv(baseline: Baseline) -> str:
     return table_csv(columns, rows, is_exact=True)
 
 
-def _causes(estimates: Mapping[str, Estimate], start: str) -> list[str]:
+def _causes(estimates: Mapping[str, MetricEstimate], start: str) -> list[str]:
     names_by_cause: dict[str, list[str]] = {}
     for name in ordered(estimates):
         if cause := estimates[name].cause:

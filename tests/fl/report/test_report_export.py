@@ -145,7 +145,7 @@ def test_invalid_arguments_give_a_one_line_error(directory, tmp_path, capsys, ar
 
 def test_a_training_run_has_no_journal_figures(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.run(["report", str(directory), "--format", "pdf"]) == 2
-    assert "only an analysis has the format pdf" in capsys.readouterr().err
+    assert "only an analysis, or a run with intervals, has the format pdf" in capsys.readouterr().err
 
 
 def test_a_png_without_matplotlib_says_what_to_install_and_writes_nothing(

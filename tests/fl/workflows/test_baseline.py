@@ -99,7 +99,7 @@ def test_a_masked_mean_needs_three_sites_that_have_a_comparison(tmp_path):
     federation = Federation(tmp_path, frames, secagg={})
     auroc = federation.run().evidence.baseline.metrics["auroc"]
     assert (auroc.federated, auroc.difference.value) == (None, None)
-    assert auroc.difference.cause == "fewer than 3 sites have a comparison"
+    assert auroc.difference.cause == "fewer than three sites have a comparison"
     assert federation.comparison("site-3").metrics["auroc"].difference.cause == TOO_FEW
     assert federation.comparison("site-1").metrics["auroc"].difference.lower is not None
 

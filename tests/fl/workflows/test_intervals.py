@@ -82,4 +82,4 @@ def test_a_metric_without_a_valid_interval_has_none_and_says_why(tmp_path):
     intervals = evaluate(tmp_path, metrics=["auprc", "auroc"], models=same)
     auprc = intervals.models[0]["auprc"]
     assert (auprc.lower, auprc.cause) == (None, "it is neither a mean, a ratio of sums nor the AUROC")
-    assert intervals.differences["auroc"] == _estimates.Estimate(value=0.0, cause=_estimates.NO_VARIATION)
+    assert intervals.differences["auroc"] == _estimates.MetricEstimate(value=0.0, cause=_estimates.NO_VARIATION)

@@ -220,7 +220,7 @@ ROUTES = {
     f"POST {API}/apps": [Rule("operator", body={"bundle": "not Base64", "project": "<project>"})],
     **{
         f"GET {API}/runs/{{name}}{part}": [READ]
-        for part in ("", "/rounds", "/timeline", "/curves", "/log", "/measured", "/result", "/breakdown")
+        for part in ("", "/rounds", "/timeline", "/curves", "/log", "/measured", "/result", "/breakdown", "/journal")
     },
     **{f"POST {API}/runs/{{name}}/{change}": [CHANGE] for change in ("pause", "resume", "stop")},
     **{f"GET {prefix}/runs/{{name}}/{part}": [READ] for prefix in (API, "") for part in ("files", "files.zip")},

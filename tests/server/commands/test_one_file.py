@@ -186,7 +186,7 @@ def test_every_run_command_reads_a_simulation_or_says_why_not(fl, tmp_path):
     before = {path: path.read_bytes() for path in Path("a").rglob("*") if path.is_file()}
     readers = {"show": "", "log": "", "compare": "b/run --json", "export": "--to csv"}
     writers = {"resume", "pause", "stop", "tag", "note", "files", "download"}
-    others = {"start", "check", "forecast", "backtest", "list", "retention", "delete", "wheels"}
+    others = {"start", "sweep", "check", "forecast", "backtest", "list", "retention", "delete", "wheels"}
     assert set(typer.main.get_command(run.app).commands) == {*readers, *writers, *others}
     printed = {name: fl(f"run {name} a/run {options}") for name, options in readers.items()}
     assert "completed" in printed["show"]

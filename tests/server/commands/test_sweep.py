@@ -25,7 +25,7 @@ def file(tmp_path, monkeypatch):
 
 
 def test_the_number_of_runs_and_their_privacy_cost_come_first(file, capsys):
-    path = file("privacy = { epsilon = 1.0 }\n" + RATES)
+    path = file("privacy = { epsilon = 1.0 }\nsecagg = {}\n" + RATES)
     assert cli.run(["run", "sweep", str(path), "--seeds", "1-2", "--dry-run", "--json"]) == 0
     printed = capsys.readouterr()
     assert "4 runs with 8 rounds in all" in printed.err
