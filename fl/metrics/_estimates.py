@@ -18,8 +18,9 @@ MIN_UNITS = 5
 """With fewer patients or rows in a class, a standard error means little."""
 
 UNDEFINED = "the metric is undefined or not finite"
-NOT_BY_EXAMPLE = "the evaluation gives no value for each example"
+NOT_BY_EXAMPLE = "the evaluation does not give each example's value and patient"
 TOO_FEW = f"a class or the whole set has fewer than {MIN_UNITS} patients or rows"
+FEW_SITES = "fewer than three sites report counts of classes, so their sum would reveal a site's own"
 MERGED = "sites merge small counts of scores (data.min_cell), which biases it"
 NO_VARIATION = "all patients or rows give the same result"
 

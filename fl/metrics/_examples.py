@@ -32,11 +32,14 @@ class Examples:
     """For each batch: the predictions and the targets."""
     values: dict[str, tuple[F64, F64]] = dataclasses.field(default_factory=dict)
     """By metric, the numerators and denominators. Those of a mean have the denominator 1."""
+    loop_values: dict[str, tuple[F64, F64]] | None = None
+    """The same from the built-in loop, if it has run. ``cells`` and ``regression`` are then in its order too."""
     patients_N: npt.NDArray[Any] | None = None
+    """The patients of ``values``, if the user's evaluation has named them."""
     places_N: I64 | None = None
     """Each example's place in the dataset, if a batch sampler has changed the order."""
     is_shuffled: bool = False
-    """Whether the order is unknown."""
+    """Whether the order of ``values`` is unknown."""
 
 
 _current: contextvars.ContextVar[Examples | None] = contextvars.ContextVar("examples", default=None)

@@ -15,7 +15,16 @@ from fl.policy.loader import FILE, Policy
 from fl.policy.owner_policy import OwnerPolicy
 from fl.privacy.ledger import Charge, Ledger
 from fl.privacy.terms import Terms
-from fl.protocol.operations import _DIFFERENCES, _INTERVALS, ANALYSIS, Operation, RunQuery, computes, operation_of
+from fl.protocol.operations import (
+    _DIFFERENCES,
+    _INTERVALS,
+    _REPORTING,
+    ANALYSIS,
+    Operation,
+    RunQuery,
+    computes,
+    operation_of,
+)
 from fl.protocol.port import Request
 from fl.queries import Query, Vote, query_of
 from fl.queries.base import KIND
@@ -29,6 +38,7 @@ GENERAL_QUERIES = (
     "row-count",
     "evaluation",
     _INTERVALS,
+    _REPORTING,
     _DIFFERENCES,
     "vote",
     "noised statistics",

@@ -35,6 +35,8 @@ INFLUENCES = "fedfleet.influences"
 TOLERANCE = 1e-3
 """How far, relative to its values, a metric may differ from the one that its examples add up to."""
 
+Values = dict[str, tuple[F64, F64]]
+
 OTHER_EXAMPLES = "the two models were not evaluated on the same examples in the same order"
 
 
@@ -66,24 +68,54 @@ def observe(task: Task, site: Site, asked: Sequence[str], evaluate: Callable[[],
     with _examples.collecting(wants_values=True) as examples, suppression._counting_people(task, site) as people:
         result = evaluate()
     count = result.num_examples
-    patients_N = _patients(task, site, examples, count) if count else None
-    units_N = np.arange(count) if patients_N is None else np.unique(patients_N, return_inverse=True)[1]
     totals = _influence.totals_of(result.metrics, result.sums, count, asked)
-    values = {name: pair for name, pair in examples.values.items() if _adds_up(name, pair, totals, count)}
-    if examples.is_shuffled and examples.patients_N is None:
-        values = {}
+
+    def valid(values: Values | None) -> Values:
+        return {name: pair for name, pair in (values or {}).items() if _adds_up(name, pair, totals, count)}
+
+    own_values = {} if examples.is_shuffled and examples.patients_N is None else valid(examples.values)
+    is_named_elsewhere = examples.patients_N is None or examples.loop_values is not None
+    patients_N = _patients_of_dataset(task, site, examples, count) if count and is_named_elsewhere else None
     rows = Rows(
-        units_N=units_N.astype(np.int64),
-        values=values,
+        units_N=np.arange(count) if patients_N is None else _numbered(patients_N),
+        values=valid(examples.loop_values),
         cells=_joined_cells(examples.cells, count),
         regression=_joined_regression(examples.regression, count),
     )
-    return Observation(result=result, rows=rows, has_patients=patients_N is not None, people=people)
+    if examples.patients_N is None:
+        rows = dataclasses.replace(rows, values={**rows.values, **own_values})
+    elif examples.loop_values is None:
+        rows = dataclasses.replace(rows, units_N=_numbered(examples.patients_N), values=own_values)
+    else:
+        rows = _with_own_order(rows, own_values, _numbered(examples.patients_N))
+    has_patients = patients_N is not None or examples.patients_N is not None
+    return Observation(result=result, rows=rows, has_patients=has_patients, people=people)
 
 
-def _patients(task: Task, site: Site, examples: _examples.Examples, count: int) -> npt.NDArray[Any] | None:
-    if examples.patients_N is not None:
-        return examples.patients_N
+def _numbered(patients_N: npt.NDArray[Any]) -> I64:
+    return np.unique(patients_N, return_inverse=True)[1].astype(np.int64)
+
+
+def _with_own_order(rows: Rows, own_values: Values, own_units_N: I64) -> Rows:
+    """Join the built-in loop's rows with the values of a task's own evaluation, which may have another order.
+
+    A metric needs only its own totals by patient, so each patient's totals go to one row. If the dataset does not
+    name the same number of patients, those of the loop's rows are unknown.
+    """
+    if own_units_N.max(initial=-1) + 1 != rows.num_units:
+        return Rows(units_N=own_units_N, values=own_values, cells={}, regression=None)
+    first_rows_U = np.unique(rows.units_N, return_index=True)[1]
+
+    def moved(values_N: F64) -> F64:
+        totals_N = np.zeros(len(values_N))
+        totals_N[first_rows_U] = np.bincount(own_units_N, values_N)
+        return totals_N
+
+    values = {name: (moved(above_N), moved(below_N)) for name, (above_N, below_N) in own_values.items()}
+    return dataclasses.replace(rows, values={**rows.values, **values})
+
+
+def _patients_of_dataset(task: Task, site: Site, examples: _examples.Examples, count: int) -> npt.NDArray[Any] | None:
     if of_complete_cases := getattr(task, "_evaluated_patients", None):  # an analysis
         named = of_complete_cases(site)
     else:

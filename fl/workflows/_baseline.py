@@ -18,7 +18,7 @@ from fl.arrays import ArrayFile, vector_of
 from fl.config import to_dict
 from fl.errors import RunError
 from fl.journal import checkpoint, events
-from fl.metrics import _estimates, pooled
+from fl.metrics import _estimates, _influence, pooled
 from fl.metrics._estimates import Baseline, LocalComparison, MetricEstimate, Units, Variance
 from fl.protocol.operations import Ping, _CompareBaseline, _TrainBaseline
 from fl.protocol.port import _EVIDENCE
@@ -119,6 +119,7 @@ def summarise(aggregator: Aggregator, config: RunConfig, model: _intervals.Evalu
             metrics[name] = _comparison(found, name, model.asked, has_values=name in found["with_values"])
         else:
             cause = "fewer than three sites have a comparison" if minimum > 1 else "no site has a comparison"
+            cause = _influence.obstacle(name, model.asked, model.sums) or cause
             metrics[name] = LocalComparison(difference=MetricEstimate(cause=cause), num_sites=num_sites)
     own = {site: _of_site(sums, names, model.asked) for site, sums in found["sites"].items()}
     return Baseline(rounds=rounds, units=units, metrics=metrics, sites=own)

@@ -16,7 +16,7 @@ from fl.errors import TooFewSitesError
 from fl.journal import checkpoint, events
 from fl.journal.state import RunState
 from fl.metrics import diagnostic, pooled
-from fl.metrics._estimates import Baseline, Evidence, Intervals
+from fl.metrics._estimates import FEW_SITES, Baseline, Evidence, Intervals
 from fl.runfile import RunConfig
 from fl.workflows import _baseline, _intervals, analytics
 
@@ -72,14 +72,16 @@ def _from_sums(exchange: Exchange, config: RunConfig, credentials: Credentials |
         return _without_sums(config, state, f"the last model was not evaluated: {err.message}")
     (model,) = queries._evaluated
     if refusal := _intervals.check_sites(queries.aggregator, answers.sites):
-        evidence = _without_sums(config, state, refusal)
-        return _with_curves(dataclasses.replace(evidence, sites=answers.sites), model.sums)
+        evidence = dataclasses.replace(_without_sums(config, state, refusal), sites=answers.sites)
+        return evidence if config.secagg and model.lacks_rows else _with_curves(evidence, model.sums)
     if answers.without:
         exchange.warn(f"the intervals omit some sites{list_reasons(answers.without)}")
     intervals = _intervals.estimate(queries.aggregator, [model], answers.sites, queries._prepare_model, is_paired=False)
     baseline = _baseline.summarise(queries.aggregator, config, model, answers.sites) if config.baseline else None
     evidence = Evidence(round=state.committed_rounds, sites=answers.sites, intervals=intervals, baseline=baseline)
-    return _with_curves(evidence, model.sums)
+    causes = {estimate.cause for of_model in intervals.models for estimate in of_model.values()}
+    may_be_of_few_sites = config.secagg and model.lacks_rows and (intervals.cause or FEW_SITES in causes)
+    return evidence if may_be_of_few_sites else _with_curves(evidence, model.sums)
 
 
 def _mean_metrics(config: RunConfig, state: RunState) -> tuple[str, ...]:

@@ -14,12 +14,14 @@ from typing import Any
 from fl.aggregation.aggregator import Aggregator, Sum
 from fl.aggregation.transport import list_reasons
 from fl.errors import RunError, TooFewSitesError
-from fl.metrics import _estimates, _influence
+from fl.metrics import _estimates, _influence, pooled
 from fl.metrics._estimates import Intervals, MetricEstimate, Units, Variance
 from fl.metrics._merging import Allowance
 from fl.protocol.operations import _INTERVALS, Ping
 from fl.protocol.port import _EVIDENCE, Reply
-from fl.queries._intervals import SquaredInfluences
+from fl.queries._intervals import ReportingSites, SquaredInfluences
+from fl.secagg.parameters import MIN_SITES
+from fl.workflows.queries import SingleQuery
 from fl.workflows.workflow import Result, Runner, Step, Workflow
 
 OLD_SITE = "runs a release before 0.5.0"
@@ -35,6 +37,18 @@ class Evaluated:
     """Its entry in the evaluation's result."""
     asked: tuple[str, ...]
     sums: Mapping[str, float]
+    concealed: frozenset[str] = frozenset()
+    """The masked metrics that too few sites have reported."""
+
+    @property
+    def lacks_rows(self) -> bool:
+        """Whether a site has withheld its counts for a metric of classes."""
+        wanted = set(pooled.of_classes(self.asked))
+        curves = list(pooled.histograms(self.sums).values())[:1]
+        in_histograms = sum(counts_K.sum() for curve in curves for counts_K in curve)
+        in_confusion = sum(pooled._by_class(self.sums, "there").values())
+        covered = {_influence.OF_HISTOGRAMS: in_histograms, _influence.OF_CONFUSION: in_confusion}
+        return any(0 < round(rows) < self.result["rows"] for names, rows in covered.items() if wanted & set(names))
 
     @property
     def totals(self) -> Mapping[str, float]:
@@ -42,6 +56,8 @@ class Evaluated:
 
     def cause(self, name: str) -> str:
         """Return why a metric can have no interval, whatever the sites answer."""
+        if name in self.concealed:
+            return _estimates.FEW_SITES
         if self.result["metrics"].get(name) is None:
             return str(self.result.get("undefined", {}).get(name, _estimates.UNDEFINED))
         return _influence.obstacle(name, self.asked, self.sums)
@@ -101,9 +117,9 @@ def estimate(
         prepare: Sets the sites up for a model, and returns its digest.
         is_paired: Whether there are two models, with the same examples.
     """
-    workflow = _SecondPass(models, prepare, is_paired)
     try:
-        found = run_at_all(aggregator, "intervals", workflow, sites).value["models"]
+        models = [_concealing(aggregator, model, sites, prepare) for model in models]
+        found = run_at_all(aggregator, "intervals", _SecondPass(models, prepare, is_paired), sites).value["models"]
     except RunError as err:
         return Intervals(cause=err.message)
     if any(sums["rows"] != model.result["rows"] for sums, model in zip(found, models, strict=True)):
@@ -116,6 +132,17 @@ def estimate(
     differences = _differences(models, found) if is_paired else {}
     is_merged = any(sums["merging"]["variance"] > 0 for sums in found)
     return Intervals(units=units, models=estimates, differences=differences, is_merged=is_merged)
+
+
+def _concealing(
+    aggregator: Aggregator, model: Evaluated, sites: Sequence[str], prepare: Callable[[Path], str]
+) -> Evaluated:
+    """Find the masked metrics that are those of one or two sites, so that their counts are not passed on."""
+    if not (aggregator.masking and model.lacks_rows):
+        return model
+    query = ReportingSites(model=prepare(model.file), asked=model.asked)
+    counts = run_at_all(aggregator, "reporting sites", SingleQuery(Step(query, model.file)), sites).value["counts"]
+    return dataclasses.replace(model, concealed=frozenset(name for name, count in counts.items() if count < MIN_SITES))
 
 
 @dataclasses.dataclass
@@ -195,7 +222,7 @@ def _of_model(model: Evaluated, sums: Mapping[str, Any]) -> dict[str, MetricEsti
     found = {}
     for name, value in model.result["metrics"].items():
         if cause := _cause(name, model, sums):
-            found[name] = MetricEstimate(value=value, cause=cause)
+            found[name] = MetricEstimate(value=None if name in model.concealed else value, cause=cause)
         else:
             variance = _variance(name, model, sums["metrics"][name]["squares"], [sums])
             found[name] = _estimates.of_metric(name, value, variance)
@@ -207,7 +234,8 @@ def _differences(models: Sequence[Evaluated], sums: Sequence[Mapping[str, Any]])
     found = {}
     for name in (name for name in first["metrics"] if name in second["metrics"]):
         values = first["metrics"][name], second["metrics"][name]
-        difference = None if None in values else values[0] - values[1]
+        is_concealed = any(name in model.concealed for model in models)
+        difference = None if None in values or is_concealed else values[0] - values[1]
         if name == "loss" and _loss_unit(first) != _loss_unit(second):
             found[name] = MetricEstimate(cause="each model's loss is in units of its own target_std")
         elif cause := _cause(name, models[0], sums[0]) or _cause(name, models[1], sums[1]):

@@ -515,7 +515,9 @@ class Engine(BaseEngine):
         entry = self.state.round(number)
         # With site state, the request also tells the sites which round was aggregated last.
         is_useful = self.config.uses_site_state or not holdout_of(self.exchange.split).is_empty
-        if is_useful and self._due(self.config.evaluation.sites_every, number) and "sites" not in entry.evaluated:
+        is_due = self._due(self.config.evaluation.sites_every, number)
+        is_due |= number == self._last_round and self.config._asks_for_intervals  # which need the metrics' names
+        if is_useful and is_due and "sites" not in entry.evaluated:
             if self.mode.evaluates_separately:
                 self._evaluate_at_sites(number)
             elif self.mode.evaluates_last_model and number == self._last_round:

@@ -25,10 +25,17 @@ def concerns(comparison: Comparison) -> list[Concern]:
         *_summaries(comparison.trials),
         *_metrics(comparison),
         *_personalised(comparison),
+        *_selection(comparison),
         *_direction(comparison),
     ]
     levels = ("error", "warning", "note")
     return sorted(found, key=lambda concern: levels.index(concern.level))
+
+
+def _selection(comparison: Comparison) -> Iterator[Concern]:
+    summaries = [trial.facts.summary for trial in comparison.trials]
+    if notes := [summary.selection_note for summary in summaries if summary.selection_note]:
+        yield Concern(level="note", what=f"{plural(len(notes), 'run')} stopped early", why=notes[0])
 
 
 def _direction(comparison: Comparison) -> Iterator[Concern]:

@@ -15,7 +15,7 @@ from fl.runfile._effects import NO_EFFECT
 from simulations.outcome import PERSONALISED
 from simulations.report import _folds, phrases
 from simulations.report.comparison import Comparison
-from simulations.report.concerns import run_name
+from simulations.report.concerns import _selection, run_name
 from simulations.report.reach import THRESHOLDS, reached
 from simulations.report.variants import Stat, Variant, text_of
 
@@ -104,6 +104,8 @@ def _print_tables(comparison: Comparison) -> None:
         console.print_text("")
         console.print_table(folds.columns, folds.rows)
         console.say(f"note: {_folds.NOTE}")
+    for concern in _selection(comparison):
+        console.say(f"note: {concern.what}: {concern.why}")
 
 
 def _folds_table(comparison: Comparison) -> Table | None:

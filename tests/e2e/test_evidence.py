@@ -126,9 +126,15 @@ def test_the_report_and_the_owners_page_are_accessible(study):
 
 
 def test_a_gate_does_not_promote_a_model_whose_interval_crosses_the_threshold(study):
-    gate = "[sites.auroc]\nat_least = 0.6\ninterval = true\n[against.loss]\nat_most = 0.0\ninterval = true\n"
+    found = json.loads(study.fl(f"model evaluate {study.name}@5 --against {study.name}@4 --json"))
+    first, second = (model["metrics"]["loss"] for model in found["models"])
+    difference = found["intervals"]["differences"]["loss"]
+    assert difference["lower"] < first - second < difference["upper"]
+
+    gate = f"[sites.auroc]\nat_least = 0.6\ninterval = true\n[sites.loss]\nat_most = {first + 0.01}\ninterval = true\n"
     (study.directory / "gate.toml").write_text(gate)
-    checks = json.loads(study.fl(f"model gate {study.name}@5 gate.toml --against {study.name}@4 --json", status=2))
+    model = json.loads(study.fl(f"run show {study.name} --json"))["models"][-1]
+    checks = json.loads(study.fl(f"model gate {model} gate.toml --json", status=2))
     assert [check["holds"] for check in checks] == [True, False]
 
 

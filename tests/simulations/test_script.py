@@ -183,6 +183,18 @@ def test_the_rehearsal_finds_state_that_is_missing_from_keep(tmp_path, capsys, h
     assert any("keep" in warning for warning in answers["warnings"]) is not has_keep
 
 
+def test_the_patient_of_a_single_example_is_no_metric(tmp_path):
+    source = SCRIPT.replace(
+        """    return {"loss": np.mean(errors(test) ** 2), "examples": len(test)}""",
+        """    rows = test[:1] if args.data.name == "west" else test
+    return {"loss": errors(rows) ** 2, "patients": 4711 + np.arange(len(rows))}""",
+    )
+    overrides = {"evaluation.intervals": True, "run.rounds": 1}
+    intervals = fl.simulate(project(tmp_path, source), tmp_path / "journal", overrides=overrides).evidence.intervals
+    assert (list(intervals.models[0]), intervals.units.count) == (["loss"], 11)
+    assert intervals.models[0]["loss"].lower is not None
+
+
 def test_a_script_has_a_local_baseline_and_intervals_by_patient(tmp_path):
     source = SCRIPT.replace(
         """    return {"loss": np.mean(errors(test) ** 2), "examples": len(test)}""",

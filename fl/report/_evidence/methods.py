@@ -94,11 +94,12 @@ def _baseline(config: Mapping[str, Any], evidence: Evidence) -> Iterator[str]:
     if baseline is None:
         return
     own = [f"{key.replace('_', ' ')} {value:g}" for key, value in config["baseline"].items() if key != "rounds"]
-    settings = f"with {joined(own)}" if own else "with the same settings"
+    settings = f"with {joined(own)}" if own else "with the same local training settings"
     yield (
         "For comparison, each site trained a model on its own data alone, from the same initial parameters, "
         f"for {counted(baseline.rounds, 'round')} {settings}."
     )
+    yield "These models used no statistics of other sites, and no server optimiser or proximal term."
     if baseline.units is None:
         yield "These comparisons stayed at the sites."
         return

@@ -122,7 +122,7 @@ def baseline_notes(baseline: Baseline) -> list[str]:
         "its interval covers only these sites and these models"
     ]
     if any(0 < comparison.num_sites < baseline.units.sites for comparison in baseline.metrics.values()):
-        notes.append("a site's comparison is unavailable if a class is too small there; its owner sees the cause")
+        notes.append("a site with too few examples, in all or in a class, has no comparison; its owner sees the cause")
     if any(it.federated is None and it.difference.value is not None for it in baseline.metrics.values()):
         notes.append("a mean is hidden if its difference from the pooled one would reveal a site's own")
     return [*notes, *comparison_causes(baseline.metrics)]
@@ -134,7 +134,7 @@ def pooled_notes(evidence: Evidence) -> list[str]:
     units = evidence.intervals.units
     if units and 0 < evidence.curve_rows < units.rows:
         rows = formatting.plural(evidence.curve_rows, "row")
-        notes.append(f"metrics of classes, such as auroc, cover {rows}; a site withheld the rest")
+        notes.append(f"metrics of classes, such as auroc, cover {rows}; their sites withheld the others")
     return notes
 
 

@@ -136,6 +136,8 @@ def _as_ratio(name: str, value: Any, num_examples: int) -> tuple[float, float]:
     parts = value if isinstance(value, tuple) else (value,)
     if not all(_has_one_for_each(part, num_examples) for part in parts):
         above, below = value if isinstance(value, tuple) else (float(value) * num_examples, num_examples)
+        if num_examples == 1 and (examples := _examples.for_values()):
+            examples.values[name] = np.array([float(above)]), np.array([float(below)])
         return float(above), float(below)
     above_N, below_N = map(_as_vector, value if isinstance(value, tuple) else (value, np.ones(num_examples)))
     if examples := _examples.for_values():

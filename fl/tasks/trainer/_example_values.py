@@ -70,10 +70,11 @@ class ExampleValues:
             self._batches[name].append(pair)
 
     def add_to(self, examples: _examples.Examples) -> None:
-        """Hand over all batches. Values that the task's own ``evaluate`` has returned take precedence."""
+        """Hand over all batches."""
+        examples.loop_values = {}
         for name, pairs in self._batches.items():
             above, below = zip(*pairs, strict=True)
-            examples.values.setdefault(name, (np.concatenate(above), np.concatenate(below)))
+            examples.loop_values[name] = np.concatenate(above), np.concatenate(below)
 
     def _vectorised(self, outputs: Any, targets: Any) -> Iterator[tuple[str, F64]]:
         """Yield the task's own values for each record, and those of the usual losses."""

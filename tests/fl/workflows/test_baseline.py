@@ -9,8 +9,8 @@ from sklearn.metrics import roc_auc_score
 
 from fl.errors import ConfigError
 from fl.journal.event_log import EVENTS
-from fl.metrics._estimates import TOO_FEW
-from fl.protocol.operations import _TRAIN_BASELINE
+from fl.metrics._estimates import FEW_SITES, TOO_FEW
+from fl.protocol.operations import _TRAIN_BASELINE, QUESTION
 from fl.protocol.port import _EVIDENCE
 from fl.runfile import RunConfig
 from fl.tasks.personalisation.site import RESULT
@@ -18,6 +18,7 @@ from tests.support.evidence import OPEN_POLICY, TABLES, Federation, table
 from tests.support.rounds.killed import Killed
 
 NEW_SUMS = {"query intervals", "query baseline differences"}
+AUROC_WITH_INTERVALS = {"metrics": ["auroc"], "intervals": True}
 PRIVATE = {
     "privacy": {"epsilon": 5.0, "mode": "local", "protects": "patient"},
     "task": TABLES["task"] | {"scale": {"age": [60, 10], "crp": [20, 5]}},
@@ -147,6 +148,20 @@ def test_a_site_that_withholds_its_histogram_withholds_its_sums_for_the_auroc(tm
     assert (evidence.curve_rows, evidence.intervals.units.rows) == (180, 270)
     assert evidence.baseline.sites["site-3"]["auroc"].difference.value is None
     assert evidence.baseline.metrics["auroc"].num_sites == 2
+
+
+@pytest.mark.guarantee
+def test_a_masked_auroc_of_two_sites_gets_no_interval_or_curve_and_its_counts_are_not_passed_on(tmp_path):
+    frames = {f"site-{number}": table(number) for number in (1, 2, 3)}
+    frames["site-3"]["ill"] = ["no"] * 4 + ["yes"] * 176
+    federation = Federation(tmp_path, frames, secagg={}, baseline=None, evaluation=AUROC_WITH_INTERVALS)
+    federation.set_policy("site-3", "version = 2\n" + OPEN_POLICY + "min_cell = 5\nintervals = true\n")
+    evidence = federation.run().evidence
+    (estimates,) = evidence.intervals.models
+    assert (estimates["auroc"].value, estimates["auroc"].cause, evidence.roc_curve) == (None, FEW_SITES, ())
+    assert estimates["loss"].lower is not None
+    sent = [reply.request.options.get(QUESTION, {}).get("totals", {}) for reply in federation.sites.seen]
+    assert {name.partition("/")[0] for totals in sent for name in totals} == {"loss", "accuracy"}
 
 
 @pytest.mark.guarantee

@@ -25,8 +25,8 @@ def file(tmp_path, monkeypatch):
 
 
 def test_the_number_of_runs_and_their_privacy_cost_come_first(file, capsys):
-    path = file("privacy = { epsilon = 1.0 }\nsecagg = {}\n" + RATES)
-    assert cli.run(["run", "sweep", str(path), "--seeds", "1-2", "--dry-run", "--json"]) == 0
+    path = file("privacy = { epsilon = 1.0 }\nsecagg = {}\n[sweep]\nseeds = [1]\n")
+    assert cli.run(["run", "sweep", str(path), "--seeds", "1-4", "--dry-run", "--json"]) == 0
     printed = capsys.readouterr()
     assert "4 runs with 8 rounds in all" in printed.err
     total_rho = PrivacySection(epsilon=json.loads(printed.out)["epsilon"]).terms(2).cost.rho
@@ -37,10 +37,15 @@ def test_the_number_of_runs_and_their_privacy_cost_come_first(file, capsys):
     assert not (path.parent / "run-sweep").exists()
 
 
-def test_only_secure_variants_from_the_same_model_share_a_cohort(file):
-    assert [it.shares_model for it in plan.variants(file("secagg = {}\n" + RATES), {}, None)] == [True, True]
-    assert [it.shares_model for it in plan.variants(file("secagg = {}\n"), {}, [1, 2])] == [False, False]
-    assert [it.shares_model for it in plan.variants(file(RATES), {}, None)] == [False, False]
+def test_a_later_secure_variant_keeps_the_cohort_of_the_first(file, tmp_path):
+    record = execution.Record(directory=tmp_path, id="sweep", cohort=("a", "b", "c"))
+    (variant,) = plan.variants(file("secagg = {}\n"), {}, [7])
+    execution._fix_cohort(None, record, [variant], {})
+    config = plan.with_fixed_cohort(variant.config, record.cohort)
+    assert (config.round.sites, config.round.quorum, config.secagg.max_dropout_fraction) == (("a", "b", "c"), 3, 0)
+    others = plan.variants(file('secagg = {}\nround = { sites = ["a", "b", "d"] }\n'), {}, [8])
+    with pytest.raises(ConfigError, match="sites has changed"):
+        execution._fix_cohort(None, record, others, {})
 
 
 @pytest.mark.parametrize(

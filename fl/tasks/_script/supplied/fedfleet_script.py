@@ -292,7 +292,7 @@ def _number(value: Any, name: str) -> float:
     try:
         if isinstance(value, (str, bytes)):
             raise TypeError(value)
-        return float(value.detach() if _is_tensor(value) else value)
+        return float(value.item() if hasattr(value, "item") else value)
     except (TypeError, ValueError, RuntimeError):
         raise _UsageError("metric", name) from None
 
@@ -757,7 +757,7 @@ class _Loop:
         for name, value in returned.items():
             if name in _PER_EXAMPLE_KEYS:
                 blocks[name] = _per_example(value)
-            elif name == "patients" and _is_sequence(value):
+            elif name == "patients" and (isinstance(value, list) or getattr(value, "shape", ())):
                 blocks[f"above/{name}"] = _per_example(_numbered(value))
             elif _is_sequence(value):
                 blocks[f"above/{name}"] = _values(value, name)

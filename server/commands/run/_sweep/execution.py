@@ -118,7 +118,7 @@ def submit(client: Client, record: Record, variants: Sequence[Variant], file: Pa
                 run_client.resume(client, submitted.run)
                 console.say(f"{variant.name}: run {submitted.run} is resumed")
             continue
-        config = plan.with_fixed_cohort(variant.config, record.cohort) if variant.shares_model else variant.config
+        config = plan.with_fixed_cohort(variant.config, record.cohort)
         fields: dict[str, Any] = {**submission, **run_client.task_code(client, config, directory)}
         fields["tags"] = [record.id]
         fields["note"] = variant.name
@@ -137,21 +137,19 @@ def _digest(config: RunConfig, directory: Path, submission: AppFields) -> str:
 
 
 def _fix_cohort(client: Client, record: Record, variants: Sequence[Variant], labels: Mapping[str, str]) -> None:
-    """Choose the sites of the secure variants that share a model, once for the whole sweep."""
-    sharing = [variant for variant in variants if variant.shares_model]
-    if not sharing:
+    """Choose the sites of the secure variants, once for the whole sweep."""
+    config = next((variant.config for variant in variants if variant.config.secagg), None)
+    if config is None:
         return
     if not record.cohort:
-        if earlier := [variant.name for variant in sharing if variant.name in record.runs]:
-            problem = f"{earlier[0]} ran without a fixed cohort, so another secure run from its model may reveal a site"
-            raise ConfigError(problem, hint="give the new variants other seeds")
-        config = sharing[0].config
         enrolled = [site for site, _ in first_round.hours_by_site(client, config, labels)]
         record.cohort = tuple(sorted(set(config.round.sites or enrolled)))
-        if not record.cohort:
-            raise ConfigError("no site is enrolled for the sweep", hint="fl server site list shows the sites")
+    if not record.cohort:
+        raise ConfigError("no site is enrolled for the sweep", hint="fl server site list shows the sites")
     sites = formatting.names(record.cohort, 10)
-    console.say(f"secure variants with the same initial model need all of {sites} in every sum, and wait for them")
+    if config.round.sites and set(config.round.sites) != set(record.cohort):
+        raise ConfigError(f"round.sites has changed, but {plan.SAME_SITES}", hint=f"the sweep began with {sites}")
+    console.say(f"the secure runs need all of {sites} in every sum, and wait for them")
 
 
 def follow(client: Client, record: Record, variants: Sequence[Variant]) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import collections
 import dataclasses
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -20,6 +19,8 @@ from server.commands import _settings
 
 MAX_RUNS = 500
 
+SAME_SITES = "the secure runs of a sweep need the same sites, or their difference could reveal one"
+
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Variant:
@@ -28,8 +29,6 @@ class Variant:
     name: str
     """Unique in the sweep, and safe as a file's name."""
     config: RunConfig
-    shares_model: bool = False
-    """Whether it is secure, and another secure variant starts from the same model."""
 
 
 def variants(file: Path, overrides: Mapping[str, Any], seeds: Sequence[int] | None) -> list[Variant]:
@@ -60,7 +59,8 @@ def variants(file: Path, overrides: Mapping[str, Any], seeds: Sequence[int] | No
         if not config.kind.has_rounds:
             raise ConfigError(f"{file} is {config.kind.noun}, but a sweep needs rounds", hint="use fl run start")
         found.append(Variant(name=point.name, config=config))
-    return _with_shared_models(found)
+    _check_cohorts([variant.config for variant in found if variant.config.secagg])
+    return found
 
 
 def _check_axes(sweep: Sweep, overrides: Mapping[str, Any]) -> None:
@@ -73,32 +73,21 @@ def _check_axes(sweep: Sweep, overrides: Mapping[str, Any]) -> None:
             console.warn(f"--set {key} has no effect: the sweep sets this key; change [sweep] instead")
 
 
-def _with_shared_models(found: Sequence[Variant]) -> list[Variant]:
-    def origin(config: RunConfig) -> object:
-        return (config.run.initial_model or config.run.seed) if config.secagg else None
-
-    counts = collections.Counter(origin(variant.config) for variant in found)
-    sharing = {key for key, count in counts.items() if key is not None and count > 1}
-    marked = [dataclasses.replace(variant, shares_model=origin(variant.config) in sharing) for variant in found]
-    _check_cohorts([variant.config for variant in marked if variant.shares_model])
-    return marked
-
-
 def _check_cohorts(configs: Sequence[RunConfig]) -> None:
-    why = "secure variants with the same initial model need the same sites, or their difference would reveal one"
+    """Another seed does not give a script or a pretrained task another model, so this holds for all secure variants."""
     if len({frozenset(config.round.sites) for config in configs}) > 1:
-        raise ConfigError(f"the variants differ in round.sites, but {why}", hint="give them different seeds")
+        raise ConfigError(f"the variants differ in round.sites, but {SAME_SITES}", hint="leave it out of [sweep]")
     for config in configs:
         is_everyone = isinstance(config.round.cohort, float) and config.round.cohort == 1
         if not is_everyone or config.round.over_selection:
-            raise ConfigError(
-                f"round.cohort samples the sites, but {why}", hint="list the sites in round.sites instead"
-            )
+            hint = "list the sites in round.sites instead"
+            raise ConfigError(f"round.cohort samples the sites, but {SAME_SITES}", hint=hint)
 
 
 def with_fixed_cohort(config: RunConfig, sites: Sequence[str]) -> RunConfig:
-    """Return a secure run in which every sum needs all of these sites."""
-    assert config.secagg
+    """Return a run in which every masked sum needs all of these sites."""
+    if not config.secagg:
+        return config
     rounds = dataclasses.replace(config.round, sites=tuple(sites), min_online=len(sites), quorum=len(sites))
     secagg = dataclasses.replace(config.secagg, max_dropout_fraction=0.0)
     data = config.data and dataclasses.replace(config.data, cohort=1.0)
