@@ -85,8 +85,12 @@ def _run() -> Schema:
 
 
 def _gate() -> Schema:
-    bounds = mapping_schema(_table(_BOUND))
-    return _table("server.settings.gate:Gate", dict.fromkeys(("sites", "worst_site", "against", "centre"), bounds))
+    bound = _table(_BOUND)
+    bounds = mapping_schema(bound)
+    interval = {"type": "boolean", "description": "Whether the whole 95 % confidence interval must meet the bounds."}
+    pooled = mapping_schema(bound | {"properties": {**bound["properties"], "interval": interval}})
+    tables = {"sites": pooled, "worst_site": bounds, "against": pooled, "centre": bounds}
+    return _table("server.settings.gate:Gate", tables)
 
 
 def _pipeline() -> Schema:

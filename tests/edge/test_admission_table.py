@@ -152,7 +152,7 @@ def test_an_admitted_request_after_an_edit(tmp_path, approvals, name, policy, da
 def test_every_limit_of_a_task_is_checked_again_or_compared():
     compared = {key for name, limits in vars(_restrictions).items() if name.startswith("_OF_") for key in limits}
     checked_again = {
-        "data": {"columns", "id_column", "holdouts", "questions_per_day"},  # the last is a daily budget
+        "data": {"columns", "id_column", "holdouts", "intervals", "questions_per_day"},  # the last is a daily budget
         "analyses": {"allow", "min_time_step", "max_depth", "site_estimates"},
         "privacy": {"required", "allow_unprotected"},
         "secagg": {"min_cohort", "privacy_required"},

@@ -84,6 +84,9 @@ def test_a_run_file_needs_at_most_one_approval(name, tmp_path, capsys):
     table = source / task.get("path", "absent")
     if tables.get("run", {}).get("dataset") == "sepsis":
         table = ROOT / "examples/lifecycle/visits.csv"  # has the columns of the fleet's tables
+    if source.name == "heart":
+        runpy.run_path(str(source / "make_tables.py"))["main"](tmp_path / "hospitals")
+        table = tmp_path / "hospitals/cleveland.csv"
     if has_table := task["name"] != "text" and table.is_file():
         shutil.copy(table, data)
     if task["name"] == "images":
