@@ -7,6 +7,8 @@ from safetensors.numpy import save_file
 from scipy import stats
 
 from fl.metrics import _estimates
+from fl.queries import Evaluation
+from fl.queries._intervals import SquaredInfluences
 from fl.report.result import _intervals_of, margins
 from tests.support import r_references
 from tests.support.evidence import Federation
@@ -83,3 +85,10 @@ def test_a_metric_without_a_valid_interval_has_none_and_says_why(tmp_path):
     auprc = intervals.models[0]["auprc"]
     assert (auprc.lower, auprc.cause) == (None, "it is neither a mean, a ratio of sums nor the AUROC")
     assert intervals.differences["auroc"] == _estimates.MetricEstimate(value=0.0, cause=_estimates.NO_VARIATION)
+
+
+@pytest.mark.guarantee
+def test_paired_sums_count_against_both_models_in_the_differencing_check():
+    paired = SquaredInfluences(model="a" * 64, other="b" * 64, metrics=(), totals={})
+    evaluations = [Evaluation(model=digest * 64, metrics=("loss",)) for digest in "ab"]
+    assert set(paired.subjects) == {subject for query in evaluations for subject in query.subjects}

@@ -107,7 +107,7 @@ def test_kept_and_new_processes_and_repeated_rounds_give_the_same_bits(make_site
     sites = [make_site(source, may_stay=may_stay, **options) for may_stay in (True, False, True)]
     models = [sites[0].run(), sites[1].run(), sites[2].run(repeats=True)]
     assert len({model["slopes"].tobytes() for model in models}) == 1
-    assert [site.starts for site in sites] == [1, 5, 1]  # the count, the initial model and three rounds
+    assert [site.starts for site in sites] == [1, 4, 1]  # one for each request: the initial model and three rounds
 
 
 @pytest.mark.parametrize("may_stay", [True, False])
