@@ -53,7 +53,7 @@ def draw(found: Row, name: str, kind: Format) -> bytes:
 
 
 def saved(fill: Callable[[Figure, bool], None], title: str, kind: Format) -> bytes:
-    """Return the file of a figure. Only a PNG file has the title, which a journal sets itself; ``fill`` is told so."""
+    """Return the file of a figure. Only a PNG file has the title, which ``fill`` then leaves room for."""
     import matplotlib
     from matplotlib.figure import Figure
 
