@@ -19,9 +19,7 @@ from fl.errors import ConfigError, StorageError
 if TYPE_CHECKING:
     from edge.personal_models import PersonalModel
 
-app = typer.Typer(
-    help="List, evaluate, compare, export or delete this site's personalised models.", no_args_is_help=True
-)
+app = typer.Typer(help="Manage this site's personalised models and local baselines.", no_args_is_help=True)
 
 NameArgument = Annotated[
     str, typer.Argument(help="The run's name or id, as list shows them; with --simulation, the site's name.")
