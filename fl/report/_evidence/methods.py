@@ -47,7 +47,8 @@ def _training(state: RunState, config: Mapping[str, Any]) -> Iterator[str]:
     if not config.get("privacy"):
         yield f"Each round used {joined(settings)}."
     if state.measured and "scale" in state.measured.agreed:
-        yield "Inputs were standardised with statistics pooled over the sites."
+        local = ", and for the local models with each site's own" if config.get("baseline") is not None else ""
+        yield f"Inputs were standardised with statistics pooled over the sites{local}."
     if config.get("secagg") is not None:
         yield "With secure aggregation, the coordinating centre received only sums over the sites."
     if privacy := config.get("privacy"):
@@ -99,7 +100,7 @@ def _baseline(config: Mapping[str, Any], evidence: Evidence) -> Iterator[str]:
         "For comparison, each site trained a model on its own data alone, from the same initial parameters, "
         f"for {counted(baseline.rounds, 'round')} {settings}."
     )
-    yield "These models used no statistics of other sites, and no server optimiser or proximal term."
+    yield "These models used no server optimiser or proximal term."
     if baseline.units is None:
         yield "These comparisons stayed at the sites."
         return
