@@ -161,13 +161,15 @@ def of_difference(value: float, variance: Variance, *, magnitude: float) -> Metr
     if error <= _ROUNDING * magnitude:
         return MetricEstimate(value=value, cause=NO_VARIATION)
     margin = error * _distributions.t_isf((1 - LEVEL) / 2, variance.df)
-    distance = max(0.0, min(value, value + variance.shift), -max(value, value + variance.shift))
+    lowest = value + min(variance.shift, 0.0)
+    highest = value + max(variance.shift, 0.0)
+    distance_from_zero = max(0.0, lowest, -highest)
     return MetricEstimate(
         value=value,
-        lower=value - margin + min(variance.shift, 0.0),
-        upper=value + margin + max(variance.shift, 0.0),
+        lower=lowest - margin,
+        upper=highest + margin,
         standard_error=error,
-        p_value=2 * _distributions.t_sf(distance / error, variance.df),
+        p_value=2 * _distributions.t_sf(distance_from_zero / error, variance.df),
     )
 
 

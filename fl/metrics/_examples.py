@@ -19,6 +19,9 @@ from fl.arrays import F64, I64
 PATIENTS = "patients"
 """The key under which a user's evaluation may return each example's patient."""
 
+Values = dict[str, tuple[F64, F64]]
+"""By metric, each example's numerator and denominator. Those of a mean have the denominator 1."""
+
 
 @dataclasses.dataclass(slots=True, kw_only=True)
 class Examples:
@@ -30,9 +33,8 @@ class Examples:
     """For each batch: the classes, the predictions, and the score bins of each class."""
     regression: list[tuple[F64, F64]] = dataclasses.field(default_factory=list)
     """For each batch: the predictions and the targets."""
-    values: dict[str, tuple[F64, F64]] = dataclasses.field(default_factory=dict)
-    """By metric, the numerators and denominators. Those of a mean have the denominator 1."""
-    loop_values: dict[str, tuple[F64, F64]] | None = None
+    values: Values = dataclasses.field(default_factory=dict)
+    loop_values: Values | None = None
     """The same from the built-in loop, if it has run. ``cells`` and ``regression`` are then in its order too."""
     patients_N: npt.NDArray[Any] | None = None
     """The patients of ``values``, if the user's evaluation has named them."""

@@ -15,16 +15,7 @@ from fl.policy.loader import FILE, Policy
 from fl.policy.owner_policy import OwnerPolicy
 from fl.privacy.ledger import Charge, Ledger
 from fl.privacy.terms import Terms
-from fl.protocol.operations import (
-    _DIFFERENCES,
-    _INTERVALS,
-    _REPORTING,
-    ANALYSIS,
-    Operation,
-    RunQuery,
-    computes,
-    operation_of,
-)
+from fl.protocol.operations import _INTERVAL_QUERIES, ANALYSIS, Operation, RunQuery, computes, operation_of
 from fl.protocol.port import Request
 from fl.queries import Query, Vote, query_of
 from fl.queries.base import KIND
@@ -37,9 +28,7 @@ GENERAL_QUERIES = (
     "refinement",
     "row-count",
     "evaluation",
-    _INTERVALS,
-    _REPORTING,
-    _DIFFERENCES,
+    *_INTERVAL_QUERIES,
     "vote",
     "noised statistics",
     "noised evaluation",

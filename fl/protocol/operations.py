@@ -38,6 +38,7 @@ _COMPARE_BASELINE = "compare_baseline"
 _INTERVALS = "intervals"
 _REPORTING = "reporting sites"
 _DIFFERENCES = "baseline differences"
+_INTERVAL_QUERIES = (_INTERVALS, _REPORTING, _DIFFERENCES)
 """The kinds of the queries that need the owner's ``data.intervals``. The first is also the key with which a ``Ping``
 asks why the site would refuse them."""
 
@@ -333,7 +334,7 @@ def operation_of(request: Request) -> Operation:
 
 def _is_interval_query(operation: Operation) -> bool:
     """Whether an operation asks for sums that need the owner's ``data.intervals``."""
-    return isinstance(operation, RunQuery) and operation.query.get("kind") in (_INTERVALS, _REPORTING, _DIFFERENCES)
+    return isinstance(operation, RunQuery) and operation.query.get("kind") in _INTERVAL_QUERIES
 
 
 def privacy_terms(request: Request) -> Mapping[str, Any] | None:

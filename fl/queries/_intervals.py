@@ -142,12 +142,7 @@ class SquaredInfluences(Query):
 
     def _influences(self, observation: Observation, rows: Rows, site: Site) -> Iterator[tuple[str, Influence]]:
         """Yield the influences on the metrics as the site has reported them: merged, or not at all."""
-        min_cell = suppression.min_cell_of(site)
-        people = observation.people
-        sent = suppression.suppress_sums(
-            observation.result.sums, min_cell, is_masked=site.access.is_masked, people=people
-        )
-        withheld = withheld_metrics(self.asked, sent)
+        withheld = _withheld_metrics(self.asked, observation.result.sums, observation.people, site)
         for name in self.metrics:
             if name in withheld:
                 yield name, Influence(np.zeros(rows.num_units), 0)
@@ -194,10 +189,8 @@ class ReportingSites(Query):
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         with suppression._counting_people(task, site) as people:
             result = evaluate_model(task, site, training, model, digest=self.model, asked=self.asked)
-        min_cell = suppression.min_cell_of(site)
-        suppression.check_size(Survey(rows=result.num_examples), min_cell)
-        sent = suppression.suppress_sums(result.sums, min_cell, is_masked=site.access.is_masked, people=people)
-        withheld = withheld_metrics(self.asked, sent)
+        suppression.check_size(Survey(rows=result.num_examples), suppression.min_cell_of(site))
+        withheld = _withheld_metrics(self.asked, result.sums, people, site)
         writer = Writer(result.num_examples)
         for name in self.asked:
             writer.count(int(name not in withheld))
@@ -214,8 +207,10 @@ def _as_reported(observation: Observation, site: Site) -> Rows:
     return dataclasses.replace(observation.rows, cells=cells)
 
 
-def withheld_metrics(asked: Sequence[str], sent: pooled.Sums) -> set[str]:
-    """Return the metrics of classes whose counts ``suppress_sums`` has removed from a site's sums."""
+def _withheld_metrics(asked: Sequence[str], sums: pooled.Sums, people: suppression._People, site: Site) -> set[str]:
+    """Return the metrics of classes whose counts ``suppress_sums`` removes from a site's sums."""
+    min_cell = suppression.min_cell_of(site)
+    sent = suppression.suppress_sums(sums, min_cell, is_masked=site.access.is_masked, people=people)
     withheld: set[str] = set()
     if not any(map(suppression._HISTOGRAM.fullmatch, sent)):
         withheld.update(_influence.OF_HISTOGRAMS)

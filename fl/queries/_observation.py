@@ -20,6 +20,7 @@ import numpy.typing as npt
 from fl.arrays import F64, I64
 from fl.errors import TaskError
 from fl.metrics import _examples, _influence
+from fl.metrics._examples import Values
 from fl.metrics._influence import Influence, Rows
 from fl.queries import suppression
 from fl.tasks._user_code import seeds
@@ -34,8 +35,6 @@ INFLUENCES = "fedfleet.influences"
 
 TOLERANCE = 1e-3
 """How far, relative to its values, a metric may differ from the one that its examples add up to."""
-
-Values = dict[str, tuple[F64, F64]]
 
 OTHER_EXAMPLES = "the two models were not evaluated on the same examples in the same order"
 

@@ -55,8 +55,10 @@ def forests(baseline: Baseline | None) -> dict[str, RowPlot]:
         rows = [(site, metrics.get(name, LocalComparison())) for site, metrics in sorted(baseline.sites.items())]
         note = f"The first {MAX_SITES} of {len(rows):,} sites are shown." if len(rows) > MAX_SITES else ""
         plot = forest([*rows[:MAX_SITES], ("mean of the sites", baseline.metrics[name])], "Site", name, note)
-        if plot and len(plots) < MAX_FORESTS:
+        if plot:
             plots[name] = plot
+        if len(plots) == MAX_FORESTS:
+            break
     return plots
 
 

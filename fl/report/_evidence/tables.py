@@ -138,10 +138,8 @@ def pooled_notes(evidence: Evidence) -> list[str]:
     return notes
 
 
-def print_evidence(evidence: Evidence | None) -> None:
+def print_evidence(evidence: Evidence) -> None:
     """Print a run's tables on stdout, each with its notes."""
-    if evidence is None:
-        return
     baseline = evidence.baseline
     if evidence.intervals.units:
         console.print_text(f"\nThe model of round {evidence.round}, on the pooled evaluation sets:")

@@ -20,13 +20,11 @@ import numpy as np
 
 from fl.arrays import F64
 from fl.metrics import _examples
+from fl.metrics._examples import Values
 from fl.tasks.base import Task
 from fl.tasks.data import batches
 from fl.tasks.trainer import _own_loss
 from fl.tasks.trainer._custom_metrics import Metrics, copied
-
-Values = dict[str, tuple[F64, F64]]
-"""By metric, each example's numerator and denominator."""
 
 
 class ExampleValues:
