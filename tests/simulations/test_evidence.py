@@ -64,6 +64,22 @@ def test_the_order_of_a_tasks_own_evaluation_changes_no_interval():
     assert unnamed["auroc"].lower is None
 
 
+class WithTwoPatients(InDatasetOrder):
+    patients = fl.Task.patients
+
+    def evaluation_data(self, site):
+        return TensorDataset(*self.train_data(site)[:2])
+
+    def evaluate(self, model, data):
+        return {"error": torch.tensor([0.25, 0.75]), "patients": (4711, 4712)}
+
+
+def test_a_tuple_of_two_patients_is_no_ratio():
+    metrics = fl.simulate(WithTwoPatients, sites=2, rounds=1).metrics
+    assert metrics["error"] == 0.5
+    assert "patients" not in metrics
+
+
 def write_run(directory, **tables):
     (directory / "sites").mkdir()
     for number in (1, 2, 3):

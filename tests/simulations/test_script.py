@@ -183,15 +183,16 @@ def test_the_rehearsal_finds_state_that_is_missing_from_keep(tmp_path, capsys, h
     assert any("keep" in warning for warning in answers["warnings"]) is not has_keep
 
 
-def test_the_patient_of_a_single_example_is_no_metric(tmp_path):
+@pytest.mark.parametrize(("count", "kind"), [(1, "np.array"), (2, "tuple")])
+def test_the_patients_of_one_or_two_examples_are_no_metric(tmp_path, count, kind):
     source = SCRIPT.replace(
         """    return {"loss": np.mean(errors(test) ** 2), "examples": len(test)}""",
-        """    rows = test[:1] if args.data.name == "west" else test
-    return {"loss": errors(rows) ** 2, "patients": 4711 + np.arange(len(rows))}""",
+        f"""    rows = table[:{count}] if args.data.name == "west" else test
+    return {{"loss": errors(rows) ** 2, "patients": {kind}(range(4711, 4711 + len(rows)))}}""",
     )
     overrides = {"evaluation.intervals": True, "run.rounds": 1}
     intervals = fl.simulate(project(tmp_path, source), tmp_path / "journal", overrides=overrides).evidence.intervals
-    assert (list(intervals.models[0]), intervals.units.count) == (["loss"], 11)
+    assert (list(intervals.models[0]), intervals.units.count) == (["loss"], 10 + count)
     assert intervals.models[0]["loss"].lower is not None
 
 
