@@ -1,4 +1,4 @@
-"""The headline benchmarks, in about 20 minutes once the peers are installed. Needs root, for network namespaces.
+"""The headline benchmarks, in about 15 minutes once the peers are installed. Needs root, for network namespaces.
 
 python -m benchmarks.headline [--write]
 
@@ -24,13 +24,12 @@ from tests.support.link import netns
 
 PAGE = Path(__file__).parents[1] / "docs" / "reference" / "performance.md"
 TABLE = re.compile(r"(?<=<!-- headline -->\n).*?(?=<!-- /headline -->)", re.DOTALL)
-PEERS = ("flare", "simulators")
+PEERS = ("simulators",)
 MEASUREMENTS = (
     "idle centre_ready",
     "rounds demo_seconds",
     "control large_fleet_ms",
     "network default_buffers download_cpu",
-    "models flare_ratio",
     "simulation small_models",
 )
 LABELS = {
@@ -45,8 +44,6 @@ LABELS = {
     "default_buffers_download": "the first 500 MB at 150 ms and 1 Gbit/s with Linux's default buffers, down",
     "default_buffers_upload": "the same, up",
     "download_cpu_ratio": "CPU time of a download, at both ends",
-    "flare_deployed_ratio": "a round with 1 GB at two sites, against NVIDIA FLARE 2.9 deployed with TLS",
-    "flare_ratio": "the same, against its simulator without TLS",
     "w1_vs_flower": "a simulated round of a small MLP",
     "w1_vs_pfl": "the same",
     "w2_vs_flower": "a simulated round of a small CNN",

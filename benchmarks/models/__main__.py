@@ -1,4 +1,4 @@
-"""Benchmarks of large models: memory at the centre, transfer throughput, 16-bit updates and LoRA adapters.
+"""Benchmarks of large models: the cost of a round, memory, transfer throughput, 16-bit updates and LoRA adapters.
 
 python -m benchmarks.models [--quick] [--json] [NAME …]
 """
@@ -7,8 +7,10 @@ from __future__ import annotations
 
 from benchmarks.models.half_precision import halves_accuracy
 from benchmarks.models.lora import adapters, lora_factors
-from benchmarks.models.sizes import central_memory, flare_ratio, line_share
+from benchmarks.models.round_cost import flare_ratio, round_cpu, round_memory, slow_connection
+from benchmarks.models.sizes import central_memory, line_share
 from benchmarks.support.report import main
 
 if __name__ == "__main__":
-    main(str(__doc__), [central_memory, line_share, flare_ratio, halves_accuracy, adapters, lora_factors])
+    rounds = [round_cpu, round_memory, flare_ratio, slow_connection]
+    main(str(__doc__), [*rounds, central_memory, line_share, halves_accuracy, adapters, lora_factors])

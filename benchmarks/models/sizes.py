@@ -1,4 +1,4 @@
-"""Gigabyte models in a real federation: memory at the centre, throughput, and a comparison with NVIDIA FLARE."""
+"""Gigabyte models in a real federation: memory at the centre, and throughput."""
 
 from __future__ import annotations
 
@@ -14,7 +14,6 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from benchmarks.support import flare
 from benchmarks.support.processes import PARTS, Watch
 from benchmarks.support.report import Row
 from fl.journal import events
@@ -69,43 +68,12 @@ def line_share(quick: bool) -> list[Row]:
             size //= 10 if quick else 1
             found = _run(running, size, train=1, evaluate=sites)
             rate = sites * size / found.seconds(events.EvaluationOpened, events.EvaluationLanded)
-            tls_rate = _tls_bytes_per_s(running.home / f"tls-{sites}", size)
-            stored = _tls_bytes_per_s(running.home / f"stored-{sites}", sites * size, is_stored=True)
+            tls_rate = tls_stream(running.home / f"tls-{sites}", size)
+            stored = tls_stream(running.home / f"stored-{sites}", sites * size, is_stored=True)
             share, unit, limit = 100 * rate / tls_rate, f"%: {rate / MB:.0f} MB/s", f"TLS 1.3: {tls_rate / MB:.0f} MB/s"
             bare = f"that stream, hashed and stored: {100 * stored / tls_rate:.0f} %"
             rows.append(Row(f"line_share_{sites}", share, unit, bare, limit, f"≥ {target}", share >= target))
     return rows
-
-
-def flare_ratio(quick: bool) -> list[Row]:
-    """Time three rounds with a 1 GB model at two sites, against FLARE deployed with TLS and its simulator without."""
-    size = 10 * MB if quick else GB
-    deployed_s, _ = _on_flare("deployed", size)
-    with _federation(2) as (running, _):
-        ours = _run(running, size, rounds=3)
-    simulated_s, theirs = _on_flare("simulated", size)
-    round_s = ours.seconds(events.ModelInitialised, events.RoundCommitted) / 3
-    rows = []
-    for name, their_s in (("flare_deployed_ratio", deployed_s), ("flare_ratio", simulated_s)):
-        ratio = round_s / their_s
-        baseline = f"{their_s:.1f} s"
-        comparison = (f"{round_s:.1f} s", baseline, f"{ratio:.2f} times as long")
-        rows.append(Row(name, ratio, f"times as long, {size // MB} MB", baseline, "–", "≤ 1", ratio <= 1, comparison))
-    memory = ours.memory.all_mib / theirs.all_mib
-    unit = "of all processes' memory"
-    return [*rows, Row("flare_memory_ratio", memory, unit, f"{theirs.all_mib} MiB", "–", "< 1", memory < 1)]
-
-
-def _on_flare(mode: str, size_bytes: int) -> tuple[float, Watch]:
-    """Return the seconds of a round, and the memory."""
-    memory = Watch()
-    with tempfile.TemporaryDirectory(prefix="fedfleet-bench-") as name:
-        with flare.running("exchange.py", "job", name, size_bytes, mode, folder=Path(name)) as process:
-            while process.poll() is None:
-                memory.look()
-                time.sleep(0.2)
-        first_s, _, _, last_s = map(float, (Path(name) / "site-1.times").read_text().split())
-    return (last_s - first_s) / 3, memory
 
 
 @contextlib.contextmanager
@@ -117,13 +85,11 @@ def _federation(sites: int, *, shares_imports: bool = False) -> Iterator[tuple[L
             yield running, _run(running, TINY)
 
 
-def _run(
-    running: LocalFederation, size_bytes: int, *, train: int | float = 1.0, evaluate: int = 0, rounds: int = 1
-) -> Measured:
-    """Run rounds in which ``train`` sites train and ``evaluate`` sites evaluate."""
+def _run(running: LocalFederation, size_bytes: int, *, train: int | float = 1.0, evaluate: int = 0) -> Measured:
+    """Run a round in which ``train`` sites train and ``evaluate`` sites evaluate."""
     config = RunConfig.from_dict({
         "task": {"name": "sizes", "bytes": size_bytes},
-        "run": {"rounds": rounds},
+        "run": {"rounds": 1},
         "round": {"cohort": train, "quorum": 1.0, "attempts": 1, "deadline_s": LONGEST_S},
         "evaluation": {"sites_every": min(evaluate, 1), "cohort": evaluate or 1},
     })  # fmt: skip
@@ -144,8 +110,8 @@ def _run(
     return Measured(records, memory)
 
 
-def _tls_bytes_per_s(keys: Path, size_bytes: int, *, is_stored: bool = False) -> float:
-    """Measure one TLS stream on loopback, into memory or, as a site must, into a file with its SHA-256."""
+def tls_stream(keys: Path, size_bytes: int, *, is_stored: bool = False) -> float:
+    """Return the bytes per second of one TLS stream on loopback, into memory or, as at a site, into a hashed file."""
     files, piece = certificates.create(keys), bytearray(MB)
     server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.create_default_context(cafile=files.ca)
     server.load_cert_chain(files.certificate, files.key)

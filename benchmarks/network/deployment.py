@@ -19,10 +19,11 @@ from typing import Any
 import numpy as np
 import tomli_w
 
-from benchmarks.support.processes import CENTRAL, cpu_s, descendants
+from benchmarks.support.processes import cpu_s, descendants, part_of
 from fl.flower.wire.control import Control
 from fl.journal import events
 from fl.journal.event_log import EVENTS, read
+from fl.journal.state import Record
 from fl.secagg.messages import STAGES
 from fl.system.ports import free_port
 from fl.system.processes import Group, python
@@ -124,7 +125,7 @@ class Deployment:
         """Return the CPU time so far of each part of the centre."""
         used_s = Counter[str]()
         if time.monotonic() > self._listed_at + LIST_S:
-            self._parts, self._listed_at = {pid: _part(pid) for pid in self.pids()}, time.monotonic()
+            self._parts, self._listed_at = {pid: part_of(pid) for pid in self.pids()}, time.monotonic()
         for pid, part in self._parts.items():
             used_s[part] += cpu_s(pid)  # type: ignore[assignment]
         return used_s
@@ -134,18 +135,35 @@ class Deployment:
         argv = python("fl.cli", "run", "start", *arguments, "--home", str(self.home.path))
         return subprocess.Popen(argv, stdout=subprocess.DEVNULL)
 
+    def complete(self, config: dict[str, Any], on_sample: Callable[[int], None]) -> Path:
+        """Run a run file, and return its journal's directory. ``on_sample`` regularly gets the number of commits."""
+        journal = self._start_run(tomli_w.dumps(config))
+
+        def has_ended() -> bool:
+            lines = journal.read_bytes()
+            on_sample(lines.count(b'"round_committed"'))
+            return b'"run_ended"' in lines
+
+        self.wait(has_ended, "the run", LIST_S)
+        return journal.parent
+
+    def _start_run(self, text: str) -> Path:
+        """Submit a run file, and return the file of its events."""
+        earlier = set(self.home.runs.glob(f"*/{EVENTS}"))
+        file = self.directory / "run.toml"
+        file.write_text(text)
+        if self.submit(str(file), "--detach").wait():
+            raise RuntimeError("the centre refused the run")
+        self.wait(lambda: set(self.home.runs.glob(f"*/{EVENTS}")) != earlier, "the run's start", SAMPLE_S)
+        (journal,) = set(self.home.runs.glob(f"*/{EVENTS}")) - earlier
+        return journal
+
     def run(self, kind: str, sites: int, rounds: int, on_sample: Callable[[], None] = lambda: None) -> Rounds:
         """Run ``rounds`` rounds of the digits task, ``plain`` or ``secure``, each with a cohort of ``sites``.
 
         The centre's CPU time is sampled, and interpolated at the start of each round.
         """
-        journals = set(self.home.runs.glob(f"*/{EVENTS}"))
-        file = self.directory / "run.toml"
-        file.write_text(_run_file(kind, sites, rounds))
-        if self.submit(str(file), "--detach").wait():
-            raise RuntimeError("the centre refused the run")
-        self.wait(lambda: set(self.home.runs.glob(f"*/{EVENTS}")) != journals, "the run's start", SAMPLE_S)
-        (journal,) = set(self.home.runs.glob(f"*/{EVENTS}")) - journals
+        journal = self._start_run(_run_file(kind, sites, rounds))
         samples: dict[float, Counter[str]] = {}
 
         def has_ended() -> bool:
@@ -200,9 +218,15 @@ def _round_starts_s(directory: Path, sites: int, rounds: int) -> list[float]:
     return [it.time.timestamp() for it in records if isinstance(it.event, events.RoundOpened)]
 
 
-def _part(pid: int) -> str:
-    """Name the part of the centre that a process belongs to. A fork has the fork server's command line."""
-    with contextlib.suppress(OSError):
-        words = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ") + Path(f"/proc/{pid}/comm").read_text()
-        return next((part for part, name in CENTRAL.items() if name in words), "other")
-    return "other"
+def commits_of(directory: Path, sites: int) -> list[Record]:
+    """Return a journal's commits, after checking that every site has trained in every round, and each was evaluated."""
+    records = list(read(directory))
+    found = [record.event for record in records]
+    assert isinstance(found[0], events.RunCreated)
+    rounds = found[0].rounds
+    failed = [event for event in found if isinstance(event, events.ReplyFailed)]
+    survivors = [len(event.survivors) for event in found if isinstance(event, events.RoundClosed)]
+    evaluations = sum(isinstance(event, events.Evaluated) for event in found)
+    if failed or survivors != [sites] * rounds or evaluations != rounds:
+        raise RuntimeError(f"{survivors} sites trained, with {evaluations} evaluations: {failed[:3] or found[-1]}")
+    return [record for record in records if isinstance(record.event, events.RoundCommitted)]

@@ -15,7 +15,17 @@ CENTRAL = {
     "control plane": "server.control_plane",
 }
 PARTS = CENTRAL | {"link": "edge.link"}
-"""A substring of each process's command line."""
+"""A substring of each process's command line or name."""
+_ALL_PARTS = PARTS | {"task": "edge.runner"}
+"""A task is a fork of its runner."""
+
+
+def part_of(pid: int) -> str:
+    """Name the part that a process belongs to. A fork has the fork server's command line, but a name of its own."""
+    with contextlib.suppress(OSError):
+        words = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ") + Path(f"/proc/{pid}/comm").read_text()
+        return next((part for part, name in _ALL_PARTS.items() if name in words), "other")
+    return "other"
 
 
 def descendants(pid: int) -> Iterator[int]:
@@ -41,11 +51,9 @@ class Watch:
         for pid in descendants(os.getpid()):
             with contextlib.suppress(OSError, IndexError):
                 status = Path(f"/proc/{pid}/status").read_text()
-                argv = Path(f"/proc/{pid}/cmdline").read_text().replace("\0", " ")
-                argv += status.partition("\n")[0]  # its name: a fork has the command line of the fork server
                 peak, now = (int(status.split(key)[1].split()[0]) // 1024 for key in ("VmHWM:", "RssAnon:"))
                 all_mib += now
-                self.peak_mib |= Counter({part: peak for part, words in PARTS.items() if words in argv})
+                self.peak_mib |= Counter({part_of(pid): peak})
         self.all_mib = max(self.all_mib, all_mib)
 
 

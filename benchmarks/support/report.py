@@ -5,9 +5,14 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import json
+import re
+import statistics
 import sys
 from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
 
+from fl import __version__
+from fl.system.portable import cpu_count
 from tests.support.peers import MissingPeerError
 
 
@@ -30,6 +35,29 @@ class Row:
     comparison: Sequence[str] = ()
 
 
+class Sample(list[float]):
+    """Repeated measurements, printed as their median and quartiles."""
+
+    @property
+    def median(self) -> float:
+        """The median."""
+        return float(statistics.median(self))
+
+    def __str__(self) -> str:
+        lower, _, upper = statistics.quantiles(self, method="inclusive") if len(self) > 1 else 3 * self
+        return f"{self.median:.3g} ({lower:.3g} to {upper:.3g})"
+
+
+def describe_machine() -> str:
+    """Return the release and the processor, which belong to every published figure."""
+    info = Path("/proc/cpuinfo").read_text()
+    name = re.search(r"model name\s*: (.*)", info)
+    sha = "with" if re.search(r"\bsha(_ni|2)\b", info) else "without"
+    return (
+        f"fedfleet {__version__}; {cpu_count()} cores of {name[1] if name else 'a processor'}, {sha} SHA instructions"
+    )
+
+
 Measurement = Callable[[bool], Iterable[Row]]
 
 
@@ -46,6 +74,7 @@ def main(description: str, measurements: Iterable[Measurement], *, parts: Iterab
     unknown = set(options.names) - set(by_name)
     if unknown:
         parser.error(f"unknown: {', '.join(sorted(unknown))}")
+    print(describe_machine(), file=sys.stderr)
     rows: list[Row] = []
     for name in options.names or by_default:
         print(f"measuring {name} ...", file=sys.stderr, flush=True)

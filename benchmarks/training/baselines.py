@@ -11,6 +11,7 @@ from pathlib import Path
 import numpy as np
 
 from benchmarks.support import flare
+from benchmarks.support.report import Sample
 from benchmarks.training.photos import APP, SITES, Workload
 from tests.support.plain_flower import run_on_flower
 
@@ -19,11 +20,12 @@ LONGEST_S = 1800
 
 @dataclasses.dataclass(frozen=True)
 class Times:
-    """Medians over the rounds after the first."""
+    """The rounds after the first."""
 
-    round_s: float
+    round_s: Sample
     """From the end of one round's last epoch to the end of the next round's."""
     epoch_s: float
+    """The median."""
 
 
 def limit(work: Workload) -> Times:
@@ -66,6 +68,6 @@ def _take_times(work: Workload) -> Times:
         if len(logs[-1]) != work.rounds:
             raise RuntimeError(f"{site} trained {len(logs[-1])} of {work.rounds} rounds")
     began_RS, ended_RS = np.transpose(logs)
-    round_s = np.median(np.diff(ended_RS.max(axis=1)))
+    round_s = Sample(np.diff(ended_RS.max(axis=1)))
     epoch_s = np.median((ended_RS - began_RS)[1:])
-    return Times(float(round_s), float(epoch_s))
+    return Times(round_s, float(epoch_s))

@@ -6,21 +6,17 @@ import contextlib
 import dataclasses
 import os
 import shutil
-import statistics
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 from unittest import mock
 
 import numpy as np
-import tomli_w
 
-from benchmarks.network.deployment import Deployment, deployment
+from benchmarks.network.deployment import Deployment, commits_of, deployment
 from benchmarks.support.processes import descendants
+from benchmarks.support.report import Sample
 from benchmarks.training.photos import APP, BATCH_SIZE, SITES, Workload
-from fl.journal import events
-from fl.journal.event_log import EVENTS, read
-from fl.journal.state import Record
 from fl.system._cgroup import read_counters
 from tests.support.local_pods import LocalPods
 
@@ -45,30 +41,12 @@ class Federation:
         is_kept: bool,
         is_script: bool = False,
         on_sample: Callable[[int], None] = lambda _: None,
-    ) -> float:
-        """Run the workload, and return the median time between two commits.
-
-        ``on_sample`` is called twice a second with the number of committed rounds.
-        """
-        centre = self.centre
+    ) -> Sample:
+        """Run the workload, and return the times between its commits. ``on_sample`` gets their number regularly."""
         self.pods.created.clear()
-        earlier = set(centre.home.runs.glob(f"*/{EVENTS}"))
-        run_file = self._write_project(is_secure=is_secure, is_kept=is_kept, is_script=is_script)
-        if centre.submit(str(run_file), "--detach").wait():
-            raise RuntimeError("the centre refused the run")
-        centre.wait(lambda: set(centre.home.runs.glob(f"*/{EVENTS}")) != earlier, "the run's start")
-        (journal,) = set(centre.home.runs.glob(f"*/{EVENTS}")) - earlier
-
-        def has_ended() -> bool:
-            lines = journal.read_bytes()
-            on_sample(lines.count(b'"round_committed"'))
-            return b'"run_ended"' in lines
-
-        centre.wait(has_ended, "the run", 0.5)
-        records = list(read(journal.parent))
-        self._check(records)
-        commits_s = [record.clock_s for record in records if isinstance(record.event, events.RoundCommitted)]
-        return float(statistics.median(np.diff(commits_s)))
+        config = self._write_project(is_secure=is_secure, is_kept=is_kept, is_script=is_script)
+        journal = self.centre.complete(config, on_sample)
+        return Sample(np.diff([record.clock_s for record in commits_of(journal, self.sites)]))
 
     def gpu_pods(self) -> int:
         """Return the most GPU pods that one site has started for the last run."""
@@ -85,7 +63,7 @@ class Federation:
         rollups = (read_counters(Path(f"/proc/{pid}/smaps_rollup")) for pid in (site, *descendants(site)))
         return sum(rollup.get("Pss", 0) for rollup in rollups) / 2**20
 
-    def _write_project(self, *, is_secure: bool, is_kept: bool, is_script: bool) -> Path:
+    def _write_project(self, *, is_secure: bool, is_kept: bool, is_script: bool) -> dict[str, Any]:
         directory = self.centre.directory
         shutil.copyfile(APP / "task.py", directory / "photo_task.py")
         shutil.copyfile(APP / "workload.py", directory / "workload.py")
@@ -104,17 +82,7 @@ class Federation:
             config["run"]["keep_loaded"] = True
         if is_secure:
             config["secagg"] = {}
-        (directory / "run.toml").write_text(tomli_w.dumps(config))
-        return directory / "run.toml"
-
-    def _check(self, records: list[Record]) -> None:
-        """Raise unless every site has trained in every round, and every round was evaluated."""
-        found = [record.event for record in records]
-        failed = [event for event in found if isinstance(event, events.ReplyFailed)]
-        survivors = [len(event.survivors) for event in found if isinstance(event, events.RoundClosed)]
-        evaluations = sum(isinstance(event, events.Evaluated) for event in found)
-        if failed or survivors != [self.sites] * self.work.rounds or evaluations != self.work.rounds:
-            raise RuntimeError(f"{survivors} sites trained, with {evaluations} evaluations: {failed[:3] or found[-1]}")
+        return config
 
 
 @contextlib.contextmanager

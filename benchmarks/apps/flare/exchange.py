@@ -1,4 +1,4 @@
-"""The exchange of ``../sizes`` in NVIDIA FLARE 2.9: ``exchange.py job DIRECTORY BYTES simulated|deployed``.
+"""The exchange of ``../sizes`` in NVIDIA FLARE 2.9: ``exchange.py job DIRECTORY BYTES ROUNDS SITES``.
 
 The sites' first reply sets the model's size. Each site records when it receives each further model.
 """
@@ -9,28 +9,24 @@ from pathlib import Path
 
 import numpy as np
 
-TENSORS, ROUNDS = 50, 3
+TENSORS = 50
 
 
-def job(directory: str, size_bytes: str, mode: str) -> None:
+def job(directory: str, size_bytes: str, rounds: str, sites: str) -> None:
     import deployed
     from nvflare.app_common.np.recipes.fedavg import NumpyFedAvgRecipe
-    from nvflare.recipe import SimEnv
 
     recipe = NumpyFedAvgRecipe(
         model=[0.0],
-        min_clients=2,
-        num_rounds=ROUNDS + 2,
+        min_clients=int(sites),
+        num_rounds=int(rounds) + 2,
         train_script=__file__,
-        train_args=f"site {directory} {size_bytes}",
+        train_args=f"site {directory} {size_bytes} {rounds}",
     )
-    if mode == "deployed":
-        deployed.execute(recipe, 2)
-    else:
-        recipe.execute(SimEnv(num_clients=2, num_threads=2, workspace_root=f"{directory}/workspace"))
+    deployed.execute(recipe, int(sites))
 
 
-def site(directory: str, size_bytes: str) -> None:
+def site(directory: str, size_bytes: str, rounds: str) -> None:
     import nvflare.client as flare
 
     flare.init()
@@ -42,7 +38,7 @@ def site(directory: str, size_bytes: str) -> None:
             with (Path(directory) / f"{flare.get_site_name()}.times").open("a") as file:
                 file.write(f"{time.monotonic()}\n")
             assert sum(array.nbytes for array in model.params.values()) >= int(size_bytes)
-        if 1 <= model.current_round <= ROUNDS:
+        if 1 <= model.current_round <= int(rounds):
             params = {name: array + np.float32(1) for name, array in model.params.items()}
         flare.send(flare.FLModel(params=params, meta={"NUM_STEPS_CURRENT_ROUND": 1}))
         del model, params
