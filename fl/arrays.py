@@ -32,8 +32,8 @@ import numpy.typing as npt
 
 from fl.errors import JournalError
 from fl.system._file_errors import writing
-from fl.system._handles import Closing
-from fl.system.digests import DIGESTS, Algorithm, FollowingHasher
+from fl.system._handles import WRITEBACK_BYTES, Closing, start_writeback
+from fl.system.digests import DIGESTS, Algorithm, Digest, FollowingHasher
 from fl.system.files import sync_directory
 
 F32 = npt.NDArray[np.float32]
@@ -230,7 +230,7 @@ class FileArrays(VectorArrays):
 
     Args:
         path: The file.
-        digest: Its SHA-256, in hexadecimal.
+        digest: Its digest, as ``file_digest`` returns it.
 
     Raises:
         JournalError: As ``ArrayFile`` does.
@@ -291,8 +291,9 @@ class ArrayWriter:
         layout: Names and shapes of the arrays.
         metadata: String metadata for the header.
         durable: Whether to fsync the file and its directory.
-        algorithm: Digest algorithm. ``sha256`` identifies a file; ``crc32`` detects corruption in a third of the time.
+        algorithm: Digest algorithm; see ``fl.system.digests``.
         dtype: A key of ``ITEM_BYTES``. Data of any dtype except ``F32`` must be passed as bytes.
+        second_digest: Also receives the file's bytes.
 
     Raises:
         StorageError: If the disk is full or a write fails.
@@ -307,13 +308,22 @@ class ArrayWriter:
         durable: bool = True,
         algorithm: Algorithm = "sha256",
         dtype: str = "F32",
+        second_digest: Digest | None = None,
     ) -> None:
         self.path, self.layout, self._durable = path, layout, durable
         self._part = f"{path}.part"
+        self._written_bytes = 0
+        self._flushed_bytes = 0
         self._left_bytes = layout.size * ITEM_BYTES[dtype]
         with writing(self.path):
             self._file = open(self._part, "w+b", buffering=0)  # noqa: SIM115  # closed by finish or abandon
-        self._hasher = FollowingHasher(self._file.fileno(), DIGESTS[algorithm]())
+        self._digest = DIGESTS[algorithm]()
+        self._immediate = [second_digest] if second_digest else []
+        self._hasher = None
+        if algorithm == "blake3":  # about as fast as reading the bytes back
+            self._immediate.append(self._digest)
+        else:
+            self._hasher = FollowingHasher(self._file.fileno(), self._digest)
         try:
             self._put(memoryview(_header(layout, tuple((metadata or {}).items()), dtype)))
         except BaseException:
@@ -334,7 +344,7 @@ class ArrayWriter:
             self._put(view[start : start + WRITE_BLOCK_BYTES])
 
     def finish(self) -> str:
-        """Finalise the file and return its digest: SHA-256 in hexadecimal, or ``crc32:`` and eight digits.
+        """Finalise the file and return its digest in hexadecimal, with a prefix unless it is a SHA-256.
 
         Raises:
             ValueError: If bytes are missing.
@@ -344,7 +354,7 @@ class ArrayWriter:
         with writing(self.path):
             if self._durable:
                 os.fsync(self._file.fileno())
-            digest = self._hasher.finish()
+            digest = self._hasher.finish() if self._hasher else self._digest.hexdigest()
             self._file.close()
             os.rename(self._part, self.path)
             if self._durable:
@@ -353,7 +363,8 @@ class ArrayWriter:
 
     def abandon(self) -> None:
         """Delete the partial file. This has no effect after ``finish``."""
-        self._hasher.stop()
+        if self._hasher:
+            self._hasher.stop()
         self._file.close()
         with contextlib.suppress(FileNotFoundError):
             os.unlink(self._part)
@@ -369,8 +380,16 @@ class ArrayWriter:
         with writing(self.path):
             while view:  # a signal or a nearly full disk may cause a short write
                 written = os.write(self._file.fileno(), view)
-                self._hasher.follow(written)
+                for digest in self._immediate:
+                    digest.update(view[:written])
+                if self._hasher:
+                    self._hasher.follow(written)
+                self._written_bytes += written
                 view = view[written:]
+            unflushed_bytes = self._written_bytes - self._flushed_bytes
+            if self._durable and unflushed_bytes >= WRITEBACK_BYTES:
+                start_writeback(self._file.fileno(), self._flushed_bytes, unflushed_bytes)
+                self._flushed_bytes = self._written_bytes
 
 
 def write_arrays(
@@ -401,6 +420,22 @@ def vector_of(arrays: Arrays, out: F32 | None = None) -> F32:
     blocks = [arrays.vector_P] if isinstance(arrays, VectorArrays) else list(flat_blocks(arrays))
     vector_P: F32 = np.concatenate(blocks, out=out)
     return vector_P
+
+
+def _shared_vector(arrays: Arrays) -> F32:
+    """Like ``vector_of``, but without a copy if the arrays are the ``Layout.split`` of one vector. Do not modify it."""
+    if isinstance(arrays, VectorArrays):
+        return arrays.vector_P
+    vector_P = next((array.base for array in arrays.values()), None) if isinstance(arrays, dict) else None
+    if not isinstance(vector_P, np.ndarray) or vector_P.dtype != np.float32 or vector_P.strides != (4,):
+        return vector_of(arrays)
+    address = vector_P.ctypes.data
+    for array in arrays.values():
+        is_view = array.base is vector_P and array.dtype == np.float32 and array.flags.c_contiguous
+        if array.size and not (is_view and array.ctypes.data == address):
+            return vector_of(arrays)
+        address += array.nbytes
+    return vector_P if address == vector_P.ctypes.data + vector_P.nbytes else vector_of(arrays)
 
 
 def flat_blocks(arrays: Arrays) -> Iterator[F32]:

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import hashlib
 import logging
 import math
 import os
@@ -37,7 +36,7 @@ from fl.link import link_pb2_grpc
 from fl.link.chunks import DataPiece, Piece
 from fl.link.files import (
     DAMAGED,
-    DIGEST,
+    FILE_DIGEST,
     FORBIDDEN,
     PIECE_BYTES,
     UNAVAILABLE,
@@ -49,7 +48,7 @@ from fl.link.files import (
 )
 from fl.protocol._causes import Cause, with_cause
 from fl.system._file_errors import lacks_space, writing
-from fl.system.digests import file_digest
+from fl.system.digests import algorithm_of, content_digest, is_intact
 
 log = logging.getLogger(__name__)
 
@@ -82,7 +81,7 @@ class Files:
         """For each file of the current message: its size, and that of the upload that will follow it."""
         (directory / "up").mkdir(mode=0o700, parents=True, exist_ok=True)
         for path in directory.iterdir():  # a power failure may have damaged them, so verify them on next use
-            if DIGEST.fullmatch(path.name):
+            if FILE_DIGEST.fullmatch(path.name):
                 path.rename(part_of(path))
 
     # ---- downloads ----
@@ -109,7 +108,7 @@ class Files:
         return self._centre.limits.bytes_left() is None and needed <= shutil.disk_usage(self.directory).free
 
     def _missing_bytes(self, digest: str, size_bytes: int) -> int:
-        return max(0, size_bytes - size_of(self.directory / digest)[0]) if DIGEST.fullmatch(digest) else size_bytes
+        return max(0, size_bytes - size_of(self.directory / digest)[0]) if FILE_DIGEST.fullmatch(digest) else size_bytes
 
     def check_capacity(
         self,
@@ -123,7 +122,7 @@ class Files:
         """Refuse a message whose files do not fit on the disk after eviction, or cannot be transferred in time.
 
         Args:
-            digest: The model's SHA-256.
+            digest: The model's digest.
             model_bytes: The model's size.
             reply_bytes: The size of the reply's attachment.
             other: The sizes of the message's other files, by digest.
@@ -161,7 +160,7 @@ class Files:
             StorageError: If the write fails.
         """
         self._centre.limits.count(down=len(content))
-        if hashlib.sha256(content).hexdigest() != digest:
+        if content_digest(content, algorithm_of(digest)) != digest:
             raise DamagedError(f"a file in the message does not match its digest {digest[:16]!r}")
         path, temporary = self.directory / digest, self.directory / f"{digest}.inline"
         if path.exists():
@@ -180,11 +179,11 @@ class Files:
 
         Args:
             message_id: The message that authorises the download.
-            digest: The file's SHA-256.
+            digest: The file's digest.
             is_required: Whether this message needs the file. If only a later one does, a failure is not reported to
                 the runner, and the next call resumes the download.
         """
-        if not DIGEST.fullmatch(digest) or (self.directory / digest).exists():
+        if not FILE_DIGEST.fullmatch(digest) or (self.directory / digest).exists():
             return
         self._named_by[digest] = message_id
         if is_required:
@@ -319,9 +318,9 @@ class Files:
         With ``reuses``, the download of ``newest`` overwrites one of them.
         """
         kept = {*self._protected, newest.name}
-        found = [path for path in self.directory.iterdir() if DIGEST.match(path.name) and path.stem not in kept]
+        found = [path for path in self.directory.iterdir() if FILE_DIGEST.match(path.name) and path.stem not in kept]
         complete = sorted(
-            (path for path in found if DIGEST.fullmatch(path.name)), key=lambda path: path.stat().st_mtime
+            (path for path in found if FILE_DIGEST.fullmatch(path.name)), key=lambda path: path.stat().st_mtime
         )
         downloading = {f"{digest}.part" for digest in self._downloads}
         parts = [path for path in found if path not in complete and path.name not in downloading]
@@ -339,7 +338,7 @@ class Files:
     def uploads_for(self, reply_id: str) -> list[Path]:
         """Return a reply's attachment and object file, as far as they have not been uploaded yet."""
         found = (self.directory / "up").iterdir()
-        return sorted(path for path in found if path.stem == reply_id and DIGEST.fullmatch(path.suffix[1:]))
+        return sorted(path for path in found if path.stem == reply_id and FILE_DIGEST.fullmatch(path.suffix[1:]))
 
     def forget_others(self, reply_ids: Collection[str]) -> None:
         """Remove the attachments of all other replies, which were lost when the SuperNode restarted."""
@@ -396,7 +395,7 @@ class Files:
                     break
         finally:
             limits.remaining.pop(path.name, None)
-        if state.status == DAMAGED and await asyncio.to_thread(file_digest, path) != digest:
+        if state.status == DAMAGED and not await asyncio.to_thread(is_intact, path, digest):
             raise RefusedError("its file was damaged on this site's disk")
         if state.status == FORBIDDEN:
             raise RefusedError(state.refusal)

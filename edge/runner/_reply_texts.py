@@ -29,6 +29,7 @@ _FAILURE_KEYS = {"reply": "failure_reason", STAGE_RECORD: "failure"}
 NOT_FROM_RECORDS = (
     *("columns", "min_cell", "output-control", "row-rule", "max_clip", "buffers", "requirements"),
     *("device", "precision", "micro_batch_size", "out_of_memory", "peak_memory_bytes", "wall_s", "cpu_s", "energy_j"),
+    _time_parts.TRANSFER_S,
 )
 """The keys of ``Reply.report`` that describe the run file, the policy or the machine. Any other key is logged."""
 _LABELS = {
@@ -83,6 +84,8 @@ def redact(path: Path, task: Task) -> None:
 def extend_report(path: Path, task: Task, keys: Mapping[str, Any]) -> None:
     """Add keys to a reply's report, unless the task has withheld its report, or a large update is inside the message.
 
+    An evaluation has no report of its own, and the time of its download depends on no record.
+
     Raises:
         ValueError: If the reply cannot be deserialised. The text may leave the site.
         StorageError: If the write fails.
@@ -90,7 +93,7 @@ def extend_report(path: Path, task: Task, keys: Mapping[str, Any]) -> None:
     if not keys or path.stat().st_size > _MAX_EXTENDED_BYTES:
         return
     reply = _replies(path).get("reply")
-    if reply and isinstance(reply.report, dict) and "wall_s" in reply.report:
+    if reply and isinstance(reply.report, dict) and ("wall_s" in reply.report or _time_parts.TRANSFER_S in keys):
         _rewrite(path, task, {"reply": dataclasses.replace(reply, report={**reply.report, **keys})})
 
 

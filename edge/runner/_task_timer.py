@@ -15,6 +15,9 @@ from edge.status._round_times import Recorder, SiteRound
 from fl.protocol import _time_parts
 from fl.protocol._time_parts import Process
 
+_NOTABLE_TRANSFER_S = 0.1
+"""A shorter download is not worth rewriting the reply."""
+
 
 class TaskTimer:
     """Starts when it is created.
@@ -54,7 +57,9 @@ class TaskTimer:
         self._process, self._not_kept = _process_after(outcome, reuse)
 
     def report(self) -> dict[str, Any]:
-        """Return the keys for an update's report; none for another reply, or from an earlier release's task image."""
+        """Return the keys for the report of an update or an evaluation. An older task image has no training time."""
+        if self._step and self._step.evaluates and self.parts_s.get("transfer", 0.0) >= _NOTABLE_TRANSFER_S:
+            return {_time_parts.TRANSFER_S: round(self.parts_s["transfer"], 3)}
         if not (self._step and self._step.trains and "training" in self.parts_s):
             return {}
         times = {part: round(self.parts_s[part], 3) for part in _time_parts.TASK_PARTS if part in self.parts_s}

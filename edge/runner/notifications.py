@@ -65,7 +65,7 @@ class Notifications:
 
         Args:
             message_id: The message that names the file.
-            digest: The file's SHA-256.
+            digest: The file's digest.
             target: The path of the hard link.
             check: Called periodically; an exception from it ends the wait.
 

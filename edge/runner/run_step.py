@@ -29,6 +29,8 @@ class RunStep:
     starts_round: bool = False
     """Whether it is the first message of a training round, so that no secure aggregation session is open."""
     trains: bool = False
+    evaluates: bool = False
+    """Whether it is a run file's unmasked evaluation."""
     is_secure: bool = False
     """Whether it is a stage of secure aggregation."""
     needs_data: bool = True
@@ -59,6 +61,7 @@ class RunStep:
             starts_round=is_training_round and stage in _FIRST_STAGES,
             trains=is_training_round and stage in _TRAINING_STAGES,
             awaits_room=bool(record and record.get(_room.AWAITS_ROOM)),
+            evaluates=isinstance(operation, operations.Evaluate) and not stage,
             is_secure=bool(stage),
             is_ping=isinstance(operation, operations.Ping),
             asks_requirements=isinstance(operation, operations.Ping) and operation.with_requirements,

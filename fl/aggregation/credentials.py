@@ -91,6 +91,7 @@ class Credentials:
         terms: Terms | None = None,
         clips: Mapping[str, float] | None = None,
         wide: Collection[str] = (),
+        uses_blake3: bool = False,
     ) -> AggregatorSession:
         """Create the session for one attempt at one round.
 
@@ -108,6 +109,7 @@ class Credentials:
             terms: The privacy terms, if the sum is differentially private.
             clips: The quantisation ranges of the arrays that do not use ``section.clip``, by name.
             wide: The names of the arrays in the wide encoding.
+            uses_blake3: Whether vectors are hashed with BLAKE3, which every site must support.
 
         Raises:
             SecAggError, ConfigError: If no such session is possible, for example with too many sites for the ring.
@@ -139,6 +141,7 @@ class Credentials:
             suite=section.suite,
             task=task,
             wide=tuple(index for index, (name, _) in enumerate(layout.entries) if name in wide) or None,
+            digest="blake3" if uses_blake3 else None,
             **private,
         )
         return AggregatorSession(
@@ -147,5 +150,5 @@ class Credentials:
             authority=self.authority,
             identity=self.identity,
             sites=sites,
-            model=vector_digest(model_P),
+            model=vector_digest(model_P, algorithm=config._algorithm),
         )

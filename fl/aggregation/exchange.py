@@ -68,6 +68,8 @@ class Exchange(Waiter):
         super().__init__(journal, sites, config, minimum=minimum)
         self.on_late_reply: Callable[[Reply], bool] = lambda reply: False
         """Called for each late reply; returns whether it counts as the site's update for the open round."""
+        self._on_early_reply: Callable[[Reply], bool] = lambda reply: False
+        """Called first for each reply that is not awaited; returns whether it belongs to a round with a head start."""
         self.screen: Callable[[Reply], Reply] = lambda reply: reply
         """Called for each reply before it is used; it may add warnings, or turn the reply into a failure."""
         self._is_retry_futile: Callable[[], bool] = lambda: False
@@ -181,6 +183,8 @@ class Exchange(Waiter):
 
     def _handle_other(self, reply: Reply) -> bool:
         """Process the reply to a probe or to an earlier request; return whether it counts for the open round."""
+        if self._on_early_reply(reply):
+            return False
         replied_to = reply.request
         self._outages.note_room(reply)
         if replied_to == PROBE:
@@ -262,20 +266,21 @@ class Exchange(Waiter):
                         waiting.discard(reply.site)
                 elif reply.site in waiting:
                     waiting.discard(reply.site)
-                    self._outages.note_reply(reply)
+                    classified = self._receive(reply)
                     window._on_reply(reply)
-                    self._note_reply(reply)
-                    yield self._classify(reply), window.passed_s
+                    yield classified, window.passed_s
             self.journal.flush()  # one sync for the replies that arrived together
 
-    def _note_reply(self, reply: Reply) -> None:
-        """Record an awaited reply's approval and data checks. After a failure, first check the centre's own disk."""
+    def _receive(self, reply: Reply) -> Reply:
+        """Record an awaited reply's outage, approval and data checks, and return it with its failure's code."""
+        self._outages.note_reply(reply)
         if reply.failure:
             self._check_own_disk()
         else:
             self.approvals.decided(reply.site)
         if reply.warnings or reply.fingerprint or HASH_SPLIT not in reply.capabilities:
             self._check_data(reply)
+        return self._classify(reply)
 
     def process_reply(self, reply: Reply, waited_s: float, use: Callable[[Reply], T]) -> T | None:
         """Return ``use(reply)``. If the reply is a failure or unusable, journal the reason and return ``None``."""

@@ -21,7 +21,7 @@ from fl.protocol._causes import Cause, with_cause
 from fl.protocol._time_parts import IS_RESUMED, QUEUED_S
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import Train
-from fl.protocol.port import MixesReleases, Reply
+from fl.protocol.port import MixesReleases, Reply, Request
 
 log = logging.getLogger(__name__)
 
@@ -68,6 +68,17 @@ def train_operation(opened: events.RoundOpened, overrides: Mapping[str, Any], st
     return Train(overrides={**overrides, **proximal, **strategy.site_options()}, work=opened.work, effort=opened.effort)
 
 
+@dataclasses.dataclass(slots=True)
+class _EarlyRequests:
+    """The requests of an attempt that were sent before its collection; see ``fl.workflows._head_start``."""
+
+    opened: events.RoundOpened
+    request: Request
+    asked: set[str] = dataclasses.field(default_factory=set)
+    sent_at: dict[str, float] = dataclasses.field(default_factory=dict)
+    """For each unanswered request, on the monotonic clock."""
+
+
 class PlainCollector:
     """Collects unmasked updates. The server sees each one, so any strategy can aggregate them."""
 
@@ -81,6 +92,8 @@ class PlainCollector:
         self.exchange, self.strategy, self.journal = exchange, strategy, exchange.journal
         self._options, self._privacy = options, privacy
         self._broadcast = Broadcast(self.journal, strategy)
+        self._early: _EarlyRequests | None = None
+        exchange._on_early_reply = self._store_early
         if exchange.config.count_late:
             exchange.on_late_reply = self._store_late
 
@@ -90,25 +103,54 @@ class PlainCollector:
 
     def __call__(self, opened: events.RoundOpened, *, resumed: bool) -> Collected:
         """See ``Collector``."""
-        reason = self._collect(opened, is_resumed=resumed and isinstance(self.exchange.sites, MixesReleases))
+        early = self._early
+        self._early = None
+        is_resumed = resumed and early is None and isinstance(self.exchange.sites, MixesReleases)
+        reason = self._collect(early or _EarlyRequests(opened, self._request(opened)), is_resumed=is_resumed)
         return Collected(reason, tuple(sorted(self.journal.state.round(opened.round).landed)))
 
-    def _collect(self, opened: events.RoundOpened, *, is_resumed: bool) -> str:
-        """Request the updates that the journal does not have yet, and return why the attempt ended."""
-        entry = self.journal.state.round(opened.round)
+    def _ask_early(self, opened: events.RoundOpened, sites: Sequence[str]) -> None:
+        """Ask those of some sites that have not been asked yet, before the attempt is collected."""
+        early = self._early = self._early or _EarlyRequests(opened, self._request(opened))
+        if to_ask := [site for site in sites if site not in early.asked]:
+            with self._broadcast.open() as model:
+                self.exchange.sites.ask(to_ask, early.request, model)
+            early.asked.update(to_ask)
+            early.sent_at |= dict.fromkeys(to_ask, self.journal.clock.monotonic())
+
+    def _store_early(self, reply: Reply) -> bool:
+        """Process the reply to such a request, and return whether it is one."""
+        early = self._early
+        if early is None or reply.site not in early.sent_at or reply.request != early.request:
+            return False
+        waited_s = round(self.journal.clock.monotonic() - early.sent_at.pop(reply.site), 3)
+        with self._broadcast.open() as model:
+            layout = model.layout
+        timed = _with_timing(self.exchange._receive(reply), 0.0, is_resumed=False)
+        self.exchange.process_reply(timed, waited_s, partial(self._store, layout, waited_s))
+        return True
+
+    def _request(self, opened: events.RoundOpened) -> Request:
         operation = train_operation(opened, self._options(opened.round), self.strategy)
-        request = self._broadcast.describe(operation).request(
+        return self._broadcast.describe(operation).request(
             round=opened.round,
             attempt=opened.attempt,
             seed=opened.seed,
             cohort=len(opened.cohort),
             privacy=self._privacy,
         )
+
+    def _collect(self, early: _EarlyRequests, *, is_resumed: bool) -> str:
+        """Request the updates that the journal does not have yet, and return why the attempt ended."""
+        opened = early.opened
+        request = early.request
+        sent_at = early.sent_at
+        entry = self.journal.state.round(opened.round)
         if len(entry.landed) >= opened.wanted:
             return REASON_TARGET_REACHED
         clock, linger_s = self.journal.clock, self.exchange.config.linger_s
         unavailable = self.exchange.closed()
-        skipped = {*entry.landed, *entry.failed, *unavailable}
+        skipped = {*entry.landed, *entry.failed, *unavailable, *early.asked}
         to_ask = [site for site in opened.cohort if site not in skipped]
         # The sites whose training window opens while the round is open.
         opening_later = {site for site in opened.cohort if unavailable.get(site, math.inf) < opened.open_until_s}
@@ -126,7 +168,6 @@ class PlainCollector:
                 )
             return opens_s
 
-        sent_at: dict[str, float] = {}
         while True:
             with self._broadcast.open() as model:
                 layout = model.layout

@@ -45,7 +45,7 @@ from fl.metrics.diagnostic import Tables
 from fl.protocol import private_sum
 from fl.protocol._causes import Cause, has_cause
 from fl.protocol._time_parts import IS_RESUMED
-from fl.protocol.port import EVALUATION, NOT_FINITE, Failure, Reply, Request
+from fl.protocol.port import _BLAKE3, EVALUATION, NOT_FINITE, Failure, Reply, Request
 from fl.runfile import RunConfig
 from fl.secagg import _flags
 from fl.secagg.aggregator import AggregatorSession
@@ -113,6 +113,7 @@ class SecureCollector:
         self._broadcast = Broadcast(self.journal, strategy, config.secagg)
         self._negotiation = Negotiation(exchange, config.secagg)
         self._ranges = _ranges.Ranges()
+        self._uses_blake3 = False
         self._withheld: set[str] = set()
 
     def left_out(self, number: int, sites: Sequence[str]) -> Mapping[str, str]:
@@ -136,7 +137,11 @@ class SecureCollector:
         if resumed and not store.exists:
             return Collected("the run was interrupted before the sum was masked", ())
         started = self.journal.clock.monotonic()
-        self._ranges = store.ranges() if resumed else self._negotiate(opened)
+        if resumed:
+            self._ranges = store.ranges()
+            self._uses_blake3 = store._uses_blake3
+        else:
+            self._negotiate(opened)
         self._broadcast.use_ranges(self._ranges.grown)
         session = self._session(opened)
         attempt = _Attempt(self, opened, session, store, is_resumed=resumed)
@@ -156,21 +161,24 @@ class SecureCollector:
         self._store_sum(opened, session, result, self.journal.clock.monotonic() - started)
         return Collected("every site had answered", result.survivors)
 
-    def _negotiate(self, opened: events.RoundOpened) -> _ranges.Ranges:
-        if self.terms:
-            return _ranges.Ranges()
-        previous = self.journal.state.rounds.get(opened.round - 1)
+    def _negotiate(self, opened: events.RoundOpened) -> None:
+        """Choose the hash and the ranges of a new attempt."""
         with self._broadcast.open() as model:
             layout = model.layout
+        self._uses_blake3 = self._negotiation.uses_blake3(opened, layout)
+        if self.terms:
+            return
+        previous = self.journal.state.rounds.get(opened.round - 1)
         next_clips = previous.sum.next_clips if previous and previous.sum else {}
-        return self._negotiation.ranges(opened, layout, next_clips)
+        self._ranges = self._negotiation.ranges(opened, layout, next_clips)
 
     def _record_failure(self, reply: Reply, failure: Failure, waited_s: float) -> None:
-        """Journal a site's failure. One that refuses only the negotiated ranges takes part in the next attempt."""
-        if reply.request.stage == "advertise" and (self._ranges.wide or self._ranges.grown):
+        """Journal a site's failure. One that refuses only what was negotiated takes part in the next attempt."""
+        if reply.request.stage == "advertise" and (self._ranges.wide or self._ranges.grown or self._uses_blake3):
             self._negotiation.forget(reply.site)
-            is_about_ranges = has_cause(failure.reason, Cause.RANGES)
-            if is_about_ranges and failure.code == "refused" and reply.request.attempt == 1:
+            is_about_ranges = has_cause(failure.reason, Cause.RANGES) and reply.request.attempt == 1
+            was_downgraded = self._uses_blake3 and _BLAKE3 not in reply.capabilities
+            if (is_about_ranges or was_downgraded) and failure.code == "refused":
                 failure = dataclasses.replace(failure, code="ranges_refused")
         self.exchange.record_failure(reply, failure, waited_s)
 
@@ -198,6 +206,7 @@ class SecureCollector:
                     terms=self.terms,
                     clips=self._ranges.clips(model.layout) | self._broadcast.clips(),
                     wide=self._ranges.wide,
+                    uses_blake3=self._uses_blake3,
                 )
             except (SecAggError, ConfigError) as err:
                 message = f"round {opened.round} cannot be aggregated securely: {err.message}"
@@ -253,7 +262,7 @@ class SecureCollector:
                 )
         sum_path = spool.update_path(self.journal.directory, opened.round, spool.SUM)
         try:
-            _, digest = spool.spool(sum_path, layout.split(mean_P), layout)
+            _, digest = spool.spool(sum_path, layout.split(mean_P), layout, algorithm=session.config._algorithm)
         except spool.UnusableError as err:
             raise RunError(f"round {opened.round}: the sum cannot be used: {err.message}") from err
         self.masking.save_receipt(result, directory / "receipt.json", directory / ROSTER)
@@ -418,6 +427,7 @@ class _Attempt(SessionCallbacks):
             if reply.failure:
                 self._collector._record_failure(reply, self._with_cause(reply.failure), waited_s)
             else:
+                self._collector._negotiation.note(reply)
                 self._collector._withheld.update(_flags.metric_names(reply.report.get(_flags.WITHHELD)))
                 self._reply = reply, waited_s
                 self._own_s[reply.site] = round(waited_s - window.queued_s(reply.site), 3)

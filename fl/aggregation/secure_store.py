@@ -1,6 +1,6 @@
 """Persists a secure aggregation session, so that ``fl.aggregation.secure`` can resume it after a server crash.
 
-Once the masked sum is complete, the round's directory holds the sum, the accepted messages, and any negotiated ranges.
+Once the masked sum is complete, the round's directory holds the sum, the accepted messages, and what was negotiated.
 Each message is written before the next is read, and synced before the next stage's requests are sent, so a power
 failure loses only replies to the open stage. No file reveals a site's update. ``fl.secagg.replay`` restores a session.
 """
@@ -20,7 +20,7 @@ from fl.secagg.encoding import complete_prefix_length
 from fl.secagg.replay import replay
 from fl.system._file_errors import writing
 from fl.system._handles import open_descriptor, write_all
-from fl.system.files import write_atomic
+from fl.system.files import open_atomic, write_atomic
 
 
 class SessionStore:
@@ -30,7 +30,12 @@ class SessionStore:
         self._events = directory / f"secagg-{attempt}.events"
         self._sum = directory / f"secagg-{attempt}.sum"
         self._ranges = directory / f"secagg-{attempt}.ranges"
+        self._blake3 = directory / f"secagg-{attempt}.blake3"
         self._stored_events = 0
+
+    @property
+    def _uses_blake3(self) -> bool:
+        return self._blake3.exists()
 
     @property
     def exists(self) -> bool:
@@ -50,7 +55,10 @@ class SessionStore:
         assert session.sum_vector is not None
         if ranges not in (None, Ranges()):
             write_atomic(self._ranges, json.dumps(to_dict(ranges)))
-        write_atomic(self._sum, session.sum_vector.tobytes())
+        if session.config.digest:
+            write_atomic(self._blake3, b"")
+        with open_atomic(self._sum) as file:
+            file.write(session.sum_vector.data)
         write_atomic(self._events, session.dump())
         self._stored_events = session.events
 
@@ -76,6 +84,6 @@ class SessionStore:
         valid_bytes = complete_prefix_length(events)
         if valid_bytes < len(events):
             os.truncate(self._events, valid_bytes)
-        vector = np.frombuffer(self._sum.read_bytes(), session.config.ring.dtype).copy()
+        vector = np.fromfile(self._sum, session.config.ring.dtype)
         replay(session, events[:valid_bytes], vector)
         self._stored_events = session.events

@@ -25,6 +25,7 @@ from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.release import Release
 from fl.runfile import options
 from fl.system._task_times import timed
+from fl.system.digests import algorithm_of
 from fl.tasks import registry
 from fl.tasks._keep_loaded.run import KeptRun, for_request
 from fl.tasks.base import Site, Task
@@ -59,7 +60,8 @@ def handle(message: Message, context: Context) -> Message:
     store_release(context, message.metadata.message_id, reply.release or Release(request="invalid request"))
     digest = kind = ""
     if records.accepts_files(message.content):
-        digest, kind = files.write_attachment(reply)
+        model_digest = file_named(message.metadata.group_id)
+        digest, kind = files.write_attachment(reply, algorithm=algorithm_of(model_digest))
     content = records.encode_reply(reply, kind, brief=records.wants_brief(message.content))
     answer = Message(content, reply_to=message)
     answer.metadata.group_id = with_file(message.metadata.group_id, digest)
@@ -115,6 +117,7 @@ def _answer(message: Message, context: Context) -> Reply:
         fingerprint_key=partial(fingerprint_key, context),
         run=run_of(context),
         store=files.state_store(),
+        write_vector=files._vector_writer() if records.accepts_files(message.content) else None,
     )
     ranks = int(context.node_config.get("fedfleet-ranks", 1))
     with _ranks.allowed(ranks), _kept.using(kept), _sent_base.admitting(files._attached_base()):

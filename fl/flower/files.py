@@ -10,9 +10,10 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import errno
+import functools
 import os
 import shutil
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -22,9 +23,10 @@ from fl.errors import JournalError
 from fl.link.files import MIN_SPARE_BYTES, SPARE
 from fl.protocol.port import Reply
 from fl.protocol.rounding import Rounding
-from fl.secagg.errors import SecAggError
+from fl.secagg._vector_file import VectorFile
+from fl.secagg.profiles import Vector
 from fl.system._file_errors import writing
-from fl.system.digests import file_digest
+from fl.system.digests import Algorithm, algorithm_of, file_digest
 from fl.tasks.weights import _sent_base
 from fl.updates.half_precision import DTYPES, HalfArrays
 from fl.worker.error_feedback import DIRECTORY, ErrorFeedback
@@ -59,8 +61,10 @@ class ServerBlobStore:
         Raises:
             StorageError: If the write fails.
         """
-        digest = digest or self._digests.get(model.path) or file_digest(model.path)
-        self._directory, self._digests = directory, {model.path: digest}
+        if not digest:
+            digest = self._digests.get(model.path) or file_digest(model.path)
+            self._digests = {model.path: digest}
+        self._directory = directory
         destination = directory / digest
         with writing(destination):
             directory.mkdir(mode=0o700, exist_ok=True)
@@ -198,8 +202,22 @@ def rounder(rounding: Rounding | None) -> ErrorFeedback | None:
     return ErrorFeedback(rounding, state_store() or (_store.kept or _store.reply.parent) / DIRECTORY)
 
 
-def write_attachment(reply: Reply) -> tuple[str, str]:
+def _vector_path() -> Path:
+    assert _store
+    return _store.reply.with_name(f"{_store.reply.name}.part")
+
+
+def _vector_writer() -> Callable[[Iterable[Vector], Algorithm], VectorFile] | None:
+    """Return the function that stores a masked vector until ``write_attachment`` attaches or deletes it."""
+    return functools.partial(VectorFile.write, _vector_path()) if _store else None
+
+
+def write_attachment(reply: Reply, *, algorithm: Algorithm = "sha256") -> tuple[str, str]:
     """Write a reply's update or masked vector as its attachment.
+
+    Args:
+        reply: The reply.
+        algorithm: That of the message's attachment, which the link and the gateway therefore support.
 
     Returns:
         The attachment's digest and kind; both are empty if there is none.
@@ -209,20 +227,22 @@ def write_attachment(reply: Reply) -> tuple[str, str]:
     """
     if _store is None:
         return "", ""
+    if isinstance(reply.vector, VectorFile):
+        is_supported = algorithm_of(reply.vector.digest) in ("sha256", algorithm)
+        digest = reply.vector.digest if is_supported else reply.vector.digest_with(algorithm)
+        with writing(_store.reply):
+            reply.vector.path.rename(_store.reply)
+        return digest, VECTOR
+    _vector_path().unlink(missing_ok=True)
     if isinstance(half_arrays := reply.arrays, HalfArrays):
-        with ArrayWriter(_store.reply, half_arrays.layout, durable=False, dtype=DTYPES[half_arrays.kind]) as writer:
+        dtype = DTYPES[half_arrays.kind]
+        with ArrayWriter(_store.reply, half_arrays.layout, durable=False, algorithm=algorithm, dtype=dtype) as writer:
             writer.write(half_arrays.bits_P.data)
             return writer.finish(), UPDATE
     if reply.arrays is not None:
         layout = Layout.of(reply.arrays)
-        return write_arrays(_store.reply, layout, flat_blocks(reply.arrays), durable=False), UPDATE
+        return write_arrays(_store.reply, layout, flat_blocks(reply.arrays), durable=False, algorithm=algorithm), UPDATE
     if isinstance(reply.vector, np.ndarray):
-        from fl.secagg.messages import MaskedInput  # imports cryptography, which other runs do not need
-
         vector = np.ascontiguousarray(reply.vector, reply.vector.dtype.newbyteorder("<"))
-        with writing(_store.reply), _store.reply.open("wb", buffering=0) as file:
-            vector.tofile(file)
-        with contextlib.suppress(SecAggError):  # the site has just hashed the same bytes, to sign them
-            return MaskedInput.decode(reply.payload).digest.hex(), VECTOR
-        return file_digest(_store.reply), VECTOR
+        return VectorFile.write(_store.reply, [vector], algorithm).digest, VECTOR
     return "", ""

@@ -41,6 +41,8 @@ class FileSupport:
     direct: Mapping[int, bool] | None
     """Whether each node uses the direct route; ``None`` if the gateway has no direct route."""
     max_file_bytes: int | None
+    blake3: Mapping[int, bool] = dataclasses.field(default_factory=dict, kw_only=True)
+    """Whether each node's link can verify a file by its BLAKE3."""
 
 
 class GatewayClient:
@@ -138,7 +140,8 @@ class GatewayClient:
             return None
         nodes = {int(node): supports_files for node, supports_files in found["nodes"].items()}
         direct = {int(node): is_direct for node, is_direct in found["direct"].items()} if "direct" in found else None
-        return FileSupport(Path(found["directory"]), nodes, direct, found.get("most_bytes"))
+        blake3 = {int(node): is_supported for node, is_supported in found.get("blake3", {}).items()}
+        return FileSupport(Path(found["directory"]), nodes, direct, found.get("most_bytes"), blake3=blake3)
 
     def _query(self, topic: str) -> dict[str, Any]:
         if self.path is None:

@@ -27,9 +27,10 @@ from fl.aggregation.deadlines import Deadline
 from fl.arrays import F32, ArrayFile, Layout, LazyArrays
 from fl.config import SITE_NAME
 from fl.flower import _sent_base, capacity, records
+from fl.flower._model_names import ModelNames
 from fl.flower.direct.grid import DirectGrid
 from fl.flower.direct.replies import Reply as GridReply
-from fl.flower.files import UPDATE, VECTOR, ServerBlobStore, read_chunks, read_update
+from fl.flower.files import UPDATE, VECTOR, ServerBlobStore, read_update
 from fl.flower.wire import deadlines
 from fl.flower.wire._base import with_base
 from fl.flower.wire.messages import FAILURES, REFUSED, file_named, split_retry_time, with_file, with_sizes
@@ -44,7 +45,7 @@ from fl.protocol.operations import as_sent, asks_for_update, operation_of
 from fl.protocol.port import Failure, Phase, Reply, Request
 from fl.protocol.rounding import Rounding
 from fl.protocol.site_state import OUTDATED, SITE_STATE, StateRef
-from fl.secagg.vectors import _HashedChunks
+from fl.secagg._vector_file import VectorFile
 from fl.system._formatting import one_line
 from fl.tasks.registry.comparison import with_overrides
 
@@ -62,7 +63,7 @@ LOST = ("message_lost", "reply_lost")
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _SentRequest:
-    """The latest request, with everything needed to resend it."""
+    """A request, with everything needed to resend it."""
 
     request: Request
     model: Path | None
@@ -74,11 +75,15 @@ class _Outstanding:
     """A message whose reply has not been read."""
 
     site: str
-    request: Request
+    sent: _SentRequest
     model_digest: str
     """The attached model; empty if there is none."""
     superseded_at: float = math.inf
     """When its site was sent the run's next request, on the monotonic clock."""
+
+    @property
+    def request(self) -> Request:
+        return self.sent.request
 
 
 def _is_awaited(request: Request) -> bool:
@@ -95,6 +100,7 @@ class GridSites:
         training: The ``[training]`` table, sent with each request.
         rounding: Returns how a site should round its update for a request.
         digest_of: Returns the SHA-256 of a model file, or an empty string if it must be computed.
+        blake3_of: Likewise returns the BLAKE3 of the file with a SHA-256.
         deadline_of: Returns when the reply to a request is due; ``None`` for Flower's default TTL.
         state_of: Returns the version of its state that a site must use; ``None`` for a run without site state.
         min_cell: The output control of an analysis, sent with each request.
@@ -116,6 +122,7 @@ class GridSites:
         *,
         rounding: Callable[[str, Request], Rounding | None] = lambda site, request: None,
         digest_of: Callable[[Path], str] = lambda path: "",
+        blake3_of: Callable[[str], str] = lambda digest: "",
         deadline_of: Callable[[Request], Deadline | None] = lambda request: None,
         state_of: Callable[[str, Request], StateRef | None] | None = None,
         min_cell: int | None = None,
@@ -129,7 +136,9 @@ class GridSites:
         self._needs_state = needs_state and state_of is not None
         self._awaits_room = awaits_room
         self._state_of, self._min_cell, self._await_space = state_of, min_cell, await_space
-        self._rounding, self._digest_of, self._deadline_of = rounding, digest_of, deadline_of
+        self._rounding = rounding
+        self._deadline_of = deadline_of
+        self._model_names = ModelNames(digest_of, blake3_of)
         self.grid, self._task, self._training = DirectGrid.of(grid), task, training
         self._num_rounds = num_rounds
         self._base = base
@@ -137,10 +146,11 @@ class GridSites:
         self._owns_grid = self.grid is not grid
         self._table, self._split = task, "hash"
         self._nodes: dict[str, int] = {}
-        self._sent: _SentRequest | None = None
+        self._latest: Request | None = None
+        self._concurrent: Request | None = None
         self._outstanding: dict[str, _Outstanding] = {}
         self._unreachable: list[tuple[str, Request]] = []
-        self._prefetch: link.FileRef | None = None
+        self._prefetch: Path | None = None
         self._blob_store = ServerBlobStore()
 
     def amend(self, agreed: Mapping[str, Any]) -> None:
@@ -173,9 +183,8 @@ class GridSites:
 
     def prefetch(self, model: ArrayFile) -> None:
         """See ``fl.protocol.port.Prefetches``. A small model is not announced, because it is sent in its envelope."""
-        size_bytes = model.path.stat().st_size
-        if size_bytes > INLINE_FILE_BYTES and any(map(self.grid.is_direct, self._nodes.values())):
-            self._prefetch = link.FileRef(digest=self._publish(model), size_bytes=size_bytes)
+        if model.path.stat().st_size > INLINE_FILE_BYTES and any(map(self.grid.is_direct, self._nodes.values())):
+            self._prefetch = model.path
 
     def ask(
         self,
@@ -189,7 +198,8 @@ class GridSites:
         Raises:
             RunError: If the centre could not accept their updates. Nothing is sent in that case.
         """
-        self._sent = _SentRequest(request, model.path if model else None, payloads or {})
+        sent = _SentRequest(request, model.path if model else None, payloads or {})
+        self._latest = request
         prefetch = self._prefetch
         self._prefetch = None
         if _is_awaited(request):
@@ -199,13 +209,23 @@ class GridSites:
         self._unreachable += [(site, request) for site in sites if site not in self._nodes]
         if not reachable:
             return
-        messages = self._messages(reachable, self._sent, model)
-        ids = self.grid.push_messages(messages, prefetch=prefetch, resend=self._message_to_resend)
-        for site, message, message_id in zip(reachable, messages, ids, strict=True):
+        messages = dict(zip(reachable, self._messages(reachable, sent, model), strict=True))
+        if prefetch is None:
+            self._push(messages, sent, None)
+            return
+        with ArrayFile(prefetch) as announced:
+            digests = self._publish(announced, reachable)
+        for digest in sorted(set(digests.values())):
+            reference = link.FileRef(digest=digest, size_bytes=prefetch.stat().st_size)
+            self._push({site: messages[site] for site in reachable if digests[site] == digest}, sent, reference)
+
+    def _push(self, messages: Mapping[str, Message], sent: _SentRequest, prefetch: link.FileRef | None) -> None:
+        ids = self.grid.push_messages(messages.values(), prefetch=prefetch, resend=self._message_to_resend)
+        for (site, message), message_id in zip(messages.items(), ids, strict=True):
             if message_id:
-                self._outstanding[message_id] = _Outstanding(site, request, file_named(message.metadata.group_id))
+                self._outstanding[message_id] = _Outstanding(site, sent, file_named(message.metadata.group_id))
             else:
-                self._unreachable.append((site, request))
+                self._unreachable.append((site, sent.request))
 
     def replies(self, timeout_s: float) -> Iterator[Reply]:
         """Yield the replies that are ready, one at a time, waiting up to ``timeout_s`` for the first."""
@@ -242,6 +262,10 @@ class GridSites:
         """See ``ReportsActivity``."""
         latest_at = math.inf if superseded_for_s is None else time.monotonic() - superseded_for_s
         self._cancel([key for key, message in self._awaited(sites).items() if message.superseded_at <= latest_at])
+
+    def _keep_open(self, request: Request | None) -> None:
+        """See ``OverlapsRequests``."""
+        self._concurrent = request
 
     def _supersede(self, sites: Collection[str]) -> None:
         """Cancel the requests that these sites have not begun, so that a straggler continues with the newest one."""
@@ -286,8 +310,10 @@ class GridSites:
             assert self.grid.directory is not None
             self._blob_store._offer_base(self.grid.directory, self._base.path, self._base.description.digest)
             file_group = with_base(file_group, self._base.description.digest)
+        digests: Mapping[str, str] = {}
         if model is not None and file_capable_nodes:
-            file_group = self._attach_model(file_group, request, model, sites, deadline)
+            digests = self._publish(model, [site for site in sites if self._nodes[site] in file_capable_nodes])
+            file_group = self._describe_model(file_group, request, model, sites, deadline)
         packed = None
         if model is not None and len(file_capable_nodes) < len(sites):
             # Release the mapped pages after each pack, so that only one copy is in memory.
@@ -317,36 +343,43 @@ class GridSites:
                     state=state,
                     sent_base=self._base.description.encode() if self._base else "",
                 )
-            group_id = file_group if uses_files else group
+            group_id = with_file(file_group, digests.get(site, "")) if uses_files else group
             messages.append(
                 Message(contents[key], self._nodes[site], MESSAGE_TYPE[request.phase], ttl=ttl, group_id=group_id)
             )
         return messages
 
-    def _attach_model(
+    def _describe_model(
         self, group_id: str, request: Request, model: ArrayFile, sites: Sequence[str], deadline: Deadline | None
     ) -> str:
-        """Publish the model, check that the centre can store the updates, and return a group ID that names the file."""
+        """Check that the centre can store the updates, and return a group ID with the sizes and the deadline."""
         assert self.grid.directory is not None
-        digest = self._publish(model)
         down_bytes, up_bytes = self._sizes(request, model, sites[0])
         if deadline and deadline.is_final:
             group_id = deadlines.with_deadline(group_id, deadline.seconds)
             if deadline.longest_s:
                 group_id += " flexible"
         group_id = with_sizes(group_id, down_bytes, up_bytes)
-        group_id = with_file(group_id, digest)
         if up_bytes:
             capacity.check_reply_size(request.round, up_bytes, self.grid.max_file_bytes)
             directory = self.grid.directory.parent
             spare_bytes = self._blob_store.spare_bytes()
-            self._await_space(partial(capacity.check_disk, request.round, model, len(sites), directory, spare_bytes))
+            asked = {message.site for message in self._outstanding.values() if message.request == request}
+            num_updates = len(asked.union(sites))
+            self._await_space(partial(capacity.check_disk, request.round, model, num_updates, directory, spare_bytes))
         return group_id
 
-    def _publish(self, model: ArrayFile) -> str:
+    def _publish(self, model: ArrayFile, sites: Sequence[str]) -> dict[str, str]:
+        """Offer a model for download, and return the digest by which each site verifies it."""
         assert self.grid.directory is not None
-        in_use = {message.model_digest for message in self._outstanding.values()}
-        return self._blob_store.offer(self.grid.directory, model, in_use, self._digest_of(model.path))
+        names = self._model_names
+        digests = {
+            site: names.of(model, prefers_blake3=self.grid._supports_blake3(self._nodes[site])) for site in sites
+        }
+        in_use = {message.model_digest for message in self._outstanding.values()}.union(names.known())
+        for digest in set(digests.values()):
+            self._blob_store.offer(self.grid.directory, model, in_use, digest)
+        return digests
 
     def _sizes(self, request: Request, model: ArrayFile, site: str) -> tuple[int, int]:
         """Return the sizes in bytes of the model file and of the expected update."""
@@ -357,8 +390,9 @@ class GridSites:
 
     def _message_to_resend(self, message_id: str, error: Error) -> Message | None:
         """Rebuild a lost message, unless the engine has moved on to another request or the site is offline."""
-        message, sent = self._outstanding[message_id], self._sent
-        if FAILURES.get(error.code) not in LOST or sent is None or sent.request != message.request:
+        message = self._outstanding[message_id]
+        sent = message.sent
+        if FAILURES.get(error.code) not in LOST or sent.request not in (self._latest, self._concurrent):
             return None
         if message.site not in self.online():
             return None
@@ -392,7 +426,7 @@ def _read(received: GridReply, file: Path | None, site: str, request: Request) -
             if file is None:
                 raise wire.ReplyLostError("its file was not received")
             mapped = read_update(file, received.file) if kind == UPDATE else None
-            chunks = _HashedChunks(read_chunks(file), bytes.fromhex(received.file)) if kind == VECTOR else None
+            chunks = VectorFile(file, received.file) if kind == VECTOR else None
             return records.decode_reply(site, request, content, update=mapped, vector=chunks)
         update = _lazy(arrays["update"], records.read_layout(content, "reply")) if "update" in arrays else None
         vector = _pieces(arrays["vector"]) if "vector" in arrays else None

@@ -91,6 +91,7 @@ def main(grid: Grid, context: Context) -> None:
             state_of=partial(state_ref_for, config, journal.state) if config._stores_at_sites else None,
             needs_state=config.uses_site_state,
             digest_of=partial(_digest, journal),
+            blake3_of=lambda digest: journal._blake3_of.get(digest, ""),
             deadline_of=partial(deadline_for, config, journal),
             min_cell=config.analysis.min_cell if config.analysis else None,
             num_rounds=config.run.rounds if config.kind.has_rounds else 0,

@@ -2,7 +2,8 @@
 
 A round lasts from the end of the previous one to the end of its evaluation, without the centre's downtime. An event
 that ends a step assigns all time since the previous step, so the parts add up to the round. The wait for updates is
-divided by the report of the site whose update arrived last, and stays ``undivided`` without a plausible report.
+divided by the report of the site whose update arrived last, and stays ``undivided`` without a plausible report. If a
+round opens during the previous evaluation, the rest of that site's evaluation counts for the new round.
 """
 
 from __future__ import annotations
@@ -61,6 +62,11 @@ class CriticalPath:
         self._path = RoundPath()
         self._before_attempt: dict[str, float] = {}
         self._num_sites = 0
+        self._downloads_s: dict[str, float] = {}
+        """The download of each site of the latest evaluation, in the order of their replies."""
+        self._is_evaluating = False
+        self._head_start_after_s: float | None = None
+        """For how long that evaluation had lasted when the current round opened during it."""
         self._is_app = False
         self._has_restarted = False
 
@@ -75,8 +81,10 @@ class CriticalPath:
                 if is_current and not event.late_from:
                     self._path.last_update = event
                     self._replied_s = self._at_s
-            case events.EvaluationLanded() if is_current:
-                self._replied_s = self._at_s
+            case events.EvaluationLanded():
+                self._downloads_s[event.site] = event.transfer_s
+                if is_current:
+                    self._replied_s = self._at_s
             case events.RunCreated():
                 self._is_app = event.format > events.RUN_FILE_FORMAT
             case events.RunStarted():
@@ -92,6 +100,11 @@ class CriticalPath:
     def _open(self, event: events.RoundOpened) -> None:
         if self._opened is None:
             self._assigned_s = self._at_s
+        self._head_start_after_s = None
+        if self._is_evaluating and not self._is_app:
+            self._head_start_after_s = self._at_s - self._assigned_s
+            self._assign_evaluation(self._head_start_after_s, self._last_download_s)
+        self._is_evaluating = False
         self._path = self.rounds.setdefault(event.round, RoundPath())
         self._assign("other" if self._is_app else "unavailable")  # an app runs its own code between rounds
         self._opened = event
@@ -116,13 +129,27 @@ class CriticalPath:
                 self._assign("aggregation")
             case events.EvaluationOpened():
                 self._assign("other" if self._is_app else "unavailable")
+                self._is_evaluating = True
+                self._downloads_s = {}
             case events.Evaluated(at="centre"):
                 self._assign("centre_evaluation")
             case events.Evaluated() if self._replied_s > self._assigned_s and not self._is_app:
-                self._assign("evaluation", self._replied_s - self._assigned_s)
+                self._assign_evaluation(self._replied_s - self._assigned_s, self._last_download_s)
                 self._assign("stragglers")
+                self._is_evaluating = False
             case events.Evaluated():
                 self._assign("evaluation")
+                self._is_evaluating = False
+
+    @property
+    def _last_download_s(self) -> float:
+        return next(reversed(self._downloads_s.values()), 0.0)
+
+    def _assign_evaluation(self, seconds: float, download_s: float) -> None:
+        """Assign a site's time for an evaluation, which begins with the download of the model."""
+        download_s = min(max(download_s, 0.0), seconds)
+        self._assign("transfer", download_s)
+        self._assign("evaluation", seconds - download_s)
 
     def _close_stage(self, event: events.StageClosed) -> None:
         step = "undivided" if event.stage == _MASK_STAGE else "secure_stages"
@@ -145,6 +172,9 @@ class CriticalPath:
         else:
             if self._opened.open_until_s:  # the site was asked when its training window opened
                 self._assign("unavailable", self._replied_s - self._assigned_s - update.waited_s)
+            if self._head_start_after_s is not None:  # the site was asked after its evaluation
+                download_s = self._downloads_s.get(update.site, 0.0) - self._head_start_after_s
+                self._assign_evaluation(self._replied_s - self._assigned_s - update.waited_s, download_s)
             for step, seconds in _divide(update.report, max(0.0, self._replied_s - self._assigned_s)).items():
                 self._assign(step, seconds)
             self._assign("stragglers")

@@ -25,7 +25,7 @@ from fl.strategies.base import Strategy, Update
 from fl.strategies.blockwise import AggregatedBlock, aggregate
 from fl.strategies.statistics import find_running_statistics
 from fl.strategies.variables import initial_values, next_values
-from fl.system.digests import is_intact
+from fl.system.digests import DIGESTS, MIN_BLAKE3_BYTES, is_intact
 from fl.updates.variables import Variable, layout_of
 
 MODEL = "model.safetensors"
@@ -110,6 +110,8 @@ def commit(
         state = {name: stack.enter_context(file) for name, file in open_state(journal).items()}
         updates = spool.open_updates(journal, number, received, stack)
         writers: dict[str, ArrayWriter] = {}
+        is_transferred = journal.durable and model.layout.size_bytes >= MIN_BLAKE3_BYTES  # unlike a simulation's
+        blake3 = DIGESTS["blake3"]() if is_transferred else None
         if (own := strategy_of(strategy)) and (variables := own.site_variables()):
             state.pop(VARIABLES, None)
             path = directory / file_name(VARIABLES)
@@ -137,8 +139,13 @@ def commit(
                     )
                 if name not in writers:
                     path = directory / file_name(name)
-                    metadata = model.metadata if name == MODEL else None
-                    writer = ArrayWriter(path, model.layout, metadata=metadata, durable=journal.durable)
+                    writer = ArrayWriter(
+                        path,
+                        model.layout,
+                        metadata=model.metadata if name == MODEL else None,
+                        durable=journal.durable,
+                        second_digest=blake3 if name == MODEL else None,
+                    )
                     writers[name] = stack.enter_context(writer)
                 writers[name].write(part)
             for mapped in (model, *state.values()):
@@ -147,6 +154,7 @@ def commit(
     if metrics is None:
         metrics = weighted_mean((update.num_examples, update.metrics) for update in received)
     model_digest = digests.pop(MODEL)
+    journal._blake3_of = {model_digest: blake3.hexdigest()} if blake3 else {}
     journal.append(
         events.RoundCommitted(
             round=number,

@@ -67,7 +67,7 @@ _TEXT_FIELDS = ("reason", "source")
 OPTIONAL_FIELDS = (
     "sums", "open_until_s", "late_from", "work", "effort", "each_s", "agreed", "base", "base_bytes",
     "split", "undefined", "phase", "sent_bytes", "received_bytes", "origin", "num_parameters", "tables",
-    "local_tensors", "next_clips", "weight_cap",
+    "local_tensors", "next_clips", "weight_cap", "transfer_s",
 )  # fmt: skip
 """Event fields that are omitted from a line when they are empty or zero."""
 
@@ -140,6 +140,8 @@ class Journal(Closing):
         """Called with a committed round's updates before they are deleted. It may move them away."""
         self.held: dict[str, npt.NDArray[np.float32]] = {}
         self.model: ArrayFile | None = None
+        self._blake3_of: dict[str, str] = {}
+        """The BLAKE3 of the model that this process has committed last, by its SHA-256."""
         self._events_path = directory / EVENTS
         self._deferred: list[tuple[Record, bytes]] = []
         self._unsynced: dict[Path, None] = {}

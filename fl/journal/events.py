@@ -373,6 +373,8 @@ class EvaluationLanded(Event):
     sums: dict[str, float] = dataclasses.field(default_factory=dict)
     received_bytes: int = 0
     """For a Flower app: the size of the reply."""
+    transfer_s: float = 0.0
+    """The part of ``waited_s`` in which the site downloaded the model, if it has reported that."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

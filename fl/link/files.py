@@ -13,7 +13,6 @@ import asyncio
 import contextlib
 import fcntl
 import functools
-import hashlib
 import os
 import re
 import signal
@@ -23,13 +22,15 @@ from pathlib import Path
 
 from fl.errors import RefusedError
 from fl.system._file_errors import writing
+from fl.system._handles import WRITEBACK_BYTES as WRITEBACK_BYTES
+from fl.system._handles import start_writeback
+from fl.system.digests import DIGESTS, algorithm_of
 from fl.system.files import sync_directory
 
 PIECE_BYTES = 1 << 20
 """Maximum chunk size of a transfer."""
 MIN_PIECE_BYTES = 4096
 READ_BYTES = 1 << 20
-WRITEBACK_BYTES = 8 << 20
 RECEIVED_ATTRIBUTE = "user.fedfleet.received"
 SPARE = "spare."
 """Prefix of the files in a run's directory at the gateway that uploads may overwrite."""
@@ -37,6 +38,8 @@ MIN_SPARE_BYTES = 32 << 20
 
 DIGEST = re.compile(r"[0-9a-f]{64}")
 """SHA-256 in hexadecimal."""
+FILE_DIGEST = re.compile(r"(?:blake3:)?[0-9a-f]{64}")
+"""The name of a transferred file: its SHA-256 or, from link protocol 4, its BLAKE3."""
 
 
 FORBIDDEN, UNAVAILABLE = 403, 503
@@ -96,7 +99,7 @@ class PartialFile:
 
     Args:
         path: The final path; the directory must exist.
-        digest: SHA-256 of the complete file, in hexadecimal.
+        digest: The complete file's digest, a ``FILE_DIGEST``.
         writes_behind: Whether to start writeback during the transfer, so that a durable ``finish`` is fast.
 
     Raises:
@@ -106,7 +109,8 @@ class PartialFile:
     def __init__(self, path: Path, digest: str, *, writes_behind: bool = False) -> None:
         self.path, self.digest = path, digest
         self._writes_behind, self._behind_bytes = writes_behind, 0
-        self._part, self._hash = part_of(path), hashlib.sha256()
+        self._part = part_of(path)
+        self._hash = DIGESTS[algorithm_of(digest)]()
         self._lock = threading.Lock()
         self.size_bytes = 0
         """Number of bytes received."""
@@ -116,7 +120,7 @@ class PartialFile:
             self._file: int | None = os.open(self._part, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             end = os.fstat(self._file).st_size if reused_bytes is None else reused_bytes
             while piece := os.read(self._file, min(READ_BYTES, end - self.size_bytes)):
-                self._hash.update(piece)
+                self._hash.update(memoryview(piece))
                 self.size_bytes += len(piece)
 
     def write(self, piece: bytes) -> None:
@@ -136,9 +140,7 @@ class PartialFile:
                 if self._is_reused:
                     os.setxattr(self._descriptor(), RECEIVED_ATTRIBUTE, b"%d" % self.size_bytes)
                 if self._writes_behind and self.size_bytes - self._behind_bytes >= WRITEBACK_BYTES:
-                    # This makes Linux start writeback. The pages stay cached, because they are still dirty.
-                    length = self.size_bytes - self._behind_bytes
-                    os.posix_fadvise(self._descriptor(), self._behind_bytes, length, os.POSIX_FADV_DONTNEED)
+                    start_writeback(self._descriptor(), self._behind_bytes, self.size_bytes - self._behind_bytes)
                     self._behind_bytes = self.size_bytes
 
     @contextlib.asynccontextmanager

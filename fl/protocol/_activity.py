@@ -9,6 +9,8 @@ import enum
 from collections.abc import Collection, Mapping
 from typing import Protocol, runtime_checkable
 
+from fl.protocol.port import Request
+
 
 class State(enum.StrEnum):
     """The state of an unanswered request."""
@@ -37,4 +39,13 @@ class ReportsActivity(Protocol):
 
     def _withdraw(self, sites: Collection[str], *, superseded_for_s: float | None = None) -> None:
         """Cancel the unanswered requests of these sites: all, or those that a later one followed this long ago."""
+        ...
+
+
+@runtime_checkable
+class OverlapsRequests(Protocol):
+    """A transport in real time, at which some sites can work on a later request than others."""
+
+    def _keep_open(self, request: Request | None) -> None:
+        """Continue to resend the lost messages of this request, also after another one has been sent."""
         ...

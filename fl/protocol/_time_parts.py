@@ -15,6 +15,8 @@ IS_RESUMED = "is_resumed"
 """In an update's report: the site may have begun its work for an earlier request, so the latency may be too short."""
 QUEUED_S = "queued_s"
 """In an update's report, from the centre: the part of ``waited_s`` before the site was free for the request."""
+TRANSFER_S = "transfer_s"
+"""In an evaluation's report: the wait for the model's download."""
 
 LABELS = {
     "waiting": "waiting",

@@ -45,8 +45,11 @@ _TRAINING_MOMENTS = "training-moments"
 """A site can leave its evaluation rows out of the statistics for ``[data]``."""
 _EVIDENCE = "evidence"
 """A site can sum squared influences for intervals, and train a local baseline."""
+_BLAKE3 = "blake3"
+"""A site accepts a secure session whose vectors are hashed with BLAKE3."""
 CAPABILITIES = frozenset(
     {
+        _BLAKE3,
         _EVIDENCE,
         _TRAINING_MOMENTS,
         _SENT_BASE,

@@ -17,6 +17,7 @@ from collections.abc import Sequence
 import numpy as np
 
 from fl.arrays import F32, F64
+from fl.secagg._vector_file import CHUNK_BYTES, VectorFile, read_into
 from fl.secagg.config import RoundConfig
 from fl.secagg.errors import UpdateError
 from fl.secagg.keystream import Stream, add_streams, keystream
@@ -34,14 +35,14 @@ def narrow_tensors(config: RoundConfig) -> tuple[Sequence[int], Sequence[float]]
     return [*(config.sizes[index] for index in others), 1], [*(config.clips[index] for index in others), 1.0]
 
 
-def split(config: RoundConfig, update: LocalUpdate) -> tuple[LocalUpdate, F64, F32 | None]:
-    """Separate an update into that of ``narrow_tensors``, the wide elements, and their new values if it has them.
+def split(config: RoundConfig, update: LocalUpdate) -> tuple[list[F32], F64, F32 | None]:
+    """Separate an update into views of ``narrow_tensors``, the wide elements, and their new values if it has them.
 
     Raises:
         UpdateError: If it has the wrong size.
     """
     if not config.wide:
-        return update, np.empty(0), None
+        return [update.vector_P], np.empty(0), None
     if update.vector_P.shape != (config.parameters,):
         raise UpdateError(f"the update has {update.vector_P.size} parameters, but the model has {config.parameters}")
     tensors, wide = np.split(update.vector_P, list(itertools.accumulate(config.sizes))[:-1]), set(config.wide)
@@ -51,22 +52,36 @@ def split(config: RoundConfig, update: LocalUpdate) -> tuple[LocalUpdate, F64, F
         pairs = (update.tensors[index] for index in config.wide)
         before_W, after_W = (np.concatenate(side, axis=None, dtype=np.float64) for side in zip(*pairs, strict=True))
         wide_W, values_W = after_W - before_W, after_W.astype(np.float32)
+    return [*others, np.zeros(1, np.float32)], wide_W, values_W
+
+
+def narrow_update(config: RoundConfig, update: LocalUpdate, parts: Sequence[F32]) -> LocalUpdate:
+    """Return the update of ``narrow_tensors`` as one vector, given their views from ``split``."""
+    if not config.wide:
+        return update
     keep = update.keep_error
-    narrow = dataclasses.replace(
+    no_error_W = np.zeros(config._wide_elements, np.float32)
+    return dataclasses.replace(
         update,
-        vector_P=np.concatenate([*others, np.zeros(1, np.float32)]),
-        keep_error=(lambda error: keep(join(config, error, np.zeros(wide_W.size, np.float32)))) if keep else None,
+        vector_P=np.concatenate(parts),
+        keep_error=(lambda error: keep(join(config, error, no_error_W))) if keep else None,
     )
-    return narrow, wide_W, values_W
 
 
-def join(config: RoundConfig, narrow: F32, wide_W: F32) -> F32:
-    """Return the vector of all tensors in the model's order; the inverse of ``split``."""
-    rest, tensors, wide = [narrow, wide_W], [], set(config.wide or ())
-    for index, size in enumerate(config.sizes):
-        tensor, rest[index in wide] = np.split(rest[index in wide], [size])
-        tensors.append(tensor)
-    return np.concatenate(tensors)
+def join(config: RoundConfig, narrow: F32, wide_W: F32, out: F32 | None = None) -> F32:
+    """Return all tensors in the model's order; the inverse of ``split``. ``out`` may begin with ``narrow``."""
+    vector_P = np.empty(config.parameters, np.float32) if out is None else out[: config.parameters]
+    wide = set(config.wide or ())
+    stop = config.parameters
+    wide_stop = wide_W.size
+    for index, size in reversed(list(enumerate(config.sizes))):  # so that no tensor overwrites one that has to move
+        if index in wide:
+            vector_P[stop - size : stop] = wide_W[wide_stop - size : wide_stop]
+            wide_stop -= size
+        else:
+            vector_P[stop - size : stop] = narrow[stop - wide_stop - size : stop - wide_stop]
+        stop -= size
+    return vector_P
 
 
 def encode(config: RoundConfig, wide_W: F64, weight: float, random: Random, values_W: F32 | None = None) -> Vector:
@@ -108,6 +123,17 @@ def add(config: RoundConfig, sum_V: Vector, vector_V: Vector) -> None:
     _add_integer(sum_V[end:], int.from_bytes(vector_V[end:].tobytes(), "little"))
 
 
+def add_file(config: RoundConfig, sum_V: Vector, vector: VectorFile) -> None:
+    """Like ``add``, for a file of the sum's length. Raises ``OSError``, after which the sum is useless."""
+    end = config.narrow_length
+    buffer = np.empty(CHUNK_BYTES // sum_V.itemsize, sum_V.dtype)
+    with vector.path.open("rb") as file:
+        for start in range(0, end, buffer.size):
+            part = sum_V[start : min(start + buffer.size, end)]
+            part += read_into(file, buffer[: part.size])
+        _add_integer(sum_V[end:], int.from_bytes(file.read(), "little"))
+
+
 def add_masks(
     config: RoundConfig,
     vector_V: Vector,
@@ -117,10 +143,16 @@ def add_masks(
     threads: int | None,
 ) -> None:
     """Add the masks of the seeds ``plus`` to a vector and its side vector, and subtract those of ``minus``."""
-    for label, part in (("vector", vector_V[: config.narrow_length]), ("aux", side)):
-        added, subtracted = ([Stream(seed, label, config.suite) for seed in seeds] for seeds in (plus, minus))
-        add_streams(part, added, subtracted, threads=threads)
-    if (wide := vector_V[config.narrow_length :]).size:
+    added, subtracted = ([Stream(seed, "vector", config.suite) for seed in seeds] for seeds in (plus, minus))
+    add_streams(vector_V[: config.narrow_length], added, subtracted, threads=threads)
+    mask_rest(config, vector_V[config.narrow_length :], side, plus, minus)
+
+
+def mask_rest(config: RoundConfig, wide: Vector, side: U64, plus: Sequence[bytes], minus: Sequence[bytes]) -> None:
+    """The part of ``add_masks`` for the words of the wide elements, and for the side vector."""
+    added, subtracted = ([Stream(seed, "aux", config.suite) for seed in seeds] for seeds in (plus, minus))
+    add_streams(side, added, subtracted)
+    if wide.size:
 
         def mask(seed: bytes) -> int:
             return int.from_bytes(keystream(seed, "wide", wide.size, wide.dtype, config.suite).tobytes(), "little")

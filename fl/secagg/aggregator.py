@@ -2,7 +2,7 @@
 
 ``fl.secagg.driver`` calls it. ``request_for`` builds a stage's messages, ``receive`` accepts one site's reply, and
 ``close_stage`` ends the stage with the sites that replied. A site with an invalid reply is recorded in ``faults`` and
-counts as a dropout. At most three vectors are in memory: the sum, the incoming vector, and the decoded mean.
+counts as a dropout.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class AggregatorSession:
         authority: The public half of the roster signing key.
         identity: The aggregator's identity, whose public key is in the configuration.
         sites: The sites to invite, all active in the roster.
-        model: ``vector_digest`` of the global model.
+        model: ``vector_digest`` of the global model, with the configuration's algorithm.
         threads: The number of threads for unmasking; one per core by default.
     """
 
@@ -362,7 +362,7 @@ class AggregatorSession:
             model=self._model,
             agreements=self._agreements,
             role="server",
-            result=vector_digest(mean_P),
+            result=vector_digest(mean_P, algorithm=self.config._algorithm),
         )
         dropped = tuple(sorted(set(cohort.sites) - set(self._survivors)))
         self._result = RoundSum(

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 
-import numpy as np
-
-from fl.secagg import _flags, _wide, keys, shamir
+from fl.secagg import keys, shamir
+from fl.secagg._masking import Masker
+from fl.secagg._vector_file import VectorFile
 from fl.secagg.config import RoundConfig, config_hash, decode_config
 from fl.secagg.encoding import H, dec_site, pieces
 from fl.secagg.errors import (
@@ -21,7 +21,7 @@ from fl.secagg.errors import (
 )
 from fl.secagg.identity import Identity
 from fl.secagg.ledger import Ledger
-from fl.secagg.local import LocalModel, LocalUpdate, Reply
+from fl.secagg.local import LocalModel, Reply
 from fl.secagg.messages import (
     Advertisement,
     Agreement,
@@ -39,8 +39,8 @@ from fl.secagg.messages import (
     ordered_names,
 )
 from fl.secagg.policy import SitePolicy
-from fl.secagg.profiles import _WIDE_CLIP, Vector
-from fl.secagg.quantise import masked_form, steps_of
+from fl.secagg.profiles import Vector
+from fl.secagg.quantise import steps_of
 from fl.secagg.receipt import make_receipt
 from fl.secagg.roster import Roster, check_newer, read_roster, roster_hash
 from fl.secagg.session import (
@@ -54,9 +54,8 @@ from fl.secagg.session import (
     session_model_id,
     sharers_hash,
 )
-from fl.secagg.sidevector import encode_side
 from fl.secagg.site_state import SiteState
-from fl.secagg.vectors import vector_digest
+from fl.secagg.vectors import gather, vector_digest
 from fl.system.text import counted
 
 
@@ -182,7 +181,8 @@ class Attempt:
             raise ModelMismatchError(
                 "the global model's layout differs from the one in the configuration", code="layout_differs"
             )
-        if model.digest != request.model:
+        model_digest = model.digest_with(config._algorithm) if model.digest_with else model.digest
+        if model_digest != request.model:
             raise ModelMismatchError(
                 "the global model's digest differs from the one that the centre announced", code="digest_differs"
             )
@@ -193,10 +193,21 @@ class Attempt:
         state.headers, state.model = request.headers, request.model
         self.ledger.set_subjects(config, model.subjects)
         if model.on_accepted:
-            model.on_accepted(config, cohort.sites, model.digest)
+            model.on_accepted(config, cohort.sites, model_digest)
         update = model.train()
-        masked, side = self._masked(cohort, neighbours, update, model.noise_key)
-        message = MaskedInput(site=site, digest=vector_digest(masked), side=side, sharers=sharers_hash(sharers)).signed(
+        if update.num_examples < 1:
+            raise UpdateError(
+                f"the update has {update.num_examples} examples, but at least one is needed", code="no_examples"
+            )
+        masker = self._masker(cohort, neighbours, model.noise_key)
+        chunks = masker.chunks(update)
+        masked: Vector | VectorFile
+        if model.write_vector:
+            masked = model.write_vector(chunks, config._algorithm)
+        else:
+            masked = gather((chunk.data for chunk in chunks), config.length, config.ring.dtype, None)
+        digest = vector_digest(masked, algorithm=config._algorithm)
+        message = MaskedInput(site=site, digest=digest, side=masker.side, sharers=sharers_hash(sharers)).signed(
             self.identity, session_model_id(cohort.sid, state.model)
         )
         withheld = tuple(sorted(update.metrics.keys() - config.metrics))
@@ -213,31 +224,10 @@ class Attempt:
                 check_nonce(cohort.members[header.site], header)
         return {header.site: header for header in headers}
 
-    def _masked(
-        self, cohort: Cohort, neighbours: frozenset[str], update: LocalUpdate, key: bytes | None = None
-    ) -> tuple[Vector, bytes]:
-        """Return the update and the side vector, quantised and masked."""
+    def _masker(self, cohort: Cohort, neighbours: frozenset[str], key: bytes | None) -> Masker:
+        """Derive the rounding or noise of this site's update, and the seeds of its masks."""
         state, site, config = self.state, self.identity.name, self.config
-        if update.num_examples < 1:
-            raise UpdateError(
-                f"the update has {update.num_examples} examples, but at least one is needed", code="no_examples"
-            )
         steps = steps_of(config, key or self.random(32), cohort.thresholds)
-        sent, wide_W, values_W = _wide.split(config, update)
-        sent = masked_form(steps, sent, config.ring, config.n_max)
-        vector = sent.vector_P
-        if config.wide:
-            vector = np.concatenate([vector, _wide.encode(config, wide_W, sent.weight, self.random, values_W)])
-        flags = {_flags.NORM: sent.is_norm_clipped, _flags.WIDE: (np.abs(wide_W) > _WIDE_CLIP).any()}
-        side = encode_side(
-            config.metrics,
-            update.metrics,
-            num_examples=update.num_examples,
-            weight=sent.weight,
-            clipped=sent.clipped,
-            n_max=config.n_max,
-            flags=[name for name, is_set in flags.items() if is_set],
-        )
         sid2 = session_model_id(cohort.sid, state.model)
         plus = [keys.self_seed(bytes(state.self_secret), config.suite, sid2, site)]
         minus: list[bytes] = []
@@ -246,8 +236,7 @@ class Attempt:
             secret = keys.exchange(private, cohort.members[other].mask_key, other)
             # The lower id adds and the higher subtracts; a tie cannot happen (ids are distinct).
             (plus if site < other else minus).append(keys.pair_seed(secret, config.suite, sid2, site, other))
-        _wide.add_masks(config, vector, side, plus, minus, self.threads)
-        return vector, side.astype("<u8").tobytes()
+        return Masker(config=config, steps=steps, plus=plus, minus=minus, random=self.random, threads=self.threads)
 
     # ---- R3: sign the survivors, once ----
 

@@ -95,6 +95,9 @@ class RoundConfig:
     wide: tuple[int, ...] | None = None
     """The positions of the tensors in the wide encoding, in order. Sites before 0.3.0 refuse this key."""
 
+    digest: Literal["blake3"] | None = None
+    """Hashes the model, the masked vectors and the mean in place of SHA-256. Sites before 0.5.0 refuse this key."""
+
     def __post_init__(self) -> None:
         check_bounds(self)
         check_range("n_max", self.n_max, at_least=self.n_min)
@@ -128,6 +131,10 @@ class RoundConfig:
     def ring(self) -> Profile:
         """The profile that ``profile`` names."""
         return profile_named(self.profile)
+
+    @property
+    def _algorithm(self) -> Literal["sha256", "blake3"]:
+        return self.digest or "sha256"
 
     @property
     def parameters(self) -> int:

@@ -57,7 +57,12 @@ def keystream(seed: bytes, label: str, count: int, dtype: npt.DTypeLike, suite: 
 
 
 def add_streams(
-    vector_P: Masked, plus: Sequence[Stream], minus: Sequence[Stream], *, threads: int | None = None
+    vector_P: Masked,
+    plus: Sequence[Stream],
+    minus: Sequence[Stream],
+    *,
+    threads: int | None = None,
+    offset_bytes: int = 0,
 ) -> None:
     """Add streams to a vector and subtract others from it, in place, modulo the size of its integers.
 
@@ -66,25 +71,31 @@ def add_streams(
         plus: Streams to add.
         minus: Streams to subtract.
         threads: The number of threads; by default one per core, or one for short vectors.
+        offset_bytes: The vector's position in the streams, a multiple of ``BLOCK_BYTES``.
     """
     assert vector_P.flags.c_contiguous
     assert vector_P.dtype.kind == "u"
+    assert offset_bytes % BLOCK_BYTES == 0
     blocks = -(-vector_P.nbytes // BLOCK_BYTES)
     threads = min(threads or portable.cpu_count(), max(1, blocks // 8))
     work = [(stream, np.add) for stream in plus] + [(stream, np.subtract) for stream in minus]
     # Split at block boundaries, where a cipher can seek to.
     cuts = [min(vector_P.nbytes, blocks * part // threads * BLOCK_BYTES) for part in range(threads + 1)]
-    ranges = list(itertools.pairwise(cuts))
+    width = vector_P.itemsize
+    ranges = [
+        (vector_P[start // width : stop // width], offset_bytes + start) for start, stop in itertools.pairwise(cuts)
+    ]
     if threads == 1:
-        _add_range(vector_P, 0, vector_P.nbytes, work)
+        _add_range(vector_P, offset_bytes, work)
         return
     with concurrent.futures.ThreadPoolExecutor(threads) as pool:
-        for job in [pool.submit(_add_range, vector_P, start, stop, work) for start, stop in ranges]:
+        for job in [pool.submit(_add_range, part, start, work) for part, start in ranges]:
             job.result()
 
 
-def _add_range(vector_P: Masked, start: int, stop: int, work: Sequence[tuple[Stream, np.ufunc]]) -> None:
-    """Apply the streams to the bytes from ``start`` to ``stop`` of a vector."""
+def _add_range(vector_P: Masked, start: int, work: Sequence[tuple[Stream, np.ufunc]]) -> None:
+    """Apply the streams, from their byte ``start``, to a vector."""
+    stop = start + vector_P.nbytes
     width = vector_P.itemsize
     buffer = bytearray(BLOCK_BYTES)
     view = memoryview(buffer)
@@ -97,7 +108,8 @@ def _add_range(vector_P: Masked, start: int, stop: int, work: Sequence[tuple[Str
             contexts = [(stream.context(position, segment_end - position), operation) for stream, operation in batch]
             for block_start in range(position, segment_end, BLOCK_BYTES):
                 size = min(BLOCK_BYTES, segment_end - block_start)
-                block = vector_P[block_start // width : (block_start + size) // width]
+                first_element = (block_start - start) // width
+                block = vector_P[first_element : first_element + size // width]
                 piece, bytes_ = (mask, view) if size == BLOCK_BYTES else (mask[: size // width], view[:size])
                 for context, operation in contexts:
                     fill(context, bytes_)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
 from fl.privacy.terms import Terms
+from fl.secagg._vector_file import VectorFile
 from fl.secagg.config import RoundConfig
 from fl.secagg.errors import SecAggError
 from fl.secagg.profiles import Vector
+from fl.system.digests import Algorithm
 from fl.updates import LocalUpdate
 
 __all__ = ["LocalModel", "LocalUpdate", "Reply"]
@@ -39,6 +41,12 @@ class LocalModel:
     on_accepted: Callable[[RoundConfig, tuple[str, ...], bytes], None] | None = None
     """Called just before ``train``, with the verified proposal, the sites that advertised keys, and ``digest``."""
 
+    digest_with: Callable[[Algorithm], bytes] | None = None
+    """Computes the digest with the session's algorithm, in place of ``digest``, which suits only SHA-256."""
+
+    write_vector: Callable[[Iterable[Vector], Algorithm], VectorFile] | None = None
+    """Stores the masked vector's chunks. Without it, the reply has the vector in memory."""
+
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Reply:
@@ -53,7 +61,7 @@ class Reply:
     """
 
     payload: bytes
-    vector: Vector | None = None
+    vector: Vector | VectorFile | None = None
     receipt: bytes | None = None
     refused: SecAggError | None = None
     withheld: tuple[str, ...] = ()

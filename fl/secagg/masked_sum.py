@@ -1,6 +1,7 @@
 """The running sum of masked vectors that ``AggregatorSession`` keeps, and the result of a round.
 
-For any number of sites, at most three vectors are in memory: the sum, the incoming vector, and the decoded mean.
+For any number of sites, one vector is in memory: the sum, which the mean overwrites. A masked vector that arrives
+inside a message instead of as a file needs a second one.
 """
 
 from __future__ import annotations
@@ -12,14 +13,15 @@ import numpy as np
 
 from fl.arrays import F32, F64, I64
 from fl.secagg import _wide
+from fl.secagg._vector_file import VectorFile
 from fl.secagg.config import RoundConfig
 from fl.secagg.encoding import pieces
 from fl.secagg.errors import UnmaskError, VectorError
 from fl.secagg.profiles import Vector
 from fl.secagg.quantise import check_trailer, steps_of
 from fl.secagg.sidevector import SideSum, decode_side, side_length
-from fl.secagg.vectors import Pieces, _HashedChunks, gather, vector_digest
-from fl.updates import at_server
+from fl.secagg.vectors import Pieces, gather, vector_digest
+from fl.updates import Quantise, at_server
 
 IN_SUM: Pieces = ()
 """Placeholder for a vector that is already included in a restored sum."""
@@ -97,13 +99,22 @@ class MaskedSum:
         if vector is IN_SUM:
             return
         length, dtype = self._config.length, self._config.ring.dtype
-        received = gather(vector, length, dtype, self._buffer)
-        self._buffer = None if received is vector else received
-        received_digest = vector.digest if isinstance(vector, _HashedChunks) else vector_digest(received)
-        if received_digest != digest:
+        received: Vector | VectorFile
+        if isinstance(vector, VectorFile):
+            received = vector
+            size_bytes = vector.path.stat().st_size
+            if size_bytes != length * dtype.itemsize:
+                raise VectorError(f"a masked vector of {size_bytes} bytes, {length * dtype.itemsize} were expected")
+        else:
+            received = gather(vector, length, dtype, self._buffer)
+            self._buffer = None if received is vector else received
+        if vector_digest(received, algorithm=self._config._algorithm) != digest:
             raise VectorError(f"the masked vector of {site} is not the one that it signed", code="vector_differs")
+
         if self.vector is None:
-            self.vector = received.copy()
+            self.vector = np.zeros(length, dtype)
+        if isinstance(received, VectorFile):
+            _wide.add_file(self._config, self.vector, received)
         else:
             _wide.add(self._config, self.vector, received)
 
@@ -132,11 +143,23 @@ class MaskedSum:
         _wide.add_masks(config, vector, self._side, plus, minus, threads)
         check_trailer(vector[: config.narrow_length], count, config.ring, config.n_max)
         side = decode_side(config.metrics, self._side, count=count)
-        mean_P = at_server(steps_of(config), vector, side.weight)
-        if config.wide:
-            self.wide_W = _wide.decode(config, vector, count, side.weight)
-            mean_P = _wide.join(config, mean_P, self.wide_W.astype(np.float32))
         self.vector = None
         is_integral = not (config.terms or config.weight_cap) and {*config.clips} == {config.ring.q_max(config.n_max)}
-        signed_P = vector[: mean_P.size].view(f"i{vector.itemsize}")
-        return mean_P, side, signed_P.astype(np.int64) if is_integral else None
+        signed_P = vector[: config.parameters].view(f"i{vector.itemsize}")
+        integers_P = signed_P.astype(np.int64) if is_integral else None
+        if config.wide:
+            self.wide_W = _wide.decode(config, vector, count, side.weight)
+        return self._decode(vector, side.weight), side, integers_P
+
+    def _decode(self, sum_V: Vector, weight: float) -> F32:
+        """Return the mean, in the memory of the unmasked sum if their elements have the same size."""
+        config = self._config
+        steps = steps_of(config)
+        quantise = steps[-1]
+        if not isinstance(quantise, Quantise):
+            return at_server(steps, sum_V, weight)
+        out = sum_V.view(np.float32) if sum_V.itemsize == 4 else np.empty(config.parameters + 1, np.float32)
+        narrow = quantise._decode(sum_V, weight, out[: sum(quantise.sizes_T)])
+        if self.wide_W is None:
+            return narrow
+        return _wide.join(config, narrow, self.wide_W.astype(np.float32), out)

@@ -23,6 +23,8 @@ from fl.secagg.session import check_remaining, check_sharers, read_cohort, sessi
 from fl.system.text import counted
 
 FORMAT = "fl-secagg-receipt/v1"
+_BLAKE3_FORMAT = "fl-secagg-receipt/v2"
+"""The format for a configuration with ``digest``, which applies to ``model`` and ``result``."""
 LABEL = "receipt"
 
 
@@ -60,6 +62,7 @@ class Findings:
         subject = "The centre's receipt" if self.role == "server" else f"The receipt of site {self.signer}"
         key = f"key {fingerprint(bytes.fromhex(config.aggregator))}" if self.role == "server" else "its roster key"
         honest = limits.min_aggregate - limits.corrupt
+        digest = "BLAKE3 digest" if config.digest else "digest"
         sentences = [
             f"{subject} is about round {config.round}, attempt {config.attempt}, of run {config.run_id}, and is "
             f"signed with {key}.",
@@ -68,7 +71,7 @@ class Findings:
             f"Proved: {len(self.agreed)} of them signed, once each, that the sum covers exactly these "
             f"{len(self.survivors)} sites: {', '.join(self.survivors)}. {limits.threshold} signatures were needed, "
             "so no other set of sites can have collected enough.",
-            f"Proved: they trained from the model with digest {self.model.hex()}.",
+            f"Proved: they trained from the model with {digest} {self.model.hex()}.",
             f"It follows that each honest site's update was revealed only inside a sum with at least {honest} honest "
             f"updates, as long as at most {limits.corrupt} of the {limits.n} sites colluded with the centre.",
         ]
@@ -79,7 +82,7 @@ class Findings:
                     f"Not proved: that their app passed each {terms.protects} to clipped_sum only once, as required."
                 )
         if self.result is not None:
-            sentences.append(f"Claimed by the centre alone: the mean update has digest {self.result.hex()}.")
+            sentences.append(f"Claimed by the centre alone: the mean update has {digest} {self.result.hex()}.")
         sentences.append(
             "Not proved: that the updates were honest, that the centre used the sum as agreed, or what the sum "
             "itself reveals about the data."
@@ -99,6 +102,7 @@ class Findings:
             "cohort": list(self.cohort),
             "survivors": list(self.survivors),
             "agreed": list(self.agreed),
+            "algorithm": self.config._algorithm,
             "model": self.model.hex(),
             "result": self.result.hex() if self.result else None,
             "privacy": to_dict(self.config.terms) if self.config.terms else None,
@@ -121,7 +125,7 @@ def make_receipt(
 ) -> bytes:
     """Create a receipt signed by a site, or by the server with the digest of its result."""
     document = {
-        "format": FORMAT,
+        "format": _format_for(config),
         "role": role,
         "signer": identity.name,
         "config": config.decode(),
@@ -136,6 +140,10 @@ def make_receipt(
     return sign_document(json.dumps(document, indent=1).encode(), identity, LABEL)
 
 
+def _format_for(config: bytes) -> str:
+    return _BLAKE3_FORMAT if "digest" in json.loads(config) else FORMAT
+
+
 def verify_receipt(data: bytes, roster: Roster, roster_data: bytes) -> Findings:
     """Check a receipt against a roster whose own signature was checked before (``read_roster``).
 
@@ -146,7 +154,7 @@ def verify_receipt(data: bytes, roster: Roster, roster_data: bytes) -> Findings:
     """
     try:
         document: Mapping[str, Any] = json.loads(text_of(data))
-        if document["format"] != FORMAT or document["role"] not in ("site", "server"):
+        if document["format"] not in (FORMAT, _BLAKE3_FORMAT) or document["role"] not in ("site", "server"):
             raise ValueError("another format")
         role, signer = document["role"], str(document["signer"])
         config_bytes = str(document["config"]).encode()
@@ -155,7 +163,7 @@ def verify_receipt(data: bytes, roster: Roster, roster_data: bytes) -> Findings:
         model, named_roster = bytes.fromhex(document["model"]), str(document["roster"])
         result = bytes.fromhex(document["result"]) if document["result"] else None
     except (ValueError, KeyError, TypeError, RecursionError) as err:
-        raise MessageError(f"not a receipt of the format {FORMAT}") from err
+        raise MessageError(f"not a receipt of the format {FORMAT} or {_BLAKE3_FORMAT}") from err
     config = decode_config(config_bytes)
     public = bytes.fromhex(config.aggregator) if role == "server" else roster.key_of(signer)
     verify_document(data, public, f"the {role} {signer}", LABEL)

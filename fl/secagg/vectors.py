@@ -1,39 +1,31 @@
 """Hashes vectors, and reassembles masked vectors that arrive in chunks.
 
-A digest is SHA-256 of the vector's little-endian bytes; the model's is that of its float32 vector.
+A digest is that of the vector's little-endian bytes, with the session's algorithm; the model's is that of its float32
+vector.
 """
 
 from __future__ import annotations
 
-import dataclasses
-import hashlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
+from fl.secagg._vector_file import VectorFile
 from fl.secagg.errors import VectorError
 from fl.secagg.profiles import Vector
+from fl.system.digests import Algorithm, content_digest, raw_digest
 
 Pieces = npt.NDArray[Any] | Iterable[bytes | memoryview]
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class _HashedChunks:
-    """A vector's chunks with the SHA-256 that the gateway computed on receipt, so that they need no second pass."""
-
-    chunks: Iterable[bytes]
-    digest: bytes
-
-    def __iter__(self) -> Iterator[bytes]:
-        return iter(self.chunks)
-
-
-def vector_digest(vector: npt.NDArray[Any]) -> bytes:
-    """Return the 32-byte SHA-256 of a vector's little-endian bytes."""
+def vector_digest(vector: npt.NDArray[Any] | VectorFile, *, algorithm: Algorithm = "sha256") -> bytes:
+    """Return the 32-byte digest of a vector's little-endian bytes."""
+    if isinstance(vector, VectorFile):
+        return raw_digest(vector.digest_with(algorithm))
     little = np.ascontiguousarray(vector, dtype=vector.dtype.newbyteorder("<"))
-    return hashlib.sha256(little.reshape(-1).view(np.uint8).data).digest()
+    return raw_digest(content_digest(little.reshape(-1).view(np.uint8).data, algorithm))
 
 
 def gather(pieces: Pieces, length: int, dtype: np.dtype[Any], buffer: Vector | None) -> Vector:

@@ -37,6 +37,15 @@ def open_descriptor(path: Path, flags: int, *, lock: bool = False) -> Iterator[i
         os.close(descriptor)
 
 
+WRITEBACK_BYTES = 8 << 20
+
+
+def start_writeback(descriptor: int, offset: int, size_bytes: int) -> None:
+    """Have Linux start to write a range to disk, so that a later sync is short. Dirty pages stay in the cache."""
+    if hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(descriptor, offset, size_bytes, os.POSIX_FADV_DONTNEED)
+
+
 def write_all(descriptor: int, data: bytes, *, sync: bool = True) -> None:
     """Write all the data, although a signal or a nearly full disk may cause a short write."""
     while data:

@@ -1,6 +1,7 @@
 """File digests, recorded when a file is written and verified when it is read.
 
-SHA-256 identifies a file; CRC-32 detects corruption in a third of the time (docs/design/rounds.md).
+SHA-256 identifies a file for users, BLAKE3 a large one in transit, and CRC-32 only detects corruption
+(docs/design/rounds.md).
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ import errno
 import hashlib
 import os
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Literal, Protocol
@@ -22,9 +23,12 @@ READ_BACK_BYTES = 1 << 20
 HASH_AHEAD_BYTES = 1 << 20
 """Bytes written before background hashing continues; a smaller file is hashed when it is complete."""
 
+MIN_BLAKE3_BYTES = 4 << 20
+"""A smaller model keeps SHA-256, which takes it a few milliseconds and which every release can verify."""
+
 
 class Digest(Protocol):
-    """The interface that hashlib's objects and ``Crc32`` share."""
+    """The interface that hashlib's objects and this module's classes share."""
 
     def update(self, data: memoryview, /) -> None:
         """Add bytes to the digest."""
@@ -48,8 +52,42 @@ class Crc32:
         return f"crc32:{self._value:08x}"
 
 
-Algorithm = Literal["sha256", "crc32"]
-DIGESTS: Mapping[str, Callable[[], Digest]] = {"sha256": hashlib.sha256, "crc32": Crc32}
+class _Blake3:
+    """BLAKE3 with 256 bits. Its digest has the prefix ``blake3:``."""
+
+    def __init__(self) -> None:
+        from blake3 import blake3  # idle processes and small models never need it
+
+        self._hash = blake3()
+
+    def update(self, data: memoryview | bytes, /) -> None:
+        self._hash.update(data)
+
+    def hexdigest(self) -> str:
+        return f"blake3:{self._hash.hexdigest()}"
+
+
+Algorithm = Literal["sha256", "crc32", "blake3"]
+DIGESTS: Mapping[str, Callable[[], Digest]] = {"sha256": hashlib.sha256, "crc32": Crc32, "blake3": _Blake3}
+
+
+def algorithm_of(digest: str) -> Algorithm:
+    """Return the algorithm that a digest's prefix names; SHA-256 has no prefix."""
+    if digest.startswith("blake3:"):
+        return "blake3"
+    return "crc32" if digest.startswith("crc32:") else "sha256"
+
+
+def raw_digest(digest: str) -> bytes:
+    """Return a digest's bytes, without its prefix."""
+    return bytes.fromhex(digest.rpartition(":")[2])
+
+
+def content_digest(content: bytes | memoryview, algorithm: Algorithm) -> str:
+    """Return the digest of bytes in memory."""
+    digest = DIGESTS[algorithm]()
+    digest.update(memoryview(content))
+    return digest.hexdigest()
 
 
 class FollowingHasher:
@@ -101,15 +139,21 @@ def file_digest(path: Path, algorithm: Algorithm = "sha256") -> str:
     Raises:
         JournalError: If it cannot be read.
     """
-    digest = DIGESTS[algorithm]()
+    return file_digests(path, [algorithm])[0]
+
+
+def file_digests(path: Path, algorithms: Sequence[Algorithm]) -> list[str]:
+    """Return several digests of the same bytes; raises ``JournalError``."""
+    digests = [DIGESTS[algorithm]() for algorithm in algorithms]
     buffer = memoryview(bytearray(READ_BACK_BYTES))
     try:
         with path.open("rb", buffering=0) as file:
             while read_bytes := file.readinto(buffer):
-                digest.update(buffer[:read_bytes])
+                for digest in digests:
+                    digest.update(buffer[:read_bytes])
     except OSError as err:
         raise JournalError(f"cannot read {path}: {err}") from err
-    return digest.hexdigest()
+    return [digest.hexdigest() for digest in digests]
 
 
 def is_intact(path: Path, digest: str) -> bool:
@@ -118,4 +162,4 @@ def is_intact(path: Path, digest: str) -> bool:
     Raises:
         JournalError: If it cannot be read.
     """
-    return file_digest(path, "crc32" if digest.startswith("crc32:") else "sha256") == digest
+    return file_digest(path, algorithm_of(digest)) == digest

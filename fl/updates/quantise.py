@@ -85,11 +85,17 @@ class Quantise(Step):
 
     def at_server(self, sum_P: Vector, weight: float) -> F32:
         """Return the weighted mean of the updates from their integer sum, float32, shape ``(P,)``."""
-        signed, mean_P = _signed(sum_P), np.empty(sum(self.sizes_T), np.float32)
+        return self._decode(sum_P, weight, np.empty(sum(self.sizes_T), np.float32))
+
+    def _decode(self, sum_P: Vector, weight: float, mean_P: F32) -> F32:
+        """Write the mean to ``mean_P``, which may be the sum's own memory, and return it."""
+        signed = _signed(sum_P)
+        scaled = np.empty(min(BLOCK, mean_P.size), np.float64)  # the integers have more digits than float32 keeps
         for span, clip in _blocks(self.sizes_T, self.clips_T):
-            step = clip / (self.largest * weight)
-            # In float64: the integers have more digits than float32 keeps.
-            np.multiply(signed[span], step, out=mean_P[span], dtype=np.float64, casting="unsafe")
+            scaled_B = scaled[: span.stop - span.start]
+            np.copyto(scaled_B, signed[span])
+            scaled_B *= clip / (self.largest * weight)
+            np.copyto(mean_P[span], scaled_B, casting="unsafe")
         return mean_P
 
 

@@ -10,6 +10,7 @@ Guarantee: of the attempts in which one update is masked, at most one can be unm
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import hashlib
 import json
@@ -17,6 +18,7 @@ import logging
 import os
 import time
 from collections.abc import Callable, Collection, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
 import numpy as np
@@ -29,6 +31,7 @@ from fl.errors import StorageError, TaskError
 from fl.secagg.config import RoundConfig
 from fl.secagg.parameters import thresholds
 from fl.secagg.site_state import NONCE_BYTES
+from fl.system._handles import Closing
 from fl.tasks.data import fingerprints
 from fl.tasks.interface.state import StateArrays
 from fl.tasks.runtime._file_changes import metadata_digest
@@ -63,8 +66,8 @@ def exclude_each_other(first: Collection[str], second: Collection[str]) -> bool:
     return num_shared > max(of_first.corrupt, of_second.corrupt)
 
 
-class KeptUpdate:
-    """The kept update for one request of the stage ``mask``.
+class KeptUpdate(Closing):
+    """The kept update for one request of the stage ``mask``. A new one is written while it is masked, until ``close``.
 
     Args:
         store: Has the files of ``fl.worker._update_slot``.
@@ -78,7 +81,13 @@ class KeptUpdate:
         self._key = key
         self._round: tuple[str, int, str, str] | None = None
         self._cohort: list[str] = []
+        self._writing: Future[None] | None = None
         self.is_reused = False
+
+    def close(self) -> None:
+        """Wait until a new update is on disk, which must precede the reply."""
+        if self._writing:
+            self._writing.result()
 
     def accept(self, config: RoundConfig, cohort: Collection[str], model_digest: bytes) -> None:
         """Record the attempt as the protocol has verified it, because the request's own numbers are not signed."""
@@ -143,11 +152,13 @@ class KeptUpdate:
             "warnings": [dataclasses.astuple(warning) for warning in warnings],
             "fingerprint": recording.fingerprint if recording else "",
         }
-        self._write(inputs, values, facts)
+        writer = ThreadPoolExecutor(1, "kept update")
+        self._writing = writer.submit(self._write, inputs, values, copy.deepcopy(facts))
+        writer.shutdown(wait=False)
 
     def _reuse(self, job: Job, inputs: bytes) -> Result | None:
         """Return the kept result, and repeat the other effects of its training."""
-        values = state_versions.decode(_decrypt(self._key, inputs, self._store.read(UPDATE)))
+        values = state_versions.decode(_decrypt(self._key, inputs, self._store.read(UPDATE)), is_authenticated=True)
         if values is None:
             return None
         facts = json.loads(values["facts"]["json"].tobytes())
@@ -167,7 +178,8 @@ class KeptUpdate:
 
     def _write(self, inputs: bytes, values: dict[str, StateArrays], facts: dict[str, Any]) -> None:
         text = json.dumps(facts, default=lambda number: number.item())  # a task's metric may be a NumPy scalar
-        chunks = state_versions.encode(values | {"facts": {"json": np.frombuffer(text.encode(), np.uint8)}})
+        values = values | {"facts": {"json": np.frombuffer(text.encode(), np.uint8)}}
+        chunks = state_versions.encode(values, is_authenticated=True)
         try:
             self._store.write(UPDATE, _encrypt(self._key, inputs, chunks))
         except StorageError as err:
@@ -175,15 +187,17 @@ class KeptUpdate:
             self.erase()  # an earlier file does not list this cohort
 
 
-def _encrypt(key: bytes, inputs: bytes, chunks: Iterable[bytes | memoryview]) -> Iterator[bytes]:
-    """Yield the nonce, the ciphertext and the tag, in blocks, so that the update is not copied."""
+def _encrypt(key: bytes, inputs: bytes, chunks: Iterable[bytes | memoryview]) -> Iterator[bytes | memoryview]:
+    """Yield the nonce, the ciphertext and the tag, in blocks that are valid until the next is requested."""
+    buffer = memoryview(bytearray(_BLOCK_BYTES + _TAG_BYTES))
     nonce = os.urandom(NONCE_BYTES)
     encryptor = Cipher(algorithms.AES(key), modes.GCM(nonce)).encryptor()
     encryptor.authenticate_additional_data(inputs)
     yield nonce
     for chunk in chunks:
         for start in range(0, len(chunk), _BLOCK_BYTES):
-            yield encryptor.update(chunk[start : start + _BLOCK_BYTES])
+            size_bytes = encryptor.update_into(chunk[start : start + _BLOCK_BYTES], buffer)
+            yield buffer[:size_bytes]
     yield encryptor.finalize()
     yield encryptor.tag
 

@@ -9,15 +9,16 @@ the same reply again. That reveals nothing new, and a server that crashed while 
 from __future__ import annotations
 
 import dataclasses
+import functools
 import hashlib
 import time
-from collections.abc import Callable, MutableMapping
+from collections.abc import Callable, Iterable, MutableMapping
 from pathlib import Path
 
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from fl.arrays import Arrays, Layout, VectorArrays, vector_of
+from fl.arrays import Arrays, Layout, named_blocks
 from fl.policy.data import DataPolicy
 from fl.policy.owner_policy import OwnerPolicy
 from fl.policy.privacy import PrivacyPolicy
@@ -26,12 +27,14 @@ from fl.protocol.operations import asks_for_update
 from fl.protocol.port import EVALUATION, NOT_FINITE, Failure, Reply, Request
 from fl.protocol.release import Release
 from fl.secagg import _flags
+from fl.secagg._vector_file import VectorFile
 from fl.secagg.config import RoundConfig, schema_hash
 from fl.secagg.driver import SiteFiles, answer
 from fl.secagg.local import LocalModel, LocalUpdate
 from fl.secagg.policy import SitePolicy
+from fl.secagg.profiles import Vector
 from fl.secagg.storage import AUTHORITY, IDENTITY, read_identity, read_public_key
-from fl.secagg.vectors import vector_digest
+from fl.system.digests import DIGESTS, Algorithm, raw_digest
 from fl.system.files import write_atomic
 
 LEDGER = "ledger.json"
@@ -110,6 +113,7 @@ def answer_securely(
     *,
     policy: SitePolicy | None = None,
     on_accepted: Callable[[RoundConfig, tuple[str, ...], bytes], None] | None = None,
+    write_vector: Callable[[Iterable[Vector], Algorithm], VectorFile] | None = None,
 ) -> Reply:
     """Answer one stage. If the protocol refuses it, the reply's ``release`` has the reason.
 
@@ -124,7 +128,8 @@ def answer_securely(
         terms: The privacy terms, if ``train`` returns a private sum.
         noise_key: See ``LocalModel``.
         policy: The owner's policy, if the caller has already read it.
-        on_accepted: See ``LocalModel``.
+        on_accepted: See ``LocalModel``. It always gets the model's BLAKE3, so that attempts can be compared.
+        write_vector: See ``LocalModel``.
 
     Raises:
         FLError: If a file is missing or training fails; no reply was produced.
@@ -151,14 +156,22 @@ def answer_securely(
     memory.clear()  # even if it fails, this stage is never answered twice from the same session
     model = None
     if request.stage == "mask" and arrays is not None:
+        digest_with = functools.cache(functools.partial(_model_digest, arrays))
+
+        def accept(config: RoundConfig, cohort: tuple[str, ...], _: bytes) -> None:
+            if on_accepted:
+                on_accepted(config, cohort, digest_with("blake3"))
+
         model = LocalModel(
-            digest=_model_digest(arrays),
+            digest=b"",
+            digest_with=digest_with,
             schema=schema_hash(Layout.of(arrays).entries),
             train=lambda: train(arrays),
             subjects=subjects,
             terms=terms,
             noise_key=noise_key,
-            on_accepted=on_accepted,
+            on_accepted=accept,
+            write_vector=write_vector,
         )
     state_key = secure._derive_key(site, b"fedfleet sealed session")
     reply, session = answer(files, payload, sealed=sealed, state_key=state_key, model=model)
@@ -176,10 +189,12 @@ def answer_securely(
     return Reply(site=site, request=request, payload=reply.payload, vector=reply.vector, release=refusal, report=report)
 
 
-def _model_digest(arrays: Arrays) -> bytes:
-    if isinstance(arrays, VectorArrays):  # ``vector_of`` would copy it
-        return vector_digest(arrays.vector_P)
-    return vector_digest(vector_of(arrays))
+def _model_digest(arrays: Arrays, algorithm: Algorithm) -> bytes:
+    """Return the model's ``vector_digest`` without holding the model in memory."""
+    digest = DIGESTS[algorithm]()
+    for _, block in named_blocks(arrays):
+        digest.update(block.astype("<f4", copy=False).data.cast("B"))
+    return raw_digest(digest.hexdigest())
 
 
 def _store_receipt(directory: Path, request: Request, receipt: bytes) -> None:

@@ -128,7 +128,7 @@ class MemoryStore:
         return self.files.get(_checked(key))
 
     def write(self, key: str, chunks: Iterable[bytes | memoryview]) -> None:  # noqa: D102
-        self.files[_checked(key)] = self.changes[key] = b"".join(chunks)
+        self.files[_checked(key)] = self.changes[key] = b"".join(map(bytes, chunks))  # a chunk may be reused
 
     def delete(self, key: str) -> None:  # noqa: D102
         if _checked(key) in self.files:

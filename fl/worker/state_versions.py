@@ -163,8 +163,11 @@ def _by_distance(wanted: Version, aggregated: list[Version]) -> list[Version]:
     return [wanted, *sorted(aggregated, key=lambda version: abs(version[0] - wanted[0]))]
 
 
-def encode(values: Mapping[str, StateArrays]) -> list[bytes | memoryview]:
-    """Return the chunks of a file with one tensor ``<name>/<key>`` for each array."""
+def encode(values: Mapping[str, StateArrays], *, is_authenticated: bool = False) -> list[bytes | memoryview]:
+    """Return the chunks of a file with one tensor ``<name>/<key>`` for each array.
+
+    With ``is_authenticated``, a cipher's tag protects the file, and the checksum covers only the header.
+    """
     table: dict[str, object] = {}
     chunks: list[bytes | memoryview] = []
     start = checksum = 0
@@ -177,7 +180,8 @@ def encode(values: Mapping[str, StateArrays]) -> list[bytes | memoryview]:
                 "data_offsets": span,
             }
             chunks.append(array.reshape(-1).view(np.uint8).data)
-            checksum = zlib.crc32(chunks[-1], checksum)
+            if not is_authenticated:
+                checksum = zlib.crc32(chunks[-1], checksum)
     metadata = {"format": str(FORMAT), "names": " ".join(values)}
     metadata["crc32"] = str(zlib.crc32(json.dumps([metadata["names"], table]).encode(), checksum))
     header = json.dumps({"__metadata__": metadata, **table}, separators=(",", ":")).encode()
@@ -185,7 +189,7 @@ def encode(values: Mapping[str, StateArrays]) -> list[bytes | memoryview]:
     return [struct.pack("<Q", len(header)) + header, *chunks]
 
 
-def decode(content: Content | None) -> dict[str, StateArrays] | None:
+def decode(content: Content | None, *, is_authenticated: bool = False) -> dict[str, StateArrays] | None:
     """Return read-only views of a file's arrays; ``None`` if the file is missing or damaged.
 
     Raises:
@@ -200,7 +204,8 @@ def decode(content: Content | None) -> dict[str, StateArrays] | None:
         if int(metadata["format"]) > FORMAT:
             problem = f"the site's state has format {int(metadata['format'])}, but this release reads {FORMAT}"
             raise StorageError(problem, hint="upgrade fedfleet at this site", public=True)
-        if zlib.crc32(json.dumps([metadata["names"], table]).encode(), zlib.crc32(data)) != int(metadata["crc32"]):
+        checksum = 0 if is_authenticated else zlib.crc32(data)
+        if zlib.crc32(json.dumps([metadata["names"], table]).encode(), checksum) != int(metadata["crc32"]):
             return None
         values: dict[str, dict[str, np.ndarray]] = {name: {} for name in metadata["names"].split()}
         for tensor, entry in table.items():

@@ -14,14 +14,14 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import numpy as np
 
 from fl import disclosure
-from fl.arrays import Arrays, Layout, vector_of
+from fl.arrays import Arrays, Layout, _shared_vector, vector_of
 from fl.config import to_dict
 from fl.data import data_warnings
 from fl.data.access import BLANK_ROWS_WARNING
@@ -54,6 +54,9 @@ from fl.worker.job import Job, Result
 from fl.worker.state_store import StateStore, StoredAnswers
 
 if TYPE_CHECKING:
+    from fl.secagg._vector_file import VectorFile
+    from fl.secagg.profiles import Vector
+    from fl.system.digests import Algorithm
     from fl.worker._kept_update import KeptUpdate
     from fl.worker.error_feedback import ErrorFeedback
     from fl.worker.privacy import PrivateSite
@@ -76,6 +79,7 @@ class Worker:
         run: Identifies the run in the privacy ledger's record of work without noise.
         policy: The owner's policy; by default it is read from the site's directory for each request.
         store: Holds the site's state for the dataset in ``site``; needed for requests that refer to state.
+        write_vector: Stores a masked vector as it is computed; otherwise the reply has it in memory.
     """
 
     task: Task
@@ -89,6 +93,9 @@ class Worker:
     run: str = ""
     policy: OwnerPolicy | None = None
     store: StateStore | None = None
+    write_vector: Callable[[Iterable[Vector], Algorithm], VectorFile] | None = dataclasses.field(
+        default=None, kw_only=True
+    )
 
     def answer(
         self, request: Request, arrays: Arrays | None, payload: bytes = b"", state: StateRef | None = None
@@ -206,7 +213,7 @@ class Worker:
             return result
         assert result.arrays is not None
         if job.is_masked:
-            vector_P = vector_of(result.arrays)
+            vector_P = _shared_vector(result.arrays)
             if result.effort != 1:  # so that a site that took more steps than the others does not dominate the sum
                 vector_P = vector_P / np.float32(math.sqrt(result.effort))
             return dataclasses.replace(result, vector_P=vector_P, arrays=None)
@@ -240,19 +247,21 @@ class Worker:
             subjects = () if job.private else job.query.subjects_at(job.site)
         terms = job.private.terms if job.private else None
         noise_key = job.private.noise_key(request) if job.private else None
-        reply = answer_securely(
-            self.site.id,
-            job.secure,
-            request,
-            payload,
-            arrays,
-            compute_update,
-            subjects,
-            terms,
-            noise_key,
-            policy=job.policy.secagg,
-            on_accepted=kept.accept if kept else None,
-        )
+        with kept or contextlib.nullcontext():
+            reply = answer_securely(
+                self.site.id,
+                job.secure,
+                request,
+                payload,
+                arrays,
+                compute_update,
+                subjects,
+                terms,
+                noise_key,
+                policy=job.policy.secagg,
+                on_accepted=kept.accept if kept else None,
+                write_vector=self.write_vector,
+            )
         if kept and reply.release and reply.release.refusal:  # the update itself may be the cause
             kept.erase()
         elif kept and kept.is_reused:

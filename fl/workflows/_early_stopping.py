@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from fl.journal import events
-from fl.journal.best_round import best_round
+from fl.journal.best_round import BestRound, best_round
 from fl.journal.state import RunState
 from fl.metrics import is_better_higher
 from fl.runfile import RunConfig
@@ -23,9 +23,23 @@ def decide(config: RunConfig, state: RunState) -> events._StoppedEarly | None:
     if not evaluation.patience or number >= config.run.rounds or (following and following.opened):
         return None
     best = best_round(state, evaluation.best_by, directions=evaluation.directions)
-    if best is None:
+    if best is None or _without_improvement(config, state, best) < evaluation.patience:
         return None
-    sign = 1 if is_better_higher(best.metric, directions=evaluation.directions) else -1
+    return events._StoppedEarly(round=number, metric=best.metric, at=best.at, patience=evaluation.patience)
+
+
+def may_stop_next(config: RunConfig, state: RunState) -> bool:
+    """Return whether one more evaluation could use up the patience."""
+    evaluation = config.evaluation
+    if not evaluation.patience:
+        return False
+    best = best_round(state, evaluation.best_by, directions=evaluation.directions)
+    return best is not None and _without_improvement(config, state, best) + 1 >= evaluation.patience
+
+
+def _without_improvement(config: RunConfig, state: RunState, best: BestRound) -> int:
+    """Count the evaluations since the last record of the best round's metric."""
+    sign = 1 if is_better_higher(best.metric, directions=config.evaluation.directions) else -1
     record = -math.inf
     without_improvement = 0
     for _, entry in sorted(state.rounds.items()):
@@ -37,6 +51,4 @@ def decide(config: RunConfig, state: RunState) -> events._StoppedEarly | None:
             without_improvement = 0
         elif record > -math.inf:
             without_improvement += 1
-    if without_improvement < evaluation.patience:
-        return None
-    return events._StoppedEarly(round=number, metric=best.metric, at=best.at, patience=evaluation.patience)
+    return without_improvement

@@ -34,6 +34,7 @@ from fl.aggregation import _history, cohort, data_checks
 from fl.aggregation._outages import is_interruption
 from fl.aggregation._reply_window import BUSY, ReplyWindow
 from fl.aggregation.overrides import strategy_options
+from fl.aggregation.plain import PlainCollector
 from fl.aggregation.transport import list_reasons
 from fl.aggregation.variables import Broadcast, check_variables
 from fl.arrays import ArrayFile, Arrays, FileArrays, Layout
@@ -47,10 +48,11 @@ from fl.journal.event_log import Journal
 from fl.journal.state import RoundState, RunState
 from fl.metrics import _PERSONALISED, _guessed_direction, pooled, undefined_in, weighted_mean
 from fl.metrics.diagnostic import Tables
+from fl.protocol import _time_parts
 from fl.protocol._activity import ReportsActivity
 from fl.protocol._causes import Cause, with_cause
 from fl.protocol.operations import Evaluate, Initialise
-from fl.protocol.port import Amendable, Reply, Sites
+from fl.protocol.port import Amendable, Reply, Request, Sites
 from fl.runfile import RunConfig
 from fl.system.text import counted
 from fl.tasks.weights import _adapters
@@ -58,6 +60,7 @@ from fl.tasks.weights.frozen import base_of, local_names
 from fl.workflows import (
     _early_stopping,
     _evidence,
+    _head_start,
     _weight_cap,
     analytics,
     class_counts,
@@ -449,15 +452,19 @@ class Engine(BaseEngine):
         return hint if entry.failed else f"{hint}; if the sites need more time, start a new run with a higher {key}"
 
     def _open_round(self, number: int) -> events.RoundOpened:
-        """Select the cohort from the online sites, and journal it before any request is sent."""
-        open_for_s = self.config.round.open_for_s or 0.0
+        """Wait for enough sites, and open an attempt."""
         self.mode.await_cohort(number, self._round_length_s(number), partial(self._excluded_sites, number))
         online = self.exchange.await_sites(
             f"round {number}",
-            ahead_s=open_for_s,
+            ahead_s=self.config.round.open_for_s or 0.0,
             returning=self._last_survivors(number),
             without=partial(self._excluded_sites, number),
         )
+        return self._open_attempt(number, online)
+
+    def _open_attempt(self, number: int, online: Sequence[str]) -> events.RoundOpened:
+        """Select the cohort from the online sites, and journal it before any request is sent."""
+        open_for_s = self.config.round.open_for_s or 0.0
         entry = self.state.round(number)
         attempt = len(entry.opened) + 1
         chosen = cohort.plan(
@@ -569,8 +576,9 @@ class Engine(BaseEngine):
             needed = quorum - len(evaluation.landed)
             common_s = evaluation.opened.deadline_s
             window = ReplyWindow(self.exchange, common_s, history_of=_history.of_evaluation, needed=needed)
-            for reply, waited_s in window.replies(request, asked):
-                self.exchange.process_reply(reply, waited_s, partial(self._store_evaluation, waited_s))
+            with self._allow_head_start(request) as on_poll:
+                for reply, waited_s in window.replies(request, asked, on_poll=on_poll):
+                    self.exchange.process_reply(reply, waited_s, partial(self._store_evaluation, waited_s))
             shortfall = quorum - len(evaluation.landed)
             if number == self._last_round and shortfall > 0:  # no later evaluation makes up for this one
                 missing = pending.difference(evaluation.landed)
@@ -591,6 +599,15 @@ class Engine(BaseEngine):
                 "see the sites' warnings, or add examples"
             )
         self._record_evaluation(number, "sites", num_examples, len(landed), metrics, undefined, tables)
+
+    def _allow_head_start(self, evaluation: Request) -> contextlib.AbstractContextManager[_head_start.OnPoll]:
+        def open_round(online: Sequence[str]) -> events.RoundOpened:
+            self._prune()  # so that the disk does not hold the updates of two rounds
+            return self._open_attempt(evaluation.round + 1, online)
+
+        if not isinstance(self.collect, PlainCollector):
+            return contextlib.nullcontext(lambda waiting: None)
+        return _head_start.during_evaluation(self.collect, self.config, evaluation, open_round)
 
     def _await_last_evaluation(self, number: int, *, needed: int) -> Sequence[str]:
         """Wait for the sites as before a round, and free the stragglers, whose updates no round can use."""
@@ -627,6 +644,7 @@ class Engine(BaseEngine):
     def _store_evaluation(self, waited_s: float, reply: Reply) -> None:
         if reply.num_examples < 0 or (reply.num_examples == 0 and (reply.metrics or reply.sums)):
             raise spool.UnusableError("no_examples", f"evaluated on {reply.num_examples} examples")
+        times_s = _time_parts.checked(reply.report, [_time_parts.TRANSFER_S], waited_s)
         self.journal.defer(
             events.EvaluationLanded(
                 round=reply.request.round,
@@ -635,6 +653,7 @@ class Engine(BaseEngine):
                 metrics=dict(reply.metrics),
                 sums=dict(reply.sums),
                 waited_s=waited_s,
+                transfer_s=round(times_s.get(_time_parts.TRANSFER_S, 0.0), 3),
             )
         )
 

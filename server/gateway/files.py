@@ -28,7 +28,7 @@ from fl.link import link_pb2 as link
 from fl.link.chunks import DataPiece, Piece
 from fl.link.files import (
     DAMAGED,
-    DIGEST,
+    FILE_DIGEST,
     FORBIDDEN,
     MIN_PIECE_BYTES,
     MIN_SPARE_BYTES,
@@ -148,7 +148,7 @@ class Files:
             if not received_bytes and ask.size_bytes >= MIN_SPARE_BYTES:
                 for spare in itertools.islice(path.parent.glob(f"{SPARE}*"), 1):
                     reuse(spare, path)
-            partial = await asyncio.to_thread(PartialFile, path, ask.digest, writes_behind=True)
+            partial = await asyncio.to_thread(PartialFile, path, ask.digest, writes_behind=_is_journaled(delivery))
             if (before := self._growing.get(path)) is not None:
                 before.close()
             self._growing[path] = partial
@@ -237,7 +237,7 @@ class Files:
                 node.check_not_quarantined()
                 await append(piece)
         if partial.size_bytes == ask.size_bytes:
-            await asyncio.to_thread(partial.finish)
+            await asyncio.to_thread(partial.finish, durable=_is_journaled(delivery))
 
     def _check_upload(self, node: Node, ask: link.FileAsk) -> Unanswered:
         """Validate an upload request and return the message that it replies to.
@@ -245,8 +245,8 @@ class Files:
         Raises:
             RefusedError: If the site has no such message, or the digest or size is not acceptable.
         """
-        if not DIGEST.fullmatch(ask.digest):
-            raise RefusedError("the file's digest is not a SHA-256")
+        if not FILE_DIGEST.fullmatch(ask.digest):
+            raise RefusedError("the file's digest is not a SHA-256 or a BLAKE3")
         if ask.size_bytes > self.most_bytes:
             raise RefusedError(f"the file has {ask.size_bytes >> 20} MiB; the limit is {self._config.reply_mib} MiB")
         return node.unanswered(ask.message_id)
@@ -265,6 +265,11 @@ class Files:
                 os.utime(directory)
             elif directory.stat().st_mtime < time.time() - RETENTION_S:
                 shutil.rmtree(directory, ignore_errors=True)
+
+
+def _is_journaled(message: Unanswered) -> bool:
+    """Return whether a reply's file must reach the disk. A masked vector is only added, and no restart reads it."""
+    return not (isinstance(message, DirectMessage) and message.envelope.stage == "mask")
 
 
 def _is_in_accepted_reply(node: Node, ask: link.FileAsk) -> bool:

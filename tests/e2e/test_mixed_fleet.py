@@ -66,7 +66,8 @@ def test_sites_of_every_release_share_plain_and_secure_rounds(tmp_path, monkeypa
         "site-2": {"python": released},
         "site-3": {"python": old_release.install(tmp_path / "third", "9738fb56")},
         "site-4": {"python": old_release.install(tmp_path / "fourth", "aa465822")},
-        "site-5": {},
+        "site-5": {"python": old_release.install(tmp_path / "fifth", "4733e675")},
+        "site-6": {},
     }
     config = {**RUN, "round": {"min_online": len(sites), "quorum": 1.0}}
     centre = RealCentre(tmp_path, sites=0)
@@ -81,10 +82,51 @@ def test_sites_of_every_release_share_plain_and_secure_rounds(tmp_path, monkeypa
 
         with contextlib.closing(Registrar(centre.home)) as registrar:
             releases = [registrar.registry.show(site).release for site in sites]
-        assert releases == ["0.1.0", "0.1.0", "0.2.0", "0.3.0", __version__]
+        assert releases == ["0.1.0", "0.1.0", "0.2.0", "0.3.0", "0.4.0", __version__]
         assert [release for release in releases if skew.problem(__version__, release)] == []
     finally:
         centre.end()
+
+
+@pytest.mark.timeout(900)
+def test_a_large_model_uses_blake3_with_the_sites_that_support_it(tmp_path):
+    sites = {
+        "site-1": {"python": old_release.install(tmp_path / "fifth", "4733e675")},
+        "site-2": {"route": "superlink"},
+        "site-3": {},
+        "site-4": {},
+    }
+    task = {"name": "digits", "network": "mlp", "hidden": 16_000}
+    training = {"max_batches": 1, "learning_rate": 0.0001}
+    plain = {**RUN, "task": task, "training": training, "evaluation": {"sites_every": 1}}
+    plain["round"] = {"min_online": 4, "quorum": 1.0}
+    secure = {**plain, "secagg": {"weight_cap": 500}}
+    newer = {**secure, "round": {"sites": ["site-2", "site-3", "site-4"], "min_online": 3, "quorum": 1.0}}
+    centre = RealCentre(tmp_path, sites=0)
+    try:
+        (tmp_path / "site-3").mkdir()
+        write_atomic(tmp_path / "site-3" / "policy.toml", "[limits]\ndownload_mbit_per_s = 20\n")
+        centre.start_sites(sites)
+        trained, simulated = train_and_simulate(centre, plain)
+        assert trained == simulated
+        for config in (secure, newer):
+            trained, simulated = train_and_simulate(centre, config)
+            difference = np.frombuffer(trained, np.float32) - np.frombuffer(simulated, np.float32)
+            assert np.abs(difference).max() < 1e-6  # sites use stochastic rounding before masking
+    finally:
+        centre.end()
+
+    journals = [path.parent for path in centre.home.runs.glob("*/events.jsonl")]
+    first, mixed, new = sorted(journals, key=lambda journal: load_state(journal).created_at)
+    state = load_state(first)
+    with_blake3 = [site for site, landed in state.rounds[2].landed.items() if landed.digest.startswith("blake3:")]
+    assert sorted(with_blake3) == ["site-3", "site-4"]
+    assert state.rounds[1].evaluation.landed["site-3"].transfer_s > 0.5
+    kinds = [(record.event.kind, getattr(record.event, "round", 0)) for record in read(first)]
+    assert kinds.index(("round_opened", 2)) < kinds.index(("evaluated", 1))
+    for journal, version in ((mixed, "v1"), (new, "v2")):
+        assert [len(entry.opened) for entry in load_state(journal).rounds.values() if entry.opened] == [1, 1]
+        assert f"fl-secagg-receipt/{version}" in max(journal.glob("rounds/*/receipt.json")).read_text()
 
 
 def test_sites_of_both_routes_and_releases_share_rounds_and_a_revoked_site_drops_out(tmp_path, released):

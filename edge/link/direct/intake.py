@@ -36,7 +36,7 @@ from fl.flower.wire import fleet, heads, messages
 from fl.flower.wire._base import base_digest
 from fl.flower.wire._work import work_of
 from fl.link import link_pb2 as link
-from fl.link.files import DIGEST, DamagedError
+from fl.link.files import DIGEST, FILE_DIGEST, DamagedError
 from fl.protocol._causes import Cause, with_cause
 from fl.system._file_errors import lacks_space
 
@@ -252,7 +252,7 @@ class Intake:
                 return ""
 
     async def _prepare(self, pending: fleet.PendingMessage, envelope: link.Envelope) -> None:
-        if not all(map(DIGEST.fullmatch, _required_digests(envelope))):
+        if envelope.object_file.digest and not DIGEST.fullmatch(envelope.object_file.digest):
             raise _FailedError("the name of the message's object file is not a SHA-256 digest")
         self._protect(envelope)
         await self._policy.check(pending, envelope.object_file)
@@ -303,7 +303,7 @@ class Intake:
         envelope.ClearField("files")
         for digest in required:
             self._files.prefetch(pending.message_id, digest)
-        if DIGEST.fullmatch(ahead.digest) and self._files.may_prefetch(ahead.digest, ahead.size_bytes):
+        if FILE_DIGEST.fullmatch(ahead.digest) and self._files.may_prefetch(ahead.digest, ahead.size_bytes):
             self._files.prefetch(pending.message_id, ahead.digest, is_required=False)
 
     async def _store_run(self, pending: fleet.PendingMessage) -> str:

@@ -26,7 +26,7 @@ SETUPTOOLS = "84.2.1"
 
 # A test compares these names with the requirements in images/wheels.py. CUDA's own libraries are omitted.
 _SITE = """
-aiohappyeyeballs aiohttp aiohttp-retry aiosignal alembic annotated-doc annotated-types anyio attrs certifi cffi
+aiohappyeyeballs aiohttp aiohttp-retry aiosignal alembic annotated-doc annotated-types anyio attrs blake3 certifi cffi
 charset-normalizer click cronsim cryptography durationpy fastapi fedfleet flwr frozenlist greenlet grpcio
 grpcio-health-checking h11 httpcore httptools httpx idna iterators jinja2 joserfc kubernetes mako markdown-it-py
 markupsafe mdurl multidict numpy oauthlib packaging pathspec prometheus-client prompt-toolkit propcache protobuf

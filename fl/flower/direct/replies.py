@@ -14,7 +14,7 @@ from fl.flower.wire import app_messages, objects
 from fl.flower.wire.messages import CRASHED, UNAVAILABLE, file_named
 from fl.flower.wire.superlink_route import grid as wire
 from fl.link import link_pb2 as link
-from fl.link.files import DIGEST
+from fl.link.files import FILE_DIGEST
 
 OBJECTS_UNAVAILABLE = "Reply message objects are unavailable."
 """The start of Flower's reason for this error."""
@@ -97,7 +97,7 @@ class Reply(abc.ABC):
         return self.content()[0]
 
     def _upload(self, digest: str) -> Path | None:
-        if self._directory is None or not DIGEST.fullmatch(digest):
+        if self._directory is None or not FILE_DIGEST.fullmatch(digest):
             return None
         return self._directory / f"{self._request.message_id}.{digest}"
 

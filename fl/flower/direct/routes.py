@@ -34,6 +34,7 @@ class Routes:
         self._support: FileSupport | None = None
         self._nodes_valid_until = self._support_valid_until = 0.0
         self._pinned: dict[int, bool] = {}
+        self._blake3: dict[int, bool] = {}
         self._has_settled = False
         self._awaited: set[int] = set()
 
@@ -90,6 +91,11 @@ class Routes:
         support = self._await([node for node in nodes if not self._pinned.get(node)])
         return [node for node in nodes if self._pinned.get(node) or (support and support.nodes.get(node))]
 
+    def _supports_blake3(self, node_id: int) -> bool:
+        """Return whether a node's link last announced that, so that a model keeps its name while the link is away."""
+        self._query()
+        return self._blake3.get(node_id, False)
+
     def _await(self, nodes: Collection[int]) -> FileSupport | None:
         deadline = time.monotonic() + (SETTLE_S if self._gateway.has_gateway else 0.0)
         while True:
@@ -104,4 +110,5 @@ class Routes:
         if time.monotonic() >= self._support_valid_until:
             self._support_valid_until = time.monotonic() + MAX_AGE_S
             self._support = self._gateway.file_support() or self._support
+            self._blake3.update(self._support.blake3 if self._support else {})
         return self._support

@@ -54,8 +54,12 @@ NODE_UNAVAILABLE = ErrorCode.NODE_UNAVAILABLE
 
 _PARTS = ("run_id", "task_id", "node_id")
 
-_FILE = re.compile(r"(?s)(.*) file ([0-9a-f]{64})")
-"""A ``group_id`` with an attachment's digest. Flower forwards it unchanged, in the message's metadata."""
+_FILE = re.compile(r"(?s)(.*?)(?: blake3:([0-9a-f]{64}))? file ([0-9a-f]{64})")
+"""A ``group_id`` with an attachment's digest. Flower forwards it unchanged, in the message's metadata.
+
+A BLAKE3 is written twice. An older task image reads and replaces only the last word, so it still finds its model, and
+the two words then differ, which marks its reply's digest as a SHA-256.
+"""
 
 _SIZES = re.compile(r" bytes (\d{1,18}) (\d{1,18})\b")
 
@@ -137,9 +141,11 @@ def assemble_message(message_id: str, contents: dict[str, bytes]) -> Message:
 
 
 def with_file(group: str, digest: str) -> str:
-    """Set the attachment's SHA-256 in a ``group_id``, or remove it if ``digest`` is empty."""
+    """Set the attachment's digest in a ``group_id``, or remove it if ``digest`` is empty."""
     found = _FILE.fullmatch(group)
     group = found[1] if found else group
+    if digest.startswith("blake3:"):
+        return f"{group} {digest} file {digest.removeprefix('blake3:')}"
     return f"{group} file {digest}" if digest else group
 
 
@@ -168,7 +174,9 @@ def type_of(head: bytes) -> str:
 def file_named(group: str) -> str:
     """Return the attachment's digest from a ``group_id``; empty if there is none."""
     found = _FILE.fullmatch(group)
-    return found[2] if found else ""
+    if found is None:
+        return ""
+    return f"blake3:{found[3]}" if found[2] == found[3] else found[3]
 
 
 def attachment_digest(head: bytes) -> str:

@@ -37,6 +37,7 @@ if TYPE_CHECKING:
 
 HASHING_THREADS = 8
 """Threads that hash a large base; together they are faster than the disk."""
+_MAPPED_BYTES = 16 << 20
 
 
 def get(model: nn.Module, like: Container[str] | None = None) -> dict[str, F32]:
@@ -144,16 +145,34 @@ def _buffer_names(task: Task, seed: int) -> list[str]:
 def update(model: nn.Module, arrays: Arrays) -> dict[str, F32]:
     """Return the model's parameters minus the ``arrays`` that were loaded into it, in the same layout.
 
-    Marker entries are zero.
+    Marker entries are zero. The arrays are views of one vector, which can be masked without a copy.
+
+    Raises:
+        TaskError: If a tensor has changed its shape.
     """
-    tensors, moved = _floating(model), dict[str, F32]()
-    for name in arrays:  # a file that another program wrote has another order than the model
-        if name in tensors:
-            after = tensors[name].detach().float().cpu().numpy()
-            moved[name] = np.subtract(after, np.asarray(arrays[name], np.float32), out=np.empty_like(after))
-        else:
-            moved[name] = np.zeros(arrays[name].shape, np.float32)
+    tensors = _floating(model)
+    layout = Layout.of(arrays)  # a file that another program wrote has another order than the model
+    moved = layout.split(np.empty(layout.size, np.float32))
+    for name, before in _releasing(arrays):
+        if name not in tensors:
+            moved[name].fill(0.0)
+            continue
+        after = tensors[name].detach().float().cpu().numpy()
+        if after.shape != before.shape:  # it could be broadcast
+            raise TaskError(f"training changed the shape of {name}", hint="resize layers in model()", public=True)
+        np.subtract(after, np.asarray(before, np.float32), out=moved[name])
     return moved
+
+
+def _releasing(arrays: Arrays) -> Iterator[tuple[str, F32]]:
+    """Yield the arrays. The pages of a mapped file are released on the way, so that they never add up to a model."""
+    mapped_bytes = 0
+    for name, array in arrays.items():
+        yield name, array
+        mapped_bytes += array.nbytes
+        if isinstance(arrays, FileArrays) and mapped_bytes >= _MAPPED_BYTES:
+            arrays.file.release()
+            mapped_bytes = 0
 
 
 def load_model(task: Task, arrays: Arrays | Path | str, local: Arrays | None = None) -> nn.Module:

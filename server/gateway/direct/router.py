@@ -28,7 +28,7 @@ from fl.errors import RefusedError, StorageError
 from fl.flower.wire import messages, metadata
 from fl.link import link_pb2 as link
 from fl.link.envelope import DIRECT_PROTOCOL, INLINE_FILE_BYTES
-from fl.link.files import DIGEST
+from fl.link.files import DIGEST, FILE_DIGEST
 from fl.protocol._activity import State
 from fl.protocol._causes import Cause, with_cause
 from server.gateway.counters import Counters
@@ -221,7 +221,7 @@ class Router:
         message = DirectMessage(head, envelope, envelope.ByteSize() + OVERHEAD_BYTES)
         if head.run_id != run.run_id:
             raise RefusedError(f"a message of run {head.run_id} was submitted for run {run.run_id}")
-        if not all(map(DIGEST.fullmatch, [head.message_id, *message.downloads])):
+        if not (DIGEST.fullmatch(head.message_id) and all(map(FILE_DIGEST.fullmatch, message.downloads))):
             raise RefusedError("the ID of a message or the digest of its file is not a SHA-256")
         run.messages[head.message_id] = message
         run.unconfirmed.discard(head.message_id)

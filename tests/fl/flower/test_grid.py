@@ -1,7 +1,9 @@
 """``GridSites`` with sites on the direct route, on the SuperLink route, and without file support, in one round."""
 
 import contextlib
+import dataclasses
 import json
+import re
 import socket
 import struct
 import threading
@@ -23,7 +25,9 @@ from fl.flower.strategy_factory import create_aggregator
 from fl.flower.wire import messages, objects
 from fl.journal.event_log import Journal
 from fl.link import link_pb2 as link
+from fl.protocol.port import Failure, Reply
 from fl.secagg.messages import STAGES
+from fl.system.digests import MIN_BLAKE3_BYTES, algorithm_of, is_intact
 from fl.system.portable import socket_name
 from fl.workflows.training import Engine
 from tests.support.rounds.killed import model_after
@@ -46,6 +50,9 @@ class Peers:
         self.directory, self.path = directory / "files" / str(RUN), directory / "gateway.sock"
         self.directory.mkdir(parents=True)
         self.seen, self.prefetched, self.losses, self._replies = [], [], {}, {}
+        self.older_tasks = set()
+        self.downgraded = ()
+        """The sites whose tasks become older after the first round."""
         self._listener = socket.socket(socket.AF_UNIX)
         with socket_name(self.path) as name:
             self._listener.bind(name)
@@ -78,14 +85,23 @@ class Peers:
         uses_files = records.accepts_files(message.content)
         assert uses_files == (self.protocols[metadata.dst_node_id] > 1)
         if digest := messages.file_named(metadata.group_id):
+            assert is_intact(self.directory / digest, digest)
             arrays = FileArrays(self.directory / digest, digest)
         if job.request.stage:
             self.simulator._payloads[name, job.request.round, job.request.attempt, job.request.stage] = payload
         reply = self.simulator._reply(name, self.simulator.sites[name], job.request, arrays)
+        algorithm = algorithm_of(digest)
+        if name in self.older_tasks and job.request.stage == "advertise" and b'"digest"' in payload:
+            failure = Failure(code="refused", reason="unknown key secagg.digest")
+            reply = Reply(site=name, request=job.request, failure=failure)
+        if name in self.older_tasks:
+            reply = dataclasses.replace(reply, capabilities=reply.capabilities - {"blake3"})
+        if job.request.stage == "unmask" and name in self.downgraded:
+            self.older_tasks.add(name)
         upload, digest, kind = self.directory / f"{name}.part", "", ""
         if uses_files:
             with WRITING, files.use_blob_store(files.SiteBlobStore(upload, upload)):
-                digest, kind = files.write_attachment(reply)
+                digest, kind = files.write_attachment(reply, algorithm=algorithm)
         if digest:
             upload.rename(self.directory / f"{metadata.message_id}.{digest}")
         answer = Message(records.encode_reply(reply, kind, brief=uses_files), reply_to=message)
@@ -105,6 +121,7 @@ class Peers:
                     "directory": str(self.directory.parent),
                     "nodes": {node: protocol > 1 for node, protocol in self.protocols.items()},
                     "direct": {node: protocol > 2 for node, protocol in self.protocols.items()},
+                    "blake3": {node: protocol > 3 for node, protocol in self.protocols.items()},
                 }
                 connection.sendall(json.dumps({topic: support if topic == "files" else {}}).encode() + b"\n")
                 return
@@ -131,8 +148,9 @@ WRITING = threading.Lock()
 """The current blob store is global, and sites answer in two threads."""
 
 
-def train(directory, simulator, protocols, config, credentials=None, losses=()):
+def train(directory, simulator, protocols, config, credentials=None, losses=(), **attributes):
     peers = Peers(directory, simulator, protocols)
+    vars(peers).update(attributes)
     peers.losses.update(losses)
     with (
         contextlib.closing(peers),
@@ -191,3 +209,45 @@ def test_a_secure_round_has_five_messages_and_announces_a_large_model_in_the_fir
     assert phases(peers, "site-1") == [*STAGES] * 2
     models = [(state.rounds[number].opened[0].model_digest, True) for number in (1, 2)]
     assert peers.prefetched == (models if is_prefetched else [])
+
+
+def large_run(directory, rounds):
+    size = MIN_BLAKE3_BYTES // 4
+    write_arrays(directory / "initial", Layout((("weight", (size,)),)), [np.zeros(size)], durable=False)
+    return {"name": "test", "rounds": rounds, "initial_model": str(directory / "initial")}
+
+
+def algorithms(peers, site):
+    digests = (messages.file_named(metadata.group_id) for name, _, metadata in peers.seen if name == site)
+    return {algorithm_of(digest) for digest in digests if digest}
+
+
+def test_each_link_gets_a_large_model_under_the_digest_that_it_can_verify(tmp_path):
+    config = run_config(run=large_run(tmp_path, 2), evaluation={"sites_every": 1})
+    run_securely(tmp_path / "simulated", SiteSimulator(federation(3)), config)
+    peers, state = train(tmp_path, SiteSimulator(federation(3)), (4, 3, 2), config)
+    assert model_after(tmp_path / "run", 2).tobytes() == model_after(tmp_path / "simulated", 2).tobytes()
+    assert [algorithms(peers, f"site-{number}") for number in (1, 2, 3)] == [{"blake3"}, {"sha256"}, {"sha256"}]
+    assert sorted(map(algorithm_of, peers.files_left)) == ["blake3", "sha256"]
+    assert state.model_digest in peers.files_left
+
+
+@pytest.mark.parametrize(
+    ("fleet", "versions", "attempts"),
+    [
+        ({}, ["v1", "v2", "v2"], [1, 1, 1]),
+        ({"older_tasks": {"site-2"}}, ["v1", "v1", "v1"], [1, 1, 1]),
+        ({"downgraded": {"site-2"}}, ["v1", "v1", "v1"], [1, 2, 1]),
+    ],
+    ids=["new", "mixed", "downgraded"],
+)
+def test_a_secure_session_uses_blake3_while_every_site_advertises_it(tmp_path, fleet, versions, attempts):
+    credentials, simulator = secure_simulator(tmp_path / "keys", secure_sites(3))
+    peers, state = train(
+        tmp_path, simulator, (4, 3, 1), secure_config(run=large_run(tmp_path, 3)), credentials, **fleet
+    )
+    rounds = [state.rounds[number] for number in (1, 2, 3)]
+    assert [(len(entry.closed.survivors), len(entry.opened)) for entry in rounds] == [(3, count) for count in attempts]
+    receipts = sorted((tmp_path / "run" / "rounds").glob("*/receipt.json"))
+    assert [re.search(r"receipt/(v\d)", path.read_text())[1] for path in receipts] == versions
+    assert {algorithm_of(digest) for digest, is_whole in peers.prefetched if is_whole} == {"blake3", "sha256"}

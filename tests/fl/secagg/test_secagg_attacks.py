@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-import hashlib
 from typing import Any
 
 import numpy as np
 import pytest
 
 from fl.secagg import errors, keys
+from fl.secagg._vector_file import VectorFile
 from fl.secagg.encoding import enc
 from fl.secagg.keystream import keystream
 from fl.secagg.messages import (
@@ -28,7 +28,7 @@ from fl.secagg.replay import replay
 from fl.secagg.roster import Entry, roster_hash, sign_roster
 from fl.secagg.session import session_model_id
 from fl.secagg.shamir import SHARE_BYTES
-from fl.secagg.vectors import _HashedChunks, vector_digest
+from fl.secagg.vectors import vector_digest
 from tests.support.errors import raises_error
 from tests.support.secagg.federation import (
     AUTHORITY,
@@ -600,14 +600,14 @@ def test_a_late_vector_is_not_read() -> None:
 
 
 @pytest.mark.parametrize("is_uploaded", [False, True])
-def test_a_vector_other_than_the_signed_one_is_not_added(is_uploaded) -> None:
+def test_a_vector_other_than_the_signed_one_is_not_added(is_uploaded, tmp_path) -> None:
     federation = at("mask", 10)
     liar = federation.names[0]
     reply = federation.site_handles(liar, federation.server.request_for(liar))
     assert reply.vector is not None
     other = reply.vector + np.uint32(1)
     if is_uploaded:
-        other = _HashedChunks([other.tobytes()], hashlib.sha256(other.tobytes()).digest())
+        other = VectorFile.write(tmp_path / "vector", [other], "sha256")
     with raises_error(errors.VectorError, "vector_differs"):
         federation.server.receive(liar, reply.payload, other)
     federation.play("mask", {liar})
