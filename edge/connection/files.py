@@ -36,7 +36,6 @@ from fl.link import link_pb2_grpc
 from fl.link.chunks import DataPiece, Piece
 from fl.link.files import (
     DAMAGED,
-    FILE_DIGEST,
     FORBIDDEN,
     PIECE_BYTES,
     UNAVAILABLE,
@@ -48,7 +47,8 @@ from fl.link.files import (
 )
 from fl.protocol._causes import Cause, with_cause
 from fl.system._file_errors import lacks_space, writing
-from fl.system.digests import algorithm_of, content_digest, is_intact
+from fl.system._hashes import FILE_DIGEST, algorithm_of
+from fl.system.digests import _content_digest, is_intact
 
 log = logging.getLogger(__name__)
 
@@ -160,7 +160,7 @@ class Files:
             StorageError: If the write fails.
         """
         self._centre.limits.count(down=len(content))
-        if content_digest(content, algorithm_of(digest)) != digest:
+        if _content_digest(content, algorithm_of(digest)) != digest:
             raise DamagedError(f"a file in the message does not match its digest {digest[:16]!r}")
         path, temporary = self.directory / digest, self.directory / f"{digest}.inline"
         if path.exists():

@@ -18,7 +18,7 @@ from fl.protocol.operations import _BUFFERS, Initialise, Operation, Ping
 from fl.protocol.port import _BLAKE3, Reply
 from fl.runfile import SecAggSection
 from fl.secagg._flags import MAX_CLIP
-from fl.system.digests import MIN_BLAKE3_BYTES
+from fl.system._hashes import MIN_BLAKE3_BYTES
 
 MAX_SITES_FOR_BUFFERS = 3
 """How many sites an attempt asks in turn for the names of the buffers."""

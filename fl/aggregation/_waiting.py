@@ -361,15 +361,16 @@ class Waiter(abc.ABC):
         message = f"{purpose}: {counted(ready, 'site')} online, {needed} needed, after {max(waited_s, timeout_s):.0f} s"
         return TooFewSitesError(with_cause(message + reasons, Cause.UNAVAILABLE), hint=hint)
 
-    def await_return(self, sites: Collection[str]) -> None:
+    def await_return(self, sites: Collection[str], *, reads_replies: bool = False) -> None:
         """Wait up to ``round.rejoin_s`` for those of these sites that are offline."""
         clock = self.journal.clock
+        pause = self._sleep if reads_replies else clock.sleep
         timeout = self.window(self.config.rejoin_s)
         while timeout.left_s:
             availability = Availability(returning=len(self._returning(sites, set(self.online()))))
             if isinstance(decide(availability, Requirement(rejoin_left_s=timeout.left_s), clock.unix_time()), Proceed):
                 return
-            clock.sleep(clock.poll_s)
+            pause(clock.poll_s)
 
     def suspend(self, cause: str, sites: Iterable[str], *, until_s: float = 0.0, **options: Any) -> None:
         """Call ``Suspender.suspend``, unless the reply to a probe may still end the wait."""

@@ -68,8 +68,8 @@ class Exchange(Waiter):
         super().__init__(journal, sites, config, minimum=minimum)
         self.on_late_reply: Callable[[Reply], bool] = lambda reply: False
         """Called for each late reply; returns whether it counts as the site's update for the open round."""
-        self._on_early_reply: Callable[[Reply], bool] = lambda reply: False
-        """Called first for each reply that is not awaited; returns whether it belongs to a round with a head start."""
+        self._on_early_reply: Callable[[Reply], bool] | None = None
+        """During a head start: called first for each reply that is not awaited; returns whether it has used it."""
         self.screen: Callable[[Reply], Reply] = lambda reply: reply
         """Called for each reply before it is used; it may add warnings, or turn the reply into a failure."""
         self._is_retry_futile: Callable[[], bool] = lambda: False
@@ -165,8 +165,8 @@ class Exchange(Waiter):
         self.agreed = agreed
 
     def _sleep(self, seconds: float) -> None:
-        """Sleep between requests, or until the reply to a probe arrives."""
-        if not self.approvals.is_probing:
+        """Sleep between requests, or until the reply to a probe or to an early request arrives."""
+        if not (self.approvals.is_probing or self._on_early_reply):
             self.journal.clock.sleep(seconds)
             return
         for reply in self.sites.replies(seconds):
@@ -183,7 +183,7 @@ class Exchange(Waiter):
 
     def _handle_other(self, reply: Reply) -> bool:
         """Process the reply to a probe or to an earlier request; return whether it counts for the open round."""
-        if self._on_early_reply(reply):
+        if self._on_early_reply and self._on_early_reply(reply):
             return False
         replied_to = reply.request
         self._outages.note_room(reply)

@@ -93,7 +93,6 @@ class PlainCollector:
         self._options, self._privacy = options, privacy
         self._broadcast = Broadcast(self.journal, strategy)
         self._early: _EarlyRequests | None = None
-        exchange._on_early_reply = self._store_early
         if exchange.config.count_late:
             exchange.on_late_reply = self._store_late
 
@@ -104,7 +103,10 @@ class PlainCollector:
     def __call__(self, opened: events.RoundOpened, *, resumed: bool) -> Collected:
         """See ``Collector``."""
         early = self._early
-        self._early = None
+        if early:  # as before a round that opens after the evaluation
+            self.exchange.await_return(set(opened.cohort) - early.asked, reads_replies=True)
+            self._early = None
+            self.exchange._on_early_reply = None
         is_resumed = resumed and early is None and isinstance(self.exchange.sites, MixesReleases)
         reason = self._collect(early or _EarlyRequests(opened, self._request(opened)), is_resumed=is_resumed)
         return Collected(reason, tuple(sorted(self.journal.state.round(opened.round).landed)))
@@ -112,6 +114,7 @@ class PlainCollector:
     def _ask_early(self, opened: events.RoundOpened, sites: Sequence[str]) -> None:
         """Ask those of some sites that have not been asked yet, before the attempt is collected."""
         early = self._early = self._early or _EarlyRequests(opened, self._request(opened))
+        self.exchange._on_early_reply = self._store_early
         if to_ask := [site for site in sites if site not in early.asked]:
             with self._broadcast.open() as model:
                 self.exchange.sites.ask(to_ask, early.request, model)

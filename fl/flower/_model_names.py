@@ -6,7 +6,8 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 
 from fl.arrays import ArrayFile
-from fl.system.digests import MIN_BLAKE3_BYTES, Algorithm, file_digest, file_digests
+from fl.system._hashes import MIN_BLAKE3_BYTES
+from fl.system.digests import Algorithm, _file_digests, file_digest
 
 
 class ModelNames:
@@ -42,5 +43,5 @@ class ModelNames:
         if committed := self._blake3_of(recorded):
             return committed
         # A BLAKE3 of a damaged file would vouch for the damage. Under the journal's digest, the sites refuse it.
-        sha256, blake3 = file_digests(path, ["sha256", "blake3"])
+        sha256, blake3 = _file_digests(path, ["sha256", "blake3"])
         return blake3 if sha256 == recorded else recorded

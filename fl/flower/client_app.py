@@ -24,8 +24,8 @@ from fl.protocol.operations import computes, privacy_terms
 from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.release import Release
 from fl.runfile import options
+from fl.system._hashes import algorithm_of
 from fl.system._task_times import timed
-from fl.system.digests import algorithm_of
 from fl.tasks import registry
 from fl.tasks._keep_loaded.run import KeptRun, for_request
 from fl.tasks.base import Site, Task

@@ -26,7 +26,8 @@ from fl.protocol.rounding import Rounding
 from fl.secagg._vector_file import VectorFile
 from fl.secagg.profiles import Vector
 from fl.system._file_errors import writing
-from fl.system.digests import Algorithm, algorithm_of, file_digest
+from fl.system._hashes import algorithm_of
+from fl.system.digests import Algorithm, file_digest
 from fl.tasks.weights import _sent_base
 from fl.updates.half_precision import DTYPES, HalfArrays
 from fl.worker.error_feedback import DIRECTORY, ErrorFeedback

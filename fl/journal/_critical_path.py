@@ -3,7 +3,7 @@
 A round lasts from the end of the previous one to the end of its evaluation, without the centre's downtime. An event
 that ends a step assigns all time since the previous step, so the parts add up to the round. The wait for updates is
 divided by the report of the site whose update arrived last, and stays ``undivided`` without a plausible report. If a
-round opens during the previous evaluation, the rest of that site's evaluation counts for the new round.
+round opens during the previous evaluation, the rest of that site's evaluation still counts for the previous round.
 """
 
 from __future__ import annotations
@@ -67,6 +67,7 @@ class CriticalPath:
         self._is_evaluating = False
         self._head_start_after_s: float | None = None
         """For how long that evaluation had lasted when the current round opened during it."""
+        self._evaluated_path = RoundPath()
         self._is_app = False
         self._has_restarted = False
 
@@ -131,6 +132,7 @@ class CriticalPath:
                 self._assign("other" if self._is_app else "unavailable")
                 self._is_evaluating = True
                 self._downloads_s = {}
+                self._evaluated_path = self._path
             case events.Evaluated(at="centre"):
                 self._assign("centre_evaluation")
             case events.Evaluated() if self._replied_s > self._assigned_s and not self._is_app:
@@ -148,8 +150,8 @@ class CriticalPath:
     def _assign_evaluation(self, seconds: float, download_s: float) -> None:
         """Assign a site's time for an evaluation, which begins with the download of the model."""
         download_s = min(max(download_s, 0.0), seconds)
-        self._assign("transfer", download_s)
-        self._assign("evaluation", seconds - download_s)
+        self._assign("transfer", download_s, self._evaluated_path)
+        self._assign("evaluation", seconds - download_s, self._evaluated_path)
 
     def _close_stage(self, event: events.StageClosed) -> None:
         step = "undivided" if event.stage == _MASK_STAGE else "secure_stages"
@@ -179,13 +181,14 @@ class CriticalPath:
                 self._assign(step, seconds)
             self._assign("stragglers")
 
-    def _assign(self, step: str, seconds: float | None = None) -> None:
-        """Give a step some of the time that has not been assigned; by default, all of it."""
+    def _assign(self, step: str, seconds: float | None = None, path: RoundPath | None = None) -> None:
+        """Give a step some of the time that has not been assigned; by default all of it, in the current round."""
+        path = path or self._path
         left_s = self._at_s - self._assigned_s
         seconds = left_s if seconds is None else min(seconds, left_s)
-        self._path.is_warm_up |= self._has_restarted
+        path.is_warm_up |= self._has_restarted
         if seconds > 0:
-            self._path.steps_s[step] = self._path.steps_s.get(step, 0.0) + seconds
+            path.steps_s[step] = path.steps_s.get(step, 0.0) + seconds
             self._assigned_s += seconds
 
 

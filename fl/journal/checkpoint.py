@@ -25,7 +25,8 @@ from fl.strategies.base import Strategy, Update
 from fl.strategies.blockwise import AggregatedBlock, aggregate
 from fl.strategies.statistics import find_running_statistics
 from fl.strategies.variables import initial_values, next_values
-from fl.system.digests import DIGESTS, MIN_BLAKE3_BYTES, is_intact
+from fl.system._hashes import MIN_BLAKE3_BYTES
+from fl.system.digests import DIGESTS, is_intact
 from fl.updates.variables import Variable, layout_of
 
 MODEL = "model.safetensors"
@@ -285,6 +286,8 @@ def prune(
         keep_initial: Whether the initial model is kept too.
     """
     newest = journal.state.committed_rounds
+    following = journal.state.rounds.get(newest + 1)
+    is_broadcasting = bool(following and following.opened)
     journal.held.clear()
     for number in range(0 if whole else max(0, newest - keep_models), newest + 1):
         path = round_directory(journal.directory, number)
@@ -302,7 +305,7 @@ def prune(
                 or (spool.is_update(name) and not keep_updates)
                 or (name.startswith("state-") and number < newest)
                 or name.startswith("secagg-")
-                or name == BROADCAST
+                or (name == BROADCAST and not (number == newest and is_broadcasting))
             ):
                 (path / name).unlink(missing_ok=True)
             else:

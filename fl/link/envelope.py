@@ -19,7 +19,7 @@ from fl.system.files import storage_error
 
 DIRECT_PROTOCOL = 3
 """The first link protocol version with the direct route."""
-BLAKE3_PROTOCOL = 4
+_BLAKE3_PROTOCOL = 4
 """The first version in which a message's attachment, and then that of its reply, may be named by its BLAKE3."""
 
 INLINE_OBJECT_BYTES = 64 * 1024

@@ -24,7 +24,8 @@ from fl.errors import RefusedError
 from fl.system._file_errors import writing
 from fl.system._handles import WRITEBACK_BYTES as WRITEBACK_BYTES
 from fl.system._handles import start_writeback
-from fl.system.digests import DIGESTS, algorithm_of
+from fl.system._hashes import algorithm_of
+from fl.system.digests import DIGESTS
 from fl.system.files import sync_directory
 
 PIECE_BYTES = 1 << 20
@@ -38,8 +39,6 @@ MIN_SPARE_BYTES = 32 << 20
 
 DIGEST = re.compile(r"[0-9a-f]{64}")
 """SHA-256 in hexadecimal."""
-FILE_DIGEST = re.compile(r"(?:blake3:)?[0-9a-f]{64}")
-"""The name of a transferred file: its SHA-256 or, from link protocol 4, its BLAKE3."""
 
 
 FORBIDDEN, UNAVAILABLE = 403, 503

@@ -11,6 +11,7 @@ from pathlib import Path
 from fl.secagg.profiles import Vector
 from fl.system import digests
 from fl.system._file_errors import writing
+from fl.system._hashes import algorithm_of
 
 CHUNK_BYTES = 1 << 20
 """Read at a time; small enough to stay in the CPU cache until it is added."""
@@ -41,7 +42,7 @@ class VectorFile:
 
     def digest_with(self, algorithm: digests.Algorithm) -> str:
         """Return the file's digest with an algorithm. The file is read only if it was hashed with another."""
-        if digests.algorithm_of(self.digest) == algorithm:
+        if algorithm_of(self.digest) == algorithm:
             return self.digest
         return digests.file_digest(self.path, algorithm)
 

@@ -13,18 +13,17 @@ import zlib
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import Literal, Protocol
+from typing import Protocol
 
 from fl.errors import JournalError
+from fl.system._hashes import Algorithm as Algorithm
+from fl.system._hashes import Blake3, algorithm_of
 
 READ_BACK_BYTES = 1 << 20
 """Chunk size for hashing; small enough to stay in the CPU cache between the read and the hash."""
 
 HASH_AHEAD_BYTES = 1 << 20
 """Bytes written before background hashing continues; a smaller file is hashed when it is complete."""
-
-MIN_BLAKE3_BYTES = 4 << 20
-"""A smaller model keeps SHA-256, which takes it a few milliseconds and which every release can verify."""
 
 
 class Digest(Protocol):
@@ -52,38 +51,10 @@ class Crc32:
         return f"crc32:{self._value:08x}"
 
 
-class _Blake3:
-    """BLAKE3 with 256 bits. Its digest has the prefix ``blake3:``."""
-
-    def __init__(self) -> None:
-        from blake3 import blake3  # idle processes and small models never need it
-
-        self._hash = blake3()
-
-    def update(self, data: memoryview | bytes, /) -> None:
-        self._hash.update(data)
-
-    def hexdigest(self) -> str:
-        return f"blake3:{self._hash.hexdigest()}"
+DIGESTS: Mapping[str, Callable[[], Digest]] = {"sha256": hashlib.sha256, "crc32": Crc32, "blake3": Blake3}
 
 
-Algorithm = Literal["sha256", "crc32", "blake3"]
-DIGESTS: Mapping[str, Callable[[], Digest]] = {"sha256": hashlib.sha256, "crc32": Crc32, "blake3": _Blake3}
-
-
-def algorithm_of(digest: str) -> Algorithm:
-    """Return the algorithm that a digest's prefix names; SHA-256 has no prefix."""
-    if digest.startswith("blake3:"):
-        return "blake3"
-    return "crc32" if digest.startswith("crc32:") else "sha256"
-
-
-def raw_digest(digest: str) -> bytes:
-    """Return a digest's bytes, without its prefix."""
-    return bytes.fromhex(digest.rpartition(":")[2])
-
-
-def content_digest(content: bytes | memoryview, algorithm: Algorithm) -> str:
+def _content_digest(content: bytes | memoryview, algorithm: Algorithm) -> str:
     """Return the digest of bytes in memory."""
     digest = DIGESTS[algorithm]()
     digest.update(memoryview(content))
@@ -139,10 +110,10 @@ def file_digest(path: Path, algorithm: Algorithm = "sha256") -> str:
     Raises:
         JournalError: If it cannot be read.
     """
-    return file_digests(path, [algorithm])[0]
+    return _file_digests(path, [algorithm])[0]
 
 
-def file_digests(path: Path, algorithms: Sequence[Algorithm]) -> list[str]:
+def _file_digests(path: Path, algorithms: Sequence[Algorithm]) -> list[str]:
     """Return several digests of the same bytes; raises ``JournalError``."""
     digests = [DIGESTS[algorithm]() for algorithm in algorithms]
     buffer = memoryview(bytearray(READ_BACK_BYTES))

@@ -34,7 +34,8 @@ from fl.secagg.local import LocalModel, LocalUpdate
 from fl.secagg.policy import SitePolicy
 from fl.secagg.profiles import Vector
 from fl.secagg.storage import AUTHORITY, IDENTITY, read_identity, read_public_key
-from fl.system.digests import DIGESTS, Algorithm, raw_digest
+from fl.system._hashes import raw_digest
+from fl.system.digests import DIGESTS, Algorithm
 from fl.system.files import write_atomic
 
 LEDGER = "ledger.json"

@@ -605,7 +605,9 @@ class Engine(BaseEngine):
             self._prune()  # so that the disk does not hold the updates of two rounds
             return self._open_attempt(evaluation.round + 1, online)
 
-        if not isinstance(self.collect, PlainCollector):
+        # No reply is read while the centre evaluates, which would falsify the times of the early sites.
+        evaluates_at_centre = self._due(self.config.evaluation.centre_every, evaluation.round)
+        if evaluates_at_centre or not isinstance(self.collect, PlainCollector):
             return contextlib.nullcontext(lambda waiting: None)
         return _head_start.during_evaluation(self.collect, self.config, evaluation, open_round)
 

@@ -28,7 +28,6 @@ from fl.link import link_pb2 as link
 from fl.link.chunks import DataPiece, Piece
 from fl.link.files import (
     DAMAGED,
-    FILE_DIGEST,
     FORBIDDEN,
     MIN_PIECE_BYTES,
     MIN_SPARE_BYTES,
@@ -42,6 +41,7 @@ from fl.link.files import (
     reuse,
     size_of,
 )
+from fl.system._hashes import FILE_DIGEST
 from fl.system.files import storage_error
 from server.gateway.counters import Counters
 from server.gateway.direct.mailboxes import DirectMessage

@@ -19,7 +19,7 @@ from fl.errors import FLError, RefusedError, StorageError
 from fl.link import _stripes, link_pb2_grpc, report, waits
 from fl.link import link_pb2 as link
 from fl.link.chunks import Piece
-from fl.link.envelope import BLAKE3_PROTOCOL, DIRECT_PROTOCOL
+from fl.link.envelope import _BLAKE3_PROTOCOL, DIRECT_PROTOCOL
 from fl.link.files import FORBIDDEN, UNAVAILABLE
 from server.gateway import _request_states, files, store_access
 from server.gateway._clocks import Clocks
@@ -40,7 +40,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T", link.PushPiece, link.FilePiece)
 
-PROTOCOL = BLAKE3_PROTOCOL
+PROTOCOL = _BLAKE3_PROTOCOL
 """The latest link protocol version. Version 3 has only SHA-256, 2 only the SuperLink route, and 1 no files."""
 CLOCK_TOLERANCE_S = 60.0
 MAX_CONCURRENT_JOINS = 4

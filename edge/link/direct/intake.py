@@ -36,9 +36,10 @@ from fl.flower.wire import fleet, heads, messages
 from fl.flower.wire._base import base_digest
 from fl.flower.wire._work import work_of
 from fl.link import link_pb2 as link
-from fl.link.files import DIGEST, FILE_DIGEST, DamagedError
+from fl.link.files import DIGEST, DamagedError
 from fl.protocol._causes import Cause, with_cause
 from fl.system._file_errors import lacks_space
+from fl.system._hashes import FILE_DIGEST
 
 log = logging.getLogger(__name__)
 

@@ -14,7 +14,7 @@ from fl.flower.wire import app_messages, objects
 from fl.flower.wire.messages import CRASHED, UNAVAILABLE, file_named
 from fl.flower.wire.superlink_route import grid as wire
 from fl.link import link_pb2 as link
-from fl.link.files import FILE_DIGEST
+from fl.system._hashes import FILE_DIGEST
 
 OBJECTS_UNAVAILABLE = "Reply message objects are unavailable."
 """The start of Flower's reason for this error."""

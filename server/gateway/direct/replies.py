@@ -12,7 +12,8 @@ from fl.flower.wire.metadata import Head
 from fl.link import link_pb2 as link
 from fl.link.envelope import INLINE_FILE_BYTES, INLINE_OBJECT_BYTES
 from fl.link.files import DIGEST
-from fl.system.digests import algorithm_of, content_digest
+from fl.system._hashes import algorithm_of
+from fl.system.digests import _content_digest
 from server.gateway.direct.mailboxes import DirectMessage
 from server.gateway.files import Files
 from server.settings.gateway import MIB
@@ -74,7 +75,7 @@ def _store_files(message: DirectMessage, head: Head, reply: link.Envelope, files
             raise RefusedError("the reply contains a file that it does not name")
         if len(content) > INLINE_FILE_BYTES:
             raise RefusedError(f"an inline file has {len(content)} bytes; the limit is {INLINE_FILE_BYTES}")
-        if content_digest(content, algorithm_of(digest)) != digest:
+        if _content_digest(content, algorithm_of(digest)) != digest:
             raise RefusedError(f"inline file {digest[:16]} does not match its digest")
         files.write_inline(message, digest, content)
     total_bytes = 0

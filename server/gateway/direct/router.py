@@ -28,9 +28,10 @@ from fl.errors import RefusedError, StorageError
 from fl.flower.wire import messages, metadata
 from fl.link import link_pb2 as link
 from fl.link.envelope import DIRECT_PROTOCOL, INLINE_FILE_BYTES
-from fl.link.files import DIGEST, FILE_DIGEST
+from fl.link.files import DIGEST
 from fl.protocol._activity import State
 from fl.protocol._causes import Cause, with_cause
+from fl.system._hashes import FILE_DIGEST
 from server.gateway.counters import Counters
 from server.gateway.direct import replies
 from server.gateway.direct.mailboxes import Connection, DirectMessage, Mailbox, Run

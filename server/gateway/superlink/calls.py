@@ -35,7 +35,7 @@ from typing import Any
 from fl.errors import RefusedError, StorageError
 from fl.flower.wire import fleet
 from fl.link import link_pb2 as link
-from fl.link.envelope import BLAKE3_PROTOCOL
+from fl.link.envelope import _BLAKE3_PROTOCOL
 from fl.protocol.study import Study
 from server.gateway import store_access
 from server.gateway.counters import Counters
@@ -191,7 +191,7 @@ class Calls:
             "most_bytes": self._files.most_bytes,
             "nodes": {str(node.node_id): node.protocol >= FILES_PROTOCOL for node in nodes},
             "direct": {str(node.node_id): node.is_direct for node in nodes},
-            "blake3": {str(node.node_id): node.protocol >= BLAKE3_PROTOCOL for node in nodes},
+            "blake3": {str(node.node_id): node.protocol >= _BLAKE3_PROTOCOL for node in nodes},
         }
 
     def sweep(self) -> None:

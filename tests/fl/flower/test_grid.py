@@ -27,7 +27,8 @@ from fl.journal.event_log import Journal
 from fl.link import link_pb2 as link
 from fl.protocol.port import Failure, Reply
 from fl.secagg.messages import STAGES
-from fl.system.digests import MIN_BLAKE3_BYTES, algorithm_of, is_intact
+from fl.system._hashes import MIN_BLAKE3_BYTES, algorithm_of
+from fl.system.digests import is_intact
 from fl.system.portable import socket_name
 from fl.workflows.training import Engine
 from tests.support.rounds.killed import model_after

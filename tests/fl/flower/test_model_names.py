@@ -15,7 +15,8 @@ from fl.flower.wire.messages import file_named, with_file
 from fl.link.files import DamagedError, PartialFile
 from fl.protocol.port import Reply, Request
 from fl.secagg._vector_file import VectorFile
-from fl.system.digests import MIN_BLAKE3_BYTES, is_intact
+from fl.system._hashes import MIN_BLAKE3_BYTES
+from fl.system.digests import is_intact
 
 REQUEST = Request(phase="train", round=1, attempt=1, seed=0)
 RELEASED_PATTERN = re.compile(r"(?s)(.*) file ([0-9a-f]{64})")

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 import dataclasses
+from unittest import mock
 
 import numpy as np
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from fl.secagg import errors
+from fl.secagg import errors, masked_sum
 from fl.secagg.messages import STAGES
 from fl.secagg.parameters import thresholds
+from fl.secagg.quantise import check_trailer
 from fl.secagg.replay import replay
 from fl.secagg.sidevector import WEIGHT_UNIT
 from tests.support.errors import raises_error
@@ -66,10 +68,15 @@ class ListeningFederation(Federation):
             gone |= drops.get(stage, set())
             self.play(stage, gone)
         gone |= drops.get("unmask", set())
-        total = self.server.sum_vector
-        self.play("unmask", gone)
-        assert total is not None
-        return total  # unmasked in place
+        totals = []
+
+        def listening(total: np.ndarray, *arguments: object) -> int:
+            totals.append(total.copy())  # the mean overwrites it
+            return check_trailer(total, *arguments)
+
+        with mock.patch.object(masked_sum, "check_trailer", listening):
+            self.play("unmask", gone)
+        return totals[0]
 
 
 @st.composite

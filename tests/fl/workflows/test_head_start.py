@@ -140,6 +140,41 @@ def test_no_round_opens_early_while_a_site_of_the_last_one_is_offline(tmp_path):
     assert head_start_s(sites, 2) == 0
 
 
+def test_a_site_that_is_lost_during_the_evaluation_is_awaited_before_it_is_asked(tmp_path):
+    class Interrupted(Overlapping):
+        returns_s = 0.0
+
+        def online(self):
+            return [name for name in self.sites if name != "site-2" or self.time.now_s >= self.returns_s]
+
+        def ask(self, sites, request, model, payloads=None):
+            assert set(sites) <= set(self.online())
+            super().ask(sites, request, model, payloads)
+
+    def drop(request):
+        if (request.phase, request.round) == ("evaluate", 1):
+            sites.returns_s = sites.time.now_s + 40.0
+            return Failure(code="site_lost", reason="went offline")
+        return None
+
+    sites = Interrupted()
+    sites.sites["site-2"].fail = drop
+    state = train(tmp_path / "run", sites, rounds=2)
+    assert head_start_s(sites, 2) >= 59.0
+    assert state.rounds[2].closed.survivors == ("site-1", "site-2", "site-3")
+    assert state.rounds[2].landed["site-1"].waited_s == 30.0
+
+
+@pytest.mark.parametrize("strategy", ["scaffold", "fedadam", "median", "flwr.serverapp.strategy:FedAvg"])
+@pytest.mark.parametrize("journal", [{}, {"keep_models": 1, "keep_best": True}], ids=["default", "pruned"])
+def test_every_kind_of_strategy_has_the_same_results(tmp_path, strategy, journal):
+    tables = {"strategy": {"name": strategy}, "journal": journal}
+    sites = Overlapping()
+    assert results(train(tmp_path / "a", sites, **tables)) == results(train(tmp_path / "b", Waiting(), **tables))
+    assert head_start_s(sites, 3) == (0 if ":" in strategy else 19.0)
+    assert not list((tmp_path / "a").rglob("broadcast.*"))
+
+
 def test_a_run_that_is_interrupted_after_any_event_of_the_overlap_has_the_same_results(tmp_path):
     times_s = {"site-1": (1.0, 2.0), "site-2": (20.0, 2.0), "site-3": (8.0, 2.0)}
     keeping = {"journal": {"keep_updates": True, "keep_models": 9}}
@@ -166,10 +201,10 @@ def test_a_run_that_is_interrupted_after_any_event_of_the_overlap_has_the_same_r
     ],
 )
 def test_the_download_of_the_model_counts_as_transfer(tmp_path, sites, parts_s):
-    state = train(tmp_path / "run", sites)
-    assert parts_of(state._critical_path.rounds[2].steps_s) == parts_s
+    state = train(tmp_path / "run", sites, rounds=4)
+    assert [parts_of(state._critical_path.rounds[number].steps_s) for number in (2, 3)] == [parts_s] * 2
     facts = gather(tmp_path / "run")
-    assert [entry.state for entry in facts.rounds] == ["done"] * 3
+    assert [entry.state for entry in facts.rounds] == ["done"] * 4
     assert "transfer" in render(facts)
 
 
