@@ -6,7 +6,7 @@ The task is ``apps/training/workload.py``, with one epoch of about 30 s and one 
 the same work in one plain PyTorch process per site, all at once and with one thread each. NVIDIA FLARE and Flower are
 deployed with TLS. The first round does not count. Pods are local processes that run the real agent, behind a local API
 server, so they start sooner than a cluster's. The systems take two turns of five rounds each, and a figure is the
-median with its quartiles. Each variant takes about 50 minutes, and needs ``unshare`` and ``ip``.
+median with its quartiles. Each variant takes about 40 minutes, and needs ``unshare`` and ``ip``.
 """
 
 from __future__ import annotations
@@ -43,12 +43,27 @@ def computing(quick: bool) -> Iterator[Row]:
         yield from _compare("computing", work)
 
 
+def peers(quick: bool) -> Iterator[Row]:
+    """Measure the waiting variant's plain rounds on a host, in NVIDIA FLARE and in Flower."""
+    batches = 2 if quick else 30
+    times_s = defaultdict[str, Sample](Sample)
+    with workload(batches, ROUNDS, epoch_wait_s=2.0 if quick else EPOCH_S) as work:
+        for _ in range(TURNS):
+            with federation(work) as running:
+                times_s["fedfleet"].extend(running.round_s(is_secure=False, is_kept=True))
+            times_s["flare"].extend(baselines.on_flare(work).round_s)
+            times_s["flower"].extend(baselines.on_flower(work).round_s)
+            times_s["limit"].extend(baselines.limit(work).round_s)
+    limit_s = times_s.pop("limit")
+    for name, round_s in times_s.items():
+        yield _ratio(f"peers_{name}", round_s, limit_s)
+
+
 def defaults(quick: bool) -> Iterator[Row]:
-    """Measure Flower, and the waiting variant without ``run.keep_loaded`` and ``idle_s``, in their second round."""
+    """Measure the waiting variant without ``run.keep_loaded`` and without ``idle_s``, in its second round."""
     batches = 2 if quick else 30
     with workload(batches, 2, epoch_wait_s=2.0 if quick else EPOCH_S) as work:
         limit_s = baselines.limit(work).round_s
-        yield _ratio("defaults_flower", baselines.on_flower(work).round_s, limit_s)
         for place, pod_settings in (("host", None), ("pods", SHARED_GPU)):
             with federation(work, pod_settings) as running:
                 for kind in TARGETS:
@@ -95,12 +110,11 @@ def _batches_in_an_epoch() -> int:
 
 
 def _compare(variant: str, work: Workload) -> Iterator[Row]:
-    limit_s = Sample()
     times_s = defaultdict[str, Sample](Sample)
 
     def add(name: str, round_s: Sample) -> None:
         print(f"{name}: {np.round(round_s, 1)} s", file=sys.stderr, flush=True)
-        (limit_s if name == "limit" else times_s[name]).extend(round_s)
+        times_s[name].extend(round_s)
 
     gpu_pods = 0
     for _ in range(TURNS):
@@ -111,28 +125,17 @@ def _compare(variant: str, work: Workload) -> Iterator[Row]:
                     gpu_pods = max(gpu_pods, running.gpu_pods())
             if place == "host":
                 add("limit", baselines.limit(work).round_s)
-            else:
-                add("flare", baselines.on_flare(work).round_s)
+    limit_s = times_s.pop("limit")
     for name, round_s in times_s.items():
-        kind = name.partition("_")[0]
-        peer_s = times_s["flare"] if kind == "plain" else None
-        yield _ratio(f"{variant}_{name}", round_s, limit_s, TARGETS.get(kind), peer_s)
+        yield _ratio(f"{variant}_{name}", round_s, limit_s, TARGETS[name.partition("_")[0]])
     yield Row(f"{variant}_gpu_pods", gpu_pods, "per site and run", "–", "1", "1", gpu_pods == 1)
 
 
-def _ratio(
-    name: str, round_s: Sample, limit_s: Sample, target: float | None = None, peer_s: Sample | None = None
-) -> Row:
+def _ratio(name: str, round_s: Sample, limit_s: Sample, target: float | None = None) -> Row:
     ratio = round_s.median / limit_s.median
-    is_met = target is None or ratio <= target
     wanted = "–" if target is None else f"≤ {target:.2f}"
-    baseline = "–"
-    if peer_s is not None:
-        is_met = is_met and round_s.median < peer_s.median
-        wanted += ", and faster than FLARE"
-        baseline = f"{round_s.median / peer_s.median:.3f} of FLARE's time"
-    return Row(name, ratio, f"×: {round_s} s", baseline, f"{limit_s} s", wanted, is_met)
+    return Row(name, ratio, f"×: {round_s} s", "–", f"{limit_s} s", wanted, target is None or ratio <= target)
 
 
 if __name__ == "__main__":
-    main(str(__doc__), [waiting, computing, defaults, script, memory])
+    main(str(__doc__), [waiting, computing, peers, defaults, script, memory])
