@@ -123,6 +123,8 @@ def slow_connection(quick: bool) -> Iterator[Row]:
     limit_s = 2 * 8 * megabytes * MB / BITS_PER_S
     for kind, cost in costs.items():
         ratio = cost.round_s.median / limit_s
+        if ratio < 1:
+            raise RuntimeError("the rounds were faster than the connection, so the sites have bypassed their relays")
         yield Row(f"slow_connection_{kind}", ratio, f"×: {cost.round_s} s", "–", f"{limit_s:.1f} s", "–", True)
 
 

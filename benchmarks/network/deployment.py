@@ -96,8 +96,12 @@ class Deployment:
         for number, token in enumerate(tokens):
             home = self.directory / token.site
             home.mkdir(mode=0o700)
-            settings = {"id": token.site, "gateways": [self.address], "partition_id": number, "num_partitions": sites}
-            (home / "site.toml").write_text(tomli_w.dumps(settings | settings_of(home)))
+            settings: dict[str, Any] = {"id": token.site, "gateways": [self.address]}
+            settings |= {"partition_id": number, "num_partitions": sites}
+            settings |= settings_of(home)
+            (home / "site.toml").write_text(tomli_w.dumps(settings))
+            # Joining replaces the file's addresses with the token's.
+            token = dataclasses.replace(token, gateways=tuple(settings["gateways"]))
             (home / "join.token").touch(mode=0o600)
             (home / "join.token").write_text(token.encode())
             argv = python("fl.cli", "site", "run", "--home", str(home), "--token", f"@{home}/join.token")
