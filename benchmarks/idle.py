@@ -120,6 +120,8 @@ class Federation:
         trees = {name: _tree(child.process.pid) for name, child in roots.items()}
         before = {name: _counters(tree) for name, tree in trees.items()}
         time.sleep(watch_s)
+        if any(_tree(child.process.pid) != trees[name] for name, child in roots.items()):
+            return self._costs(watch_s)  # a process that has exited has no counters
         costs = {}
         for name, tree in trees.items():
             cpu_s, written = (
