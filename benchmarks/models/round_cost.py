@@ -1,4 +1,4 @@
-"""What a round costs beyond its training, at three deployed sites with the task of ``apps/sizes/blocks.py``.
+"""What a round costs beyond its training, at deployed sites with the task of ``apps/sizes/blocks.py``.
 
 The variants take turns, and the first round of each run does not count. A figure is the median over the rounds, and
 its spread the range between the quartiles.
@@ -34,6 +34,8 @@ TRAINING_S = 3.0
 """Long enough that a site keeps its masked update for a repeated attempt, as after a real training."""
 CPU_TARGETS = {"plain": 4.0, "secure": 6.0}
 FLARE_TARGETS = {"plain": 0.7, "secure": 1.0}
+FLARE_SITES = 2
+"""With 1 GB at three sites, FLARE would need about 21 GiB of memory."""
 MEMORY_TARGETS = {"ServerApp": 1.0, "task": 3.0}
 RTT_S = 0.03
 BITS_PER_S = 100e6
@@ -86,16 +88,20 @@ def round_memory(quick: bool) -> Iterator[Row]:
 
 
 def flare_ratio(quick: bool) -> Iterator[Row]:
-    """A plain and a secure round of 1 GB, against a plain round of NVIDIA FLARE deployed with TLS."""
+    """Rounds of 1 GB, against a plain round of NVIDIA FLARE deployed with TLS.
+
+    The plain round has two sites, like FLARE's. The secure round has three, which is its minimum.
+    """
     megabytes = 10 if quick else 1000
     costs = {kind: Costs() for kind in KINDS}
     flare_s = Sample()
     memory = Watch()
     flare_memory = Watch()
     for _ in range(TURNS):
+        with _federation(FLARE_SITES) as centre:
+            _measure(centre, costs["plain"], "plain", megabytes, rounds=3, sites=FLARE_SITES, on_sample=memory.look)
         with _federation() as centre:
-            for kind in KINDS:
-                _measure(centre, costs[kind], kind, megabytes, rounds=3, on_sample=memory.look)
+            _measure(centre, costs["secure"], "secure", megabytes, rounds=3)
         flare_s.extend(_on_flare(megabytes, 3, flare_memory))
     for kind, target in FLARE_TARGETS.items():
         round_s = costs[kind].round_s
@@ -129,9 +135,9 @@ def slow_connection(quick: bool) -> Iterator[Row]:
 
 
 @contextlib.contextmanager
-def _federation() -> Iterator[Deployment]:
+def _federation(sites: int = SITES) -> Iterator[Deployment]:
     with deployment() as centre:
-        centre.start_with_sites(SITES)
+        centre.start_with_sites(sites)
         yield centre
 
 
@@ -142,6 +148,7 @@ def _measure(
     megabytes: int,
     *,
     rounds: int,
+    sites: int = SITES,
     wait_s: float = 0.0,
     on_sample: Callable[[], None] = lambda: None,
 ) -> None:
@@ -150,7 +157,7 @@ def _measure(
     config: dict[str, Any] = {
         "run": {"name": "blocks", "rounds": rounds + 1, "keep_loaded": True},
         "task": {"name": "blocks:Blocks", "megabytes": megabytes, "wait_s": wait_s},
-        "round": {"min_online": SITES},
+        "round": {"min_online": sites},
     }
     if kind == "secure":
         config["secagg"] = {}
@@ -161,7 +168,7 @@ def _measure(
         on_sample()
 
     journal = centre.complete(config, sample)
-    commits_s = [record.time.timestamp() for record in commits_of(journal, SITES)]
+    commits_s = [record.time.timestamp() for record in commits_of(journal, sites)]
     shutil.rmtree(journal / "rounds")
     costs.round_s.extend(np.diff(commits_s))
     total_s = np.zeros(rounds)
@@ -184,12 +191,13 @@ def _cpu_s_by_part(centre: Deployment) -> Counter[str]:
 def _on_flare(megabytes: int, rounds: int, memory: Watch) -> list[float]:
     """Return the seconds of each round."""
     with tempfile.TemporaryDirectory(prefix="fedfleet-bench-") as name:
-        with flare.running("exchange.py", "job", name, megabytes * MB, rounds, SITES, folder=Path(name)) as process:
+        arguments = (name, megabytes * MB, rounds, FLARE_SITES)
+        with flare.running("exchange.py", "job", *arguments, folder=Path(name)) as process:
             while process.poll() is None:
                 memory.look()
                 time.sleep(0.25)
         received_s = np.array([np.loadtxt(path) for path in Path(name).glob("site-*.times")])
-    if received_s.shape != (SITES, rounds + 1):
+    if received_s.shape != (FLARE_SITES, rounds + 1):
         raise RuntimeError(f"FLARE's sites have received {received_s.shape} models")
     round_s = np.diff(received_s.max(axis=0))
     print(f"FLARE: {round_s.round(1)} s", file=sys.stderr, flush=True)
