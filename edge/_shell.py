@@ -1,12 +1,21 @@
-"""Writes a command as the site's owner types it, which depends on whether the Helm chart runs the site."""
+"""Writes a command as the site's owner types it, which depends on whether the Helm chart or Compose runs the site."""
 
 from __future__ import annotations
 
 import os
 
 
+def start_command() -> str:
+    """Return the command that starts a site outside Kubernetes."""
+    compose = os.environ.get("FEDFLEET_COMPOSE")
+    return f"{compose} up -d" if compose else "fl site run"
+
+
 def owner_command(command: str, *, has_stdin: bool = False) -> str:
-    """Return an ``fl site`` command, within ``kubectl exec`` if this process runs in the site's pod."""
+    """Return an ``fl site`` command, within ``exec`` if this process runs in the site's pod or container."""
+    if compose := os.environ.get("FEDFLEET_COMPOSE"):
+        verb = "exec -T" if has_stdin else "exec"
+        return f"{compose} {verb} fedfleet {command}"
     namespace = os.environ.get("FEDFLEET_NAMESPACE")
     pod = os.environ.get("FEDFLEET_POD_NAME")
     if not namespace or not pod:

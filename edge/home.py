@@ -10,6 +10,8 @@
     approvals/           studies that wait for the owner, and the owner's decisions (edge.approvals)
     notify/              which notifications the owner has been sent, and failed deliveries (edge._notify)
     console/users/       who may sign in to the owner's console (edge._console.users)
+    console/*.pem        the console's own certificate and its CA (edge._console.certificate)
+    secrets/             passwords and other private files that the owner has stored (edge._given_files)
     egress/              the log of everything that left the site (edge.egress)
     studies/             what the centre stated about each Flower run (edge.spool.studies)
     keys/                transport.key, node.key, executor.secret, serving.token: generated here, mode 0600

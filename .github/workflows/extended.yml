@@ -34,6 +34,7 @@ jobs:
           - federations-routes
           - federations-outages
           - federations-site
+          - federations-containers
           - federations-centre
           - federations-releases
           - federations-soak

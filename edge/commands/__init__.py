@@ -9,6 +9,7 @@ from edge.commands import (
     _console,
     _notify,
     _pause,
+    _write_file,
     dataset_commands,
     egress_commands,
     model_commands,
@@ -35,6 +36,7 @@ for _command in (
     _pause.resume,
     site_commands.selftest,
     _conformance.conformance,
+    _write_file.write_file,
 ):
     app.command()(_command)
 app.add_typer(policy_commands.policy, name="policy")

@@ -35,6 +35,23 @@ def run(home: HomeOption = None) -> None:
     server.serve(site)
 
 
+@app.command()
+def certificate(home: HomeOption = None) -> None:
+    """Create a key and a certificate for localhost.
+
+    For a console in a container, whose port is published on the host's loopback. It is valid for two years; run the
+    command again to renew it.
+    """
+    from edge._console import certificate as files
+
+    site = _enrolled(home)
+    fingerprint = files.create(site)
+    typer.echo(fingerprint)
+    console.say(f"compare this SHA-256 fingerprint in your browser, or let it trust {site.path / files.AUTHORITY}")
+    if site.site().console.tls_cert != files.CERTIFICATE:
+        console.say(f'under [console] in site.toml, set tls_cert = "{files.CERTIFICATE}" and tls_key = "{files.KEY}"')
+
+
 @user_app.command()
 def add(
     name: Name,

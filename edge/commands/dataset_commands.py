@@ -34,7 +34,7 @@ app = typer.Typer(help="Declare, list, check and remove this site's datasets.", 
 @app.command()
 def add(
     name: Annotated[str, typer.Argument(help="The name that runs use; a run that names none gets default.")],
-    path: Annotated[Path, typer.Argument(help="The dataset's directory or file.")],
+    path: Annotated[Path, typer.Argument(help="The dataset's directory or file.", readable=False)],
     description: Annotated[str, typer.Option(help="One line for researchers; the centre can read it.")] = "",
     columns: Annotated[
         list[str] | None,

@@ -1,4 +1,4 @@
-"""Says how to declare a dataset, which depends on whether the Helm chart runs the site."""
+"""Says how to declare a dataset, which depends on whether the Helm chart or Compose runs the site."""
 
 import os
 
@@ -8,3 +8,10 @@ def how_to_declare(arguments: str = "NAME PATH") -> str:
     if os.environ.get("FEDFLEET_NAMESPACE"):
         return "set data and datasets in the chart's values (an invitation's fl-site.yaml) or in the fleet file"
     return f"fl site dataset add {arguments}"
+
+
+def how_to_reach(otherwise: str) -> str:
+    """Return the hint for data that is missing or unreadable."""
+    if os.environ.get("FEDFLEET_COMPOSE"):
+        return "use the path in the container, such as /data, and check volumes, group_add and selinux in compose.yaml"
+    return otherwise

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import os
 import re
 import shlex
 from collections.abc import Iterator, Mapping
@@ -19,9 +20,11 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from edge import datasets, owner_files
 from edge.datasets import Dataset, _removals
+from edge.datasets._hints import how_to_reach
 from edge.datasets.dataset_paths import overlap, path_problem, real_path
 from edge.home import Home, SiteFile
 from fl.config import load, read_toml, unknown
+from fl.config.names import printable
 from fl.config.toml import read_text
 from fl.data._declarations import Declarations
 from fl.data.column_mapping import SiteTask
@@ -68,7 +71,11 @@ def add(
             raise ConfigError(f"the dataset {name} already exists", hint=f"edit {home.datasets}, or remove it first")
         path = real_path(path.expanduser())
         if problem := path_problem(path, home, must_exist=site.pods is None):
-            raise ConfigError(problem, hint="give a directory or file that holds only the data to offer")
+            hint = "give a directory or file that holds only the data to offer"
+            raise ConfigError(problem, hint=hint if os.path.exists(path) else how_to_reach(hint))
+        if os.path.exists(path) and not os.access(path, os.R_OK):
+            hint = how_to_reach("let the site's user or one of its groups read it")
+            raise ConfigError(f"user {os.getuid()} may not read {printable(str(path))}", hint=hint)
         table = dict(table)
         if not has_other_people and (population := _population(home, site, name, path, table.get("population"))):
             table["population"] = population

@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from edge._shell import start_command
 from edge.connection.certificate import ends_s, read_key
 from edge.enrolment import first_policy
 from edge.enrolment.join_client import JoinClient
@@ -137,7 +138,7 @@ def join(
                     first_policy.summarise(home, say, is_installed=first is not None)
                 if is_new and not home.egress.exists():
                     say(first_policy.EARLIER_STATE)
-                next_step = "" if is_in_pod else "; start it with fl site run"
+                next_step = "" if is_in_pod else f"; start it with {start_command()}"
                 say(f"{token.site} has joined{next_step}")
                 return True
             if not wait:

@@ -19,19 +19,22 @@ BACKDATE_BY = VALID_FOR
 _EARLIEST = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 
 
-def for_loopback(name: str, valid_for: datetime.timedelta = VALID_FOR) -> tuple[bytes, bytes, bytes]:
+def for_loopback(
+    name: str, valid_for: datetime.timedelta = VALID_FOR, *, backdate_by: datetime.timedelta = BACKDATE_BY
+) -> tuple[bytes, bytes, bytes]:
     """Return a throwaway CA certificate, a server certificate for loopback, and the server's key, all as PEM.
 
     Args:
         name: The CA's name.
         valid_for: The time from now until the certificates expire.
+        backdate_by: The time for which they have already been valid.
 
     Guarantees:
         The CA's private key is discarded, so it never signs a second certificate.
     """
     ca_key, key = ec.generate_private_key(ec.SECP256R1()), ec.generate_private_key(ec.SECP256R1())
     now = datetime.datetime.now(datetime.UTC)
-    since = max(now - BACKDATE_BY, _EARLIEST)
+    since = max(now - backdate_by, _EARLIEST)
     until = now + valid_for
     ca = authority(ca_key, name, since=since, until=until)
     names = server_names(("localhost", "127.0.0.1", "::1"))

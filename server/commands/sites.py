@@ -48,7 +48,8 @@ _Out = Annotated[
 _Cluster = Annotated[
     str | None,
     typer.Option(
-        metavar="KIND", help="Write an invitation for k3s, microk8s, kubernetes, openshift, or none (a host)."
+        metavar="KIND",
+        help="Write an invitation for k3s, microk8s, kubernetes, openshift, docker, podman, or none (a host).",
     ),
 ]
 _Values = Annotated[
@@ -80,7 +81,8 @@ def add(
 ) -> None:
     """Invite a new site and print its single-use join token.
 
-    With --cluster, write the directory invitation-ID instead: the token, the Helm chart, and the site's commands.
+    With --cluster, write the directory invitation-ID instead: the token, the Helm chart or a Compose file, and the
+    site's commands.
     """
     sites = [site, *(more or ())]
     _invite(centre, sites, hours, out, cluster, values or [], namespace, is_rejoining=False, as_json=as_json)
@@ -146,7 +148,7 @@ def _invite(
         _output_token(create_token(sites[0], hours), out, as_json)
     if not as_json:
         command = f"fl server site rejoin {sites[0]} --cluster KIND"
-        console.say(f"for Kubernetes, replace this token with an invitation that has the chart and commands: {command}")
+        console.say(f"for Kubernetes, Docker or Podman, replace this token with an invitation: {command}")
 
 
 def _write_invitations(centre: Centre, invitations: Invitations, hours: float | None, as_json: bool) -> None:
@@ -163,9 +165,8 @@ def _write_invitations(centre: Centre, invitations: Invitations, hours: float | 
             console.say(f"invitation for {site}: works once, until {iso(token.expires_s)}; gateway {token.gateways[0]}")
             if not as_json:
                 console.out.print(directory, markup=False, emoji=False, soft_wrap=True)
-    if invitations.unset_images:
-        unset = " and ".join(invitations.unset_images)
-        console.warn(f"a new site's owner must set {unset}; or pass --values with the file from fl fleet images")
+    for warning in invitations.warnings(token.gateways):
+        console.warn(warning)
     if as_json:
         console.print_json(facts)
         return

@@ -14,6 +14,7 @@ REQUIREMENTS = {
     "simulators": ("flwr[simulation]==1.41.0", "pfl==0.6.0"),
     "opacus": ("opacus==1.6.0",),
     "keras": ("keras==3.16.0",),
+    "podman-compose": ("podman-compose==1.6.0",),
     "appfl": (
         "--no-deps",
         *("appfl==1.12.0", "omegaconf==2.3.0", "antlr4-python3-runtime==4.9.3", "opacus==1.6.0", "opt-einsum==3.4.0"),

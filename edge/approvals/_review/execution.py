@@ -1,4 +1,4 @@
-"""The section on how custom code is run: a script's command, and a work directory."""
+"""The section on how custom code is run: its isolation, a script's command, and a work directory."""
 
 from __future__ import annotations
 
@@ -13,10 +13,17 @@ from fl.config._project import manifest, script
 from fl.errors import ConfigError
 from fl.flower import _app_settings, signing
 
+_NOT_ISOLATED = (
+    "The code runs with the site's own account, also if the site is in a container. It can read the site's keys and "
+    "all its datasets, and use its network. Task pods on Kubernetes prevent this."
+)
+
 
 def sections(files: Mapping[str, bytes], site: SiteFile, *, is_app: bool) -> list[Section]:
-    """Return the section for a bundle, unless it has neither. The site refuses a bundle that is invalid."""
+    """Return the section for a bundle, if there is something to say. The site refuses a bundle that is invalid."""
     statements: list[Statement] = []
+    if site.pods is None:
+        statements.append(Statement(_NOT_ISOLATED, "Isolation"))
     listings = []
     with contextlib.suppress(ConfigError, ValueError, LookupError, TypeError, AttributeError):
         project = None if is_app else manifest.of_files(files)

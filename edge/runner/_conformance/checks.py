@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Literal, Protocol
 
 from edge import datasets
+from edge.datasets._hints import how_to_reach
 from edge.home import Home
 from edge.runner._conformance import task
 from edge.runner._conformance.task import Question
@@ -203,9 +204,11 @@ def _describe_dataset(name: str, question: Question, finding: Mapping[str, Any])
     path = question.path
     if finding["error"]:
         fix = f"check the path and its links, and that user {finding['user']} or group {finding['group']} may read it"
+        fix = how_to_reach(fix)
         if finding["has_readable_file"]:
             return Check(name, "warning", f"a task cannot open all of {path}: {finding['error']}", fix)
         return Check(name, "failed", f"a task cannot open {path}: {finding['error']}", fix)
     if not finding["has_readable_file"]:
-        return Check(name, "warning", f"a task finds no file in {path}", "check the path, and which node has the data")
+        fix = how_to_reach("check the path, and which node has the data")
+        return Check(name, "warning", f"a task finds no file in {path}", fix)
     return Check(name, "ok", f"a task can open the files of {path}")

@@ -13,6 +13,7 @@ import tempfile
 from collections.abc import Callable, Collection, Sequence
 from pathlib import Path
 from typing import Any
+from urllib.parse import urlsplit
 
 import jinja2
 
@@ -23,12 +24,14 @@ from fl.link.token import JoinToken
 from fl.secagg.identity import fingerprint
 from fl.secagg.roster import iso
 from fl.system._file_errors import writing
+from fl.system._loopback import is_loopback
 from fl.system.files import write_atomic
-from server.commands._invitation import values
+from server.commands._invitation import containers, values
 from server.commands._invitation.clusters import CLUSTERS
 
 _CHART = "fl-site"
 _NAMESPACE = "fl-system"
+_KINDS = (*CLUSTERS, *containers.ENGINES, "none")
 
 
 class Invitations:
@@ -48,16 +51,19 @@ class Invitations:
         parent: Path,
         is_rejoining: bool,
     ) -> None:
-        if kind not in (*CLUSTERS, "none"):
-            raise unknown("cluster", kind, (*CLUSTERS, "none"))
+        if kind not in _KINDS:
+            raise unknown("cluster", kind, _KINDS)
         self.sites = sites
         self._kind = kind
         self._cluster = CLUSTERS.get(kind)
+        self._engine = containers.ENGINES.get(kind)
         self._namespace_pattern = _NAMESPACE if namespace is None else namespace
         self._parent = parent
         self.is_rejoining = is_rejoining
-        if self._cluster is None and (value_files or namespace is not None):
+        if kind == "none" and (value_files or namespace is not None):
             raise ConfigError("--values and --namespace do not apply to --cluster none", hint="leave them out")
+        if self._engine and namespace is not None:
+            raise ConfigError(f"--namespace does not apply to --cluster {kind}", hint="leave it out")
         self._operator_values = values.read(value_files, _charts.directory(_CHART))
         for site in sites:
             self._check_site(site)
@@ -66,7 +72,27 @@ class Invitations:
     def unset_images(self) -> list[str]:
         """The keys of the images that keep the chart's default, which no registry has."""
         given = dict(values.flatten(self._operator_values))
-        return [key for key in ("image", "tasks.image") if self._cluster and f"{key}.repository" not in given]
+        needed = []
+        if self._cluster:
+            needed.append("image")
+        if self._cluster or self._engine:
+            needed.append("tasks.image")
+        return [key for key in needed if f"{key}.repository" not in given]
+
+    def warnings(self, gateways: Sequence[str]) -> list[str]:
+        """Return what the operator should correct before sending the invitations."""
+        warnings = []
+        if self.unset_images:
+            unset = "the image in compose.yaml" if self._engine else " and ".join(self.unset_images)
+            warnings.append(f"a new site's owner must set {unset}; or pass --values with the file from fl fleet images")
+        if self._engine is None:
+            return warnings
+        if ignored := containers.ignored_keys(self._operator_values):
+            warnings.append(f"these values apply only to Kubernetes, and are ignored: {', '.join(ignored)}")
+        hosts = [urlsplit(f"//{address}").hostname or "" for address in gateways]
+        if all(map(is_loopback, hosts)):
+            warnings.append("a container cannot reach a gateway on loopback; add another to addresses in server.toml")
+        return warnings
 
     def directory(self, site: str) -> Path:
         """Return the path of a site's invitation."""
@@ -132,20 +158,29 @@ class Invitations:
             reinvite += f" --namespace {namespace}"
         if self._operator_values:
             reinvite += " --values FILE"
+        version = importlib.metadata.version("fedfleet")
         context = {
             "token": token,
             "expires": iso(token.expires_s),
             "roster_key": fingerprint(token.roster_authority),
             "reinvite": reinvite,
             "is_rejoining": self.is_rejoining,
-            "version": importlib.metadata.version("fedfleet"),
+            "version": version,
             "cluster": self._cluster,
+            "engine": self._engine,
             "namespace": namespace,
             "chart": chart,
             "operator_values": list(values.flatten(self._operator_values)),
             "unset_images": self.unset_images,
         }
-        files = ["README.txt", "install.sh", "fl-site.yaml"] if self._cluster else ["README.txt"]
+        files = ["README.txt"]
+        if self._cluster:
+            files += ["install.sh", "fl-site.yaml"]
+        if self._engine:
+            files += ["compose.yaml", "site.toml"]
+            context["container"] = containers.describe(
+                token.site, version, self._operator_values, _charts.directory(_CHART)
+            )
         texts = {file: templates.get_template(f"{file}.jinja").render(context) for file in files}
         if self._cluster:
             header = "# From the centre's operator; see README.txt. Put your own values into fl-site.yaml.\n"

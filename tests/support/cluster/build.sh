@@ -85,6 +85,7 @@ make_vm_root() {
 [ "$(id -u)" -eq 0 ] || { say "root is needed: it installs packages"; exit 2; }
 if [ "${1:-}" = engines ]; then
     install_packages buildah podman runc docker-registry busybox-static
+    install_packages catatonit containernetworking-plugins iptables iproute2 debootstrap rsync systemd
     exit
 fi
 # shellcheck disable=SC2086

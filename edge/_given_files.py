@@ -1,0 +1,75 @@
+"""Stores a file that the owner gives to a site whose state directory has no editor, as in a container's volume."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from edge import datasets
+from edge.enrolment.first_policy import is_enrolled
+from edge.home import Home, SiteFile
+from fl.config import load, read_toml
+from fl.config.names import printable
+from fl.config.toml import MAX_BYTES, _decoded, parse_toml
+from fl.errors import ConfigError
+from fl.policy.loader import Policy
+from fl.policy.signatures import PINNED, signature_path
+from fl.system import state_directory
+from fl.system._file_errors import writing
+from fl.system.files import write_atomic
+
+_SIGNED = (Path("policy.toml"), Path("datasets.toml"))
+_NAMES = ("site.toml", *map(str, _SIGNED), *(str(signature_path(path)) for path in _SIGNED), str(PINNED))
+"""The site's own keys and ledgers are not among them, so that a wrong name cannot destroy one."""
+_SECRET = re.compile(r"secrets/\w[\w.-]{0,99}")
+
+
+def check_name(name: str) -> None:
+    """Raise ``ConfigError`` unless the owner may write this file."""
+    if name not in _NAMES and not _SECRET.fullmatch(name):
+        hint = f"name one of {', '.join(_NAMES)}, or secrets/NAME"
+        raise ConfigError(f"{printable(name[:80])} is not one of the owner's files", hint=hint)
+
+
+def write(home: Home, name: str, content: bytes) -> Path:
+    """Check a file, and store it byte for byte, so that a signature from another computer matches.
+
+    Raises:
+        ConfigError: If the name or the content is invalid. The earlier file is then unchanged.
+        StorageError: If the file cannot be written.
+    """
+    check_name(name)
+    path = home.path / name
+    if not content.strip():
+        raise ConfigError(f"the input for {name} is empty", hint="add < FILE to the command")
+    if len(content) > MAX_BYTES:
+        raise ConfigError(f"the input for {name} exceeds {MAX_BYTES >> 20} MiB", hint="check the file after <")
+    if path.is_symlink():
+        hint = "on Kubernetes, change the ConfigMap, the chart's values or the fleet file"
+        raise ConfigError(f"{path} is a symbolic link to {path.readlink()}, so it is managed elsewhere", hint=hint)
+    if path == home.site_file:
+        _check_settings(home, _decoded(content, Path(name)))
+    elif not home.site_file.exists():
+        home.site()  # so that a mistyped --home is an error
+    elif path == home.policy:
+        Policy.from_text(_decoded(content, Path(name)), Path(name))
+    elif path == home.datasets:
+        datasets.parse(_decoded(content, Path(name)), path)
+    with writing(path):
+        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+    write_atomic(path, content, mode=0o600)
+    return path
+
+
+def _check_settings(home: Home, text: str) -> None:
+    tables = parse_toml(text, "site.toml")
+    settings = load(SiteFile, state_directory.expand(tables, home.path))
+    if not is_enrolled(home):
+        return
+    try:
+        site_id = read_toml(home.site_file).get("id", settings.id)
+    except ConfigError:  # the owner is replacing a damaged file
+        return
+    if settings.id != site_id:
+        message = f"the new site.toml is for the site {settings.id}, and {home.path} belongs to {site_id}"
+        raise ConfigError(message, hint="give each site its own state directory")

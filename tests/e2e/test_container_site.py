@@ -1,0 +1,288 @@
+"""An owner follows an invitation, and the container trains with a site on a host and one with task pods."""
+
+import contextlib
+import dataclasses
+import hashlib
+import json
+import os
+import re
+import socket
+import ssl
+import subprocess
+import time
+from pathlib import Path
+
+import pytest
+import tomli_w
+
+from fl.journal.event_log import load_state
+from server.local import shards
+from tests.support import engines, old_release, owner_console
+from tests.support.cluster import built
+from tests.support.local_pods import LocalPods
+from tests.support.real_centre import RealCentre
+from tests.support.recovery import online_nodes
+from tests.support.up import FL, fl
+
+pytestmark = [
+    pytest.mark.federation,
+    pytest.mark.extended,
+    pytest.mark.cold,  # a fork server is in another network namespace
+    pytest.mark.skipif(not engines.IS_AVAILABLE, reason=f"needs root and {engines.PROGRAMS}"),
+]
+
+IN_CONTAINER, ON_HOST, IN_PODS = SITES = ("site-1", "site-2", "site-3")
+NEW, OLD = "localhost/fl-site-torch:new", "localhost/fl-site-torch:old"
+STATE = "/var/lib/fedfleet"
+DATA_GROUP = 2000
+TASK = """
+import os, time
+import fl, torch
+from fl.tasks.builtin.digits import Digits
+
+class Interrupted(Digits):
+    def fit(self, model, data, training, seed):
+        site = fl.tasks.current_site()
+        if "FEDFLEET_COMPOSE" in os.environ:
+            torch.ones(32 << 20).share_memory_()  # twice an engine's default for /dev/shm
+            (site.work_dir / f"round-{site.round}").touch()
+            if site.round == 2 and not (site.work_dir / "interrupted").exists():
+                (site.work_dir / "interrupted").touch()
+                time.sleep(600)
+            assert (site.work_dir / "round-1").exists()
+        return super().fit(model, data, training, seed)
+"""
+
+
+class Centre(RealCentre):
+    def initialise(self, config):
+        addresses = (f"{engines.HOST}:8443",)
+        gateway = dataclasses.replace(config.gateway, listen=addresses)
+        super().initialise(dataclasses.replace(config, addresses=addresses, gateway=gateway))
+
+
+class Owner:
+    """Types commands in the invitation's directory."""
+
+    def __init__(self, folder, env, kind):
+        self.folder = folder
+        self.env = env | {"https_proxy": "http://owner:hunter2@127.0.0.1:1"}
+        self.compose = {"docker": "docker compose", "podman": "podman-compose"}[kind]
+
+    def type(self, line):
+        options = {"cwd": self.folder, "env": self.env, "stdin": subprocess.DEVNULL, "timeout": 300}
+        done = subprocess.run(["sh", "-c", line], capture_output=True, text=True, **options)
+        print(f"$ {line}", done.stdout[:1500] + done.stderr[-1500:], sep="\n")
+        return done
+
+    def run(self, line):
+        done = self.type(line)
+        assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}"
+        return done.stdout
+
+    def exec(self, line):
+        return self.run(f"{self.compose} exec -T fedfleet {line}")
+
+    def step(self, number):
+        """Return the commands of one of the README's steps."""
+        text = re.search(rf"(?ms)^{number}\. .*?\n\n", (self.folder / "README.txt").read_text())[0]
+        return re.findall(r"(?m)^    (\S.*)", text)
+
+    def edit(self, name, old, new):
+        text, count = re.subn(old, new, (self.folder / name).read_text())
+        assert count, old
+        (self.folder / name).write_text(text)
+
+    def container(self):
+        (container,) = self.run("podman ps -aq --filter label=com.docker.compose.service=fedfleet").split()
+        return json.loads(self.run(f"podman inspect {container}"))[0]
+
+    def is_healthy(self):
+        return self.type(f"podman healthcheck run {self.container()['Id']}").returncode == 0
+
+
+@pytest.fixture(scope="module")
+def archives(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("images")
+    built.make("site-torch")
+    old_release.install(folder / "old", "4733e675")
+    built.with_sources("site-torch", next(folder.glob("old/lib/*/site-packages")), folder / "old.tar")
+    yield {NEW: built.TESTED / "site-torch.tar", OLD: folder / "old.tar"}
+    (folder / "old.tar").unlink()
+
+
+@pytest.fixture(scope="module")
+def env(archives):
+    with engines.engines() as env:
+        for name, archive in archives.items():
+            engines.load_image(archive, name, env)
+        yield env
+
+
+@pytest.fixture
+def centre(env, tmp_path, monkeypatch):
+    with contextlib.ExitStack() as stack:
+        pods = stack.enter_context(contextlib.closing(LocalPods(tmp_path / "pods")))
+        monkeypatch.setenv("KUBECONFIG", str(pods.kubeconfig))
+        centre = Centre(tmp_path, sites=0)
+        stack.callback(centre.end)
+        directories = [tmp_path / site / "data" for site in SITES]
+        for directory in directories:
+            directory.mkdir(parents=True)
+        shards.write(shards.ShardsConfig(task="digits"), directories)
+        centre.start_site(ON_HOST, work_mib=10)
+        centre.start_site(IN_PODS, work_mib=10, pods=pods.config_for(tmp_path / IN_PODS))
+        yield centre
+
+
+@pytest.fixture(params=["podman", "docker"])
+def owner(request, centre, env, tmp_path):
+    (tmp_path / "images.yaml").write_text("tasks: {image: {repository: localhost/fl-site-torch, tag: new}}")
+    options = ["--cluster", request.param, "--values", tmp_path / "images.yaml", "--out", tmp_path]
+    done = fl("server", "site", "invite", IN_CONTAINER, *options, home=centre.home.path)
+    assert done.returncode == 0, done.stderr
+    owner = Owner(tmp_path / f"invitation-{IN_CONTAINER}", env, request.param)
+    yield owner
+    owner.type(f"{owner.compose} logs --tail=10")
+    owner.run(f"{owner.compose} down --volumes")
+    owner.run(f"podman volume rm fedfleet-{IN_CONTAINER}-state")  # which fails if "down" has deleted it
+
+
+def test_an_owner_installs_recreates_and_downgrades_a_site(owner, centre):
+    install(owner, centre)
+    check_confinement(owner)
+    check_console(owner)
+    train_through_a_new_container(owner, centre)
+    go_back_and_upgrade(owner, centre)
+
+
+def install(owner, centre):
+    data = centre.folder / IN_CONTAINER / "data"
+    for path in (data, *data.rglob("*")):
+        os.chown(path, 0, DATA_GROUP)
+        path.chmod(0o750 if path.is_dir() else 0o640)
+    owner.edit("compose.yaml", "/srv/fedfleet-data", str(data))
+    for line in owner.step(2) + owner.step(3):
+        owner.run(line)
+    add_dataset, conformance, status = owner.step(4)
+    unreadable = owner.type(add_dataset)
+    assert unreadable.returncode == 2
+    assert "group_add" in unreadable.stdout + unreadable.stderr
+
+    owner.edit("compose.yaml", "#group_add", "group_add")
+    owner.run(f"{owner.compose} up -d")
+    centre.wait(owner.is_healthy, "the health check")
+    owner.run(add_dataset)
+    assert "a task can open" in owner.run(conformance)
+    assert "connected" in owner.run(status)
+    assert "version = 3" in owner.exec(f"cat {STATE}/policy.toml")
+
+
+def check_confinement(owner):
+    container = owner.container()
+    token = (owner.folder / "token").read_text().strip()
+    for secret in (token, "hunter2"):
+        assert secret not in json.dumps(container)
+    status = dict(line.split(":\t") for line in owner.exec("cat /proc/self/status").splitlines())
+    assert set(status["Uid"].split()) == {"10001"}
+    assert int(status["CapBnd"], 16) == 0
+    assert status["NoNewPrivs"] == "1"
+    mounts = {line.split()[1]: line.split()[3][:2] for line in owner.exec("cat /proc/mounts").splitlines()}
+    assert (mounts["/"], mounts["/data"]) == ("ro", "ro")
+    assert {mount["Destination"] for mount in container["Mounts"]} == {STATE, "/data"}
+    assert owner.exec("readlink /proc/self/ns/net").strip() != str(Path("/proc/thread-self/ns/net").readlink())
+    assert (container["HostConfig"]["Memory"], container["HostConfig"]["PidsLimit"]) == (8 << 30, 4096)
+    assert not any((container["HostConfig"]["PortBindings"] or {}).values())
+    assert "edge._console" not in owner.run(f"podman top {container['Id']} args")
+
+
+def check_console(owner):
+    create_key, add_user, *apply = owner.step(5)
+    fingerprint = re.search(r"(\w\w:){31}\w\w", owner.run(create_key))[0]
+    token = json.loads(owner.run(add_user + " --json"))["token"]
+    owner.edit("site.toml", r"(?s)#\[console\].*", lambda table: table[0].replace("#", ""))
+    owner.edit("compose.yaml", "#ports", "ports")
+    for line in apply:
+        owner.run(line)
+    trust = ssl.create_default_context(cadata=owner.exec(f"cat {STATE}/console/ca.pem"))
+    deadline = time.monotonic() + 120
+    while "the console is at" not in owner.type(f"{owner.compose} exec -T fedfleet cat {STATE}/console.log").stdout:
+        assert time.monotonic() < deadline
+    with owner_console.client("https://localhost:8600", verify=trust) as http:
+        assert "No study is waiting" in owner_console.submit_form(http, http.get("/"), "sign-in", token=token).text
+    served = ssl.PEM_cert_to_DER_cert(ssl.get_server_certificate(("127.0.0.1", 8600)))
+    assert hashlib.sha256(served).digest().hex(":").upper() == fingerprint
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection((engines.HOST, 8600))
+
+
+def train_through_a_new_container(owner, centre):
+    journal = start_run(centre, "interrupted:Interrupted", code={"work_directory": True})
+    (study,) = centre.wait(lambda: json.loads(owner.exec("fl site study list --json")), "the study")
+    _, show, approve = (line.replace(" ID", f" {study['id']}") for line in owner.step(6))
+    assert "can read the site's keys" in " ".join(owner.run(show).split())
+    tomorrow = time.strftime("%Y-%m-%d", time.gmtime(time.time() + 86_400))
+    owner.run(approve.replace("DATE", tomorrow) + " --accept-risk")
+
+    def is_held():
+        assert not load_state(journal).ended, load_state(journal).ended
+        return owner.exec(f"find {STATE}/work -name interrupted")
+
+    centre.wait(is_held, "round 2")
+    host_name = owner.exec("cat /etc/hostname")
+    owner.run(f"{owner.compose} stop")
+    assert owner.container()["State"]["ExitCode"] == 130  # it has handled SIGTERM, and was not killed
+    owner.run(f"{owner.compose} down")
+    owner.run(f"{owner.compose} up -d")
+    assert owner.exec("cat /etc/hostname") != host_name
+    finish(centre, journal)
+
+    assert not re.search(r"\) Z ", owner.exec("sh -c 'cat /proc/[0-9]*/stat || true'"))
+    for site in SITES:
+        (journal.parent / "data").mkdir(exist_ok=True)
+        (journal.parent / "data" / site).symlink_to(centre.folder / site / "data")
+    argv = [FL, "sim", "parity", journal, "--data", journal.parent / "data", "--json"]
+    proved = subprocess.run(argv, capture_output=True, text=True)
+    assert proved.returncode == 0, proved.stdout + proved.stderr
+    assert json.loads(proved.stdout)["is_same"]
+
+
+def go_back_and_upgrade(owner, centre):
+    identity = owner.exec(f"cat {STATE}/identity.pub")
+    owner.exec(f"cat {STATE}/policy.toml > policy.toml")
+    owner.edit("policy.toml", r"(?m)^hold_small_changes.*", "")
+    owner.edit("site.toml", r"(?m)^work_mib.*", "")
+    for name in ("policy.toml", "site.toml"):
+        owner.exec(f"fl site write-file {name} < {name}")
+    for before, after in ((NEW, OLD), (OLD, NEW)):
+        owner.edit("compose.yaml", before, after)
+        owner.run(f"{owner.compose} up -d")
+        assert ("write-file" in owner.exec("fl site --help")) == (after == NEW)
+        centre.wait(owner.is_healthy, "the health check")
+        finish(centre, start_run(centre, "digits"))
+    assert owner.exec(f"cat {STATE}/identity.pub") == identity
+    owner.exec("fl site log verify")
+
+
+def start_run(centre, task, **tables):
+    folder = centre.folder / "project"
+    folder.mkdir(exist_ok=True)
+    (folder / "interrupted.py").write_text(TASK)
+    config = {
+        "run": {"rounds": 3},
+        "task": {"name": task, "network": "linear"},
+        "round": {"min_online": 3, "quorum": 3},
+        "secagg": {},
+    }
+    (folder / "run.toml").write_text(tomli_w.dumps(config | tables))
+    centre.wait(lambda: online_nodes(centre.home) == set(SITES), "the sites")
+    done = fl("run", "start", folder / "run.toml", "--detach", "--json", home=centre.home.path)
+    assert done.returncode == 0, done.stderr
+    return Path(json.loads(done.stdout)["journal"])
+
+
+def finish(centre, journal):
+    centre.wait(lambda: load_state(journal).ended, "the run")
+    state = load_state(journal)
+    assert state.status == "completed", state.ended
+    assert state.round(3).evaluated["sites"].sites == 3
