@@ -47,18 +47,29 @@ def write(home: Home, name: str, content: bytes) -> Path:
     if path.is_symlink():
         hint = "on Kubernetes, change the ConfigMap, the chart's values or the fleet file"
         raise ConfigError(f"{path} is a symbolic link to {path.readlink()}, so it is managed elsewhere", hint=hint)
-    if path == home.site_file:
-        _check_settings(home, _decoded(content, Path(name)))
-    elif not home.site_file.exists():
-        home.site()  # so that a mistyped --home is an error
-    elif path == home.policy:
-        Policy.from_text(_decoded(content, Path(name)), Path(name))
-    elif path == home.datasets:
-        datasets.parse(_decoded(content, Path(name)), path)
+    if path != home.site_file and not home.site_file.exists():
+        raise ConfigError(f"{home.path} has no site.toml", hint="check --home, or write site.toml first")
+    try:
+        _check_content(home, path, content)
+    except ConfigError as err:
+        raise ConfigError(f"{name} was not written: {err.message}", hint=err.hint) from err
     with writing(path):
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
     write_atomic(path, content, mode=0o600)
     return path
+
+
+def _check_content(home: Home, path: Path, content: bytes) -> None:
+    if path not in (home.site_file, home.policy, home.datasets):
+        return
+    name = Path(path.name)
+    text = _decoded(content, name)
+    if path == home.site_file:
+        _check_settings(home, text)
+    elif path == home.policy:
+        Policy.from_text(text, name)
+    else:
+        datasets.parse(text, path)
 
 
 def _check_settings(home: Home, text: str) -> None:
@@ -71,5 +82,5 @@ def _check_settings(home: Home, text: str) -> None:
     except ConfigError:  # the owner is replacing a damaged file
         return
     if settings.id != site_id:
-        message = f"the new site.toml is for the site {settings.id}, and {home.path} belongs to {site_id}"
+        message = f"it is for the site {settings.id}, and {home.path} belongs to {site_id}"
         raise ConfigError(message, hint="give each site its own state directory")

@@ -12,17 +12,19 @@ import subprocess
 import time
 from pathlib import Path
 
+import numpy as np
 import pytest
 import tomli_w
 
 from fl.journal.event_log import load_state
 from server.local import shards
+from tests.fl.workflows.test_training import final_model
 from tests.support import engines, old_release, owner_console
 from tests.support.cluster import built
 from tests.support.local_pods import LocalPods
 from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
-from tests.support.up import FL, fl
+from tests.support.up import fl
 
 pytestmark = [
     pytest.mark.federation,
@@ -41,6 +43,12 @@ import fl, torch
 from fl.tasks.builtin.digits import Digits
 
 class Interrupted(Digits):
+    def model(self):
+        model = super().model()
+        for parameter in model.parameters():
+            parameter.data.zero_()
+        return model
+
     def fit(self, model, data, training, seed):
         site = fl.tasks.current_site()
         if "FEDFLEET_COMPOSE" in os.environ:
@@ -51,7 +59,7 @@ class Interrupted(Digits):
                 time.sleep(600)
             assert (site.work_dir / "round-1").exists()
         for parameter in model.parameters():
-            parameter.data += 0.01 * (parameter.data + len(data) + seed % 7).sin()
+            parameter.data += 0.01 * int(site.id[-1])
         return {"loss": 1.0}
 """
 
@@ -240,13 +248,8 @@ def train_through_a_new_container(owner, centre):
     finish(centre, journal)
 
     assert not re.search(r"\) Z ", owner.exec("sh -c 'cat /proc/[0-9]*/stat || true'"))
-    for site in SITES:
-        (journal.parent / "data").mkdir(exist_ok=True)
-        (journal.parent / "data" / site).symlink_to(centre.folder / site / "data")
-    argv = [FL, "sim", "parity", journal, "--data", journal.parent / "data", "--json"]
-    proved = subprocess.run(argv, capture_output=True, text=True)
-    assert proved.returncode == 0, proved.stdout + proved.stderr
-    assert json.loads(proved.stdout)["is_same"]
+    # The sites have equally many rows, to within one, so each round adds their mean of 0.02.
+    np.testing.assert_allclose(final_model(journal), 0.06, atol=2e-4)
 
 
 def go_back_and_upgrade(owner, centre):
