@@ -19,7 +19,9 @@ from fl.system._file_errors import writing
 from fl.system.files import write_atomic
 
 _SIGNED = (Path("policy.toml"), Path("datasets.toml"))
-_NAMES = ("site.toml", *map(str, _SIGNED), *(str(signature_path(path)) for path in _SIGNED), str(PINNED))
+_HEX_DIGITS = {str(signature_path(path)): 128 for path in _SIGNED} | {str(PINNED): 64}
+"""The lengths of the signatures and of the public key."""
+_NAMES = ("site.toml", *map(str, _SIGNED), *_HEX_DIGITS)
 """The site's own keys and ledgers are not among them, so that a wrong name cannot destroy one."""
 _SECRET = re.compile(r"secrets/\w[\w.-]{0,99}")
 
@@ -60,6 +62,10 @@ def write(home: Home, name: str, content: bytes) -> Path:
 
 
 def _check_content(home: Home, path: Path, content: bytes) -> None:
+    digits = _HEX_DIGITS.get(str(path.relative_to(home.path)))
+    if digits and not re.fullmatch(rb"[0-9a-fA-F]{%d}" % digits, content.strip()):
+        hint = "give the public key or the signature, and never the private key"
+        raise ConfigError(f"it must consist of {digits} hexadecimal digits", hint=hint)
     if path not in (home.site_file, home.policy, home.datasets):
         return
     name = Path(path.name)

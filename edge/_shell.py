@@ -5,6 +5,13 @@ from __future__ import annotations
 import os
 
 
+def join_command() -> str:
+    """Return the command that enrols a site outside Kubernetes."""
+    if compose := os.environ.get("FEDFLEET_COMPOSE"):
+        return f"{compose} run --rm -T fedfleet site join - --policy strict < token"
+    return "fl site join TOKEN"
+
+
 def start_command() -> str:
     """Return the command that starts a site outside Kubernetes."""
     compose = os.environ.get("FEDFLEET_COMPOSE")

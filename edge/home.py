@@ -52,6 +52,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Literal
 
+from edge._shell import join_command
 from fl.config import check_range, check_site_name, load, read_toml
 from fl.config._bounds import NonNegative, NonNegativeInt, Positive, PositiveInt, Range, check_bounds
 from fl.config._project.script import check_environment_name
@@ -457,7 +458,7 @@ class Home:
             cause = "no site.toml" if self.path.exists() else "no such directory"
             raise ConfigError(
                 f"{self.path} is not a site's state directory: {cause}",
-                hint="fl site join TOKEN",
+                hint=join_command(),
                 code="no_state_directory",
             )
         site = load(SiteFile, state_directory.expand(read_toml(self.site_file), self.path))

@@ -157,21 +157,20 @@ def approve(
     ] = None,
 ) -> None:
     """Approve a study until a date."""
+    from edge import owner_files
     from edge.approvals import _summary, decisions, store
     from fl.policy.analyses import _BY_SITE
-    from fl.secagg.storage import read_identity
     from fl.system.files import check_exists
 
     check_exists(key, password_file)
     site, policy = _open(home)
     entry = store.find(site, study)
-    password = password_file.read_bytes().rstrip(b"\n") if password_file else None
     decisions.approve(
         site,
         policy,
         entry,
         until,
-        read_identity(key, "owner", password) if key else None,
+        owner_files.read_key(key, password_file),
         accept_risk=accept_risk,
         reviewed=reviewed,
     )

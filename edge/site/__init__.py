@@ -16,6 +16,7 @@ import sys
 from collections.abc import Callable, Iterator
 
 from edge import supernode
+from edge._shell import join_command
 from edge.enrolment import first_policy
 from edge.home import PRIVATE_LOG, TASKS_LOG, Home, SiteFile
 from edge.link.superlink.local import local_certificate
@@ -25,6 +26,7 @@ from edge.serving.supervisor import Supervisor
 from edge.site import site_log
 from edge.site._standby import Standby
 from edge.status.crashes import CrashLog
+from fl.errors import ConfigError
 from fl.flower.wire._versions import require_supported_flower
 from fl.policy import _history
 from fl.policy.signatures import PINNED
@@ -77,6 +79,9 @@ def run(home: Home, *, say: Callable[[str], None], log: CombinedLog | None = Non
         StorageError: If the state directory cannot be written.
     """
     site = home.site()
+    if not first_policy.is_enrolled(home):
+        # Otherwise ``prepare`` would write the open policy, which a later join with --policy would keep.
+        raise ConfigError(f"{site.id} has not joined: {home.chain} is missing", hint=join_command())
 
     def warn(line: str) -> None:
         if log is None:

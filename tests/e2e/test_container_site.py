@@ -19,7 +19,7 @@ import tomli_w
 from fl.journal.event_log import load_state
 from server.local import shards
 from tests.fl.workflows.test_training import final_model
-from tests.support import engines, old_release, owner_console
+from tests.support import engines, old_release, owner_console, pages
 from tests.support.cluster import built
 from tests.support.local_pods import LocalPods
 from tests.support.real_centre import RealCentre
@@ -64,6 +64,14 @@ class Interrupted(Digits):
 """
 
 
+def documented(language, kind):
+    """Return the commands of the guide's first block in a language, for this site and engine."""
+    text = pages.fences("docs/how-to/run-a-site-in-a-container.md", language)[0].replace("clinic-7", IN_CONTAINER)
+    if kind == "podman":
+        text = text.replace("docker compose", "podman-compose").replace("docker", "podman")
+    return text.splitlines()
+
+
 class Centre(RealCentre):
     def initialise(self, config):
         addresses = (f"{engines.HOST}:8443",)
@@ -76,6 +84,7 @@ class Owner:
 
     def __init__(self, folder, env, kind):
         self.folder = folder
+        self.kind = kind
         self.env = env | {"https_proxy": "http://owner:hunter2@127.0.0.1:1"}
         self.compose = {"docker": "docker compose", "podman": "podman-compose"}[kind]
 
@@ -147,9 +156,9 @@ def centre(env, tmp_path, monkeypatch):
 
 @pytest.fixture(params=["podman", "docker"])
 def owner(request, centre, env, tmp_path):
-    (tmp_path / "images.yaml").write_text("tasks: {image: {repository: localhost/fl-site-torch, tag: new}}")
-    options = ["--cluster", request.param, "--values", tmp_path / "images.yaml", "--out", tmp_path]
-    done = fl("server", "site", "invite", IN_CONTAINER, *options, home=centre.home.path)
+    (tmp_path / "fl-site-images.yaml").write_text("tasks: {image: {repository: localhost/fl-site-torch, tag: new}}")
+    (invite,) = documented("", request.param)
+    done = fl(*invite.split()[1:], home=centre.home.path, cwd=tmp_path)
     assert done.returncode == 0, done.stderr
     owner = Owner(tmp_path / f"invitation-{IN_CONTAINER}", env, request.param)
     yield owner
@@ -172,9 +181,14 @@ def install(owner, centre):
         os.chown(path, 0, DATA_GROUP)
         path.chmod(0o750 if path.is_dir() else 0o640)
     owner.edit("compose.yaml", "/srv/fedfleet-data", str(data))
-    for line in owner.step(2) + owner.step(3):
+    for line in owner.step(2):
+        owner.run(line)
+    too_early = owner.type(f"{owner.compose} run --rm -T fedfleet site run")
+    assert owner.step(3)[0] in " ".join((too_early.stdout + too_early.stderr).split())
+    for line in owner.step(3):
         owner.run(line)
     add_dataset, conformance, status = owner.step(4)
+    assert documented("sh", owner.kind) == [*owner.step(2), *owner.step(3), add_dataset, conformance]
     unreadable = owner.type(add_dataset)
     assert unreadable.returncode == 2
     assert "group_add" in unreadable.stdout + unreadable.stderr
@@ -207,19 +221,20 @@ def check_confinement(owner):
 
 
 def check_console(owner):
-    create_key, add_user, *apply = owner.step(5)
-    fingerprint = re.search(r"(\w\w:){31}\w\w", owner.run(create_key))[0]
-    token = json.loads(owner.run(add_user + " --json"))["token"]
+    store_settings, create_key, recreate, add_user = owner.step(5)
     owner.edit("site.toml", r"(?s)#\[console\].*", lambda table: table[0].replace("#", ""))
     owner.edit("compose.yaml", "#ports", "ports")
-    for line in apply:
-        owner.run(line)
+    owner.run(store_settings)
+    fingerprint = re.search(r"(\w\w:){31}\w\w", owner.run(create_key))[0]
+    owner.run(recreate)
+    user = json.loads(owner.run(add_user + " --json"))
     trust = ssl.create_default_context(cadata=owner.exec(f"cat {STATE}/console/ca.pem"))
     deadline = time.monotonic() + 120
     while "the console is at" not in owner.type(f"{owner.compose} exec -T fedfleet cat {STATE}/console.log").stdout:
         assert time.monotonic() < deadline
-    with owner_console.client("https://localhost:8600", verify=trust) as http:
-        assert "No study is waiting" in owner_console.submit_form(http, http.get("/"), "sign-in", token=token).text
+    with owner_console.client(user["url"], verify=trust) as http:
+        page = owner_console.submit_form(http, http.get("/"), "sign-in", token=user["token"])
+    assert "No study is waiting" in page.text
     served = ssl.PEM_cert_to_DER_cert(ssl.get_server_certificate(("127.0.0.1", 8600)))
     assert hashlib.sha256(served).digest().hex(":").upper() == fingerprint
     with pytest.raises(ConnectionRefusedError):

@@ -1,6 +1,7 @@
 """``fl site write-file``, and the commands that a site in a container tells its owner."""
 
 import io
+import os
 
 import pytest
 
@@ -8,6 +9,7 @@ from edge._shell import owner_command
 from edge.home import Home
 from fl import cli
 from fl.policy.templates import _PRESETS
+from tests.support.up import fl
 
 SETTINGS = b'id = "oslo"\ngateways = ["fl.example.org"]\n'
 POLICY = _PRESETS["strict"].encode()
@@ -44,6 +46,7 @@ def enrolled(home, write):
         ("policy.toml", b"\xef\xbb\xbf" + POLICY.replace(b"\n", b"\r\n")),
         ("datasets.toml", b'[datasets.default]\npath = "/data"\n'),
         ("secrets/proxy", b"user:\xff"),
+        ("keys/policy.pub", b"aB" * 32 + b"\r\n"),
     ],
 )
 def test_a_file_is_stored_exactly_and_privately(name, content, write, home):
@@ -63,6 +66,8 @@ def test_a_file_is_stored_exactly_and_privately(name, content, write, home):
         ("site.toml", SETTINGS.replace(b"oslo", b"rome"), "belongs to oslo"),
         ("site.toml", SETTINGS + b'[console]\naddress = "0.0.0.0:8600"', "needs TLS"),
         ("datasets.toml", b"[datasets.default]\npth = 1", "pth"),
+        ("keys/policy.pub", b"-----BEGIN PRIVATE KEY-----", "never the private key"),
+        ("policy.toml.sig", b"ab" * 32, "128 hexadecimal digits"),
         ("keys/node.key", b"key", "not one of the owner's files"),
         ("secrets/../site.toml", b"key", "not one of the owner's files"),
     ],
@@ -81,6 +86,25 @@ def test_a_bad_file_changes_nothing(name, content, cause, write, home):
 def test_only_the_settings_can_start_a_state_directory(write, home):
     assert write("secrets/proxy", b"user:password")[0] == 2
     assert not home.path.exists()
+
+
+def test_a_start_before_the_join_leaves_no_policy_that_the_join_would_keep(write, home):
+    write("site.toml", SETTINGS)
+    done = fl("site", "run", home=home.path)
+    assert done.returncode == 2
+    assert "oslo has not joined" in done.stderr
+    assert not home.policy.exists()
+
+
+def test_a_key_is_not_read_from_a_terminal(write, home):
+    write("site.toml", SETTINGS)
+    write("policy.toml", POLICY)
+    keyboard, terminal = os.openpty()
+    done = fl("site", "dataset", "add", "a", "/srv", "--key", "/dev/stdin", home=home.path, stdin=terminal)
+    os.close(keyboard)
+    os.close(terminal)
+    assert done.returncode == 2
+    assert "/dev/stdin is a terminal" in done.stderr
 
 
 def test_commands_for_the_owner_go_through_compose(monkeypatch):

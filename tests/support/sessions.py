@@ -60,7 +60,14 @@ SERVING = {
 ELSEWHERE = {
     "a cluster": ("kubectl ", "chart=", "helm upgrade ", "helm get ", "fl site check-cluster ", "fl site enrol "),
     "a centre in a cluster": ('centre="kubectl ', "token=$($centre ", '  printf %s "$token" | kubectl '),
-    "a host of one's own": ("useradd ", "install -d ", "echo 'ssh-", "echo 'fleet ", "fl fleet trust "),
+    "a host of one's own": (
+        "useradd ",
+        "install -d ",
+        "sudo -u fedfleet ",
+        "echo 'ssh-",
+        "echo 'fleet ",
+        "fl fleet trust ",
+    ),
     "a registry": ("pip install ", "skopeo ", "podman build ", "cp ../my-app/", "PYTHON=python3.11 "),
     "a Ray cluster": ("fl sim run skewed-labels --ray-", "fl sim sweep skewed-labels --seeds 1-10 --ray-"),
     "a GPU": ("fl site selftest --require-gpu",),
