@@ -1,8 +1,18 @@
-"""Writes a command as the site's owner types it, which depends on whether the Helm chart or Compose runs the site."""
+"""The commands that a site's owner types, which depend on whether the Helm chart or Compose runs the site."""
 
 from __future__ import annotations
 
 import os
+from pathlib import Path
+
+from fl.errors import ConfigError
+
+
+def check_key_source(path: Path | None) -> None:
+    """Refuse a key on standard input if ``exec`` has made that a terminal, on which reading would never end."""
+    if path == Path("/dev/stdin") and os.isatty(0):
+        hint = "add < FILE, and give Compose's exec -T, or kubectl's only -i, because a terminal prints the key"
+        raise ConfigError("--key /dev/stdin is a terminal", hint=hint)
 
 
 def join_command() -> str:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from edge._shell import check_key_source
 from fl.errors import ConfigError, StorageError
 from fl.policy import signatures
 from fl.policy.signatures import PINNED
@@ -24,9 +25,7 @@ def read_key(path: Path | None, password_file: Path | None) -> Ed25519PrivateKey
     """
     if path is None:
         return None
-    if path == Path("/dev/stdin") and os.isatty(0):
-        hint = "add < FILE, and give Compose's exec -T, or kubectl's only -i, because a terminal prints the key"
-        raise ConfigError("--key /dev/stdin is a terminal", hint=hint)
+    check_key_source(path)
     password = password_file.read_bytes().rstrip(b"\n") if password_file else None
     return read_identity(path, "owner", password).key
 

@@ -50,7 +50,17 @@ SECTIONS: Mapping[str, Mapping[str, tuple[str, ...]]] = {
         "Control access": ("site", "user", "roster", "audit", "rotate-ca"),
     },
     "site": {
-        "Operate the site": ("join", "run", "status", "pause", "resume", "selftest", "conformance", "state"),
+        "Operate the site": (
+            "join",
+            "run",
+            "status",
+            "pause",
+            "resume",
+            "selftest",
+            "conformance",
+            "state",
+            "write-file",
+        ),
         "Control its data": ("policy", "dataset", "study", "console", "notify", "log", "report", "privacy", "key"),
         "Use models": ("model", "personal"),
     },
