@@ -50,7 +50,7 @@ def test_the_console_starts_as_the_page_says(session):
 @pytest.mark.extended
 @also_installed
 def test_a_policy_allows_what_the_page_says(session):
-    _, policy, _, _, unversioned = pages.fences(POLICY, "toml")
+    _, policy, *_, unversioned = pages.fences(POLICY, "toml")
     home = session.directory / ".fedfleet/site"
     home.mkdir(parents=True)
     (home / "site.toml").write_text(pages.fences("docs/how-to/run-a-site.md", "toml")[0])
