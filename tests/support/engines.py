@@ -14,6 +14,7 @@ from pathlib import Path
 
 from tests.support import peers
 from tests.support.cluster.kube import CACHE
+from tests.support.up import processes_of
 from tests.support.waiting import wait_until
 
 HOST = "10.77.0.1"
@@ -32,6 +33,7 @@ log_driver = "k8s-file"
 runtime = "runc"
 cgroup_manager = "cgroupfs"
 events_logger = "file"
+exit_command_delay = 5  # the monitor of each exec through the API would stay for five minutes
 tmp_dir = "{folder}/tmp"
 [network]
 network_config_dir = "{folder}/networks"
@@ -92,6 +94,7 @@ def engines():
             subprocess.run(["podman", "rm", "--all", "--force", "--time=0"], env=env, capture_output=True)
             service.terminate()
             service.wait()
+            wait_until(lambda: not processes_of(folder), 30, "Podman's processes did not end")
             subprocess.run(["umount", "--recursive", folder / "storage/overlay"], capture_output=True)
 
 
