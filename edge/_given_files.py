@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 from edge import datasets
+from edge._owner_input import refuse_link
 from edge.enrolment.first_policy import is_enrolled
 from edge.home import Home, SiteFile
 from fl.config import load, read_toml
@@ -46,9 +47,7 @@ def write(home: Home, name: str, content: bytes) -> Path:
         raise ConfigError(f"the input for {name} is empty", hint="add < FILE to the command")
     if len(content) > MAX_BYTES:
         raise ConfigError(f"the input for {name} exceeds {MAX_BYTES >> 20} MiB", hint="check the file after <")
-    if path.is_symlink():
-        hint = "on Kubernetes, change the ConfigMap, the chart's values or the fleet file"
-        raise ConfigError(f"{path} is a symbolic link to {path.readlink()}, so it is managed elsewhere", hint=hint)
+    refuse_link(path)
     if path != home.site_file and not home.site_file.exists():
         raise ConfigError(f"{home.path} has no site.toml", hint="check --home, or write site.toml first")
     try:

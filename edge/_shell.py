@@ -3,16 +3,6 @@
 from __future__ import annotations
 
 import os
-from pathlib import Path
-
-from fl.errors import ConfigError
-
-
-def check_key_source(path: Path | None) -> None:
-    """Refuse a key on standard input if ``exec`` has made that a terminal, on which reading would never end."""
-    if path == Path("/dev/stdin") and os.isatty(0):
-        hint = "add < FILE, and give Compose's exec -T, or kubectl's only -i, because a terminal prints the key"
-        raise ConfigError("--key /dev/stdin is a terminal", hint=hint)
 
 
 def join_command() -> str:

@@ -9,11 +9,10 @@ from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from edge._shell import check_key_source
+from edge._owner_input import read_owner, refuse_link
 from fl.errors import ConfigError, StorageError
 from fl.policy import signatures
 from fl.policy.signatures import PINNED
-from fl.secagg.storage import read_identity
 from fl.system.files import write_atomic
 
 
@@ -25,9 +24,7 @@ def read_key(path: Path | None, password_file: Path | None) -> Ed25519PrivateKey
     """
     if path is None:
         return None
-    check_key_source(path)
-    password = password_file.read_bytes().rstrip(b"\n") if password_file else None
-    return read_identity(path, "owner", password).key
+    return read_owner(path, password_file).key
 
 
 def check_writable(path: Path, key: Ed25519PrivateKey | None, *, otherwise: str) -> None:
@@ -41,11 +38,7 @@ def check_writable(path: Path, key: Ed25519PrivateKey | None, *, otherwise: str)
     Raises:
         ConfigError: If the file is a symbolic link, or a key is pinned and ``key`` is not that key.
     """
-    if path.is_symlink():
-        raise ConfigError(
-            f"{path} is a symbolic link to {path.readlink()}, so it is managed elsewhere",
-            hint=f"on Kubernetes, change the ConfigMap, the chart's values or the fleet file; {otherwise}",
-        )
+    refuse_link(path, otherwise=otherwise)
     if (pinned := signatures.pinned_key(path)) is None:
         return
     if key is None:

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from edge._shell import check_key_source
 from edge.commands.options import HomeOption, home_of
 from fl import console
 from fl.commands._options import AsJson, PasswordFile
@@ -158,22 +157,20 @@ def approve(
     ] = None,
 ) -> None:
     """Approve a study until a date."""
+    from edge._owner_input import read_owner
     from edge.approvals import _summary, decisions, store
     from fl.policy.analyses import _BY_SITE
-    from fl.secagg.storage import read_identity
     from fl.system.files import check_exists
 
     check_exists(key, password_file)
-    check_key_source(key)
     site, policy = _open(home)
     entry = store.find(site, study)
-    password = password_file.read_bytes().rstrip(b"\n") if password_file else None
     decisions.approve(
         site,
         policy,
         entry,
         until,
-        read_identity(key, "owner", password) if key else None,
+        read_owner(key, password_file) if key else None,
         accept_risk=accept_risk,
         reviewed=reviewed,
     )
