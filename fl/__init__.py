@@ -8,7 +8,7 @@ import sys
 
 from fl.system import _user_packages, deprecation  # noqa: F401  # the former records sys.path
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 # Keep __init__.pyi, which type checkers read, in step with this table.
 _EXPORTS = {

@@ -1,21 +1,21 @@
 """The version skew policy that ``fl fleet`` enforces.
 
-Sites may be one minor version behind or ahead of the centre, and a centre up to 0.4 supports every earlier release.
+Sites may be one minor version behind or ahead of the centre, and a centre up to 0.5 supports every earlier release.
 """
 
 from __future__ import annotations
 
 import re
 
-_ALSO_SUPPORTED = {((0, 3), (0, 1)), ((0, 4), (0, 1)), ((0, 4), (0, 2))}
-"""The versions of a centre and a site that work together although they are further apart."""
+_SUPPORTS_ALL_EARLIER = (0, 5)
+"""The newest centre that is tested with sites of every earlier release."""
 
 
 def problem(centre: str, site: str) -> str:
     """Return why two versions are incompatible, or an empty string if they are compatible.
 
     Example:
-        >>> problem("0.4.0", "0.1.0"), problem("0.4.0", "0.5.1")
+        >>> problem("0.5.0", "0.1.0"), problem("0.4.0", "0.5.1")
         ('', '')
         >>> problem("0.2.0", "0.4.0")
         'the centre is 0.2.0 and the site 0.4.0: they may differ by at most one minor version'
@@ -25,7 +25,9 @@ def problem(centre: str, site: str) -> str:
         return f"{centre if centre_parts is None else site} is not a valid version"
     if centre_parts[0] != site_parts[0]:
         return f"the centre is {centre} and the site {site}: the major versions differ"
-    if abs(centre_parts[1] - site_parts[1]) > 1 and (centre_parts, site_parts) not in _ALSO_SUPPORTED:
+    if (0, 1) <= site_parts <= centre_parts <= _SUPPORTS_ALL_EARLIER:
+        return ""
+    if abs(centre_parts[1] - site_parts[1]) > 1:
         return f"the centre is {centre} and the site {site}: they may differ by at most one minor version"
     return ""
 

@@ -137,7 +137,7 @@ def summary_concerns(summary: RunSummary) -> Iterator[Concern]:
     for warning in summary.run_warnings:
         yield Concern(level="warning", what="Warning about the run", why=warning)
     for group in summary.data_warnings[:MAX_MESSAGES]:
-        step = "To see the values in its data, run at the site: fl data inspect; before 0.4.0: fl task check"
+        step = "To see the values in its data, run at the site: fl data inspect"
         if group.message in _assigned_gpu.WARNINGS:
             step = "To test its GPU, run at the site: fl site conformance; for a simulation: fl site selftest"
         yield Concern(

@@ -93,7 +93,7 @@ def check(client: Client, file: Path, config: RunConfig, *, as_json: bool, proje
     if without:
         raise SitesError(
             f"{len(without)} of {len(ready) + len(without)} sites are not ready",
-            hint="for details, run at the site: fl data inspect RUN.toml --data DIR; before 0.4.0: fl task check",
+            hint="for details, run at the site: fl data inspect RUN.toml --data DIR",
         )
 
 

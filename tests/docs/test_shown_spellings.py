@@ -11,10 +11,7 @@ from tests.support import pages, walkthrough
 COMMANDS = pages.commands()
 PLACES = ("fl", "server", "edge", "simulations", "helm", "examples", "notebooks", "docs", "benchmarks")
 SUFFIXES = {".py", ".html", ".js", ".jinja", ".json", ".yaml", ".tpl", ".txt", ".toml", ".md", ".ipynb", ".sh"}
-# A hint for a site of unknown release may add the earlier spelling, after "before 0.4.0: ".
-MENTION = re.compile(
-    r"fl (?<![\w./-]fl )(?<!before \d\.\d\.\d: fl )(?<!before \d\.\d\.\d: `fl )([a-z](?:(?! fl )[^`\"\n,;|<])*)"
-)
+MENTION = re.compile(r"fl (?<![\w./-]fl )([a-z](?:(?! fl )[^`\"\n,;|<])*)")
 TABLE_OF_ALIASES = re.compile(r"<!-- begin aliases.*?<!-- end", re.DOTALL)
 CONTINUATION = re.compile(r'\\\n|"\n *f?"')  # of a shell command, or of a Python string
 WRAPPED_CODE = re.compile(r"(`fl [^`\n]*)\n[ #]*")
@@ -87,7 +84,7 @@ def test_the_cluster_test_expects_the_spellings_of_the_helm_tutorial():
         ("fl server notify --test", [False]),
         ("fl up --sites=3", [False]),
         ("fl user add ada", [False]),
-        ("fl data inspect; before 0.4.0: fl task check", [True]),
+        ("fl data inspect; formerly fl task check", [True, False]),
     ],
 )
 def test_each_kind_of_hidden_spelling_is_found(text, expected):

@@ -184,7 +184,9 @@ def test_sites_of_both_routes_and_releases_share_rounds_and_a_revoked_site_drops
         centre.end()
 
 
-def test_a_current_site_trains_for_a_centre_of_the_earlier_release(tmp_path, released):
+@pytest.mark.parametrize("commit", ["47a502a", "4733e675"])
+def test_a_current_site_trains_for_a_centre_of_an_earlier_release(tmp_path, commit):
+    released = old_release.install(tmp_path / "released", commit)
     home, site, address = tmp_path / "server", tmp_path / "site-1", f"127.0.0.1:{ports.free_port()}"
     config = {**RUN, "round": {"min_online": 1}}
 

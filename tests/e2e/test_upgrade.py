@@ -43,7 +43,8 @@ RUN = {
     "privacy": {"epsilon": 4.0, "max_dropouts": 0, "spare_rounds": 2_000},
 }
 POLICY = "version = 2\n\n[privacy]\nepsilon = 20.0\n\n[approvals]\nenabled = true\n"
-RELEASES = {"0.2.0": "9738fb56", "0.3.0": "aa465822"}
+RELEASES = {"0.2.0": "9738fb56", "0.3.0": "aa465822", "0.4.0": "4733e675"}
+STORE_REVISIONS = {"0.2.0": "0011", "0.3.0": "0011", "0.4.0": "0012"}
 
 ADD_MEMBERS = """
 import runpy, sys
@@ -189,7 +190,7 @@ def test_a_federation_is_upgraded_during_a_secure_run_and_goes_back(tmp_path, mo
         centre.wait(lambda: approvals.pending(approving_site), "the study")
         first_approval = approve(old, days=30)
         continues()
-        assert centre.store_revision() == "0011"
+        assert centre.store_revision() == STORE_REVISIONS[release]
         step(old, "backup")
         before = records()
 
@@ -227,7 +228,7 @@ def test_a_federation_is_upgraded_during_a_secure_run_and_goes_back(tmp_path, mo
         step(old, "confirm")
         continues()
         assert centre.site_releases() == {release}
-        assert centre.store_revision() == "0011"
+        assert centre.store_revision() == STORE_REVISIONS[release]
         assert_extended(before)
 
         stop_centre()  # the current code migrates the store below, which it refuses while an older centre runs

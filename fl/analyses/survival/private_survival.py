@@ -50,7 +50,7 @@ def estimate_curves(title: str, grid: TimeGrid, names: Sequence[str], sum_P: I64
     if not survival and invalid > sum_P[0] / 2:
         raise RunError(
             "most rows have a missing or invalid time, event or group, or a group that task.categories does not list",
-            hint="each site's owner can find them with fl data inspect; before 0.4.0: fl task check",
+            hint="each site's owner can find them with fl data inspect",
         )
     if not survival:
         raise RunError(

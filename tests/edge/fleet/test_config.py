@@ -136,6 +136,8 @@ def test_sites_are_selected_by_id_or_label():
         (__version__, "0.1.0", True),
         (__version__, "0.2.0", True),
         (__version__, "0.3.0", True),
+        (__version__, "0.4.0", True),
+        ("0.3.0", "0.5.0", False),
         ("0.3.0", "0.1.0", True),
         ("0.3.0", "0.4.0", True),
         ("0.1.0", "0.3.0", False),

@@ -16,7 +16,7 @@ from tests.support.installed import run
 
 pytestmark = [pytest.mark.extended, pytest.mark.cold]
 
-VERSIONS = {"43af465": "0.1.0", "47a502a": "0.1.0", "9738fb56": "0.2.0", "aa465822": "0.3.0"}
+VERSIONS = {"43af465": "0.1.0", "47a502a": "0.1.0", "9738fb56": "0.2.0", "aa465822": "0.3.0", "4733e675": "0.4.0"}
 SITES = {
     "plain": {},
     "data": {"data": [{"name": "scans", "path": "/srv/scans"}]},
@@ -55,12 +55,16 @@ def test_the_released_chart_accepts_the_generated_values(release, site, tmp_path
     assert deployment["metadata"]["labels"]["app.kubernetes.io/component"] == "site"
 
 
-def test_the_health_gate_understands_a_site_without_the_conformance_test(release, tmp_path):
+def test_the_health_gate_understands_the_conformance_test_or_its_absence(release, tmp_path):
     desired = open_with(release, tmp_path, SITES).wanted["plain"]
     arguments = _conformance.command(desired, checks_gpu=True).partition(" -- fl ")[2]
     done = subprocess.run([*release.fl, *shlex.split(arguments)], capture_output=True, text=True, check=False)
     verdict = _conformance.read_verdict(done.stdout.splitlines(), done.stderr.splitlines())
-    assert verdict.outcome == "unavailable", verdict.summary
+    if release.version == "0.4.0":  # it accepts the command, and then finds no site on this computer
+        assert verdict.outcome == "interrupted", verdict.summary
+        assert _conformance.SITE_HOME in verdict.summary
+    else:
+        assert verdict.outcome == "unavailable", verdict.summary
 
 
 def test_a_released_bundle_is_installed_upgraded_and_installed_again(release, tmp_path):

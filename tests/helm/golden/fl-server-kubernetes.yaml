@@ -10,9 +10,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.4.0
+    helm.sh/chart: fl-server-0.5.0
 spec:
   podSelector:
     matchLabels:
@@ -30,9 +30,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.4.0
+    helm.sh/chart: fl-server-0.5.0
 spec:
   podSelector:
     matchLabels:
@@ -78,9 +78,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.4.0
+    helm.sh/chart: fl-server-0.5.0
 spec:
   podSelector:
     matchLabels:
@@ -116,9 +116,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.4.0
+    helm.sh/chart: fl-server-0.5.0
 spec:
   maxUnavailable: 1
   selector:
@@ -137,9 +137,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.4.0
+    helm.sh/chart: fl-server-0.5.0
 automountServiceAccountToken: false
 ---
 # Source: fl-server/templates/configmap.yaml
@@ -152,9 +152,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.4.0
+    helm.sh/chart: fl-server-0.5.0
 data:
   server.toml: |
     addresses = ["fl.example.org:8443"]
@@ -182,9 +182,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.4.0
+    helm.sh/chart: fl-server-0.5.0
   annotations:
     helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
@@ -205,9 +205,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.4.0
+    helm.sh/chart: fl-server-0.5.0
 spec:
   type: LoadBalancer
   selector:
@@ -231,9 +231,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.4.0
+    helm.sh/chart: fl-server-0.5.0
     fedfleet.dev/job: fedfleet
 spec:
   type: ClusterIP
@@ -263,9 +263,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.4.0
+    helm.sh/chart: fl-server-0.5.0
 spec:
   replicas: 1
   revisionHistoryLimit: 5
@@ -283,11 +283,11 @@ spec:
         app.kubernetes.io/name: fl-server
         app.kubernetes.io/instance: fl
         app.kubernetes.io/component: server
-        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/version: "0.5.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: fl-server-0.4.0
+        helm.sh/chart: fl-server-0.5.0
       annotations:
-        checksum/config: 5ab561e2c68bb3092f281e83b49d08000f7123501d92f10baf57aa2999337d38
+        checksum/config: be2da343263e2ae043ce905fa6396670f51ef3594fc45821a6e6c5d973480915
     spec:
       serviceAccountName: fl-fl-server
       automountServiceAccountToken: false
@@ -306,7 +306,7 @@ spec:
       initContainers:
         # Creates or restores the state directory on first start, and writes the configuration on every start.
         - name: prepare
-          image: localhost/fl-server:0.4.0
+          image: localhost/fl-server:0.5.0
           imagePullPolicy: IfNotPresent
           command:
             - fl
@@ -345,7 +345,7 @@ spec:
               mountPath: /tmp
       containers:
         - name: server
-          image: localhost/fl-server:0.4.0
+          image: localhost/fl-server:0.5.0
           imagePullPolicy: IfNotPresent
           command: [fl, server, up, --home, /var/lib/fedfleet/server]
           env:
@@ -430,9 +430,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.4.0
+    helm.sh/chart: fl-server-0.5.0
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -454,7 +454,7 @@ spec:
   
   containers:
     - name: test
-      image: localhost/fl-server:0.4.0
+      image: localhost/fl-server:0.5.0
       imagePullPolicy: IfNotPresent
       command:
         - python

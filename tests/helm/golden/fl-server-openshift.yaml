@@ -10,9 +10,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.4.0
+    helm.sh/chart: fl-server-0.5.0
 spec:
   podSelector:
     matchLabels:
@@ -30,9 +30,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.4.0
+    helm.sh/chart: fl-server-0.5.0
 spec:
   podSelector:
     matchLabels:
@@ -82,9 +82,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.4.0
+    helm.sh/chart: fl-server-0.5.0
 spec:
   podSelector:
     matchLabels:
@@ -124,9 +124,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.4.0
+    helm.sh/chart: fl-server-0.5.0
 spec:
   maxUnavailable: 1
   selector:
@@ -145,9 +145,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.4.0
+    helm.sh/chart: fl-server-0.5.0
 automountServiceAccountToken: false
 ---
 # Source: fl-server/templates/configmap.yaml
@@ -160,9 +160,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.4.0
+    helm.sh/chart: fl-server-0.5.0
 data:
   server.toml: |
     addresses = ["fl.example.org:8443"]
@@ -190,9 +190,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.4.0
+    helm.sh/chart: fl-server-0.5.0
   annotations:
     helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
@@ -213,9 +213,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.4.0
+    helm.sh/chart: fl-server-0.5.0
 spec:
   type: ClusterIP
   selector:
@@ -239,9 +239,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.4.0
+    helm.sh/chart: fl-server-0.5.0
     fedfleet.dev/job: fedfleet
 spec:
   type: ClusterIP
@@ -271,9 +271,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: server
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.4.0
+    helm.sh/chart: fl-server-0.5.0
 spec:
   replicas: 1
   revisionHistoryLimit: 5
@@ -291,11 +291,11 @@ spec:
         app.kubernetes.io/name: fl-server
         app.kubernetes.io/instance: fl
         app.kubernetes.io/component: server
-        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/version: "0.5.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: fl-server-0.4.0
+        helm.sh/chart: fl-server-0.5.0
       annotations:
-        checksum/config: 5ab561e2c68bb3092f281e83b49d08000f7123501d92f10baf57aa2999337d38
+        checksum/config: be2da343263e2ae043ce905fa6396670f51ef3594fc45821a6e6c5d973480915
     spec:
       serviceAccountName: fl-fl-server
       automountServiceAccountToken: false
@@ -311,7 +311,7 @@ spec:
       initContainers:
         # Creates or restores the state directory on first start, and writes the configuration on every start.
         - name: prepare
-          image: localhost/fl-server:0.4.0
+          image: localhost/fl-server:0.5.0
           imagePullPolicy: IfNotPresent
           command:
             - fl
@@ -350,7 +350,7 @@ spec:
               mountPath: /tmp
       containers:
         - name: server
-          image: localhost/fl-server:0.4.0
+          image: localhost/fl-server:0.5.0
           imagePullPolicy: IfNotPresent
           command: [fl, server, up, --home, /var/lib/fedfleet/server]
           env:
@@ -435,9 +435,9 @@ metadata:
     app.kubernetes.io/name: fl-server
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-server-0.4.0
+    helm.sh/chart: fl-server-0.5.0
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -456,7 +456,7 @@ spec:
   
   containers:
     - name: test
-      image: localhost/fl-server:0.4.0
+      image: localhost/fl-server:0.5.0
       imagePullPolicy: IfNotPresent
       command:
         - python

@@ -8,9 +8,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.4.0
+    helm.sh/chart: fl-site-0.5.0
     pod-security.kubernetes.io/enforce: restricted
     pod-security.kubernetes.io/audit: restricted
     pod-security.kubernetes.io/warn: restricted
@@ -26,9 +26,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.4.0
+    helm.sh/chart: fl-site-0.5.0
 spec:
   podSelector:
     matchLabels:
@@ -46,9 +46,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.4.0
+    helm.sh/chart: fl-site-0.5.0
 spec:
   podSelector:
     matchLabels:
@@ -111,9 +111,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.4.0
+    helm.sh/chart: fl-site-0.5.0
 spec:
   podSelector:
     matchLabels:
@@ -158,9 +158,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.4.0
+    helm.sh/chart: fl-site-0.5.0
 spec:
   podSelector: {}
   policyTypes: [Ingress, Egress]
@@ -175,9 +175,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.4.0
+    helm.sh/chart: fl-site-0.5.0
 spec:
   podSelector:
     matchLabels:
@@ -208,9 +208,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.4.0
+    helm.sh/chart: fl-site-0.5.0
 spec:
   hard:
     limits.memory: "64Gi"
@@ -229,9 +229,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.4.0
+    helm.sh/chart: fl-site-0.5.0
 spec:
   limits:
     - type: Container
@@ -251,9 +251,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.4.0
+    helm.sh/chart: fl-site-0.5.0
 automountServiceAccountToken: false
 ---
 # Source: fl-site/templates/tasks.yaml
@@ -267,9 +267,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.4.0
+    helm.sh/chart: fl-site-0.5.0
 automountServiceAccountToken: false
 ---
 # Source: fl-site/templates/secret.yaml
@@ -283,9 +283,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.4.0
+    helm.sh/chart: fl-site-0.5.0
   annotations:
     helm.sh/resource-policy: keep
     argocd.argoproj.io/sync-options: Prune=false,Delete=false
@@ -301,9 +301,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.4.0
+    helm.sh/chart: fl-site-0.5.0
 data:
   site.toml: |
     gateways = ["fl.example.org:8443"]
@@ -319,7 +319,7 @@ data:
     warm_apps = 3
   pods.toml: |
     allow_without_rbac = false
-    image = "localhost/fl-site-torch:0.4.0"
+    image = "localhost/fl-site-torch:0.5.0"
     image_pull_policy = "IfNotPresent"
     image_pull_secrets = []
     namespace = "fl-tasks"
@@ -352,9 +352,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.4.0
+    helm.sh/chart: fl-site-0.5.0
 rules:
   - apiGroups: [""]
     resources: [secrets]
@@ -372,9 +372,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.4.0
+    helm.sh/chart: fl-site-0.5.0
 rules:
   - apiGroups: [""]
     resources: [pods]
@@ -400,9 +400,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.4.0
+    helm.sh/chart: fl-site-0.5.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -422,9 +422,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: tasks
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.4.0
+    helm.sh/chart: fl-site-0.5.0
 roleRef:
   apiGroup: rbac.authorization.k8s.io
   kind: Role
@@ -445,9 +445,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.4.0
+    helm.sh/chart: fl-site-0.5.0
 spec:
   type: ClusterIP
   # Lets helm test reach a site that is not approved and report the reason.
@@ -472,9 +472,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: site
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.4.0
+    helm.sh/chart: fl-site-0.5.0
 spec:
   replicas: 1
   revisionHistoryLimit: 5
@@ -492,12 +492,12 @@ spec:
         app.kubernetes.io/name: fl-site
         app.kubernetes.io/instance: fl
         app.kubernetes.io/component: site
-        app.kubernetes.io/version: "0.4.0"
+        app.kubernetes.io/version: "0.5.0"
         app.kubernetes.io/managed-by: Helm
-        helm.sh/chart: fl-site-0.4.0
+        helm.sh/chart: fl-site-0.5.0
         fedfleet.dev/site: "clinic-1"
       annotations:
-        checksum/config: 1701455733b255e0370185d228651f647fba5f6fa0ca0bbe2a4e675697f90f98
+        checksum/config: 6628e4ea086cb8451eb3f4d1b5c8cbc4a2488f164670c229b8710d03050b12fa
         kubectl.kubernetes.io/default-container: site
     spec:
       serviceAccountName: fl-fl-site
@@ -518,7 +518,7 @@ spec:
       initContainers:
         # Fails if the site lacks required permissions or if RBAC is disabled.
         - name: check-cluster
-          image: localhost/fl-site:0.4.0
+          image: localhost/fl-site:0.5.0
           imagePullPolicy: IfNotPresent
           command: [fl, site, check-cluster, /etc/fedfleet/site/pods.toml]
           env:
@@ -549,7 +549,7 @@ spec:
               mountPath: /tmp
         # Restores the identity from the Secret, or enrols with a new join token. Only this container mounts the token.
         - name: enrol
-          image: localhost/fl-site:0.4.0
+          image: localhost/fl-site:0.5.0
           imagePullPolicy: IfNotPresent
           command:
             - sh
@@ -607,7 +607,7 @@ spec:
               mountPath: /tmp
       containers:
         - name: site
-          image: localhost/fl-site:0.4.0
+          image: localhost/fl-site:0.5.0
           imagePullPolicy: IfNotPresent
           command: [fl, site, run, --home, /var/lib/fedfleet/site]
           env:
@@ -727,9 +727,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.4.0
+    helm.sh/chart: fl-site-0.5.0
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -751,7 +751,7 @@ spec:
   
   containers:
     - name: test
-      image: localhost/fl-site:0.4.0
+      image: localhost/fl-site:0.5.0
       imagePullPolicy: IfNotPresent
       command:
         - python
@@ -794,9 +794,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.4.0
+    helm.sh/chart: fl-site-0.5.0
   annotations:
     helm.sh/hook: test
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
@@ -818,7 +818,7 @@ spec:
   
   containers:
     - name: test
-      image: localhost/fl-site:0.4.0
+      image: localhost/fl-site:0.5.0
       imagePullPolicy: IfNotPresent
       command: [fl, site, check-cluster, /etc/fedfleet/site/pods.toml]
       env:
@@ -863,9 +863,9 @@ metadata:
     app.kubernetes.io/name: fl-site
     app.kubernetes.io/instance: fl
     app.kubernetes.io/component: test
-    app.kubernetes.io/version: "0.4.0"
+    app.kubernetes.io/version: "0.5.0"
     app.kubernetes.io/managed-by: Helm
-    helm.sh/chart: fl-site-0.4.0
+    helm.sh/chart: fl-site-0.5.0
   annotations:
     helm.sh/hook: test
     helm.sh/hook-weight: "1"
@@ -887,7 +887,7 @@ spec:
   
   containers:
     - name: test
-      image: localhost/fl-site:0.4.0
+      image: localhost/fl-site:0.5.0
       imagePullPolicy: IfNotPresent
       # Plain Python, because the image may be of a release that has no conformance test.
       command:
