@@ -15,10 +15,10 @@ environment = $(1)/bin/python -m pip --version >/dev/null 2>&1 || \
 	{ echo "make: cannot create $(1); on Debian and Ubuntu, install python3-venv, then repeat this command" >&2; exit 2; }
 
 .DEFAULT_GOAL := help
-.PHONY: help install demo docs test test-required test-extended test-report test-all test-cluster test-host times mutants soak flower lint format types headline benchmarks charts release proto constraints clean
+.PHONY: help install demo docs test test-required test-extended test-report test-all test-cluster test-host times mutants soak flower lint format types headline benchmarks charts release-results release proto constraints clean
 
 help:  ## list the targets
-	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "make %-14s %s\n", $$1, $$2}'
+	@grep -hE '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | awk -F ':.*## ' '{printf "make %-15s %s\n", $$1, $$2}'
 
 install: $(INSTALLED)  ## create .venv and install fedfleet with its development dependencies
 
@@ -127,6 +127,10 @@ benchmarks: $(INSTALLED)  ## measure the figures of docs/reference/performance.m
 charts: $(INSTALLED)  ## regenerate the Helm charts' values, schemas, references and golden files
 	$(BIN)/python helm/make.py
 	$(BIN)/python helm/golden.py
+
+release-results: $(INSTALLED)  ## copy the test results of a release candidate from the record: make release-results CANDIDATE=COMMIT
+	$(if $(CANDIDATE),,$(error name the commit on which both tiers ran: make release-results CANDIDATE=COMMIT))
+	$(BIN)/python -m tests.support.releasing.results '$(CANDIDATE)'
 
 release: $(INSTALLED)  ## check a release and build it in dist/, or run some steps: make release STEPS="version wheel"
 	$(BIN)/python -m tests.support.releasing $(strip $(call option,TAG,tag) $(STEPS))

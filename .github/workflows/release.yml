@@ -26,7 +26,7 @@ jobs:
     steps:
       - uses: actions/checkout@v5
         with:
-          fetch-depth: 0 # the version is compared with the tags
+          fetch-depth: 0 # the version is compared with the tags, and the test results with the history
           persist-credentials: false
       - uses: actions/setup-python@v6
         with:
@@ -87,6 +87,8 @@ jobs:
           GH_TOKEN: ${{ github.token }}
           GH_REPO: ${{ github.repository }}
         run: |
-          changelog=$GITHUB_SERVER_URL/$GH_REPO/blob/$GITHUB_REF_NAME/CHANGELOG.md
+          source=$GITHUB_SERVER_URL/$GH_REPO/blob/$GITHUB_REF_NAME
+          notes="Read the [changelog]($source/CHANGELOG.md) before you upgrade."
+          notes+=" The [test results]($source/tests/release_results.toml) name the commit on which each part passed."
           gh release create "$GITHUB_REF_NAME" dist/wheel/* dist/charts/* --verify-tag \
-            --title "fedfleet ${GITHUB_REF_NAME#v}" --notes "Read the [changelog]($changelog) before you upgrade."
+            --title "fedfleet ${GITHUB_REF_NAME#v}" --notes "$notes"

@@ -1,14 +1,12 @@
 """The real ``.ci/run`` on a short list of tests, and the hosted workflows that call it."""
 
-import re
-import subprocess
-
 import psutil
 import pytest
 import yaml
 
 from tests.support.checkout import Checkout
 from tests.support.pages import ROOT
+from tests.support.releasing.results import stages_of
 from tests.support.suite import tiers
 
 HANG = "pathlib.Path('pid').write_text(str(os.getpid())); time.sleep(600)"
@@ -58,17 +56,11 @@ def test_a_tier_that_runs_out_of_time_fails_and_ends_its_tests(run_ci, tmp_path)
     assert not psutil.pid_exists(int((tmp_path / "pid").read_text()))
 
 
-def stages_of(tier):
-    definitions = re.findall(r"^[A-Z]+=\(.*\)$", (ROOT / ".ci/run").read_text(), re.MULTILINE)
-    script = "\n".join([*definitions, f'echo "${{{tier}[@]}}"'])
-    return subprocess.check_output(["bash", "-c", script], text=True).split()
-
-
 def test_each_part_is_a_stage_of_its_tier():
-    assert set(tiers.REQUIRED) <= set(stages_of("REQUIRED"))
-    assert set(tiers.EXTENDED) <= set(stages_of("EXTENDED"))
+    assert set(tiers.REQUIRED) <= set(stages_of(ROOT, "REQUIRED"))
+    assert set(tiers.EXTENDED) <= set(stages_of(ROOT, "EXTENDED"))
 
 
 def test_the_scheduled_workflow_runs_every_extended_part_that_needs_no_gpu():
     workflow = yaml.safe_load((ROOT / ".github/workflows/extended.yml").read_text())
-    assert [*workflow["jobs"]["extended"]["strategy"]["matrix"]["part"], "gpu"] == stages_of("EXTENDED")
+    assert [*workflow["jobs"]["extended"]["strategy"]["matrix"]["part"], "gpu"] == stages_of(ROOT, "EXTENDED")

@@ -5,9 +5,9 @@ import datetime
 import sys
 
 from tests.support.pages import ROOT
-from tests.support.releasing import artifacts, checks
+from tests.support.releasing import artifacts, checks, results
 
-STEPS = ("tree", "version", "pins", "changelog", "interfaces", "wheel", "charts", "images")
+STEPS = ("tree", "version", "pins", "changelog", "interfaces", "results", "wheel", "charts", "images")
 
 
 def run_step(step, tag):
@@ -24,6 +24,8 @@ def run_step(step, tag):
         case "interfaces":
             checks.check_interfaces_are_recorded(ROOT)
             checks.check_recorded_interfaces_work(ROOT)
+        case "results":
+            print("\n".join(results.check_results(ROOT)))
         case _:
             for path in artifacts.build(step, ROOT / "dist"):
                 print(path.relative_to(ROOT))
@@ -41,7 +43,7 @@ def main(argv=None):
         for step in options.steps:
             print(f"==> {step}", flush=True)
             run_step(step, options.tag)
-    except checks.ReleaseError as err:
+    except (checks.ReleaseError, OSError) as err:
         print(f"release: error: {err}", file=sys.stderr)
         return 1
     omitted = [step for step in STEPS if step not in options.steps]

@@ -1,0 +1,173 @@
+"""``make release`` needs both tiers on one candidate, and names each part that passed on an earlier commit."""
+
+import re
+import shutil
+import tomllib
+
+import pytest
+
+from fl import __version__
+from tests.support.checkout import Checkout
+from tests.support.record import __main__ as record
+from tests.support.record.attempts import DIRECTORY, directories_of
+from tests.support.releasing import results
+from tests.support.releasing.checks import ReleaseError
+
+PARTS = ["lint", "slow-docs", "workflows", "gpu"]
+TESTS = """
+import pathlib, pytest
+pytestmark = pytest.mark.extended
+
+@pytest.mark.parametrize("number", [1, 2])
+def test_it(number):
+    assert not pathlib.Path("state", __name__.rpartition(".")[2]).exists()
+"""
+
+
+@pytest.fixture
+def checkout(tmp_path, monkeypatch):
+    """A checkout whose tiers have only four parts."""
+    checkout = Checkout(tmp_path / "checkout", workers=0)
+    script = (checkout.root / ".ci/run").read_text()
+    script = re.sub(r"(?m)^REQUIRED=.*", "REQUIRED=(install lint)", script)
+    script = re.sub(r"(?m)^EXTENDED=.*", "EXTENDED=(slow-docs workflows gpu)", script)
+    checkout.write(".ci/run", script)
+    checkout.commit()
+    monkeypatch.chdir(checkout.root)
+    return checkout
+
+
+def finish(*parts, status=0):
+    """Record the parts as ``.ci/run`` does."""
+    for part in parts:
+        record.begin(part, resume=False)
+        record.end(directories_of(part)[-1], status=status, seconds=60, last_line="")
+
+
+def change(checkout, name="source.py"):
+    path = checkout.root / name
+    checkout.write(name, path.read_text() + "\n" if path.exists() else "")
+    checkout.commit()
+    return checkout.git("rev-parse", "HEAD")
+
+
+def release(checkout, candidate):
+    """Write and commit the summary, and return what the check prints."""
+    results.summarise_record(checkout.root, candidate)
+    change(checkout, "CHANGELOG.md")
+    return results.check_results(checkout.root)
+
+
+def refused(cause):
+    return pytest.raises(ReleaseError, match=rf"\A.*{cause}.*; .+\Z")
+
+
+def test_a_fresh_clone_confirms_a_candidate_on_which_every_part_passed(checkout):
+    candidate = change(checkout)
+    finish(*PARTS)
+    lines = release(checkout, candidate)
+    assert lines == [
+        f"every part ran on the candidate {candidate[:8]}; tests that passed: 0, in 4 min",
+        f"passed on the released source ({candidate[:8]}): lint, slow-docs, workflows, gpu",
+    ]
+    shutil.rmtree(DIRECTORY)
+    assert results.check_results(checkout.root) == lines
+
+
+def test_after_a_late_fix_each_part_that_was_not_repeated_is_named(checkout):
+    candidate = change(checkout)
+    finish("lint", "workflows")
+    finish("slow-docs", status=1)
+    finish("gpu", status=77)
+    with refused("slow-docs must still pass"):
+        release(checkout, candidate)
+
+    fix = change(checkout)
+    finish("lint", "slow-docs")
+    assert release(checkout, candidate)[1:] == [
+        "slow-docs did not pass there at first (failed)",
+        "gpu could not run on that machine",
+        f"passed on the released source ({fix[:8]}): lint, slow-docs",
+        f"passed on the earlier commit {candidate[:8]}: workflows",
+        f"  changed since: source.py; see git diff --stat {candidate[:8]} HEAD",
+    ]
+
+
+def test_parts_that_ran_on_different_commits_are_not_a_whole_tier(checkout):
+    first = change(checkout)
+    finish(*PARTS[:2])
+    second = change(checkout)
+    finish(*PARTS[2:])
+    with refused("no result of workflows and 1 more"):
+        release(checkout, first)
+    with refused("no result of lint and 1 more"):
+        release(checkout, second)
+
+
+def test_only_the_gpu_part_may_be_unavailable(checkout):
+    finish("lint", "slow-docs")
+    finish("workflows", "gpu", status=77)
+    with refused("workflows must still pass"):
+        release(checkout, "HEAD")
+
+
+def test_a_run_on_uncommitted_changes_does_not_count(checkout):
+    checkout.write("source.py", "uncommitted")
+    finish(*PARTS)
+    (checkout.root / "source.py").unlink()
+    assert results.summarise_record(checkout.root, "HEAD") == PARTS
+
+
+def test_a_later_failure_withdraws_a_pass_even_before_the_summary_is_written_again(checkout):
+    candidate = change(checkout)
+    finish(*PARTS)
+    release(checkout, candidate)
+    finish("workflows", status=1)
+    with refused("workflows must still pass"):
+        results.check_results(checkout.root)
+    assert results.summarise_record(checkout.root, candidate) == ["workflows"]
+
+
+def test_the_results_of_two_machines_are_combined(checkout):
+    candidate = change(checkout)
+    finish(*PARTS[:2])
+    shutil.move(DIRECTORY, checkout.root.parent / "first machine")
+    finish(*PARTS[2:])
+    assert results.summarise_record(checkout.root, candidate) == PARTS[:2]
+    shutil.rmtree(DIRECTORY)
+    shutil.move(checkout.root.parent / "first machine", DIRECTORY)
+    assert release(checkout, candidate)[1].endswith(", ".join(PARTS))
+
+
+def test_the_results_of_another_version_or_history_are_refused(checkout):
+    with refused("is missing"):
+        results.check_results(checkout.root)
+    finish(*PARTS)
+    release(checkout, "HEAD")
+    project = (checkout.root / "pyproject.toml").read_text()
+    checkout.write("pyproject.toml", project.replace(f'version = "{__version__}"', 'version = "99.0.0"'))
+    with refused(f"has the version {__version__}"):
+        results.check_results(checkout.root)
+    checkout.git("checkout", "--orphan", "unrelated")
+    checkout.commit()
+    with refused("not in the history of HEAD"):
+        results.check_results(checkout.root)
+    checkout.write(results.FILE, "[")
+    with refused("is damaged"):
+        results.check_results(checkout.root)
+
+
+def test_a_resumed_part_counts_each_test_once_and_names_the_intermittent_ones(checkout):
+    checkout.write("tests/docs/test_a.py", TESTS)
+    checkout.write("tests/docs/test_b.py", TESTS)
+    checkout.commit()
+    checkout.write("state/test_b")
+    assert checkout.run("slow-docs")[0] == 1
+    (checkout.root / "state/test_b").unlink()
+    assert checkout.run("--resume", "slow-docs")[0] == 0
+    finish("lint", "workflows", "gpu")
+
+    lines = release(checkout, "HEAD")
+    assert "slow-docs has an intermittent test: tests/docs/test_b.py::test_it[1]" in lines
+    entry = tomllib.loads((checkout.root / results.FILE).read_text())["parts"]["slow-docs"]
+    assert (entry["on_candidate"], entry["passed"], entry["skipped"]) == ("failed", 4, 0)
