@@ -1,4 +1,4 @@
-"""A real centre and three sites live through weeks and years without a restart; see ``docs/reference/tested.md``."""
+"""A real centre and three sites live through weeks and years without a restart; see docs/design/test-methods.md."""
 
 import contextlib
 import shutil

@@ -1,7 +1,7 @@
 """An operator who follows the fleet tutorial and example, with three hospitals whose only way out is a proxy.
 
 The centre runs on this machine, on loopback, behind HAProxy, which routes by SNI. Only Squid can resolve its name or
-reach it. ``docs/reference/tested.md`` lists what is substituted in the tutorial. The later tests also change the
+reach it. ``docs/design/test-methods.md`` lists what is substituted in the tutorial. The later tests also change the
 fleet file to fit the test cluster; see ``Hospitals.write_fleet_file``.
 """
 

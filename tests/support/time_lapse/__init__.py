@@ -1,1 +1,1 @@
-"""A federation whose wall clocks the test moves; ``docs/reference/tested.md`` describes the method."""
+"""A federation whose wall clocks the test moves; ``docs/design/test-methods.md`` describes the method."""
