@@ -18,7 +18,7 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from benchmarks import idle
-from benchmarks.support.report import Row
+from benchmarks.support.report import Row, describe_machine
 from tests.support import peers
 from tests.support.link import netns
 
@@ -38,7 +38,7 @@ LABELS = {
     "idle_centre_mib": "an idle centre's memory, with three sites",
     "idle_centre_cpu_s_per_minute": "its CPU time",
     "idle_centre_written_kib_per_minute": "its disk writes",
-    "first_task_delay": "delay of the first task after standby",
+    "first_task_delay": "`fl run start` of one round of the digits after standby, until the run has ended",
     "centre_ready": "`fl server up` until it is ready",
     "demo_seconds": "`fl demo`",
     "default_buffers_download": "the first 500 MB at 150 ms and 1 Gbit/s with Linux's default buffers, down",
@@ -91,7 +91,7 @@ def main() -> int:
     if failed:
         print(f"failed: {', '.join(failed)}", file=sys.stderr)
     elif writes:
-        text = table(rows)
+        text = f"Measured with {describe_machine()}.\n\n{table(rows)}"
         PAGE.write_text(TABLE.sub(lambda _: text, PAGE.read_text(encoding="utf-8")), encoding="utf-8")
     return int(bool(failed))
 

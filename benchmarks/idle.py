@@ -104,7 +104,13 @@ class Federation:
         (command_s, run_s), (warm_command_s, warm_s) = self._run(), self._warm
         deadline_s, delay_s = RunConfig.from_dict(RUN).round.deadline_min_s, run_s - warm_s
         baseline = f"fl run start takes {command_s:.1f} s instead of {warm_command_s:.1f} s"
-        yield Row("first_task_delay", delay_s, "s", baseline, "–", f"≤ {deadline_s:g}", delay_s <= deadline_s)
+        comparison = (
+            f"{command_s:.1f} s",
+            f"{warm_command_s:.1f} s when awake",
+            f"{command_s - warm_command_s:.1f} s longer",
+        )
+        is_met = delay_s <= deadline_s
+        yield Row("first_task_delay", delay_s, "s", baseline, "–", f"≤ {deadline_s:g}", is_met, comparison)
 
     def _run(self) -> tuple[float, float]:
         """Return the seconds of the command, and those from the ServerApp's start to the run's end."""

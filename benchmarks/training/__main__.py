@@ -57,12 +57,14 @@ def peers(quick: bool) -> Iterator[Row]:
     limit_s = times_s.pop("limit")
     for name, round_s in times_s.items():
         yield _ratio(f"peers_{name}", round_s, limit_s)
+    ratio = times_s["fedfleet"].median / times_s["flare"].median
+    yield Row("peers_against_flare", ratio, "×", f"{times_s['flare']} s", f"{limit_s} s", "< 1", ratio < 1)
 
 
 def defaults(quick: bool) -> Iterator[Row]:
-    """Measure the waiting variant without ``run.keep_loaded`` and without ``idle_s``, in its second round."""
+    """Measure the waiting variant without ``run.keep_loaded`` and without ``idle_s``, in one turn."""
     batches = 2 if quick else 30
-    with workload(batches, 2, epoch_wait_s=2.0 if quick else EPOCH_S) as work:
+    with workload(batches, ROUNDS, epoch_wait_s=2.0 if quick else EPOCH_S) as work:
         limit_s = baselines.limit(work).round_s
         for place, pod_settings in (("host", None), ("pods", SHARED_GPU)):
             with federation(work, pod_settings) as running:
