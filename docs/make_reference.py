@@ -45,6 +45,7 @@ from fl.runfile import RunConfig
 from fl.runfile._defaults import Default
 from fl.strategies.registry import STRATEGIES
 from fl.tasks import registry
+from fl.tasks.builtin.tabular_data import TableOptions
 from server.settings.access import AccessConfig, OidcConfig
 from server.settings.gateway import GatewayConfig
 from server.settings.notify import EmailConfig, NotifyConfig, WebhookConfig
@@ -297,11 +298,26 @@ def _sections(cls: type, names: Iterable[str]) -> str:
 
 
 def _tasks() -> str:
+    """Return one section for each built-in task, and one for the options that the tasks on tables share."""
+    shared_rows = list(_key_rows(TableOptions))
+    table_tasks = []
     sections = []
     for name, path in sorted(registry.BUILT_IN.items()):
         module, _, attribute = path.partition(":")
         cls = getattr(__import__(module, fromlist=[attribute]), attribute)
-        sections.append(f"### `{name}`\n\n{_one_line(inspect.getdoc(cls) or '')}\n\n{_keys(cls)}")
+        description = _one_line(inspect.getdoc(cls) or "")
+        rows = list(_key_rows(cls))
+        if issubclass(cls, TableOptions):
+            table_tasks.append(f"`{name}`")
+            description += " It also takes the [options for reading tables](#options-for-reading-tables)."
+            rows = [row for row in rows if row not in shared_rows]
+        keys = _table(("key", "type", "default", "range", "description"), rows)
+        sections.append(f"### `{name}`\n\n{description}\n\n{keys}")
+    scope = (
+        f"The tasks {', '.join(table_tasks[:-1])} and {table_tasks[-1]} share these options. "
+        "If a task's own section lists one of them again, that row applies."
+    )
+    sections.append(f"### Options for reading tables\n\n{scope}\n\n{_keys(TableOptions)}")
     return "\n\n".join(sections)
 
 

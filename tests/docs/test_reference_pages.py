@@ -2,6 +2,7 @@
 
 import ast
 import dataclasses
+import pkgutil
 import re
 
 import pytest
@@ -12,6 +13,7 @@ from fl.config import field_docs
 from fl.flower.grid import FAILURES
 from fl.runfile import RunConfig
 from fl.strategies.registry import STRATEGIES
+from fl.tasks import registry
 from tests.support import pages
 
 
@@ -33,6 +35,20 @@ def test_an_event_field_without_a_meaning_is_refused(monkeypatch):
 def test_every_key_of_a_run_file_has_a_docstring():
     for field in dataclasses.fields(RunConfig):
         assert field.name in field_docs(RunConfig)
+
+
+@pytest.mark.parametrize("name", sorted(registry.BUILT_IN))
+def test_a_task_has_each_option_in_its_section_or_in_the_shared_one(name):
+    task = pkgutil.resolve_name(registry.BUILT_IN[name])
+    section = pages.read(f"docs/reference/run-file.md#{name}")
+    rows = re.findall(r"^\| `.*", section, re.MULTILINE)
+    if "(#options-for-reading-tables)" in section:
+        shared_section = pages.read("docs/reference/run-file.md#options-for-reading-tables")
+        shared_rows = re.findall(r"^\| `.*", shared_section, re.MULTILINE)
+        assert set(rows).isdisjoint(shared_rows)
+        rows += shared_rows
+    documented = {row.split("`")[1] for row in rows}
+    assert documented == {row[0].strip("`") for row in make_reference._key_rows(task)}
 
 
 def test_every_exit_status_is_in_the_table():
