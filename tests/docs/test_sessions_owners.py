@@ -59,7 +59,7 @@ def test_a_policy_allows_what_the_page_says(session):
     session.names["/srv/data"], session.places["/srv/data"] = "examples/patients", f"{READER}/examples/patients"
     before = {
         "fl site policy check --at 2026-01-05T12:00:00": lambda: (home / "policy.toml").write_text(policy),
-        "fl site policy upgrade": lambda: (home / "policy.toml").write_text(unversioned),
+        "fl site policy upgrade --policy-version 3": lambda: (home / "policy.toml").write_text(unversioned),
     }
     session.follow(POLICY, before=before, without=[command for command, _ in steps(TRIAL)])
 
