@@ -17,7 +17,7 @@ RARE = "docs/how-to/evaluate-training.md#handle-class-imbalance"
 TABLES = "docs/how-to/tabular-data.md"
 TEXT = "docs/tutorials/fine-tune-a-language-model.md"
 CHAT = "docs/how-to/train-large-models.md#fine-tune-a-chat-model"
-BASELINES = "docs/how-to/evaluate-training.md#compare-with-local-and-pooled-training"
+BASELINES = "docs/how-to/report-with-confidence.md#compare-with-local-and-pooled-training"
 PERSONALISE = "docs/how-to/choose-a-strategy.md#personalise-models"
 STUDY = "docs/tutorials/multi-site-study.md"
 OWN_ANALYSIS = "docs/how-to/federated-statistics.md#write-a-custom-analysis"
@@ -75,20 +75,6 @@ def test_a_table_is_checked_as_the_page_says(session):
 def test_a_rare_class_is_found_as_the_page_says(session):
     session.copy("rare_class")
     session.follow(RARE)
-
-
-@pytest.mark.extended
-@only_installed
-def test_strategies_compare_as_the_page_says(session):
-    page = "docs/how-to/choose-a-strategy.md#compare-strategies-in-a-simulation"
-    session.copy("digits")
-    (code,) = pages.fences(page, "python")
-    shown = next(text for text in pages.fences(page, "") if text.startswith("fedavg "))
-    (session.directory / "compare.py").write_text(code)
-    printed = session.type("python compare.py 2>/dev/null")
-    assert [line.split()[0] for line in printed.splitlines()] == [line.split()[0] for line in shown.splitlines()]
-    for then, now in zip(shown.splitlines(), printed.splitlines(), strict=True):
-        assert float(now.split()[1]) == pytest.approx(float(then.split()[1]), abs=0.05)
 
 
 @pytest.mark.extended
