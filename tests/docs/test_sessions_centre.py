@@ -13,7 +13,11 @@ from tests.support.sessions import (
     listen_here,
 )
 
-CENTRE = ["docs/how-to/enrol-and-revoke-sites.md", "docs/how-to/run-a-centre.md#start-pause-and-resume-runs"]
+CENTRE = [
+    "docs/how-to/run-a-centre.md#initialise-the-centre",
+    "docs/how-to/enrol-and-revoke-sites.md",
+    "docs/how-to/run-a-centre.md#start-pause-and-resume-runs",
+]
 RECOVERY = "docs/how-to/back-up-and-restore.md"
 
 
@@ -31,7 +35,7 @@ def test_people_sign_in_as_the_page_says(session):
 @pytest.mark.timeout(600)
 def test_a_centre_does_what_its_pages_say(session):
     """A site joins, a run is submitted, and the site is revoked. As on the page, the site is never started."""
-    enrol, run = CENTRE
+    initialise, enrol, run = CENTRE
 
     def start():
         listen_here(session)
@@ -43,6 +47,7 @@ def test_a_centre_does_what_its_pages_say(session):
         session.follow(f"{RECOVERY}#create-a-backup")
         assert "fl server confirm" in session.prepare("fl server restore centre.backup --home other")
 
+    session.follow(initialise)
     session.follow(
         enrol,
         before={"fl server site invite berlin --out berlin.token": start, "fl server site list": work},
