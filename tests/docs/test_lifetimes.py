@@ -5,6 +5,7 @@ import re
 import pytest
 import yaml
 
+from edge._console import certificate
 from edge.approvals import store as approvals
 from edge.cluster.identity import MAX_LEDGER_BYTES
 from edge.fleet import _pins, doctor
@@ -115,6 +116,7 @@ FIGURES = {
         mib(approvals.MAX_UNDECIDED_BYTES),
         days(approvals.STALE_S),
     ],
+    "Console's certificate": [f"{certificate.VALID_FOR.days} days"],
     "Privacy budget": [f"{100 * _upkeep.BUDGET_WARNING_SHARE:g} % of"],
     "Site state": [days(site_state.COMPACT_AFTER_S), days(site_state.EXPIRE_AFTER_S)],
     "State of Flower apps": [days(app_state_store.KEPT_S), f"{SITE.app_state_mib} MiB"],
