@@ -25,10 +25,10 @@ MERMAID = Path(sys.prefix, "mermaid.min.js")
 """Downloaded by ``make docs``. Without it, the theme loads Mermaid from a CDN."""
 
 MOVED = {
-    "how-to/air-gap-bundle": "how-to/operate-a-fleet#build-a-bundle-for-air-gapped-sites",
+    "how-to/air-gap-bundle": "how-to/build-a-bundle",
     "how-to/build-images": "how-to/install-a-site-on-kubernetes#build-the-images",
     "how-to/collect-logs": "how-to/monitor-a-centre#collect-logs",
-    "how-to/compare-with-baselines": "how-to/evaluate-training#compare-with-local-and-pooled-training",
+    "how-to/compare-with-baselines": "how-to/report-with-confidence#compare-with-local-and-pooled-training",
     "how-to/evaluation-split": "how-to/evaluate-training#the-trainevaluation-split",
     "how-to/fine-tune-a-chat-model": "how-to/train-large-models#fine-tune-a-chat-model",
     "how-to/forecast-a-run": "how-to/compare-runs#forecast-a-run",
@@ -49,7 +49,8 @@ MOVED = {
     "how-to/serve-at-a-site": "how-to/release-a-model#serve-released-models-at-a-site",
     "how-to/serve-with-kserve": "how-to/serve-on-kubernetes#serve-with-kserve-or-knative",
     "how-to/simulate-a-flower-app": "how-to/use-a-flower-app#simulate-a-flower-app",
-    "how-to/supply-app-dependencies": "how-to/operate-a-flower-app#supply-dependencies",
+    "how-to/supply-an-environment": "how-to/host-a-project#supply-an-environment-for-scripts",
+    "how-to/supply-app-dependencies": "how-to/host-a-project#supply-what-is-lacking",
     "how-to/use-kubeflow-pipelines": "how-to/automate-retraining#use-kubeflow-pipelines",
     "how-to/use-postgresql": "how-to/run-a-centre#use-postgresql",
     "how-to/use-the-flwr-cli": "how-to/use-a-flower-app#use-flowers-cli",

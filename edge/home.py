@@ -269,8 +269,8 @@ class SiteFile:
     """Maximum disk space for the packages installed from `wheelhouse`, for all apps together."""
 
     environments: Mapping[str, str] = dataclasses.field(default_factory=dict)
-    """The [environments](../how-to/supply-an-environment.md) that a script may select: name = absolute path of its
-    `python`. With task pods, it is a path in the pod."""
+    """The [environments](../how-to/host-a-project.md#supply-an-environment-for-scripts) that a script may select:
+    name = absolute path of its `python`. With task pods, it is a path in the pod."""
 
     pods: Path | None = None
     """Path of `pods.toml`, which configures Kubernetes task pods; unset runs tasks as local processes."""

@@ -305,7 +305,7 @@ class DataSection:
     must reply."""
 
     training_only: bool | None = None
-    """Leave each site's evaluation rows out of the statistics, as any ``[holdout]`` does. Sites need fedfleet 0.5.0."""
+    """Leave each site's evaluation rows out of the statistics, as any ``[holdout]`` does."""
 
     optional: bool | None = None
     """Use the sites that answer, however few, and train without the statistics if none can. The run then warns."""

@@ -23,7 +23,7 @@ class GatewayConfig:
 
     route: Literal["direct", "superlink"] = "direct"
     """How messages reach the sites: ``direct``, from the ServerApp through the gateway, or through ``superlink`` and
-    each site's SuperNode, which is slower. Sites of older releases always use the second."""
+    each site's SuperNode, which is slower."""
 
     hold_s: Annotated[float, Range(at_least=1, at_most=28)] = 25.0
     """Maximum duration of a site's long poll, in seconds. It must stay below Flower's client timeout of 30 s."""

@@ -54,7 +54,8 @@ class CentreSection:
     """The ``centre`` key."""
 
     command: tuple[str, ...] = ("fl",)
-    """The centre's ``fl`` command. Use ``[ssh, centre, fl]`` if the centre is on another machine."""
+    """The centre's ``fl`` command. For a centre on another machine, log in, or use a command such as
+    ``[ssh, centre, fl]``."""
 
     home: str | None = None
     """The centre's state directory, passed to that command as ``--home``. Unset: the command's default."""

@@ -15,6 +15,7 @@ from fl.tasks import Site, Task, TrainingConfig, available, create
 from fl.tasks.trainer.loop import evaluate_at_site, initial_arrays, train
 
 GUIDE = (Path(__file__).parents[3] / "docs" / "how-to" / "write-a-task.md").read_text()
+APPROACHES = (Path(__file__).parents[3] / "docs" / "choose-an-approach.md").read_text()
 REFERENCE = (Path(__file__).parents[3] / "docs" / "reference" / "custom-tasks.md").read_text()
 
 
@@ -50,7 +51,7 @@ def test_the_task_of_the_guide_trains(wards):
 
 
 def test_the_guide_names_every_built_in_task_and_every_default():
-    assert all(f"`{name}`" in GUIDE for name in available())
+    assert all(f"`{name}`" in APPROACHES for name in available())
     defaults = [name for name in vars(Task) if not name.startswith("_") and name not in Task.__abstractmethods__]
     defaults = [name for name in defaults if f"Task.{name}" not in RENAMED_MEMBERS["fl.tasks.base"]]
     assert defaults
