@@ -515,5 +515,5 @@ def test_running_statistics_are_updated_in_training_as_on_the_cpu(kind):
 
 
 def test_the_update_of_a_model_with_batch_normalisation_equals_the_cpus():
-    task = Largest(normalised=True)
-    assert distance(trained(task), trained(task, "cpu")) < 1e-5
+    task = Largest(normalised=True, number=48)  # a last batch of two would amplify rounding errors a hundredfold
+    assert distance(trained(task), trained(task, "cpu")) < 1e-6
