@@ -2,7 +2,6 @@
 
 import re
 import shutil
-import tomllib
 
 import pytest
 
@@ -67,7 +66,7 @@ def test_a_fresh_clone_confirms_a_candidate_on_which_every_part_passed(checkout)
     finish(*PARTS)
     lines = release(checkout, candidate)
     assert lines == [
-        f"every part ran on the candidate {candidate[:8]}; tests that passed: 0, in 4 min",
+        f"candidate {candidate[:8]}: 4 parts, 0 tests, 4 min",
         f"passed on the released source ({candidate[:8]}): lint, slow-docs, workflows, gpu",
     ]
     shutil.rmtree(DIRECTORY)
@@ -79,15 +78,20 @@ def test_after_a_late_fix_each_part_that_was_not_repeated_is_named(checkout):
     finish("lint", "workflows")
     finish("slow-docs", status=1)
     finish("gpu", status=77)
-    with refused("slow-docs must still pass"):
+    with refused(f"slow-docs failed on {candidate[:8]}"):
         release(checkout, candidate)
 
     fix = change(checkout)
-    finish("lint", "slow-docs")
+    finish("slow-docs")
+    with refused("lint is required"):
+        release(checkout, candidate)
+    last = checkout.git("rev-parse", "HEAD")
+    finish("lint")
     assert release(checkout, candidate)[1:] == [
-        "slow-docs did not pass there at first (failed)",
-        "gpu could not run on that machine",
-        f"passed on the released source ({fix[:8]}): lint, slow-docs",
+        f"slow-docs failed on {candidate[:8]}: slow-docs",
+        "gpu did not run, because no machine could run it",
+        f"passed on the released source ({last[:8]}): lint",
+        f"passed on the released source ({fix[:8]}): slow-docs",
         f"passed on the earlier commit {candidate[:8]}: workflows",
         f"  changed since: source.py; see git diff --stat {candidate[:8]} HEAD",
     ]
@@ -95,48 +99,71 @@ def test_after_a_late_fix_each_part_that_was_not_repeated_is_named(checkout):
 
 def test_parts_that_ran_on_different_commits_are_not_a_whole_tier(checkout):
     first = change(checkout)
-    finish(*PARTS[:2])
+    finish(*PARTS[1:])
     second = change(checkout)
-    finish(*PARTS[2:])
-    with refused("no result of workflows and 1 more"):
+    finish("lint")
+    with refused("lint has not run on the candidate"):
         release(checkout, first)
-    with refused("no result of lint and 1 more"):
+    with refused("slow-docs has not run on the candidate"):
         release(checkout, second)
 
 
-def test_only_the_gpu_part_may_be_unavailable(checkout):
+def test_only_the_gpu_part_may_be_unavailable_and_only_if_it_has_not_failed(checkout):
     finish("lint", "slow-docs")
+    finish("gpu", status=1)
     finish("workflows", "gpu", status=77)
-    with refused("workflows must still pass"):
-        release(checkout, "HEAD")
+    assert results.summarise_record(checkout.root, "HEAD") == [
+        "workflows could not run on that machine",
+        f"gpu failed on {checkout.git('rev-parse', 'HEAD')[:8]}",
+    ]
 
 
 def test_a_run_on_uncommitted_changes_does_not_count(checkout):
+    finish(*PARTS[1:])
     checkout.write("source.py", "uncommitted")
-    finish(*PARTS)
-    (checkout.root / "source.py").unlink()
-    assert results.summarise_record(checkout.root, "HEAD") == PARTS
+    finish("lint")
+    (line,) = results.summarise_record(checkout.root, "HEAD")
+    assert re.fullmatch("lint has not run on .*; its last attempt ran on uncommitted changes", line)
 
 
-def test_a_later_failure_withdraws_a_pass_even_before_the_summary_is_written_again(checkout):
-    candidate = change(checkout)
+def test_a_run_counts_while_the_summary_is_not_committed(checkout):
     finish(*PARTS)
-    release(checkout, candidate)
+    assert results.summarise_record(checkout.root, "HEAD") == []
     finish("workflows", status=1)
-    with refused("workflows must still pass"):
+    with refused("lacks some runs"):
         results.check_results(checkout.root)
-    assert results.summarise_record(checkout.root, candidate) == ["workflows"]
+    with refused("workflows failed"):
+        release(checkout, "HEAD")
 
 
-def test_the_results_of_two_machines_are_combined(checkout):
+def test_a_failure_stands_after_a_pass_on_an_earlier_commit_until_its_cause_is_reverted(checkout):
     candidate = change(checkout)
-    finish(*PARTS[:2])
-    shutil.move(DIRECTORY, checkout.root.parent / "first machine")
-    finish(*PARTS[2:])
-    assert results.summarise_record(checkout.root, candidate) == PARTS[:2]
+    finish(*PARTS)
+    fault = change(checkout)
+    finish("lint")
+    finish("slow-docs", status=1)
+    checkout.git("checkout", candidate)
+    finish("slow-docs")
+    checkout.git("checkout", "-")
+    assert results.summarise_record(checkout.root, candidate) == [f"slow-docs failed on {fault[:8]}"]
+    checkout.git("revert", "--no-edit", fault)
+    assert results.summarise_record(checkout.root, candidate) == []
+
+
+def test_the_results_of_two_machines_are_combined_and_keep_their_failures(checkout):
+    candidate = change(checkout)
+    first_machine = checkout.root.parent / "first machine"
+    finish(*PARTS[:3])
+    assert len(results.summarise_record(checkout.root, candidate)) == 1
+    shutil.move(DIRECTORY, first_machine)
+    finish("gpu")
+    assert results.summarise_record(checkout.root, candidate) == []
+    finish("workflows", status=1)
+    results.summarise_record(checkout.root, candidate)
     shutil.rmtree(DIRECTORY)
-    shutil.move(checkout.root.parent / "first machine", DIRECTORY)
-    assert release(checkout, candidate)[1].endswith(", ".join(PARTS))
+    shutil.move(first_machine, DIRECTORY)
+    with refused("workflows failed"):
+        release(checkout, candidate)
 
 
 def test_the_results_of_another_version_or_history_are_refused(checkout):
@@ -150,7 +177,7 @@ def test_the_results_of_another_version_or_history_are_refused(checkout):
         results.check_results(checkout.root)
     checkout.git("checkout", "--orphan", "unrelated")
     checkout.commit()
-    with refused("not in the history of HEAD"):
+    with refused("not a commit in the history of HEAD"):
         results.check_results(checkout.root)
     checkout.write(results.FILE, "[")
     with refused("is damaged"):
@@ -168,6 +195,5 @@ def test_a_resumed_part_counts_each_test_once_and_names_the_intermittent_ones(ch
     finish("lint", "workflows", "gpu")
 
     lines = release(checkout, "HEAD")
-    assert "slow-docs has an intermittent test: tests/docs/test_b.py::test_it[1]" in lines
-    entry = tomllib.loads((checkout.root / results.FILE).read_text())["parts"]["slow-docs"]
-    assert (entry["on_candidate"], entry["passed"], entry["skipped"]) == ("failed", 4, 0)
+    assert "4 parts, 4 tests" in lines[0]
+    assert lines[1] == "slow-docs is intermittent: tests/docs/test_b.py::test_it[1] and 1 more"

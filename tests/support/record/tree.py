@@ -8,6 +8,8 @@ import tempfile
 from pathlib import Path
 
 CHANGED = "the source changed while it ran"
+RELEASE_RESULTS = "tests/release_results.toml"
+"""A summary of the record. Its uncommitted changes are ignored, so that it can be written between two parts."""
 
 
 def git(root: Path, *arguments: str, **variables: str) -> str:
@@ -30,7 +32,7 @@ def current_tree(root: Path) -> str:
             "GIT_ALTERNATE_OBJECT_DIRECTORIES": f'"{objects}"',
         }
         git(root, "read-tree", "HEAD", **variables)
-        git(root, "add", "--all", **variables)
+        git(root, "add", "--all", "--", ".", f":(exclude){RELEASE_RESULTS}", **variables)
         return git(root, "write-tree", **variables)
 
 

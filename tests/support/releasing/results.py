@@ -1,40 +1,114 @@
 """The test results of a release: a committed summary of the record, and its check.
 
-The record stays on the machine that ran the tests, and a tag is built elsewhere. So ``summarise_record`` copies each
-part's result into ``FILE``, which is committed, and ``check_results`` needs only that file and the git history.
+The record stays on the machine that ran the tests, and a tag is built elsewhere. So ``summarise_record`` adds each run
+of a part to ``FILE``, which is committed, and ``check_results`` needs only that file and the git history. The file keeps
+every run, so a pass on one machine does not hide a failure on another.
 
-Every part must have run on one commit, the candidate, and have passed on it or on a later commit.
+Every part must have run on one commit, the candidate. Its last run on the newest tested commit must have passed.
 """
 
 from __future__ import annotations
 
 import argparse
+import dataclasses
 import re
 import subprocess
 import sys
 import tomllib
 from collections import defaultdict
 from pathlib import Path
-from typing import Any
 
 import tomli_w
 
 from fl.system.files import write_atomic
 from tests.support.record.attempts import Attempt
 from tests.support.record.history import History
+from tests.support.record.tree import CHANGED
+from tests.support.record.tree import RELEASE_RESULTS as FILE
 from tests.support.releasing.checks import RECORD, ReleaseError, git, read_version, summarise
 
-FILE = "tests/release_results.toml"
 VERSION = 1
 HEADER = "# The test results of the last release. `make release-results` writes this file; `make release` checks it.\n"
-WRITE_COMMAND = "make release-results CANDIDATE=COMMIT"
+WRITE = "`make release-results CANDIDATE=COMMIT`"
 WRITTEN_AFTER_TESTS = ("CHANGELOG.md", RECORD, FILE)
 """The files that the release procedure changes after the tests. They alone do not make a commit an earlier one."""
 OPTIONAL_PARTS = ("gpu",)
-"""The parts that a release may lack if the machine cannot run them."""
-FINISHED = ("passed", "failed", "out of time", "unavailable")
+"""The parts that a release may lack if no machine could run them."""
 
-Entry = dict[str, Any]
+
+@dataclasses.dataclass(frozen=True)
+class Run:
+    """One result of a part. The figures of a pass include the attempts that it resumed."""
+
+    part: str
+    commit: str
+    started: str
+    result: str
+    """``passed``, ``failed`` or ``unavailable``."""
+    duration_s: int
+    passed: int
+    skipped: int
+    failures: list[str]
+
+
+class Results:
+    """The runs on a candidate and on the commits after it."""
+
+    def __init__(self, root: Path, revision: str) -> None:
+        self.root = root
+        self.candidate = _resolve(root, revision)
+        self.parts = [part for part in stages_of(root, "REQUIRED") + stages_of(root, "EXTENDED") if part != "install"]
+        self.runs: list[Run] = []
+        lines = git(root, "log", "--topo-order", "--ancestry-path", "--format=%H %T", f"{self.candidate}..HEAD")
+        lines += git(root, "log", "--max-count=1", "--format=%H %T", self.candidate)
+        self._trees = dict(line.split() for line in lines)
+        """The tree of each commit, newest first. The record identifies a commit by its tree."""
+
+    def add(self, runs: list[Run]) -> None:
+        """Add the runs that are new, and that belong to this history."""
+        self.runs += [run for run in runs if run.commit in self._trees and run not in self.runs]
+        self.runs.sort(key=lambda run: run.started)
+
+    def add_record(self) -> None:
+        """Add the runs in the working directory's record."""
+        commits = {tree: commit for commit, tree in self._trees.items()}
+        for part in self.parts:
+            attempts = [attempt for attempt in History(part).attempts if attempt.tree in commits]
+            runs = [_run_of(attempt, attempts, commits[attempt.tree]) for attempt in attempts]
+            self.add([run for run in runs if run])
+
+    def runs_on(self, part: str, commit: str) -> list[Run]:
+        tree = self._trees[commit]
+        return [run for run in self.runs if run.part == part and self._trees[run.commit] == tree]
+
+    def deciding_run(self, part: str) -> Run | None:
+        """Return the last run on the newest commit that the part could run on."""
+        for commit in self._trees:
+            runs = [run for run in self.runs_on(part, commit) if run.result != "unavailable"]
+            if runs:
+                return runs[-1]
+        return None
+
+    def changes_since(self, commit: str) -> list[str]:
+        names = git(self.root, "diff", "--name-only", commit, "HEAD")
+        return [name for name in names if name not in WRITTEN_AFTER_TESTS]
+
+    def problems(self) -> dict[str, str]:
+        """Return what each part still lacks."""
+        required_parts = stages_of(self.root, "REQUIRED")
+        problems = {}
+        for part in self.parts:
+            run = self.deciding_run(part)
+            if not self.runs_on(part, self.candidate):
+                problems[part] = f"has not run on the candidate {self.candidate[:8]}"
+            elif run is None:
+                if part not in OPTIONAL_PARTS:
+                    problems[part] = "could not run on that machine"
+            elif run.result != "passed":
+                problems[part] = f"failed on {run.commit[:8]}"
+            elif part in required_parts and self.changes_since(run.commit):
+                problems[part] = "is required, and has not run on the released source"
+        return problems
 
 
 def stages_of(root: Path, tier: str) -> list[str]:
@@ -44,188 +118,149 @@ def stages_of(root: Path, tier: str) -> list[str]:
     return subprocess.check_output(["bash", "-c", script], text=True).split()
 
 
-def parts_of(root: Path) -> list[str]:
-    """Return the recorded parts of both tiers."""
-    stages = stages_of(root, "REQUIRED") + stages_of(root, "EXTENDED")
-    return [stage for stage in stages if stage != "install"]
-
-
 def summarise_record(root: Path, revision: str) -> list[str]:
-    """Write ``FILE`` from the working directory's record, and return the parts that have yet to run or pass.
-
-    The file's earlier results for the same candidate stay, so that the parts can run on several machines.
-    """
-    candidate = _resolve(root, revision)
-    commits = _commits_by_tree(root, candidate)
-    earlier = _read(root) if (root / FILE).exists() else {}
-    entries = earlier["parts"] if earlier.get("candidate") == candidate else {}
-    parts = {}
-    for part in parts_of(root):
-        parts[part] = _update_entry(entries.get(part, {}), History(part), commits)
-    document = {"version": VERSION, "candidate": candidate, "parts": parts}
+    """Add the working directory's record to ``FILE``, and return a line for each part that is not complete."""
+    results = Results(root, revision)
+    lines = []
+    if (root / FILE).exists():
+        earlier_candidate, runs = _read(root)
+        results.add(runs)
+        if earlier_candidate != results.candidate:
+            lines.append(f"the candidate was {earlier_candidate[:8]}; {len(runs) - len(results.runs)} runs are dropped")
+    results.add_record()
+    document = {"version": VERSION, "candidate": results.candidate, "runs": list(map(dataclasses.asdict, results.runs))}
     write_atomic(root / FILE, HEADER + tomli_w.dumps(document))
-    return [part for part, entry in parts.items() if not _is_complete(part, entry)]
+    return lines + [f"{part} {problem}{_why_ignored(part)}" for part, problem in results.problems().items()]
 
 
 def check_results(root: Path) -> list[str]:
     """Check ``FILE``, and return lines that name each part that did not pass at once on the released source."""
     if not (root / FILE).exists():
-        raise ReleaseError(f"{FILE} is missing; run both tiers on one commit, and then `{WRITE_COMMAND}`")
-    document = _read(root)
-    candidate = _resolve(root, document["candidate"])
-    commits = _commits_by_tree(root, candidate)
-    entries = {part: document["parts"].get(part, {}) for part in parts_of(root)}
-
-    not_run = [part for part, entry in entries.items() if "on_candidate" not in entry]
-    if not_run:
-        raise ReleaseError(
-            f"{FILE} has no result of {summarise(not_run)} on the candidate {candidate[:8]}; "
-            f"run the missing parts on that commit, and then `{WRITE_COMMAND}`"
-        )
-    failing = []
-    for part, entry in entries.items():
-        if not _is_complete(part, entry) or _has_failure(History(part), commits):
-            failing.append(part)
-    if failing:
-        raise ReleaseError(
-            f"{summarise(failing)} must still pass; commit a fix, run the affected parts, and then `{WRITE_COMMAND}`"
-        )
-    for part, entry in entries.items():
-        if entry.get("passed_on", candidate) not in commits.values():
-            raise ReleaseError(
-                f"{part} passed on {entry['passed_on'][:8]}, which is not between the candidate and HEAD; "
-                f"run it again, and then `{WRITE_COMMAND}`"
-            )
-    return _describe(root, candidate, entries)
+        raise ReleaseError(f"{FILE} is missing; run both tiers on one commit, and then {WRITE}")
+    candidate, runs = _read(root)
+    results = Results(root, candidate)
+    results.add(runs)
+    committed_runs = list(results.runs)
+    results.add_record()
+    if results.runs != committed_runs:
+        raise ReleaseError(f"{FILE} lacks some runs of this checkout's record; run {WRITE}, and commit")
+    problems = results.problems()
+    if problems:
+        first, problem = next(iter(problems.items()))
+        raise ReleaseError(f"{first} {problem}; run {summarise(list(problems))} until it passes, and then {WRITE}")
+    return _describe(results)
 
 
-def _read(root: Path) -> dict[str, Any]:
-    fix = f"delete it, and run `{WRITE_COMMAND}`"
+def _read(root: Path) -> tuple[str, list[Run]]:
+    """Return the candidate and the runs in ``FILE``."""
     try:
         document = tomllib.loads((root / FILE).read_text())
-    except tomllib.TOMLDecodeError as error:
-        raise ReleaseError(f"{FILE} is damaged ({error}); {fix}") from None
-    if document.get("version") != VERSION or not {"candidate", "parts"} <= set(document):
-        raise ReleaseError(f"{FILE} is not a summary of version {VERSION}; {fix}")
-    return document
+        if document["version"] != VERSION:
+            raise ValueError(f"its version is not {VERSION}")
+        return str(document["candidate"]), [Run(**run) for run in document["runs"]]
+    except (KeyError, TypeError, ValueError) as error:
+        raise ReleaseError(f"{FILE} is damaged ({error}); restore it, or delete it and run {WRITE}") from None
 
 
 def _resolve(root: Path, revision: str) -> str:
     """Return the candidate's full hash. It must be in the history of HEAD, and have the same version."""
-    is_ancestor = subprocess.run(
-        ["git", "merge-base", "--is-ancestor", "--end-of-options", revision, "HEAD"], cwd=root, capture_output=True
-    )
-    if is_ancestor.returncode:
-        raise ReleaseError(
-            f'the candidate "{revision}" is not in the history of HEAD; '
-            f"name the commit on which both tiers ran: `{WRITE_COMMAND}`"
-        )
+    command = ["git", "merge-base", "--is-ancestor", "--end-of-options", revision, "HEAD"]
+    if subprocess.run(command, cwd=root, capture_output=True).returncode:
+        fix = f"name the commit on which both tiers ran: {WRITE}"
+        if git(root, "rev-parse", "--is-shallow-repository") == ["true"]:
+            fix = "this clone is shallow, so run `git fetch --unshallow`"
+        raise ReleaseError(f'the candidate "{revision}" is not a commit in the history of HEAD; {fix}')
     (candidate,) = git(root, "rev-parse", f"{revision}^{{commit}}")
     project = tomllib.loads("\n".join(git(root, "show", f"{candidate}:pyproject.toml")))["project"]
     if project["version"] != read_version(root):
         raise ReleaseError(
             f"the candidate {candidate[:8]} has the version {project['version']}; "
-            f"run both tiers on a commit of {read_version(root)}, and then `{WRITE_COMMAND}`"
+            f"run both tiers on a commit of {read_version(root)}, and then {WRITE}"
         )
     return candidate
 
 
-def _commits_by_tree(root: Path, candidate: str) -> dict[str, str]:
-    """Return the candidate and the later commits, oldest first. The record identifies them by their trees."""
-    lines = git(root, "log", "--max-count=1", "--format=%T %H", candidate)
-    lines += git(root, "log", "--reverse", "--ancestry-path", "--format=%T %H", f"{candidate}..HEAD")
-    commits: dict[str, str] = {}
-    for line in lines:
-        tree, commit = line.split()
-        commits.setdefault(tree, commit)
-    return commits
+def _run_of(attempt: Attempt, attempts: list[Attempt], commit: str) -> Run | None:
+    """Return an attempt's result, or nothing if it says nothing about the commit."""
+    cases = attempt.cases + [case for file in attempt.load_files() for case in file.cases]
+    failures = sorted({case.name for case in cases if case.outcome == "failed"})
+    if attempt.caveat == CHANGED:
+        return None
+    if attempt.result in ("passed", "unavailable"):
+        result = attempt.result
+    elif failures:
+        result = "failed"
+    else:
+        return None
+
+    pieces = [attempt]
+    for earlier in reversed(attempts[: attempts.index(attempt)]):
+        if result == "passed" and pieces[0].resumed_files and earlier.tree == attempt.tree:
+            pieces.insert(0, earlier)
+    files = {file.path: file for piece in pieces for file in piece.load_files()}
+    outcomes = [case.outcome for file in files.values() for case in file.cases]
+    return Run(
+        part=attempt.part,
+        commit=commit,
+        started=attempt.started,
+        result=result,
+        duration_s=round(sum(piece.duration_s for piece in pieces)),
+        passed=outcomes.count("passed"),
+        skipped=outcomes.count("skipped"),
+        failures=failures,
+    )
 
 
-def _update_entry(earlier: Entry, history: History, commits: dict[str, str]) -> Entry:
-    """Return a part's entry, with the results of this machine in place of the earlier ones."""
-    finished = [attempt for attempt in history.attempts if attempt.result in FINISHED and not attempt.caveat]
-    on_candidate = [attempt for attempt in finished if attempt.tree == next(iter(commits))]
-    entry = dict(earlier)
-    if on_candidate:
-        entry["on_candidate"] = on_candidate[0].result
-    result_on_candidate = {key: value for key, value in entry.items() if key == "on_candidate"}
-    if _has_failure(history, commits):
-        return result_on_candidate
-
-    passed_trees = {attempt.tree for attempt in finished if attempt.result == "passed"}
-    for tree, commit in reversed(commits.items()):
-        if tree in passed_trees:
-            return {**result_on_candidate, "passed_on": commit, **_figures(history, tree)}
-        if commit == earlier.get("passed_on"):
-            break
-    return entry
+def _why_ignored(part: str) -> str:
+    """Return why the part's last attempt in this checkout does not count, if that is not obvious."""
+    attempts = History(part).attempts
+    if attempts and attempts[-1].caveat:
+        return f"; its last attempt does not count, because {attempts[-1].caveat}"
+    if attempts and attempts[-1].commit.endswith("-dirty"):
+        return "; its last attempt ran on uncommitted changes"
+    return ""
 
 
-def _has_failure(history: History, commits: dict[str, str]) -> bool:
-    return any(attempt.tree in commits for attempt in history.failures.values())
-
-
-def _figures(history: History, tree: str) -> Entry:
-    """Return the counts and the duration of a part's last pass on a tree, including the attempts that it resumed."""
-    attempts = [attempt for attempt in history.attempts if attempt.tree == tree]
-    pieces: list[Attempt] = []
-    for attempt in reversed(attempts):
-        if pieces or attempt.result == "passed":
-            pieces.insert(0, attempt)
-            if not attempt.resumed_files:
-                break
-    results = {result.path: result for attempt in pieces for result in attempt.load_files() if result.has_passed}
-    outcomes = [case.outcome for result in results.values() for case in result.cases]
-    figures: Entry = {
-        "passed": outcomes.count("passed"),
-        "skipped": outcomes.count("skipped"),
-        "duration_s": round(sum(attempt.duration_s for attempt in pieces)),
-    }
-    recoveries = history.recoveries.items()
-    intermittent = [name for name, recovery in recoveries if recovery.is_on_one_tree and recovery.passed.tree == tree]
-    if intermittent:
-        figures["intermittent"] = sorted(intermittent)
-    return figures
-
-
-def _is_complete(part: str, entry: Entry) -> bool:
-    if part in OPTIONAL_PARTS and entry.get("on_candidate") == "unavailable":
-        return True
-    return "on_candidate" in entry and "passed_on" in entry
-
-
-def _describe(root: Path, candidate: str, entries: dict[str, Entry]) -> list[str]:
-    tests = sum(entry.get("passed", 0) for entry in entries.values())
-    minutes = sum(entry.get("duration_s", 0) for entry in entries.values()) / 60
-    lines = [f"every part ran on the candidate {candidate[:8]}; tests that passed: {tests}, in {minutes:.0f} min"]
-    parts_by_commit = defaultdict(list)
-    for part, entry in entries.items():
-        if "passed_on" not in entry:
-            lines.append(f"{part} could not run on that machine")
+def _describe(results: Results) -> list[str]:
+    passes = []
+    lines = []
+    for part in results.parts:
+        run = results.deciding_run(part)
+        if run is None:
+            lines.append(f"{part} did not run, because no machine could run it")
             continue
-        parts_by_commit[entry["passed_on"]].append(part)
-        if entry["on_candidate"] != "passed":
-            lines.append(f"{part} did not pass there at first ({entry['on_candidate']})")
-        lines += [f"{part} has an intermittent test: {name}" for name in entry.get("intermittent", [])]
+        passes.append(run)
+        runs_on_that_commit = results.runs_on(part, run.commit)
+        for other in results.runs:
+            if other.part == part and other.failures:
+                kind = "is intermittent" if other in runs_on_that_commit else f"failed on {other.commit[:8]}"
+                lines.append(f"{part} {kind}: {summarise(other.failures)}")
+
+    parts_by_commit = defaultdict(list)
+    for run in passes:
+        parts_by_commit[run.commit].append(run.part)
     for commit, parts in parts_by_commit.items():
-        changed = [name for name in git(root, "diff", "--name-only", commit, "HEAD") if name not in WRITTEN_AFTER_TESTS]
+        changed = results.changes_since(commit)
         if changed:
             lines.append(f"passed on the earlier commit {commit[:8]}: {', '.join(parts)}")
             lines.append(f"  changed since: {summarise(changed)}; see git diff --stat {commit[:8]} HEAD")
         else:
             lines.append(f"passed on the released source ({commit[:8]}): {', '.join(parts)}")
-    return lines
+
+    tests = sum(run.passed for run in passes)
+    minutes = sum(run.duration_s for run in passes) / 60
+    return [f"candidate {results.candidate[:8]}: {len(passes)} parts, {tests} tests, {minutes:.0f} min", *lines]
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description=f"Write {FILE} from the record of this checkout.")
+    parser = argparse.ArgumentParser(description=f"Add the record of this checkout to {FILE}.")
     parser.add_argument("candidate", help="the commit on which both tiers ran")
     options = parser.parse_args()
     try:
-        pending = summarise_record(Path.cwd(), options.candidate)
+        lines = summarise_record(Path.cwd(), options.candidate)
     except (ReleaseError, OSError) as error:
         sys.exit(f"release: error: {error}")
-    print(f"wrote {FILE}; " + (f"still to run or pass: {' '.join(pending)}" if pending else "every part has passed"))
+    print(f"wrote {FILE}", *lines, sep="\n")
 
 
 if __name__ == "__main__":
