@@ -22,6 +22,7 @@ NOT_BY_EXAMPLE = "the evaluation does not give each example's value and patient"
 TOO_FEW = f"a class or the whole set has fewer than {MIN_UNITS} patients or rows"
 FEW_SITES = "fewer than three sites report counts of classes, so their sum would reveal a site's own"
 MERGED = "sites merge small counts of scores (data.min_cell), which biases it"
+NO_METRICS = "the sites revealed none of the task's metrics; with [secagg], list them in secagg.metrics of the run file"
 NO_VARIATION = "all patients or rows give the same result"
 
 FRACTIONS = ("accuracy", "auroc", "balanced_accuracy", "f1", "sensitivity", "specificity")

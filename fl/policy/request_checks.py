@@ -123,6 +123,8 @@ def check_result(job: DecodedRequest, rule: Rule, result: Counts) -> None:
         analysis_checks._warn_of_coverage(job)
         return
     data = job.policy.data
+    if job.operation.uses_split and not job.private and result.rows < data.min_rows == 1:  # no owner set this limit
+        raise PolicyError("the site has no evaluation examples", key="data.min_rows")
     data.check_rows(result.rows)
     if isinstance(job.query, Moments) and job.query.training_only:
         _check_both_parts(job, result)

@@ -16,7 +16,7 @@ from fl.config import load
 from fl.console import Table
 from fl.errors import ConfigError, JournalError
 from fl.metrics import _guessed_direction
-from fl.metrics._estimates import Intervals
+from fl.metrics._estimates import NO_METRICS, Intervals
 from fl.report import data, formatting
 from fl.system._file_errors import reading
 from fl.system.text import counted
@@ -155,7 +155,9 @@ def masking(found: Mapping[str, Any]) -> str:
 
 
 def undefined_notes(found: Mapping[str, Any]) -> list[str]:
-    """Return the cause of each undefined metric of an evaluation."""
+    """Return the cause of each undefined metric of an evaluation, or why it has no metric at all."""
+    if all(result.get("rows") and not result["metrics"] for result in found["models"]):
+        return [NO_METRICS]
     causes = {name: cause for result in found["models"] for name, cause in result.get("undefined", {}).items()}
     return [f"{name} is undefined: {cause}" for name, cause in causes.items()]
 

@@ -104,7 +104,8 @@ def print_evaluation(found: Mapping[str, Any], labels: Sequence[str]) -> None:
     print_table(result.evaluation_table(found, labels))
     for line in (result.describe_evaluation(found), *result._margin_notes(found), *result.undefined_notes(found)):
         console.say(line)
-    if intervals := result._intervals_of(found):
+    intervals = result._intervals_of(found)
+    if intervals and any(model["metrics"] for model in found["models"]):
         from fl.report._evidence import tables
 
         if intervals.units:

@@ -13,6 +13,8 @@ from sklearn.metrics import f1_score
 import fl
 from fl import cli
 from fl.errors import ConfigError, TooFewSitesError
+from fl.metrics._estimates import NO_METRICS
+from fl.report import result as result_format
 from fl.tasks._script.supplied import fedfleet_script
 from tests.support import script_projects
 from tests.support.errors import raises_error
@@ -70,6 +72,22 @@ def test_masked_metrics_of_classes_are_those_of_the_sites_that_have_a_test_set(t
     predicted = (rows * final_model(tmp_path / "journal")).argmax(1)
     expected = f1_score([0, 1, 2, 0, 1] * len(SIZES), predicted, average="macro")
     assert result.metrics["f1"] == pytest.approx(expected, abs=1e-4)
+
+
+def test_a_secure_run_whose_metrics_are_all_withheld_names_the_key(tmp_path, capsys):
+    source = SCRIPT.replace('{"loss": np.mean(errors(test) ** 2),', '{"error": np.mean(errors(test) ** 2),')
+    overrides = ["--set", "secagg={}", "--set", "run.rounds=1", "--set", "evaluation.intervals=true"]
+    assert cli.run(["sim", "run", str(project(tmp_path, source)), "--out", str(tmp_path / "journal"), *overrides]) == 0
+    assert f"note: {NO_METRICS}" in " ".join(capsys.readouterr().out.split())
+    assert result_format.undefined_notes({"models": [{"rows": 15, "metrics": {}}]}) == [NO_METRICS]
+
+
+def test_a_secure_run_without_an_evaluation_does_not_blame_the_policy(tmp_path):
+    source = SCRIPT.replace(", evaluate=validate", "")
+    simulate(tmp_path, source, secagg={}, **{"run.rounds": 1})
+    journal = (tmp_path / "journal/events.jsonl").read_text()
+    assert "north: the site has no evaluation examples" in journal
+    assert "min_rows" not in journal
 
 
 def test_new_processes_give_the_same_bits_and_preprocess_once(tmp_path):

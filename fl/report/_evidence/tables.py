@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from fl import console
 from fl.config.names import printable
 from fl.console import Table
-from fl.metrics._estimates import Baseline, Evidence, Intervals, LocalComparison, MetricEstimate
+from fl.metrics._estimates import NO_METRICS, Baseline, Evidence, Intervals, LocalComparison, MetricEstimate
 from fl.report import formatting
 from fl.report.analysis.analysis_tables import p_value
 from fl.report.csv_format import table_csv
@@ -78,6 +78,8 @@ def intervals_notes(intervals: Intervals) -> list[str]:
     """Name the unit, and why any metric has no interval."""
     if intervals.units is None:
         return [f"there are no intervals: {intervals.cause}"]
+    if not any(intervals.models):
+        return [NO_METRICS]
     notes = [f"the intervals cover the sampling of {intervals.units}, but not the randomness of training"]
     if intervals.is_merged:
         notes.append("sites merge small counts of scores, which can raise the auroc; its interval allows for that")
