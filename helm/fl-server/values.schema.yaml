@@ -51,7 +51,7 @@ properties:
       enabled: {type: boolean, default: false, description: "Create the Ingress."}
       className: {type: string, default: "", description: "IngressClass; empty uses the cluster's default."}
       host: {type: string, default: "", description: "Host name that sites connect to; also list it in `addresses`, which puts it in the gateway's certificate."}
-      acceptFixedName: {type: boolean, default: true, description: "Also route the TLS server name (SNI) `gateway.fedfleet`, which sites send if they dial an IP address or run an earlier release. Only one centre per controller can have it: disable it for the others."}
+      acceptFixedName: {type: boolean, default: true, description: "Also route the TLS server name (SNI) `gateway.fedfleet`, which sites send if they dial an IP address. Only one centre per controller can have it: disable it for the others."}
       annotations: {type: object, additionalProperties: {type: string}, default: {nginx.ingress.kubernetes.io/ssl-passthrough: "true"}, description: "Annotations that enable TLS passthrough; the default is for ingress-nginx."}
   gatewayApi:
     type: object
@@ -61,7 +61,7 @@ properties:
       apiVersion: {type: string, default: gateway.networking.k8s.io/v1alpha2, description: "API version of TLSRoute. If the cluster does not serve it, the newest served version is used."}
       parentRefs: {type: array, items: {type: object, additionalProperties: true}, default: [], description: "Gateways and their listeners (protocol TLS, mode Passthrough) to attach to."}
       host: {type: string, default: "", description: "Host name that sites connect to; also list it in `addresses`, which puts it in the gateway's certificate."}
-      acceptFixedName: {type: boolean, default: true, description: "Also route the TLS server name (SNI) `gateway.fedfleet`, which sites send if they dial an IP address or run an earlier release. Only one centre per controller can have it: disable it for the others."}
+      acceptFixedName: {type: boolean, default: true, description: "Also route the TLS server name (SNI) `gateway.fedfleet`, which sites send if they dial an IP address. Only one centre per controller can have it: disable it for the others."}
   control:
     type: object
     description: The control plane (API and dashboard), served over HTTPS with a certificate from the centre's CA.

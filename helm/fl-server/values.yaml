@@ -89,8 +89,8 @@ ingress:
   className: ""
   # Host name that sites connect to; also list it in `addresses`, which puts it in the gateway's certificate.
   host: ""
-  # Also route the TLS server name (SNI) `gateway.fedfleet`, which sites send if they dial an IP address or run an
-  # earlier release. Only one centre per controller can have it: disable it for the others.
+  # Also route the TLS server name (SNI) `gateway.fedfleet`, which sites send if they dial an IP address. Only one
+  # centre per controller can have it: disable it for the others.
   acceptFixedName: true
   # Annotations that enable TLS passthrough; the default is for ingress-nginx.
   annotations: {"nginx.ingress.kubernetes.io/ssl-passthrough": "true"}
@@ -105,8 +105,8 @@ gatewayApi:
   parentRefs: []
   # Host name that sites connect to; also list it in `addresses`, which puts it in the gateway's certificate.
   host: ""
-  # Also route the TLS server name (SNI) `gateway.fedfleet`, which sites send if they dial an IP address or run an
-  # earlier release. Only one centre per controller can have it: disable it for the others.
+  # Also route the TLS server name (SNI) `gateway.fedfleet`, which sites send if they dial an IP address. Only one
+  # centre per controller can have it: disable it for the others.
   acceptFixedName: true
 
 # The control plane (API and dashboard), served over HTTPS with a certificate from the centre's CA.

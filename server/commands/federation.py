@@ -81,7 +81,7 @@ def up(
     """Run a local federation until Ctrl-C.
 
     Starts a centre and N sites, each with its own data. Use it from another terminal: fl run start FILE.toml, or
-    fl run start --app DIR. A run file's population and split tables give the same sites as in a simulation; options
+    fl run start DIR. A run file's population and split tables give the same sites as in a simulation; options
     take precedence. Needs Linux.
     """
     portable.require_linux("fl up", "fl sim run FILE.toml simulates a federation on any computer")

@@ -224,7 +224,7 @@ def test_the_tutorial_ends_with_secure_rounds_of_the_readers_code_in_task_pods(h
 
 
 def test_one_command_brings_back_an_expired_site_with_its_keys_and_privacy_ledger(hospitals, installation):
-    private = example_files()["secure.toml"].replace("weight_cap = 400", "[privacy]\nepsilon = 4.0")
+    private = example_files()["secure.toml"] + "[privacy]\nepsilon = 4.0\n"
     (hospitals.folder / "private.toml").write_text(private)
     hospitals.run_study("fl run start private.toml", *AS_OWNER)
     ledger_file = hospitals.state_file("lyon", f"secagg/{ledger.FILE}")

@@ -1,8 +1,8 @@
 """The test results of a release: a committed summary of the record, and its check.
 
 The record stays on the machine that ran the tests, and a tag is built elsewhere. So ``summarise_record`` adds each run
-of a part to ``FILE``, which is committed, and ``check_results`` needs only that file and the git history. The file keeps
-every run, so a pass on one machine does not hide a failure on another.
+of a part to ``FILE``, which is committed, and ``check_results`` needs only that file and the git history. The file
+keeps every run, so a pass on one machine does not hide a failure on another.
 
 Every part must have run on one commit, the candidate. Its last run on the newest tested commit must have passed.
 """
