@@ -31,6 +31,7 @@ from benchmarks.support.report import Row, main
 from edge.fleet import bundle
 from edge.fleet.centre import CentreSiteStatus
 from edge.fleet.commands.session import Session, open_fleet
+from edge.fleet.facts._pins import PINNED
 from edge.fleet.rollout import Rollout
 from edge.fleet.rollout.state import begin
 from edge.fleet.tools import BLOBS
@@ -50,6 +51,8 @@ version*) echo v4.1.4;;
 *"get nodes"*) cat /var/lib/doubles/nodes;;
 *"get storageclass,pvc"*) cat /var/lib/doubles/volumes;;
 *"get pods"*) cat /var/lib/doubles/pods;;
+*"get deployment"*) echo deployment.apps/fl-site;;
+*"fl site conformance"*) echo '{"checks": [{"name": "replayed", "status": "ok"}]}';;
 *secret/fl-site-identity*) cat /var/lib/doubles/identity;;
 *namespace/*) cat /var/lib/doubles/namespace;;
 *"images ls"*) cat /var/lib/doubles/images;;
@@ -189,7 +192,7 @@ def ready_host(fleet: Fleet, net: hosts.Net) -> tuple[hosts.Host, dict[str, obje
     (folder / "pods").write_text(listed({"kind": "Pod", "metadata": {"name": "fl-site-1"}, "status": pod}))
     (folder / "identity").write_text(listed(state["objects"]["secret/fl-site-identity"]))
     (folder / "namespace").write_text(listed({"kind": "Namespace", "metadata": {"name": "fl-system"}}))
-    rows = [f"{name} t {digest} 1 MiB linux/amd64 -" for name, digest in state["images"].items()]
+    rows = [f"{name} t {digest} 1 MiB linux/amd64 {PINNED}" for name, digest in state["images"].items()]
     (folder / "images").write_text("\n".join(["REF TYPE DIGEST SIZE PLATFORMS LABELS", *rows]) + "\n")
     for program in ("helm", "kubectl", "ctr"):
         host.file(f"/usr/local/bin/{program}").write_text(STUB)
@@ -324,7 +327,7 @@ def upload_ratio(quick: bool) -> list[Row]:
         now = time.monotonic
 
         def import_stub(reference: str, digest: str) -> None:
-            rows = f"REF TYPE DIGEST\n{reference} t {digest} 1 MiB linux/amd64 -\n"
+            rows = f"REF TYPE DIGEST\n{reference} t {digest} 1 MiB linux/amd64 {PINNED}\n"
             host.file("/var/lib/doubles/images").write_text(rows)
 
         big = folder / "big"

@@ -80,5 +80,5 @@ def _cost(arguments: list[str], folder: str, status: int) -> tuple[float, float]
         _, ended, used = os.wait4(fl.pid, 0)
         fl.returncode = os.waitstatus_to_exitcode(ended)
     assert fl.returncode == status, output
-    assert not status or b"more than" in output or b"up to" in output, output
+    assert not status or any(words in output for words in (b"more than", b"up to", b"exceeds")), output
     return used.ru_utime + used.ru_stime, used.ru_maxrss / 1024
