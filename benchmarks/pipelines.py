@@ -31,7 +31,8 @@ TICK_MS, START_S = 20.0, 2.0
 def ticks(quick: bool) -> Iterable[Row]:
     """Time ticks while all pipelines are idle, start at once, submit their runs, and wait for them."""
     count = 20 if quick else 500
-    with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stdout(sys.stderr):
+    # In a checkout, each submission would run git status, to record the commit.
+    with tempfile.TemporaryDirectory() as folder, contextlib.chdir(folder), contextlib.redirect_stdout(sys.stderr):
         centre = Centre(Path(folder))
         definitions = {f"p{number}": {"run": RUN, "schedule": "@daily"} for number in range(count)}
         centre.actions.pipelines.apply(ADA, PROJECT, definitions)

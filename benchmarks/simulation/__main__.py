@@ -292,7 +292,7 @@ def empty_client(quick: bool) -> Iterator[Row]:
     )
     value = 1e6 * float(done.stdout.split()[-1])
     whole = f"the command {time.perf_counter() - started:.2g} s for {rounds} rounds of 100"
-    yield Row("empty_client_us", value, "µs", "Ray about 36,000", whole, "≤ 500", value <= 500)
+    yield Row("empty_client_us", value, "µs", "–", whole, "≤ 500", value <= 500)
 
 
 def start(quick: bool) -> Iterator[Row]:
