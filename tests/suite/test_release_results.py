@@ -4,6 +4,7 @@ import re
 import shutil
 
 import pytest
+import tomli_w
 
 from fl import __version__
 from tests.support.checkout import Checkout
@@ -179,9 +180,13 @@ def test_the_results_of_another_version_or_history_are_refused(checkout):
     checkout.commit()
     with refused("not a commit in the history of HEAD"):
         results.check_results(checkout.root)
-    checkout.write(results.FILE, "[")
-    with refused("is damaged"):
-        results.check_results(checkout.root)
+    run = {"part": "test", "commit": "a", "started": 1, "result": "passed", "failures": []}
+    run |= {"duration_s": 1, "passed": 1, "skipped": 0}
+    wrong_type = tomli_w.dumps({"version": 1, "candidate": "HEAD", "runs": [run]})
+    for text in ("[", wrong_type):
+        checkout.write(results.FILE, text)
+        with refused("is damaged"):
+            results.check_results(checkout.root)
 
 
 def test_a_resumed_part_counts_each_test_once_and_names_the_intermittent_ones(checkout):

@@ -20,6 +20,8 @@ from pathlib import Path
 
 import tomli_w
 
+from fl import config
+from fl.errors import ConfigError
 from fl.system.files import write_atomic
 from tests.support.record.attempts import Attempt
 from tests.support.record.history import History
@@ -157,8 +159,8 @@ def _read(root: Path) -> tuple[str, list[Run]]:
         document = tomllib.loads((root / FILE).read_text())
         if document["version"] != VERSION:
             raise ValueError(f"its version is not {VERSION}")
-        return str(document["candidate"]), [Run(**run) for run in document["runs"]]
-    except (KeyError, TypeError, ValueError) as error:
+        return str(document["candidate"]), [config.load(Run, run) for run in document["runs"]]
+    except (ConfigError, KeyError, TypeError, ValueError) as error:
         raise ReleaseError(f"{FILE} is damaged ({error}); restore it, or delete it and run {WRITE}") from None
 
 
