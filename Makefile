@@ -99,7 +99,7 @@ format: $(INSTALLED)  ## format the code and apply ruff's fixes
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
 
-headline: $(INSTALLED)  ## measure the headline figures in 15 minutes, as root, and write them to performance.md
+headline: $(INSTALLED)  ## measure the headline figures in 12 minutes, as root, and write them to performance.md
 	$(BIN)/python -m benchmarks.headline --write
 
 benchmarks: $(INSTALLED)  ## measure the figures of docs/reference/performance.md

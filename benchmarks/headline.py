@@ -1,4 +1,4 @@
-"""The headline benchmarks, in about 15 minutes once the peers are installed. Needs root, for network namespaces.
+"""The headline benchmarks, in about 12 minutes once the peers are installed. Needs root, for network namespaces.
 
 python -m benchmarks.headline [--write]
 
