@@ -123,7 +123,8 @@ def check_result(job: DecodedRequest, rule: Rule, result: Counts) -> None:
         analysis_checks._warn_of_coverage(job)
         return
     data = job.policy.data
-    if job.operation.uses_split and not job.private and result.rows < data.min_rows == 1:  # no owner set this limit
+    has_default_limit = data.min_rows == 1
+    if job.operation.uses_split and not job.private and has_default_limit and result.rows < 1:
         raise PolicyError("the site has no evaluation examples", key="data.min_rows")
     data.check_rows(result.rows)
     if isinstance(job.query, Moments) and job.query.training_only:
