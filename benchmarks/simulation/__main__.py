@@ -315,7 +315,7 @@ def start(quick: bool) -> Iterator[Row]:
             began = time.time()
             subprocess.run([sys.executable, "-c", "import torch"], check=True)
             torch_s = min(torch_s, time.time() - began)
-    yield Row("start_s", best, "s", "Ray 3 to 12", f"import torch {torch_s:.2g} s", "≤ 2.5", best <= 2.5)
+    yield Row("start_s", best, "s", "–", f"import torch {torch_s:.2g} s", "≤ 2.5", best <= 2.5)
 
 
 PEAK = """
