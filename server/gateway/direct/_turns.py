@@ -3,7 +3,7 @@
 * A run's own messages keep their order.
 * Of several runs, the one that has gone longest without a turn is next.
 * A message that does not train goes before those that do.
-* After a stage of secure aggregation, training waits briefly for that round's next stage.
+* After a stage of secure aggregation, training waits briefly for that round's next stage, while its run is connected.
 
 The last two rules delay training for at most ``MAX_DELAY_S`` and one message. A site is never reserved for longer, so
 no run starves, and runs on overlapping sites cannot block each other.
@@ -12,7 +12,7 @@ no run starves, and runs on overlapping sites cannot block each other.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Protocol, TypeVar
 
 MAX_HOLD_S = 30.0
@@ -62,7 +62,9 @@ class Turns:
         self._stage_ended_s: dict[int, float] = {}
         self._due_since_s: float | None = None
 
-    def choose(self, queue: Iterable[M], now_s: float) -> M | None:
+    def choose(
+        self, queue: Iterable[M], now_s: float, *, is_connected: Callable[[int], bool] = lambda _run_id: True
+    ) -> M | None:
         """Return the message to deliver now, given the queue in the order of submission."""
         oldest: dict[int, M] = {}
         for message in queue:
@@ -80,7 +82,11 @@ class Turns:
             return training
         if other is not None:
             return other
-        awaited = {run_id: ended_s for run_id, ended_s in self._stage_ended_s.items() if run_id not in oldest}
+        awaited = {
+            run_id: ended_s
+            for run_id, ended_s in self._stage_ended_s.items()
+            if run_id not in oldest and is_connected(run_id)
+        }
         if not awaited:
             return training
         hold_s = min(MAX_HOLD_S, HOLD_FRACTION * self._training_length_s.get(training.run_id, math.inf))

@@ -7,7 +7,7 @@ import pytest
 from fl.link import link_pb2 as link
 from server import _activity
 from server.gateway import _progress, _request_states, presence
-from server.gateway.direct import _turns
+from server.gateway.direct import _turns, router
 from server.gateway.superlink.ledger import Delivery
 from tests.support.gateway.direct import delivered, id_of, reply_to
 from tests.support.waiting import wait_until
@@ -121,6 +121,18 @@ def test_training_waits_briefly_for_the_next_stage_of_a_secure_round(centre, app
     share = delivered(app, site, stage="share")
     monkeypatch.setattr(_turns, "MAX_HOLD_S", 0.1)
     site.send(reply_to(share))
+    assert site.next() == training
+
+
+def test_training_does_not_wait_for_the_next_stage_of_a_run_that_has_stopped(centre, app, other, site, monkeypatch):
+    monkeypatch.setattr(router, "RECONNECT_S", 600.0)
+    monkeypatch.setattr(_turns, "MAX_HOLD_S", 600.0)
+    advertise = delivered(app, site, stage="advertise")
+    training = other.submit(site)
+    other.await_state(training, "queued")
+    site.send(reply_to(advertise))
+    app.outcome()
+    app.close()
     assert site.next() == training
 
 
