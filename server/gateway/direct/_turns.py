@@ -3,7 +3,7 @@
 * A run's own messages keep their order.
 * Of several runs, the one that has gone longest without a turn is next.
 * A message that does not train goes before those that do.
-* After a stage of secure aggregation, training waits briefly for that round's next stage, while its run is connected.
+* After a stage of secure aggregation, training waits briefly for that round's next stage, while its run is alive.
 
 The last two rules delay training for at most ``MAX_DELAY_S`` and one message. A site is never reserved for longer, so
 no run starves, and runs on overlapping sites cannot block each other.
@@ -63,7 +63,7 @@ class Turns:
         self._due_since_s: float | None = None
 
     def choose(
-        self, queue: Iterable[M], now_s: float, *, is_connected: Callable[[int], bool] = lambda _run_id: True
+        self, queue: Iterable[M], now_s: float, *, is_alive: Callable[[int], bool] = lambda _run_id: True
     ) -> M | None:
         """Return the message to deliver now, given the queue in the order of submission."""
         oldest: dict[int, M] = {}
@@ -85,7 +85,7 @@ class Turns:
         awaited = {
             run_id: ended_s
             for run_id, ended_s in self._stage_ended_s.items()
-            if run_id not in oldest and is_connected(run_id)
+            if run_id not in oldest and is_alive(run_id)
         }
         if not awaited:
             return training

@@ -339,16 +339,13 @@ class Router:
         while True:
             ready = (m for m in mailbox.queue.values() if self._runs[m.run_id].outcome_bytes <= MAX_OUTCOME_BYTES)
             now = time.monotonic()
-            if (message := mailbox.turns.choose(ready, now, is_connected=self._is_connected)) is None:
+            if (message := mailbox.turns.choose(ready, now, is_alive=self.is_alive)) is None:
                 if mailbox.turns.held_until_s > now:
                     asyncio.get_running_loop().call_later(mailbox.turns.held_until_s - now, mailbox.wake)
                 return None
             self._check_message(mailbox, message)
             if message.message_id in mailbox.queue:
                 return message
-
-    def _is_connected(self, run_id: int) -> bool:
-        return run_id in self._runs and self._runs[run_id].connection is not None
 
     def _add_inline_files(self, mailbox: Mailbox, message: DirectMessage, envelope: link.Envelope) -> None:
         cached = ("", mailbox.last_attachment, mailbox.prefetches.get(message.run_id))
