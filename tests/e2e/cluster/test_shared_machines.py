@@ -27,7 +27,7 @@ from tests.support.cluster.sites import Fleet
 
 pytestmark = [pytest.mark.cluster, pytest.mark.extended, pytest.mark.timeout(3600)]
 
-DRAINED, WITH_GPU, THIRD = SITES = ("bruges", "graz", "porto")
+DRAINED, WITH_GPU, THIRD = SITES = ("bruges", "gdansk", "porto")
 GPU = "example.com/gpu"  # other tests advertise NVIDIA's
 LABEL = "example.com/in-service"
 USER = 1000730000
