@@ -127,6 +127,7 @@ def test_training_waits_briefly_for_the_next_stage_of_a_secure_round(centre, app
 def test_training_does_not_wait_for_the_next_stage_of_a_run_that_has_stopped(centre, app, other, site, monkeypatch):
     monkeypatch.setattr(router, "RECONNECT_S", 600.0)
     monkeypatch.setattr(_turns, "MAX_HOLD_S", 600.0)
+    monkeypatch.setattr(_turns, "MAX_DELAY_S", 600.0)
     advertise = delivered(app, site, stage="advertise")
     training = other.submit(site)
     other.await_state(training, "queued")
