@@ -216,7 +216,21 @@ def _process_group(ranks: Ranks, device: str, path: str) -> Iterator[None]:
         _current.reset(token)
         # NCCL could wait for a rank that has ended, and a process that holds a GPU exits after its task anyway.
         if device == "cpu" and not ranks.rank:
-            distributed.destroy_process_group()
+            _destroy_gloo_group()
+
+
+def _destroy_gloo_group() -> None:
+    """Destroy the group without a deadlock on torch 2.6.
+
+    There the group's destructor holds the GIL and waits for gloo's threads, which need the GIL to free a tensor
+    (pytorch/pytorch#154976). The backend's own destructor releases the GIL, so the backend must outlive the group.
+    """
+    import torch
+    from torch import distributed
+
+    backend = distributed.group.WORLD._get_backend(torch.device("cpu"))  # type: ignore[union-attr]
+    distributed.destroy_process_group()
+    del backend
 
 
 @contextlib.contextmanager

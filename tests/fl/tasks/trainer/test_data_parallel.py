@@ -203,6 +203,38 @@ for _ in range(2):
     assert done.returncode == 0, done.stderr
 
 
+def test_the_ranks_end_while_a_thread_of_gloo_is_freeing_a_tensor():
+    """With torch 2.6, the group's destructor waits for that thread, which waits for the GIL."""
+    script = """
+import multiprocessing, threading, time, torch
+from fl.tasks.trainer import _ranks
+
+dropped = multiprocessing.Event()
+freeing = threading.Event()
+
+class SlowToFree:
+    def __del__(self):
+        print("main" if threading.current_thread() is threading.main_thread() else "gloo")
+        freeing.set()
+        time.sleep(0.5)
+
+with _ranks.allowed(2), _ranks.started("cpu") as rank:
+    values = torch.zeros(1)
+    if rank == 0:
+        values.attached = SlowToFree()
+        torch.distributed.all_reduce(values, async_op=True)
+        del values
+        dropped.set()
+        freeing.wait()
+    else:
+        dropped.wait()  # so that gloo's thread in rank 0 has the last reference
+        torch.distributed.all_reduce(values)
+    _ranks.current().dismiss("the test ends")
+"""
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=120)
+    assert (done.returncode, done.stdout) == (0, "gloo\n"), done.stderr
+
+
 def test_ranks_with_different_data_are_refused():
     class Unstable(Small):
         def train_data(self, site):
