@@ -15,7 +15,7 @@ from fl.errors import BusyError, FLError
 from fl.system import _partial_files
 from server.events.hub import EventHub
 from server.home import Home
-from server.retention import _erased_files, _uploaded_files, policy, reserve
+from server.retention import _erased_files, _killed_submissions, _uploaded_files, policy, reserve
 from server.retention.deletion import Deleter
 from server.retention.purge import PAUSE_S, purge
 from server.scheduler.queue import HALF_LIFE_S
@@ -70,6 +70,7 @@ class RetentionWorker:
                     self.expire_uses,
                     self._delete_uploads,
                     self._delete_tokens,
+                    self._delete_killed_submissions,
                     self._delete_partial_files,
                 ):
                     with self._logged(task.__name__.replace("_", " ").strip()):
@@ -147,6 +148,9 @@ class RetentionWorker:
         if has_old:
             with self._store.write() as session:
                 session.execute(delete(AccessToken).where(is_old))
+
+    def _delete_killed_submissions(self) -> None:
+        _killed_submissions.remove_directories(self._store, self._home, self._now())
 
     def _delete_partial_files(self) -> None:
         directories = (".", "*", "control/*", "superlink/*", "runs/*")

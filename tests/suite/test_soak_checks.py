@@ -110,6 +110,7 @@ def test_a_wrong_total_is_found(run):
 def test_a_leaked_file_or_journal_is_found(run, tmp_path):
     assert not any(leaks.check_journals(tmp_path, [run]))
     assert any(leaks.check_journals(tmp_path, []))
+    assert any(leaks.check_journals(tmp_path, [run, run.with_name("deleted")]))
     assert not any(leaks.check_files(tmp_path, [*leaks.TRANSIENT, *leaks.EXPIRING]))
     (run / "stage.json").touch()
     assert any(leaks.check_files(tmp_path, leaks.TRANSIENT))

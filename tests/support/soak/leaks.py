@@ -32,6 +32,8 @@ EXPIRING = {
     "site-*/inbox/runs/*": 30 * DAY_S,
 }
 """The remains of a crash or of a missed end of a run, with their documented lifetimes."""
+KILLED_SUBMISSIONS = {"server/runs/*": HOUR_S}
+"""Matches the submitted runs too, which must stay."""
 MODEL_CACHE = "site-*/files/*"
 CACHED_MODELS = 2
 SWEEPERS = ("gateway", "control plane", "link", "runner")
@@ -41,7 +43,8 @@ def expire_files(federation):
     """Backdate the expiring files, and restart the processes that delete them, which sweep after their start."""
     for host in (CENTRE, *SITES):
         (federation.folder / host / ".planted.0123abcd.part").touch()  # a kill rarely hits a write
-    for pattern, lifetime_s in EXPIRING.items():
+    (federation.folder / "server/runs/20260101-120000-planted/rounds").mkdir(parents=True)
+    for pattern, lifetime_s in (EXPIRING | KILLED_SUBMISSIONS).items():
         then_s = time.time() - lifetime_s
         for path in federation.folder.glob(pattern):
             with contextlib.suppress(FileNotFoundError):
@@ -64,8 +67,11 @@ def check_files(folder, patterns):
 
 
 def check_journals(folder, journals):
-    for path in sorted(set(folder.glob("server/runs/*")) - set(journals)):
+    present = set(folder.glob("server/runs/*"))
+    for path in sorted(present - set(journals)):
         yield f"{path.relative_to(folder)} belongs to no submitted run"
+    for path in sorted(set(journals) - present):
+        yield f"{path.relative_to(folder)} is gone"
 
 
 def check_idle_processes(roles_of, host):

@@ -126,7 +126,6 @@ def _check_all(federation, workloads, prometheus, faults, problems):
     problems.check("totals", monitoring.check_totals, prometheus.total, journals, until=until)
     problems.check("alerts", monitoring.check_alerts_ended, prometheus, faults, until=until)
     problems.check("files", leaks.check_files, folder, leaks.TRANSIENT, until=until)
-    problems.check("files", leaks.check_journals, folder, journals)
     for host in (CENTRE, *SITES):
         problems.check(f"processes of {host}", leaks.check_idle_processes, federation.processes, host, until=until)
     with problems.catching("audit log"), federation.client() as client:
@@ -135,4 +134,6 @@ def _check_all(federation, workloads, prometheus, faults, problems):
         for journal in journals:
             problems.check(journal.name, checks.check_state, client, journal.name, until=until)
     leaks.expire_files(federation)
-    problems.check("files", leaks.check_files, folder, leaks.EXPIRING, until=time.monotonic() + CLEAN_UP_S)
+    until = time.monotonic() + CLEAN_UP_S
+    problems.check("files", leaks.check_files, folder, leaks.EXPIRING, until=until)
+    problems.check("files", leaks.check_journals, folder, journals, until=until)
