@@ -48,6 +48,7 @@ class Clearance:
         self._has_permit = home is not None and store.path_of(home, message_id).exists()
         self._permit: Permit | None = None
         self._cleared_at = 0.0
+        self._upload: asyncio.Task[None] | None = None
         self.has_begun = False
         """Whether a part of the reply may have left."""
 
@@ -82,12 +83,16 @@ class Clearance:
         return ""
 
     def close(self) -> None:
-        """Delete the permit. Call this after the reply was deleted, because a reply without a permit is sent."""
+        """End the upload and delete the permit. Delete the reply first, because a reply without a permit is sent."""
+        # Cancelling ``supervise`` would reach the upload only after it has taken another step.
+        if self._upload and self._upload is not asyncio.current_task():
+            self._upload.cancel()
         if self._home and self._has_permit:
             self._has_permit = False
             store.delete(self._home, self._message_id)
 
     async def _while_allowed(self, upload: asyncio.Task[None]) -> Verdict | None:
+        self._upload = upload
         try:
             while True:
                 await asyncio.wait([upload], timeout=POLL_S)

@@ -1,5 +1,6 @@
 """A reply in the outbox leaves only while the owner allows it, on both routes."""
 
+import asyncio
 import contextlib
 import os
 import random
@@ -11,7 +12,9 @@ from flwr.proto.message_pb2 import Message
 from edge._permits import permit, store
 from edge.egress import _pause
 from edge.link import _clearance
+from edge.link.direct.direct_outbox import DirectOutbox
 from edge.link.outbox import AbandonedError
+from edge.spool.inbox import Inbox
 from fl.flower.wire import messages
 from fl.link import link_pb2 as wire
 from tests.support.approvals import a_request
@@ -153,3 +156,23 @@ async def test_a_new_link_deletes_old_permits_except_those_of_waiting_replies(it
     async with link(it):
         await until(lambda: not orphan.exists())
     assert needed.exists()
+
+
+@scenario()
+async def test_an_upload_takes_no_step_after_its_reply_is_settled(it, monkeypatch, caplog):
+    """It would miss the reply's file, and store an error reply that nothing sends or removes."""
+    _, deliver = await admitted(it, "direct")
+    upload = DirectOutbox._deliver
+    supervisors = []
+
+    def settle_before_the_first_step(outbox, reply):
+        settlement = wire.Settlement(message_id=reply.message_id, outcome=wire.Settlement.CANCELLED)
+        asyncio.get_running_loop().call_soon(outbox.settle, settlement)
+        supervisors.append(reply.task)
+        return upload(outbox, reply)
+
+    monkeypatch.setattr(DirectOutbox, "_deliver", settle_before_the_first_step)
+    await deliver()
+    await until(lambda: supervisors and supervisors[0].done())
+    assert Inbox(it.home).held() == set()
+    assert "sending a reply failed" not in caplog.text
