@@ -32,6 +32,9 @@ CREATE TABLE IF NOT EXISTS deliveries (
     session_id TEXT NOT NULL DEFAULT ''
 ) STRICT
 """
+_RESERVE_BYTES = 2 * 1024**2
+_CHECKPOINT_PAGES = 256
+"""SQLite then reuses the write-ahead log from its start. At 4 KiB per page, the log stays within the reserve."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -89,7 +92,15 @@ class Ledger:
             self._db.execute("PRAGMA journal_mode = WAL")
             # Survives a process crash. A power failure may lose the last second; those messages then time out.
             self._db.execute("PRAGMA synchronous = NORMAL")
+            self._db.execute(f"PRAGMA wal_autocheckpoint = {_CHECKPOINT_PAGES}")
             self._db.execute(SCHEMA)
+        self._reserve_space()
+
+    def _reserve_space(self) -> None:
+        """Enlarge the database and its log with one row. SQLite reuses that space, so it can write on a full disk."""
+        filler = Delivery(message_id="", node_id=0, run_id=0, expires_s=0.0, head=bytes(_RESERVE_BYTES), body=None)
+        self.add(filler)
+        self.remove(filler)
 
     def deliveries(self) -> Iterator[Delivery]:
         """Delete the expired deliveries and yield the rest."""
@@ -155,7 +166,7 @@ class Ledger:
 
     @contextlib.contextmanager
     def _writing(self) -> Iterator[None]:
-        """Skip a write on a full disk. Only a restart needs it, whereas SuperLink never delivers a message again."""
+        """Skip a write that does not fit. Only a restart needs it, whereas SuperLink never delivers a message again."""
         with self._errors():
             try:
                 yield

@@ -163,7 +163,7 @@ def test_the_sweep_drops_expired_deliveries(nodes, node):
 
 def test_a_message_is_delivered_although_the_ledger_is_full(nodes, node):
     nodes._ledger._db.execute("PRAGMA max_page_count = 1")  # SQLite raises it to the current size
-    large = fleet.PendingMessage("m1", 7, 1, time.time() + 60, bytes(100_000))
+    large = fleet.PendingMessage("m1", 7, 1, time.time() + 60, bytes(3_000_000))  # more than the reserve
     assert nodes.deliver(node, large, mail_for(1)) is node.unconfirmed()
     assert not list(nodes._ledger.deliveries())
 

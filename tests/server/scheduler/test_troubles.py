@@ -2,9 +2,7 @@
 
 import contextlib
 import logging
-import os
 import sqlite3
-import subprocess
 import threading
 import time
 
@@ -18,6 +16,7 @@ from server.scheduler import loop
 from server.store import audit
 from server.store.backends import VARIABLE
 from server.store.tables import Round, RoundReply, Run
+from tests.support import small_disks
 from tests.support.play import Play
 from tests.support.postgres import PostgresServer, programs
 from tests.support.waiting import wait_until
@@ -161,20 +160,8 @@ def test_one_crash_is_counted_once_while_the_store_cannot_be_written(tmp_path, m
 @pytest.fixture
 def small_disk(tmp_path):
     """A file system of 6 MiB."""
-    folder = tmp_path / "disk"
-    folder.mkdir()
-    argv = ["mount", "-t", "tmpfs", "-o", "size=6m", "none", str(folder)]
-    if os.geteuid() != 0 or subprocess.run(argv, capture_output=True).returncode:
-        pytest.skip("only root mounts a small file system")
-    yield folder
-    subprocess.run(["umount", "--lazy", str(folder)], check=True)
-
-
-def fill(folder):
-    """Fill a file system to its last block."""
-    with (folder / "ballast").open("wb", buffering=0) as file, contextlib.suppress(OSError):
-        while file.write(b"\0" * 4096):
-            pass
+    with small_disks.mounted(tmp_path / "disk", 6) as folder:
+        yield folder
 
 
 def test_a_full_disk_is_logged_once_and_ingestion_catches_up_when_there_is_space(small_disk, tmp_path, caplog):
@@ -190,7 +177,7 @@ def test_a_full_disk_is_logged_once_and_ingestion_catches_up_when_there_is_space
         wait_until(
             lambda: play.run(name).state == "running", WAIT_S, "it did not begin"
         )  # a write of its own, after the rounds'
-        fill(small_disk)
+        small_disks.fill(small_disk)
         sites = 0
         while not logged_warnings(caplog):
             for _ in range(50):  # SQLite has some room in its log; sooner or later it needs more
@@ -224,7 +211,7 @@ def test_a_submission_on_a_full_disk_leaves_neither_a_journal_nor_a_row(small_di
         (tmp_path / "runs").mkdir()
         (play.centre.home.path / "runs").symlink_to(tmp_path / "runs")
     kept = [play.submit()]
-    fill(small_disk)
+    small_disks.fill(small_disk)
     with pytest.raises(StorageError):
         kept.extend(play.submit() for _ in range(200))
     (small_disk / "ballast").unlink()
