@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import shutil
 import sqlite3
 import time
 from collections.abc import Iterator, Set
@@ -98,17 +99,22 @@ class Ledger:
 
     def _reserve_space(self) -> None:
         """Enlarge the database and its log with one row. SQLite reuses that space, so it can write on a full disk."""
+        if shutil.disk_usage(self._path.parent).free <= 4 * _RESERVE_BYTES:  # the store needs the last space more
+            return
         filler = Delivery(message_id="", node_id=0, run_id=0, expires_s=0.0, head=bytes(_RESERVE_BYTES), body=None)
         self.add(filler)
         self.remove(filler)
 
     def deliveries(self) -> Iterator[Delivery]:
         """Delete the expired deliveries and yield the rest."""
+        now_s = time.time()
+        with self._writing():
+            self._db.execute("DELETE FROM deliveries WHERE expires_s < ?", (now_s,))
         with self._errors():
-            self._db.execute("DELETE FROM deliveries WHERE expires_s < ?", (time.time(),))
             rows = self._db.execute(
                 "SELECT message_id, node_id, run_id, expires_s, head, body, reply_id, announced, session_id"
-                " FROM deliveries"
+                " FROM deliveries WHERE expires_s >= ?",
+                (now_s,),
             ).fetchall()
         for message_id, node_id, run_id, expires_s, head, body, reply_id, announced, session_id in rows:
             ids = frozenset(announced.split())

@@ -1,12 +1,16 @@
 """The delivery ledger stays complete on a full disk, so that the next gateway accepts the sites' replies."""
 
 import contextlib
+import shutil
 import time
+
+import pytest
 
 from server.gateway.superlink.ledger import Delivery, Ledger
 from tests.support import small_disks
 from tests.support.gateway.mail import mail_for
 
+MIB = 1024**2
 NUM_SITES = 100
 
 
@@ -32,3 +36,20 @@ def test_a_gateway_that_was_killed_on_a_full_disk_has_recorded_its_deliveries(tm
             recorded = {delivery.message_id for delivery in restarted.deliveries()}
 
     assert recorded == {delivery.message_id for delivery in unanswered}
+
+
+@pytest.mark.parametrize("free_mib", [1, 3, 8])
+def test_a_gateway_starts_on_a_nearly_full_disk_and_leaves_the_space_free(tmp_path, free_mib):
+    with small_disks.mounted(tmp_path / "disk", free_mib) as disk, contextlib.closing(Ledger(disk / "db")) as ledger:
+        assert not list(ledger.deliveries())
+        assert shutil.disk_usage(disk).free > (free_mib - 0.25) * MIB
+
+
+def test_an_expired_delivery_does_not_prevent_a_start_on_a_full_disk(tmp_path):
+    with small_disks.mounted(tmp_path / "disk", 1) as disk, contextlib.closing(Ledger(disk / "ledger.db")) as killed:
+        killed.add(Delivery("expired", 1, 7, time.time() - 1, b"head", None))
+        killed.add(Delivery("current", 1, 7, time.time() + 600, b"head", None))
+        small_disks.fill(disk)
+
+        with contextlib.closing(Ledger(disk / "ledger.db")) as restarted:
+            assert [delivery.message_id for delivery in restarted.deliveries()] == ["current"]
