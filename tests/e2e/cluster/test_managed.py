@@ -83,6 +83,7 @@ def managed(kube, centre, site_image, task_image, tmp_path_factory):
         kube.core.create_namespaced_secret(TASKS, secret)
         centre.approve(SITE)
         fleet.wait_ready(SITE)
+        centre.wait_for_datasets(SITE)
         yield fleet
 
 

@@ -86,6 +86,7 @@ def clinics(kube, centre, site_image, image_with_environment, tmp_path):
         for site in SIZES:
             centre.approve(site)
         fleet.wait_ready(*SIZES)
+        centre.wait_for_datasets(*SIZES)
         yield fleet
         print(fleet.describe())  # pytest shows it after a failure
     finally:

@@ -100,6 +100,7 @@ class ServingSite:
         self.create_secret("fl-site-serving", {"token": self.token})
         self.centre.approve(SITE)
         self.wait(lambda: self.fleet.is_ready(SITE) and self.servers(), "the site and its model server are ready")
+        self.centre.wait_for_datasets(SITE)
 
     def create_secret(self, name, files):
         self.kube.core.create_namespaced_secret(NAMESPACE, {"metadata": {"name": name}, "stringData": files})

@@ -162,6 +162,14 @@ metadata: {{name: {NAMESPACE}, labels: {{pod-security.kubernetes.io/enforce: res
         """A join token."""
         return self.inside("fl", "site", "add", site).strip().splitlines()[-1]
 
+    def wait_for_datasets(self, *sites):
+        """Wait until these sites have reported their datasets, which a pod's readiness does not cover."""
+
+        def have_reported():
+            return set(sites) <= {offer["site"] for offer in self.api("/api/v1/datasets").json()}
+
+        self.kube.wait(have_reported, f"the datasets of {sites}", 180, [NAMESPACE])
+
     def approve(self, site):
         """Approve a site as soon as it requests to join."""
 
