@@ -9,8 +9,8 @@ import pytest
 
 @contextlib.contextmanager
 def mounted(folder, size_mib):
-    """Create a directory with a file system of its own, or skip the test."""
-    folder.mkdir()
+    """Give a directory a file system of its own, or skip the test."""
+    folder.mkdir(exist_ok=True)
     argv = ["mount", "-t", "tmpfs", "-o", f"size={size_mib}m", "none", str(folder)]
     if os.geteuid() != 0 or subprocess.run(argv, capture_output=True).returncode:
         pytest.skip("only root mounts a small file system")

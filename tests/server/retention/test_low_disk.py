@@ -2,16 +2,14 @@
 
 import contextlib
 import json
-import os
 import shutil
-import subprocess
 
 import pytest
 
 from fl.journal.checkpoint import model_path
 from server.retention import reserve
 from server.views.disk import disk_space, remaining_bytes
-from tests.support import control_planes
+from tests.support import control_planes, small_disks
 from tests.support.retention import Centre
 
 MIB = 1024**2
@@ -20,14 +18,8 @@ MIB = 1024**2
 @pytest.fixture
 def small(template, tmp_path):
     """A centre on a file system of 64 MiB."""
-    argv = ["mount", "-t", "tmpfs", "-o", "size=64m", "none", str(tmp_path)]
-    if os.geteuid() != 0 or subprocess.run(argv, capture_output=True).returncode:
-        pytest.skip("only root mounts a small file system")
-    try:
-        with contextlib.closing(Centre(tmp_path, template)) as centre:
-            yield centre
-    finally:
-        subprocess.run(["umount", "--lazy", str(tmp_path)], check=True)
+    with small_disks.mounted(tmp_path, 64), contextlib.closing(Centre(tmp_path, template)) as centre:
+        yield centre
 
 
 def add_running(centre, journal, **columns):

@@ -1,8 +1,6 @@
 """A run whose journal's disk is full is restarted when there is space, and fails after ``round.wait_s`` without."""
 
 import errno
-import os
-import subprocess
 
 import pytest
 
@@ -12,6 +10,7 @@ from fl.system.files import storage_error
 from server.scheduler.loop import MAX_CRASHES
 from server.views.run.runs import run_row
 from server.views.run.waits import waits
+from tests.support import small_disks
 from tests.support.play import SERVER_ERROR, Play
 
 
@@ -19,13 +18,9 @@ from tests.support.play import SERVER_ERROR, Play
 def play(tmp_path):
     """A centre whose journals are on a file system of 4 MiB."""
     play = Play(tmp_path)
-    (runs := play.centre.home.runs).mkdir(exist_ok=True)
-    argv = ["mount", "-t", "tmpfs", "-o", "size=4m", "none", runs]
-    if os.geteuid() != 0 or subprocess.run(argv, capture_output=True).returncode:
-        pytest.skip("only root mounts a small file system")
-    play.ballast = runs / "ballast"
-    yield play
-    subprocess.run(["umount", "--lazy", runs], check=True)
+    with small_disks.mounted(play.centre.home.runs, 4) as runs:
+        play.ballast = runs / "ballast"
+        yield play
 
 
 def started(play):
