@@ -95,7 +95,13 @@ class Ledger:
             self._db.execute("PRAGMA synchronous = NORMAL")
             self._db.execute(f"PRAGMA wal_autocheckpoint = {_CHECKPOINT_PAGES}")
             self._db.execute(SCHEMA)
+        self._empty_log()
         self._reserve_space()
+
+    def _empty_log(self) -> None:
+        """Make a killed gateway's log reusable. SQLite does that only after a write, which may no longer fit."""
+        with self._writing():
+            self._db.execute("PRAGMA wal_checkpoint(PASSIVE)")
 
     def _reserve_space(self) -> None:
         """Enlarge the database and its log with one row. SQLite reuses that space, so it can write on a full disk."""

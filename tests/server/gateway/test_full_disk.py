@@ -2,6 +2,7 @@
 
 import contextlib
 import shutil
+import sqlite3
 import time
 
 import pytest
@@ -33,6 +34,32 @@ def test_a_gateway_that_was_killed_on_a_full_disk_has_recorded_its_deliveries(tm
         unanswered = deliver_to_all(killed, "last")
 
         with contextlib.closing(Ledger(disk / "ledger.db")) as restarted:
+            recorded = {delivery.message_id for delivery in restarted.deliveries()}
+
+    assert recorded == {delivery.message_id for delivery in unanswered}
+
+
+@pytest.mark.parametrize("secure_delete", ["ON", "OFF"])
+def test_a_gateway_that_was_killed_while_idle_records_again_on_a_full_disk(tmp_path, monkeypatch, secure_delete):
+    """Debian's SQLite overwrites deleted rows by default, so deleting the reserve's row fills the log."""
+    connect = sqlite3.connect
+
+    def connect_as_this_build(*args, **kwargs):
+        connection = connect(*args, **kwargs)
+        connection.execute(f"PRAGMA secure_delete = {secure_delete}")
+        return connection
+
+    monkeypatch.setattr(sqlite3, "connect", connect_as_this_build)
+    running = tmp_path / "running"
+    running.mkdir()
+    Ledger(running / "ledger.db").close()
+
+    with small_disks.mounted(tmp_path / "disk", 16) as disk:
+        with contextlib.closing(Ledger(running / "ledger.db")):
+            shutil.copytree(running, disk, dirs_exist_ok=True)  # the files as a kill leaves them
+        small_disks.fill(disk)
+        with contextlib.closing(Ledger(disk / "ledger.db")) as restarted:
+            unanswered = deliver_to_all(restarted, "first")
             recorded = {delivery.message_id for delivery in restarted.deliveries()}
 
     assert recorded == {delivery.message_id for delivery in unanswered}
