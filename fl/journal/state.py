@@ -194,6 +194,7 @@ class RunState:
     evidence: Evidence | None = dataclasses.field(default=None, kw_only=True)
     _opened_at: datetime.datetime | None = dataclasses.field(default=None, compare=False, repr=False)
     _critical_path: CriticalPath = dataclasses.field(default_factory=CriticalPath, compare=False, repr=False)
+    _is_attempt_charged: bool = dataclasses.field(default=False, compare=False, repr=False, kw_only=True)
 
     @classmethod
     def of(cls, records: Iterable[Record]) -> RunState:
@@ -221,6 +222,7 @@ class RunState:
                 self.planned_rounds = event.rounds
             case events.PrivacyPaid() as event:
                 self.epsilon = event.epsilon
+                self._is_attempt_charged = True
             case events.RoundsDiscarded() as event:
                 self._discard(event)
             case events.StrategyStateSaved() as event:
@@ -274,6 +276,7 @@ class RunState:
                 entry.opened.append(event)
                 entry.abandoned, entry.failed, entry.stages = False, {}, []
                 self._opened_at = record.time
+                self._is_attempt_charged = False
             case events.CohortExtended() as event:
                 self.round(event.round).extend(event)
             case events.SiteWaits() as event:

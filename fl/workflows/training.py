@@ -371,6 +371,8 @@ class Engine(BaseEngine):
         space_wait = self.exchange.window(self.config.round.wait_s)
         while failed_attempts < self.config.round.attempts:
             resumed = entry.current
+            if resumed and not self.state._is_attempt_charged:  # the server stopped just after it opened the attempt
+                self.mode.charge(resumed)
             opened = resumed or self._open_round(number)
             collected = self.collect(opened, resumed=resumed is not None)
             reason = collected.because

@@ -353,6 +353,10 @@ def test_a_server_that_is_killed_at_any_step_gets_no_uncharged_answer(tmp_path, 
                 except Killed:
                     state = None
         assert state.committed_rounds == 2
+        assert state.epsilon == state.rounds[2].committed.metrics["epsilon"]
+        journaled = [record.event for record in read(home / "run")]
+        opened = [(event.round, event.attempt) for event in journaled if isinstance(event, events.RoundOpened)]
+        assert [(event.round, event.attempt) for event in journaled if isinstance(event, events.PrivacyPaid)] == opened
         for name in sites.workers:
             (spending,) = sites.ledger(name).read().runs.values()
             assert spending.answers == sum(site == name for site, _ in sites.left)
