@@ -572,6 +572,7 @@ class Engine(BaseEngine):
             failed = [site for site, failure in evaluation.failed.items() if not is_interruption(failure)]
             pending = set(evaluation.opened.cohort).difference(evaluation.landed, failed)
             asked = pending - closed.keys()
+            asked_at = self.journal.clock.monotonic()  # the first site downloads while the others are being asked
             with ArrayFile(checkpoint.model_path(self.journal.directory, number)) as model:
                 if asked:
                     self.exchange.sites.ask(sorted(asked), request, model)
@@ -579,7 +580,8 @@ class Engine(BaseEngine):
             common_s = evaluation.opened.deadline_s
             window = ReplyWindow(self.exchange, common_s, history_of=_history.of_evaluation, needed=needed)
             with self._allow_head_start(request) as on_poll:
-                for reply, waited_s in window.replies(request, asked, on_poll=on_poll):
+                for reply, _ in window.replies(request, asked, on_poll=on_poll):
+                    waited_s = round(self.journal.clock.monotonic() - asked_at, 3)
                     self.exchange.process_reply(reply, waited_s, partial(self._store_evaluation, waited_s))
             shortfall = quorum - len(evaluation.landed)
             if number == self._last_round and shortfall > 0:  # no later evaluation makes up for this one

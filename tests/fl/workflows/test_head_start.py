@@ -208,6 +208,18 @@ def test_the_download_of_the_model_counts_as_transfer(tmp_path, sites, parts_s):
     assert "transfer" in render(facts)
 
 
+def test_a_download_that_overlaps_slow_sending_is_kept(tmp_path):
+    class SendingSlowly(Waiting):
+        def ask(self, sites, request, model, payloads=None):
+            super().ask(sites, request, model, payloads)
+            self.time.clock.sleep(15.0)
+
+    state = train(tmp_path / "run", SendingSlowly(), rounds=1)
+    landed = state.rounds[1].evaluation.landed
+    times_s = {site: (event.waited_s, event.transfer_s) for site, event in landed.items()}
+    assert times_s == {"site-1": (15.0, 0.5), "site-2": (20.0, 10.0), "site-3": (15.0, 4.0)}
+
+
 @pytest.mark.parametrize("reported", [-1.0, 1e9, "1", None])
 def test_an_impossible_download_time_is_ignored(tmp_path, reported):
     class Lying(Waiting):
