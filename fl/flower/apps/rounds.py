@@ -193,12 +193,12 @@ class Rounds:
         """Record the result of a round of ``SecureGrid``."""
         if (batch := self.position.training) is None:
             return
+        if result.epsilon is not None:
+            self.emit(events.PrivacyPaid(round=batch.round, attempt=1, rho=0.0, epsilon=result.epsilon))
         if result.content is not None:
             found = self._limit("training", contents.measure(result.content.metric_records.get("metrics", {})))
             batch.survivors, batch.masked_bytes = list(result.survivors), result.size_bytes
             batch.results = [("", found.num_examples, found.metrics)]
-            if result.epsilon is not None:
-                self.emit(events.PrivacyPaid(round=batch.round, attempt=1, rho=0.0, epsilon=result.epsilon))
             for warning in result.warnings:
                 self.warn(warning)
             self._land_sum(batch, result.receipt.encode(), result.clipped)

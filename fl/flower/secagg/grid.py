@@ -223,8 +223,12 @@ class SecAggWorkflow:
         update_P, _ = private_sum.read(
             self.terms, layout, result.mean_P, side.num_examples, side.metrics, self._learning_rate
         )
-        epsilon = self.terms.epsilon_after(min(self._answers, self.terms.answers))
+        epsilon = self._epsilon(self.terms)
         return update_P, MetricRecord({"epsilon": epsilon, records.NUM_EXAMPLES: side.num_examples})
+
+    def _epsilon(self, terms: Terms) -> float:
+        """Return the privacy loss so far, including the attempts that had no sum."""
+        return terms.epsilon_after(min(self._answers, terms.answers))
 
     def _begin(self, attempt: int, sites: Sequence[str]) -> tuple[AggregatorSession, SecAggWorkflow]:
         """Create the session for one attempt, with this object as its ``Transport``."""
@@ -360,7 +364,9 @@ class _ResumableWorkflow(SecAggWorkflow):
         except BudgetError:
             if not self.counters.sums:
                 raise
-            return SecureSum(content=None, state=self._state(self.counters.sums, spent=self._spent))
+            state = self._state(self.counters.sums, spent=self._spent)
+            epsilon = self._epsilon(self.terms) if self.terms else None
+            return SecureSum(content=None, epsilon=epsilon, state=state)
         content[SUM] = encode_sum(result)
         return SecureSum(
             content=content,
@@ -368,7 +374,7 @@ class _ResumableWorkflow(SecAggWorkflow):
             dropped=tuple(sorted(self._asked - set(result.survivors))),
             size_bytes=self._size_bytes,
             receipt=result.receipt.decode(),
-            epsilon=self.terms.epsilon_after(min(self._answers, self.terms.answers)) if self.terms else None,
+            epsilon=self._epsilon(self.terms) if self.terms else None,
             state=self._state(self.counters.sums + 1),
             clipped=result.side.clipped,
             warnings=(self.counters.warnings or ())[num_reported:],

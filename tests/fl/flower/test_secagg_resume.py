@@ -15,6 +15,7 @@ from edge.home import Home
 from edge.spool import studies
 from fl.errors import ConfigError, RunError
 from fl.flower.apps.grid import AppGrid
+from fl.flower.apps.recorder import Recorder
 from fl.flower.apps.resume import snapshots
 from fl.flower.apps.resume.replay import Replay
 from fl.flower.apps.seed import load_or_create, seeded
@@ -75,6 +76,7 @@ class Run:
         self.sites, self.options, self.run_id = Sites(app, directory / "sites"), options, 0
         self.journal = AppRun(app="tests/secure").create_journal(directory / "run", durable=False)
         self.limit_bytes = 1 << 30
+        self.is_recorded = False
         self.section = dataclasses.replace(SECTION, stage_deadline_s=0.1)
 
     def start(self, crash_at=None, rounds=ROUNDS):
@@ -84,7 +86,8 @@ class Run:
         self.centre = Centre(self.sites, self.run_id, crash_at)
         with seeded(load_or_create(self.journal.directory)):
             replay = Replay(self.centre, self.journal, limit_bytes=self.limit_bytes)
-            self.grid = SecureGrid(replay, self.sites.credentials, self.section, **self.options)
+            top = Recorder(replay, self.journal) if self.is_recorded else replay
+            self.grid = SecureGrid(top, self.sites.credentials, self.section, **self.options)
             with snapshots.enabled(replay):
                 result = start(FedAvg(fraction_evaluate=0.0), self.grid, [np.zeros(3, np.float32)], rounds)
             replay.finish()
@@ -165,6 +168,18 @@ def test_a_resumed_private_run_continues_its_budget_and_reports_what_the_sites_s
         assert [spent.answers for spent in Ledger(path).read().runs.values()] == [answers]
         epsilon = Ledger(path, unit="site").epsilon_spent()
         assert result.train_metrics_clientapp[ROUNDS]["epsilon"] == pytest.approx(epsilon, rel=1e-3)
+
+
+def test_the_journal_counts_a_lost_attempt_that_spent_the_last_of_the_budget(tmp_path):
+    app = ClientApp(mods=[privacy_mod])
+    app.train()(train)
+    run = Run(tmp_path, app, privacy=PrivacySection(epsilon=8, protects="site", spare_rounds=0), rounds=ROUNDS)
+    run.is_recorded = True
+    run.crash("mask", ROUNDS)
+    result = run.start()
+    assert list(result.train_metrics_clientapp) == [1, 2]
+    spent = [Ledger(path, unit="site").epsilon_spent() for path in (tmp_path / "sites").rglob(FILE)]
+    assert spent == pytest.approx([run.journal.state.epsilon] * len(NAMES), rel=1e-3)
 
 
 def test_a_spent_budget_is_replayed_without_asking_the_sites(tmp_path):
