@@ -241,6 +241,7 @@ class RunState:
                 self.start_timeout_s = event.start_timeout_s or self.start_timeout_s
             case events.RunRestored() as event:
                 self.round_offset = event.round_offset
+                self._is_attempt_charged = False  # the attempts after the backup are unknown
             case events.ModelInitialised() as event:
                 self.initialised = event
             case events.DataChecked() as event:

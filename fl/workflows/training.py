@@ -371,7 +371,7 @@ class Engine(BaseEngine):
         space_wait = self.exchange.window(self.config.round.wait_s)
         while failed_attempts < self.config.round.attempts:
             resumed = entry.current
-            if resumed and not self.state._is_attempt_charged:  # the server stopped just after it opened the attempt
+            if resumed and not self.state._is_attempt_charged:  # after a restore, or a crash just after it was opened
                 self.mode.charge(resumed)
             opened = resumed or self._open_round(number)
             collected = self.collect(opened, resumed=resumed is not None)

@@ -143,7 +143,7 @@ class Answer:
         reason: Why the reply is missing or was not used.
         asked_s: When the request was sent; the last time, if it was sent again after a crash.
         came_s: When the reply was stored on disk.
-        waited_s: How long the server waited for the reply, excluding the server's own processing.
+        waited_s: How long the server waited for the reply. An evaluation's includes sending the requests.
         num_examples: Number of examples used for the metrics and the update.
         metrics: The metrics that the site reported.
         device: ``cuda``, ``xpu``, ``mps`` or ``cpu``.

@@ -161,6 +161,7 @@ def _privacy(facts: Facts) -> list[Tile]:
     if facts.run.app:  # a metric named epsilon may come from a site
         return [] if facts.run.epsilon is None else [Tile("privacy", f"ε = {facts.run.epsilon:.2f}", "so far")]
     epsilon = max((entry.metric("training", "epsilon") or 0.0 for entry in facts.rounds), default=0.0)
+    epsilon = max(epsilon, facts.run.epsilon or 0.0)  # includes the attempts after the last committed round
     return (
         [Tile("privacy", f"ε = {epsilon:.2f}", f"of {budget}")] if (budget := describe_guarantee(facts.config)) else []
     )

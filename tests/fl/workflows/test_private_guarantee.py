@@ -4,6 +4,7 @@ import dataclasses
 import json
 import math
 import pickle
+import time
 
 import numpy as np
 import pytest
@@ -19,11 +20,14 @@ from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import Journal, read
+from fl.journal.snapshot import mark_restored
 from fl.privacy.ledger import Charge, Ledger
 from fl.protocol.operations import COUNT, NUMBERS, QUESTION
 from fl.protocol.port import Request
 from fl.queries import Statistics
 from fl.queries.noised import NoisedStatistics
+from fl.report.facts.gather import gather
+from fl.report.render.page import render
 from fl.runfile import options
 from fl.secagg.noised import noised
 from fl.secagg.receipt import verify_receipt
@@ -366,6 +370,34 @@ def test_a_server_that_is_killed_at_any_step_gets_no_uncharged_answer(tmp_path, 
             break
     assert at > 20
     assert most == (2 if mode == "local" else 3)  # unmasked: the same bytes; masked: fresh noise
+
+
+def kill_after_the_second_charge(directory, sites, what):
+    def listen(record):
+        if isinstance(record.event, events.PrivacyPaid) and record.event.round == 2:
+            kill()
+
+    with Journal.create(directory, what.to_dict(), durable=False) as journal:
+        journal.listener = listen
+        engine = Engine(journal, what, sites, create_aggregator(what.strategy, None))
+        with pytest.raises(Killed):
+            engine.run()
+
+
+def test_the_report_counts_an_attempt_whose_round_was_not_committed(tmp_path):
+    what = config(2, mode="local")
+    kill_after_the_second_charge(tmp_path / "run", Sites(tmp_path), what)
+    assert f"ε = {terms_of(what).epsilon_after(2):.2f}" in render(gather(tmp_path / "run"))
+
+
+def test_a_run_that_is_restored_in_its_last_attempt_reports_its_whole_budget(tmp_path):
+    what, sites = config(2, mode="local"), Sites(tmp_path)
+    kill_after_the_second_charge(tmp_path / "run", sites, what)
+    mark_restored(tmp_path / "run", time.time() + 1)
+    with Journal(tmp_path / "run", durable=False) as journal:
+        state = Engine(journal, what, sites, create_aggregator(what.strategy, None)).run()
+    assert state.committed_rounds == 2
+    assert state.epsilon == pytest.approx(what.privacy.epsilon, abs=0.01)
 
 
 # ---- what leaves a site ----
