@@ -36,7 +36,7 @@ class Notifications:
         self.heartbeat = Heartbeat(home)
         """The notifications in the other direction, which both task sources send from ``beat``."""
         self.last_run: int | None = None
-        """The run of the last message that the link delivered to the SuperNode."""
+        """The run of the last message that the link delivered to the SuperNode; 0 if the SuperNode has dropped it."""
         self.delivered_at: float | None = None
         """The monotonic time of that delivery; ``None`` once the runner has handled it."""
         self.continuing_runs: dict[int, bool] = {}
@@ -53,6 +53,8 @@ class Notifications:
         for notification in self._socket.receive():
             if "mail" in notification:
                 self.last_run, self.delivered_at = notification.get("run"), time.monotonic()
+            if "dropped" in notification:
+                self.last_run = 0
             if "quiet_run" in notification:
                 self.continuing_runs[notification["quiet_run"]] = bool(notification.get("continues"))
                 if notification.get("has_ended"):

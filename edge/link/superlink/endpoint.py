@@ -3,7 +3,7 @@
 The *link* is the site's process that connects to the gateway of the *centre*, the deployment that runs SuperLink. The
 *runner* is the site's process that executes the ClientApp. The SuperNode activates the site's node through this
 endpoint on both routes, and exchanges the messages of the SuperLink route. The link wakes the runner with the datagram
-``mail`` when it delivers such a message.
+``mail`` when it delivers such a message, and sends ``dropped`` if the SuperNode polls again without having received it.
 
 Flower's client waits 30 s for a response, and sleeps 3 s after an empty ``pull-messages``. That call is therefore held
 until a message arrives, which also keeps an idle site cheap for the centre. A call that would exceed Flower's timeout
@@ -77,6 +77,7 @@ class Endpoint:
         self._stand_in = StandIn(status)
         self._fetches: dict[tuple[str, bytes], asyncio.Task[Response]] = {}
         self._message: fleet.PendingMessage | None = None
+        self._unconfirmed_id = ""
         self._background: set[asyncio.Task[None]] = set()
         self._methods: dict[str, Callable[[bytes], Awaitable[Response]]] = {
             "activate-node": self._activate,
@@ -178,6 +179,9 @@ class Endpoint:
         return Response(200, fleet.heartbeat_response())
 
     async def _pull_messages(self, body: bytes) -> Response:
+        if self._unconfirmed_id:  # its run has ended, and the runner would wait for its objects for ever
+            datagrams.send(self._runner, {"dropped": self._unconfirmed_id})
+            self._unconfirmed_id = ""
         self._stand_in.note_poll(body)
         self._stand_in.polls += 1
         try:
@@ -222,6 +226,7 @@ class Endpoint:
     def _deliver(self, pending: fleet.PendingMessage) -> None:
         self._stand_in.note_message()
         self._message, self._status.run_id = pending, pending.run_id
+        self._unconfirmed_id = pending.message_id
         self._status.has_requests.set()
         datagrams.send(self._runner, {"mail": pending.message_id, "run": pending.run_id})
         if digest := attachment_digest(pending.head):
@@ -291,6 +296,7 @@ class Endpoint:
     async def _confirm(self, body: bytes) -> Response:
         """Forward a confirmation. If the centre is unreachable, report success and retry in the background."""
         fleet.confirmed(body)  # refuses a malformed request
+        self._unconfirmed_id = ""
         try:
             response = await self._centre.call("confirm-message-received", body, wait_s=2.0, timeout_s=5.0)
             if is_final(response) and response.status != 200:

@@ -149,7 +149,7 @@ class SuperNodeSource:
             self._beat_at = time.monotonic() + HEARTBEAT_S
 
     def check_waiting(self, task: Task) -> None:
-        """Also detect that the SuperNode has dropped the task's message, because it has moved on to another run.
+        """Also detect that the SuperNode has dropped the task's message, because it polls again or has another run's.
 
         If a run finishes while its message is being received, the SuperNode silently drops the message, and its
         objects never arrive. It may also have received the message several times, and created a task for each.

@@ -83,6 +83,25 @@ def test_the_runner_is_notified_of_a_message_whose_confirmation_is_forwarded(tmp
     asyncio.run(scenario())
 
 
+@pytest.mark.parametrize("is_confirmed", [True, False])
+def test_the_runner_is_notified_if_the_supernode_polls_again_without_confirming_a_message(tmp_path, is_confirmed):
+    async def scenario():
+        async with world(tmp_path) as it:
+            runner = NotificationSocket(it.home.runner_socket)
+            node = SuperNode(it)
+            first = it.centre.post([b"work"])
+            await node.pull()
+            if is_confirmed:
+                await node.confirm(first)
+            second = it.centre.post([b"more work"])
+            await node.pull()
+            dropped = [] if is_confirmed else [{"dropped": first}]
+            assert runner.receive() == [{"mail": first, "run": 7}, *dropped, {"mail": second, "run": 7}]
+            runner.close()
+
+    asyncio.run(scenario())
+
+
 def test_a_missing_object_is_reported_as_flower_reports_it(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:

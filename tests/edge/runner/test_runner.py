@@ -13,6 +13,7 @@ from flwr.supercore.run import RunNotRunningException
 
 from edge.runner.clientapp import AppError, unpack
 from edge.runner.config import parse
+from edge.spool.datagrams import send
 from fl.errors import ConfigError
 from tests.support.runner import on_both_routes, on_superlink_route
 from tests.support.supernode import PROJECT, app_of
@@ -253,6 +254,21 @@ def test_a_message_whose_run_ended_during_its_download_does_not_block_the_next(m
     assert site.log.read_text().count("the SuperNode has dropped its message: the run has ended") == 3
     # An expired task's error reply would be sent in place of a later message's reply.
     assert [task.status.status for task in site.supernode.state.get_tasks(run_ids=[21])] == ["finished"] * 3
+
+
+@on_superlink_route
+def test_a_dropped_message_frees_the_runner_although_no_other_follows_on_its_route(make_site):
+    site = make_site()
+
+    def ended(_run_id, _object_id):
+        raise RunNotRunningException
+
+    site.deliver(app_of(ECHO), run_id=21, pull_object=ended)
+    wait_until((site.home / "runner" / "received.parcel.part").exists, otherwise="the runner did not take the task")
+    send(site.home / "runner.sock", {"dropped": "a message"})
+    wait_until(lambda: "has dropped its message" in site.log.read_text(), otherwise="the runner still waits")
+    assert [task.status.status for task in site.supernode.state.get_tasks(run_ids=[21])] == ["finished"]
+    assert answer_of(site.ask(app_of(ECHO), run_id=21))["n"] == 1
 
 
 def test_a_runner_accepts_the_options_of_an_earlier_release(tmp_path):
