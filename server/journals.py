@@ -58,11 +58,15 @@ def create(runs: Path, config: RunConfig) -> Path:
     """
     directory = create_directory(runs, config.run.name)
     try:
-        Journal.create(directory, stored_paths.for_journal(config.to_dict(), directory)).close()
+        _create_in(directory, config)
     except StorageError:
         shutil.rmtree(directory, ignore_errors=True)
         raise
     return directory
+
+
+def _create_in(directory: Path, config: RunConfig) -> None:
+    Journal.create(directory, stored_paths.for_journal(config.to_dict(), directory)).close()
 
 
 def create_directory(runs: Path, title: str) -> Path:

@@ -59,6 +59,8 @@ from fl.system.files import Lock, storage_error, sync_directory, write_atomic
 from fl.system.hash_chain import decode_line, encode_line
 
 EVENTS = "events.jsonl"
+_SUBMITTING = "submitting"
+"""The mark that a centre writes before it creates a journal; see ``server._submitting``."""
 APP_TABLE = APP.table
 """The table of ``config.json`` that only a Flower app's journal has."""
 _TEXT_FIELDS = ("reason", "source")
@@ -193,7 +195,7 @@ class Journal(Closing):
             JournalError: If the directory is not empty.
             StorageError: If a write fails.
         """
-        if directory.exists() and any(directory.iterdir()):
+        if directory.exists() and any(path.name != _SUBMITTING for path in directory.iterdir()):
             raise JournalError(
                 f"{directory} is not empty", hint="a new run needs a directory of its own", code="not_empty"
             )

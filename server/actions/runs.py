@@ -25,7 +25,7 @@ from fl.arrays import ArrayFile
 from fl.config import plugins, uploads
 from fl.config._project import manifest
 from fl.config.toml import parse_toml
-from fl.errors import BusyError, ConfigError, JournalError
+from fl.errors import BusyError, ConfigError, JournalError, StorageError
 from fl.journal import stored_paths
 from fl.journal.app_run import BUNDLE, AppRun
 from fl.journal.event_log import load_config
@@ -40,7 +40,7 @@ from fl.tasks._user_code._outline import of_source
 from fl.tasks.builtin import _filter
 from fl.tasks.registry._naming import not_deployable
 from fl.tasks.weights.frozen import check_complete
-from server import journals
+from server import _submitting, journals
 from server.actions import _uploaded_files
 from server.actions._base_check import check_base
 from server.actions.authorisation import (
@@ -132,8 +132,8 @@ class RunActions:
         check_methods(config, outline)
         config = with_task_directions(config, outline)
         config = with_resolved_overlap(config, outline)
-        journal = journals.create(self._runs_dir(), config)
-        with _removed_on_failure(journal):
+        with self._new_directory(config.run.name) as journal:
+            journals._create_in(journal, config)
             strategy_files = plugins.local_module_files(str(config.strategy["name"]), beside)
             plugins.write_files({**files, **strategy_files}, journal / plugins.MODULES_DIRECTORY)
             facts: dict[str, Any] = {"sites": dict(labels)}
@@ -336,8 +336,7 @@ class RunActions:
             is_confined=is_uploaded,
             replay_limit_bytes=int(server_config(home).apps.replay_limit_gib * 1024**3),
         )
-        folder = journals.create_directory(self._runs_dir(), title.rpartition("/")[2][:64])
-        with _removed_on_failure(folder):
+        with self._new_directory(title.rpartition("/")[2][:64]) as folder:
             if has_journal:
                 settings.create_journal(folder).close()
             write_atomic(folder / BUNDLE, bundle)
@@ -383,11 +382,27 @@ class RunActions:
             references.check_models_exist(session, self._context.home, row)  # reads the digest in that record
         self._context.publish("run", row.name, row.project, state="queued")
 
-    def _runs_dir(self) -> Path:
-        """Return the directory of journals, creating it if necessary."""
-        folder = self._context.home.runs.resolve()
-        folder.mkdir(exist_ok=True)
-        return folder
+    @contextlib.contextmanager
+    def _new_directory(self, title: str) -> Iterator[Path]:
+        """Create the directory of a run that the block stores, and remove it if the run was not stored."""
+        runs = self._context.home.runs.resolve()
+        runs.mkdir(exist_ok=True)
+        directory = journals.create_directory(runs, title)
+        try:
+            with writing(directory), _submitting.marked(directory):
+                yield directory
+        except BaseException as err:
+            if not (isinstance(err, StorageError) and self._may_be_stored(directory.name)):
+                shutil.rmtree(directory, ignore_errors=True)
+            raise
+
+    def _may_be_stored(self, name: str) -> bool:
+        """Ask the store, because a commit may succeed although its response is lost."""
+        try:
+            with self._context.store.read() as session:
+                return session.scalar(select(Run.number).where(Run.name == name)) is not None
+        except StorageError:
+            return True  # retention removes the directory if the run was not stored
 
     def _transition(self, actor: Actor, name: str, trigger: Trigger) -> None:
         with self._context.store.write() as session:
@@ -570,17 +585,6 @@ def _declared_run_config(bundle: bytes) -> dict[str, Any]:
 
 def _top_level_module(import_path: str) -> str:
     return import_path.partition(":")[0].partition(".")[0]
-
-
-@contextlib.contextmanager
-def _removed_on_failure(folder: Path) -> Iterator[None]:
-    """Remove the run's directory if the submission fails."""
-    try:
-        with writing(folder):
-            yield
-    except BaseException:
-        shutil.rmtree(folder, ignore_errors=True)
-        raise
 
 
 def _tables(run_file: str | Mapping[str, Any]) -> dict[str, Any]:

@@ -1,4 +1,4 @@
-"""Removes the directory of a run whose submitter was killed before the run's journal existed.
+"""Removes the directory of a run whose submitter was killed before the run was in the store.
 
 The store does not know such a directory, and a repeated submission gets a new one.
 """
@@ -13,6 +13,7 @@ from pathlib import Path
 from sqlalchemy import select
 
 from fl.system._partial_files import ABANDONED_AFTER_S
+from server import _submitting
 from server.home import Home
 from server.store import Store
 from server.store.tables import Run
@@ -23,19 +24,24 @@ _BEFORE_FIRST_EVENT = re.compile(r"rounds|config\.json|environment\.json|\..+\.p
 
 
 def remove_directories(store: Store, home: Home, now_s: float) -> None:
-    """Remove the abandoned directories. One with any other content stays, because it may be a damaged journal."""
+    """Remove the abandoned directories, and the stale marks of stored runs."""
     with store.read() as session:
         known = set(session.scalars(select(Run.name)))
     for directory in home.runs.glob("*/"):
-        if directory.name in known or not _RUN_NAME.fullmatch(directory.name):
+        if not _RUN_NAME.fullmatch(directory.name):
             continue
         with contextlib.suppress(FileNotFoundError):  # a submission that fails removes its own directory
-            if _is_abandoned(directory, now_s):
+            if directory.name in known:
+                _submitting.unmark(directory)
+            elif _is_abandoned(directory, now_s):
                 shutil.rmtree(directory)
 
 
 def _is_abandoned(directory: Path, now_s: float) -> bool:
     if directory.is_symlink() or directory.stat().st_mtime >= now_s - ABANDONED_AFTER_S:
         return False
+    if _submitting.is_marked(directory):
+        return True
+    # A submitter of an earlier release left no mark. Any other content may be a damaged journal.
     contents = (path.relative_to(directory) for path in directory.rglob("*"))
     return all(_BEFORE_FIRST_EVENT.fullmatch(str(path)) for path in contents)

@@ -11,7 +11,8 @@ from sqlalchemy import select
 from fl.errors import JournalError
 from fl.journal import stored_paths
 from fl.journal.app_run import BUNDLE, AppRun
-from fl.journal.event_log import load_config, load_state
+from fl.journal.event_log import EVENTS, load_config, load_state
+from server import _submitting
 from server.scheduler.ingest import MAX_INTEGER, ingest_all
 from server.scheduler.models import register
 from server.scheduler.states import ACTIVE
@@ -24,16 +25,19 @@ def adopt(store: Store, folder: Path, *, with_models: bool = True) -> list[str]:
     """Add each journal that has no row in the store, and ingest its rounds.
 
     An unfinished run is marked as stopped, not started, so that the operator decides whether to resume it.
-    ``with_models`` registers the models of completed runs.
+    The journal of an incomplete submission is skipped. ``with_models`` registers the models of completed runs.
 
     Returns:
         The names of the runs that were adopted.
     """
+    directories = sorted(folder.iterdir()) if folder.is_dir() else []
+    # Before the store is read, because an API replica may complete a submission at any time.
+    journals = [path for path in directories if (path / EVENTS).is_file() and not _submitting.is_marked(path)]
     with store.read() as session:
         known = set(session.scalars(select(Run.name)))
     found = []
-    for directory in sorted(folder.iterdir()) if folder.is_dir() else []:
-        if directory.name in known or not (directory / "events.jsonl").is_file():
+    for directory in journals:
+        if directory.name in known:
             continue
         try:
             state, config = load_state(directory), load_config(directory)

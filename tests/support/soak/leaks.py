@@ -26,6 +26,7 @@ DAY_S = 24 * HOUR_S
 EXPIRING = {
     "**/*.part": HOUR_S,
     "server/files/*": HOUR_S,
+    "server/runs/*/submitting": HOUR_S,
     "site-*/permits/*": 2 * HOUR_S,
     "site-*/kept-replies/*": HOUR_S,
     "site-*/inbox/contexts/*": 30 * DAY_S,
