@@ -101,6 +101,9 @@ def assert_same_answers(backends, urls, user="admin"):
     for url in urls:
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(time, "time", lambda: later_s)
+            for backend in backends:  # the actions hold the real clock
+                context = dataclasses.replace(backend.actions.retention._context, now=time.time)
+                patch.setattr(backend.actions.retention, "_context", context)
             expected, response = (send(backend, user, "GET", url) for backend in backends)
         assert response.status_code == expected.status_code < 500, (url, response.text)
         if response.headers.get("content-type") == "application/json":
