@@ -7,20 +7,29 @@ the store has lost, and would be imported as a run of the default project.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+import shutil
 from pathlib import Path
+
+from sqlalchemy import event
+from sqlalchemy.orm import Session
 
 from fl.errors import JournalError
 from fl.journal.event_log import _SUBMITTING, EVENTS, load_state
 
 
-@contextlib.contextmanager
-def marked(directory: Path) -> Iterator[None]:
-    """Mark an empty directory. The mark stays if the block fails."""
+def mark(directory: Path) -> None:
+    """Mark a new directory, before its journal is written."""
     (directory / _SUBMITTING).touch()
-    yield
-    with contextlib.suppress(OSError):  # the run is queued, and retention removes the mark later
-        unmark(directory)
+
+
+def unmark_after_commit(session: Session, directory: Path) -> None:
+    """Remove the mark once the transaction is committed. That of a pipeline lasts longer than the submission."""
+
+    def remove(_: Session) -> None:
+        with contextlib.suppress(OSError):  # the run is queued, and retention removes the mark later
+            unmark(directory)
+
+    event.listen(session, "after_commit", remove)
 
 
 def unmark(directory: Path) -> None:
@@ -42,3 +51,10 @@ def is_marked(directory: Path) -> bool:
     except JournalError:  # the first line is written atomically, so the damage came later
         return False
     return not state.sessions and not state.ended
+
+
+def remove_directory(directory: Path) -> None:
+    """Remove the directory of a run that was not stored. The events go first, so that no unmarked journal is left."""
+    with contextlib.suppress(OSError):
+        (directory / EVENTS).unlink(missing_ok=True)
+        shutil.rmtree(directory)

@@ -11,7 +11,6 @@ import hashlib
 import io
 import json
 import os
-import shutil
 import zipfile
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
@@ -380,6 +379,7 @@ class RunActions:
             session.add(row)
             audit.append(session, actor, "run.start", row.name, after=details)
             references.check_models_exist(session, self._context.home, row)  # reads the digest in that record
+            _submitting.unmark_after_commit(session, self._context.home.runs / row.name)
         self._context.publish("run", row.name, row.project, state="queued")
 
     @contextlib.contextmanager
@@ -389,11 +389,12 @@ class RunActions:
         runs.mkdir(exist_ok=True)
         directory = journals.create_directory(runs, title)
         try:
-            with writing(directory), _submitting.marked(directory):
+            with writing(directory):
+                _submitting.mark(directory)
                 yield directory
         except BaseException as err:
             if not (isinstance(err, StorageError) and self._may_be_stored(directory.name)):
-                shutil.rmtree(directory, ignore_errors=True)
+                _submitting.remove_directory(directory)
             raise
 
     def _may_be_stored(self, name: str) -> bool:

@@ -1,23 +1,22 @@
 """Transactions that change an execution and submit its runs together, so that no crash submits a run twice.
 
 A run's journal is created before its row is committed. After a rollback or a crash the journal is an orphan, which is
-removed here, because ``server.scheduler.recover`` would otherwise adopt it as a run of the default project.
+recognised by its mark (``server._submitting``) and removed here.
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
-import shutil
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from sqlalchemy import func, select
+from sqlalchemy import select
 from sqlalchemy.orm import Session
 
-from fl.errors import JournalError, RefusedError, StorageError
-from fl.journal.event_log import load_state
+from fl.errors import RefusedError, StorageError
 from fl.runfile import RunConfig
+from server import _submitting
 from server.actions import Actions
 from server.actions.pipelines import lost_access
 from server.events.hub import EventHub, Topic
@@ -104,17 +103,12 @@ class Submitter:
     def remove_orphans(self) -> None:
         """Remove the journals of submissions that a crash interrupted. Call this at startup, before adopting any."""
         with self.actions.store.read() as session:
-            since_s = session.scalar(select(func.min(Execution.changed_s)).where(Execution.state == "running"))
-            known = set() if since_s is None else set(session.scalars(select(Run.name)))
-        runs = self.actions.home.runs
-        for directory in runs.iterdir() if since_s is not None and runs.is_dir() else ():
-            if directory.name in known:
-                continue
-            with contextlib.suppress(JournalError):
-                state = load_state(directory)
-                is_recent = state.created_at and state.created_at.timestamp() >= int(since_s or 0)
-                if is_recent and not state.sessions and not state.ended:
-                    shutil.rmtree(directory, ignore_errors=True)
+            if session.scalar(select(Execution.id).where(Execution.state == "running").limit(1)) is None:
+                return
+            known = set(session.scalars(select(Run.name)))
+        for directory in self.actions.home.runs.glob("*/"):
+            if directory.name not in known and _submitting.is_marked(directory):
+                _submitting.remove_directory(directory)
 
     def _remove_rolled_back(self) -> None:
         """Ask the store which runs exist, because a commit may succeed although its response is lost."""
@@ -123,7 +117,7 @@ class Submitter:
         with self.actions.store.read() as session:
             committed = set(session.scalars(select(Run.name).where(Run.name.in_(self._unconfirmed))))
         for name in set(self._unconfirmed) - committed:
-            shutil.rmtree(self.actions.home.runs / name, ignore_errors=True)
+            _submitting.remove_directory(self.actions.home.runs / name)
         self._unconfirmed.clear()
 
 

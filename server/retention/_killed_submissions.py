@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import re
-import shutil
 from pathlib import Path
 
 from sqlalchemy import select
@@ -34,7 +33,7 @@ def remove_directories(store: Store, home: Home, now_s: float) -> None:
             if directory.name in known:
                 _submitting.unmark(directory)
             elif _is_abandoned(directory, now_s):
-                shutil.rmtree(directory)
+                _submitting.remove_directory(directory)
 
 
 def _is_abandoned(directory: Path, now_s: float) -> bool:

@@ -8,6 +8,8 @@ import json
 import pytest
 
 from fl.errors import BusyError, StorageError
+from fl.journal.event_log import Clock, Journal
+from fl.runfile import RunConfig
 from server import backup
 from server.actions import Actions, recovery
 from server.home import Home
@@ -210,6 +212,18 @@ def test_a_kill_before_and_after_every_commit_starts_nothing_twice(store, tmp_pa
     assert len(centre.audited("model.promote")) == len(centre.audited("pipeline.trigger")) == 1
     with centre.store.read() as session:
         audit.verify(audit.rows(session))
+
+
+def test_a_restart_during_an_execution_imports_a_queued_run_that_the_store_lacks(centre):
+    centre.apply(schedule="@daily")
+    centre.at_s = centre.pipeline().next_s
+    centre.reconcile()
+    assert centre.last().state == "running"
+    copied = centre.home.runs / "20270101-120000-copied"
+    config = RunConfig.from_dict({"task": {"name": "digits"}}).to_dict()
+    Journal.create(copied, config, clock=Clock(wall=lambda: centre.at_s + 60)).close()
+    centre.restart()
+    assert copied.name in [run.name for run in centre.runs()]
 
 
 def test_a_waiting_execution_ends_with_its_release_or_when_it_is_superseded(centre):
