@@ -45,6 +45,7 @@ from sqlalchemy import exists, select
 from sqlalchemy.orm import Session
 
 from fl.errors import BusyError, FLError, InputError, JournalError, StorageError, UnreachableError
+from fl.flower.wire._retries import is_refused_start
 from fl.flower.wire.control import Control, FlowerRun, _FailedError
 from fl.journal import _live, events
 from fl.journal.app_run import AppRun, discard_replay
@@ -307,10 +308,10 @@ class Controller:
     def _end_app(self, run: Run, watched: _Watched, found: FlowerRun) -> bool:
         """End a Flower app's run if SuperLink shows that it did not crash, and return whether it does."""
         has_begun = watched.ingest.seen.started_line >= run.from_line
-        is_unwritable = has_cause(found.details, Cause.UNWRITABLE)
+        is_transient = has_cause(found.details, Cause.UNWRITABLE) or is_refused_start(found.details)
         if found.state == "stopped" and run.flower_run not in (watched.asked_to_end, watched.inherited):
             self.transitions.move(run, "stop", "it was stopped in SuperLink")
-        elif not has_begun and found.details.startswith(FLOWER_EXCEPTION) and not is_unwritable:
+        elif not has_begun and found.details.startswith(FLOWER_EXCEPTION) and not is_transient:
             self.transitions.move(run, "fail", found.details)  # the same bundle would fail in the same way again
         elif not has_begun and found.state == "completed":
             self.transitions.move(run, "fail", "its ServerApp ran without its journal, so no result was recorded")

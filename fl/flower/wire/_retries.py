@@ -26,6 +26,7 @@ import httpx
 from fl.flower.wire.lease import HEARTBEAT
 
 ACQUIRE_TASK = "/v1/runtime/acquire-task"
+PULL_TASK_INPUT = "/v1/runtime/pull-task-input"
 MAX_POLL_RETRIES = 4
 
 
@@ -56,6 +57,14 @@ def retry_cut_connections() -> None:
         return original(should_giveup=is_final, on_success=note_success, **options)
 
     module.RetryInvoker = invoker
+
+
+def is_refused_start(details: str) -> bool:
+    """Return whether a Flower run failed because SuperLink did not hand over the ServerApp's input.
+
+    SuperLink hands it over only once, so it refuses the retry after a lost response. None of the app's code has run.
+    """
+    return f"{PULL_TASK_INPUT}'" in details  # httpx quotes the URL in the error of a status
 
 
 def _is_cut(err: Exception) -> bool:

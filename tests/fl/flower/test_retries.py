@@ -8,9 +8,11 @@ import threading
 
 import httpx
 import pytest
+from flwr.proto.runtime_pb2 import PullTaskInputRequest
+from flwr.supercore.protobuf.translation import PROTOBUF_REQUEST_TYPES
 from flwr.supercore.retry import http_retry
 
-from fl.flower.wire._retries import ACQUIRE_TASK, MAX_POLL_RETRIES, retry_cut_connections
+from fl.flower.wire._retries import ACQUIRE_TASK, MAX_POLL_RETRIES, PULL_TASK_INPUT, retry_cut_connections
 from fl.flower.wire.lease import HEARTBEAT
 from server.flower import certificates
 
@@ -106,3 +108,7 @@ def test_the_executor_survives_any_number_of_clock_steps(invoker):
 def test_a_wrong_secret_or_a_revoked_token_still_ends_the_process(invoker, path, times):
     with pytest.raises(InterruptedError):
         invoker.invoke(refused_call(path, times))
+
+
+def test_the_route_of_a_serverapps_input_is_flowers():
+    assert PROTOBUF_REQUEST_TYPES["POST", PULL_TASK_INPUT] is PullTaskInputRequest

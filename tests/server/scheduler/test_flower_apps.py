@@ -5,6 +5,7 @@ import json
 import os
 import types
 
+import httpx
 import pytest
 
 from fl.errors import BusyError, ConfigError, UnreachableError
@@ -135,6 +136,13 @@ def test_an_app_that_cannot_be_replayed_refuses_pause_and_resume_and_fails_on_a_
         play.actions.runs.resume(ADA, name)
 
 
+def http_failure(status, url):
+    """Return the details that Flower stores if a ServerApp's request gets this status."""
+    with pytest.raises(httpx.HTTPStatusError) as raised:
+        httpx.Response(status, request=httpx.Request("POST", url)).raise_for_status()
+    return f"ServerApp failed with exception: {raised.value}"
+
+
 @pytest.mark.parametrize(
     ("how", "details", "state"),
     [
@@ -142,6 +150,9 @@ def test_an_app_that_cannot_be_replayed_refuses_pause_and_resume_and_fails_on_a_
         ("completed", "", "failed"),
         ("failed", "ServerApp failed with exception: cannot write /apps: No space left on device", "starting"),
         ("failed", "No heartbeat received from the task", "starting"),
+        ("failed", http_failure(412, "https://127.0.0.1:31512/v1/runtime/pull-task-input"), "starting"),
+        ("failed", http_failure(500, "https://127.0.0.1:31512/v1/runtime/pull-task-input"), "starting"),
+        ("failed", http_failure(404, "https://127.0.0.1:8000/simple/torch"), "failed"),
     ],
 )
 def test_an_error_before_the_journal_is_opened_fails_the_run_at_once_but_a_crash_does_not(play, how, details, state):
@@ -150,7 +161,7 @@ def test_an_error_before_the_journal_is_opened_fails_the_run_at_once_but_a_crash
     play.superlink.finish(1, how, details)
     play.tick()
     assert (play.run(name).state, play.run(name).lives) == (state, 1 if state == "failed" else 2)
-    assert state != "failed" or (details or "without its journal") in play.run(name).reason
+    assert state != "failed" or (details.replace("\n", " ") or "without its journal") in play.run(name).reason
 
 
 def test_an_apps_exception_is_stored_as_one_line_of_text(play):
