@@ -16,8 +16,6 @@ from typing import Any
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
 
-from fl.system.deprecation import MOVED_NAMES
-
 ROOT = Path(__file__).resolve().parent.parent
 API_INDEX = "docs/reference/python-api.md"
 PACKAGES = re.findall(r"^## `([\w.]+)`$", (ROOT / API_INDEX).read_text(encoding="utf-8"), re.MULTILINE)
@@ -128,8 +126,6 @@ def _api_page(package: str, documented: set[str]) -> str:
     module = importlib.import_module(package)
     lines = [f"# Python API: `{package}`"]
     for name in module.__all__:
-        if name in MOVED_NAMES.get(package, ()):
-            continue
         value = getattr(module, name)
         path = f"{value.__module__}.{value.__name__}" if callable(value) else value.__name__
         if typing.get_origin(value):  # a type alias

@@ -4,9 +4,7 @@ The names in ``__all__`` are the public API (docs/reference/python-api.md). Each
 ``import fl`` stays fast. ARCHITECTURE.md describes the packages.
 """
 
-import sys
-
-from fl.system import _user_packages, deprecation  # noqa: F401  # the former records sys.path
+from fl.system import _user_packages  # noqa: F401  # records sys.path
 
 __version__ = "0.5.0"
 
@@ -59,7 +57,3 @@ def __getattr__(name: str) -> object:
         raise AttributeError(f"module 'fl' has no attribute {name!r}")
     module, _, attribute = _EXPORTS[name].partition(":")
     return getattr(__import__(module, fromlist=[attribute or name]), attribute or name)
-
-
-sys.meta_path.insert(0, deprecation.Finder())
-deprecation._add_lookup(globals())

@@ -22,8 +22,8 @@ from fl.report.result import read_result
 from fl.report.summary import summarise
 from fl.runfile import RunConfig, _site_minimum, _tables, options
 from fl.system.files import storage_error, timestamped_path
-from fl.tasks import registry
-from fl.tasks.weights import _adapters, hub
+from fl.tasks import hub, registry
+from fl.tasks.weights import _adapters
 from fl.tasks.weights._sent_base.local import with_source
 
 

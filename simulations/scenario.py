@@ -258,8 +258,7 @@ class Scenario:
         """
         from fl.aggregation.variables import check_variables
         from fl.flower.strategy_factory import create_aggregator
-        from fl.tasks import registry
-        from fl.tasks.weights import hub
+        from fl.tasks import hub, registry
 
         directory = Path(directory)
         if ":" in self.config.task["name"]:

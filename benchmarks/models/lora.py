@@ -18,8 +18,8 @@ from benchmarks.support.report import Row
 from fl.journal.checkpoint import model_path
 from fl.journal.spool import update_path
 from fl.journal.state import RunState
+from fl.tasks import hub
 from fl.tasks.builtin.text import Text
-from fl.tasks.weights import hub
 from simulations import Scenario, simulate
 
 EXAMPLE = Path(__file__).parents[2] / "examples" / "text"

@@ -27,13 +27,12 @@ from fl.runfile import RunConfig, _tables, options
 from fl.system import _user_packages
 from fl.system.files import check_exists
 from fl.system.text import counted
-from fl.tasks import Site, Task, TrainingConfig, available, create
+from fl.tasks import Site, Task, TrainingConfig, available, create, hub
 from fl.tasks._user_code._outline import of_task
 from fl.tasks.data.summary import DataSummary, check_data
 from fl.tasks.interface.site import use_site
 from fl.tasks.registry._naming import site_names
 from fl.tasks.trainer.loop import CentralResult, centralised
-from fl.tasks.weights import hub
 
 app = typer.Typer(no_args_is_help=True, help="List tasks, validate a site's data, or train locally.")
 

@@ -18,4 +18,3 @@ __all__ = [
     "available",
     "create",
 ]
-__all__ += ["FoldedBlock", "fold"]  # deprecated names, kept for star imports; see fl/deprecated.txt

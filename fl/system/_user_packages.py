@@ -17,8 +17,6 @@ import sys
 import warnings
 from collections.abc import MutableSequence
 
-from fl.system.deprecation import MOVED_MODULES
-
 _INSTALLED = os.path.dirname(os.path.dirname(os.path.dirname(os.path.realpath(__file__))))
 _UNPACKED_BUNDLE = r"/(apps/[0-9a-f]{64}|apps/[^/]+\.[0-9a-f]{8}|_app)(/|$)"
 """Where a site, Flower and the centre unpack a bundle. It is on ``sys.path`` before ``fl`` is imported in
@@ -86,10 +84,8 @@ def _append(package: str, root: str) -> None:
         return
     search_path.append(directory)
     for name in sorted(names - {"__init__"}):
-        module = f"{package}.{name}"
-        is_taken = module in MOVED_MODULES or module_file(search_path[0], name)
-        if is_taken and (file := module_file(directory, name)):
-            _warn(file, module)
+        if module_file(search_path[0], name) and (file := module_file(directory, name)):
+            _warn(file, f"{package}.{name}")
 
 
 def _warn(file: str, module: str) -> None:

@@ -7,12 +7,9 @@ names are authorised here (``authorisation``).
 
 from __future__ import annotations
 
-import operator
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
-from fl.system import deprecation
 from server.actions._uploaded_files import FileActions
 from server.actions.context import ActionContext
 from server.actions.models import ModelActions
@@ -29,17 +26,6 @@ from server.events.hub import EventHub
 from server.registry.registrar import Registrar
 
 __all__ = ["Actions"]
-
-_RENAMED = {
-    "centre": "registrar",
-    "submit_run": "runs.submit",
-    "pause_run": "runs.pause",
-    "stop_run": "runs.stop",
-    "resume_run": "runs.resume",
-    "add_site": "sites.invite",
-    "rejoin_site": "sites.reinvite",
-    "rename_site": "sites.rename",
-}
 
 
 class Actions:
@@ -73,14 +59,3 @@ class Actions:
         self.projects = ProjectActions(context, self.users)
         self.pipelines = PipelineActions(context)
         self._files = FileActions(context)
-
-    if not TYPE_CHECKING:
-
-        def __getattr__(self, name):
-            """Resolve a method name of release 0.1.0, which had no subjects: ``approve`` is now ``sites.approve``."""
-            subjects = (f"{subject}.{name}" for subject, value in vars(self).items() if hasattr(value, name))
-            path = _RENAMED.get(name) or next(subjects, None)
-            if path is None or name.startswith("_"):
-                raise AttributeError(f"'Actions' object has no attribute {name!r}")
-            deprecation.warn(f"Actions.{name}", f"Actions.{path}")
-            return operator.attrgetter(path)(self)

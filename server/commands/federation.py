@@ -209,7 +209,7 @@ def _read_task(task: str, tables: Mapping[str, Any]) -> tuple[str, Mapping[str, 
             check_exists(Path(task))
         return task, {}, Path.cwd() if ":" in task else None, None, 1
     from fl.runfile import RunConfig, options
-    from fl.tasks.weights import hub
+    from fl.tasks import hub
     from server.commands._settings import review
 
     config = RunConfig.from_dict({name: table for name, table in tables.items() if name not in _SITE_TABLES})

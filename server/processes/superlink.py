@@ -42,10 +42,10 @@ from fl.flower.wire.superlink import main
 main()""",
     "flwr-serverapp": """\
 import gc
-from fl.flower.wire.lease import held
+from fl.flower.wire.lease import keep_alive
 
 gc.disable()
-with held():
+with keep_alive():
     from fl.flower.serverapp_process import main
 gc.freeze()
 gc.enable()

@@ -9,10 +9,9 @@ from typing import Any
 
 from fl.runfile import RunConfig, options
 from fl.system import _command_line, _user_packages
-from fl.tasks import registry
+from fl.tasks import hub, registry
 from fl.tasks.base import Site, Task
 from fl.tasks.registry.comparison import with_overrides
-from fl.tasks.weights import hub
 from simulations.engine import _isolation
 from simulations.world.attacks import Attackers, PoisonedTask
 from simulations.world.pooled import PooledTask

@@ -45,11 +45,9 @@ def test_directories_without_init_are_importable(run):
     assert (done.stdout, done.stderr) == ("server edge simulations\n", "")
 
 
-def test_a_users_file_replaces_neither_a_submodule_nor_a_deprecated_one(run, tmp_path):
-    files = dict.fromkeys(["server/home.py", "server/tokens.py"], "raise SystemExit('replaced')")
-    done = run(files, "python", "-c", "import server.home, server.tokens")
-    for name in files:
-        assert f"{tmp_path / name} cannot be imported" in done.stderr
+def test_a_users_file_does_not_replace_a_submodule(run, tmp_path):
+    done = run({"server/home.py": "raise SystemExit('replaced')"}, "python", "-c", "import server.home")
+    assert f"{tmp_path / 'server/home.py'} cannot be imported" in done.stderr
 
 
 def test_uploaded_code_is_not_added_to_a_package(run, tmp_path):

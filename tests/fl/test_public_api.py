@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 
 import fl
-from fl.system.deprecation import MOVED_NAMES
 
 PAGE = (Path(__file__).parents[2] / "docs/reference/python-api.md").read_text()
 SECTIONS = dict(re.findall(r"^## `([\w.]+)`\n(.*?)(?=^## |\Z)", PAGE, re.MULTILINE | re.DOTALL))
@@ -21,8 +20,7 @@ SECTIONS = dict(re.findall(r"^## `([\w.]+)`\n(.*?)(?=^## |\Z)", PAGE, re.MULTILI
 @pytest.mark.parametrize("package", SECTIONS)
 def test_the_reference_lists_every_exported_name(package):
     module = importlib.import_module(package)
-    current = [name for name in module.__all__ if name not in MOVED_NAMES.get(package, ())]
-    assert [name for name in current if f"`{name}`" not in SECTIONS[package] or not getattr(module, name)] == []
+    assert [name for name in module.__all__ if f"`{name}`" not in SECTIONS[package] or not getattr(module, name)] == []
 
 
 def test_the_type_stub_has_the_same_objects():
@@ -35,13 +33,13 @@ def test_the_type_stub_has_the_same_objects():
 def test_importing_the_package_imports_no_dependency():
     code = "import sys, fl; print(sorted(m for m in sys.modules if m.split('.')[0] in ('fl', 'numpy', 'server')))"
     printed = subprocess.run([sys.executable, "-c", code], check=True, capture_output=True, text=True).stdout
-    assert printed == "['fl', 'fl.system', 'fl.system._user_packages', 'fl.system.deprecation']\n"
+    assert printed == "['fl', 'fl.system', 'fl.system._user_packages']\n"
 
 
 def documented_functions():
     for package in SECTIONS:
         module = importlib.import_module(package)
-        for found in (getattr(module, name) for name in module.__all__ if name not in MOVED_NAMES.get(package, ())):
+        for found in (getattr(module, name) for name in module.__all__):
             members = [("", found)] if inspect.isroutine(found) else inspect.getmembers(found, inspect.isroutine)
             for name, function in members:
                 is_public = not name.startswith("_") or (name == "__init__" and not dataclasses.is_dataclass(found))
@@ -52,7 +50,6 @@ def documented_functions():
                     yield function
 
 
-@pytest.mark.filterwarnings("ignore:.*is deprecated in fedfleet")  # listing a class reads its deprecated members
 def test_every_parameter_for_a_path_takes_text():
     """mypy then checks that each function converts it."""
     hints = {

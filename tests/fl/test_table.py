@@ -1,10 +1,5 @@
 """One table gives the same cells and alignment in the terminal and in HTML."""
 
-import dataclasses
-from pkgutil import resolve_name
-
-import pytest
-
 from fl.console import Table
 from fl.report.render import templates
 
@@ -28,10 +23,3 @@ def test_html_aligns_and_escapes_cells():
     html = templates.environment().get_template("parts.html").module.data_table(TABLE, "label", max_rows=1)
     assert '<td class="text">[/x] &lt;i&gt;</td>' in html
     assert "22" not in html
-
-
-@pytest.mark.filterwarnings("ignore:fl.report.analysis_tables is deprecated")
-def test_the_old_table_of_an_analysis_takes_its_name_first():
-    with pytest.warns(DeprecationWarning, match=r"fl\.console\.Table"):
-        table = resolve_name("fl.report.analysis_tables:Table")("name", ["ab", "cd"], [["1", "2"]])
-    assert (table.name, dataclasses.replace(table, note="n").lines()) == ("name", ["ab  cd", "1    2"])

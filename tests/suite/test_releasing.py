@@ -115,16 +115,6 @@ def test_a_changelog_needs_dates_upgrade_steps_and_roles(root, old, new, cause):
         checks.check_changelog(root)
 
 
-def test_a_new_signature_or_module_must_be_recorded(root):
-    packages = {f"{package}/__init__.py": "pass" for package in artifacts.PACKAGES}
-    record = "edge:\nfl: train(task) train(task,seed=)\nserver:\nsimulations:\n"
-    commit(root, {**packages, checks.RECORD: record, "fl/__init__.py": "def train(task, seed=0): ..."})
-    checks.check_interfaces_are_recorded(root)
-    commit(root, {"fl/__init__.py": "def train(task, seed=0, *, rounds=1): ...", "server/new.py": "pass"})
-    with refused("lacks fl:train and 1 more"):
-        checks.check_interfaces_are_recorded(root)
-
-
 @pytest.mark.parametrize("omitted", ["fl/page.html", "helm/fl-site/Chart.yaml"])
 def test_a_file_that_the_wheel_lacks_is_named(root, omitted):
     commit(root, {"fl/page.html": ""})

@@ -2,10 +2,7 @@
 
 import time
 
-try:
-    from fl.tasks.builtin.digits import Digits
-except ModuleNotFoundError:  # at a site of an earlier release
-    from fl.tasks.digits import Digits
+from fl.tasks.builtin.digits import Digits
 
 
 class Gated(Digits):

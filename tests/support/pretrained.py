@@ -3,7 +3,7 @@
 import pytest
 
 from fl.errors import TaskError
-from fl.tasks.weights import hub
+from fl.tasks import hub
 
 
 def pretrained(name):

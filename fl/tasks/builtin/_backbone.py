@@ -22,7 +22,7 @@ from safetensors.torch import load_file
 from torch import Tensor, nn
 
 from fl.errors import TaskError
-from fl.tasks.weights import hub
+from fl.tasks import hub
 
 _BASIC = {"layer_type": "basic", "hidden_sizes": [64, 128, 256, 512]}
 _TIMM_RESNETS: dict[str, dict[str, Any]] = {

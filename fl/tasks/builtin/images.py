@@ -30,11 +30,10 @@ from fl.errors import ConfigError, TaskError
 from fl.system.extras import require
 from fl.system.files import _convert_paths
 from fl.system.text import counted
-from fl.tasks import shards
+from fl.tasks import hub, shards
 from fl.tasks.base import Site, Task
 from fl.tasks.data._loading.worker_settings import DecodedCache
 from fl.tasks.data.summary import DataSummary, summarise
-from fl.tasks.weights import hub
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

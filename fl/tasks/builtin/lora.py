@@ -30,10 +30,10 @@ from transformers.pytorch_utils import Conv1D
 from fl import seeding
 from fl.data.tables import as_text
 from fl.errors import TaskError
+from fl.tasks import hub
 from fl.tasks.builtin import chat
 from fl.tasks.builtin._filter import built_in_option
 from fl.tasks.builtin._pooler import ClassifierWithPooler
-from fl.tasks.weights import hub
 
 IGNORE_INDEX = -100
 """Marks padding in inputs, and positions without a label in targets. Cross entropy ignores this index."""

@@ -23,14 +23,13 @@ from fl.errors import ConfigError, TaskError
 from fl.system.extras import require
 from fl.system.files import _convert_paths
 from fl.system.text import counted
-from fl.tasks import shards
+from fl.tasks import hub, shards
 from fl.tasks.base import Site, Task, weighted_cross_entropy
 from fl.tasks.builtin._filter import built_in_option, keep_own_attributes
 from fl.tasks.builtin._truncation import Truncation
 from fl.tasks.builtin.tabular_split import of_group
 from fl.tasks.data.summary import DataSummary, format_error
 from fl.tasks.registry import _unsupported
-from fl.tasks.weights import hub
 
 if TYPE_CHECKING:
     from torch import Tensor, nn

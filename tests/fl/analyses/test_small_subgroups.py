@@ -38,7 +38,7 @@ OLD_CENTRE = """
 import dataclasses, json, pathlib, pickle, runpy, sys, types
 from fl.protocol.port import Failure, Reply
 from fl.runfile import RunConfig
-from fl.tasks import comparison
+from fl.tasks.registry import comparison
 sys.modules["fl.tasks.registry.comparison"] = comparison  # its path in the file below
 support = types.SimpleNamespace(**runpy.run_path(sys.argv[1]))
 

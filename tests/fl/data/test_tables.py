@@ -301,19 +301,6 @@ def test_the_site_log_says_how_its_table_was_read(save, caplog):
     assert "last_year.xlsx" in caplog.text
 
 
-@pytest.mark.filterwarnings("ignore:.* is deprecated in fedfleet:DeprecationWarning")
-def test_the_deprecated_functions_still_work(save):
-    from fl.tasks import tables
-
-    path = save(text(rows=with_value(""))) / "ward.csv"
-    assert tables.find(path.parent, "site a") == path
-    table = tables.read(path, ["weight", "sepsis"], separator=",")
-    assert table.column("weight").to_pylist()[:3] == ["81.5", "74.25", None]
-    assert np.isnan(tables.numbers(table, "weight", path)[2])
-    assert tables.codes(table, "sepsis", ["no", "yes"], path).tolist() == [0, 1] * 4
-    assert (tables.as_text(1.0), tables.SUFFIXES) == ("1", (".csv", ".parquet"))
-
-
 @pytest.mark.parametrize(("encoding", "end"), [("utf-8-sig", "\r\n"), ("cp1252", "\n"), ("utf-8", "\r")])
 def test_chunked_parsing_loses_no_row(tmp_path, monkeypatch, encoding, end):
     """The first rows are long, so the row count that is estimated from them is too low."""

@@ -2,7 +2,6 @@
 
 import json
 import types
-from pkgutil import resolve_name
 
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -168,34 +167,3 @@ def test_the_pipeline_decodes_a_request_once(tmp_path, monkeypatch, private):
     monkeypatch.setattr(operations.Train, "__init__", lambda self, **keys: decoded.append(construct(self, **keys)))
     assert PolicySite(tmp_path, V2).ask(train, private=private).failure is None
     assert len(decoded) == 1
-
-
-@pytest.mark.filterwarnings("ignore:.* is deprecated in fedfleet:DeprecationWarning")
-def test_the_released_loaders_of_single_tables_use_the_same_loader(tmp_path):
-    path, policy = tmp_path / "policy.toml", loader.Policy()
-    readers = policy.data.from_file, policy.privacy.from_file, policy.secagg.from_file, Vote(model="a").with_policy
-    path.write_text("data.min_rows = 7\nprivacy.required = true\nvote.accuracy.at_least = 0.5\nhours.wrk = []")
-    data, noise, secagg, vote = (read(path) for read in readers)
-    assert (data.min_rows, noise.required, secagg.privacy_required, list(vote.bounds)) == (7, True, True, ["accuracy"])
-    path.write_text(TRUNCATED["safe"])
-    for read in readers:
-        with raises_error(ConfigError, "policy_truncated"):
-            read(path)
-
-
-@pytest.mark.filterwarnings("ignore:.* is deprecated in fedfleet:DeprecationWarning")
-def test_the_released_loaders_return_the_callers_subclass(tmp_path):
-    path, policy = tmp_path / "policy.toml", loader.Policy()
-    path.write_text(SAFE_POLICY)
-    for table in (policy.data, policy.privacy, policy.secagg):
-        subclass = type("Stricter", (type(table),), {})
-        assert type(subclass.from_file(path)) is subclass
-
-
-@pytest.mark.filterwarnings("ignore:.* is deprecated in fedfleet:DeprecationWarning")
-def test_the_released_lists_of_version_2_keys_follow_from_the_tables():
-    keys = resolve_name("edge.policy:VERSION_2_KEYS")
-    assert {*keys["data"]} >= {"min_cell", "columns", "id_column", "model_dirs"}
-    assert "min_rows" not in keys["data"]
-    restrictions = resolve_name("fl.worker.owner_policy:VERSION_2_RESTRICTIONS")
-    assert {*keys["data"]} - {*restrictions} == {"model_dirs"}

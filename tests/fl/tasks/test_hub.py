@@ -9,7 +9,7 @@ import pytest
 
 from fl.errors import TaskError
 from fl.runfile import RunConfig
-from fl.tasks.weights import hub
+from fl.tasks import hub
 from server.journals import read_run_file, validate_config
 from simulations import Scenario
 

@@ -10,7 +10,6 @@ import numpy as np
 import pytest
 
 from fl.runfile import RunConfig, options
-from fl.system.deprecation import RENAMED_MEMBERS
 from fl.tasks import Site, Task, TrainingConfig, available, create
 from fl.tasks.trainer.loop import evaluate_at_site, initial_arrays, train
 
@@ -53,7 +52,6 @@ def test_the_task_of_the_guide_trains(wards):
 def test_the_guide_names_every_built_in_task_and_every_default():
     assert all(f"`{name}`" in APPROACHES for name in available())
     defaults = [name for name in vars(Task) if not name.startswith("_") and name not in Task.__abstractmethods__]
-    defaults = [name for name in defaults if f"Task.{name}" not in RENAMED_MEMBERS["fl.tasks.base"]]
     assert defaults
     assert all(f"`{name}{'(' * callable(getattr(Task, name))}" in REFERENCE for name in defaults)
 

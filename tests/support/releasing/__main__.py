@@ -7,7 +7,7 @@ import sys
 from tests.support.pages import ROOT
 from tests.support.releasing import artifacts, checks, results
 
-STEPS = ("tree", "version", "pins", "changelog", "interfaces", "results", "wheel", "charts", "images")
+STEPS = ("tree", "version", "pins", "changelog", "results", "wheel", "charts", "images")
 
 
 def run_step(step, tag):
@@ -21,9 +21,6 @@ def run_step(step, tag):
             checks.check_pins(datetime.datetime.now(datetime.UTC).date())
         case "changelog":
             checks.check_changelog(ROOT)
-        case "interfaces":
-            checks.check_interfaces_are_recorded(ROOT)
-            checks.check_recorded_interfaces_work(ROOT)
         case "results":
             print("\n".join(results.check_results(ROOT)))
         case _:

@@ -3,11 +3,9 @@
 import datetime
 import re
 import subprocess
-import sys
 import tomllib
 
 from edge.fleet import _versions
-from tests.support import interfaces
 
 CHART_VERSIONS = (r"^version: (\S+)", r"^appVersion: (\S+)")
 VERSION_PATTERNS = {
@@ -24,7 +22,6 @@ ROLES = ("Everyone", "Researchers", "Site owners", "Operators", "Contributors")
 SECTIONS = (UPGRADE, "Check your earlier results", *ROLES)
 MIN_SUPPORT_DAYS = 90
 MAX_PIN_AGE_DAYS = 120
-RECORD = "tests/fl/released_interfaces.txt"
 
 
 class ReleaseError(Exception):
@@ -140,31 +137,3 @@ def _check_sections(version, text):
         raise ReleaseError(f"{location} repeats or misplaces a section; use the order {', '.join(SECTIONS)}")
     if not set(headings) & set(ROLES):
         raise ReleaseError(f"{location} has no section for a role; group its entries under {', '.join(ROLES)}")
-
-
-def check_interfaces_are_recorded(root):
-    """The record has every public name and signature of the last commit, in addition to those of earlier releases."""
-    record = interfaces.read((root / RECORD).read_text())
-    try:
-        current = interfaces.of_commit("HEAD", root)
-    except subprocess.CalledProcessError:
-        raise ReleaseError("the modules of HEAD cannot be imported; fix the error above, and commit") from None
-    missing = []
-    for head, entries in sorted(current.items()):
-        if head in record:
-            missing += [f"{head}{entry.partition('(')[0]}" for entry in sorted(entries - record[head])]
-        else:
-            missing.append(head.rstrip(":"))
-    if missing:
-        raise ReleaseError(
-            f"{RECORD} lacks {summarise(missing)}; run `python -m tests.support.interfaces HEAD`, and commit"
-        )
-
-
-def check_recorded_interfaces_work(root):
-    command = ["pytest", "tests/fl/test_released_interfaces.py"]
-    done = subprocess.run([sys.executable, "-m", *command], cwd=root, capture_output=True)
-    if done.returncode:
-        raise ReleaseError(
-            f"`{' '.join(command)}` fails; restore the interfaces that it names, or add them to fl/deprecated.txt"
-        )

@@ -27,12 +27,12 @@ from tests.support.record.attempts import Attempt
 from tests.support.record.history import History
 from tests.support.record.tree import CHANGED
 from tests.support.record.tree import RELEASE_RESULTS as FILE
-from tests.support.releasing.checks import RECORD, ReleaseError, git, read_version, summarise
+from tests.support.releasing.checks import ReleaseError, git, read_version, summarise
 
 VERSION = 1
 HEADER = "# The test results of the last release. `make release-results` writes this file; `make release` checks it.\n"
 WRITE = "`make release-results CANDIDATE=COMMIT`"
-WRITTEN_AFTER_TESTS = ("CHANGELOG.md", RECORD, FILE)
+WRITTEN_AFTER_TESTS = ("CHANGELOG.md", FILE)
 """The files that the release procedure changes after the tests. They alone do not make a commit an earlier one."""
 OPTIONAL_PARTS = ("gpu",)
 """The parts that a release may lack if no machine could run them."""

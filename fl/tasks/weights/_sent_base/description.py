@@ -11,7 +11,7 @@ from typing import Any
 
 from fl.config import load
 from fl.errors import ConfigError
-from fl.tasks.weights import hub
+from fl.tasks import hub
 
 MAX_FILES = 1000
 MAX_DESCRIPTION_CHARS = 256 << 10

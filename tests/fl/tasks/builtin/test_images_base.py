@@ -14,12 +14,11 @@ from torch.nn import functional
 from fl.config import to_dict
 from fl.data.access import DataAccess
 from fl.errors import TaskError
-from fl.tasks import Site, TrainingConfig, registry
+from fl.tasks import Site, TrainingConfig, hub, registry
 from fl.tasks.base import assigns_roles
 from fl.tasks.builtin.images import Images
 from fl.tasks.export.torch_model import export_task
 from fl.tasks.trainer.loop import initial_arrays, train
-from fl.tasks.weights import hub
 from tests.support.pretrained import pretrained
 
 CLASSES = ("circle", "square", "triangle")
