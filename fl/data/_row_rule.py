@@ -28,8 +28,8 @@ TENSOR = "row_rule"
 
 
 def of_access(access: DataAccess) -> str:
-    """Return the rule by which a site reads. An approval that states none was given for ``BY_COLUMN``."""
-    return access.row_rule or (BY_COLUMN if access.approved_analysis else BY_TERM)
+    """Return the rule by which a site reads."""
+    return access.row_rule or BY_TERM
 
 
 def describe_old_rule(columns: Collection[str]) -> str:
