@@ -62,7 +62,7 @@ def read_figures(path: Path) -> list[str]:
         found += [item for item in metrics.items() if item != (records.NUM_EXAMPLES, 0)]
         omitted = (*NOT_FROM_RECORDS, *_PROBLEMS, "withheld_metrics")  # the last are texts
         found += [item for item in json.loads(record.get("report", "{}")).items() if item[0] not in omitted]
-        _, fingerprint, _ = json.loads(record.get(records.DATA, '[[], "", []]'))
+        fingerprint, _ = records.read_data(record)
         found += [("data checksum", fingerprint if ":" in fingerprint else None), ("metric sums", dict(sums) or None)]
     return [f"{_LABELS.get(name, name)} = {value}" for name, value in found if value is not None]
 
@@ -142,7 +142,7 @@ def _replies(path: Path) -> dict[str, Reply]:
 
 
 def _decode(record: Mapping[str, Any], failure_key: str) -> Reply:
-    _, _, warnings = json.loads(record.get(records.DATA, '[[], "", []]'))
+    _, warnings = records.read_data(record)
     failure = Failure(code="task_failed", reason=record[failure_key]) if failure_key in record else None
     report = json.loads(record.get("report", "{}"))
     return Reply(site="", request=_ANY_REQUEST, failure=failure, report=report, warnings=tuple(warnings))
@@ -154,5 +154,5 @@ def _encode(record: MutableMapping[str, Any], failure_key: str, reply: Reply) ->
     if reply.report:
         record["report"] = json.dumps(reply.report)
     if reply.warnings:
-        capabilities, fingerprint, _ = json.loads(str(record[records.DATA]))
-        record[records.DATA] = json.dumps([capabilities, fingerprint, reply.warnings])
+        fingerprint, _ = records.read_data(record)
+        record[records.DATA] = json.dumps([fingerprint, reply.warnings])

@@ -5,17 +5,13 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import shutil
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
-from fl.errors import ConfigError, RunError
-from fl.flower.gateway_client import GatewayClient
-from fl.protocol._causes import Cause, with_cause
-from fl.protocol.port import _SENT_BASE, Failure, Reply
+from fl.errors import ConfigError
 from fl.runfile import RunConfig
 from fl.system._file_errors import reading
-from fl.system._formatting import join_names
 from fl.tasks.weights import _sent_base
 from fl.tasks.weights._sent_base import archive, local
 from fl.tasks.weights._sent_base.cache import Cache
@@ -54,21 +50,3 @@ class SentBase:
             yield cache.directory / self.description.digest
         finally:
             shutil.rmtree(cache.directory, ignore_errors=True)
-
-
-def refuse_old_sites(gateway: GatewayClient, sites: Collection[str]) -> None:
-    """Raise ``RunError`` before any owner is asked, if a site's status shows that its release is too old."""
-    is_capable = gateway.runs_projects()  # projects and sent bases came with the same release
-    if outdated := sorted(site for site in sites if is_capable.get(site) is False):
-        raise RunError(
-            f"run.send_base needs a newer release of fedfleet at {join_names(outdated)}",
-            hint="upgrade these sites and their task images, then fl run resume; or list the others in round.sites",
-        )
-
-
-def unless_outdated(reply: Reply) -> Reply:
-    """Turn the reply of a site that took the reference for a path into a failure that says so."""
-    if _SENT_BASE in reply.capabilities:
-        return reply
-    failure = Failure(code="refused", reason=with_cause(_sent_base.OUTDATED, Cause.OLD_SITE))
-    return Reply(site=reply.site, request=reply.request, failure=failure, capabilities=reply.capabilities)

@@ -18,7 +18,6 @@ from fl.flower import files, records
 from fl.flower._error_location import allows_locations
 from fl.flower.node import fingerprint_key, run_of, secure_site_of, site_of, store_release
 from fl.flower.wire.messages import file_named, with_file
-from fl.protocol._causes import Cause, with_cause
 from fl.protocol._sent_base import needs_base
 from fl.protocol.operations import computes, privacy_terms
 from fl.protocol.port import Failure, Reply, Request
@@ -139,8 +138,8 @@ def _load_task(job: records.Job, site: Site, context: Context) -> tuple[Task, Ke
             task = UnloadedTask() if is_custom else create()
             return task, None
         folder = files._attached_base()
-        if folder is None:  # an older runner, or a plain SuperNode
-            raise ConfigError(with_cause(_sent_base.OUTDATED, Cause.OLD_SITE))
+        if folder is None:
+            raise ConfigError("run.send_base needs a fedfleet site, but this is a plain SuperNode")
         job = dataclasses.replace(job, task=_sent_base.with_folder(job.task, folder))
     if not computes(job.request):
         is_checked = not is_custom or (job.request.stage == "advertise" and _FAILED in context.state)

@@ -41,10 +41,10 @@ from fl.link.envelope import INLINE_FILE_BYTES
 from fl.protocol._activity import State
 from fl.protocol._causes import truncate
 from fl.protocol.hours import Spans, next_s
-from fl.protocol.operations import as_sent, asks_for_update, operation_of
+from fl.protocol.operations import as_sent, asks_for_update
 from fl.protocol.port import Failure, Phase, Reply, Request
 from fl.protocol.rounding import Rounding
-from fl.protocol.site_state import OUTDATED, SITE_STATE, StateRef
+from fl.protocol.site_state import StateRef
 from fl.secagg._vector_file import VectorFile
 from fl.system._formatting import one_line
 from fl.tasks.registry.comparison import with_overrides
@@ -109,7 +109,6 @@ class GridSites:
         await_space: Calls the check of the centre's disk space, and may repeat it while it fails.
         base: The base model that the run sends.
         awaits_room: Whether sites may postpone a task for lack of room, sent with each request.
-        needs_state: Whether, given ``state_of``, a site that keeps no state cannot take part at all.
     """
 
     mixes_releases = True
@@ -131,9 +130,7 @@ class GridSites:
         await_space: Callable[[Callable[[], None]], None] = lambda check: check(),
         base: _sent_base.SentBase | None = None,
         awaits_room: bool = False,
-        needs_state: bool = True,
     ) -> None:
-        self._needs_state = needs_state and state_of is not None
         self._awaits_room = awaits_room
         self._state_of, self._min_cell, self._await_space = state_of, min_cell, await_space
         self._rounding = rounding
@@ -246,9 +243,7 @@ class GridSites:
                     failure = Failure(code="reply_lost", reason=str(err)[:256])
                     reply = Reply(site=message.site, request=message.request, failure=failure)
                 del self._outstanding[received.reply_to]
-                if self._base:
-                    reply = _sent_base.unless_outdated(reply)
-                yield _unless_outdated(reply) if self._needs_state else reply
+                yield reply
                 received.confirm()
             finally:
                 if file is not None:
@@ -403,13 +398,6 @@ class GridSites:
 def site_id(name: str, node_id: int) -> str:
     """Return a node's site id: its registered name if that is a valid site name, else ``node-<id>``."""
     return name if SITE_NAME.fullmatch(name) else f"node-{node_id}"
-
-
-def _unless_outdated(reply: Reply) -> Reply:
-    """Turn the result of a site that ignores site state into a failure. Such a site may join after the first round."""
-    if SITE_STATE in reply.capabilities or not operation_of(reply.request).uses_split:
-        return reply
-    return Reply(site=reply.site, request=reply.request, failure=Failure(code="refused", reason=OUTDATED))
 
 
 def _read(received: GridReply, file: Path | None, site: str, request: Request) -> Reply:

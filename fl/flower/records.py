@@ -28,7 +28,7 @@ from fl.config._task_specs import spec_of
 from fl.config.names import printable
 from fl.errors import ConfigError, FLError
 from fl.protocol._room import AWAITS_ROOM
-from fl.protocol.port import CAPABILITIES, Failure, Reply, Request
+from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.rounding import Rounding
 from fl.protocol.site_state import StateRef
 
@@ -39,8 +39,7 @@ FILES, FILE = "files", "file"
 BRIEF = "brief"
 """In a request: the reply may be the single record ``reply``. Each record costs four calls, however small."""
 SPLIT, DATA = "split", "data"
-"""In a request: the train/evaluation split method. In a reply: the site's capabilities, the fingerprint of its data,
-and its warnings. Earlier releases ignore both, and split by position."""
+"""In a request: the train/evaluation split method. In a reply: see ``read_data``."""
 _SPLIT_CATEGORIES = "split_categories"
 """In a request: this option of ``tabular``. It is outside the job, where sites before 0.3.0 would refuse it."""
 _MIN_CELL = "min_cell"
@@ -238,7 +237,7 @@ def encode_reply(reply: Reply, file: str = "", *, brief: bool = False) -> Record
         brief: Whether to put everything except arrays into one record.
     """
     fields: dict[str, str] = {"report": json.dumps(dict(reply.report))}
-    fields[DATA] = json.dumps([sorted(reply.capabilities), reply.fingerprint, reply.warnings])
+    fields[DATA] = json.dumps([reply.fingerprint, reply.warnings])
     if reply.failure:
         fields |= {"failure_code": reply.failure.code, "failure_reason": reply.failure.reason}
     if file:
@@ -293,8 +292,7 @@ def decode_reply(
         )
         num_examples = int(metrics.pop(NUM_EXAMPLES))
         report: Mapping[str, Any] = json.loads(str(fields["report"]))
-        advertised, fingerprint, warned = json.loads(str(fields[DATA])) if DATA in fields else ([], "", [])
-        capabilities = CAPABILITIES & set(advertised)
+        fingerprint, warned = read_data(fields)
         warnings = tuple(printable(str(warning), MAX_WARNING_LENGTH) for warning in warned)
         if update is None and isinstance(record := content.get("update"), ArrayRecord):
             update = _arrays(record, read_layout(content, "reply"))
@@ -317,9 +315,14 @@ def decode_reply(
         vector=vector,
         failure=failure,
         warnings=warnings,
-        capabilities=capabilities,
         fingerprint=printable(str(fingerprint), 64),
     )
+
+
+def read_data(fields: Mapping[str, Any]) -> tuple[Any, Any]:
+    """Return the unvalidated fingerprint of a site's data and its warnings, which end the list in a reply's record."""
+    *_, fingerprint, warnings = json.loads(str(fields.get(DATA, '["", []]')))
+    return fingerprint, warnings
 
 
 def reply_fields(content: RecordDict) -> ConfigRecord:

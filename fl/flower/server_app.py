@@ -13,7 +13,7 @@ import logging
 import os
 import sys
 import traceback
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from functools import partial
 from pathlib import Path
 
@@ -28,9 +28,8 @@ from fl.aggregation.site_state import state_ref_for
 from fl.config import plugins, to_dict, uploads
 from fl.config._project import manifest
 from fl.errors import BudgetError, ConfigError, InputError, RunError, TaskError
-from fl.flower import capacity
-from fl.flower._project_sites import ProjectSites
-from fl.flower._sent_base import SentBase, refuse_old_sites
+from fl.flower import capacity, project_requirements
+from fl.flower._sent_base import SentBase
 from fl.flower.grid import GridSites
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import _live, checkpoint, events, spool
@@ -76,20 +75,16 @@ def main(grid: Grid, context: Context) -> None:
         outline = of_source(config.task["name"], files)
         _warn_about_settings(config, outline, journal)
         project = manifest.of_files(files)
-        sites_type: Callable[..., GridSites] = GridSites
-        if project and project.needs_site_support:
-            sites_type = partial(ProjectSites, project_format=project.format)
         base = SentBase.of(config, directory)
         base_folder = None
         if base and _effects.evaluates_at_centre(config):
             base_folder = stack.enter_context(base.unpacked(directory))
-        sites = sites_type(
+        sites = GridSites(
             grid,
             tables["task"],
             to_dict(config.training),
             rounding=partial(rounding_for, config, journal),
             state_of=partial(state_ref_for, config, journal.state) if config._stores_at_sites else None,
-            needs_state=config.uses_site_state,
             digest_of=partial(_digest, journal),
             blake3_of=lambda digest: journal._blake3_of.get(digest, ""),
             deadline_of=partial(deadline_for, config, journal),
@@ -113,10 +108,8 @@ def main(grid: Grid, context: Context) -> None:
         )
         engine.exchange.task_methods = outline.opted_in
         engine.exchange._has_own_training = outline.has_own_training
-        if project and isinstance(sites, ProjectSites):
-            engine.preflight = partial(sites.check, engine.exchange, config, project)
-        if base and config.kind.has_rounds and not journal.state.initialised:
-            refuse_old_sites(sites.grid.gateway, engine.exchange.online())
+        if project and project.requirements:
+            engine.preflight = partial(project_requirements.check, engine.exchange, config, project)
         engine.run()
     sites.close()
 

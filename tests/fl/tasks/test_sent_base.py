@@ -14,8 +14,7 @@ from safetensors.torch import save_file
 from torch import nn
 
 from fl.errors import ConfigError
-from fl.flower._sent_base import SentBase, unless_outdated
-from fl.protocol.port import CAPABILITIES, Reply
+from fl.flower._sent_base import SentBase
 from fl.runfile import RunConfig
 from fl.tasks.builtin.digits import Digits
 from fl.tasks.weights import _sent_base
@@ -25,7 +24,6 @@ from server import journals
 from server.actions._base_check import check_base
 from server.commands import _weights
 from server.home import Home
-from tests.support.approvals import TRAIN
 from tests.support.bases import FILES, pack, write_base
 
 
@@ -144,13 +142,6 @@ def test_an_export_uses_the_submitted_folder_only_while_it_is_unchanged(folder, 
     shutil.copy(folder / "config.json", folder / "chat_template.jinja")
     with pytest.raises(ConfigError, match="not on this computer"):
         local.with_local_base(table)
-
-
-def test_the_result_of_an_older_task_image_is_not_used():
-    current = Reply(site="oslo", request=TRAIN, num_examples=5)
-    older = Reply(site="oslo", request=TRAIN, num_examples=5, capabilities=CAPABILITIES - {"sent-base"})
-    assert unless_outdated(current) is current
-    assert "needs a newer release" in unless_outdated(older).failure.reason
 
 
 @dataclasses.dataclass(frozen=True)
