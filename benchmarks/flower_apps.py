@@ -117,7 +117,7 @@ class NoSites(InstantSites):
 def _deploy(home: Path, copy: Path, rounds: int) -> float:
     """Run the app, copy its journal during a pause, and return the seconds from its restart to its first message."""
     with Group() as group:
-        argv = [sys.executable, "-m", "fl.cli", "up", "--sites", str(SITES), "--home", str(home)]
+        argv = [sys.executable, "-m", "fl.cli", "up", "--num-sites", str(SITES), "--home", str(home)]
         group.start("up", argv, env=os.environ, log=home.with_suffix(".log"))
         _wait(group, lambda: "ready at" in home.with_suffix(".log").read_text())
         with Client.of_home(home / "server") as client:

@@ -74,7 +74,7 @@ class Federation:
         """Start the sites, train twice, and measure the baseline."""
         for site in SITES:
             home, token = self._folder / site, self._folder / f"{site}.token"
-            self._fl("site", "add", site, "--out", str(token))
+            self._fl("server", "site", "invite", site, "--out", str(token))
             subprocess.run([*FL, "site", "join", f"@{token}", "--home", str(home)], check=True, capture_output=True)
             _add_keys(home / "site.toml", self._settings)
             self._group.start(site, [*FL, "site", "run", "--home", str(home)], env=os.environ, log=home / "site.log")

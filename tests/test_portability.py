@@ -91,7 +91,7 @@ def test_a_secure_simulation_and_its_report(tmp_path):
     (tmp_path / "run.toml").write_text('[task]\nname = "digits"\n[secagg]\n')
     fl("sim", "run", "run.toml", *shorter, "--out", "a", cwd=tmp_path)
     assert (tmp_path / "a/rounds/0002/model.safetensors").is_file()
-    fl("report", "a", "--out", "report.html", cwd=tmp_path)
+    fl("run", "report", "a", "--out", "report.html", cwd=tmp_path)
     assert "digits" in (tmp_path / "report.html").read_text()
 
 
@@ -112,5 +112,5 @@ def test_a_pool_of_workers(tmp_path):
 @pytest.mark.extended
 def test_a_flower_app(tmp_path):
     app = ROOT / "examples/legacy_app"
-    fl("sim", "run", app, "--sites", "2", "--out", "a", cwd=tmp_path)
+    fl("sim", "run", app, "--num-sites", "2", "--out", "a", cwd=tmp_path)
     assert (tmp_path / "a").is_dir()

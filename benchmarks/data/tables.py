@@ -119,7 +119,7 @@ def _check_s(path: Path) -> float:
     run_file = path.with_name("run.toml")
     run_file.write_text(RUN_FILE)
     start = time.perf_counter()
-    command = [sys.executable, "-m", "fl.cli", "task", "check", str(run_file), "--data", str(path)]
+    command = [sys.executable, "-m", "fl.cli", "data", "inspect", str(run_file), "--data", str(path)]
     subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
     return time.perf_counter() - start
 

@@ -212,7 +212,7 @@ def _supernode(group: Group, home: Path, address: str, part: int) -> int:
 
 def _up(group: Group, home: Path, sites: int) -> None:
     """Start ``fl up`` and wait until it accepts runs."""
-    argv = [*FL, "up", "--sites", str(sites), "--home", str(home)]
+    argv = [*FL, "up", "--num-sites", str(sites), "--home", str(home)]
     group.start("up", argv, env=os.environ, log=home.with_suffix(".log"))
     _wait(group, (home / "federation.json").exists, 240)
 

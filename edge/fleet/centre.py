@@ -77,7 +77,7 @@ class CentreCommand:
         # With a remembered centre, fl --version describes only this machine.
         if _remembered.is_used(self._config) and (version := self._describe().get("version")):
             return str(version)
-        return str(self._run(["version", "--json"], home=False)["fedfleet"])
+        return str(self._run(["--version", "--json"], home=False)["fedfleet"])
 
     def authorities(self) -> str:
         """Return the centre's CA certificates in PEM format. Centres of earlier releases report none."""
@@ -98,12 +98,12 @@ class CentreCommand:
     def sites(self) -> Mapping[str, CentreSiteStatus]:
         """See ``Centre``."""
         now = datetime.datetime.now(datetime.UTC)
-        return {entry["site"]: _site_status(entry, now) for entry in self._run(["site", "list", "--json"])}
+        return {entry["site"]: _site_status(entry, now) for entry in self._run(["server", "site", "list", "--json"])}
 
     def join_token(self, site: str) -> str:
         """See ``Centre``."""
         known = self.sites()
-        args = ["site", "rejoin" if site in known else "add", site, "--json"]
+        args = ["server", "site", "rejoin" if site in known else "invite", site, "--json"]
         return str(self._run(args)["token"])
 
     def smoke(self, run_file: Path, sites: Sequence[str], timeout_s: float) -> str:

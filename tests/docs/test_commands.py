@@ -46,7 +46,7 @@ def test_a_command_or_option_that_does_not_exist_is_found():
     assert pages.faults("fl run start run.toml --home x --json", KNOWN) == []
     assert pages.faults("fl demo --round 5", KNOWN) == ["fl demo has no --round"]
     with pytest.raises(click.UsageError, match="Missing"):
-        parse("fl site add")
+        parse("fl server site invite")
 
 
 def test_every_command_that_the_code_names_exists():

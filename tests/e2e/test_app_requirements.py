@@ -12,7 +12,7 @@ pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 @pytest.fixture(scope="module")
 def running(tmp_path_factory):
-    federation = Up(tmp_path_factory.mktemp("running") / "home", "--sites", "2")
+    federation = Up(tmp_path_factory.mktemp("running") / "home", "--num-sites", "2")
     yield federation
     federation.end()
 

@@ -46,7 +46,7 @@ def test_sites_reconnect_and_the_run_resumes_without_the_site_that_was_revoked_a
         output_of("server", "backup", file, "--journals", "unfinished", home=home)
         renew_certificates(centre)
         version = ledger().roster_version
-        output_of("site", "revoke", "site-4", home=home)
+        output_of("server", "site", "revoke", "site-4", home=home)
         centre.wait(lambda: ledger().roster_version > version, "a round with the new roster")
         centre.crash()
         shutil.rmtree(home.path)
@@ -60,10 +60,10 @@ def test_sites_reconnect_and_the_run_resumes_without_the_site_that_was_revoked_a
         assert online_nodes(home) == set()
         assert load_state(home.runs / name).committed_rounds == backed_up
 
-        output_of("server", "confirm", "--yes", "--revoke", "site-4", home=home)
+        output_of("server", "confirm", "--yes", "--revoke-site", "site-4", home=home)
         until(centre, name, lambda run: run.rounds_done >= backed_up + 3, timeout_s=600)
         assert set(load_state(home.runs / name).rounds[backed_up + 3].sum.survivors) == SITES - {"site-4"}
         assert online_nodes(home) == SITES - {"site-4"}
-        output_of("audit", "verify", home=home)
+        output_of("server", "audit", "verify", home=home)
     finally:
         centre.end()

@@ -39,7 +39,7 @@ def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Up]:
     good = ROW.format(born="1950-01-01", age=50, crp=1.5, ill=1)
     (directory / "all.csv").write_text(HEAD + 6 * good.replace(MARKER, "somebody"))
     (directory / "run.toml").write_text(TABULAR)
-    arguments = ("--sites", "3", "--task", str(directory / "run.toml"), "--data", str(directory / "all.csv"))
+    arguments = ("--num-sites", "3", "--task", str(directory / "run.toml"), "--data", str(directory / "all.csv"))
     federation = Up(directory / "home", *arguments)
     for site in SITES:
         data = federation.home / "sites" / site / "data"

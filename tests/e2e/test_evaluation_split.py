@@ -41,7 +41,7 @@ def federation(tmp_path_factory):
     folder = tmp_path_factory.mktemp("split")
     coin_flips(20, 0).to_csv(folder / "all.csv", index=False)
     (folder / "up.toml").write_text(f'[task]\nname = "tabular"\npath = "all.csv"\n{TASK}')
-    running = Up(folder / "home", "--sites", "2", "--task", str(folder / "up.toml"))
+    running = Up(folder / "home", "--num-sites", "2", "--task", str(folder / "up.toml"))
     yield running
     running.end()
 

@@ -70,7 +70,7 @@ def test_a_hint_quotes_a_path_for_the_shell(tmp_path):
 @pytest.mark.extended
 @pytest.mark.parametrize("how", [signal.SIGKILL, signal.SIGINT, signal.SIGHUP], ids=lambda how: how.name)
 def test_every_signal_cleans_up_and_the_state_directory_is_reusable(up, how):
-    federation = up("--sites", "1", "--task", "digits")
+    federation = up("--num-sites", "1", "--task", "digits")
     run = subprocess.Popen(
         [FL, "run", "start", "--app", str(MEAN_APP), "-c", "pause-s=600", "--detach", "--home", str(federation.home)],
         stdout=subprocess.DEVNULL,
@@ -86,14 +86,14 @@ def test_every_signal_cleans_up_and_the_state_directory_is_reusable(up, how):
         wait_until(lambda: not processes_of(federation.home), timeout_s=30)
     assert processes_of(federation.home) == {}
     assert secrets_of(federation.home) == []
-    up("--sites", "1")
+    up("--num-sites", "1")
     listed = json.loads(fl("run", "list", "--json", home=federation.home).stdout)
     assert [run["status"] for run in listed] == ["stopped"]
 
 
 @pytest.mark.extended
 def test_a_site_that_stops_too_slowly_leaves_no_process(up):
-    federation = up("--sites", "1")
+    federation = up("--num-sites", "1")
     supervisor = int((federation.home / "sites/site-1/lock").read_text())
     os.kill(supervisor, signal.SIGSTOP)
     assert federation.end(signal.SIGINT) == 0
@@ -102,7 +102,7 @@ def test_a_site_that_stops_too_slowly_leaves_no_process(up):
 
 @pytest.mark.extended
 def test_repeated_interrupts_do_not_shorten_the_shutdown(up):
-    federation = up("--sites", "1")
+    federation = up("--num-sites", "1")
     supervisor = int((federation.home / "sites/site-1/lock").read_text())
     os.kill(supervisor, signal.SIGSTOP)
 
@@ -114,7 +114,7 @@ def test_repeated_interrupts_do_not_shorten_the_shutdown(up):
     wait_until(interrupt_until_unlocked, timeout_s=60)
     assert set(processes_of(federation.home)) <= {federation.process.pid}
     assert secrets_of(federation.home) == []
-    up("--sites", "1")
+    up("--num-sites", "1")
     assert secrets_of(federation.home)
 
 
@@ -130,7 +130,7 @@ def test_an_interrupt_during_startup_leaves_nothing(tmp_path):
 
 ISOLATED = """
 ip link set lo up
-"$1" up --sites 2 --task digits --home "$2" > "$2.log" 2>&1 &
+"$1" up --num-sites 2 --task digits --home "$2" > "$2.log" 2>&1 &
 pid=$!
 until grep -q "ready at" "$2.log"; do sleep 0.2; kill -0 $pid || exit 9; done
 "$1" run start --app "$3" --home "$2"
@@ -170,7 +170,7 @@ def test_the_demo_learns_across_sites_and_writes_its_report(tmp_path):
 
 
 def test_a_demo_of_two_sites_is_refused_because_each_would_know_the_other(tmp_path):
-    done = fl("demo", "--sites", 2, home=tmp_path / "home")
+    done = fl("demo", "--num-sites", 2, home=tmp_path / "home")
     assert done.returncode == 2
     assert "--no-secagg" in done.stderr
 
@@ -178,7 +178,7 @@ def test_a_demo_of_two_sites_is_refused_because_each_would_know_the_other(tmp_pa
 @pytest.fixture(scope="module")
 def running(tmp_path_factory):
     """One federation of two sites with digits, for the tests below. They are last, so that it never runs unused."""
-    federation = Up(tmp_path_factory.mktemp("running") / "home", "--sites", "2", "--task", "digits")
+    federation = Up(tmp_path_factory.mktemp("running") / "home", "--num-sites", "2", "--task", "digits")
     yield federation
     federation.end()
 

@@ -43,7 +43,7 @@ PARTS_OF_A_SITE = {name: (name, "sites/site-2") for name in ("edge.link", "edge.
 
 @pytest.fixture(scope="module")
 def federation(tmp_path_factory):
-    running = Up(tmp_path_factory.mktemp("recovery") / "home", "--sites", "3")
+    running = Up(tmp_path_factory.mktemp("recovery") / "home", "--num-sites", "3")
     yield running
     running.end()
 
@@ -138,7 +138,7 @@ def test_an_uninterrupted_run_is_recorded_and_registered(federation, tmp_path):
     state = load_state(run.journal)
     assert [sorted(state.round(number).landed) for number in (1, 2, 3)] == [list(SITES)] * 3
     wait_until(lambda: run.name in fl("model", "list", "--json", home=run.home).stdout)
-    argv = [FL, "report", run.journal, "--out", tmp_path / "report.html"]
+    argv = [FL, "run", "report", run.journal, "--out", tmp_path / "report.html"]
     report = subprocess.run(argv, capture_output=True, text=True)
     assert report.returncode == 0, report.stderr
     wait_until(lambda: not (run.journal / "replay").exists())

@@ -29,7 +29,7 @@ NOBODY = "http://127.0.0.1:9"
 def running(tmp_path_factory):
     proxies = dict.fromkeys(("http_proxy", "https_proxy", "HTTP_PROXY", "HTTPS_PROXY", "all_proxy"), NOBODY)
     home = tmp_path_factory.mktemp("running") / "home"
-    options = ("--sites", "2", "--node-config", 'offset=0.5 place="here"')
+    options = ("--num-sites", "2", "--node-config", 'offset=0.5 place="here"')
     federation = Up(home, *options, HOME="/dev/null", no_proxy="", NO_PROXY="", **proxies)
     yield federation
     federation.end()
@@ -161,5 +161,5 @@ def test_a_full_disk_at_the_centre_is_reported_and_leaves_no_partial_app(running
 
 def test_an_app_with_flowers_legacy_api_runs_at_sites_and_in_the_simulator(running, tmp_path):
     assert "the mean is [1.5, 1.5, 1.5]" in fl("run", "start", LEGACY_APP, home=running.home).stdout
-    argv = [FL, "sim", "run", LEGACY_APP, "--sites", "2", "--out", tmp_path / "run"]
+    argv = [FL, "sim", "run", LEGACY_APP, "--num-sites", "2", "--out", tmp_path / "run"]
     assert "the mean is [1.5, 1.5, 1.5]" in subprocess.run(argv, capture_output=True, text=True, check=True).stdout

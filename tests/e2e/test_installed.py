@@ -45,14 +45,15 @@ def folder(tmp_path, monkeypatch):
 
 
 def test_the_package_includes_the_charts_and_examples(install, folder):
-    for chart in run(install / "fl", "chart", "path").splitlines():
+    for chart in run(install / "fl", "fleet", "chart").splitlines():
         assert Path(chart).is_relative_to(install.parent)
         for name in ("Chart.yaml", "values.schema.json", "templates/NOTES.txt", "presets/values-k3s.yaml"):
             assert (Path(chart) / name).is_file()
-    names = [line.split()[0] for line in run(install / "fl", "example", "list").splitlines()[1:]]
+    rows = [line.split() for line in run(install / "fl", "init").splitlines()[1:]]
+    names = [name.removeprefix("examples/") for name, kind, *_ in rows if kind == "example"]
     assert names == sorted(path.parent.name for path in (ROOT / "examples").glob("*/README.md"))
     for name in names:
-        assert run(install / "fl", "example", "copy", name) == f"examples/{name}\n"
+        assert run(install / "fl", "init", f"examples/{name}") == f"examples/{name}\n"
         theirs = {path.relative_to(folder) for path in (folder / "examples" / name).rglob("*") if path.is_file()}
         tracked = run("git", "ls-files", f"examples/{name}", cwd=ROOT).splitlines()
         assert theirs >= set(map(Path, tracked))
@@ -79,9 +80,9 @@ def test_the_package_includes_the_versions_of_the_task_image(install, folder):
 def test_user_files_do_not_shadow_modules(install, folder):
     """Start a federation, a run and a task in a directory that contains ``server.py`` and similar files."""
     env = {**os.environ, "PATH": f"{install}{os.pathsep}{os.environ['PATH']}"}
-    run(install / "fl", "example", "copy", "own_task")
+    run(install / "fl", "init", "examples/own_task")
     shutil.copy(folder / "statistics.py", folder / "examples/own_task")
-    assert "accuracy" in run(install / "fl", "task", "train", "examples/own_task/run.toml", env=env)
+    assert "accuracy" in run(install / "fl", "sim", "train", "examples/own_task/run.toml", env=env)
     run_file = folder / "examples/own_task/run.toml"
     run_file.write_text(run_file.read_text().replace("rounds = 10", "rounds = 2"))
     federation = Beside(f"{install}/fl up --num-sites 2 --home home", folder / "up.log")

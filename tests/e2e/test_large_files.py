@@ -64,7 +64,7 @@ def test_each_process_is_killed_in_the_middle_of_a_file(tmp_path):
         wait_until(has_grown, 240, tick_s=0.02)
         os.kill(min(pid for pid, argv in processes_of(home).items() if words in argv), signal.SIGKILL)
 
-    federation = Up(home, "--sites", "1", "--task", "digits")
+    federation = Up(home, "--num-sites", "1", "--task", "digits")
     try:
         rate = 8 * SIZE / 10**6 / 4  # four seconds for a file
         (site / "policy.toml").write_text(f"[limits]\ndownload_mbit_per_s = {rate}\nupload_mbit_per_s = {rate / 2}\n")

@@ -20,7 +20,7 @@ RUN = ROOT / "examples/patients/run.toml"
 @pytest.fixture(scope="module")
 def running(tmp_path_factory):
     """Three sites with the visits of the example."""
-    federation = Up(tmp_path_factory.mktemp("measuring") / "home", "--sites", "3", "--task", str(RUN))
+    federation = Up(tmp_path_factory.mktemp("measuring") / "home", "--num-sites", "3", "--task", str(RUN))
     yield federation
     federation.end()
 
@@ -88,7 +88,10 @@ def test_owners_vote_and_the_audit_has_the_receipt(running, trained, tmp_path):
     )
     assert (done.returncode, "2 of 3" in done.stdout) == (2, True), done.stderr
     (receipt,) = running.home.glob("runs/*/vote-receipt.json")
-    assert hashlib.sha256(receipt.read_bytes()).hexdigest() in fl("audit", "list", "--json", home=running.home).stdout
+    assert (
+        hashlib.sha256(receipt.read_bytes()).hexdigest()
+        in fl("server", "audit", "list", "--json", home=running.home).stdout
+    )
     assert "site-2 no" in " ".join(fl("model", "vote", trained["number"], home=running.home).stdout.split())
 
 

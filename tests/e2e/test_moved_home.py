@@ -98,8 +98,8 @@ def test_a_centre_resumes_after_a_restore_and_after_a_move(tmp_path, monkeypatch
         output_of("server", "backup", str(tmp_path / "centre.backup"), home=first)
         centre.crash()
         assert "interrupted" in output_of("run", "list", home=first)
-        assert "ada" in output_of("user", "list", home=first)
-        output_of("audit", "verify", home=first)
+        assert "ada" in output_of("server", "user", "list", home=first)
+        output_of("server", "audit", "verify", home=first)
 
         if databases:
             monkeypatch.setenv(VARIABLE, databases.database())
@@ -123,14 +123,14 @@ def test_a_centre_resumes_after_a_restore_and_after_a_move(tmp_path, monkeypatch
         output_of("model", "download", "production", str(tmp_path / "production"), home=moved)
         assert file_digest(tmp_path / "production") == made.digest
         assert load_state(moved.runs / later).initialised.digest == made.digest
-        assert "ada" in output_of("user", "list", home=moved)
-        output_of("audit", "verify", home=moved)
+        assert "ada" in output_of("server", "user", "list", home=moved)
+        output_of("server", "audit", "verify", home=moved)
         assert output_of("run", "log", hidden, home=moved) == logged
         round_ = moved.runs / hidden / "rounds" / "0001"
         receipts = [round_ / "receipt.json", *tmp_path.glob("site-*/secagg/receipts/*.json")]
         assert len(receipts) == 4
         for receipt in receipts:
-            argv = [FL, "secagg", "verify", receipt, "--roster", round_ / "roster.json"]
+            argv = [FL, "run", "verify", receipt, "--roster", round_ / "roster.json"]
             subprocess.run([*argv, "--authority", moved.secagg / "authority.pub"], check=True)
         assert model_of(moved.runs / trial, 8) == undisturbed(centre, TRIAL, tmp_path)
     finally:

@@ -120,7 +120,7 @@ def test_a_run_trains_on_its_dataset_and_the_log_says_what_left(federation):
     assert all(entry["rows"] <= 60 for entry in federation.log("site-2", "--dataset", "lung") if entry.get("rows"))
     assert not federation.log("site-3", "--project", "oncology")
 
-    federation.fl("site", "log", "--verify", site="site-1")
+    federation.fl("site", "log", "verify", site="site-1")
     federation.fl("site", "report", "--out", federation.centre.folder / "report.html", site="site-1")
     page = (federation.centre.folder / "report.html").read_text()
     assert "&lt;b&gt;Risk" in page

@@ -101,7 +101,7 @@ def test_waiting_runs_of_every_kind_say_so_and_leave_the_slot_to_others(centre, 
 
     set_windows(centre, dict.fromkeys(SITES[:2], opens := in_minutes(180)))
     for site in SITES[:2]:
-        fl("site", "label", site, "hours=night")
+        fl("server", "site", "label", site, "hours=night")
     with centre.client() as client:
         names = [
             client.start_run(config={**RUN, "round": {"min_online": 3}}),
@@ -111,7 +111,7 @@ def test_waiting_runs_of_every_kind_say_so_and_leave_the_slot_to_others(centre, 
         ]
         words = await_waits(opens)
         centre.wait(lambda: not centre.pids("flwr-serverapp"), "the exit of the ServerApps")
-        assert fl("status").count(words) >= len(names)
+        assert fl("server", "status").count(words) >= len(names)
         assert not [problem for problem in client.status().troubles if problem.level != "idle"]
         metrics = get(centre, "/metrics")
         assert 'fedfleet_queued_runs{cause="training_window"} 4.0' in metrics

@@ -85,7 +85,7 @@ def test_the_check_accepts_a_task_in_server(run):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("command", [("sim", "run"), ("task", "train")])
+@pytest.mark.parametrize("command", [("sim", "run"), ("sim", "train")])
 def test_a_local_task_imports_its_own_directories(run, command):
     done = run(UTILS | {"own.py": IMPORTS + TASK, "run.toml": RUN.format("own")}, "fl", *command, "run.toml")
     assert "accuracy" in done.stdout

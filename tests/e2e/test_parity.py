@@ -42,7 +42,7 @@ sites_every = 2
 def test_a_deployed_run_with_random_survivors_is_simulated_bit_for_bit(tmp_path: Path) -> None:
     home = tmp_path / "home"
     (tmp_path / "run.toml").write_text(RUN_FILE)
-    federation = Up(home, "--sites", "3", "--task", "digits", "--split", "dirichlet", "--alpha", "1.0")
+    federation = Up(home, "--num-sites", "3", "--task", "digits", "--split", "dirichlet", "--alpha", "1.0")
     try:
         done = fl("run", "start", tmp_path / "run.toml", "--json", home=home)
         assert done.returncode == 0, done.stderr
@@ -96,7 +96,7 @@ sites_every = 0
 def test_a_head_on_a_frozen_base_matches_its_simulation_and_16_bit_secure_aggregation(tmp_path: Path) -> None:
     home, journals = tmp_path / "home", []
     (tmp_path / "head.py").write_text(HEAD)
-    federation = Up(home, "--sites", "3", "--task", "digits")
+    federation = Up(home, "--num-sites", "3", "--task", "digits")
     try:
         for more in ("", '[secagg]\nprofile = "packed16"\nclip = 1.0\nweight_cap = 400\n'):
             (tmp_path / "run.toml").write_text(HEAD_RUN + more)

@@ -30,7 +30,7 @@ def model(journal, number):
 
 
 def test_a_secure_round_gives_the_model_of_a_plain_round_and_stores_no_update(tmp_path):
-    federation = Up(tmp_path / "home", "--sites", "3", "--task", "digits")
+    federation = Up(tmp_path / "home", "--num-sites", "3", "--task", "digits")
     try:
         secure, plain = train(federation.home, RUN | {"secagg": {}}), train(federation.home, RUN)
     finally:

@@ -68,7 +68,7 @@ event_log.Journal.append = append
 @pytest.fixture(scope="module")
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Up]:
     """Four sites: three shares unmask, one site may drop."""
-    federation = Up(tmp_path_factory.mktemp("secure") / "home", "--sites", "4", "--task", "digits")
+    federation = Up(tmp_path_factory.mktemp("secure") / "home", "--num-sites", "4", "--task", "digits")
     yield federation
     federation.end()
 
@@ -80,7 +80,7 @@ def kill(site: str, home: Path) -> None:
 
 
 def verified(receipt: Path, roster: Path, *arguments: str) -> str:
-    argv = [FL, "secagg", "verify", str(receipt), "--roster", str(roster), *arguments]
+    argv = [FL, "run", "verify", str(receipt), "--roster", str(roster), *arguments]
     done = subprocess.run(argv, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr
     return " ".join(done.stdout.split())

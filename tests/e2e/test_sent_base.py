@@ -74,9 +74,9 @@ def centre(tmp_path_factory):
         centre.start_site("site-2", pods=pods.config_for(folder / "site-2"))
         centre.start_site("site-3", route="superlink")
         centre.wait(lambda: online_nodes(centre.home) == set(SITES), "the sites")
-        user = ["user", "add", "bob", "--role", "operator", "--project", "xray", "--out", folder / "token"]
+        user = ["server", "user", "add", "bob", "--role", "operator", "--project", "xray", "--out", folder / "token"]
         fl(*user, "--home", centre.home.path)
-        fl("user", "grant", "bob", "submit-code", "--home", centre.home.path)
+        fl("server", "user", "grant", "bob", "submit-code", "--home", centre.home.path)
         yield centre
 
 

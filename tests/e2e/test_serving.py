@@ -49,7 +49,7 @@ class Federation:
         self.directory, self.home, self.key = directory, directory / "home", directory / "release.key"
         subprocess.run([FL, "model", "key", self.key, "digits"], check=True, capture_output=True)
         serving = ("--serve-key", f"{self.key}.pub", "--serve-model", "digits", "--serve-model", "risk")
-        self.up = Up(self.home, "--sites", "2", "--task", "digits", *serving)
+        self.up = Up(self.home, "--num-sites", "2", "--task", "digits", *serving)
         self.version = 0
 
     def train(self):
@@ -205,6 +205,6 @@ def test_a_site_rolls_a_bad_release_back_while_the_centre_is_unreachable(federat
     finally:
         federation.signal("centre", signal.SIGCONT)
     wait_until(lambda: "rolled back" in output_of("model", "status", home=federation.home)[1], 120, tick_s=0.3)
-    assert "release.site_failed" in federation.fl("audit", "list", "--json")
+    assert "release.site_failed" in federation.fl("server", "audit", "list", "--json")
     federation.fl("model", "withdraw", "risk")
     federation.wait_for(good)

@@ -89,7 +89,7 @@ class Federation:
             return row.condition == condition and re.search(pattern, row.words)
 
         self.wait(lambda: all(map(is_shown, self.rows(), patterns)), f"{label}: {patterns}", timeout_s=150)
-        status, listed = self.command("status"), self.command("run", "list")
+        status, listed = self.command("server", "status"), self.command("run", "list")
         series = self.series("fedfleet_run_condition")
         for name, pattern in zip(self.runs, patterns, strict=True):
             assert re.search(rf"{name} {label}: .{{0,90}}{pattern}", status), status
@@ -103,7 +103,12 @@ class Federation:
         self.wait(lambda: self.client.site(site).row.label == label, f"{site} to be {label}", timeout_s=150)
         assert (condition, site) in self.problems()
         assert self.series("fedfleet_site_problem") == [{"site": site, "condition": condition}]
-        for text in (self.command("status"), self.command("site", "list"), self.page("/"), self.page(f"/sites/{site}")):
+        for text in (
+            self.command("server", "status"),
+            self.command("server", "site", "list"),
+            self.page("/"),
+            self.page(f"/sites/{site}"),
+        ):
             assert words in text
 
     def at_site(self, site):

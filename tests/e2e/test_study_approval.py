@@ -110,7 +110,10 @@ def test_a_secure_run_waits_for_every_owner_and_starts_after_the_last_approval(c
     )
     decide(centre, fl, "site-2", "approve", "--until", "2999-01-01")
     await_pending(centre, "site-1, site-3")
-    for shown in (fl("status", "--home", centre.home.path), fl("run", "show", name, "--home", centre.home.path)):
+    for shown in (
+        fl("server", "status", "--home", centre.home.path),
+        fl("run", "show", name, "--home", centre.home.path),
+    ):
         assert "waiting for approval by site-1, site-3" in " ".join(shown.split())
     centre.wait(lambda: "waiting for approval by site-1, site-3" in output(), "the progress line", timeout_s=60.0)
     for site in ("site-1", "site-3"):
@@ -123,7 +126,7 @@ def test_a_secure_run_waits_for_every_owner_and_starts_after_the_last_approval(c
 
 
 def test_rejected_code_runs_after_a_trusted_publisher_signs_it(centre, fl, start, tmp_path):
-    key = json.loads(fl("secagg", "key", tmp_path / "publisher.key", "--json"))["key"]
+    key = json.loads(fl("site", "key", tmp_path / "publisher.key", "--json"))["key"]
     set_policies(centre, apps=f'trusted_keys = ["{key}"]')
     (tmp_path / "mine.py").write_text("from fl.tasks.builtin.digits import Digits\n\nclass Mine(Digits): ...\n")
     (tmp_path / "run.toml").write_text('[run]\nrounds = 1\n[task]\nname = "mine:Mine"\nnetwork = "mlp"\n')
@@ -137,7 +140,7 @@ def test_rejected_code_runs_after_a_trusted_publisher_signs_it(centre, fl, start
     assert process.returncode != 0
     assert f"the owner rejected study {entry.id}: have it signed" in output()
 
-    fl("task", "sign", tmp_path / "run.toml", "--key", tmp_path / "publisher.key")
+    fl("run", "sign", tmp_path / "run.toml", "--key", tmp_path / "publisher.key")
     process, output = start(tmp_path / "run.toml")
     centre.wait(lambda: process.poll() is not None, "the signed run")
     assert process.returncode == 0, output()

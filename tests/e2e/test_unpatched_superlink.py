@@ -23,7 +23,7 @@ min_online = 2
 
 def test_two_sites_train_a_round_on_an_unpatched_superlink(tmp_path):
     (tmp_path / "run.toml").write_text(RUN_FILE)
-    federation = Up(tmp_path / "home", "--sites", "2", "--task", "digits", **{UNPATCHED: "1"})
+    federation = Up(tmp_path / "home", "--num-sites", "2", "--task", "digits", **{UNPATCHED: "1"})
     try:
         # Only the launcher in the home applies patches. This process runs the script that flwr installed.
         (command,) = (line for line in processes_of(federation.home).values() if "--enable-supernode-auth" in line)

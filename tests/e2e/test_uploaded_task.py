@@ -112,8 +112,8 @@ def check(centre, folder):
         assert done.returncode == 0, done.stderr
         return done.stdout
 
-    fl("user", "add", "bob", "--role", "operator", "--project", "xray", "--out", "token")
-    fl("user", "grant", "bob", "submit-code")
+    fl("server", "user", "add", "bob", "--role", "operator", "--project", "xray", "--out", "token")
+    fl("server", "user", "grant", "bob", "submit-code")
     name = json.loads(fl("run", "start", "run.toml", "--json", as_bob=True))["run"]
     evaluated = load_state(home.runs / name).round(2).evaluated
     assert (evaluated["centre"].num_examples, evaluated["centre"].metrics["accuracy"]) == (5, 1.0)

@@ -58,7 +58,7 @@ def test_a_private_run_and_a_gated_pipeline_start_from_one_upload(centre, capsys
         "run start private.toml",
         "model show 1",
         "pipeline apply nightly.toml",
-        "pipeline trigger nightly --wait",
+        "pipeline trigger nightly --follow",
         "model export production digits.onnx",
     ):
         assert cli.run(line.split()) == 0, capsys.readouterr().err

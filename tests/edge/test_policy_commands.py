@@ -69,11 +69,11 @@ def test_the_check_reports_that_custom_code_can_bypass_an_old_policy(owner):
     assert "apps any; custom code can bypass all rules" in owner.run("policy", "check")
     assert "such code can bypass privacy.required" in owner.output.err
     assert "ε at most" not in owner.output.out
-    owner.run("policy", "check", "--app", DIGEST)
+    owner.run("policy", "check", "--app-digest", DIGEST)
     assert "apps.allow" not in gaps(owner, f"version = 2\n{strict}")
     assert "custom code none" in owner.run("policy", "check")
     assert "ε at most 5" in owner.output.out
-    assert "could bypass privacy.required" in owner.run("policy", "check", "--app", DIGEST, status=2)
+    assert "could bypass privacy.required" in owner.run("policy", "check", "--app-digest", DIGEST, status=2)
 
 
 @pytest.mark.parametrize(
@@ -183,7 +183,7 @@ def test_an_invalid_policy_is_not_upgraded(owner, text):
 
 def test_a_signed_policy_is_upgraded_only_with_the_pinned_key(owner, monkeypatch):
     key, other = owner.pin_key(), owner.directory / "other.key"
-    assert cli.run(["secagg", "key", str(other)]) == 0
+    assert cli.run(["site", "key", str(other)]) == 0
     owner.home.policy.write_text(OLD)
     owner.sign(owner.home.policy, key)
     assert "requires a signed policy.toml" in owner.run("policy", "upgrade", status=2)
@@ -215,12 +215,12 @@ def test_a_mounted_policy_is_not_replaced_but_its_upgrade_is_printed(owner):
     (owner.directory / "mounted.toml").write_text(OLD)
     owner.home.policy.symlink_to(owner.directory / "mounted.toml")
     assert "is a symbolic link" in owner.run("policy", "upgrade", status=2)
-    owner.run("policy", "upgrade", "--output", "-")
+    owner.run("policy", "upgrade", "--out", "-")
     printed = owner.output.out
-    owner.run("policy", "upgrade", "--output", owner.directory / "new.toml")
+    owner.run("policy", "upgrade", "--out", owner.directory / "new.toml")
     assert (owner.directory / "new.toml").read_text() == printed
     assert Policy.from_file(owner.directory / "new.toml").version == 2
-    assert "already exists" in owner.run("policy", "upgrade", "--output", owner.directory / "new.toml", status=2)
+    assert "already exists" in owner.run("policy", "upgrade", "--out", owner.directory / "new.toml", status=2)
     assert owner.home.policy.is_symlink()
     assert owner.home.policy.read_text() == OLD
 

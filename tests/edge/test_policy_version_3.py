@@ -44,7 +44,7 @@ def test_an_upgrade_to_version_3_changes_only_the_version(owner, text):
     (path := owner.home.policy).write_text(text)
     before = Policy.from_file(path)
     assert "version 3 adds" in owner.run("policy", "check")
-    assert "unless you enable approvals" in owner.run("policy", "upgrade", "--version", "3")
+    assert "unless you enable approvals" in owner.run("policy", "upgrade", "--policy-version", "3")
     assert "already has version 3" in owner.run("policy", "upgrade")
     assert Policy.from_file(path) == dataclasses.replace(before, version=3)
     assert path.read_text().count(END_LINE) == 1
@@ -76,7 +76,7 @@ def test_a_site_that_lost_version_3_refuses_everywhere_until_it_is_opened(owner,
     owner.run("policy", "open", "--reason", "only test data")
     assert [read().version for read in (*readers, link.if_valid)] == [1] * 4
     assert "without its version 3 policy" in owner.run("log")
-    owner.run("log", "--verify")
+    owner.run("log", "verify")
 
 
 def test_a_plain_supernode_remembers_version_3_and_works_again_with_the_file(tmp_path):

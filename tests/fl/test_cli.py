@@ -28,12 +28,12 @@ def test_every_error_class_has_a_status_and_a_line_of_its_tree() -> None:
 @pytest.mark.parametrize(
     ("arguments", "status", "words"),
     [
-        (["version"], 0, "fedfleet"),
+        (["--version"], 0, "fedfleet"),
         (["--help"], 0, "Federated learning"),
         ([], 2, "Getting started:"),
         (["nonsense"], 2, "fl: error: no such command 'nonsense'"),
         (["run", "strat"], 2, "fl: hint: did you mean 'start'?"),
-        (["version", "--jsno"], 2, "did you mean '--json'?"),
+        (["--version", "--jsno"], 2, "did you mean '--json'?"),
         (["report", "/nonexistent"], 2, "is not a journal"),
     ],
 )
@@ -48,7 +48,7 @@ def test_commands_end_with_the_status_of_their_outcome(
 
 
 def test_an_error_is_one_json_document_where_json_was_asked_for(capfd: pytest.CaptureFixture[str]) -> None:
-    assert cli.run(["report", "/nonexistent", "--json"]) == 2
+    assert cli.run(["run", "report", "/nonexistent", "--json"]) == 2
     facts = json.loads(capfd.readouterr().out)
     assert facts["class"] == "JournalError"
     assert facts["exit_status"] == 2
@@ -56,12 +56,12 @@ def test_an_error_is_one_json_document_where_json_was_asked_for(capfd: pytest.Ca
 
 
 def test_verbose_adds_the_traceback_in_any_position(capfd: pytest.CaptureFixture[str]) -> None:
-    assert cli.run(["report", "/nonexistent", "--verbose"]) == 2
+    assert cli.run(["run", "report", "/nonexistent", "--verbose"]) == 2
     assert "Traceback" in capfd.readouterr().err
 
 
 def test_version_names_flower_torch_and_cuda(capfd: pytest.CaptureFixture[str]) -> None:
-    assert cli.run(["version", "--json"]) == 0
+    assert cli.run(["--version", "--json"]) == 0
     facts = json.loads(capfd.readouterr().out)
     assert {"fedfleet", "python", "flwr", "torch", "cuda", "device"} == facts.keys()
     assert facts["flwr"] == importlib.metadata.version("flwr")
@@ -151,7 +151,7 @@ def test_listing_runs_imports_no_slow_package(tmp_path: Path) -> None:
 PRINTING = """
 import sys
 from fl.cli import run
-for words in ("version", "task list", "example list", "sim list", "run list", "status", "site status", "site log",
+for words in ("--version", "run tasks", "init", "sim list", "run list", "server status", "site status", "site log",
               "site dataset list", "site study list", "site state list", "site personal list", "site model status"):
     run(words.split())
     if found := {"flwr", "torch"} & sys.modules.keys():
@@ -198,7 +198,7 @@ import fl.cli, fl.flower.server_app, fl.report, server.commands.run, server.comm
 from fl.runfile import RunConfig
 RunConfig.from_dict({"task": {"name": "digits"}})
 fl.cli.build()
-sys.exit(fl.cli.run(["task", "list"]))
+sys.exit(fl.cli.run(["run", "tasks"]))
 """
 
 

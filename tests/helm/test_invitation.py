@@ -77,9 +77,9 @@ def here(tmp_path, monkeypatch):
 
 @pytest.fixture
 def invite(centre, here, capsys):
-    def run(line, *, fails=False):
+    def run(line, *, fails=False, command="invite"):
         capsys.readouterr()
-        status = cli.run(["server", "site", "invite", *line.split(), "--home", str(centre.home.path)])
+        status = cli.run(["server", "site", command, *line.split(), "--home", str(centre.home.path)])
         output = capsys.readouterr()
         assert bool(status) == fails, output.err
         return output
@@ -173,7 +173,7 @@ def test_running_it_again_applies_the_owners_examples_and_tests_the_site(invite,
 def test_rejoining_gives_an_installed_site_only_the_token(invite, here, cluster):
     plain = invite("a")
     assert "--cluster" in plain.err
-    invite("--rejoin a --cluster k3s")
+    invite("a --cluster k3s", command="rejoin")
     installed = f"fl-site a {decode(plain.out).id}"
     result = install(cluster, here / "invitation-a", INSTALLED=installed)
     assert result.stdout.endswith("fingerprint of a: 0123-abcd\n")
@@ -217,10 +217,10 @@ def test_bad_input_creates_no_token_and_no_file(invite, here, centre):
         "a --cluster k3s --hours nan": "--hours",
         "a --cluster k3s --namespace x;y": "--namespace",
         "a --cluster k3s --out images.yaml": "images.yaml",
-        "old a --rejoin --cluster k3s": "no site a",
-        "old --new-id a --cluster k3s": "site.id",
     }.items():
         assert cause in invite(line, fails=True).err, line
+    assert "no site a" in invite("old a --cluster k3s", command="rejoin", fails=True).err
+    assert "site.id" in invite("old a --cluster k3s", command="rename", fails=True).err
     assert [record.site for record in centre.registry.all()] == ["old"]
     assert centre.registry.events("old") == events
     assert sorted(os.listdir()) == ["images.yaml", "invitation-kept"]

@@ -188,18 +188,18 @@ def test_compare_has_the_outcome(fl, name):
 
 @every_kind
 def test_report_has_the_outcome(centre, fl, tmp_path, name):
-    fl("report", centre.home.runs / name, "--format", "all", "--out", tmp_path)
+    fl("run", "report", centre.home.runs / name, "--format", "all", "--out", tmp_path)
     assert EXAMPLES[name].shown in check_words((tmp_path / "report.html").read_text(), name)
     assert any(EXAMPLES[name].exported in path.read_text() for path in tmp_path.glob("*.csv"))
     assert bool(json.loads((tmp_path / "report.json").read_text())["result"]) == KIND_OF[name].has_result
     assert (tmp_path / "report.png").read_bytes().startswith(b"\x89PNG")
-    fl("report", centre.home.runs / f"{name}-failed", "--out", tmp_path)
+    fl("run", "report", centre.home.runs / f"{name}-failed", "--out", tmp_path)
     assert "no site is online" in check_words((tmp_path / "report.html").read_text(), name).lower()
 
 
 @every_kind
 def test_export_has_the_outcome(fl, tmp_path, name):
-    fl("run", "export", name, "--to", "csv", "--out", tmp_path / "runs.csv")
+    fl("run", "export", name, "--format", "csv", "--out", tmp_path / "runs.csv")
     rows = csv.reader((tmp_path / "runs.csv").read_text().splitlines())
     assert any(row[0] == name and EXAMPLES[name].exported in row for row in rows)
 

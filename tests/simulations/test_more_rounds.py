@@ -135,7 +135,7 @@ def test_an_extension_that_fails_between_two_files_is_finished_later(tmp_path, m
 @pytest.mark.extended
 def test_the_command_continues_a_journal(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    start = ["sim", "run", "run.toml", "--mode", "sequential", "--sites", "2"]
+    start = ["sim", "run", "run.toml", "--mode", "sequential", "--num-sites", "2"]
     Path("run.toml").write_text('[task]\nname = "digits"\n[training]\nmax_batches = 2\n')
     assert cli.run([*start, "--rounds", "1", "--out", "extended"]) == 0
     assert cli.run(["sim", "run", "extended", "--rounds", "2"]) == 0

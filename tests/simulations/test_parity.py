@@ -204,7 +204,7 @@ def test_the_command_shows_each_round_and_sets_the_exit_status(tmp_path, capsys)
     assert facts["is_same"] is True
     assert len(facts["rounds"]) == 5
     assert (tmp_path / "kept" / "events.jsonl").exists()
-    assert cli.run(["sim", "parity", str(tmp_path / "run"), "--sites", "5"]) == 1
+    assert cli.run(["sim", "parity", str(tmp_path / "run"), "--num-sites", "5"]) == 1
     assert "the models diverge in round 1" in capsys.readouterr().err
-    assert cli.run(["sim", "parity", str(tmp_path / "run"), "--sites", "5", "--json"]) == 1
+    assert cli.run(["sim", "parity", str(tmp_path / "run"), "--num-sites", "5", "--json"]) == 1
     assert json.loads(capsys.readouterr().out)["parts_at"] == 1

@@ -130,7 +130,7 @@ def test_site_level_privacy_runs_the_sites_own_code_with_masks_and_noise(tmp_pat
 
 def test_a_private_script_can_be_planned_and_rehearsed(tmp_path, capsys):
     run_file = str(private_project(tmp_path, SCRIPT.replace("0.5 * state", "0 * state")))
-    assert cli.run(["run", "privacy", run_file, "--sites", "3", "--examples", "80"]) == 0
+    assert cli.run(["run", "privacy", run_file, "--num-sites", "3", "--examples", "80"]) == 0
     assert cli.run(["run", "check", run_file, "--data", str(tmp_path / "sites/north")]) == 0
     assert "cannot load" not in capsys.readouterr().err
 

@@ -117,7 +117,7 @@ def test_the_local_check_warns(tmp_path, capfd, task, expected):
     (tmp_path / "b").mkdir()
     trial(15, "verum").assign(age=None).to_csv(tmp_path / "b" / "t.csv", index=False)
     (tmp_path / "run.toml").write_text(tomli_w.dumps({"task": task}))
-    cli.run(["data", "check", str(tmp_path / "run.toml"), "--local", "--data", str(tmp_path / "b")])
+    cli.run(["data", "inspect", str(tmp_path / "run.toml"), "--data", str(tmp_path / "b")])
     assert expected in " ".join("".join(capfd.readouterr()).split())
 
 

@@ -41,7 +41,7 @@ class Owner:
     def pin_key(self):
         """Create an owner's key, pin it at the site, and return its file."""
         key = self.directory / "owner.key"
-        assert cli.run(["secagg", "key", str(key)]) == 0
+        assert cli.run(["site", "key", str(key)]) == 0
         self.home.keys.mkdir(exist_ok=True)
         (self.home.keys / "policy.pub").write_text(self._capsys.readouterr().out.split()[-1])
         return key

@@ -236,7 +236,7 @@ class Session:
         return printed
 
     def copy(self, *examples):
-        self.prepare(*(f"fl example copy {name}" for name in examples))
+        self.prepare(*(f"fl init examples/{name}" for name in examples))
 
     def python(self, code):
         """Run Python code as a script and return its output."""

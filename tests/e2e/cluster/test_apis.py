@@ -81,7 +81,7 @@ stringData: {{url: "{postgres.database()}"}}
         return self.kube.run(NAMESPACE, pod["metadata"]["name"], *command, container="server")
 
     def sign_in(self):
-        self.inside("fl", "user", "add", "ada", "--role", "admin", "--out", "/tmp/ada.token")
+        self.inside("fl", "server", "user", "add", "ada", "--role", "admin", "--out", "/tmp/ada.token")
         ca = self.folder / "ca.pem"
         ca.write_text(self.inside("cat", f"{HOME}/control/authorities.pem"))
         address = self.kube.get("Service", "fl-server-api", NAMESPACE)["spec"]["clusterIP"]
@@ -114,7 +114,7 @@ def test_api_pods_scale_survive_replacement_and_see_each_others_changes(wide):
         assert (client.me().name, client.me().role) == ("ada", "admin")
         events = client.events(topic="site")
         next(events)
-        adding = threading.Thread(target=wide.inside, args=("fl", "site", "add", "oslo"))
+        adding = threading.Thread(target=wide.inside, args=("fl", "server", "site", "invite", "oslo"))
         adding.start()
         assert next(event for event in events if event.topic in ("site", "again"))
         adding.join()

@@ -331,7 +331,7 @@ def test_the_egress_log_and_the_policy_survive_an_upgrade_and_a_restart(hospital
 
     assert "run completed: 2 of 2 rounds" in hospitals.run("fl run start secure.toml")
     assert len(egress_log(hospitals)) > len(log)
-    hospitals.as_owner("berlin", "log", "--verify")
+    hospitals.as_owner("berlin", "log", "verify")
 
 
 def test_a_fleet_that_is_removed_leaves_nothing_in_the_cluster(hospitals, installation):

@@ -215,7 +215,7 @@ def test_each_owner_is_told_and_approves_and_one_revokes(kube, centre, sites, ch
     for site in (berlin, oslo):
         assert decisions(site.log()) == [("approved", f"{site.owner} (console)")]
     for site in sites:
-        site.fl("log", "--verify")
+        site.fl("log", "verify")
         check_one_message_each(site)
     assert lyon.fleet.pod(lyon.id)["status"]["containerStatuses"][0]["restartCount"] == 0
 

@@ -62,7 +62,7 @@ class Researcher:
 
     def sign_in(self, centre, name="rita"):
         centre.inside("fl", "server", "user", "add", name, "--role", "operator", "--out", f"/tmp/{name}.token")
-        centre.inside("fl", "server", "user", "role", name, "--grant", "submit-code")
+        centre.inside("fl", "server", "user", "grant", name, "submit-code")
         token = self.directory.with_name("token")
         token.touch(mode=0o600)
         token.write_text(centre.inside("cat", f"/tmp/{name}.token"))

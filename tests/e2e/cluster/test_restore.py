@@ -27,7 +27,7 @@ def get(centre, path):
 
 
 def sites_of(centre):
-    return {site["site"]: site for site in json.loads(centre.inside("fl", "site", "list", "--json"))}
+    return {site["site"]: site for site in json.loads(centre.inside("fl", "server", "site", "list", "--json"))}
 
 
 def enable_backups(centre):
@@ -109,7 +109,7 @@ def test_a_lost_volume_is_restored_and_the_run_resumes_without_work_at_the_sites
         assert sites_of(centre)[RETIRED]["state"] == "quarantined"
         assert [entry["rounds"] for entry in pending["runs"] if entry["name"] == run.name] == [1]
 
-        centre.inside("fl", "server", "confirm", "--yes", "--revoke", RETIRED)
+        centre.inside("fl", "server", "confirm", "--yes", "--revoke-site", RETIRED)
         wait(lambda: row_of(run).get("state") in ("completed", "failed"), "the end of the run")
         assert (row_of(run)["state"], row_of(run)["rounds_done"]) == ("completed", 4), fleet.describe()
     for site in renewed:

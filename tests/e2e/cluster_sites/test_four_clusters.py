@@ -244,5 +244,5 @@ def test_a_remote_users_task_is_approved_and_its_secure_run_equals_plain_fedavg(
         assert release.wait_ready()["status"]["containerStatuses"][0]["restartCount"] == 0
 
     (model,) = result["models"]
-    laptop.fl("model", "export", "--weights", str(model), "model.safetensors")
+    laptop.fl("model", "download", str(model), "model.safetensors")
     assert_secure_fedavg(result, laptop.directory, sites)

@@ -145,7 +145,7 @@ def test_new_code_is_compared_with_the_last_approved_version(home, fl):
     fl("approve", first, "--until", "2999-01-01")
     fl("reject", submit(home, code(b"A = 9\nB = 9\n")), "--reason", "no")
     third = submit(home, code(b"A = 1\nB = 2\n"))
-    shown = fl("show", third, "--diff")
+    shown = fl("show", third, "--changes-only")
     assert f"Changes since the approved study {first}" in shown
     assert "  |  A = 1\n  | -B = 1\n  | +B = 2\n" in shown
     assert "Source of" not in shown

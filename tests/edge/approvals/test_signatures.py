@@ -33,7 +33,7 @@ def sign(tmp_path):
     def run(code, identity=PUBLISHER):
         if not (key := tmp_path / identity.name).exists():
             write_private_key(key, identity.key)
-        return cli.run(["task", "sign", str(code), "--key", str(key)])
+        return cli.run(["run", "sign", str(code), "--key", str(key)])
 
     return run
 

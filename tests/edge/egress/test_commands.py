@@ -104,7 +104,6 @@ def test_the_csv_export_has_no_formulas(fl, home):
         ("--until 999999w", "--until is '999999w'"),
         ("--since 2026-02-01 --until 2026-01-01", "is after --until"),
         ("--protection noisy", "noised"),
-        ("--verify --project xray", "takes no filter"),
         ("--project xray verify", "takes no filter"),
     ],
 )
@@ -118,7 +117,7 @@ def test_a_site_without_a_log_and_a_directory_that_is_no_site(fl, tmp_path):
     assert "log empty" in report(fl, empty)
     assert not empty.egress.exists()
     shutil.rmtree(empty.path)
-    assert "not a site's state directory" in fl("log", "--verify", at=empty, status=2).err
+    assert "not a site's state directory" in fl("log", "verify", at=empty, status=2).err
 
 
 def test_every_view_reports_a_truncated_log_and_then_the_owners_decision(fl, home):
@@ -126,14 +125,14 @@ def test_every_view_reports_a_truncated_log_and_then_the_owners_decision(fl, hom
     assert json.loads(fl("log", "--json", "verify").out)["entries"] == 7
     truncate(home)
     location = "000001.jsonl is truncated after entry 3"
-    assert location in fl("log", "--verify", status=1).err
+    assert location in fl("log", "verify", status=1).err
     assert location in fl("log", "verify", status=1).err
     assert location in fl("log", "--format", "csv", status=1).err
     assert "the egress log was changed" in fl("log").err
     assert re.search(f"log incomplete.*{location}", words_of(report(fl, home)))
 
     fl("log", "accept", "--reason", "<b>restored</b>")
-    assert re.search(f"accepted gap +{location}.*<b>restored</b>", fl("log", "--verify").out)
+    assert re.search(f"accepted gap +{location}.*<b>restored</b>", fl("log", "verify").out)
     assert "accepted the gap (<b>restored</b>)" in fl("log").out
     assert re.search(f"log has accepted gaps.*{location}.*&lt;b&gt;restored", words_of(report(fl, home)))
 

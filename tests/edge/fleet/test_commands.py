@@ -159,7 +159,7 @@ def test_a_plan_shows_progress_and_why_a_host_cannot_be_queried(fleet, capsys, m
         sites = {name: {"host": "127.0.0.1", "ssh": {"port": closed.getsockname()[1]}} for name in "abc"}
         values = made.fleet_values(sites, centre={"command": ["false"]})
         (fleet / "fleet.yaml").write_text(yaml.safe_dump(values))
-        assert run(["fleet", "plan", "fleet.yaml", "--parallel", "1"]) == 4
+        assert run(["fleet", "plan", "fleet.yaml", "--jobs", "1"]) == 4
     said = capsys.readouterr()
     assert "connecting to 3 hosts (" in said.err
     assert said.out.count("unreachable  Could not connect") == 3

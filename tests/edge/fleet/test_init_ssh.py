@@ -207,6 +207,6 @@ def test_the_remembered_centre_gives_its_address_and_tokens_and_records_the_roll
         session = made.fake_fleet(tmp_path, {"berlin": {}})
         with contextlib.closing(AuditReporter(fleet().centre, pytest.fail)) as reporter:
             reporter.report(begin(session.fleet, session.wanted, force=False), "begin")
-        assert "fleet.begin" in fl("server", "audit", "--action=fleet", "--home=centre").stdout
+        assert "fleet.begin" in fl("server", "audit", "list", "--action=fleet", "--home=centre").stdout
     finally:
         running.end()

@@ -78,11 +78,11 @@ class Fleet:
         now = "2099-01-01T00:00:00Z"
         seen = [{"site": h.name, "state": "active", "seen": now, "release": version} for h in self.hosts]
         script = f"""#!/bin/sh
-case "$1 $2" in
-"version --json") echo '{{"fedfleet": "0.3.1"}}';;
-"site list") echo '{json.dumps(seen)}';;
-"site rejoin"|"site add") echo '{{"token": "fl1.token-for-'$3'"}}';;
-"run list") echo '[]';;
+case "$*" in
+"--version --json") echo '{{"fedfleet": "0.3.1"}}';;
+"server site list "*) echo '{json.dumps(seen)}';;
+"server site rejoin "*|"server site invite "*) echo '{{"token": "fl1.token-for-'$4'"}}';;
+"run list "*) echo '[]';;
 *) exit 1;;
 esac
 """

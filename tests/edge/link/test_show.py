@@ -154,7 +154,7 @@ def test_a_policy_is_validated_and_summarised(tmp_path, capsys):
 def test_a_policy_check_says_whether_an_app_may_run(tmp_path, capsys):
     path = tmp_path / "policy.toml"
     path.write_text(f'[apps]\nallow = ["{"ab" * 32}"]\n[hours]\nwork = ["Sat 01:00-05:00"]\n')
-    check = ["site", "policy", "check", str(path), "--home", str(tmp_path), "--app"]
+    check = ["site", "policy", "check", str(path), "--home", str(tmp_path), "--app-digest"]
     assert cli.run([*check, "ab" * 32, "--at", "2026-01-03T02:00:00"]) == 0
     assert cli.run([*check, "cd" * 32, "--at", "2026-01-03T02:00:00"]) == 2
     assert "is not in apps.allow" in capsys.readouterr().err
@@ -171,7 +171,7 @@ def test_an_invalid_policy_exits_with_status_2(tmp_path, text, capsys):
 
 def test_the_owner_signs_a_policy(tmp_path, capsys):
     key = tmp_path / "owner.key"
-    assert cli.run(["secagg", "key", str(key)]) == 0
+    assert cli.run(["site", "key", str(key)]) == 0
     (tmp_path / "policy.toml").write_text("[limits]\nmib_per_day = 1\n")
     (tmp_path / "keys").mkdir()
     public = capsys.readouterr().out.split()[-1]

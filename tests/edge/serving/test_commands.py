@@ -58,11 +58,13 @@ def test_the_owner_sees_metrics_and_drift_that_the_centre_does_not_and_can_reset
 
 def test_the_owner_rolls_back_without_the_centre(owner, site):
     assert "did you mean production?" in owner.run("model", "rollback", "prodution", status=2)
-    assert "version 7 of production is not in use" in owner.run("model", "rollback", ALIAS, "--version", 7, status=2)
+    assert "version 7 of production is not in use" in owner.run(
+        "model", "rollback", ALIAS, "--model-version", 7, status=2
+    )
     assert owner.run("model", "rollback", ALIAS) == "rolled back v2 of production; v1 is active"
     assert (site.answering(), site.served.state, site.served.reason) == (1, "rolled_back", "the owner's decision")
     assert "add --model-version 1" in owner.run("model", "rollback", ALIAS, status=2)
-    assert "no version is active" in owner.run("model", "rollback", ALIAS, "--version", 1)
+    assert "no version is active" in owner.run("model", "rollback", ALIAS, "--model-version", 1)
     assert site.answering() is None
 
 
@@ -75,7 +77,9 @@ def test_the_owner_sees_every_change_of_a_declared_schema_and_accepts_it(owner, 
         "the output changes from the classes [0, 1] to the classes ['no', 'yes']; the new model lacks the input ward"
     )
     assert f"(fl site model accept production): {changes}" in owner.run("model", "status")
-    assert "v3 of production awaits your acceptance" in owner.run("model", "accept", ALIAS, "--version", 2, status=2)
+    assert "v3 of production awaits your acceptance" in owner.run(
+        "model", "accept", ALIAS, "--model-version", 2, status=2
+    )
     response = site.servers["127.0.0.1"][0].http.post(f"/v2/models/{ALIAS}/infer", json=request())
     assert (site.tick().state, response.json()["model_version"]) == ("waiting", "2")
     assert owner.json("model", "accept", ALIAS) == {"message": f"accepted v3 of production: {changes}"}
@@ -84,7 +88,7 @@ def test_the_owner_sees_every_change_of_a_declared_schema_and_accepts_it(owner, 
     assert site.answering() == 2
 
 
-@pytest.mark.parametrize("command", [["accept"], ["accept", "--new-baseline"], ["rollback"]])
+@pytest.mark.parametrize("command", [["accept"], ["reset-baseline"], ["rollback"]])
 def test_the_json_of_a_request_to_a_stopped_site_says_that_it_is_pending(owner, site, command):
     release, file = artifact(site.directory, 3, inputs=INPUTS[:1])
     site.controller.install(dataclasses.replace(release, format=2, has_new_schema=True), file, key=KEY)

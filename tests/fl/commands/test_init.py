@@ -120,8 +120,9 @@ def test_a_project_describes_its_own_directory_and_matches_its_schema(template, 
 def test_the_list_has_the_templates_and_then_every_example(capsys):
     rows = as_json(capsys, "init")
     assert [(row["name"], row["kind"]) for row in rows[:8]] == [(name, "template") for name in TEMPLATES]
-    examples = [{"name": row["name"].removeprefix("examples/"), "description": row["description"]} for row in rows[8:]]
-    assert examples == as_json(capsys, "example", "list")
+    examples = {row["name"].removeprefix("examples/"): f"# {row['description']}" for row in rows[8:]}
+    readmes = resources.folder("examples").glob("*/README.md")
+    assert examples == {file.parent.name: file.read_text().partition("\n")[0] for file in readmes}
     assert cli.run(["init"]) == 0
     assert [line.split()[0] for line in capsys.readouterr().out.splitlines()[1:]] == [row["name"] for row in rows]
 

@@ -90,7 +90,7 @@ def test_a_plan_states_the_noise(tmp_path, capsys):
     path = tmp_path / "run.toml"
     path.write_text('[task]\nname = "digits"\n[run]\nrounds = 60\n[secagg]\n[privacy]\nepsilon = 4.0')
     with pytest.raises(SystemExit):
-        main(["privacy", "plan", str(path), "--sites", "10", "--examples", "1150", "--json"])
+        main(["run", "privacy", str(path), "--num-sites", "10", "--examples", "1150", "--json"])
     said = json.loads(capsys.readouterr().out)
     assert said["colluding_sites"] == 3
     assert said["noise_over_centre"] == pytest.approx((10 / 6) ** 0.5, rel=0.01)

@@ -87,7 +87,7 @@ def check_png(path: Path) -> None:
 def test_a_png_is_written_for_a_run_without_metrics(tmp_path: Path) -> None:
     empty = journal(tmp_path / "run", rounds=1)
     cut(empty, 4)
-    assert cli.run(["report", str(empty), "--out", str(tmp_path / "report.png")]) == 0
+    assert cli.run(["run", "report", str(empty), "--out", str(tmp_path / "report.png")]) == 0
     check_png(tmp_path / "report.png")
 
 
@@ -99,13 +99,13 @@ def test_every_key_is_explained_in_the_guide() -> None:
 
 
 def test_the_command_writes_the_page_into_the_journal_and_prints_its_path(directory: Path, capsys) -> None:
-    assert cli.run(["report", str(directory)]) == 0
+    assert cli.run(["run", "report", str(directory)]) == 0
     assert capsys.readouterr().out == f"{directory / 'report.html'}\n"
     assert (directory / "report.html").read_text().startswith("<!doctype html>")
 
 
 def test_the_command_writes_all_formats_into_a_directory(directory: Path, tmp_path: Path, capsys) -> None:
-    assert cli.run(["report", str(directory), "--format", "all", "--out", str(tmp_path), "--json"]) == 0
+    assert cli.run(["run", "report", str(directory), "--format", "all", "--out", str(tmp_path), "--json"]) == 0
     document = json.loads(capsys.readouterr().out)
     assert (document["run"], document["status"], document["rounds"]) == ("test", "completed", 3)
     names = ["report.html", "report.json", "report-rounds.csv", "report-sites.csv", "report.png"]
@@ -115,11 +115,11 @@ def test_the_command_writes_all_formats_into_a_directory(directory: Path, tmp_pa
 
 
 def test_the_name_of_the_file_chooses_the_format(directory: Path, tmp_path: Path) -> None:
-    assert cli.run(["report", str(directory), "--out", str(tmp_path / "facts.json")]) == 0
+    assert cli.run(["run", "report", str(directory), "--out", str(tmp_path / "facts.json")]) == 0
     assert json.loads((tmp_path / "facts.json").read_text())["run"]["name"] == "test"
-    assert cli.run(["report", str(directory), "--out", str(tmp_path / "table.csv")]) == 0
+    assert cli.run(["run", "report", str(directory), "--out", str(tmp_path / "table.csv")]) == 0
     assert (tmp_path / "table-rounds.csv").exists()
-    assert cli.run(["report", str(directory), "--out", str(tmp_path / "page.htm"), "--format", "html"]) == 0
+    assert cli.run(["run", "report", str(directory), "--out", str(tmp_path / "page.htm"), "--format", "html"]) == 0
     assert (tmp_path / "page.htm").read_text().startswith("<!doctype html>")
 
 
@@ -136,7 +136,7 @@ def test_the_name_of_the_file_chooses_the_format(directory: Path, tmp_path: Path
 )
 def test_invalid_arguments_give_a_one_line_error(directory, tmp_path, capsys, arguments, status, words) -> None:
     filled = [argument.format(run=directory, tmp=tmp_path) for argument in arguments]
-    assert cli.run(["report", *filled]) == status
+    assert cli.run(["run", "report", *filled]) == status
     first = capsys.readouterr().err.splitlines()[0]
     assert first.startswith("fl: error: ")
     assert words in first
@@ -144,7 +144,7 @@ def test_invalid_arguments_give_a_one_line_error(directory, tmp_path, capsys, ar
 
 
 def test_a_training_run_has_no_journal_figures(directory: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert cli.run(["report", str(directory), "--format", "pdf"]) == 2
+    assert cli.run(["run", "report", str(directory), "--format", "pdf"]) == 2
     assert "only an analysis, or a run with intervals, has the format pdf" in capsys.readouterr().err
 
 
@@ -152,7 +152,7 @@ def test_a_png_without_matplotlib_says_what_to_install_and_writes_nothing(
     directory: Path, tmp_path: Path, capsys, monkeypatch
 ) -> None:
     monkeypatch.setitem(sys.modules, "matplotlib", None)  # as if it were not installed
-    assert cli.run(["report", str(directory), "--format", "all", "--out", str(tmp_path)]) == 2
+    assert cli.run(["run", "report", str(directory), "--format", "all", "--out", str(tmp_path)]) == 2
     assert capsys.readouterr().err.splitlines()[1] == "fl: hint: pip install matplotlib"
     assert list(tmp_path.iterdir()) == []
 
@@ -164,5 +164,5 @@ def test_the_page_is_opened_when_asked(directory: Path, tmp_path: Path, monkeypa
     browser.chmod(0o755)
     monkeypatch.setenv("BROWSER", f"{browser} %s")
     monkeypatch.setattr("webbrowser._tryorder", None)  # webbrowser caches its browser list
-    assert cli.run(["report", str(directory), "--open"]) == 0
+    assert cli.run(["run", "report", str(directory), "--open"]) == 0
     assert opened.read_text().strip() == (directory / "report.html").as_uri()

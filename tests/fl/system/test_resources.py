@@ -10,21 +10,21 @@ from fl.system import package_loader
 
 def test_an_example_is_copied_to_the_documented_path(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
-    assert cli.run(["example", "copy", "digits"]) == 0
+    assert cli.run(["init", "examples/digits"]) == 0
     assert capsys.readouterr().out == "examples/digits\n"
     (tmp_path / "examples/digits/run.toml").write_text("mine")
-    assert cli.run(["example", "copy", "digits"]) == 2
+    assert cli.run(["init", "examples/digits"]) == 2
     assert "examples/digits already exists" in capsys.readouterr().err
     assert (tmp_path / "examples/digits/run.toml").read_text() == "mine"
-    assert cli.run(["example", "copy", "digits", "other"]) == 0
-    assert cli.run(["example", "copy", "digit"]) == 2
+    assert cli.run(["init", "examples/digits", "other"]) == 0
+    assert cli.run(["init", "examples/digit"]) == 2
     assert "unknown example digit" in capsys.readouterr().err
 
 
 def test_a_chart_is_found_by_its_name(capsys):
-    assert cli.run(["chart", "path", "fl-site"]) == 0
+    assert cli.run(["fleet", "chart", "fl-site"]) == 0
     assert capsys.readouterr().out.endswith("/fl-site\n")
-    assert cli.run(["chart", "path", "fl-sites"]) == 2
+    assert cli.run(["fleet", "chart", "fl-sites"]) == 2
     assert "use fl-server or fl-site" in capsys.readouterr().err
 
 

@@ -34,18 +34,18 @@ def run_file(tmp_path):
 
 
 def test_list_names_the_built_in_tasks(capsys):
-    assert cli.run(["task", "list"]) == 0
+    assert cli.run(["run", "tasks"]) == 0
     out = capsys.readouterr().out
     assert all(name in out for name in ("digits", "images", "tabular"))
 
 
 def test_list_as_json(capsys):
-    assert cli.run(["task", "list", "--json"]) == 0
+    assert cli.run(["run", "tasks", "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["digits"].startswith("Handwritten digits")
 
 
 def test_train_reports_both_sides_as_json(capsys, run_file):
-    assert cli.run(["task", "train", str(run_file), "--epochs", "4", "--json"]) == 0
+    assert cli.run(["sim", "train", str(run_file), "--epochs", "4", "--json"]) == 0
     facts = json.loads(capsys.readouterr().out)
     assert facts["evaluation"]["accuracy"] > 0.85
     assert (facts["training"]["num_examples"], facts["evaluation"]["num_examples"]) == (1438, 359)
@@ -53,7 +53,7 @@ def test_train_reports_both_sides_as_json(capsys, run_file):
 
 
 def test_train_prints_a_table(capsys):
-    assert cli.run(["task", "train", "digits", "--epochs", "1", "--device", "cpu"]) == 0
+    assert cli.run(["sim", "train", "digits", "--epochs", "1", "--device", "cpu"]) == 0
     out = capsys.readouterr().out
     assert "accuracy" in out
     assert "cpu in float32" in out
@@ -61,7 +61,7 @@ def test_train_prints_a_table(capsys):
 
 def test_train_takes_a_sites_directory(capsys, tmp_path):
     create("digits", {}).write_shard(None, np.arange(100), tmp_path)
-    assert cli.run(["task", "train", "digits", "--epochs", "1", "--data", str(tmp_path), "--json"]) == 0
+    assert cli.run(["sim", "train", "digits", "--epochs", "1", "--data", str(tmp_path), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["training"]["num_examples"] == 100
 
 
@@ -79,14 +79,14 @@ def test_train_takes_a_sites_directory(capsys, tmp_path):
     ],
 )
 def test_invalid_arguments_are_refused(capsys, arguments, lines):
-    assert cli.run(["task", "train", *arguments]) == 2
+    assert cli.run(["sim", "train", *arguments]) == 2
     err = capsys.readouterr().err
     assert all(line in err for line in lines)
 
 
 def test_a_misspelt_option_in_a_run_file_is_refused(capsys, run_file):
     run_file.write_text(RUN.replace("network", "networkk"))
-    assert cli.run(["task", "train", str(run_file), "--json"]) == 2
+    assert cli.run(["sim", "train", str(run_file), "--json"]) == 2
     error = json.loads(capsys.readouterr().out)
     assert (error["error"], error["hint"]) == ("unknown key task.networkk", "did you mean task.network?")
 
@@ -96,7 +96,7 @@ def ages(directory, labels, tables=""):
     (directory / "t.csv").write_text("age,ill\n" + "".join(f"{20 + row},{ill}\n" for row, ill in enumerate(labels)))
     task = '[task]\nname = "tabular"\ntarget = "ill"\nclasses = [0, 1]\ncolumns = ["age"]\n'
     (directory / "run.toml").write_text(f'{task}[evaluation]\nmetrics = ["auroc"]\n{tables}')
-    return ["task", "train", str(directory / "run.toml"), "--data", str(directory / "t.csv")]
+    return ["sim", "train", str(directory / "run.toml"), "--data", str(directory / "t.csv")]
 
 
 def test_train_shows_metrics_that_only_the_evaluation_measures(capsys, tmp_path):
@@ -154,7 +154,7 @@ def table_run(tmp_path):
 
 def test_check_summarises_the_table(capsys, table_run):
     for data in ("ward", "ward/böses.csv"):
-        assert cli.run(["task", "check", str(table_run), "--data", str(table_run.parent / data)]) == 0
+        assert cli.run(["data", "inspect", str(table_run), "--data", str(table_run.parent / data)]) == 0
         out = capsys.readouterr().out
         assert "böses.csv read as: semicolon, decimal comma, utf-8; 1 title row left out" in out
         assert "in 3 groups" in out
@@ -166,13 +166,13 @@ def test_check_summarises_the_table(capsys, table_run):
 def test_check_names_all_that_a_run_would_refuse(capsys, table_run):
     path = table_run.parent / "ward" / "böses.csv"
     path.write_text(TABLE.replace("52,5", "old").replace("4.3.2024", "soon"))
-    assert cli.run(["task", "check", str(table_run), "--data", str(path.parent)]) == 2
+    assert cli.run(["data", "inspect", str(table_run), "--data", str(path.parent)]) == 2
     said = capsys.readouterr()
     assert "a run would refuse this data" in said.err
     assert "column age holds 'old' in row 3" in said.err
     assert "refused: " in said.out
     assert "column since holds 'soon' in row 4" in said.out
-    assert cli.run(["task", "check", str(table_run), "--data", str(path.parent), "--json"]) == 2
+    assert cli.run(["data", "inspect", str(table_run), "--data", str(path.parent), "--json"]) == 2
     facts = json.loads(capsys.readouterr().out)
     assert len(facts["refused"]) == 2
     assert facts["columns"][1]["values"] == {"eyes": 2, "ears": 1, "other": 1}
@@ -180,14 +180,14 @@ def test_check_names_all_that_a_run_would_refuse(capsys, table_run):
 
 def test_check_counts_the_examples_of_any_task(capsys, tmp_path):
     create("digits", {}).write_shard(None, np.arange(100), tmp_path)
-    assert cli.run(["task", "check", "digits", "--data", str(tmp_path), "--json"]) == 0
+    assert cli.run(["data", "inspect", "digits", "--data", str(tmp_path), "--json"]) == 0
     facts = json.loads(capsys.readouterr().out)
     assert facts["training"] + facts["evaluation"] == sum(facts["classes"].values()) == 100
 
 
 def test_check_reads_the_task_of_a_scenario(capsys, table_run):
     table_run.write_text(f'{TABLE_RUN}[population]\ndata = "sites"\n')
-    assert cli.run(["task", "check", str(table_run), "--data", str(table_run.parent / "ward")]) == 0
+    assert cli.run(["data", "inspect", str(table_run), "--data", str(table_run.parent / "ward")]) == 0
 
 
 def test_check_names_the_classes_of_images(capsys, tmp_path):
@@ -195,7 +195,7 @@ def test_check_names_the_classes_of_images(capsys, tmp_path):
         (tmp_path / name).mkdir(exist_ok=True)
         Image.new("RGB", (9, 9)).save(tmp_path / name / f"{place}.png")
     (tmp_path / "run.toml").write_text('[task]\nname = "images"\nclasses = ["ill", "well"]\nsize = 8\n')
-    assert cli.run(["task", "check", str(tmp_path / "run.toml"), "--data", str(tmp_path), "--json"]) == 0
+    assert cli.run(["data", "inspect", str(tmp_path / "run.toml"), "--data", str(tmp_path), "--json"]) == 0
     assert json.loads(capsys.readouterr().out)["classes"] == {"ill": 1, "well": 2}
 
 
@@ -206,7 +206,7 @@ def test_train_names_a_site_if_a_scenario_has_separate_data_for_each(tmp_path, c
         '[task]\nname = "tabular"\ntarget = "ill"\nclasses = [0, 1]\ncolumns = ["age"]\n'
         '[population]\ndata = "sites"\n[evaluation]\nmetrics = ["sensitivity", "brier"]\n'
     )
-    assert cli.run(["task", "train", str(tmp_path / "run.toml")]) == 2
+    assert cli.run(["sim", "train", str(tmp_path / "run.toml")]) == 2
     assert f"--data {tmp_path}/sites/north, or train all with fl sim baselines" in capsys.readouterr().err
-    assert cli.run(["task", "train", str(tmp_path / "run.toml"), "--data", str(tmp_path / "sites/north")]) == 0
+    assert cli.run(["sim", "train", str(tmp_path / "run.toml"), "--data", str(tmp_path / "sites/north")]) == 0
     assert "sensitivity" in capsys.readouterr().out

@@ -164,7 +164,7 @@ def test_the_commands_report_the_rollback_and_ask_before_they_confirm(lost, tmp_
         assert text in report
     assert "--yes" in fl("confirm", status=2)
     assert list(json.loads(fl("show", "--json"))["unconfirmed_restore"]["sites"]) == ["berlin", "lyon"]
-    assert "site lyon is revoked" in fl("confirm", "--yes", "--revoke", "lyon")
+    assert "site lyon is revoked" in fl("confirm", "--yes", "--revoke-site", "lyon")
     assert json.loads(fl("show", "--json"))["unconfirmed_restore"] is None
 
 
@@ -215,7 +215,7 @@ def test_prepare_restores_only_into_an_empty_directory_and_only_on_request(lost,
     (tmp_path / ".home.part" / "ca").mkdir(parents=True)  # left by a pod that was killed while it restored
     assert "from " + str(backups / "fedfleet-2.backup") in prepare("--restore", "latest")
     assert (home.config().addresses, (home.runs / RUN).is_dir()) == (("fl.example.org:8443",), True)
-    assert cli.run(["server", "confirm", "--yes", "--revoke", "lyon", "--home", str(home.path)]) == 0
+    assert cli.run(["server", "confirm", "--yes", "--revoke-site", "lyon", "--home", str(home.path)]) == 0
     for key in home.path.rglob("*.key"):
         key.chmod(0o660)  # as the kubelet does for another fsGroup
     assert "nothing was restored" in prepare("--restore", "fedfleet-1.backup")

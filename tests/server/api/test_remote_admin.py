@@ -166,29 +166,29 @@ def test_the_remembered_token_goes_only_to_its_address_and_only_as_the_last_choi
 @pytest.mark.extended
 def test_the_other_site_commands_work_as_they_do_locally(run, centre, monkeypatch):
     enrol(run, centre, "berlin")
-    for command in ("label berlin a=b", "quarantine berlin", "quarantine berlin --undo", "invite --rejoin berlin"):
+    for command in ("label berlin a=b", "quarantine berlin", "release berlin", "rejoin berlin"):
         run(f"server site {command}")
-    token = decode(run("server site invite berlin --new-id bonn").out.strip())
+    token = decode(run("server site rename berlin bonn").out.strip())
     members.ask(centre.registrar, token, members.make_keys())
-    run("server site approve bonn --reject unknown")
+    run("server site reject bonn unknown")
     monkeypatch.setattr("time.time", lambda: token.expires_s)
-    for command in ("site list", "site show bonn"):
+    for command in ("server site list", "server site show bonn"):
         assert run(f"server {command} --json").out == run(f"server {command} --json --home {centre.home.path}").out
     assert json.loads(run("server show --json").out)["authorities"][0]["pem"] == centre.registrar.ca.bundle().decode()
     assert list(_completion.sites(types.SimpleNamespace(params={}))) == ["bonn"]
     monkeypatch.setenv("FEDFLEET_SERVER", centre.url)
-    assert "bonn" in run(f"site list --home {centre.home.path}").out
+    assert "bonn" in run(f"server site list --home {centre.home.path}").out
 
 
 @pytest.mark.extended
 def test_signing_a_file_needs_no_confirmation_and_keeps_the_record(run, centre):
     berlin = enrol(run, centre, "berlin")
     run("server roster fetch draft")
-    run("server roster --sign --roster draft")
-    run("server roster draft")
+    run("server roster sign-file --roster draft")
+    run("server roster install draft")
     run("server roster sign")
     run(f"server roster sign --home {centre.home.path}")
-    assert "already signed version 3" in run("roster sign").err
+    assert "already signed version 3" in run("server roster sign-file").err
     assert RECORD.read_bytes() == centre.registrar.rosters.signed()
     RECORD.write_text(RECORD.read_text().replace("berlin", "bonn"))
     assert str(RECORD) in run("server roster sign", status=2).err
@@ -249,7 +249,7 @@ def test_a_centre_without_the_routes_is_reported_as_too_old(run, centre):
     run(f"server login {centre.url}", centre.login)
     run("server site invite berlin")
     run("server site revoke berlin")
-    for command in ("roster sign", "site list"):
+    for command in ("server roster sign-file", "server site list"):
         assert "too old" in run(f"server {command}", status=2).err
 
 

@@ -74,7 +74,7 @@ def home(tmp_path):
         (["run", "start", __file__, "-c", "rounds=1"], "error: -c changes the run config of a Flower app"),
         (["run", "start", "missing.toml"], "no such file: missing.toml"),
         (["run", "show", "nothing"], "unknown run nothing"),
-        (["up", "--sites", "0"], "sites is 0, must be at least 1"),
+        (["up", "--num-sites", "0"], "sites is 0, must be at least 1"),
         (["up", "--task", "digits", "--split", "dirichle"], "did you mean dirichlet?"),
         (["up", "--task", "digits", "--alpha", "-1"], "split.alpha is -1.0, must be above 0"),
         (["up", "--task", "missing.toml"], "no such file: missing.toml"),

@@ -263,7 +263,7 @@ def take_a_step(fleet, draw):
         others = [model for model in (1, 1, 2, 2, 3) if model != fleet.serving().model]
         fleet.release(draw.choice(others), "--retry", *options)
     elif step == "withdraw" and live:
-        fleet.fl(f"withdraw production --version {draw.choice(live[:2])}")
+        fleet.fl(f"withdraw production --model-version {draw.choice(live[:2])}")
     elif step == "rollback":
         fleet.fl("rollback production")
     elif step == "outage":

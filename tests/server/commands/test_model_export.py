@@ -75,7 +75,7 @@ def test_a_simulation_is_exported_without_a_centre_and_scales_new_rows_as_in_tra
     with Path("a/rounds/0004/model.safetensors").open("r+b") as file:
         file.seek(-4, 2)
         file.write(b"\0\0\0\0")
-    assert "does not match its digest" in fl("model", "export", "a", "a.onnx", "--force")[2]
+    assert "does not match its digest" in fl("model", "export", "a", "a.onnx", "--overwrite")[2]
     assert predict.load("a.onnx").digest == json.loads(out)["digest"]
 
 
@@ -117,7 +117,7 @@ def test_a_private_model_has_the_same_epsilon_from_its_journal_and_from_the_regi
     with connected(control_plane, monkeypatch) as client:
         client.set_alias("production", 1)
         found = [
-            json.loads(fl("model", "export", source, "a.onnx", "--force", "--json")[1])["manifest"]["lineage"]
+            json.loads(fl("model", "export", source, "a.onnx", "--overwrite", "--json")[1])["manifest"]["lineage"]
             for source in (journal, "production")
         ]
     control_plane.store.close()
@@ -189,7 +189,7 @@ def test_a_flower_apps_model_is_exported_with_a_task_that_the_user_names(fl, tmp
     with connected(control_planes.ControlPlane(play.store, play.actions, play.live, app, tmp_path), monkeypatch):
         assert "--task FILE.toml" in fl("model", "export", 1, "a.onnx")[2]
         for source in (1, play.centre.home.path / "runs" / name):
-            status, _, err = fl("model", "export", source, "a.onnx", "--task", "task.toml", "--force")
+            status, _, err = fl("model", "export", source, "a.onnx", "--task", "task.toml", "--overwrite")
             assert (status, "has no examples" in err) == (0, True), err
             assert run("a.onnx", a=[1], b=[2], c=[3])["value"] == [9]  # each weight is the mean of the sites' 1 and 2
     play.centre.close()

@@ -122,7 +122,7 @@ def test_the_command_follows_the_rollout_until_it_waits(operator):
         operator.fl(f"{RELEASE} --canary region=south --soak 1m")
 
 
-@pytest.mark.parametrize("command", ["continue production", "release production --continue"])
+@pytest.mark.parametrize("command", ["continue production"])
 def test_continue_needs_no_key_and_reports_a_site_that_failed(operator, command):
     operator.fl(f"{RELEASE} --canary region=south --detach")
     operator.report("lyon", 1, "active")
@@ -157,7 +157,7 @@ def test_repeating_withdraw_does_not_withdraw_the_release_before(operator):
     assert "withdrew production v2" in operator.fl("withdraw production").stderr
     assert "v2 is already withdrawn" in operator.fl("withdraw production").stderr
     assert (operator.assigned("lyon"), operator.client.model("production").number) == ((1, (2,)), 2)
-    operator.fl("withdraw production --version 1")
+    operator.fl("withdraw production --model-version 1")
     assert operator.assigned("lyon") == (0, (1, 2))
 
 

@@ -68,7 +68,7 @@ def test_simulation_tables_are_noted_and_leave_the_configuration_unchanged(fl, t
     assert caplog.messages == [f"note: {NOTE}"]
     assert "unknown key split" in fl("run check run.toml --set split=hash", 2)
     commands = ["run start", "run check", "run forecast", "data check", "data describe", "data scale", "up --task"]
-    for command in [*commands, "privacy plan --sites 3 --examples 99"]:
+    for command in [*commands, "run privacy --num-sites 3 --examples 99"]:
         assert "unknown key run.ruonds" in fl(f"{command} run.toml --set run.ruonds=2", 2)
 
 
@@ -104,7 +104,7 @@ def test_up_gives_each_site_its_simulated_examples(up, keys):
 def test_the_options_of_up_take_precedence(up, fl):
     Path("run.toml").write_text(f"{DIGITS}[population]\nsites = 1000\nexamples = 9\npooled = true")
     assert "choose their number with --num-sites" in fl("up --task run.toml", 2)
-    config, printed = up("--sites 3 --split quantity")
+    config, printed = up("--num-sites 3 --split quantity")
     assert config.sites == len({len(site.examples) for site in config.data.sites}) == 3
     assert "do not use population.examples, population.pooled" in printed
 
@@ -184,7 +184,7 @@ def test_every_run_command_reads_a_simulation_or_says_why_not(fl, tmp_path):
     fl("sim run run.toml --data moved --out a/run")
     fl("sim run run.toml --data moved --out b/run --set run.rounds=2")
     before = {path: path.read_bytes() for path in Path("a").rglob("*") if path.is_file()}
-    readers = {"show": "", "log": "", "compare": "b/run --json", "export": "--to csv"}
+    readers = {"show": "", "log": "", "compare": "b/run --json", "export": "--format csv"}
     writers = {"resume", "pause", "stop", "tag", "note", "files", "download"}
     others = {"start", "sweep", "check", "forecast", "backtest", "list", "retention", "delete", "wheels"}
     assert set(typer.main.get_command(run.app).commands) == {*readers, *writers, *others}
@@ -209,5 +209,5 @@ def test_simulated_analyses_are_compared_and_exported(fl, tmp_path):
     fl("sim run run.toml --data sites --out a")
     shutil.copytree("a", "b")
     assert "age" in fl("run compare a b").split()
-    fl("run export a b --to csv")
+    fl("run export a b --format csv")
     assert "b,age," in Path("runs.csv").read_text()

@@ -138,7 +138,7 @@ def test_waiting_for_an_execution_fails_unless_the_pipeline_did_its_job(control_
     monkeypatch.setattr(pipeline_client, "sleep", finish)
     for _ in range(2):
         with pytest.raises(error, match=f"{state}: the cause") if error else contextlib.nullcontext():
-            fl("trigger retrain --wait --idempotency-key 1")
+            fl("trigger retrain --follow --idempotency-key 1")
     assert [row["state"] for row in json.loads(fl("history retrain --json"))] == [state]
     assert f"{state}: the cause" in fl("show retrain 1")
 

@@ -308,7 +308,7 @@ def test_a_query_does_not_inherit_how_rounds_were_trained(centre, tmp_path, comm
 
 
 def upload(centre):
-    centre.fl("local", "user grant bob submit-code")
+    centre.fl("local", "server user grant bob submit-code")
     centre.fl("bob", "run start custom.toml --detach")
     return centre.newest().row.name
 
@@ -321,7 +321,7 @@ def test_nobody_may_upload_code_by_default_and_only_an_admin_grants_it(centre):
             centre.fl(who, "run start custom.toml --detach")
         assert refusal.value.hint == f"ask an admin to run: fl server user grant {who} submit-code"
     with pytest.raises(RefusedError, match="requires admin"):
-        centre.fl("bob", "user grant bob submit-code")
+        centre.fl("bob", "server user grant bob submit-code")
     assert not centre.client("local").runs()
 
 
@@ -344,14 +344,14 @@ def test_an_upload_stays_an_upload_when_another_user_evaluates_its_model(centre,
 
 
 def test_a_data_query_uploads_its_custom_task(centre):
-    centre.fl("local", "user grant bob submit-code")
+    centre.fl("local", "server user grant bob submit-code")
     assert uploads.load(centre.home.runs / centre.query("bob", "data check custom.toml").row.name)
 
 
 def test_a_revoked_permission_prevents_submission_and_resume(centre):
     name = upload(centre)
     centre.client("bob").change_run(name, "stop")
-    centre.fl("local", "user revoke bob submit-code")
+    centre.fl("local", "server user revoke bob submit-code")
     for command in ("run start custom.toml --detach", f"run resume {name} --detach"):
         with pytest.raises(RefusedError, match="bob does not have the permission"):
             centre.fl("bob", command)
@@ -368,7 +368,7 @@ def test_a_revoked_permission_prevents_submission_and_resume(centre):
     ],
 )
 def test_the_centre_checks_an_upload_itself(centre, tables, files, message):
-    centre.fl("local", "user grant bob submit-code")
+    centre.fl("local", "server user grant bob submit-code")
     with pytest.raises(ConfigError, match=message):
         centre.client("bob").start_run(config={"task": {"name": "lab:Task"}, **tables}, upload=files)
     assert not list(centre.home.runs.glob("*"))
@@ -376,7 +376,7 @@ def test_the_centre_checks_an_upload_itself(centre, tables, files, message):
 
 @needs_confinement
 def test_without_confinement_evaluation_at_the_centre_is_refused_at_submission_and_at_each_start(centre, monkeypatch):
-    centre.fl("local", "user grant bob submit-code")
+    centre.fl("local", "server user grant bob submit-code")
     command = "run start custom.toml --detach --set evaluation.centre_every=1"
     centre.fl("bob", command)
     journal = centre.home.runs / centre.newest().row.name
@@ -439,7 +439,7 @@ APP = Path(__file__).parents[3] / "examples" / "secagg_app"
 
 
 def upload_app(centre, options=""):
-    centre.fl("local", "user grant bob submit-code")
+    centre.fl("local", "server user grant bob submit-code")
     centre.fl("bob", f"run start {APP} --detach --dataset wards {options}")
     return centre.newest()
 
@@ -455,7 +455,7 @@ def test_an_app_needs_the_permission_to_submit_code_except_from_the_local_operat
 def test_an_uploaded_app_is_confined_audited_and_limited_to_its_sites(centre):
     with centre.control_plane.store.write() as session:
         session.scalar(select(Site).where(Site.id == "north")).labels = '{"region": "n"}'
-    row = upload_app(centre, "-c rounds=2 --sites region=n --purpose trial").row
+    row = upload_app(centre, "-c rounds=2 --label region=n --purpose trial").row
     assert (row.kind, row.project, row.dataset, row.purpose) == ("app", "xray", "wards", "trial")
     journal = centre.home.runs / row.name
     settings, digest = AppRun.load(journal), hashlib.sha256((journal / BUNDLE).read_bytes()).hexdigest()
@@ -472,7 +472,7 @@ def test_an_uploaded_app_is_confined_audited_and_limited_to_its_sites(centre):
 def test_an_uploaded_app_needs_the_permission_to_resume_and_confinement_at_each_start(centre, monkeypatch):
     name = upload_app(centre).row.name
     centre.client("bob").change_run(name, "stop")
-    centre.fl("local", "user revoke bob submit-code")
+    centre.fl("local", "server user revoke bob submit-code")
     with pytest.raises(RefusedError, match="bob does not have the permission"):
         centre.fl("bob", f"run resume {name} --detach")
     monkeypatch.setattr(confinement, "landlock_abi", lambda: 1)
@@ -484,7 +484,7 @@ def test_an_uploaded_app_needs_the_permission_to_resume_and_confinement_at_each_
 
 @needs_confinement
 def test_the_route_accepts_a_bundle_near_the_limit_and_validates_it_itself(centre, tmp_path):
-    centre.fl("local", "user grant bob submit-code")
+    centre.fl("local", "server user grant bob submit-code")
     shutil.copytree(APP, tmp_path / "large")
     (tmp_path / "large" / "table.json").write_bytes(random.Random(0).randbytes(fab.MAX_BYTES - 50_000))
     journal = centre.home.runs / centre.client("bob").start_app(tmp_path / "large", dataset="wards")

@@ -36,7 +36,7 @@ def test_an_invalid_run_file_fails_with_the_cause(command, text, words, tmp_path
     assert words in json.loads(capsys.readouterr().out)["error"]
 
 
-@pytest.mark.parametrize("command", ["run check", "sim check", "run start"])
+@pytest.mark.parametrize("command", ["run check", "sim run --dry-run", "run start"])
 def test_a_run_file_can_be_a_pipe(command, tmp_path, capsys, monkeypatch):
     """A rollout sends its smoke test to ``fl run start /dev/stdin``. Here, that command finds no centre."""
     monkeypatch.chdir(tmp_path)
@@ -53,5 +53,5 @@ def test_a_run_file_can_be_a_pipe(command, tmp_path, capsys, monkeypatch):
 def test_every_run_of_a_sweep_is_checked(tmp_path, capsys):
     sweep = '[task]\nname = "digits"\n[sweep]\nseeds = [1, 2]\n"round.cohort" = [5, 50]\n'
     (tmp_path / "sweep.toml").write_text(sweep)
-    assert cli.run(["sim", "check", str(tmp_path / "sweep.toml")]) == 2
+    assert cli.run(["sim", "run", "--dry-run", str(tmp_path / "sweep.toml")]) == 2
     assert "round.cohort is 50, but there are only 10 sites" in capsys.readouterr().err

@@ -100,13 +100,13 @@ def test_a_refused_download_writes_nothing(fl):
     for line, message in {
         "app": "already exists",
         "app empty link": "no file link",
-        "app --out linked --force": "outside linked",
+        "app --out linked --overwrite": "outside linked",
         "plain": "not a Flower app",
     }.items():
         with pytest.raises(InputError, match=message):
             fl(f"download {line}")
     assert contents("app") == {"plots.pt": b"mine"}
-    fl("download app --force")
+    fl("download app --overwrite")
     assert contents("app") == CONTENT
 
 

@@ -39,7 +39,7 @@ def fl(path, capsys):
 
 
 def add(fl, site="berlin"):
-    return decode(json.loads(fl("site", "add", site, "--json").out)["token"])
+    return decode(json.loads(fl("server", "site", "invite", site, "--json").out)["token"])
 
 
 def asks(path, token, keys=None):
@@ -49,7 +49,7 @@ def asks(path, token, keys=None):
 
 
 def test_only_the_token_goes_to_stdout_and_instructions_go_to_stderr(fl):
-    output = fl("site", "add", "berlin")
+    output = fl("server", "site", "invite", "berlin")
     token = decode(output.out)
     assert output.out.count("\n") == 1
     assert (token.site, token.gateways) == ("berlin", ("fl.example.org:443",))
@@ -60,16 +60,16 @@ def test_only_the_token_goes_to_stdout_and_instructions_go_to_stderr(fl):
 
 def test_a_token_file_is_private_and_the_token_is_not_printed(fl, tmp_path):
     file = tmp_path / "berlin.token"
-    output = fl("site", "add", "berlin", "--out", str(file))
+    output = fl("server", "site", "invite", "berlin", "--out", str(file))
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     assert decode(file.read_text()).site == "berlin"
     assert "fl1." not in output.out + output.err
-    assert "token" not in json.loads(fl("site", "rejoin", "berlin", "--out", str(file), "--json").out)
+    assert "token" not in json.loads(fl("server", "site", "rejoin", "berlin", "--out", str(file), "--json").out)
 
 
 def test_a_site_is_added_once(fl):
     add(fl)
-    output = fl("site", "add", "berlin", status=2)
+    output = fl("server", "site", "invite", "berlin", status=2)
     assert "site berlin already exists" in output.err
     assert "fl server site rejoin berlin" in output.err
 
@@ -77,20 +77,20 @@ def test_a_site_is_added_once(fl):
 def test_an_operator_lists_pending_sites_and_approves_the_right_keys(fl, path):
     token = add(fl)
     keys, _ = asks(path, token)
-    assert keys.public.fingerprint in fl("site", "approve").out
-    assert json.loads(fl("site", "approve", "--json").out)[0]["site"] == "berlin"
-    assert "pending approval" in fl("site", "list").out
-    wrong = fl("site", "approve", "berlin", "--fingerprint", members.make_keys().public.fingerprint, status=2)
+    assert keys.public.fingerprint in fl("server", "site", "approve").out
+    assert json.loads(fl("server", "site", "approve", "--json").out)[0]["site"] == "berlin"
+    assert "pending approval" in fl("server", "site", "list").out
+    wrong = fl("server", "site", "approve", "berlin", "--fingerprint", members.make_keys().public.fingerprint, status=2)
     assert "do not approve" in wrong.err
-    unasked = fl("site", "approve", "berlin", status=2)  # no terminal to ask in
+    unasked = fl("server", "site", "approve", "berlin", status=2)  # no terminal to ask in
     assert "--fingerprint FINGERPRINT" in unasked.err
     assert keys.public.fingerprint not in unasked.err + wrong.err
-    done = fl("site", "approve", "berlin", "--fingerprint", keys.public.fingerprint)
+    done = fl("server", "site", "approve", "berlin", "--fingerprint", keys.public.fingerprint)
     assert "berlin is approved" in done.err
     assert "signed roster version 1 with 1 site" in done.err
     assert "nodes will be synchronised later: no SuperLink is running in" in done.err
     assert asks(path, token, keys)[1].state == "approved"
-    assert fl("site", "approve", "--json").out.strip() == "[]"
+    assert fl("server", "site", "approve", "--json").out.strip() == "[]"
 
 
 def test_an_operator_rejects_a_site(fl, path):
@@ -103,39 +103,39 @@ def test_an_operator_rejects_a_site(fl, path):
 def test_the_lifecycle_of_a_site_in_commands(fl, path):
     token = add(fl)
     keys, _ = asks(path, token)
-    fl("site", "approve", "berlin", "--fingerprint", keys.public.fingerprint)
-    fl("site", "quarantine", "berlin", "--reason", "odd updates")
-    (facts,) = json.loads(fl("site", "list", "--json").out)
+    fl("server", "site", "approve", "berlin", "--fingerprint", keys.public.fingerprint)
+    fl("server", "site", "quarantine", "berlin", "--reason", "odd updates")
+    (facts,) = json.loads(fl("server", "site", "list", "--json").out)
     assert (facts["state"], facts["reason"], facts["node_id"]) == ("quarantined", "odd updates", 0)
     fl("server", "site", "release", "berlin")
-    renamed = fl("site", "rename", "berlin", "potsdam")
+    renamed = fl("server", "site", "rename", "berlin", "potsdam")
     assert decode(renamed.out).new_keys
     assert "cannot connect until it joins again" in renamed.err
-    fl("site", "revoke", "potsdam", "--reason", "sold")
-    shown = json.loads(fl("site", "show", "potsdam", "--json").out)
+    fl("server", "site", "revoke", "potsdam", "--reason", "sold")
+    shown = json.loads(fl("server", "site", "show", "potsdam", "--json").out)
     assert [event["what"] for event in shown["events"]] == [
         "invited", "asked", "approved", "quarantined", "active", "renamed", "invited", "revoked"
     ]  # fmt: skip
-    assert "revoked: sold" in fl("site", "show", "potsdam").out
-    assert "berlin" in fl("site", "show", "berlin", status=2).err
+    assert "revoked: sold" in fl("server", "site", "show", "potsdam").out
+    assert "berlin" in fl("server", "site", "show", "berlin", status=2).err
 
 
 def test_each_change_is_audited_with_its_actor_and_values_before_and_after(fl, path, monkeypatch):
     monkeypatch.setenv("LOGNAME", "ada")
     keys, _ = asks(path, add(fl))
-    fl("site", "approve", "berlin", "--fingerprint", keys.public.fingerprint)
-    fl("site", "quarantine", "berlin", "--reason", "odd updates")
-    fl("site", "quarantine", "berlin", "--release")
-    fl("site", "label", "berlin", "region=north")
-    fl("site", "rename", "berlin", "potsdam")
-    fl("site", "revoke", "potsdam", "--reason", "sold")
-    token = decode(fl("site", "rejoin", "potsdam").out)
+    fl("server", "site", "approve", "berlin", "--fingerprint", keys.public.fingerprint)
+    fl("server", "site", "quarantine", "berlin", "--reason", "odd updates")
+    fl("server", "site", "quarantine", "berlin", "--release")
+    fl("server", "site", "label", "berlin", "region=north")
+    fl("server", "site", "rename", "berlin", "potsdam")
+    fl("server", "site", "revoke", "potsdam", "--reason", "sold")
+    token = decode(fl("server", "site", "rejoin", "potsdam").out)
     _, _ = asks(path, token)
-    fl("site", "approve", "potsdam", "--refuse", "who is this?")
-    fl("site", "revoke", "potsdam", status=2)  # already revoked, so not audited
-    fl("site", "rename", "potsdam", "no id!", status=2)
-    assert "11 rows verified" in fl("audit", "verify").err
-    rows = [json.loads(line) for line in fl("audit", "export").out.splitlines()]
+    fl("server", "site", "approve", "potsdam", "--refuse", "who is this?")
+    fl("server", "site", "revoke", "potsdam", status=2)  # already revoked, so not audited
+    fl("server", "site", "rename", "potsdam", "no id!", status=2)
+    assert "11 rows verified" in fl("server", "audit", "verify").err
+    rows = [json.loads(line) for line in fl("server", "audit", "export").out.splitlines()]
     asked = [row for row in rows if row["via"] == "gateway"]
     assert [(row["action"], row["subject"], row["who"]) for row in asked] == [
         ("site.ask", "berlin", "fl"),
@@ -163,7 +163,15 @@ def test_each_change_is_audited_with_its_actor_and_values_before_and_after(fl, p
     ]
 
 
-@pytest.mark.parametrize("words", [("site", "list"), ("site", "add", "berlin"), ("server", "show"), ("audit", "list")])
+@pytest.mark.parametrize(
+    "words",
+    [
+        ("server", "site", "list"),
+        ("server", "site", "invite", "berlin"),
+        ("server", "show"),
+        ("server", "audit", "list"),
+    ],
+)
 def test_a_store_of_a_newer_release_is_refused_in_one_line_and_not_modified(fl, path, words):
     with contextlib.closing(sqlite3.connect(path / "store.db")) as store, store:
         store.execute("UPDATE alembic_version SET version_num = '9999'")
@@ -196,10 +204,10 @@ def test_the_ca_rotates_with_overlap_or_at_once(fl, path):
     both = json.loads(fl("server", "show", "--json").out)["authorities"]
     assert [one["number"] for one in both] == [2, 1]
     assert both[1] == first[0]
-    assert len(decode(fl("site", "add", "berlin").out).authorities) == 2
+    assert len(decode(fl("server", "site", "invite", "berlin").out).authorities) == 2
     assert "takes over at" in fl("server", "rotate-ca", status=2).err
     assert "0 sites have to join again" in fl("server", "rotate-ca", "--at-once").err
-    rows = [json.loads(line) for line in fl("audit", "export").out.splitlines()]
+    rows = [json.loads(line) for line in fl("server", "audit", "export").out.splitlines()]
     entries = [
         (row["subject"], json.loads(row["after"])["at_once"]) for row in rows if row["action"] == "server.rotate_ca"
     ]
@@ -209,12 +217,12 @@ def test_the_ca_rotates_with_overlap_or_at_once(fl, path):
 
 def test_backup_and_restore_are_audited(fl, path, tmp_path, capsys):
     fl("server", "backup", str(tmp_path / "centre.backup"))
-    rows = [json.loads(line) for line in fl("audit", "export").out.splitlines()]
+    rows = [json.loads(line) for line in fl("server", "audit", "export").out.splitlines()]
     assert [(row["action"], row["subject"]) for row in rows] == [("server.backup", str(tmp_path / "centre.backup"))]
     other = ["--home", str(tmp_path / "other")]
     assert cli.run(["server", "restore", str(tmp_path / "centre.backup"), *other]) == 0
     capsys.readouterr()
-    assert cli.run(["audit", "export", *other]) == 0
+    assert cli.run(["server", "audit", "export", *other]) == 0
     rows = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
     assert [row["action"] for row in rows] == ["server.restore"]  # the backup precedes its own audit entry
 
@@ -224,24 +232,32 @@ def test_a_roster_signed_elsewhere_is_installed(tmp_path, capsys):
     safe, path = tmp_path / "safe", tmp_path / "server"
     safe.mkdir()
     files = ["--roster", str(safe / "fleet.roster"), "--key", str(safe / "authority.key")]
-    assert cli.run(["roster", "init", *files]) == 0
+    assert cli.run(["server", "roster", "init", *files]) == 0
     public = capsys.readouterr().out.strip()
     home = ["--home", str(path)]
     init = ["server", "init", "--address", "a:1", "--roster-authority", public, "--approval", "automatic"]
     assert cli.run([*init, *home]) == 0
     capsys.readouterr()
-    assert cli.run(["site", "add", "berlin", "--json", *home]) == 0
+    assert cli.run(["server", "site", "invite", "berlin", "--json", *home]) == 0
     keys, reply = asks(path, decode(json.loads(capsys.readouterr().out)["token"]))
     assert (reply.state, reply.roster) == ("approved", b"")
     draft = path / "secagg" / "draft.roster"
     assert parse_roster(draft.read_bytes()).key_of("berlin") == keys.public.identity
-    unsigned = cli.run(["server", "roster", str(draft), *home])
+    unsigned = cli.run(["server", "roster", "install", str(draft), *home])
     assert unsigned == 2
     assert "is not signed" in capsys.readouterr().err
     (safe / "draft.roster").write_bytes(draft.read_bytes())
-    sign = ["roster", "sign", "--roster", str(safe / "draft.roster"), "--key", str(safe / "authority.key")]
+    sign = [
+        "server",
+        "roster",
+        "sign-file",
+        "--roster",
+        str(safe / "draft.roster"),
+        "--key",
+        str(safe / "authority.key"),
+    ]
     assert cli.run(sign) == 0
-    assert cli.run(["server", "roster", str(safe / "draft.roster"), *home]) == 0
+    assert cli.run(["server", "roster", "install", str(safe / "draft.roster"), *home]) == 0
     assert "the roster has version 1, 1 site" in capsys.readouterr().err
     assert not draft.exists()
     assert not list(path.rglob("authority.key"))
@@ -261,7 +277,7 @@ def test_a_roster_signed_elsewhere_is_installed(tmp_path, capsys):
             "certificate_days is 0",
         ),
         (["server", "init", "--address", "a:1", "--roster-authority", "xyz"], "neither 64 hexadecimal digits"),
-        (["site", "add", "../etc"], "not a centre's state directory"),
+        (["server", "site", "invite", "../etc"], "not a centre's state directory"),
         (["server", "show"], "is not a centre's state directory"),
     ],
 )

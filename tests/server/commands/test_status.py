@@ -26,7 +26,7 @@ def client(tmp_path, monkeypatch):
 
 
 def test_status_lists_problems_first_with_suggested_commands(client, capsys):
-    assert cli.run(["status"]) == 0
+    assert cli.run(["server", "status"]) == 0
     lines = capsys.readouterr().out.splitlines()
     assert lines[0].startswith("1 site is offline since ")
     assert lines[3].startswith("south ")
@@ -35,7 +35,7 @@ def test_status_lists_problems_first_with_suggested_commands(client, capsys):
 
 
 def test_status_as_json_matches_the_api(client, capsys):
-    assert cli.run(["status", "--json"]) == 0
+    assert cli.run(["server", "status", "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
     assert [one["subject"] for one in found["troubles"]] == ["south"]
     assert found["sites"] == 2
@@ -56,7 +56,7 @@ def test_watch_prints_only_changes_and_survives_a_restart(client, capsys, monkey
 
     monkeypatch.setattr(client, "status", look)
     monkeypatch.setattr(status, "POLL_INTERVAL_S", 0.0)
-    cli.run(["status", "--watch"])
+    cli.run(["server", "status", "--watch"])
     printed = capsys.readouterr()
     assert printed.out.count("is offline since") == 1
     assert printed.out.count("Healthy: 2 sites, 1 active run, 1 queued run.") == 1

@@ -122,7 +122,7 @@ def test_a_test_notification_to_teams_does_not_claim_that_the_card_was_posted(tm
         url_file = secret_file(tmp_path, f"{server.url}/{TOKEN}")
         with home.config_file.open("a") as file:
             file.write(f'\n[[notify]]\nwebhook.format = "teams"\nwebhook.url_file = "{url_file}"\n')
-        assert cli.run(["server", "notify", "--test", "--json", "--home", str(home.path)]) == 0
+        assert cli.run(["server", "notify", "test", "--json", "--home", str(home.path)]) == 0
     out = capsys.readouterr().out
     assert "Teams answered 202 Accepted; this does not confirm that the card was posted" in out
     home.write_config(home.config())

@@ -112,11 +112,11 @@ def test_a_test_notification_reaches_each_recipient_and_prints_the_response(home
             f'email.to = ["a@example.org"]\nemail.sender = "b@example.org"\nemail.server = "{address}"\n'
             'email.encryption = "none"',
         )
-        status, out, _ = fl("server", "notify", "--try", "--home", home.path)
+        status, out, _ = fl("server", "notify", "test", "--home", home.path)
         assert (status, len(server.heard), len(mails)) == (0, 1, 1)
         assert "127.0.0.1 answered 204 No Content" in out
         assert "127.0.0.1 accepted the e-mail" in out
-        status, out, _ = fl("server", "notify", "--home", home.path, "--json")
+        status, out, _ = fl("server", "notify", "list", "--home", home.path, "--json")
         assert [(row["name"], row["to"], row["waiting"]) for row in json.loads(out)] == [
             ("webhook", "127.0.0.1", 0),
             ("email", "a@example.org", 0),
@@ -142,6 +142,6 @@ def test_a_world_readable_password_file_is_refused_with_a_hint(home, fl, tmp_pat
 
 
 def test_the_command_fails_without_recipients(home, fl):
-    status, _, err = fl("server", "notify", "--home", home.path)
+    status, _, err = fl("server", "notify", "list", "--home", home.path)
     assert status == 2
     assert "has no [[notify]] table, so no notifications are sent" in err

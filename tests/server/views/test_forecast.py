@@ -346,8 +346,7 @@ def test_the_commands_and_the_run_page_show_forecasts(centre, monkeypatch, tmp_p
     assert "in about" in fl("list")
     assert "Estimated completion: " in centre.control_plane.client().get("/runs/run-2").text
     centre.train(number, slowdown=2)
-    assert fl("forecast", "--backtest").endswith("-48 % median error 48 % within the interval 0 of 1 run")
-    assert fl("backtest") == fl("forecast", "--backtest")
-    for arguments in ((), (str(file), "--backtest"), (str(tmp_path),)):
+    assert fl("backtest").endswith("-48 % median error 48 % within the interval 0 of 1 run")
+    for arguments in ((), (str(tmp_path),)):
         with pytest.raises(ConfigError):
             fl("forecast", *arguments)

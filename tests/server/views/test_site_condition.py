@@ -174,9 +174,9 @@ def test_the_centre_shows_policy_versions_and_names_the_sites_without_one(contro
     assert {name: client.get(f"/api/v1/sites/{name}").json()["row"]["policy_version"] for name in expected} == expected
     assert expected.keys() & client.get("/api/v1/status").json()["without_policy"] == {"ready", "lost"}
     assert "No versioned policy at" in text_of(client, "/")
-    assert "version 3" in command(control_plane, "site", "show", "strict")
+    assert "version 3" in command(control_plane, "server", "site", "show", "strict")
     for name, words in {"open": ["missing"], "early": ["unversioned"], "ready": ["missing", "unversioned"]}.items():
-        shown = command(control_plane, "site", "show", name)
+        shown = command(control_plane, "server", "site", "show", name)
         assert [word for word in ("missing", "unversioned") if word in shown] == words
         assert ("no policy file" in text_of(client, f"/sites/{name}")) == (name == "open")
 
@@ -190,8 +190,8 @@ def test_the_cli_api_dashboard_notifications_and_metrics_agree_on_each_condition
     client, expected = control_plane.client(), cases(0.0)
     listed = {row["id"]: row for row in client.get("/api/v1/sites").json()["sites"]["items"]}
     problems = {problem["subject"]: problem for problem in client.get("/api/v1/status").json()["troubles"]}
-    in_json = {row["site"]: row for row in json.loads(command(control_plane, "site", "list", "--json"))}
-    lines = {line.split()[0]: line for line in command(control_plane, "site", "list").splitlines()}
+    in_json = {row["site"]: row for row in json.loads(command(control_plane, "server", "site", "list", "--json"))}
+    lines = {line.split()[0]: line for line in command(control_plane, "server", "site", "list").splitlines()}
     overview = text_of(client, "/")
     metrics = {family.name: family.samples for family in text_string_to_metric_families(client.get("/metrics").text)}
     named = {sample.labels["site"]: sample.labels["condition"] for sample in metrics["fedfleet_site_problem"]}
@@ -210,7 +210,7 @@ def test_the_cli_api_dashboard_notifications_and_metrics_agree_on_each_condition
         assert lines[name].endswith(text)
         assert sentence(text) in overview
 
-        shown = command(control_plane, "site", "show", name)
+        shown = command(control_plane, "server", "site", "show", name)
         page = text_of(client, f"/sites/{name}")
         reasons = [error["reason"] for error in detail["errors"]]
         for part in (row["words"], *row["notes"], row["advice"], *reasons):
@@ -235,7 +235,7 @@ def test_the_cli_api_dashboard_notifications_and_metrics_agree_on_each_condition
 def test_repeated_errors_are_shown_once_with_their_count(control_plane):
     (error,) = control_plane.client().get("/api/v1/sites/failing").json()["errors"]
     assert (error["reason"], error["count"], error["run"], error["round"]) == (NO_COLUMN, 4, "digits", 4)
-    assert json.loads(command(control_plane, "site", "show", "failing", "--json"))["errors"] == [error]
+    assert json.loads(command(control_plane, "server", "site", "show", "failing", "--json"))["errors"] == [error]
     cards = (
         text_of(control_plane.client(), "/sites/failing")
         .partition("Recent errors")[2]

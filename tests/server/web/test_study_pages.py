@@ -162,8 +162,8 @@ def test_the_methods_paragraph_states_what_was_done(paper):
 
 def test_labels_change_without_a_run_and_raw_tables_keep_their_names(centre, tmp_path, capsys):
     (tmp_path / "de.toml").write_text('[labels.columns]\nstage = "Stadium"\nstgae = "Stadium"')
-    out, options = tmp_path / "new", ["--format", "csv", "--format", "html", "--labels", str(tmp_path / "de.toml")]
-    assert cli.run(["report", str(centre.directory), "--out", str(out), *options]) == 0
+    out, options = tmp_path / "new", ["--format", "csv", "--format", "html", "--labels-file", str(tmp_path / "de.toml")]
+    assert cli.run(["run", "report", str(centre.directory), "--out", str(out), *options]) == 0
     assert "labels.columns.stgae has no effect" in capsys.readouterr().err
     assert "Stadium: II" in (out / "report.html").read_text()
     assert "stage[II]" in (out / "report-model-coefficients.csv").read_text()

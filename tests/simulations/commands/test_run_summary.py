@@ -39,7 +39,7 @@ def test_the_result_names_untrained_sites_data_warnings_and_the_cause_of_an_unde
     assert err.count("warning: north, south: ") == 1
     assert "not finite" not in out + err
 
-    assert fl("report", "a")[0] == fl("sim", "report", "a")[0] == 0
+    assert fl("run", "report", "a")[0] == fl("sim", "report", "a")[0] == 0
     for name in ("report.html", "simulation.html"):
         text = Page((tmp_path / "a" / name).read_text()).text
         assert "1 site never contributed to the model: west" in text
@@ -113,13 +113,13 @@ def test_runs_with_different_split_methods_are_different_variants_and_are_warned
     assert "different train/evaluation split methods (hash: a; position: b)" in err
 
 
-def test_task_check_and_train_print_the_full_data_warning(fl, tmp_path):
+def test_data_inspect_and_sim_train_print_the_full_data_warning(fl, tmp_path):
     file = troubled_study(tmp_path)
-    for command in ("check", "train"):
-        status, out, err = fl("task", command, file, "--data", "sites/north")
+    for command in (("data", "inspect"), ("sim", "train")):
+        status, out, err = fl(*command, file, "--data", "sites/north")
         assert status == 0
         assert [line for line in (out + "\n" + err).splitlines() if line.startswith("warning: ") and "-999" in line]
-        (warning,) = json.loads(fl("task", command, file, "--data", "sites/north", "--json")[1])["warnings"]
+        (warning,) = json.loads(fl(*command, file, "--data", "sites/north", "--json")[1])["warnings"]
         assert "-999" in warning
 
 

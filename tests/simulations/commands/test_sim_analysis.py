@@ -83,18 +83,18 @@ def test_faults_delay_a_fit_without_changing_it(tmp_path, table, secagg):
 @pytest.mark.parametrize("tables", [{"secagg": {}}, {"privacy": {"epsilon": 4.0, "mode": "local"}}])
 def test_the_planned_noise_is_that_of_the_run(tmp_path, capfd, tables):
     tables = {"task": CURVE, "privacy": {"epsilon": 4.0}, **tables}
-    assert cli.run(["privacy", "plan", write(tables), "--sites", "3", "--examples", str(ROWS), "--json"]) == 0
+    assert cli.run(["run", "privacy", write(tables), "--num-sites", "3", "--examples", str(ROWS), "--json"]) == 0
     planned = json.loads(capfd.readouterr().out)
     found = fit(tmp_path, tables | {"population": {"data": "sites"}})
     assert found["summary"]["noise_per_count"] == pytest.approx(planned["noise_records"], rel=0.01)
-    assert cli.run(["privacy", "spent", "out", "--json"]) == 0
+    assert cli.run(["run", "budget", "out", "--json"]) == 0
     assert json.loads(capfd.readouterr().out)["epsilon"] == 4.0
 
 
 @pytest.mark.extended
 def test_no_command_imports_torch_or_scipy_for_an_analysis():
     write({"task": CURVE, "privacy": {"epsilon": 4.0}, "secagg": {}, "population": {"data": "sites"}})
-    commands = [["sim", "run", "run.toml"], ["task", "check", "run.toml"], ["site", "selftest", "--analyses-only"]]
+    commands = [["sim", "run", "run.toml"], ["data", "inspect", "run.toml"], ["site", "selftest", "--analyses-only"]]
     code = f"import sys; from fl import cli; assert not any(map(cli.run, {commands}));"
     code += "assert not {'torch', 'scipy'} & set(sys.modules)"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
@@ -114,7 +114,7 @@ def test_no_command_imports_torch_or_scipy_for_an_analysis():
         ),
         ("sim run", {"round": {"sites": ["site-1", "site-9"]}}, "unknown site in round.sites site-9"),
         ("sim baselines", {}, "whose federated result is already that of pooled data"),
-        ("task train", {}, "fl sim run RUN.toml fits it"),
+        ("sim train", {}, "fl sim run RUN.toml fits it"),
     ],
 )
 def test_what_does_not_apply_to_an_analysis_is_refused(capfd, command, tables, words):
@@ -123,7 +123,7 @@ def test_what_does_not_apply_to_an_analysis_is_refused(capfd, command, tables, w
 
 
 def test_a_data_check_counts_dropped_rows_and_does_not_refuse_them(capfd):
-    assert cli.run(["task", "check", write({"task": GLM}), "--data", "all.csv"]) == 0
+    assert cli.run(["data", "inspect", write({"task": GLM}), "--data", "all.csv"]) == 0
     text = output(capfd)
     assert "24 rows have a missing value, and will be left out 216 examples" in text
     assert "target_mean" not in text
@@ -131,7 +131,7 @@ def test_a_data_check_counts_dropped_rows_and_does_not_refuse_them(capfd):
 
 def test_a_data_check_reports_what_the_fit_would_refuse(capfd, table):
     table.assign(time=table.time - 1).to_csv("all.csv", index=False)
-    assert cli.run(["task", "check", write({"task": CURVE}), "--data", "all.csv"]) == 2
+    assert cli.run(["data", "inspect", write({"task": CURVE}), "--data", "all.csv"]) == 2
     assert "negative" in output(capfd)
 
 

@@ -33,13 +33,15 @@ def simulated(capsys, *words):
 
 
 def test_an_app_gets_a_journal_that_the_report_commands_read(capsys):
-    first = simulated(capsys, LEGACY, "--sites", "3", "-c", "rounds=2")
+    first = simulated(capsys, LEGACY, "--num-sites", "3", "-c", "rounds=2")
     assert re.fullmatch(r"runs/\d{8}-\d{6}-legacy-app", first["journal"])
     # The sites have 1, 2 and 3, and the loss is the mean distance from their mean.
     assert (first["status"], first["figures"]["rounds"]) == ("completed", 2)
     assert first["figures"]["loss"] == pytest.approx(2 / 3)
-    assert simulated(capsys, LEGACY, "--sites", "3", "-c", "rounds=2", "--seed", "1", "--out", "b")["journal"] == "b"
-    simulated(capsys, LEGACY, "--sites", "5", "-c", "rounds=2", "--out", "c")
+    assert (
+        simulated(capsys, LEGACY, "--num-sites", "3", "-c", "rounds=2", "--seed", "1", "--out", "b")["journal"] == "b"
+    )
+    simulated(capsys, LEGACY, "--num-sites", "5", "-c", "rounds=2", "--out", "c")
     for command in (["report", "b"], ["sim", "report", "b"], ["run", "show", "b"]):
         assert cli.run(command) == 0, command
         assert capsys.readouterr().out
@@ -49,7 +51,7 @@ def test_an_app_gets_a_journal_that_the_report_commands_read(capsys):
 
 
 def test_the_journal_of_an_app_is_not_resumed_repeated_or_overwritten(capsys):
-    simulated(capsys, LEGACY, "--sites", "2", "--out", "run")
+    simulated(capsys, LEGACY, "--num-sites", "2", "--out", "run")
     before = Path("run/events.jsonl").read_bytes()
     for words, message in (
         (["run", "run"], "is the journal of a Flower app, which the simulator cannot resume or repeat"),
@@ -68,7 +70,7 @@ def test_an_error_code_leads_to_its_traceback_and_a_node_config_reaches_the_clie
     client.write_text(client.read_text().replace("+ 1.0", '+ context.node_config["offset"]'))
     server = client.with_name("server.py")
     server.write_text(server.read_text().replace("Telling(min", "FedAvg(min"))
-    assert cli.run(["sim", "run", "app", "--sites", "2", "--out", "run"]) == 1
+    assert cli.run(["sim", "run", "app", "--num-sites", "2", "--out", "run"]) == 1
     err = capsys.readouterr().err
     assert "run/sites.log" in err
     (code,) = set(re.findall(r"KeyError: see the site's log, error code (\w{8})", err))
@@ -76,7 +78,9 @@ def test_an_error_code_leads_to_its_traceback_and_a_node_config_reaches_the_clie
     assert f"partition 1 raised (site-2, error code {code}): KeyError: 'offset'" in log
     assert log.count("in client_fn") == 1
     assert load_state(Path("run")).status == "failed"
-    assert cli.run(["sim", "run", "app", "--sites", "2", "--node-config", "offset=10 name='a b'", "--out", "b"]) == 0
+    assert (
+        cli.run(["sim", "run", "app", "--num-sites", "2", "--node-config", "offset=10 name='a b'", "--out", "b"]) == 0
+    )
     assert not Path("b/sites.log").exists()
     assert load_config(Path("b"))["simulation"]["node_config"] == {"offset": 10, "name": "a b"}
 
@@ -84,7 +88,7 @@ def test_an_error_code_leads_to_its_traceback_and_a_node_config_reaches_the_clie
 @pytest.mark.parametrize("workers", ["1", "2"])
 def test_an_app_with_secure_aggregation_gets_keys_and_its_journal_has_no_sites_metrics(workers, capsys):
     facts = simulated(
-        capsys, str(ROOT / "examples" / "secagg_app"), "--sites", "4", "--workers", workers, "--out", "run"
+        capsys, str(ROOT / "examples" / "secagg_app"), "--num-sites", "4", "--workers", workers, "--out", "run"
     )
     assert (facts["status"], facts["figures"]["rounds"], facts["errors"]) == ("completed", 3, {})
     model = load_file("run/rounds/0003/model.safetensors")
@@ -102,24 +106,24 @@ def test_an_app_with_secure_aggregation_gets_keys_and_its_journal_has_no_sites_m
 def test_a_secure_app_is_warned_if_its_strategy_needs_more_than_the_mean(strategy, options, count, capsys):
     server = Path(shutil.copytree(ROOT / "examples" / "secagg_app", "app")) / "secagg_app" / "server.py"
     server.write_text(server.read_text().replace("FedAvg(", f"FedAvg({options}").replace("FedAvg", strategy))
-    simulated(capsys, "app", "--sites", "3", "--workers", "1", "--out", "run")
+    simulated(capsys, "app", "--num-sites", "3", "--workers", "1", "--out", "run")
     assert Path("run/events.jsonl").read_text().count("hides the updates that the strategy needs") == count
 
 
 def test_a_journal_in_the_apps_directory_is_not_part_of_its_bundle(monkeypatch, capsys):
     monkeypatch.chdir(shutil.copytree(MEAN, "app"))
     before = bundles.pack_directory(Path())
-    assert Path(simulated(capsys, ".", "--sites", "2", "--workers", "1")["journal"]).parent == Path("runs")
+    assert Path(simulated(capsys, ".", "--num-sites", "2", "--workers", "1")["journal"]).parent == Path("runs")
     assert bundles.pack_directory(Path()) == before
 
 
 def test_an_app_runs_where_python_cannot_list_the_usable_cores(monkeypatch, capsys):
     monkeypatch.delattr("os.sched_getaffinity")
-    assert simulated(capsys, MEAN, "--sites", "2")["answered"] == 2
+    assert simulated(capsys, MEAN, "--num-sites", "2")["answered"] == 2
 
 
 def test_an_app_runs_unmodified(capsys):
-    assert cli.run(["sim", "run", MEAN, "--sites", "20", "--set", "rounds=2", "--workers", "2"]) == 0
+    assert cli.run(["sim", "run", MEAN, "--num-sites", "20", "--set", "rounds=2", "--workers", "2"]) == 0
     out = capsys.readouterr().out
     assert "the mean is [10.5, 10.5, 10.5]" in out
     assert "40 answered, 0 of them with an error" in out
@@ -128,12 +132,12 @@ def test_an_app_runs_unmodified(capsys):
 def test_the_run_config_is_overridden_as_with_flwr_run(tmp_path, capsys):
     (tmp_path / "more.toml").write_text("rounds = 3\n")
     for words in (["-c", "rounds=3 pause-s=0", "--stream"], ["--run-config", str(tmp_path / "more.toml")]):
-        assert cli.run(["sim", "run", MEAN, "--sites", "2", "--workers", "1", *words]) == 0
+        assert cli.run(["sim", "run", MEAN, "--num-sites", "2", "--workers", "1", *words]) == 0
         assert "6 answered" in capsys.readouterr().out
 
 
 def test_json_output_excludes_the_apps_own_output(capsys):
-    assert cli.run(["sim", "run", MEAN, "--sites", "4", "--json"]) == 0
+    assert cli.run(["sim", "run", MEAN, "--num-sites", "4", "--json"]) == 0
     reported = capsys.readouterr()
     facts = json.loads(reported.out)
     assert (facts["sites"], facts["answered"], facts["errors"]) == (4, 4, {})
@@ -144,7 +148,7 @@ def test_json_output_excludes_the_apps_own_output(capsys):
 def test_the_example_learns_the_same_with_any_number_of_workers(capsys):
     metrics = []
     for workers in ("1", "2"):
-        argv = ["sim", "run", EXAMPLE, "--sites", "10", "--set", "rounds=2", "--workers", workers, "--json"]
+        argv = ["sim", "run", EXAMPLE, "--num-sites", "10", "--set", "rounds=2", "--workers", workers, "--json"]
         assert cli.run(argv) == 0
         metrics.append(json.loads(capsys.readouterr().out)["metrics"])
     assert metrics[0] == metrics[1]
@@ -163,7 +167,7 @@ def test_failing_sites_are_reported_and_the_run_continues(tmp_path, capsys):
     client.write_text(
         client.read_text().replace("    own = ", '    assert context.node_config["partition-id"]\n    own = ')
     )
-    assert cli.run(["sim", "run", str(app), "--sites", "4", "--set", "rounds=2"]) == 0
+    assert cli.run(["sim", "run", str(app), "--num-sites", "4", "--set", "rounds=2"]) == 0
     reported = capsys.readouterr()
     assert "8 answered, 2 of them with an error" in reported.out
     assert "partition 0 returned 2 error replies: AssertionError" in reported.err
@@ -171,7 +175,7 @@ def test_failing_sites_are_reported_and_the_run_continues(tmp_path, capsys):
     (app / "mean_app" / "server.py").write_text(
         (app / "mean_app" / "server.py").read_text().replace("result.arrays.to_numpy_ndarrays()[0].tolist()", "0")
     )
-    assert cli.run(["sim", "run", str(app), "--sites", "2"]) == 1
+    assert cli.run(["sim", "run", str(app), "--num-sites", "2"]) == 1
     assert "fl: error: every message to the sites failed" in capsys.readouterr().err
 
 
@@ -212,17 +216,19 @@ def test_a_directory_that_is_neither_journal_nor_app_is_rejected(tmp_path, capsy
 def test_sites_option_also_applies_to_scenarios(tmp_path, monkeypatch, capsys):
     monkeypatch.chdir(tmp_path)
     assert cli.run(
-        ["sim", "run", "first-steps", "--sites", "5", "--set", "run.rounds=1", "--out", "run", "--json"]
+        ["sim", "run", "first-steps", "--num-sites", "5", "--set", "run.rounds=1", "--out", "run", "--json"]
     ) in (0, 1)
     config = json.loads((tmp_path / "run" / "config.json").read_text())
     assert config["simulation"]["population"]["sites"] == 5
-    assert cli.run(["sim", "run", "first-steps", "--sites", "0"]) == 2
+    assert cli.run(["sim", "run", "first-steps", "--num-sites", "0"]) == 2
 
 
 @pytest.mark.parametrize(("code", "reason", "value"), ending_app.ENDINGS)
 def test_an_app_that_exits_or_raises_keeps_its_model(capsys, code, reason, value):
     ending_app.write(Path("app"))
-    status = cli.run(["sim", "run", "app", "--sites", "2", "--workers", "1", "--out", "run", "-c", f'code="{code}"'])
+    status = cli.run(
+        ["sim", "run", "app", "--num-sites", "2", "--workers", "1", "--out", "run", "-c", f'code="{code}"']
+    )
     ended, output = load_state(Path("run")).ended, "".join(capsys.readouterr())
     assert (status, ended.status) == ((1, "failed") if reason else (0, "completed"))
     assert reason in (None, ended.reason)

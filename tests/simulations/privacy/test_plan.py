@@ -27,7 +27,7 @@ OWN_TASK = '[task]\nname = "planned_task:Own"\nnetwork = "linear"\n'
 
 def plan(file, capsys, examples=1150):
     with pytest.raises(SystemExit) as exit_:
-        main(["privacy", "plan", str(file), "--sites", "4", "--examples", str(examples), "--json"])
+        main(["run", "privacy", str(file), "--num-sites", "4", "--examples", str(examples), "--json"])
     return exit_.value.code, capsys.readouterr()
 
 

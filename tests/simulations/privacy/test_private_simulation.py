@@ -133,10 +133,10 @@ def test_canaries_show_a_fault_in_the_real_protocol(monkeypatch, mode, fault):
 
 def test_the_commands_try_and_audit_a_run_file(tmp_path, capsys):
     (file := tmp_path / "run.toml").write_text(RUN)
-    fl(["privacy", "audit", str(file), "--canaries", "1000", "--json"])
+    fl(["run", "audit-privacy", str(file), "--canaries", "1000", "--json"])
     low, high = json.loads(capsys.readouterr().out)["between"]
     assert 1 < low < 4 < high
-    fl(["privacy", "plan", str(file), "--sites", "5", "--examples", "50", "--try", "--json"])
+    fl(["run", "privacy", str(file), "--num-sites", "5", "--examples", "50", "--try", "--json"])
     output = json.loads(capsys.readouterr().out)
     assert output["tried"]["with_noise"]["loss"] != output["tried"]["without_noise"]["loss"]
     assert "noise is larger than its gradient" in output["warnings"][0]
@@ -144,7 +144,7 @@ def test_the_commands_try_and_audit_a_run_file(tmp_path, capsys):
 
 def test_a_report_states_the_guarantee_and_smooths_the_noise(tmp_path):
     simulate(config(7), tmp_path / "run", sites=4)
-    fl(["report", str(tmp_path / "run"), "--out", str(tmp_path / "page.html")])
+    fl(["run", "report", str(tmp_path / "run"), "--out", str(tmp_path / "page.html")])
     page = (tmp_path / "page.html").read_text()
     assert "ε ≤ 4 at δ = 1e-5 for each record" in page
     assert "mean of five rounds" in page

@@ -71,7 +71,7 @@ def test_compare_shows_the_estimates_side_by_side(study, capsys):
 
 def test_options_for_rounds_are_refused(study, capsys):
     crude = str(study[0] / "crude")
-    assert main(["sim", "compare", crude, "--to", "0.9"]) == main(["sim", "report", crude]) == 2
+    assert main(["sim", "compare", crude, "--target", "0.9"]) == main(["sim", "report", crude]) == 2
     errors = [line for line in capsys.readouterr().err.splitlines() if "error" in line]
     assert errors == [
         "fl: error: --target does not apply to analyses",
@@ -80,5 +80,5 @@ def test_options_for_rounds_are_refused(study, capsys):
 
 
 def test_report_writes_the_table_as_csv(study, tmp_path):
-    assert main(["report", str(study[0] / "crude"), "--format", "csv", "--out", str(tmp_path)]) == 0
+    assert main(["run", "report", str(study[0] / "crude"), "--format", "csv", "--out", str(tmp_path)]) == 0
     assert (tmp_path / "report-coefficients.csv").read_bytes().decode() == study[1]["crude"].analysis_result().to_csv()

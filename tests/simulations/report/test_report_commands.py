@@ -29,7 +29,7 @@ def damaged(sweep: Path, tmp_path: Path) -> Path:
 
 
 def test_compare_prints_one_row_per_variant(sweep: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    assert fl(["sim", "compare", str(sweep), "--to", "0.2"]) == 0
+    assert fl(["sim", "compare", str(sweep), "--target", "0.2"]) == 0
     out, err = capsys.readouterr()
     header, *rows = out.splitlines()
     assert header.split("  ")[0] == "variant"
@@ -84,7 +84,7 @@ def test_damaged_or_unfinished_runs_are_reported_and_the_rest_compared(
     ("arguments", "message"),
     [
         (["--metric", "f1"], "no run measured f1"),
-        (["--to", "90"], "accuracy cannot reach 90"),
+        (["--target", "90"], "accuracy cannot reach 90"),
         (["nowhere"], "nowhere is not a journal: no such directory"),
     ],
 )

@@ -79,7 +79,7 @@ class Scenario:
         return f"distro: {options.distro}"
 
     def _record_versions(self):
-        self.shell.run("fl version; uname -srm; ssh -V")
+        self.shell.run("fl --version; uname -srm; ssh -V")
         self.shell.run(f"git -C {shlex.quote(str(ROOT))} describe --always --dirty", check=False)
         self.shell.run("for engine in docker podman buildah; do $engine --version 2>/dev/null || true; done")
 

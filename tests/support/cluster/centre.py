@@ -106,8 +106,8 @@ metadata: {{name: {NAMESPACE}, labels: {{pod-security.kubernetes.io/enforce: res
         # Readiness covers the gateway; the control plane starts a moment later.
         file = f"{HOME}/control/authorities.pem"
         self.ca.write_text(self.inside("sh", "-c", f"until [ -s {file} ]; do sleep 0.2; done; cat {file}"))
-        self.inside("fl", "user", "add", "operator", "--role", "admin", "--out", "/tmp/operator.token")
-        self.inside("fl", "user", "grant", "operator", "submit-code")
+        self.inside("fl", "server", "user", "add", "operator", "--role", "admin", "--out", "/tmp/operator.token")
+        self.inside("fl", "server", "user", "grant", "operator", "submit-code")
         token = self.inside("cat", "/tmp/operator.token")
         self.token.touch(mode=0o600)
         self.token.write_text(token)
@@ -160,7 +160,7 @@ metadata: {{name: {NAMESPACE}, labels: {{pod-security.kubernetes.io/enforce: res
 
     def invite(self, site):
         """A join token."""
-        return self.inside("fl", "site", "add", site).strip().splitlines()[-1]
+        return self.inside("fl", "server", "site", "invite", site).strip().splitlines()[-1]
 
     def wait_for_datasets(self, *sites):
         """Wait until these sites have reported their datasets, which a pod's readiness does not cover."""

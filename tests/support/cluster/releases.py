@@ -105,7 +105,7 @@ class CentreRelease(Release):
         self._signer = Laptop(directory / "signer")
 
     def install(self):
-        public_key = self._signer.fl("server", "roster", "--init").split()[-1]
+        public_key = self._signer.fl("server", "roster", "init").split()[-1]
         authority = {"publicKey": public_key}
         self._install({"addresses": [self.gateway], "rosterAuthority": authority, "image": image_values("server")})
         k3s_addons.provide_load_balancer(self.kube, self.namespace, "fl-server-gateway")

@@ -560,7 +560,7 @@ def test_the_report_counts_the_bytes_of_the_messages_and_finds_the_apps_loss(tmp
 def test_fl_privacy_spent_shows_the_epsilon_of_an_app_or_says_that_it_is_unknown(tmp_path, capsys):
     run(tmp_path / "private", secure)
     run(tmp_path / "plain", queries)
-    assert cli.run(["privacy", "spent", str(tmp_path / "private")]) == 0
+    assert cli.run(["run", "budget", str(tmp_path / "private")]) == 0
     assert "ε = 1.50" in capsys.readouterr().out
-    assert cli.run(["privacy", "spent", str(tmp_path / "plain")]) == 2
+    assert cli.run(["run", "budget", str(tmp_path / "plain")]) == 2
     assert "its privacy loss is unknown" in capsys.readouterr().err

@@ -380,5 +380,5 @@ def test_surveys_and_the_check_command_show_the_warnings(tmp_path, capsys):
         assert images().survey(Site("a", root)).rows == 6
     assert ["task.window" in warning.public for warning in found] == [True]
     (tmp_path / "run.toml").write_text('[task]\nname = "images"\nclasses = ["ill", "well"]\nsize = 8\n')
-    assert cli.run(["task", "check", str(tmp_path / "run.toml"), "--data", str(root), "--json"]) == 0
+    assert cli.run(["data", "inspect", str(tmp_path / "run.toml"), "--data", str(root), "--json"]) == 0
     assert "task.window" in str(json.loads(capsys.readouterr().out))

@@ -53,7 +53,7 @@ def test_the_error_of_the_sites_precedes_its_consequence(make_app):
 
 def test_many_metrics_do_not_displace_the_loss_and_the_accuracy(make_app, tmp_path, capsys):
     app = make_app('grid.send_and_receive(ask()); grid.send_and_receive(ask("evaluate"))', CLIENT)
-    assert cli.run(["sim", "run", str(app), "--sites", "1", "--out", str(tmp_path / "run")]) == 0
+    assert cli.run(["sim", "run", str(app), "--num-sites", "1", "--out", str(tmp_path / "run")]) == 0
     entry = load_state(tmp_path / "run").rounds[1]
     assert entry.committed.metrics["loss"] == entry.evaluated["sites"].metrics["accuracy"] == 0.5
     assert "some metrics are not recorded" in capsys.readouterr().err
@@ -72,5 +72,5 @@ def test_an_app_that_cannot_be_built_is_simulated_with_a_warning(make_app, tmp_p
     )
     with pytest.raises(ConfigError, match=f"^cannot build the Flower app in .*: .*{cause}"):
         fab.from_directory(file.parent)
-    assert cli.run(["sim", "run", str(file.parent), "--sites", "1", "--out", str(tmp_path / "run")]) == 0
+    assert cli.run(["sim", "run", str(file.parent), "--num-sites", "1", "--out", str(tmp_path / "run")]) == 0
     assert "can be simulated, but not deployed" in capsys.readouterr().err
