@@ -65,6 +65,7 @@ class AnalysisSpec(TaskSpec):
     """The properties of a task that is fitted from sums.
 
     Attributes:
+        stored_as: Its name in the digests of sites' ledgers. It never changes, also if the class moves.
         discloses: What the centre receives; see ``docs/analyses-disclosure.md``.
         sends: ``discloses`` in sentences, for a reader who is no statistician.
         title: Its name for that reader.
@@ -82,6 +83,7 @@ class AnalysisSpec(TaskSpec):
     """
 
     discloses: str
+    stored_as: str = ""
     sends: str = ""
     title: str = ""
     needs_opt_in: bool = False
@@ -100,6 +102,7 @@ class AnalysisSpec(TaskSpec):
 ANALYSES: Mapping[str, AnalysisSpec] = {
     "glm": AnalysisSpec(
         path="fl.analyses.glm:GLM",
+        stored_as="fl.analyses.glm:GLM",
         computes="A {regression} estimates how {target} depends on {columns}.",
         computes_overall="A {regression} estimates the overall level of {target}.",
         title="regression",
@@ -116,6 +119,7 @@ ANALYSES: Mapping[str, AnalysisSpec] = {
     ),
     "cox": AnalysisSpec(
         path="fl.analyses.cox:Cox",
+        stored_as="fl.analyses.cox:Cox",
         computes="A Cox regression estimates how the time ({time}) until {event} depends on {columns}.",
         title="Cox regression",
         sends="A Cox regression sends sums over the people still under observation. They can single out a person in a "
@@ -130,6 +134,7 @@ ANALYSES: Mapping[str, AnalysisSpec] = {
     ),
     "kaplan_meier": AnalysisSpec(
         path="fl.analyses.kaplan_meier:KaplanMeier",
+        stored_as="fl.analyses.kaplan_meier:KaplanMeier",
         computes="A survival curve (Kaplan-Meier) shows the time ({time}) until {event}, in steps of {step} up to "
         "{until}.",
         title="survival curves",
@@ -144,6 +149,7 @@ ANALYSES: Mapping[str, AnalysisSpec] = {
     ),
     "table_one": AnalysisSpec(
         path="fl.analyses._table_one:TableOne",
+        stored_as="fl.analyses._table_one:TableOne",
         computes="A table describes {columns} with counts, averages and quartiles.",
         title="baseline tables (Table 1)",
         sends="A descriptive table sends counts, averages and histograms for each group. A bar of a histogram, or a "
@@ -155,6 +161,7 @@ ANALYSES: Mapping[str, AnalysisSpec] = {
     ),
     "gbdt": AnalysisSpec(
         path="fl.analyses.gbdt.task:BoostedTrees",
+        stored_as="fl.analyses.gbdt.task:BoostedTrees",
         computes="Decision trees are trained to predict {target} from {columns}.",
         title="boosted trees",
         sends="Decision trees send detailed histograms. Many people are alone in a cell, which shows their outcome.",
@@ -173,6 +180,7 @@ ANALYSES: Mapping[str, AnalysisSpec] = {
     ),
     "study": AnalysisSpec(
         path="fl.analyses._study:Study",
+        stored_as="fl.analyses._study:Study",
         metrics=(),
         discloses="the sums of each of its analyses",
         why_not_private="its analyses are fitted together from exact sums",
@@ -242,6 +250,12 @@ def spec_of(task: Mapping[str, Any]) -> TaskSpec:
 def analysis_spec(name: str) -> AnalysisSpec:
     """Return the properties of a built-in analysis, or for any other name those of a custom one."""
     return ANALYSES.get(name, ANALYSIS_KINDS[CUSTOM])
+
+
+def stored_name(analysis: type) -> str:
+    """Return the name of an analysis's class in the digests of sites' ledgers."""
+    path = f"{analysis.__module__}:{analysis.__qualname__}"
+    return next((spec.stored_as for spec in ANALYSES.values() if spec.path == path), path)
 
 
 def tables_of(task: Mapping[str, Any]) -> list[Mapping[str, Any]]:

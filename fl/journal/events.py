@@ -1,6 +1,6 @@
 """The events of a run's journal, one frozen dataclass each. Workflows append them, and ``state`` replays them.
 
-An event's name in the journal is its class name in snake case, and its fields are the JSON keys. Times are in seconds.
+``KINDS`` has each event's name in the journal, and its fields are the JSON keys. Times are in seconds.
 The journal adds ``seq``, ``time`` (wall clock, UTC) and ``clock_s`` to each line. ``clock_s`` is monotonic, starts when
 the process opens the journal, and is the only source of durations.
 """
@@ -8,8 +8,6 @@ the process opens the journal, and is the only source of durations.
 from __future__ import annotations
 
 import dataclasses
-import functools
-import re
 from typing import Any
 
 from fl.config import load
@@ -34,13 +32,8 @@ class Event:
 
 
 def kind_of(cls: type[Event]) -> str:
-    """``RoundOpened`` → ``round_opened``."""
-    return _snake_case(cls.__name__.lstrip("_"))
-
-
-@functools.cache
-def _snake_case(name: str) -> str:
-    return re.sub(r"(?<!^)(?=[A-Z])", "_", name).lower()
+    """Return an event's name in the journal."""
+    return _NAMES[cls]
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -504,7 +497,49 @@ class RunEnded(Event):
     reason: str
 
 
-KINDS: dict[str, type[Event]] = {kind_of(cls): cls for cls in Event.__subclasses__()}
+KINDS: dict[str, type[Event]] = {
+    "run_created": RunCreated,
+    "run_started": RunStarted,
+    "run_suspended": RunSuspended,
+    "run_waiting": _RunWaiting,
+    "run_restored": RunRestored,
+    "tail_dropped": TailDropped,
+    "model_initialised": ModelInitialised,
+    "data_checked": DataChecked,
+    "classes_counted": ClassesCounted,
+    "sum_recorded": SumRecorded,
+    "measured": Measured,
+    "round_opened": RoundOpened,
+    "cohort_extended": CohortExtended,
+    "update_landed": UpdateLanded,
+    "stage_closed": StageClosed,
+    "sum_landed": SumLanded,
+    "privacy_paid": PrivacyPaid,
+    "update_dropped": UpdateDropped,
+    "reply_failed": ReplyFailed,
+    "site_waits": SiteWaits,
+    "reply_late": ReplyLate,
+    "round_closed": RoundClosed,
+    "round_abandoned": RoundAbandoned,
+    "round_committed": RoundCommitted,
+    "evaluation_opened": EvaluationOpened,
+    "evaluation_landed": EvaluationLanded,
+    "reply_landed": ReplyLanded,
+    "evaluated": Evaluated,
+    "site_personalised": SitePersonalised,
+    "personalised": Personalised,
+    "stopped_early": _StoppedEarly,
+    "baseline_trained": _BaselineTrained,
+    "evidence_computed": _EvidenceComputed,
+    "model_completed": ModelCompleted,
+    "rounds_planned": RoundsPlanned,
+    "rounds_discarded": RoundsDiscarded,
+    "strategy_state_saved": StrategyStateSaved,
+    "resume_disabled": ResumeDisabled,
+    "run_ended": RunEnded,
+}
+"""Each event by its name in the journal. A class may be renamed, but stored journals keep these names."""
+_NAMES = {cls: name for name, cls in KINDS.items()}
 
 
 def from_dict(kind: str, fields: dict[str, Any]) -> Event:

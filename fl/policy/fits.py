@@ -12,6 +12,7 @@ from pathlib import Path
 from fl.analyses.query import AnalysisQuery
 from fl.arrays import I64
 from fl.config import to_dict
+from fl.config._task_specs import stored_name
 from fl.policy import analysis_checks
 from fl.policy._request import DecodedRequest
 from fl.policy.data import digest_of
@@ -34,7 +35,7 @@ def record(job: DecodedRequest, answer_P: I64, path: Path) -> None:
     """
     task, site, query = job.task, job.site, job.query
     assert isinstance(query, AnalysisQuery)
-    name = f"{type(task).__module__}:{type(task).__qualname__}"
+    name = stored_name(type(task))
     specification = _digest(task=name, options=to_dict(task), split=site.split, dataset=site.access.dataset)
     key, rows = _digest(fit=query.fit), _digest(**query.read(answer_P))
     step = _digest(step=query.step, arguments=query.arguments, arrays=query.arrays)

@@ -1,0 +1,74 @@
+"""Names that stored digests, journals and pod commands contain. ``stored-names.json`` is the output of release 0.5.0.
+
+If one of these tests fails, approvals, ledgers or interrupted runs no longer match. Change the code, and not the file.
+"""
+
+import dataclasses
+import hashlib
+import importlib.util
+import json
+import pkgutil
+from pathlib import Path
+
+import pytest
+
+from fl.config import _task_specs, to_dict
+from fl.flower import signing
+from fl.journal import events
+from fl.privacy.terms import Terms
+from fl.tasks import create
+
+STORED = json.loads((Path(__file__).parent / "vectors" / "stored-names.json").read_text())
+
+
+@pytest.mark.parametrize("name", STORED["tasks"])
+def test_a_built_in_task_keeps_the_class_name_and_the_options_that_ledgers_hash(name):
+    stored = STORED["tasks"][name]
+    task = create(name, stored["given"])
+    assert type(task).__name__ == stored["class"]
+    assert json.dumps(to_dict(task), default=repr) == stored["options"]
+    if name in _task_specs.ANALYSES:
+        assert _task_specs.stored_name(type(task)) == stored["stored_as"]
+
+
+def test_an_analysis_that_moves_keeps_its_stored_name(monkeypatch):
+    moved = type("Moved", (), {"__module__": "fl.elsewhere"})
+    assert _task_specs.stored_name(moved) == "fl.elsewhere:Moved"
+    spec = dataclasses.replace(_task_specs.ANALYSES["glm"], path="fl.elsewhere:Moved")
+    monkeypatch.setitem(_task_specs.ANALYSES, "glm", spec)
+    assert _task_specs.stored_name(moved) == "fl.analyses.glm:GLM"
+
+
+def test_every_built_in_analysis_has_a_stored_name_of_its_own():
+    assert len({spec.stored_as for spec in _task_specs.ANALYSES.values()} - {""}) == len(_task_specs.ANALYSES)
+
+
+def test_the_terms_of_a_private_run_keep_their_keys():
+    terms = Terms(epsilon=1.0, delta=1e-5, answers=10, mode="local", clip=1.0, limits={})
+    assert terms.digest == hashlib.sha256(STORED["terms"].encode()).hexdigest()
+
+
+def test_every_event_keeps_its_name_and_its_fields():
+    for name, stored in STORED["events"].items():
+        assert {field.name for field in dataclasses.fields(events.KINDS[name])} >= set(stored), name
+
+
+def test_every_event_class_has_a_name_in_the_journal():
+    classes = {value for value in vars(events).values() if isinstance(value, type) and issubclass(value, events.Event)}
+    assert classes - {events.Event} == set(events.KINDS.values())
+
+
+def test_the_bundle_of_a_task_keeps_its_digest():
+    bundle = signing._task_bundle({"pyproject.toml": signing._TASK_PYPROJECT.encode(), "mine.py": b"x = 1\n"})
+    assert hashlib.sha256(bundle).hexdigest() == STORED["bundle"]
+
+
+@pytest.mark.parametrize("name", ["fl.flower.server_app:app", "fl.flower.client_app:app"])
+def test_the_apps_that_stored_bundles_name_exist(name):
+    assert name in signing._TASK_PYPROJECT
+    assert callable(pkgutil.resolve_name(name))
+
+
+@pytest.mark.parametrize("module", ["edge.runner.pod_agent", "fl.serving.__main__"])
+def test_the_commands_of_pods_exist(module):
+    assert importlib.util.find_spec(module)
