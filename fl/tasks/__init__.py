@@ -4,6 +4,7 @@
 subject; ARCHITECTURE.md lists them in the order of their imports. torch is imported only when it is needed.
 """
 
+from fl.tasks import hub as hub
 from fl.tasks.base import Site, Task
 from fl.tasks.export.serving import Input, ServingModule
 from fl.tasks.interface.hooks import TrainingHook
