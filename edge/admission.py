@@ -24,7 +24,6 @@ from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError, RefusedError
 from fl.policy.loader import Policy
-from fl.policy.site_checks import app_gap
 from fl.protocol.operations import privacy_terms
 from fl.protocol.protection import MinimumProtection
 
@@ -149,17 +148,6 @@ def _approved_access(access: DataAccess, approval: Approval, policy: Policy, req
         approved_intervals=bool(_gaps.of_intervals(policy, request)) or None,
         approved_selections=has_selections or None,  # an unset key is not sent, and older task images do not know it
     )
-
-
-def code_gap(policy: Policy, request: SiteRequest, *, is_signed: bool = False) -> str:
-    """Return why the policy does not cover a request's code, or an empty string. The text may leave the site.
-
-    Args:
-        policy: The owner's policy.
-        request: The request.
-        is_signed: Whether one of ``apps.trusted_keys`` has signed the app.
-    """
-    return app_gap(policy, request.app_digest, is_builtin=request.is_builtin, is_signed=is_signed)
 
 
 def _shares_progress(policy: Policy, request: SiteRequest) -> bool:

@@ -37,6 +37,7 @@
     usage.json           today's traffic and GPU time
     devices.json         in a cluster: requested and available GPUs
     tasks-not-isolated   present while task pods find their NetworkPolicy unenforced (edge.status._isolation)
+    refused-images.json  the task images that have failed the handshake (edge.status.refused_images)
     conformance*         the lock, socket, log and files of the conformance test (edge.status._conformance)
     *.sock               datagrams between the link, the runner and fl site run
     *.standby            present while that process is stopped (edge.spool._standby)

@@ -241,7 +241,7 @@ def _handle_notifications(
             status.refuse(refused, int(notification.get("run", 0)), until_s)
         if isinstance(reason := notification.get("pod_lost"), str):
             status.crash("task pod", f"was lost: {reason}", is_hang=bool(notification.get("is_hang")))
-        if notification.keys() & {"pending", "crashes", "isolation", "pending_pod"}:
+        if notification.keys() & {"pending", "crashes", "isolation", "pending_pod", "refused_images"}:
             status.change()
         if isinstance(digest := notification.get("wanted"), str):
             files.prefetch(str(notification.get("message")), digest)

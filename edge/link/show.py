@@ -14,7 +14,7 @@ from edge.link._site_status import SiteStatus
 from edge.link.status import _NO_SPACE, read
 from edge.reports import policy_report
 from edge.spool import _standby
-from edge.status import _isolation, _kept, _round_times, crashes, devices, pod_usage, probe
+from edge.status import _isolation, _kept, _round_times, crashes, devices, pod_usage, probe, refused_images
 from fl.config import to_dict
 from fl.config._records import as_record
 from fl.console import human_bytes, human_seconds
@@ -63,6 +63,8 @@ def status_now(home: Home, now_s: float | None = None) -> dict[str, Any]:
         status = {**status, "paused_since_s": paused_s}
     if _isolation.is_unenforced(home, site):
         warnings.append(f"{_isolation.UNENFORCED}; {_isolation.FIX}")
+    for image, reason in refused_images.read(home, site).items():
+        warnings.append(f"the image {image} is refused: {reason}")
     if site.notify:
         from edge.status import _deliveries
 

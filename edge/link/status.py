@@ -26,7 +26,7 @@ from edge.home import Home, SiteFile
 from edge.link import _upkeep
 from edge.link._site_status import Failure, LinkStatus, OutboxStatus, UsageToday
 from edge.spool import _standby
-from edge.status import _isolation, _pending_pod, crashes, devices
+from edge.status import _isolation, _pending_pod, crashes, devices, refused_images
 from fl.config._project import manifest
 from fl.errors import FLError
 from fl.link import link_pb2, waits
@@ -317,6 +317,7 @@ class Status:
             clock_ahead_s=-round(self.centre.channel.clock_offset_s),
             lacks_room=bool(_pending_pod.read(self.home).by_reservation),
             lacks_task_isolation=_isolation.is_unenforced(self.home, self.site),
+            has_refused_image=bool(refused_images.read(self.home, self.site)),
         )
 
     async def _logged_report(self) -> link_pb2.SiteReport:

@@ -194,8 +194,7 @@ class Answerer:
             watch.beat()
             if work:
                 work.check_if_due()
-            if delete_copy := getattr(self._executor, "delete_working_copy", None):
-                self._kept_runs.review_copies(admitted.step.run, delete_copy)
+            self._kept_runs.review_copies(admitted.step.run, self._executor.delete_working_copy)
 
         step = admitted.step
         work = oversight.work_directory(step)

@@ -33,7 +33,7 @@ ASK_EVERY_S = 5.0
 ASK_DIRECT_EVERY_S = 60.0
 ASK_POSTPONED_EVERY_S = 15.0
 UNCONFIRMED_S = 300.0
-"""How long a run is kept on the SuperLink route if the centre does not confirm it, as one before 0.4.0 cannot."""
+"""How long a run is kept on the SuperLink route if the centre does not confirm it, such as during an outage."""
 STORE_EVERY_S = 10.0
 """The held GPU time that a crash can lose."""
 WITHDRAWN = "its approval or its dataset has changed"

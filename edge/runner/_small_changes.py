@@ -99,13 +99,7 @@ class ChangeCheck:
             raise self._error
         history, report = self._history, self._report
         if history is None or report is None:
-            if release is None:
-                return f"the task failed before it had checked the site's data for {KEY}; see the site's log"
-            raise RefusedError(
-                f"the site's task image is too old for {KEY}",
-                hint="its owner must upgrade it (tasks.image in the Helm chart)",
-                code="outdated_image",
-            )
+            return f"the task failed before it had checked the site's data for {KEY}; see the site's log"
         if not report.is_stable:
             return UNSTABLE
         offered = {normalise(name) for name in self._offered_columns()}

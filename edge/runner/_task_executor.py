@@ -16,8 +16,7 @@ from fl.protocol.requirements import Report
 class TaskExecutor(Protocol):
     """Runs the app for a task: in a forked process (``warm.executor``) or a pod (``pods.executor``).
 
-    Two more methods are optional. ``delete_working_copy(run)`` is safe during another run's task, unlike ``release``.
-    ``data_version`` describes the dataset's files if the runner cannot see them.
+    The pod executor also has ``data_version``, because its runner cannot see the dataset's files.
     """
 
     gpu_s: float
@@ -64,6 +63,9 @@ class TaskExecutor(Protocol):
 
     def release(self, *, run: str | None = None) -> None:
         """End the process and free the GPU that are kept for a run (``RunStep.run``), if any; by default, for all."""
+
+    def delete_working_copy(self, run: str) -> None:
+        """Delete a run's copy of its project. Unlike ``release``, this is safe during another run's task."""
 
     def idle(self) -> None:
         """Do housekeeping between tasks. Called every few seconds, and when ``fileno`` is readable."""

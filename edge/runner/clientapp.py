@@ -25,7 +25,6 @@ from flwr.clientapp import ClientApp
 from edge.request import SiteRequest
 from edge.runner import _app_directory
 from fl import disclosure
-from fl.arrays import ArrayFile
 from fl.config._project import manifest
 from fl.config.toml import parse_toml
 from fl.errors import ConfigError, TaskError
@@ -258,33 +257,6 @@ def write_input(writer: task_file.Writer, task: Task, context: bytes, folder: st
     writer.add("context", context)
     if folder:
         writer.add("folder", folder.encode())
-
-
-def embed_model(received: Path, whole: Path) -> None:
-    """Copy an input file, embedding the attached model in the message, as pods of release 43af465 expect.
-
-    Args:
-        received: Input file with a message from a run file's ServerApp.
-        whole: The file to write.
-
-    Raises:
-        StorageError: If the write fails.
-    """
-    pieces = dict(task_file.read(received))
-    writer = task_file.Writer(whole)
-    for name in ("task", "context"):
-        writer.add(name, pieces[name])
-    message_id = Task.from_json(json.loads(pieces.pop("task"))).message_id
-    del pieces["context"]
-    message = messages.assemble_message(message_id, {name.removeprefix(OBJECT): data for name, data in pieces.items()})
-    message.metadata.group_id = messages.with_file(message.metadata.group_id, "")
-    with ArrayFile(task_file.attachment_path(received)) as model:
-        records.embed_model(message.content, records.pack(model.arrays(), model.release))
-    parts = messages.split_message(message)
-    for object_id, piece in parts.objects.items():
-        # Keep the original message id, because the reply must refer to the message that SuperLink has.
-        writer.add(OBJECT + (message_id if object_id == parts.tree.object_id else object_id), piece.deflate())
-    writer.finish()
 
 
 def load(reference: str, directory: Path) -> ClientApp:

@@ -64,11 +64,6 @@ def command(home: Path, runtime_api: str, preload: Sequence[str] = PRELOAD) -> l
     return [*argv, "--preload", ",".join(preload)]
 
 
-IGNORED_OPTIONS = ("secret-file", "policy", "pods", "threads", "memory-mib", "time-s", "cpu-s", "warm-apps")
-"""Options of release 0.1.0, which duplicated the site's files. They are accepted and ignored, because a supervisor of
-that release may start this runner after an in-place upgrade."""
-
-
 def parse(arguments: Sequence[str]) -> RunnerArguments:
     """Parse and validate the arguments.
 
@@ -79,9 +74,6 @@ def parse(arguments: Sequence[str]) -> RunnerArguments:
     parser.add_argument("--home", type=Path, required=True, help="site state directory, with site.toml")
     parser.add_argument("--runtime-api", required=True, help="host:port of the SuperNode's Runtime API")
     parser.add_argument("--preload", default=",".join(PRELOAD), help="modules to import before any task")
-    for name in IGNORED_OPTIONS:
-        parser.add_argument(f"--{name}", help=argparse.SUPPRESS)
-    parser.add_argument("--late", action="store_true", help=argparse.SUPPRESS)
     args = parser.parse_args(arguments)
     return RunnerArguments(
         home=Home(args.home.resolve()),

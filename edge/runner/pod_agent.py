@@ -1,4 +1,4 @@
-"""``python -m edge.runner.pod_agent``: the entry point of task pods, stable across releases; see ``pods.agent``."""
+"""``python -m edge.runner.pod_agent``: the entry point of task pods, which must never move; see ``pods.agent``."""
 
 import sys
 

@@ -36,7 +36,7 @@ class RunStep:
     needs_data: bool = True
     """False for a stage of secure aggregation that only handles keys, and so needs neither a GPU nor kept data."""
     is_ping: bool = False
-    """Whether it only asks for the site's capabilities."""
+    """Whether it is a ping, which reads no data."""
     asks_requirements: bool = False
     """Whether it is a ping that the runner answers, with the bundle's unmet requirements."""
     is_cpu_only: bool = False

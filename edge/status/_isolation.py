@@ -14,7 +14,7 @@ FIX = (
     "and check the chart's networkPolicy.enabled and networkPolicy.taskEgress"
 )
 UNKNOWN = "the task pod did not test its isolation"
-UNKNOWN_FIX = "use the chart and the task image of the site's release; without the chart, set probe_port in pods.toml"
+UNKNOWN_FIX = "use the chart of the site's release; without the chart, set probe_port in pods.toml"
 
 
 def is_unenforced(home: Home, site: SiteFile) -> bool:

@@ -210,13 +210,6 @@ def read_state_ref(content: RecordDict) -> StateRef | None:
         raise MalformedRecordError(f"the reference to the site's state is invalid: {err}") from err
 
 
-def embed_model(content: RecordDict, model: Packed) -> None:
-    """Embed the attached model in a request, for a task process that does not support files."""
-    request = content.config_records["request"]
-    request.pop(FILES, None)
-    request[LAYOUT], content["model"] = model.layout, model.packs
-
-
 def accepts_files(content: RecordDict) -> bool:
     """Return whether the centre that sent a request accepts arrays as files."""
     request = content.config_records.get("request")

@@ -154,6 +154,8 @@ class SiteReport:
     """Whether ``policy.toml`` exists; ``None`` from a site that does not report it."""
     lacks_task_isolation: bool = dataclasses.field(default=False, kw_only=True)
     """Whether the site's latest task pod found that the cluster does not enforce its NetworkPolicy."""
+    has_refused_image: bool = dataclasses.field(default=False, kw_only=True)
+    """Whether the site's runner has refused one of its task images at the handshake."""
     clock_ahead_s: int = dataclasses.field(default=0, kw_only=True)
     """The site's clock minus the centre's; 0 from a site that does not report it."""
     approval_ends_s: float = dataclasses.field(default=0.0, kw_only=True)
@@ -215,6 +217,7 @@ def from_json(text: str) -> SiteReport:
             values["serving"] = serving_report.parse(values["serving"])
         values["ledger_marks"] = {str(budget): str(mark) for budget, mark in values.get("ledger_marks", {}).items()}
         values["has_approvals"] = bool(values.get("has_approvals"))
+        values["has_refused_image"] = bool(values.get("has_refused_image"))
         values["lacks_task_isolation"] = bool(values.get("lacks_task_isolation"))
         values["clock_ahead_s"] = int(values.get("clock_ahead_s", 0))
         if abs(values["clock_ahead_s"]) >= MAX_UNIX_TIME_S:

@@ -26,7 +26,7 @@ class PodLedger(Ledger):
         with self._locked():
             try:
                 state = self._read()
-            except NewerLedgerError:  # the pod's release may be able to read it
+            except NewerLedgerError:  # the pod then refuses private work with the same error
                 return {path.name: path.read_bytes() for path in (self.path, self._head) if path.exists()}
             except RefusedError:  # the pod then refuses private work only
                 return {self._head.name: b"damaged"}

@@ -10,3 +10,18 @@ REVISION = 2
 """Raise this with each change to a request, to a reply, or to what a site computes for a request."""
 UNSTATED_REVISION = 1
 """The revision of a peer that states none, which is every release up to 0.5.0."""
+
+
+def task_pod_refusal(*, pod: int, runner: int) -> str:
+    """Return why a task pod and its runner cannot work together, or an empty string. The text may leave the site."""
+    if pod < runner:
+        return (
+            f"the site's task image is outdated (revision {pod}, but the site has {runner}); "
+            "its owner must upgrade it (tasks.image in the Helm chart, or image in pods.toml)"
+        )
+    if pod > runner:
+        return (
+            f"the site is older than its task image (revision {runner}, but the image has {pod}); "
+            "its owner must upgrade the site (image in the Helm chart), or take tasks.image back"
+        )
+    return ""

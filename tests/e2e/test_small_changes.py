@@ -118,11 +118,18 @@ def test_a_change_between_the_secure_stages_holds_the_masked_vector(tmp_path, mo
         assert rows_of(centre, journal) == 239
 
 
-def test_an_older_task_image_answers_no_analysis(tmp_path, monkeypatch):
-    python = old_release.install(tmp_path / "released", "4733e675")
+def test_an_outdated_task_image_answers_no_analysis_and_the_operator_sees_why(tmp_path, monkeypatch):
+    python = old_release.install(tmp_path / "released", "f28274a1")
     with federation(tmp_path, monkeypatch, ["oslo"]) as (centre, pods):
         pods.command = lambda name, argv: [word.replace(sys.executable, f"{python} -P") for word in argv]
         journal = start(centre, round={"min_online": 1})
         approve(centre, "oslo")
         ended = centre.wait(lambda: load_state(journal).ended, "the run")
-        assert "task image is too old for approvals.hold_small_changes" in str(ended)
+        assert "task image is outdated" in str(ended)
+        assert "tasks.image" in str(ended)
+        assert len(pods.created) == 1
+
+        def shown():
+            return fl("server", "site", "show", "oslo", home=centre.home.path).stdout
+
+        centre.wait(lambda: "its task image is refused" in " ".join(shown().split()), "the site's report")

@@ -4,7 +4,6 @@ import threading
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from edge import admission
 from edge.home import Home
 from edge.request import SiteRequest
 from edge.status.usage import Usage
@@ -13,6 +12,7 @@ from fl.policy import loader, reloading, site_checks, templates
 from fl.policy.loader import UNUSABLE, Policy
 from fl.policy.owner_policy import OwnerPolicy
 from fl.policy.signatures import PINNED
+from fl.policy.site_checks import app_gap
 from fl.policy.templates import FIRST_POLICY, SAFE_POLICY
 from fl.protocol.study import Study
 from tests.support.errors import raises_error
@@ -206,6 +206,12 @@ def request(digest="cd" * 32, **facts):
 
 
 LISTED = f'[apps]\nallow = ["{DIGEST}"]\n'
+
+
+def code_gap(found, asked, is_signed=False):
+    return app_gap(found, asked.app_digest, is_builtin=asked.is_builtin, is_signed=is_signed)
+
+
 PROTECTIONS = {
     "[privacy]\nrequired = true": "privacy.required",
     "[secagg]\nprivacy_required = true": "privacy.required",
@@ -217,13 +223,13 @@ PROTECTIONS = {
 
 @pytest.mark.parametrize(("table", "key"), PROTECTIONS.items())
 def test_a_required_protection_refuses_unlisted_custom_code_only_under_version_2(tmp_path, table, key):
-    assert admission.code_gap(policy(tmp_path, table), request()) == ""
+    assert code_gap(policy(tmp_path, table), request()) == ""
     found = policy(tmp_path, f"version = 2\n{table}")
-    gap = admission.code_gap(found, request(is_run_file=True))
+    gap = code_gap(found, request(is_run_file=True))
     assert f"bypass {key}, and the app {'cd' * 32} is not in apps.allow" in gap
-    assert admission.code_gap(found, request(is_builtin=True)) == ""
-    assert admission.code_gap(found, request(), is_signed=True) == ""
-    assert admission.code_gap(policy(tmp_path, f"version = 2\n{LISTED}{table}"), request(DIGEST)) == ""
+    assert code_gap(found, request(is_builtin=True)) == ""
+    assert code_gap(found, request(), is_signed=True) == ""
+    assert code_gap(policy(tmp_path, f"version = 2\n{LISTED}{table}"), request(DIGEST)) == ""
 
 
 @pytest.mark.parametrize(
@@ -240,8 +246,8 @@ def test_a_required_protection_refuses_unlisted_custom_code_only_under_version_2
 )
 def test_built_in_tasks_and_custom_code_are_allowed_separately(tmp_path, text, builtin, custom):
     found = policy(tmp_path, text)
-    assert (admission.code_gap(found, request(is_builtin=True)) == "") == builtin
-    assert (admission.code_gap(found, request()) == "") == custom == found.allows_any_code
+    assert (code_gap(found, request(is_builtin=True)) == "") == builtin
+    assert (code_gap(found, request()) == "") == custom == found.allows_any_code
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""The ClientApp of the conformance test. It is sent in a bundle, so it must also work in an older task image."""
+"""The ClientApp of the conformance test. It is sent in a bundle, like any other app."""
 
 from __future__ import annotations
 
@@ -73,11 +73,9 @@ def _describe_permissions(path: str) -> str:
 
 
 def _try_training(*, requires_gpu: bool) -> list[dict[str, Any]]:
-    """Return the results of the image's self-test; none if the image is too old for it, or is only for analyses."""
+    """Return the results of the image's self-test; none if the image is only for analyses."""
     if not requires_gpu and importlib.util.find_spec("torch") is None:
         return []
-    try:
-        from edge.status import selftest
-    except ImportError:
-        return []
+    from edge.status import selftest
+
     return [dataclasses.asdict(check) for check in selftest.run(require_gpu=requires_gpu)]

@@ -145,14 +145,11 @@ class Conformance:
             results = self._ask(question)["training"]
         except NoReplyError as err:
             return err.as_check("gpu")
-        upgrade = "use a task image of the site's release, with torch"
         if not results:
-            return Check("gpu", "skipped", "tasks have no self-test or no torch", upgrade)
+            return Check("gpu", "skipped", "tasks have no torch", "use a task image with torch")
         check = _summarise_training("gpu", results)
         if check.status == "failed" and any(phrase in check.detail for phrase in BUSY_GPU_ERRORS):
             return Check("gpu", "skipped", f"the GPU is busy: {check.detail}", TRY_WHEN_IDLE)
-        if check.status == "ok" and "outer product" not in check.values:
-            return Check("gpu", "warning", "the task image trains, but is too old to check an outer product", upgrade)
         return check
 
     def _ask(self, question: Question) -> dict[str, Any]:

@@ -193,6 +193,8 @@ class PodTarget:
 
     def suggest_fix(self) -> str:
         """Return what to do about a task that did not reply."""
+        if self._executor.is_image_refused:
+            return f"replace {self._config.image} with the task image of the site's release"
         problem = self._executor.problem
         if problem and problem.is_image:
             return f"import {self._config.image} on the node, or correct the chart's tasks.image and data"

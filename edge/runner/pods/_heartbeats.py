@@ -1,7 +1,7 @@
 """What the heartbeats of a task's pod have reported. Their content is untrusted.
 
 A heartbeat has ``is_starting``, ``fraction``, the task's new ``output`` and a ``sequence`` number, which a repeated
-request keeps. Images of earlier releases send none of these.
+request keeps.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ class Heartbeats:
 
     def __init__(self) -> None:
         self.is_running = False
-        """Whether the app's code runs. With an image of an earlier release, the first heartbeat counts as that."""
+        """Whether the app's code runs."""
         self.fraction: float | None = None
         self._outputs = collections.deque[str](maxlen=MAX_UNREAD)
         self._sequence: object = None

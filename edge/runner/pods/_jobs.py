@@ -15,7 +15,6 @@ from edge.runner.pods import _base_files, _work_files, secagg_files, state_files
 from edge.runner.pods._pod import PodTask
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.endpoint import Job
-from fl.data.access import DataAccess
 from fl.flower import records
 from fl.flower.wire import messages
 from fl.link import task_file
@@ -50,7 +49,7 @@ class Jobs:
         workload = task.workload
         inputs = {"bundle": self.work / "bundle.fab", "received": task.received, "secagg": self.work / "secagg.out"}
         inputs["bundle"].write_bytes(workload.app.bundle)
-        secagg_files.pack(self.secagg, inputs["secagg"], as_excerpts=True)
+        secagg_files.pack(self.secagg, inputs["secagg"])
         if (model := task_file.attachment_path(task.received)).exists():
             inputs["model"] = model
         if task.state:
@@ -72,8 +71,6 @@ class Jobs:
         order = self.settings | {
             "digest": workload.app.digest,
             "task": workload.app.task,
-            "project": bool(workload.app.project and workload.app.project.needs_site_support),
-            "project_format": workload.app.project.format if workload.app.project else 0,
             "limits": dataclasses.asdict(dataclasses.replace(self.limits, time_s=left_s)),
             "gpu_left_s": task.gpu_left_s,
             "check": task.is_check,
@@ -86,15 +83,7 @@ class Jobs:
             "keep_loaded": task.keep_loaded,
             "step": dataclasses.asdict(task.step) if task.step else None,
         }
-        is_restricted = workload.dataset_path is not None or workload.access != DataAccess()
-        return Job(
-            number=next(self.numbers),
-            order=order,
-            inputs=inputs,
-            outputs=outputs,
-            needs_owner_controls=is_restricted,
-            secagg=self.secagg,
-        )
+        return Job(number=next(self.numbers), order=order, inputs=inputs, outputs=outputs)
 
     def store(self, job: Job, task: PodTask) -> None:
         """Durably store the site state and the ledgers that the pod has uploaded."""

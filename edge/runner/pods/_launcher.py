@@ -13,10 +13,11 @@ from typing import Any
 
 from edge.home import Home
 from edge.runner.pods import _network_probe, _timing, secagg_files, spec
-from edge.runner.pods._pod import Kind, Pod, PodTask
+from edge.runner.pods._pod import FailedError, Kind, Pod, PodTask
 from edge.runner.pods.cluster import Cluster
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.endpoint import Endpoint
+from edge.runner.pods.image_refusals import ImageRefusals
 from edge.runner.pods.sizing import Requests
 from edge.runner.pods.spec import Owner, PodParameters
 from edge.status import _isolation
@@ -45,6 +46,9 @@ class Launcher:
     site_has_gpu: bool
     """Whether real tasks have a GPU. The conformance test has another ``config``."""
     say: Callable[[str], None]
+    refusals: ImageRefusals
+    retries_refused_images: bool = False
+    """True for the conformance test, with which the owner checks an image again."""
     is_isolated: bool | None = None
     """The result of the latest pod's probe."""
 
@@ -52,9 +56,12 @@ class Launcher:
         sample_pod(self.config, str(self.home))  # an invalid patch fails the runner's start, and not each task
 
     def create(self, task: PodTask, kind: Kind, requests: Requests, submit: Submit = lambda call: call()) -> Pod:
-        """Create a pod and its Secret."""
+        """Create a pod and its Secret. Raises ``FailedError`` instead if its image has been refused."""
         workload = task.workload
         config = self._config_for(task, kind, requests)
+        refusal = self.refusals.reason(config.image)
+        if refusal and not self.retries_refused_images:
+            raise FailedError(refusal)
         lifetime_s = self.time_s + _timing.GRACE_S + config.start_within_s
         if config.idle_timeout_s or kind is not Kind.FULL:
             lifetime_s += _timing.WARM_LIFE_S
@@ -76,6 +83,7 @@ class Launcher:
         is_sized = kind is Kind.FULL and requests != self.config.requests
         pod = Pod(
             name=parameters.name,
+            image=config.image,
             workload=workload,
             session=self.endpoint.seat(),
             dies_at=time.monotonic() + lifetime_s,
@@ -124,8 +132,17 @@ class Launcher:
                 raise
             return {"status": {"phase": "Unknown"}}
 
+    def check_handshake(self, pod: Pod) -> None:
+        """Record the result of a new pod's handshake, and raise ``FailedError`` if its image is refused."""
+        refusal = pod.session.refusal
+        if refusal is not None and not pod.has_shaken_hands:
+            pod.has_shaken_hands = True
+            self.refusals.record(pod.image, refusal)
+        if refusal:
+            raise FailedError(refusal)
+
     def note_isolation(self, pod: Pod) -> None:
-        """Record the result of a new pod's probe, which arrives with its first request."""
+        """Record the result of a new pod's probe, which arrives with its first poll."""
         if pod.has_called or pod.session.last_request_at is None:
             return
         pod.has_called = True

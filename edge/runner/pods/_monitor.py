@@ -117,6 +117,7 @@ class Monitor:
         report_progress = _progress.throttled(lambda: task.on_progress(job._heartbeats.fraction))
         while job.outcome is None:
             pod.session.wait(job, _timing.TICK_S)
+            self._launcher.check_handshake(pod)
             self._launcher.note_isolation(pod)
             self.log_output(job._heartbeats.take_output())
             task.beat()
@@ -129,6 +130,7 @@ class Monitor:
                 continue
             poll_at = now + (_timing.POLL_STARTING_S if job.taken_at is None else _timing.POLL_RUNNING_S)
             found = self._launcher.read(pod, has_task=job.taken_at is not None)
+            self._launcher.check_handshake(pod)  # a refused pod exits, which would look like a loss
             problem = failures.diagnose(found)
             awaited = self._note_problem(task, pod.kind, problem)
             self._check_requests(pod, task, problem, now - offered)
@@ -157,7 +159,7 @@ class Monitor:
         self._launcher.note_isolation(pod)
         self.problem = None
         outcome = _jobs.outcome_of(job, task)
-        if job.taken_at is None:  # the pod is too old for the task, or could not download it
+        if job.taken_at is None:  # the pod is not isolated, or could not download the task
             raise FailedError(outcome.failure)
         return outcome
 

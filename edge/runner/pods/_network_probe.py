@@ -1,7 +1,7 @@
 """Tests whether the cluster enforces a task pod's NetworkPolicy, before any app runs in the pod.
 
 The runner listens on a second port, which its ingress rule allows and the pod's egress rule denies. The pod finds that
-port in its Secret, tries it, and lists the result among its capabilities. It probes no other address.
+port in its Secret, tries it, and states the result in its first poll. It probes no other address.
 """
 
 from __future__ import annotations

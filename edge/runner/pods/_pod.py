@@ -118,6 +118,7 @@ class Pod:
     """A task pod created by this runner."""
 
     name: str
+    image: str
     workload: Workload
     session: PodSession
     dies_at: float
@@ -144,8 +145,10 @@ class Pod:
     """Monotonic time of the last task of each run that has used the pod recently."""
     outdated_at: float | None = None
     """Monotonic time since which other requests are wanted."""
+    has_shaken_hands: bool = False
+    """Whether the executor has seen the result of its handshake."""
     has_called: bool = False
-    """Whether the executor has seen its first request."""
+    """Whether the executor has seen its first poll."""
 
     def note_unscheduled(self) -> None:
         """Start its lifetime again, because Kubernetes counts ``activeDeadlineSeconds`` only on a node."""

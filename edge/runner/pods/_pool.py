@@ -15,7 +15,7 @@ import time
 
 from edge.runner.pods import _timing, failures
 from edge.runner.pods._launcher import Launcher, Submit
-from edge.runner.pods._pod import Kind, Pod, PodTask, node_of
+from edge.runner.pods._pod import FailedError, Kind, Pod, PodTask, node_of
 from edge.runner.pods.config import DEFAULT_IDLE_S
 from edge.runner.pods.sizing import Requests, Sizer
 from fl.errors import FLError, RefusedError
@@ -196,6 +196,8 @@ class Pool:
                 self.replacement = self._launcher.create(task, Kind.FULL, wanted)
                 self._replaced = pod
                 self.pods = [*self.pods, self.replacement]
+            except FailedError as err:
+                self._launcher.say(f"the pod {pod.name} gets no replacement with other requests: {err}")
             except FLError as err:
                 self._launcher.say(f"the pod {pod.name} gets no replacement with other requests: {err.message}")
                 if isinstance(err, RefusedError) and wanted != self._config.requests:

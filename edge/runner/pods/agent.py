@@ -8,6 +8,7 @@ Tasks arrive over HTTPS instead of from a SuperNode. The pod's only token is for
 from __future__ import annotations
 
 import argparse
+import contextlib
 import dataclasses
 import functools
 import itertools
@@ -48,6 +49,8 @@ from fl.tasks.weights._sent_base.cache import Cache  # noqa: E402
 from fl.worker.state_store import DirectoryStore  # noqa: E402
 
 HEARTBEAT_S = 2.0
+TERMINATION_LOG = "/dev/termination-log"
+"""Kubernetes copies this file to the status of a container that has ended."""
 
 
 class Agent:
@@ -60,9 +63,9 @@ class Agent:
         log: The pod's log.
     """
 
-    def __init__(self, runner: RunnerClient, base: Channel, work: Path, log: AgentLog | None = None) -> None:
+    def __init__(self, runner: RunnerClient, base: Channel, work: Path, log: AgentLog) -> None:
         self._runner = runner
-        self._log = log or AgentLog(work)
+        self._log = log
         self._base = base
         self._zygotes = Zygotes(base, PRELOAD, 1, console.say)
         self._work = work
@@ -146,7 +149,7 @@ class Agent:
                 app = dataclasses.replace(app, task=order.get("task", ""))
                 self._log.say(f"task {number}: started")
                 self._progress = {"is_starting": True}
-                beat = functools.partial(self._beat, number, sends_output=bool(order.get("live_output")))
+                beat = functools.partial(self._beat, number)
                 if order.get("check"):
                     reply_file.touch()
                     if not order.get("data_version"):
@@ -232,12 +235,10 @@ class Agent:
     def _note_progress(self, fraction: float | None) -> None:
         self._progress = {"fraction": fraction}
 
-    def _beat(self, number: int, *, sends_output: bool) -> None:
+    def _beat(self, number: int) -> None:
         self._meter.sample_if_due()
         if time.monotonic() > self._beat_at:
-            body = dict(self._progress)
-            if sends_output:  # a runner of an earlier release reads only the outcome's output
-                body |= {"output": self._log.take_output(), "sequence": next(self._sequence)}
+            body = self._progress | {"output": self._log.take_output(), "sequence": next(self._sequence)}
             self._runner.post_status(number, "alive", body)
             self._beat_at = time.monotonic() + HEARTBEAT_S
 
@@ -253,11 +254,7 @@ def _data_version(message_file: Path) -> str | None:
 
 
 def _step_of(order: dict[str, Any]) -> RunStep | None:
-    """Return the task's place in its run. An earlier runner sends none, and a later one may send more fields."""
-    if not order.get("step"):
-        return None
-    known = {field.name for field in dataclasses.fields(RunStep)}
-    return RunStep(**{name: value for name, value in order["step"].items() if name in known})
+    return RunStep(**order["step"]) if order.get("step") else None
 
 
 def main() -> int:
@@ -272,9 +269,24 @@ def main() -> int:
     os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
     log = AgentLog(options.work)
     log.capture_output()
+    try:
+        RunnerClient(options.address, options.secrets).shake_hands()
+    except OrphanedError as err:
+        log.say(f"the pod is exiting: {err}")
+        return 0
+    except RefusedError as err:
+        _report_refusal(err.message, log)
+        return err.exit_status  # the runner does not retry a pod that has failed
     _nvml_check.enable()
     fork_and_serve(functools.partial(_serve, options, log), given)
     return 0
+
+
+def _report_refusal(reason: str, log: AgentLog) -> None:
+    """Tell the owner, also through the runner's log, because the runner deletes the pod with its log."""
+    log.say(f"the pod is exiting: {reason}", level="error")
+    with contextlib.suppress(OSError), open(TERMINATION_LOG, "r+") as file:
+        file.write(reason)
 
 
 def _serve(options: argparse.Namespace, log: AgentLog, base: Channel) -> None:

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import email.message
 import http.client
 import json
 import os
+import re
 import shutil
 import ssl
 import time
@@ -14,25 +16,19 @@ from pathlib import Path
 from typing import Any
 
 from edge.runner.pods import _network_probe
+from fl.errors import RefusedError
+from fl.protocol import handshake
 
 ORPHANED_S = 60.0
 """The pod exits if it cannot reach the runner for this long."""
 CALL_S = 40.0
 SERVER_NAME = "localhost"
 """The name in the endpoint's certificate, regardless of its address. The pinned CA alone authenticates it."""
-CAPABILITIES_HEADER = "Fedfleet-Capabilities"
-OWNER_CONTROLS = "owner-controls"
-"""The capability of an image that enforces a dataset's restrictions and a version 2 policy."""
-REQUIREMENTS = "requirements"
-"""The capability of an image that reports on an app's requirements, and installs them from a wheelhouse."""
-_KEEPS_PROCESSES = "keeps-processes"
-"""The capability of an image that keeps a run's process, and understands the order to release it."""
-_PROJECTS = "projects"
-"""The capability of an image that runs a project with listed files, requirements or a ``src/`` layout."""
-_SCRIPTS = "scripts"
-"""The capability of an image that runs scripts, and receives work directories."""
-_LEDGER_EXCERPTS = "ledger-excerpts"
-"""The capability of an image that needs only the totals of the privacy ledgers."""
+HANDSHAKE_PATH = "/v1/revision"
+REVISION_HEADER = "Fedfleet-Revision"
+"""In each request and each response; see ``fl.protocol.handshake``."""
+ISOLATION_HEADER = "Fedfleet-Isolation"
+"""The result of ``_network_probe``."""
 
 _Body = Path | dict[str, Any] | None
 
@@ -43,6 +39,12 @@ class TaskCancelledError(Exception):
 
 class OrphanedError(Exception):
     """The runner is unreachable."""
+
+
+def revision_in(headers: email.message.Message) -> int:
+    """Return the revision that a request or response states."""
+    stated = headers.get(REVISION_HEADER, "")
+    return int(stated) if re.fullmatch("[0-9]{1,9}", stated) else handshake.UNSTATED_REVISION
 
 
 class RunnerClient:
@@ -61,13 +63,26 @@ class RunnerClient:
         self._tls.minimum_version = ssl.TLSVersion.TLSv1_3
         self._connection: http.client.HTTPConnection | None = None
         self._secrets = secrets
-        self._capabilities = [OWNER_CONTROLS, REQUIREMENTS, _PROJECTS, _KEEPS_PROCESSES, _LEDGER_EXCERPTS, _SCRIPTS]
+        self._headers = {"Authorization": f"Bearer {self._token}", REVISION_HEADER: str(handshake.REVISION)}
+
+    def shake_hands(self) -> None:
+        """Exchange revisions with the runner, and close the connection.
+
+        Raises:
+            RefusedError: If the revisions differ.
+            OrphanedError: If the runner is unreachable.
+        """
+        response = self._request("GET", HANDSHAKE_PATH)
+        self._close()
+        refusal = handshake.task_pod_refusal(pod=handshake.REVISION, runner=revision_in(response.headers))
+        if refusal:
+            raise RefusedError(refusal)
 
     def probe_isolation(self) -> None:
-        """Test the pod's NetworkPolicy. Call it before ``ask``, because the runner trusts only the first request."""
+        """Test the pod's NetworkPolicy. Call it before ``ask``, because the runner trusts only the first poll."""
         result = _network_probe.probe(self._host.strip("[]"), self._port, self._secrets, ORPHANED_S)
         if result:
-            self._capabilities.append(result)
+            self._headers[ISOLATION_HEADER] = result
 
     def ask(self) -> dict[str, Any] | None:
         """Long-poll for the next task; return ``None`` if there is none yet.
@@ -97,18 +112,20 @@ class RunnerClient:
         with self._call("POST", f"/v1/task/{number}/{name}", body or {}) as response:
             response.read()
 
-    @contextlib.contextmanager
-    def _call(self, method: str, path: str, body: _Body = None) -> Iterator[http.client.HTTPResponse]:
+    def _request(self, method: str, path: str, body: _Body = None) -> http.client.HTTPResponse:
         deadline = time.monotonic() + ORPHANED_S
         while True:
             try:
-                response = self._once(method, path, body)
-                break
+                return self._once(method, path, body)
             except (OSError, http.client.HTTPException) as err:
                 self._close()
                 if time.monotonic() > deadline:
                     raise OrphanedError(f"the runner does not answer: {err}") from err
                 time.sleep(0.5)
+
+    @contextlib.contextmanager
+    def _call(self, method: str, path: str, body: _Body = None) -> Iterator[http.client.HTTPResponse]:
+        response = self._request(method, path, body)
         if response.status == 410:
             self._close()
             raise TaskCancelledError("cancelled by the runner")
@@ -123,7 +140,7 @@ class RunnerClient:
 
     def _once(self, method: str, path: str, body: _Body) -> http.client.HTTPResponse:
         connection = self._connect()
-        headers = {"Authorization": f"Bearer {self._token}", CAPABILITIES_HEADER: ",".join(self._capabilities)}
+        headers = dict(self._headers)
         if isinstance(body, Path):
             with body.open("rb") as file:
                 headers["Content-Length"] = str(os.fstat(file.fileno()).st_size)

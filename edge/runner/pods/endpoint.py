@@ -2,6 +2,7 @@
 
 ::
 
+    GET  /v1/revision                   the handshake, with which a pod starts
     GET  /v1/task                       long poll of up to 20 s; 200 a task, 204 none yet, 410 exit
     GET  /v1/task/N/{bundle,received,secagg}     the app, the message, the secure aggregation state
     GET  /v1/task/N/model               the model attached to the message, if the task has one
@@ -14,9 +15,9 @@
     POST /v1/task/N/outcome             the result, which ends the task
 
 Each pod has its own bearer token and can access only its own current task. The runner generates a new certificate at
-each start, and pods receive its CA with their token. A pod lists its capabilities in a header, and never receives a
-task with restrictions that its image would ignore. For a task with ``check``, the pod does not run the app: it uploads
-its report on the app's requirements as ``answered``. A pod that keeps processes may get ``{"release": [RUN, …]}`` in
+each start, and pods receive its CA with their token. Each request and response states its sender's revision. A pod
+whose first request has another revision than the runner's gets only 410. For a task with ``check``, the pod does not
+run the app: it uploads its report on the app's requirements as ``answered``. A pod may get ``{"release": [RUN, …]}`` in
 place of a task, and then ends the processes of those runs.
 """
 
@@ -34,41 +35,21 @@ import ssl
 import threading
 import time
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
-from edge.runner import clientapp
-from edge.runner.pods import _network_probe, secagg_files
+from edge.runner.pods import _network_probe
 from edge.runner.pods._heartbeats import Heartbeats
-from edge.runner.pods.client import (
-    _KEEPS_PROCESSES,
-    _LEDGER_EXCERPTS,
-    _PROJECTS,
-    _SCRIPTS,
-    CAPABILITIES_HEADER,
-    OWNER_CONTROLS,
-    REQUIREMENTS,
-)
+from edge.runner.pods.client import HANDSHAKE_PATH, ISOLATION_HEADER, REVISION_HEADER, revision_in
 from edge.status import _isolation
-from fl.errors import BusyError, StorageError
+from fl.errors import BusyError
 from fl.link.certificates import for_loopback
-from fl.protocol._causes import Cause, with_cause
+from fl.protocol import handshake
 from fl.system.files import write_atomic
 
 POLL_S = 20.0
 STALLED_S = 60.0
 LONGEST_JSON_BYTES = 1024 * 1024
 HAS_TASK, NO_TASK, GONE = 200, 204, 410
-OUTDATED_IMAGE = (
-    "the site's task image is too old to enforce named datasets or a version 2 policy; "
-    "the site's owner must upgrade it (tasks.image in the Helm chart)"
-)
-IMAGE_CANNOT_CHECK = "the site's task image is too old for the check"
-_IMAGE_LACKS_PROJECTS = with_cause(
-    "the site's task image is too old for [code]; its owner must upgrade it", Cause.OLD_SITE
-)
-_IMAGE_LACKS_SCRIPTS = with_cause(
-    "the site's task image is too old for scripts and work directories; its owner must upgrade it", Cause.OLD_SITE
-)
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)
@@ -82,14 +63,8 @@ class Job:
     """Files that the pod may fetch, by name."""
     outputs: dict[str, Path]
     """Destinations of the files that the pod may upload, by name."""
-    secagg: Path | None = None
-    """The directory with the whole privacy ledgers, if the input of this name has only excerpts."""
-    needs_owner_controls: bool = False
-    """Whether the task has restrictions that images of earlier releases ignore."""
     needs_isolation: bool = False
     """Whether only a pod that has found its NetworkPolicy enforced may receive the task."""
-    has_model: bool = False
-    """Whether the pod has downloaded the attached model."""
     taken_at: float | None = None
     """Monotonic time at which the pod fetched its message, which is when the task starts."""
     outcome: dict[str, Any] | None = None
@@ -107,11 +82,11 @@ class PodSession:
     def __init__(self, endpoint: Endpoint) -> None:
         self.token = secrets.token_urlsafe(32)
         self.last_request_at: float | None = None
-        """Monotonic time of its last request; ``None`` before the first."""
+        """Monotonic time of its last request; ``None`` before its first poll."""
         self.is_isolated: bool | None = None
         """The result of ``_network_probe``; ``None`` if the pod has reported none."""
-        self.keeps_processes = False
-        """Whether its image can keep a run's process."""
+        self.refusal: str | None = None
+        """Why its image is refused; empty if it is accepted, and ``None`` before the handshake."""
         self._released: list[str] = []
         self._job: Job | None = None
         self._is_dismissed = False
@@ -139,9 +114,8 @@ class PodSession:
     def release(self, run: str) -> None:
         """Make the pod end the process that it keeps for a run."""
         with self._changed:
-            if self.keeps_processes:
-                self._released.append(run)
-                self._changed.notify_all()
+            self._released.append(run)
+            self._changed.notify_all()
 
     def take_released(self) -> list[str]:
         """Return the runs that were released since the last call."""
@@ -249,18 +223,9 @@ class _Server(http.server.ThreadingHTTPServer):
         """Ignore disconnects: the pod retries, or its Kubernetes status shows the failure."""
 
 
-def _content(job: Job, name: str) -> BinaryIO:
-    """Open one of a task's input files."""
-    if name == "model":
-        job.has_model = True
-    elif name == "received" and "model" in job.inputs and not job.has_model:
-        # A pod with an image of an earlier release fetches only the message, so embed the model in it.
-        with_model = job.inputs[name].with_suffix(".whole")
-        clientapp.embed_model(job.inputs[name], with_model)
-        file = with_model.open("rb")
-        with_model.unlink()
-        return file
-    return job.inputs[name].open("rb")
+def _describe_missing_isolation(session: PodSession) -> str:
+    cause = _isolation.UNKNOWN if session.is_isolated is None else _isolation.UNENFORCED
+    return f"the site's owner requires an enforced NetworkPolicy, but {cause}; at the site: fl site conformance"
 
 
 class _Handler(http.server.BaseHTTPRequestHandler):
@@ -272,20 +237,17 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         """Serve the next task or an input file."""
         if (session := self._authenticate()) is None:
             return
+        if self.path == HANDSHAKE_PATH:
+            self._json(200)
+            return
         if self.path == "/v1/task":
             status, job = session.next_job()
             if released := session.take_released():  # the next poll returns the task, if there is one
                 self._json(HAS_TASK, {"release": released})
                 return
-            if job and (failure := self._unsupported(session, job)):
-                session.close_job(job, {"failure": failure})
+            if job and job.needs_isolation and not session.is_isolated:
+                session.close_job(job, {"failure": _describe_missing_isolation(session)})
                 status, job = GONE, None
-            if job and job.secagg and _LEDGER_EXCERPTS not in self._capabilities():
-                try:
-                    secagg_files.pack(job.secagg, job.inputs["secagg"])
-                except (OSError, StorageError):
-                    session.close_job(job, {"failure": "the site could not copy its ledgers for the task's pod"})
-                    status, job = GONE, None
             self._json(status, {"number": job.number} | job.order if job else None)
             return
         if (found := self._job(session)) is None:
@@ -294,7 +256,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         if name not in job.inputs:
             self._json(404)
             return
-        with _content(job, name) as file:
+        with job.inputs[name].open("rb") as file:
             self.send_response(200)
             self.send_header("Content-Length", str(os.fstat(file.fileno()).st_size))
             self.end_headers()
@@ -350,21 +312,21 @@ class _Handler(http.server.BaseHTTPRequestHandler):
     def _authenticate(self) -> PodSession | None:
         kind, _, token = self.headers.get("Authorization", "").partition(" ")
         session = self.server.endpoint.session_for(token) if kind == "Bearer" else None
-        if session is None:
+        if session is not None and session.refusal is None:  # a later request could come from an app
+            session.refusal = handshake.task_pod_refusal(pod=revision_in(self.headers), runner=handshake.REVISION)
+        if session is None or session.refusal:
             self.close_connection = True
-            # A dismissed pod and an unknown client get the same response.
+            # A dismissed pod, a refused pod and an unknown client get the same response.
             self._json(GONE)
             return None
-        if session.last_request_at is None:  # a later request could come from an app
-            capabilities = self._capabilities()
-            session.keeps_processes = _KEEPS_PROCESSES in capabilities
-            if _network_probe.ISOLATED in capabilities or _network_probe.NOT_ISOLATED in capabilities:
-                session.is_isolated = _network_probe.ISOLATED in capabilities
+        if self.path == HANDSHAKE_PATH:  # the pod has yet to import torch and test its isolation
+            return session
+        if session.last_request_at is None:
+            probed = self.headers.get(ISOLATION_HEADER)
+            if probed in (_network_probe.ISOLATED, _network_probe.NOT_ISOLATED):
+                session.is_isolated = probed == _network_probe.ISOLATED
         session.last_request_at = time.monotonic()
         return session
-
-    def _capabilities(self) -> list[str]:
-        return self.headers.get(CAPABILITIES_HEADER, "").split(",")
 
     def _job(self, session: PodSession) -> tuple[Job, str] | None:
         """Return the pod's task and the requested name, if the path refers to that task."""
@@ -375,21 +337,6 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         self.close_connection = True
         self._json(GONE)
         return None
-
-    def _unsupported(self, session: PodSession, job: Job) -> str:
-        """Return why the pod must not receive the task, or an empty string."""
-        if job.needs_isolation and not session.is_isolated:
-            cause = _isolation.UNKNOWN if session.is_isolated is None else _isolation.UNENFORCED
-            return f"the site's owner requires an enforced NetworkPolicy, but {cause}; at the site: fl site conformance"
-        capabilities = self._capabilities()
-        if job.order.get("project") and _PROJECTS not in capabilities:
-            return _IMAGE_LACKS_PROJECTS
-        needs_scripts = job.order.get("project_format", 1) > 1 or job.order.get("work")
-        if needs_scripts and _SCRIPTS not in capabilities:
-            return _IMAGE_LACKS_SCRIPTS
-        if job.needs_owner_controls and OWNER_CONTROLS not in capabilities:
-            return OUTDATED_IMAGE
-        return IMAGE_CANNOT_CHECK if job.order.get("check") and REQUIREMENTS not in capabilities else ""
 
     def _length(self) -> int:
         length = self.headers.get("Content-Length", "0")
@@ -416,6 +363,11 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             self.send_header("Content-Length", str(len(content)))
         self.end_headers()
         self.wfile.write(content)
+
+    def end_headers(self) -> None:
+        """State the runner's revision in each response."""
+        self.send_header(REVISION_HEADER, str(handshake.REVISION))
+        super().end_headers()
 
     def log_message(self, format: str, *args: Any) -> None:
         """Disable the access log, because pods poll every few seconds."""

@@ -45,6 +45,7 @@ from edge.runner.pods.config import PodConfig
 from edge.runner.pods.devices import DeviceWatch
 from edge.runner.pods.endpoint import Endpoint, Job
 from edge.runner.pods.failures import PodProblem
+from edge.runner.pods.image_refusals import ImageRefusals
 from edge.runner.pods.sizing import Sizer
 from edge.runner.run_step import RunStep
 from edge.runner.task_state import TaskState
@@ -121,12 +122,12 @@ class PodExecutor:
             time_s=limits.time_s,
             site_has_gpu=config.has_gpu,
             say=say,
+            refusals=ImageRefusals(Home(home), config, say),
         )
         self._use(launcher)
         settings: dict[str, object] = {
             "threads": threads,
             "secagg": str(home / "secagg"),
-            "live_output": True,
             "wheelhouse": str(wheelhouse or ""),
             # The kubelet evicts a pod that exceeds its scratch space, which also holds the model and the update.
             "wheelhouse_mib": min(wheelhouse_mib, config.scratch_mib // 2),
@@ -158,7 +159,10 @@ class PodExecutor:
         shared endpoint.
         """
         sibling = copy.copy(self)
-        sibling._use(dataclasses.replace(self._launcher, cluster=cluster, config=config, is_isolated=is_isolated))
+        launcher = dataclasses.replace(
+            self._launcher, cluster=cluster, config=config, is_isolated=is_isolated, retries_refused_images=True
+        )
+        sibling._use(launcher)
         sibling._jobs = dataclasses.replace(self._jobs, work=work, secagg=work / "secagg")
         return sibling
 
@@ -176,6 +180,11 @@ class PodExecutor:
     def problem(self) -> PodProblem | None:
         """What last kept the pod of the current or latest task from running."""
         return self._monitor.problem
+
+    @property
+    def is_image_refused(self) -> bool:
+        """Whether the default image has failed its last handshake."""
+        return bool(self._launcher.refusals.reason(self._config.image))
 
     @property
     def is_isolated(self) -> bool | None:
@@ -424,15 +433,13 @@ class PodExecutor:
         assert job.taken_at is not None
         start_kind = "warm" if warm_pod else "new"
         self._say(f"the task started in the {start_kind} pod {pod.name} after {job.taken_at - task.began:.2f} s")
-        may_stay = bool(task.reuse_key) and pod.session.keeps_processes
-        self._pool.note_use(pod, task, keeps_process=may_stay and not (outcome.failure or outcome.not_kept))
+        keeps_process = bool(task.reuse_key) and not (outcome.failure or outcome.not_kept)
+        self._pool.note_use(pod, task, keeps_process=keeps_process)
         self._reservation.note_use(pod, task)
         needs_idle_s = not self._config.idle_timeout_s and task.kind is not Kind.CPU
         outcome = dataclasses.replace(outcome, needs_idle_s=needs_idle_s)
         if task.reuse_key and needs_idle_s and kind is Kind.FULL:
             return dataclasses.replace(outcome, not_kept="its pod ends after each task; set idle_s in pods.toml")
-        if task.reuse_key and not may_stay:
-            return dataclasses.replace(outcome, not_kept="the site's task image is too old")
         return outcome
 
     def _run_job(self, pod: Pod, job: Job, task: PodTask) -> Outcome:

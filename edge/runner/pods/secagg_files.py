@@ -6,8 +6,8 @@ leaves the site. As without pods, the ledgers are thus durable before the centre
 revealed nothing. A pod can only add charges to the privacy ledgers, so spent budget stays spent. The policy is a copy,
 and the approvals and the egress log never reach a pod.
 
-A pod receives excerpts of the privacy ledgers (``fl.privacy._excerpts``), and uploads only its new lines. With a runner
-or an image up to 0.3.0, whole ledgers are sent in both directions.
+A pod receives excerpts of the privacy ledgers (``fl.privacy._excerpts``), and uploads only its new lines. It uploads a
+whole ledger only if it has begun that ledger, for a new population.
 """
 
 from __future__ import annotations
@@ -37,23 +37,23 @@ _ADDED = ".added"
 """Follows a privacy ledger's name in an upload that has only its new lines."""
 
 
-def pack(directory: Path, path: Path, *, as_excerpts: bool = False) -> None:
+def pack(directory: Path, path: Path) -> None:
     """Write a directory's files to a task file, except the receipts, which a pod does not need.
 
-    With ``as_excerpts``, the privacy ledgers are replaced by their totals.
+    The privacy ledgers are replaced by their totals.
 
     Raises:
         StorageError: If the write fails.
     """
     excerpts: dict[str, bytes] = {}
-    for ledger in ledger_paths(directory).values() if as_excerpts else ():
+    for ledger in ledger_paths(directory).values():
         excerpts |= PodLedger(ledger).excerpt()
     writer = task_file.Writer(path)
     for name, content in excerpts.items():
         writer.add(name, content)
     for file in sorted(directory.iterdir()) if directory.is_dir() else ():
         is_set_aside = file.match("privacy-*.jsonl")
-        if is_set_aside or (as_excerpts and is_ledger_file(file.name)):
+        if is_set_aside or is_ledger_file(file.name):
             continue
         if file.is_file() and not file.name.startswith("."):
             writer.add(file.name, loader._copy_for_pod(file) if file.name == loader.FILE else file.read_bytes())

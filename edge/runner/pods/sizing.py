@@ -64,7 +64,7 @@ class Sizer:
 
     def record(self, step: RunStep, requests: Requests, *, memory_mib: float, cpu_s: float, busy_s: float) -> None:
         """Add the usage of a task that ran in a pod with these requests."""
-        if not memory_mib:  # an image of an earlier release measures nothing
+        if not memory_mib:  # the pod's report has no valid measurement
             return
         usage = self._runs.get(step.run) or RunUsage(run=step.run)
         usage = dataclasses.replace(usage, peak_memory_mib=max(usage.peak_memory_mib, memory_mib))

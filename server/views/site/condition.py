@@ -364,6 +364,8 @@ def _notes(facts: Facts, now_s: float) -> dict[str, str]:
         notes[f"lost its version {report.lost_policy_version} policy"] = "at the site: fl site policy check"
     if skew := describe_clock_skew(report.clock_ahead_s):
         notes[skew] = "at the site and at the centre: timedatectl"
+    if report.has_refused_image:
+        notes["its task image is refused, because it is not of the site's release"] = "at the site: fl site status"
     if report.lacks_task_isolation:
         notes["its task pods' NetworkPolicy is not enforced"] = "at the site: fl site conformance"
     for crash in _recent_crashes(report, now_s):

@@ -33,7 +33,7 @@ FIELDS = {
     " approval_ends_s has_policy_file duplicate lacks_task_isolation clock_ahead_s runs_projects lacks_room"
     " bytes_per_day gpu_s_per_day budgets_reset_s certificate_ends_s hours facts policy_version datasets has_approvals"
     " project_format checks_requirements pending ledger_marks pending_studies policy_changed_s crashes disk_bytes"
-    " lost_policy_version",
+    " lost_policy_version has_refused_image",
     Refused: "reason | count last_s run_id until_s",
     Crash: "| process reason at_s count since_s is_hang",
     OfferedDataset: "| name description projects columns accepts_requests",

@@ -8,7 +8,7 @@ import pytest
 from edge.request import SiteRequest
 from edge.runner import clientapp
 from edge.runner.outcome import Outcome
-from edge.runner.pods import _jobs, _pool, _timing, client
+from edge.runner.pods import _jobs, _pool, _timing
 from edge.runner.run_step import RunStep
 from fl.errors import BusyError, RefusedError
 from fl.flower.records import Job, encode_reply
@@ -179,16 +179,13 @@ def test_a_kept_process_survives_an_hour_unless_the_owner_set_idle_s(make_site, 
     assert not site.executor.has_pod
 
 
-@pytest.mark.parametrize("is_old_image", [False, True])
-def test_only_an_image_that_keeps_processes_is_told_to_release_one(make_site, cluster, monkeypatch, is_old_image):
-    if is_old_image:
-        monkeypatch.setattr(client, "_KEEPS_PROCESSES", "")
+def test_a_pod_is_told_to_release_the_process_of_a_run(make_site, cluster):
     site = make_site()
-    assert bool(site.attempt(training(1), reuse_key="key").not_kept) == is_old_image
+    assert not site.attempt(training(1), reuse_key="key").not_kept
     site.executor.release(run="a")
     site.run(training(1, "b"))
     assert cluster.orders.get()["reuse_key"] == "key"
-    assert cluster.orders.get().get("release") == (None if is_old_image else ["a"])
+    assert cluster.orders.get().get("release") == ["a"]
     assert len(cluster.manifests) == 1
 
 

@@ -80,7 +80,7 @@ def test_a_pod_reports_progress_and_output_while_it_runs_and_survives_a_refused_
 
 
 @pytest.mark.parametrize("body", [{}, {"fraction": 7.0}, {"fraction": float("nan")}, {"fraction": "1", "output": 5}])
-def test_an_older_images_heartbeat_or_an_invalid_one_means_working_without_a_fraction(body):
+def test_an_empty_or_invalid_heartbeat_means_working_without_a_fraction(body):
     heartbeats = Heartbeats()
     heartbeats.receive(body)
     assert (heartbeats.is_running, heartbeats.fraction, heartbeats.take_output()) == (True, None, "")

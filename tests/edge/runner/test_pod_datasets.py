@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import shutil
 import subprocess
 import sys
 from base64 import b64decode
@@ -14,7 +15,6 @@ from edge.runner.config import Limits
 from edge.runner.outcome import MessageCancelledError
 from edge.runner.pods import secagg_files, spec
 from edge.runner.pods.config import PodConfig
-from edge.runner.pods.endpoint import OUTDATED_IMAGE
 from edge.runner.pods.executor import PodExecutor
 from edge.runner.pods.spec import Owner, PodParameters
 from fl.config import load
@@ -93,13 +93,12 @@ def test_a_dataset_outside_the_volumes_gets_no_pod(path):
 
 
 class LocalCluster:
-    """A cluster in which a pod is a local process with the real agent, or a poll as an earlier release makes it."""
+    """A cluster in which a pod is a local process with the real agent."""
 
     namespace = "fl-tasks"
 
     def __init__(self, folder):
         self.folder, self.created, self.processes = folder, [], {}
-        self.has_old_image = False
 
     def may(self, verb, resource, namespace=None):
         return namespace is None
@@ -123,27 +122,13 @@ class LocalCluster:
         folder.mkdir()
         for key, content in manifest["data"].items():
             (folder / key).write_bytes(b64decode(content))
-        if self.has_old_image:
-            argv = [sys.executable, "-c", OLD_POLL, address.rpartition(":")[2], str(folder)]
-        else:
-            argv = [sys.executable, "-m", "edge.runner.pod_agent", "--address", address]
-            argv += ["--secrets", str(folder), "--work", str(folder / "work")]
+        argv = [sys.executable, "-m", "edge.runner.pod_agent", "--address", address]
+        argv += ["--secrets", str(folder), "--work", str(folder / "work")]
         env = {**os.environ, "FLWR_HOME": str(folder)}
         self.processes[name] = subprocess.Popen(argv, env=env, stdout=subprocess.DEVNULL)
 
     def delete_pod(self, name, grace_s):
         self.processes[name].wait(60)  # a dismissed pod exits by itself
-
-
-OLD_POLL = """
-import http.client, pathlib, ssl, sys
-folder = pathlib.Path(sys.argv[2])
-tls = ssl.create_default_context(cafile=folder / "authority.pem")
-connection = http.client.HTTPSConnection("localhost", int(sys.argv[1]), context=tls)
-connection.request("GET", "/v1/task", headers={"Authorization": f"Bearer {(folder / 'token').read_text()}"})
-response = connection.getresponse()
-(folder / "response").write_text(f"{response.status} {response.read().decode()}")
-"""
 
 
 @pytest.fixture
@@ -215,16 +200,6 @@ def test_a_pod_that_was_starting_for_a_cancelled_message_takes_the_next_one(clus
     assert len(cluster.created) == 1
 
 
-@pytest.mark.parametrize(
-    ("path", "access"), [("/data/tables/heart", DataAccess(dataset="heart")), (None, DataAccess(is_confined=True))]
-)
-def test_an_image_that_would_ignore_restrictions_gets_no_task(cluster, run, path, access):
-    cluster.has_old_image = True
-    outcome, _ = run(path, access)
-    assert outcome.failure == OUTDATED_IMAGE
-    assert [file.read_text() for file in cluster.folder.glob("*/response")] == ["410 "]
-
-
 def test_a_task_whose_dataset_is_on_no_volume_fails_with_the_reason(cluster, run):
     outcome, _ = run("/srv/heart", DataAccess(dataset="heart"))
     assert "the dataset is on none of the volumes" in outcome.failure
@@ -278,6 +253,10 @@ def test_an_upload_that_would_undo_charges_changes_no_ledger(ledgers, change, wo
     home, pod, upload = ledgers
     before = {path.name: path.read_bytes() for path in home.iterdir()}
     charge(pod, "", 2)
+    for path in pod.glob("privacy*adults*"):  # a pod that uploads a whole ledger instead of its new lines
+        path.unlink()
+    for suffix in (".jsonl", ".head"):
+        shutil.copy(ledger_path(home, "adults").with_suffix(suffix), pod)
     change(ledger_path(pod, "adults"))
     with pytest.raises(StorageError, match=words):
         upload()

@@ -14,26 +14,22 @@ import time
 import urllib.error
 import urllib.request
 
-import numpy as np
 import pytest
 from flwr.app import Message
 
 from edge.runner import clientapp
 from edge.runner.pods import failures, secagg_files, spec
-from edge.runner.pods.client import RunnerClient
+from edge.runner.pods.client import REVISION_HEADER
 from edge.runner.pods.cluster import Cluster
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.endpoint import Endpoint, Job
 from edge.runner.pods.spec import Owner, PodParameters
-from fl.arrays import Layout, flat_blocks, write_arrays
 from fl.config import load
 from fl.errors import ConfigError, RefusedError, StorageError
-from fl.flower import records
-from fl.flower.wire import messages
 from fl.flower.wire.superlink_route.runtime import Task
 from fl.link import task_file
 from fl.privacy.ledger import FILE, Charge, Ledger
-from fl.protocol.port import Request
+from fl.protocol.handshake import REVISION
 from tests.support.local_pods import LocalPods
 from tests.support.supernode import app_of
 
@@ -287,11 +283,10 @@ def endpoint(tmp_path):
     found.close()
 
 
-def ask(endpoint, token, path, data=None, method=None):
+def ask(endpoint, token, path, data=None, method=None, revision=REVISION):
     context = ssl.create_default_context(cadata=endpoint.authority.decode())
-    request = urllib.request.Request(
-        f"https://localhost:{endpoint.port}{path}", data, {"Authorization": f"Bearer {token}"}, method=method
-    )
+    headers = {"Authorization": f"Bearer {token}", REVISION_HEADER: str(revision)}
+    request = urllib.request.Request(f"https://localhost:{endpoint.port}{path}", data, headers, method=method)
     try:
         with urllib.request.urlopen(request, context=context, timeout=30) as answer:
             return answer.status, answer.read()
@@ -326,6 +321,17 @@ def test_a_request_without_a_valid_token_gets_nothing(endpoint, tmp_path, token)
     endpoint.seat().offer(job_of(tmp_path))
     assert ask(endpoint, token.encode().decode("latin-1"), "/v1/task") == (410, b"")
     assert ask(endpoint, token.encode().decode("latin-1"), "/v1/task/1/received") == (410, b"")
+
+
+@pytest.mark.parametrize("revision", ["", "new", "9" * 5000, REVISION - 1, REVISION + 1], ids=lambda it: str(it)[:5])
+def test_a_pod_of_another_revision_gets_nothing_whatever_it_states_later(endpoint, tmp_path, revision):
+    seat, job = endpoint.seat(), job_of(tmp_path)
+    seat.offer(job)
+    assert ask(endpoint, seat.token, "/v1/task", revision=revision) == (410, b"")
+    for path in ("/v1/revision", "/v1/task", "/v1/task/1/received", "/v1/task/1/secagg"):
+        assert ask(endpoint, seat.token, path) == (410, b"")
+    assert ask(endpoint, seat.token, "/v1/task/1/answered", b"reply", "PUT")[0] == 410
+    assert "tasks.image" in seat.refusal
 
 
 def test_a_token_is_revoked_with_its_pod(endpoint, tmp_path):
@@ -365,45 +371,10 @@ def test_a_truncated_upload_is_discarded(endpoint, tmp_path):
         socket.create_connection(("localhost", endpoint.port)), server_hostname="localhost"
     ) as raw:
         head = f"PUT /v1/task/1/answered HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {seat.token}\r\n"
-        raw.sendall(f"{head}Content-Length: 100\r\n\r\nhalf".encode())
+        raw.sendall(f"{head}{REVISION_HEADER}: {REVISION}\r\nContent-Length: 100\r\n\r\nhalf".encode())
     time.sleep(0.3)
     assert not job.outputs["answered"].exists()
     assert [path.name for path in tmp_path.iterdir() if path.name.endswith(".part")] == []
-
-
-def test_a_pod_of_an_earlier_release_gets_the_model_inside_its_message(endpoint, tmp_path):
-    messages.ensure_identity()
-    model = {"weight": np.arange(6, dtype=np.float32).reshape(2, 3), "bias": np.ones(2, np.float32)}
-    received = tmp_path / "received.parcel"
-    digest = write_arrays(task_file.attachment_path(received), Layout.of(model), flat_blocks(model))
-    asked = records.Job(request=Request(phase="train", round=2, attempt=1, seed=4), task={"name": "own"}, training={})
-    message = Message(records.encode_job(asked, None, files=True), 7, "train", group_id=messages.with_file("2", digest))
-    parts = messages.split_message(message)
-    task = Task("", 1, 2, 7, True, "a" * 64, parts.head.SerializeToString(), parts.tree.SerializeToString())
-    writer = task_file.Writer(received)
-    clientapp.write_input(writer, task, b"what the app keeps")
-    for object_id, piece in parts.objects.items():
-        writer.add(clientapp.OBJECT + object_id, piece.deflate())
-    writer.finish()
-    seat, job = endpoint.seat(), job_of(tmp_path)
-    job.inputs |= {"received": received, "model": task_file.attachment_path(received)}
-    seat.offer(job)
-
-    (tmp_path / "whole").write_bytes(ask(endpoint, seat.token, "/v1/task/1/received")[1])
-    pieces = dict(task_file.read(tmp_path / "whole"))
-    assert Task.from_json(json.loads(pieces.pop("task"))) == task
-    assert pieces.pop("context") == b"what the app keeps"
-    contents = {name.removeprefix(clientapp.OBJECT): data for name, data in pieces.items()}
-    found = messages.assemble_message(task.message_id, contents)
-    assert (found.metadata.message_id, found.metadata.group_id) == (task.message_id, "2")
-    assert not records.accepts_files(found.content)
-    job_found, arrays, _ = records.decode_job(found.content)
-    assert job_found == asked
-    assert {name: array.tolist() for name, array in arrays.items()} == {name: model[name].tolist() for name in model}
-
-    assert ask(endpoint, seat.token, "/v1/task/1/model")[1] == task_file.attachment_path(received).read_bytes()
-    assert ask(endpoint, seat.token, "/v1/task/1/received")[1] == received.read_bytes()  # this pod has the model
-    assert not received.with_suffix(".whole").exists()
 
 
 def test_the_agent_executes_a_task_and_exits_when_dismissed(endpoint, tmp_path):
@@ -463,13 +434,12 @@ def train(message, context):
 
 def write_message(path, digest, node_config=None, content=None):
     """Write a task's input file, as the runner does."""
-    from flwr.app import ConfigRecord, Context, Message, RecordDict
+    from flwr.app import ConfigRecord, Context, RecordDict
     from flwr.app.message import remove_content_from_message
     from flwr.common.serde import context_to_proto, message_to_proto
     from flwr.supercore.inflatable.inflatable_object import get_all_nested_objects, get_object_tree
 
     from fl.flower.wire.messages import ensure_identity
-    from fl.flower.wire.superlink_route.runtime import Task
 
     ensure_identity()
     content = content or RecordDict({"question": ConfigRecord({"x": 1})})
@@ -497,38 +467,21 @@ def test_a_pod_can_only_append_to_the_privacy_ledger(tmp_path):
         return Charge(run="digits", round=number, rho=0.1, answers=9, terms="", question="")
 
     Ledger(home / FILE).charge(payment(1))
+    first = (home / FILE).read_bytes()
     secagg_files.pack(home, parcelled)
+    assert first not in parcelled.read_bytes()
     before = secagg_files.unpack(parcelled, pod)
-    first = (pod / FILE).read_bytes()
     Ledger(pod / FILE).charge(payment(2))
     assert secagg_files.changed(pod, before, parcelled)
     secagg_files.keep(parcelled, home)
     assert Ledger(home / FILE).read().runs["digits"].answers == 2
 
-    (pod / FILE).write_bytes(first)
-    assert secagg_files.changed(pod, {}, parcelled)
+    writer = task_file.Writer(parcelled)
+    writer.add(FILE, first)
+    writer.finish()
     with pytest.raises(StorageError, match="entries are missing"):
         secagg_files.keep(parcelled, home)
     assert Ledger(home / FILE).read().runs["digits"].answers == 2
-
-
-def test_only_a_pod_of_an_earlier_release_gets_the_lines_of_the_privacy_ledger(endpoint, tmp_path):
-    seat = endpoint.seat()
-    job = job_of(tmp_path)
-    job.secagg = tmp_path / "home"
-    job.secagg.mkdir()
-    Ledger(job.secagg / FILE).charge(Charge(run="digits", round=1, rho=0.1, answers=9, terms="", question=""))
-    lines = (job.secagg / FILE).read_bytes()
-    secagg_files.pack(job.secagg, job.inputs["secagg"], as_excerpts=True)
-    seat.offer(job)
-    (tmp_path / "token").write_text(seat.token)
-    (tmp_path / "authority.pem").write_bytes(endpoint.authority)
-    client = RunnerClient(f"127.0.0.1:{endpoint.port}", tmp_path)
-    client.fetch(client.ask()["number"], "secagg", tmp_path / "fetched")
-    client._close()
-    assert lines not in (tmp_path / "fetched").read_bytes()
-    ask(endpoint, seat.token, "/v1/task")  # without capabilities
-    assert lines in ask(endpoint, seat.token, "/v1/task/1/secagg")[1]
 
 
 def test_a_pod_may_upload_only_ledgers_and_receipts(tmp_path):

@@ -13,7 +13,6 @@ from fl import cli
 from fl.config._project import manifest
 from fl.errors import NotNowError, RefusedError
 from fl.flower import records, signing
-from fl.protocol._causes import Cause, has_cause
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import Initialise, Ping
 from fl.protocol.requirements import REPORT_KEY, Report, Unmet
@@ -145,12 +144,10 @@ def test_a_newer_manifest_is_refused(tmp_path):
         unpack(approvals.task_bundle({manifest.FILE: b'{"format": 3}'}), tmp_path)
 
 
-def test_a_task_gets_its_own_image_which_must_support_projects(pods, cluster, tmp_path):  # noqa: F811
-    cluster.has_old_image = True
+def test_a_task_gets_its_own_image(pods, cluster):  # noqa: F811
     images = {"fedfleet/fedfleet-run": "all-tasks:1", "task/lab.task:Probe": OTHER_IMAGE}
     executor, app, received = pods(BUNDLE, app_images=images)
-    outcome = executor.run(app.for_job(job_for(Ping())), received, tmp_path / "answered.parcel", beat=lambda: None)
-    assert has_cause(outcome.failure, Cause.OLD_SITE)
+    executor.check_requirements(app.for_job(job_for(Ping())), received, beat=lambda: None)
     assert cluster.created[0]["spec"]["containers"][0]["image"] == OTHER_IMAGE
 
 

@@ -8,7 +8,6 @@ from edge.home import Home
 from edge.runner import clientapp
 from edge.runner.config import Limits
 from edge.runner.pods.config import PodConfig
-from edge.runner.pods.endpoint import IMAGE_CANNOT_CHECK
 from edge.runner.pods.executor import PodExecutor
 from fl.config import load
 from fl.errors import ConfigError
@@ -58,7 +57,7 @@ def test_a_task_imports_its_own_packages_from_the_wheelhouse(make_site, tmp_path
         build_wheel(wheels, "tool", version)
         assert check(site, bundle) == Report()
         assert dict(site.ask(bundle).content["answer"]) == {"version": version, "is_last": True}
-    # Without a check, as under an older centre, the first task installs the packages.
+    # Without a check, the first task installs the packages.
     assert site.ask(app_requiring(["tool<2"], USES_TOOL)).content["answer"]["version"] == "1.0"
     assert site.ask(app_requiring([], USES_TOOL)).has_error()
 
@@ -120,9 +119,8 @@ def test_the_pod_that_checked_an_app_has_its_image_and_wheels_and_runs_its_first
     assert [mount["name"] for mount in container["volumeMounts"] if mount["name"] in mounts] == ["scans", "wheels"]
 
 
-def test_an_old_task_image_is_unchecked_and_the_check_requests_no_gpu(pods, cluster):  # noqa: F811
-    cluster.has_old_image, cluster.allocatable = True, lambda selector: [{"nvidia.com/gpu": "1"}]
+def test_the_check_requests_no_gpu(pods, cluster):  # noqa: F811
+    cluster.allocatable = lambda selector: [{"nvidia.com/gpu": "1"}]
     executor, app, received = pods(app_requiring(["tool"]), limits={"memory": "1Gi", "nvidia.com/gpu": "1"})
-    assert executor.check_requirements(app, received, beat=lambda: None) == Report(unchecked=IMAGE_CANNOT_CHECK)
-    assert [file.read_text() for file in cluster.folder.glob("*/response")] == ["410 "]
+    assert len(executor.check_requirements(app, received, beat=lambda: None).unmet) == 1
     assert cluster.created[0]["spec"]["containers"][0]["resources"]["limits"] == {"memory": "1Gi"}

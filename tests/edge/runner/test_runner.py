@@ -271,11 +271,6 @@ def test_a_dropped_message_frees_the_runner_although_no_other_follows_on_its_rou
     assert answer_of(site.ask(app_of(ECHO), run_id=21))["n"] == 1
 
 
-def test_a_runner_accepts_the_options_of_an_earlier_release(tmp_path):
-    argv = ["--home", str(tmp_path), "--runtime-api", "127.0.0.1:9094", "--secret-file", "x", "--warm-apps", "3"]
-    found = parse(
-        [*argv, "--preload", "torch", "--time-s", "43200.0", "--policy", "p", "--memory-mib", "512", "--late"]
-    )
-    assert found == parse([*argv[:4], "--preload", "torch"])
+def test_the_runtime_api_needs_a_host_and_a_port(tmp_path):
     with pytest.raises(ConfigError, match=r"runtime-api is '9094', must be host:port"):
         parse(["--home", str(tmp_path), "--runtime-api", "9094"])

@@ -55,7 +55,7 @@ def task(path, number=1):
 def in_pod(path, work):
     """Call ``work`` with a pod's copy of a ledger, and return the pod's upload."""
     pod, file = path.parents[1] / "pod", path.parents[1] / "transfer"
-    secagg_files.pack(path.parent, file, as_excerpts=True)
+    secagg_files.pack(path.parent, file)
     assert file.stat().st_size < 2000
     before = secagg_files.unpack(file, pod)
     work(pod / path.name)

@@ -75,6 +75,7 @@ def cases(now_s):
         "failing": Case("failing", "bad", "failed 4 times since", "site.fails"),
         "crashed": Case("ready", "warn", "its runner crashed at", "", {"crashes": crash(1)}),
         "crash-loop": Case("failing", "bad", "its runner crashed 3 times", "site.fails", {"crashes": crash(3)}),
+        "old-image": Case("ready", "warn", "task image is refused", "", {"has_refused_image": True}),
         "unisolated": Case("ready", "warn", "NetworkPolicy is not enforced", "", {"lacks_task_isolation": True}),
         "skewed": Case("ready", "warn", "clock is 20 min ahead of", "", {"clock_ahead_s": 1200}),
         "full": Case("ready", "warn", "only 2.0 GiB of disk space", "", {"disk_bytes": (2 * GIB, 100 * GIB)}),
