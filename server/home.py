@@ -34,6 +34,7 @@ from server.settings.server import ControlConfig as ControlConfig  # programs im
 from server.settings.server import EnrolmentConfig as EnrolmentConfig
 from server.settings.server import ServerConfig
 from server.settings.server import StoreConfig as StoreConfig
+from server.store.migrations import settings as stored_settings
 
 if TYPE_CHECKING:
     from fl.flower.wire.control import Control
@@ -169,7 +170,7 @@ class Home:
                 hint="create one with fl server init, or select one with --home",
                 code="no_state_directory",
             )
-        return configs.load(ServerConfig, configs.read_toml(self.config_file))
+        return configs.load(ServerConfig, stored_settings.upgraded(configs.read_toml(self.config_file)))
 
     def write_config(self, config: ServerConfig) -> None:
         """Write ``server.toml``."""

@@ -16,7 +16,7 @@ from typing import Any
 
 from fl.aggregation import data_checks
 from fl.aggregation._limits import MAX_SILENCE_S
-from fl.config import _keys, _keys_of, load, located, read_toml, to_dict, unknown
+from fl.config import _keys, _keys_of, load, located, to_dict, unknown
 from fl.data.partitioning import SplitConfig
 from fl.errors import ConfigError
 from fl.journal.event_log import EVENTS, load_config
@@ -234,7 +234,7 @@ class Scenario:
         path = Path(path)
         if path.suffix == ".json":
             return cls.from_journal(path.parent) if (path.parent / EVENTS).exists() else cls.from_dict(_read_json(path))
-        return cls.from_dict(read_toml(path)).with_resolved_paths(path.resolve().parent)
+        return cls.from_dict(_tables.read(path)).with_resolved_paths(path.resolve().parent)
 
     @classmethod
     def from_journal(cls, directory: Path | str) -> Scenario:

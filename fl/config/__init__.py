@@ -33,17 +33,13 @@ SITE_NAME = names.SITE.pattern
 """The pattern of a site ID."""
 
 DOCUMENTED_KEYS: Mapping[str, str] = {
-    "calls_at_once": "max_concurrent_calls",
     "question_epsilon": "query_epsilon",
     "questions_per_day": "queries_per_day",
-    "room": "control_plane",
-    "runs_at_once": "max_concurrent_runs",
-    "site_away_minutes": "site_offline_minutes",
     "teaches": "description",
 }
-"""By field name, the documented key where the two differ. ``load`` accepts both.
+"""By field name, the documented key where the two differ.
 
-``to_dict`` writes the field name, so that stored files and the messages to older sites do not change.
+``to_dict`` writes the field name, because its output is stored and digested, so ``load`` accepts both. Add no entry.
 """
 
 
@@ -87,7 +83,7 @@ def _load(cls: type[T], values: Mapping[str, Any], table: str) -> T:
         name = documented.get(key, key)
         if name != key and name in values:
             raise ConfigError(
-                f"{dotted(table, key)} is also set under its old name, {name}",
+                f"{dotted(table, key)} is also set under its stored name, {name}",
                 hint=f"remove {name}",
                 code="duplicate",
                 key=dotted(table, key),

@@ -36,8 +36,6 @@ def table_schema(cls: type, overrides: Mapping[str, Schema | None] | None = None
         if isinstance(allowed, _ShareOrCountRange):
             value["anyOf"] = [{"type": "integer"}, {"type": "number", "maximum": 1}]
         properties[key] = {**value, "description": " ".join(docs[name].replace("``", "`").split())}
-        if key != name:
-            properties[name] = {**value, "deprecated": True}
         if american := _american_pattern(key):
             spellings[american] = properties[key]
         if is_required(field):

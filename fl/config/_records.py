@@ -1,6 +1,6 @@
-"""Converts between the dataclasses that packages exchange and the dictionaries of JSON output and released functions.
+"""Converts between the dataclasses that packages exchange and the dictionaries of JSON output.
 
-A field whose released key differs from its name declares it as ``field(metadata={"json": "key"})``. Unlike ``load``,
+A field whose JSON key differs from its name declares it as ``field(metadata={"json": "key"})``. Unlike ``load``,
 nothing here validates, so use it only for data that fedfleet has written on this machine.
 """
 
@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 def as_dict(record: Any) -> dict[str, Any]:
-    """Like ``dataclasses.asdict``, with the released keys of the record's own fields."""
+    """Like ``dataclasses.asdict``, with the JSON keys of the record's own fields."""
     values = dataclasses.asdict(record)
     return {field.metadata.get("json", field.name): values[field.name] for field in dataclasses.fields(record)}
 
@@ -25,7 +25,7 @@ def as_dict(record: Any) -> dict[str, Any]:
 def as_record(cls: type[T], values: T | Mapping[str, Any]) -> T:
     """Invert ``as_dict``; a record is returned unchanged.
 
-    Other releases have other keys, so an unknown key is ignored, and a missing one gives the default or ``None``.
+    An unknown key is ignored, and a missing one gives the default or ``None``.
     """
     if not isinstance(values, Mapping):
         return values

@@ -175,7 +175,7 @@ def _not_finite(name: str) -> str:
 
 
 def _check_finite(journal: Journal) -> None:
-    """Raise a ``RunError`` if the newest checkpoint is not finite, which releases up to 0.3.0 allowed."""
+    """Raise a ``RunError`` if the newest checkpoint is not finite, before any site trains from it."""
     number = journal.state.committed_rounds
     committed = journal.state.round(number).committed if number else None
     if committed is None or number in journal.state.completed_models:  # frozen parameters may be infinite

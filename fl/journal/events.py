@@ -18,7 +18,7 @@ from fl.metrics.diagnostic import Tables
 FORMAT = 2
 """The newest version of the journal's format; a reader refuses a newer one. Version 2 adds Flower apps."""
 RUN_FILE_FORMAT = 1
-"""The format of a run file's journal, which needs nothing of version 2, so that earlier releases can read it."""
+"""The format of a run file's journal, which needs nothing of version 2."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

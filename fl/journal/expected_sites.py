@@ -21,7 +21,7 @@ def save(journal: Path, sites: Iterable[str]) -> None:
 
 
 def load(journal: Path) -> list[str]:
-    """Return the list; empty for a simulation, and for a run of an earlier release."""
+    """Return the list; empty if none was recorded, as for a simulation."""
     try:
         sites = json.loads((journal / FILE).read_bytes())
     except (OSError, ValueError):

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+from fl.journal import upgrade
 from fl.system import state_directory
 
 _OPTION_TABLES = ("task", "strategy")
 """The tables whose keys the task or strategy defines, so that any string in them may be a path."""
-_MODEL_OF_CENTRE = re.compile(r"(/[^\0]*)/(models/\d+\.safetensors|runs/[^/]+/(?:rounds/\d+|files)/[^\0]+)")
 
 
 def contract(tables: Mapping[str, Any], root: Path) -> dict[str, Any]:
@@ -33,8 +32,7 @@ def for_journal(tables: Mapping[str, Any], journal: Path) -> dict[str, Any]:
     def model(path: str) -> str:
         if Path(path).is_relative_to(root):
             return os.path.relpath(path, directory)
-        # The prefix distinguishes another centre's model from a path that ``_moved`` must redirect.
-        return f"/.{path}" if _MODEL_OF_CENTRE.fullmatch(path) else path
+        return upgrade.pinned(path)
 
     return contract(_convert_models(tables, model), root)
 
@@ -43,17 +41,11 @@ def from_journal(tables: Mapping[str, Any], journal: Path) -> dict[str, Any]:
     """Invert ``for_journal``, for the journal's current location."""
     directory = journal.resolve()
     root = directory.parent.parent
-    return _convert_models(expand(tables, root), lambda path: os.path.normpath(directory / _moved(path, root)))
 
+    def model(path: str) -> str:
+        return os.path.normpath(directory / upgrade.model_path(path, root))
 
-def _moved(path: str, root: Path) -> Path:
-    """Redirect a model's absolute path, as earlier releases stored it, if the directory has moved since."""
-    found = _MODEL_OF_CENTRE.fullmatch(path)
-    if found and not path.startswith("/./") and not os.path.exists(path):
-        for centre in (root, root / "server"):  # the second is the layout of ``fl up``
-            if os.path.exists(centre / found[2]):
-                return centre / found[2]
-    return Path(path)
+    return _convert_models(expand(tables, root), model)
 
 
 def _convert(tables: Mapping[str, Any], convert: Callable[[Any], Any]) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from fl.config import _keys, check_range, load, read_toml, to_dict
+from fl.config import _keys, check_range, load, to_dict
 from fl.config._fields import field_values
 from fl.config._project import script
 from fl.config._project.section import CodeSection
@@ -381,7 +381,7 @@ class RunConfig(_written.RemembersKeys):
         Raises:
             ConfigError: If the file is missing, is not valid TOML, or fails the checks of ``from_dict``.
         """
-        return cls.from_dict(_tables.overridden(RunConfig, read_toml(Path(path)), overrides or {}))
+        return cls.from_dict(_tables.overridden(RunConfig, _tables.read(Path(path)), overrides or {}))
 
     def to_dict(self) -> dict[str, Any]:
         """Convert to plain data; the inverse of ``from_dict``."""

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any
 
 UNWRITTEN_DEADLINE: Mapping[str, Any] = {"deadline_max_s": 3600.0, "deadline_grows": True}
-"""How a stored configuration records the default limit. Programs for releases up to 0.3.0 expect that number."""
+"""How ``RunConfig.to_dict`` records the default limit. The reference of the run file documents both values."""
 
 
 class Default(float):
@@ -19,7 +19,7 @@ def is_written(value: float) -> bool:
 
 
 def without_unwritten_deadline(tables: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a stored configuration with the limit as its run file had it, which a centre of any release accepts."""
+    """Return a stored configuration with the limit as its run file had it, so that an override can replace it."""
     table = tables.get("round")
     if not isinstance(table, Mapping):
         return dict(tables)

@@ -8,10 +8,11 @@ from __future__ import annotations
 import copy
 import os
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from fl.config import DOCUMENTED_KEYS, _keys, _keys_of
-from fl.config.toml import parse_toml
+from fl.config.toml import parse_toml, read_toml
 from fl.errors import ConfigError
 from fl.runfile import _version, privacy_defaults
 from fl.runfile._defaults import without_unwritten_deadline
@@ -21,6 +22,20 @@ SIMULATION_TABLES = ("population", "split", "devices", "links", "faults", "hosti
 
 _TASK_KEYS: _keys.Keys = {"task": [dict], "task.centre": [], "task.centred": [], "task.normalisation": []}
 """The options of built-in tasks that have an American spelling, listed so that a run file loads without the tasks."""
+
+
+def read(path: Path) -> dict[str, Any]:
+    """Read the tables of a user's file, which has the documented keys and not those of a stored configuration.
+
+    Raises:
+        ConfigError: If the file is missing, is not valid TOML, or has a key under its stored name.
+    """
+    tables = read_toml(path)
+    for table, name in (("privacy", "question_epsilon"), ("scenario", "teaches")):
+        if isinstance(tables.get(table), Mapping) and name in tables[table]:
+            key, hint = f"{table}.{name}", f"did you mean {table}.{DOCUMENTED_KEYS[name]}?"
+            raise ConfigError(f"{path}: unknown key {key}", hint=hint, code="unknown_key", key=key)
+    return tables
 
 
 def own_keys(cls: type, tables: Mapping[str, Any], settings: Mapping[str, Any] | None = None) -> _keys.Keys:

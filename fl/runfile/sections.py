@@ -124,7 +124,7 @@ class RoundConfig:
     opens. ``86400`` includes every nightly window. Unset: rounds continue without these sites. Incompatible with
     ``[secagg]``, which needs all sites at the same time."""
 
-    # The following keys are omitted when unset, so that the stored configuration of an older run stays the same.
+    # The following keys are omitted when unset, because the output of ``to_dict`` must stay stable.
 
     deadline_grows: bool | None = None
     """Set by fedfleet in a stored configuration, to record that the run file did not write ``deadline_max_s``. That key

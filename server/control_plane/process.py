@@ -79,7 +79,7 @@ def run(home: Home) -> None:
             services.store,
             home,
             services.live,
-            runs_at_once=config.control.runs_at_once,
+            max_concurrent_runs=config.control.max_concurrent_runs,
             weights=config.control.weights,
             traces=tracing,
         )

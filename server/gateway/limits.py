@@ -74,7 +74,7 @@ class SiteLimits:
         Raises:
             RefusedError: If the site has too many calls open, or far exceeds its call rate.
         """
-        if self._at_once >= self._config.calls_at_once:
+        if self._at_once >= self._config.max_concurrent_calls:
             raise RefusedError(f"this site has {self._at_once} calls open, which is the limit")
         delay_s = self._calls.reserve()
         if delay_s > LONGEST_DELAY_S:

@@ -311,7 +311,7 @@ def _options(config: GatewayConfig) -> list[tuple[str, int]]:
     return [
         ("grpc.max_receive_message_length", PIECE_MIB * MIB),
         ("grpc.max_send_message_length", PIECE_MIB * MIB),
-        ("grpc.max_concurrent_streams", config.calls_at_once + 8),
+        ("grpc.max_concurrent_streams", config.max_concurrent_calls + 8),
         # gRPC cancels calls at random once 1,000 wait for the event loop, as when all sites connect or reply together.
         ("grpc.server.max_pending_requests", MAX_PENDING_CALLS),
         ("grpc.server.max_pending_requests_hard_limit", 2 * MAX_PENDING_CALLS),

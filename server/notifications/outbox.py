@@ -64,7 +64,7 @@ class Outbox:
         self._min_duration_s: dict[str, dict[str, float]] = {
             recipient.name: {
                 "run.waits": recipient.run_waits_minutes * 60,
-                "site.away": recipient.site_away_minutes * 60,
+                "site.away": recipient.site_offline_minutes * 60,
             }
             for recipient in recipients
         }

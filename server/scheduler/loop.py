@@ -126,7 +126,7 @@ class Controller:
         store: The database of runs.
         home: The centre's state directory.
         live: The hub to publish live events to.
-        runs_at_once: Number of run slots, which limits the concurrent runs.
+        max_concurrent_runs: Number of run slots, which limits the concurrent runs.
         weights: Fair-share weight of each project.
         connect: Creates a client for SuperLink. Defaults to ``home.connect``.
         traces: The OpenTelemetry exporter, if tracing is enabled.
@@ -139,7 +139,7 @@ class Controller:
         home: Home,
         live: EventHub,
         *,
-        runs_at_once: int = 4,
+        max_concurrent_runs: int = 4,
         weights: Mapping[str, float] | None = None,
         connect: Callable[[], Control] | None = None,
         traces: Traces | None = None,
@@ -156,7 +156,7 @@ class Controller:
         self._suspended = SuspendedRuns(self.transitions, runs, now=lambda: self.now())
         self._reconnection = Reconnection(store, home, self._submissions, now=lambda: self.now())
         self._wake_up = WakeUp(home, self._submissions)
-        self._runs_at_once, self._weights = runs_at_once, weights or {}
+        self._max_concurrent_runs, self._weights = max_concurrent_runs, weights or {}
         self._traces = traces
         self._watched: dict[int, _Watched] = {}
         self._held: set[int] = set()
@@ -408,7 +408,7 @@ class Controller:
         now_s = self.now()
         with self.store.read() as session:
             active = session.scalars(_ACTIVE_RUNS).all()
-            free = max(0, self._runs_at_once - len(active))
+            free = max(0, self._max_concurrent_runs - len(active))
             queued = session.scalars(_QUEUED_RUNS) if free else ()
             waiting = {run.name: run for run in queued}
             entries = queue.queue_entries(waiting.values())

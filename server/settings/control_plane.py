@@ -32,7 +32,10 @@ class ControlPlaneConfig:
         control = server.control
         if not control.enabled:
             control = ControlConfig(
-                enabled=False, listen="127.0.0.1:0", runs_at_once=control.runs_at_once, weights=control.weights
+                enabled=False,
+                listen="127.0.0.1:0",
+                max_concurrent_runs=control.max_concurrent_runs,
+                weights=control.weights,
             )
         recipients = tuple(load(NotifyConfig, table, table="notify") for table in server.notify)
         check_names(recipients)

@@ -34,7 +34,7 @@ class GatewayConfig:
     calls_burst: PositiveInt = 1000
     """Number of calls that a site may make in a burst before ``calls_per_s`` applies."""
 
-    calls_at_once: Annotated[int, Range(at_least=4)] = 32
+    max_concurrent_calls: Annotated[int, Range(at_least=4)] = 32
     """Maximum number of concurrent calls per site."""
 
     object_mib: PositiveInt = 1024

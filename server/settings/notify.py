@@ -38,7 +38,7 @@ KINDS: tuple[Kind, ...] = get_args(Kind)
 DEFAULT_KINDS: tuple[Kind, ...] = tuple(
     kind for kind in KINDS if not kind.startswith(("release.", "model.", "disk.", "pipeline.", "centre."))
 )
-"""The kinds of 0.1.0, so that an existing webhook receives no event that it does not know."""
+"""The kinds about runs and sites. A recipient must ask for the others."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -54,7 +54,7 @@ class NotifyConfig:
     run_waits_minutes: Annotated[float, Range(at_least=1)] = 60.0
     """Minutes that a run waits for sites before ``run.waits`` is sent. Waits for a training window do not count."""
 
-    site_away_minutes: Annotated[float, Range(at_least=1)] = 15.0
+    site_offline_minutes: Annotated[float, Range(at_least=1)] = 15.0
     """Minutes that a site is offline before ``site.away`` is sent."""
 
     webhook: WebhookConfig | None = None

@@ -57,7 +57,7 @@ class ControlConfig:
     insecure_http: bool = False
     """Serve plain HTTP. Use this only behind a TLS proxy on the same machine, because requests carry tokens."""
 
-    runs_at_once: Annotated[int, Range(at_least=1, at_most=256)] = 4
+    max_concurrent_runs: Annotated[int, Range(at_least=1, at_most=256)] = 4
     """Maximum number of concurrent runs. Further runs wait in the queue."""
 
     standby_after_s: Annotated[float, Range(at_least=0)] = 300.0

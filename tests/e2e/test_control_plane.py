@@ -102,7 +102,7 @@ def hold(centre: RealCentre, name: str, gate, number: int) -> None:
 @pytest.fixture(scope="module")
 def centre(tmp_path_factory):
     """A centre shared by the tests that leave it intact. It runs one run at a time."""
-    made = RealCentre(tmp_path_factory.mktemp("centre"), control={"runs_at_once": 1})
+    made = RealCentre(tmp_path_factory.mktemp("centre"), control={"max_concurrent_runs": 1})
     try:
         yield made
     finally:

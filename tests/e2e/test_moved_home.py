@@ -80,7 +80,7 @@ def test_a_centre_resumes_after_a_restore_and_after_a_move(tmp_path, monkeypatch
     databases = request.getfixturevalue("postgres") if store == "postgresql" else None
     if databases:
         monkeypatch.setenv(VARIABLE, databases.database())
-    centre = RealCentre(tmp_path, sites=3, control={"runs_at_once": 1})
+    centre = RealCentre(tmp_path, sites=3, control={"max_concurrent_runs": 1})
     first, restored, moved = centre.home, Home(tmp_path / "restored"), Home(tmp_path / "moved")
     try:
         with centre.client() as client:

@@ -42,7 +42,7 @@ def webhook():
 @pytest.fixture(scope="module")
 def centre(tmp_path_factory, webhook):
     """A centre with one slot, whose Flower apps cannot be resumed."""
-    centre = RealCentre(tmp_path_factory.mktemp("federation"), sites=0, control={"runs_at_once": 1})
+    centre = RealCentre(tmp_path_factory.mktemp("federation"), sites=0, control={"max_concurrent_runs": 1})
     try:
         centre.kill()
         receiver = {"url": webhook.url, "secret_file": str(secret_file(centre.folder, SECRET))}

@@ -63,7 +63,7 @@ class CentreSection:
     timeout_s: Annotated[float, Range(above=0, at_most=3600)] = 60.0
     """Timeout for one request to the centre."""
 
-    room: str | None = None
+    control_plane: str | None = None
     """Control plane URL, ``https://host:8444``. If set, each rollout is recorded in the audit log."""
 
     token_file: Path | None = None
@@ -75,11 +75,12 @@ class CentreSection:
     def __post_init__(self) -> None:
         if not self.command:
             raise ConfigError("centre.command is empty", hint="command: [fl]")
-        if self.room is not None and not self.room.startswith("https://"):
+        if self.control_plane is not None and not self.control_plane.startswith("https://"):
             raise ConfigError(
-                f"centre.control_plane is {self.room!r}, must be https://host:port", hint="it receives the token"
+                f"centre.control_plane is {self.control_plane!r}, must be https://host:port",
+                hint="it receives the token",
             )
-        if (self.room is None) != (self.token_file is None):
+        if (self.control_plane is None) != (self.token_file is None):
             raise ConfigError(
                 "centre.control_plane and centre.token_file must be set together",
                 hint="fl server user token NAME > centre.token",

@@ -44,16 +44,16 @@ class AuditReporter:
     ) -> None:
         self._say, self._has_warned = say, False
         self._http: httpx.Client | None = None
-        if config is not None and config.room is None and _remembered.is_used(config):
+        if config is not None and config.control_plane is None and _remembered.is_used(config):
             self._http = _client_for(_login.load(), config.timeout_s)
-        if config is None or config.room is None or config.token_file is None:
+        if config is None or config.control_plane is None or config.token_file is None:
             return
         context = None
         if config.ca_file is not None:
             with reading(f"centre.ca_file {config.ca_file}"):
                 context = ssl.create_default_context(cafile=str(config.ca_file))
         self._http = httpx.Client(
-            base_url=f"{config.room.rstrip('/')}/api/v1/",
+            base_url=f"{config.control_plane.rstrip('/')}/api/v1/",
             headers={"Authorization": f"Bearer {read_secret(config.token_file)}", "User-Agent": f"fl/{__version__}"},
             timeout=config.timeout_s,
             transport=transport or _proxies.Transport(context),

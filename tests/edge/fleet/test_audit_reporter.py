@@ -50,7 +50,7 @@ def section(control_plane, tmp_path):
         file = tmp_path / "token"
         file.touch(mode=0o600)
         file.write_text(control_plane.users.add_token(control_planes.OPERATOR, "ada").secret)
-        return CentreSection(room="https://fl.example.org", token_file=file)
+        return CentreSection(control_plane="https://fl.example.org", token_file=file)
 
     return section
 
@@ -155,8 +155,8 @@ def test_nothing_is_reported_without_a_control_plane_and_a_token_readable_by_oth
 @pytest.mark.parametrize(
     ("keys", "complaint"),
     [
-        ({"room": "http://fl.example.org", "token_file": "t"}, "must be https"),
-        ({"room": "https://fl.example.org"}, "must be set together"),
+        ({"control_plane": "http://fl.example.org", "token_file": "t"}, "must be https"),
+        ({"control_plane": "https://fl.example.org"}, "must be set together"),
         ({"token_file": "t"}, "must be set together"),
     ],
 )

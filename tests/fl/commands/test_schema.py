@@ -154,7 +154,6 @@ def test_a_wrong_value_is_rejected_where_it_is(kind, values, keyword, where):
         ("run", {"training": {"optimizer": "adam"}, "personalization": {"method": "none"}}),
         ("run", {"task": {"name": "digits", "normalization": "batch", "centered": True}}),
         ("run", {"evaluation": {"center_every": 1}, "round": {"cohort": 3}}),
-        ("run", {"scenario": {"teaches": "the earlier key"}}),
         ("run", study(treatment="approach", subgroups=["smoker"])),
         ("run", {"engine": {"mode": "vectorized"}}),
         ("gate", {"center": {"accuracy": {"at_least": 0.9}}}),

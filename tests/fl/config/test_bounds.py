@@ -23,7 +23,7 @@ class Table:
     clip: Positive | None = None
     momentum: Annotated[float, Range(at_least=0, below=1)] = 0.0
     cohort: ShareOrCount = 2
-    runs_at_once: PositiveInt = 1
+    max_concurrent_runs: PositiveInt = 1
 
     def __post_init__(self):
         check_bounds(self, "table.")
@@ -36,7 +36,7 @@ class Table:
         ({"clip": math.inf}, "not_finite", "table.clip"),
         ({"momentum": 1.0}, "out_of_range", "table.momentum"),
         ({"cohort": 2.0}, "out_of_range", "table.cohort"),
-        ({"runs_at_once": 0}, "out_of_range", "table.max_concurrent_runs"),
+        ({"max_concurrent_runs": 0}, "out_of_range", "table.max_concurrent_runs"),
     ],
 )
 def test_a_range_is_checked_on_construction_replacement_and_loading(values, code, key):

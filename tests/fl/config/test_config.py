@@ -159,12 +159,12 @@ def test_the_text_under_each_key_is_its_documentation() -> None:
     assert set(field_docs(Inner)) == {"depth"}
 
 
-def test_a_key_is_accepted_under_its_documented_and_its_old_name():
+def test_a_key_is_accepted_under_its_documented_and_its_stored_name():
     from fl.policy.data import DataPolicy
 
     new, old = (load(DataPolicy, {key: 3}, table="data") for key in ("queries_per_day", "questions_per_day"))
     assert new == old
-    assert to_dict(new)["questions_per_day"] == 3  # as earlier releases read it
+    assert to_dict(new)["questions_per_day"] == 3
     with raises_error(ConfigError, "duplicate", key="data.queries_per_day"):
         load(DataPolicy, {"questions_per_day": 1, "queries_per_day": 2}, table="data")
     with raises_error(ConfigError, "unknown_key", key="data.questions_a_day") as caught:

@@ -120,7 +120,7 @@ def sign_on(url, network):
 
 
 def audit(url, network):
-    config = types.SimpleNamespace(room=url, token_file=network.token, ca_file=None, timeout_s=30)
+    config = types.SimpleNamespace(control_plane=url, token_file=network.token, ca_file=None, timeout_s=30)
     with audit_reporter.AuditReporter(config, print)._http as client:
         client.get("me")
 

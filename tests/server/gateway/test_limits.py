@@ -17,7 +17,7 @@ def test_a_bucket_never_saves_more_than_its_burst():
 
 
 def test_a_site_that_is_a_little_too_fast_waits_and_one_that_is_far_too_fast_is_refused():
-    limits = SiteLimits(GatewayConfig(calls_per_s=2.0, calls_burst=1, calls_at_once=1000))
+    limits = SiteLimits(GatewayConfig(calls_per_s=2.0, calls_burst=1, max_concurrent_calls=1000))
     delays = [limits.enter() for _ in range(11)]
     with pytest.raises(RefusedError, match="more than 2 calls per second"):
         limits.enter()
@@ -26,7 +26,7 @@ def test_a_site_that_is_a_little_too_fast_waits_and_one_that_is_far_too_fast_is_
 
 
 def test_a_refused_call_does_not_make_the_next_one_wait_longer():
-    limits = SiteLimits(GatewayConfig(calls_per_s=1.0, calls_burst=1, calls_at_once=1000))
+    limits = SiteLimits(GatewayConfig(calls_per_s=1.0, calls_burst=1, max_concurrent_calls=1000))
     for _ in range(6):
         limits.enter()
     for _ in range(1000):
@@ -36,7 +36,7 @@ def test_a_refused_call_does_not_make_the_next_one_wait_longer():
 
 
 def test_concurrent_calls_of_a_site_are_limited():
-    limits = SiteLimits(GatewayConfig(calls_at_once=4))
+    limits = SiteLimits(GatewayConfig(max_concurrent_calls=4))
     for _ in range(4):
         limits.enter()
     with pytest.raises(RefusedError, match="this site has 4 calls open"):

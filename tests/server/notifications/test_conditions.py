@@ -84,7 +84,7 @@ def test_sites_get_time_to_reconnect_when_the_centre_starts(store):
 
 
 def test_the_offline_threshold_and_the_kinds_are_configurable(store):
-    it = Clocked(store, site_away_minutes=60)
+    it = Clocked(store, site_offline_minutes=60)
     it.seen("berlin", "oslo")
     assert it.after(3500) == []
     assert len(it.after(200)) == 2

@@ -221,7 +221,7 @@ def test_a_serverapp_that_was_presumed_dead_but_finishes_completes_the_run(play,
 
 
 def test_slots_are_shared_fairly_and_a_start_time_is_respected(play):
-    play.new_controller(runs_at_once=2)
+    play.new_controller(max_concurrent_runs=2)
     first, second, third = play.submit(), play.submit(), play.submit(project="other")
     later = play.submit(project="third", start_s=play.at_s + 1000)
     play.tick()

@@ -71,7 +71,7 @@ def test_a_change_of_cohort_size_starts_a_new_usage_period(play):
 
 
 def test_the_project_that_held_fewer_sites_for_the_same_time_starts_next(play):
-    play.new_controller(runs_at_once=2)
+    play.new_controller(max_concurrent_runs=2)
     large, small = submit(play, project="a-large"), submit(play, "cohort = 2", project="b-small")
     play.tick(2)
     play.at_s += 3600
@@ -81,6 +81,6 @@ def test_the_project_that_held_fewer_sites_for_the_same_time_starts_next(play):
     first, second = submit(play, project="a-large"), submit(play, project="b-small")
     for name in (large, small):
         play.app(name).end()
-    play.new_controller(runs_at_once=1)
+    play.new_controller(max_concurrent_runs=1)
     play.tick(2)
     assert (play.run(second).state, play.run(first).state) == ("starting", "queued")

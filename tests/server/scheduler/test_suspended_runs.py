@@ -55,7 +55,7 @@ class Fleet(Play):
         self.time.now_s = value - self.time.wall_offset_s
 
     def new_controller(self):
-        super().new_controller(runs_at_once=2)
+        super().new_controller(max_concurrent_runs=2)
 
     def set_site(self, name, **columns):
         with self.store.write() as session:

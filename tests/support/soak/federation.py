@@ -57,7 +57,7 @@ class Federation(RealCentre):
         self.scrape_token = folder / "scrape-token"
         self._ended = threading.Event()
         self._manager = threading.Thread(target=self._manage_services, daemon=True)
-        super().__init__(folder, sites=0, control={"listen": self.address, "runs_at_once": len(workloads.KINDS)})
+        super().__init__(folder, sites=0, control={"listen": self.address, "max_concurrent_runs": len(workloads.KINDS)})
         stack.callback(self.end)
         self.network = asyncio.new_event_loop()
         threading.Thread(target=self.network.run_forever, daemon=True).start()

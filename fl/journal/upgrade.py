@@ -1,0 +1,33 @@
+"""Translates what earlier releases wrote into a journal and its ``config.json``. No other module knows those formats.
+
+A journal is never rewritten, because its lines form a hash chain that starts with the digest of ``config.json``.
+Everything here therefore runs on reading, after that digest has been checked.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+
+_MODEL_OF_CENTRE = re.compile(r"(/[^\0]*)/(models/\d+\.safetensors|runs/[^/]+/(?:rounds/\d+|files)/[^\0]+)")
+_PINNED = "/."
+"""A prefix that does not change the meaning of an absolute path, and that no earlier release wrote."""
+
+
+def model_path(stored: str, root: Path) -> Path:
+    """Return a model's path, redirected into the state directory ``root`` if that has moved since it was stored.
+
+    Earlier releases stored the absolute paths of the centre's own models.
+    """
+    found = _MODEL_OF_CENTRE.fullmatch(stored)
+    if found and not stored.startswith(f"{_PINNED}/") and not os.path.exists(stored):
+        for centre in (root, root / "server"):  # the second is the layout of ``fl up``
+            if os.path.exists(centre / found[2]):
+                return centre / found[2]
+    return Path(stored)
+
+
+def pinned(path: str) -> str:
+    """Return the form of a path outside the state directory that ``model_path`` never redirects."""
+    return _PINNED + path if _MODEL_OF_CENTRE.fullmatch(path) else path
