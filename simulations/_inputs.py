@@ -281,8 +281,8 @@ def _project_digest(files: Mapping[str, bytes]) -> str:
 def _code_digests(cls: type, warnings: list[str]) -> tuple[str, str]:
     """Digest the source files behind a class, and those of its definitions that a notebook or script holds.
 
-    The first digest follows only import statements, so that it matches those of older journals. The second covers
-    every module that may be imported.
+    The first digest follows only import statements, and the second covers every module that may be imported. A journal
+    may have only the first, so neither may change.
     """
     paths: dict[str, Path] = {}
     definitions = list(_outline.definitions([cls]))

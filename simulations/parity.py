@@ -10,17 +10,17 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import tempfile
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal
 
 from fl.config import check_range
+from fl.config._task_specs import spec_of
 from fl.config.plugins import MODULES_DIRECTORY
 from fl.errors import ConfigError, FLError, RunError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal.event_log import Journal
 from fl.journal.state import RunState
-from fl.protocol.port import _SPLIT_CATEGORIES, Reply
 from fl.runfile import RunConfig
 from fl.system import _nvml_check
 from fl.system.text import counted
@@ -170,8 +170,7 @@ def prove(
         )
         # The sites' state is derived from their own data, so it is not left next to a journal.
         stores = SiteStores.of(deployed.config, journal, Path(stack.enter_context(tempfile.TemporaryDirectory())))
-        port_type = _OlderSites if _was_split_by_found_categories(deployed.state) else SimulatedSites
-        port = port_type(world, sequential, lambda jobs, model: sequential, amend=amend, stores=stores)
+        port = SimulatedSites(world, sequential, lambda jobs, model: sequential, amend=amend, stores=stores)
         stack.callback(port.close)
         aggregator = create_aggregator(deployed.config.strategy, search_path)
         engine = Engine(journal, _replay_config(deployed.config, deployed.state), port, aggregator)
@@ -194,17 +193,12 @@ def compare(deployed: RunState, simulated: RunState) -> Parity:
     return dataclasses.replace(parity, reason=_reason(deployed, simulated, parity.first_divergent_round))
 
 
-class _OlderSites(SimulatedSites):
-    """Sites that do not announce ``task.split_categories``, like those before 0.3.0."""
-
-    def replies(self, timeout_s: float) -> Iterator[Reply]:
-        for reply in super().replies(timeout_s):
-            yield dataclasses.replace(reply, capabilities=reply.capabilities - {_SPLIT_CATEGORIES})
-
-
-def _was_split_by_found_categories(state: RunState) -> bool:
+def _with_recorded_split(task: dict[str, Any], state: RunState) -> dict[str, Any]:
+    """Return the ``[task]`` table with the categories by which the deployed run has split its rows."""
     agreed = state.measured.agreed if state.measured else {}
-    return "categories" in agreed and agreed.get("split_categories") in (None, [agreed["categories"]])
+    if "categories" not in agreed or not spec_of(task).has_split_categories or task.get("group"):
+        return task
+    return {**task, "split_categories": agreed.get("split_categories") or [agreed["categories"]]}
 
 
 def _replay_config(config: RunConfig, state: RunState) -> RunConfig:
@@ -221,7 +215,7 @@ def _replay_config(config: RunConfig, state: RunState) -> RunConfig:
         open_for_s=None,
         attempts=100,  # attempts outside training windows did not count in the deployed run
     )
-    # A run sends the whole model if a site does not support frozen base models. Every site that keeps state does.
+    # The journal records whether the rounds had the frozen tensors, except for a run with site state.
     is_whole = not (state.initialised and state.initialised.base)
     send_frozen = config.run.send_frozen if config.uses_site_state else is_whole
     split: Literal["hash", "position"] = "position" if state.split == "position" else "hash"
@@ -231,6 +225,7 @@ def _replay_config(config: RunConfig, state: RunState) -> RunConfig:
     return dataclasses.replace(
         config,
         run=dataclasses.replace(config.run, rounds=state.committed_rounds, send_frozen=send_frozen),
+        task=_with_recorded_split(config.task, state),
         round=table,
         data=data,
         journal=dataclasses.replace(config.journal, keep_best=None),

@@ -41,7 +41,7 @@ from fl.tasks.interface.site import use_site
 from fl.tasks.registry._naming import MEMORY
 from fl.tasks.trainer._selection import trainer_of
 from fl.worker.worker import Worker
-from fl.workflows._kinds import ENGINES
+from fl.workflows._kinds import engine_for
 from fl.workflows.central_evaluation import centre_evaluation
 from fl.workflows.training import Engine
 from simulations import _arguments, _effects, _interrupt, _more_rounds, _progress_line, _script_rules, _site_count
@@ -255,8 +255,7 @@ def _run(
         port = executors.connect(world, virtual)
         stack.callback(port.close)
 
-        engine_type = ENGINES.get(config.kind, Engine)
-        engine = engine_type(
+        engine = engine_for(config.kind)(
             journal,
             config if virtual else _without_deadlines(config),
             port,

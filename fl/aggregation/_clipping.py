@@ -14,27 +14,21 @@ import numpy as np
 from fl.aggregation._ranges import Ranges
 from fl.arrays import Layout
 from fl.protocol._causes import Cause, with_cause
-from fl.protocol.port import EVALUATION
 from fl.runfile import SecAggSection
 from fl.secagg import _flags
 from fl.secagg.config import RoundConfig
 from fl.secagg.masked_sum import RoundSum
 from fl.secagg.profiles import _WIDE_CLIP
-from fl.secagg.sidevector import METRIC_LIMIT
 from fl.system.text import counted
 from fl.updates.variables import PREFIX
-
-LEGACY_MAX_METRICS = 256
-"""Maximum number of metrics that a site of 0.1.0 accepts."""
 
 MAX_NOISE_RATIO, NEGLIGIBLE_NOISE = 0.25, 1e-5
 """Rounding noise is reported if it exceeds both this fraction of the mean update and this absolute value."""
 
 
 def with_flags(names: Sequence[str], metrics: Sequence[str]) -> tuple[str, ...]:
-    """Add the flags to a side vector's names, with one for each of ``metrics``, unless that excludes 0.1.0 sites."""
-    flagged = (*names, *_flags.names(metrics))
-    return flagged[:LEGACY_MAX_METRICS] if len(names) <= LEGACY_MAX_METRICS else flagged
+    """Add the flags to a side vector's names, with one for each of ``metrics``."""
+    return (*names, *_flags.names(metrics))
 
 
 def unreported(warnings: Iterable[str], reported: Iterable[str]) -> list[str]:
@@ -72,7 +66,7 @@ def _of_values(number: int, result: RoundSum, section: SecAggSection, ranges: Ra
         if sites := ranges.limited_by:
             fix += (
                 f"; for wider ranges without that key, {', '.join(sites[:5])}{' and others' * (len(sites) > 5)} must "
-                f"run fedfleet 0.3.0 or later, with a secagg.max_clip of at least {_WIDE_CLIP:.2g} in the policy"
+                f"have a secagg.max_clip of at least {_WIDE_CLIP:.2g} in the policy"
             )
         elif section.clip_grows:
             fix = f"the default range grows in later rounds; to clip nothing, {fix}"
@@ -92,11 +86,6 @@ def _of_values(number: int, result: RoundSum, section: SecAggSection, ranges: Ra
         yield (
             f"secure aggregation clipped the norm of updates: at {counted(count, 'site')} in round {number}, {effect}; "
             f"unless that is intended, raise secagg.l2_clip = {section.l2_clip:g}"
-        )
-    elif section.l2_clip and not _all_report(result):
-        yield (
-            "secure aggregation may have clipped the norm of updates: sites before fedfleet 0.3.0 do not report "
-            f"whether secagg.l2_clip = {section.l2_clip:g} applied"
         )
 
 
@@ -142,16 +131,12 @@ def _of_metrics(number: int, result: RoundSum, metrics: Sequence[str], withheld:
     """Yield the warnings about clipped and withheld metrics; ``metrics`` is ``secagg.metrics``."""
     side = result.side
     fix = "the values of such rounds and the choice of the best round are unreliable, but training is not affected"
-    limit = f"±{2**43:.2g} / (sites × its examples)" if _all_report(result) else f"±{METRIC_LIMIT:g} before 0.3.0"
+    limit = f"±{2**43:.2g} / (sites × its examples)"
     for name in metrics:
-        largest = max(abs(side.metrics.get(key, 0.0)) for key in (name, EVALUATION + name))
-        is_certain = side.flags.get(_flags.METRIC + name)
-        # A site that does not report clipping may have a small share of the examples.
-        if is_certain or (not _all_report(result) and largest * 8 * len(result.survivors) >= METRIC_LIMIT):
+        if side.flags.get(_flags.METRIC + name):
             yield (
-                f"secure aggregation {'clipped' if is_certain else 'may have clipped'} the metric {name}: in round "
-                f"{number}, because secagg.metrics holds a site's value only up to {limit}; {fix}; scale "
-                "the metric or the targets"
+                f"secure aggregation clipped the metric {name}: in round {number}, because secagg.metrics holds a "
+                f"site's value only up to {limit}; {fix}; scale the metric or the targets"
             )
     if side.flags.get(_flags.OTHER):
         yield (
@@ -169,7 +154,3 @@ def _of_metrics(number: int, result: RoundSum, metrics: Sequence[str], withheld:
             f"secure aggregation withholds the metric{'s' * (len(names) > 1)} {', '.join(names)}: "
             f"to reveal the mean over all sites, set secagg.metrics = [{listed}]"
         )
-
-
-def _all_report(result: RoundSum) -> bool:
-    return result.side.flags.get(_flags.REPORTS) == len(result.survivors)

@@ -1,7 +1,6 @@
 """Asks the sites of a run file which ranges they accept, and which of the model's tensors are buffers.
 
-A site is asked once per server process, and only if the model may have buffers or a range has to grow. The hash of a
-session needs no question, because every reply has its site's capabilities.
+A site is asked once per server process, and only if the model may have buffers or a range has to grow.
 """
 
 from __future__ import annotations
@@ -10,15 +9,13 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from fl.aggregation import _history, _ranges
 from fl.aggregation._reply_window import ReplyWindow
-from fl.aggregation.aggregator import REFUSALS
 from fl.aggregation.exchange import Exchange
 from fl.arrays import Layout
 from fl.journal.events import RoundOpened
 from fl.protocol.operations import _BUFFERS, Initialise, Operation, Ping
-from fl.protocol.port import _BLAKE3, Reply
+from fl.protocol.port import Reply
 from fl.runfile import SecAggSection
 from fl.secagg._flags import MAX_CLIP
-from fl.system._hashes import MIN_BLAKE3_BYTES
 
 MAX_SITES_FOR_BUFFERS = 3
 """How many sites an attempt asks in turn for the names of the buffers."""
@@ -32,18 +29,6 @@ class Negotiation:
         self._limits: dict[str, float | None] = {}
         """``None`` for an unreachable site. It is unlikely to take part, so it does not restrict the others."""
         self._buffers: list[str] | None = None
-        self._with_blake3: set[str] = set()
-
-    def note(self, reply: Reply) -> None:
-        """Record what a site has advertised in a reply without a failure."""
-        if _BLAKE3 in reply.capabilities:
-            self._with_blake3.add(reply.site)
-        else:
-            self._with_blake3.discard(reply.site)
-
-    def uses_blake3(self, opened: RoundOpened, layout: Layout) -> bool:
-        """Return whether the model is large, and each site of an attempt has advertised BLAKE3 in its latest reply."""
-        return layout.size_bytes >= MIN_BLAKE3_BYTES and self._with_blake3.issuperset(opened.cohort)
 
     def ranges(self, opened: RoundOpened, layout: Layout, wanted: Mapping[str, float]) -> _ranges.Ranges:
         """Return the ranges of an attempt, given those that the previous sum calls for."""
@@ -59,9 +44,8 @@ class Negotiation:
         return _ranges.choose(self._section.clip, buffers, wanted, limits)
 
     def forget(self, site: str) -> None:
-        """Ask a site again before its next attempt, because its release or its policy may have changed."""
+        """Ask a site again before its next attempt, because its policy may have changed."""
         self._limits.pop(site, None)
-        self._with_blake3.discard(site)
 
     def _ask_for_limits(self, opened: RoundOpened) -> None:
         is_any_known = any(self._limits.get(site) is not None for site in opened.cohort)
@@ -69,10 +53,7 @@ class Negotiation:
         self._limits |= dict.fromkeys(unknown)
         timeout_s = min(opened.deadline_s, self._section.stage_deadline_s)
         for reply in self._ask(opened, Ping(with_max_clip=True), unknown, timeout_s):
-            failure = reply.failure
-            if failure and failure.until_s is not None:
-                continue
-            if not failure or (failure.code in REFUSALS and not reply.capabilities):  # 0.1.0 may not know a ping
+            if not reply.failure:
                 self._limits[reply.site] = _ranges.announced(reply.report.get(MAX_CLIP))
 
     def _ask_for_buffers(self, opened: RoundOpened, sites: Sequence[str], statistics: list[str]) -> None:

@@ -37,7 +37,7 @@ class Ranges:
     grown: dict[str, float] = dataclasses.field(default_factory=dict)
     """The ranges that have grown, by ``group_of``."""
     limited_by: tuple[str, ...] = ()
-    """The sites whose release or policy prevented either."""
+    """The sites whose policy prevented either."""
 
     def clips(self, layout: Layout) -> dict[str, float]:
         """Return the grown ranges by tensor."""
@@ -71,7 +71,7 @@ def select_wide(layout: Layout, always: Collection[str], others: Collection[str]
 
 
 def announced(value: object) -> float:
-    """Return the ``max_clip`` in a site's reply; 0 if it has none, as with releases before 0.3.0."""
+    """Return the ``max_clip`` in a site's reply; 0 if it has no valid one."""
     return float(min(value, _WIDE_CLIP)) if isinstance(value, int | float) and value > 0 else 0.0
 
 

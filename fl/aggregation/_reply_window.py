@@ -9,7 +9,7 @@ state              due
 queued             when the queue's limit has passed; the site's other times begin when it leaves the queue
 starting, working  after ``deadline_factor`` times its own longest recent time. Without a valid history, or while the
                    quorum needs it, after ``deadline_max_s``
-delivered          likewise if it has ever replied, because an older site cannot prove that its task is alive
+delivered          likewise if it has ever replied, because its report of the task may be late or lost
 behind, silent     at the common deadline
 ================== ================================================================================================
 

@@ -26,26 +26,23 @@ from fl.aggregation.transport import PortTransport, list_reasons
 from fl.arrays import I64, ArrayFile, Layout, write_arrays
 from fl.errors import RunError, TooFewSitesError
 from fl.metrics import pooled
-from fl.protocol._causes import Cause, has_cause, with_cause
+from fl.protocol._causes import Cause, with_cause
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import Operation, RunQuery
-from fl.protocol.port import _OUTPUT_CONTROL, _ROW_RULE, _TASK_METHODS, ANALYSES, Failure, Reply, Request
+from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.private_sum import BUDGET_SPENT
 from fl.queries import Query
 from fl.queries.noised import Noised
 from fl.runfile import RunConfig
 from fl.secagg.errors import SecAggError
 from fl.secagg.parameters import MIN_SITES
-from fl.tasks import registry
 
 if TYPE_CHECKING:
     from fl.aggregation.credentials import Credentials
     from fl.secagg.aggregator import AggregatorSession
 
-OLD_SITE = with_cause("runs an older release of fedfleet, which may not support this query", Cause.OLD_SITE)
 LINGER_S = 20.0
 """How long to wait for stragglers once half of the sites have replied, if a user is waiting for the result."""
-OLD_SITE_FOR_ANALYSES = "runs an older release of fedfleet, which has no analyses; upgrade it and its task image"
 REFUSALS = ("refused", "task_failed", "app_not_loaded", "app_invalid", "malformed", BUDGET_SPENT)
 """The failure codes that a site would repeat, unlike those of a lost site, message or process."""
 FIRST_DROPOUT_FRACTION = 0.05
@@ -110,7 +107,6 @@ class Aggregator:
         self.label = "measure"
         self._is_optional = False
         """Whether a site that fails still takes part in the run, so that the journal must not call it excluded."""
-        self._is_analysis = bool(config.analysis) or config.task["name"] in registry.ANALYSES
         self._open_session: AggregatorSession | None = None
         self.masking = None
         if credentials:
@@ -344,21 +340,6 @@ class Aggregator:
         """Yield the successful replies as they arrive, and add the other sites to ``excluded``."""
 
         def on_failure(reply: Reply, failure: Failure, _waited_s: float) -> None:
-            # A runner's own refusals and errors list no capabilities either, and must keep their reasons.
-            if self._is_analysis and ANALYSES not in reply.capabilities and failure.code == "task_failed":
-                failure = dataclasses.replace(failure, reason=OLD_SITE_FOR_ANALYSES)
-            elif failure.code == "task_failed" and (not reply.capabilities or self._lacks_methods(reply)):
-                failure = dataclasses.replace(failure, reason=f"{OLD_SITE}: {failure.reason}")
-            elif _OUTPUT_CONTROL not in reply.capabilities and has_cause(failure.reason, Cause.UNKNOWN_SETTING):
-                reason = f"runs an older release of fedfleet ({failure.reason}); upgrade it and its task image"
-                failure = dataclasses.replace(failure, reason=reason)
-            elif _ROW_RULE not in reply.capabilities and has_cause(failure.reason, Cause.UNKNOWN_ROW_RULE):
-                reason = "runs an older release of fedfleet, whose formulas cannot use incomplete rows; upgrade it"
-                failure = dataclasses.replace(failure, reason=reason)
-            elif _ROW_RULE not in reply.capabilities and has_cause(failure.reason, Cause.UNKNOWN_NOTATION):
-                reason = "runs an older release of fedfleet, which lacks notation in task.formula or task.filter; "
-                reason += "upgrade it and its task image"
-                failure = dataclasses.replace(failure, reason=reason)
             self.exclude(reply, failure, excluded)
 
         window = self._window(request)
@@ -383,9 +364,6 @@ class Aggregator:
             window.end_after(seconds)
         else:
             window.hurry(seconds, follows_work=self._config.kind.has_rounds)
-
-    def _lacks_methods(self, reply: Reply) -> bool:
-        return bool(self.exchange.task_methods) and _TASK_METHODS not in reply.capabilities
 
     def _collect(
         self,

@@ -15,13 +15,14 @@ from fl.arrays import ArrayFile
 from fl.data.holdout import Holdout, holdout_of, parse_split
 from fl.errors import ConfigError, FLError, JournalError
 from fl.journal.event_log import EVENTS, load_state
+from fl.journal.upgrade import POSITION_FINGERPRINT
 from fl.system import state_directory
 from fl.system.files import write_atomic
-from fl.tasks.data.fingerprints import CONTENT, MARKED, OLDER_RELEASE, STABLE, UNCHECKED
+from fl.tasks.data.fingerprints import CONTENT, MARKED, STABLE, UNCHECKED
 from fl.tasks.weights import _adapters, _weight_files
 
 HEADER = "fedfleet.split"
-"""Key in the header of a model file. Files of earlier releases lack it, which means ``POSITION``."""
+"""Key in the header of a model file. A file without it was split by ``POSITION``."""
 
 ANALYSIS_HEADER = "fedfleet.analysis"
 """Key in the header of the model file of an analysis, whose value is the analysis's kind."""
@@ -36,7 +37,7 @@ MAX_ANCESTORS = 100
 OVERLAP = "so the evaluation set may contain training examples"
 REMEDY = "identify examples with task.group (custom tasks: keys in divide), and train a new model"
 BY_POSITION = (
-    "the initial model does not record a split method, so this run splits examples by position, like earlier releases; "
+    "the initial model does not record a split method, so this run splits examples by position; "
     f'any change to a site\'s data moves the split, {OVERLAP}; set evaluation.split = "hash" if the model was not '
     "trained on these sites' data"
 )
@@ -135,11 +136,11 @@ def may_overlap(trained: str, used: str) -> bool:
 def comparison_problem(trained: str, used: str) -> str:
     """Return why a baseline with the split ``trained`` cannot be compared on the split ``used``; empty if it can.
 
-    Without a ``[holdout]``, a model of an earlier release, which split by position, is evaluated on its own split with
-    a warning instead. Otherwise no gate could replace it after an upgrade.
+    Without a ``[holdout]``, a model that was split by position is evaluated on its own split with a warning instead.
+    Otherwise no gate could replace it with a model that is split by hash.
     """
-    is_upgrade = POSITION in (trained, used) and holdout_of(used).is_default
-    if is_upgrade or not may_overlap(trained, used):
+    changes_method = POSITION in (trained, used) and holdout_of(used).is_default
+    if changes_method or not may_overlap(trained, used):
         return ""
     return f"the baseline was trained with the split {trained}, so it may have seen the evaluation examples of {used}"
 
@@ -205,14 +206,12 @@ def split_warning(site: str, fingerprint: str, method: str, lineage: Lineage | N
         lineage: That of the evaluated or warm-started model; ``None`` for a run from scratch.
         earlier: The site's fingerprints earlier in this run.
     """
-    if fingerprint == OLDER_RELEASE and method != POSITION:
-        return f"the site runs an older release that splits examples by position, {OVERLAP} after its data changes"
     inherited = lineage.fingerprints.get(site) if lineage else None
     seen = {*(inherited or ()), *earlier}
-    if OLDER_RELEASE in seen and method != POSITION:
-        return f"the site trained with an older release that split examples by position, {OVERLAP}"
-    has_digest = fingerprint not in (UNCHECKED, OLDER_RELEASE)
-    if has_digest and seen - {fingerprint, OLDER_RELEASE}:
+    if POSITION_FINGERPRINT in seen and method != POSITION:
+        return f"the site split its examples by position in earlier training, {OVERLAP}"
+    has_digest = fingerprint != UNCHECKED
+    if has_digest and seen - {fingerprint, POSITION_FINGERPRINT}:
         if fingerprint.startswith(MARKED):
             return (
                 "the data has changed since training, and [holdout] takes the test set from the data; "

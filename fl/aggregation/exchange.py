@@ -25,26 +25,14 @@ from fl.journal.event_log import Journal
 from fl.journal.spool import UnusableError
 from fl.protocol._causes import Cause, has_cause
 from fl.protocol.approval import is_pending
-from fl.protocol.operations import CountClasses, FetchBase, Initialise, Ping, RunQuery, computes, operation_of
-from fl.protocol.port import (
-    _SPLIT_CATEGORIES,
-    _VERBATIM_TEXTS,
-    HASH_SPLIT,
-    HOLDOUT,
-    Amendable,
-    Failure,
-    Reply,
-    Request,
-    Sites,
-    SplitAware,
-)
+from fl.protocol.operations import CountClasses, RunQuery, computes, operation_of
+from fl.protocol.port import Amendable, Failure, Reply, Request, Sites, SplitAware
 from fl.runfile import RoundConfig
 from fl.runfile._timeouts import OFFLINE_WAIT_S as OFFLINE_WAIT_S
 from fl.runfile._timeouts import TRAINING_WINDOW_WAIT_S as TRAINING_WINDOW_WAIT_S
 from fl.system import disk
 from fl.system._formatting import format_utc
-from fl.tasks.data.fingerprints import CONTENT, OLDER_RELEASE, STABLE, UNCHECKED
-from fl.tasks.weights import _adapters
+from fl.tasks.data.fingerprints import STABLE, UNCHECKED
 
 T = TypeVar("T")
 
@@ -78,13 +66,7 @@ class Exchange(Waiter):
         """Overrides of the run file's ``[task]`` that all sites apply; see ``fl.workflows.standardisation``."""
         self.split = data_checks.HASH
         """The train/evaluation split method."""
-        self.needs_holdout = False
-        """Whether the split has a ``[holdout]``, which older sites would ignore."""
-        self._reads_texts = False
-        """Whether the task is ``text``, whose data older sites read differently."""
         self._has_own_training = False  # whether the task's code takes the steps
-        self.task_methods: tuple[str, ...] = ()
-        """The methods that the task opts in to, which older sites cannot load; see ``fl.tasks.interface._opt_in``."""
         self.is_fitting = False
         """Whether the run fits an analysis, whose sums are its training."""
         self._lineage: data_checks.Lineage | None = None
@@ -95,7 +77,6 @@ class Exchange(Waiter):
         """Set the sites' split method, and the lineage of the model that their data is compared with."""
         self.split, self._lineage = method, lineage
         name, holdout = parse_split(method)
-        self.needs_holdout = not holdout.is_default
         if name == data_checks.PRIVATE_HASH and (holdout.column or holdout.entry):
             raise RunError(
                 f"the model's test set is marked in the data ({method}), which [privacy] does not support",
@@ -103,7 +84,7 @@ class Exchange(Waiter):
             )
         if isinstance(self.sites, SplitAware):
             self.sites.use_split("position" if method == data_checks.POSITION else holdout.as_split())
-        elif self.needs_holdout:
+        elif not holdout.is_default:
             raise RunError(f"{type(self.sites).__name__} cannot send [holdout] to sites", hint="give it a use_split")
         elif method == data_checks.POSITION:
             self.warn(f"{type(self.sites).__name__} cannot send the split method to sites; give it a method use_split")
@@ -119,7 +100,7 @@ class Exchange(Waiter):
         state = self.journal.state
         site = reply.site
         warnings = list(reply.warnings)
-        fingerprint = reply.fingerprint if HASH_SPLIT in reply.capabilities else OLDER_RELEASE
+        fingerprint = reply.fingerprint
         if reply.failure or not (computes(reply.request) and operation_of(reply.request).uses_split):
             fingerprint = ""
         earlier_fingerprints = state.fingerprints.get(site, [])
@@ -128,14 +109,6 @@ class Exchange(Waiter):
             warnings.append(
                 data_checks.split_warning(site, fingerprint, self.split, self._lineage, earlier_fingerprints)
             )
-            if self._reads_texts and _VERBATIM_TEXTS not in reply.capabilities:
-                warnings.append(_adapters.OLDER_SITE)
-            has_own_split = self.agreed.get("split_categories") not in (None, [self.agreed.get("categories")])
-            if has_own_split and fingerprint.startswith(CONTENT) and _SPLIT_CATEGORIES not in reply.capabilities:
-                warnings.append(
-                    "the site runs a release before 0.3.0, which ignores task.split_categories, "
-                    f"{data_checks.OVERLAP}; upgrade it, and train a new model"
-                )
         is_training = state.initialised is not None or self.is_fitting
         if (
             not is_training
@@ -170,16 +143,7 @@ class Exchange(Waiter):
             self.journal.clock.sleep(seconds)
             return
         for reply in self.sites.replies(seconds):
-            self._handle_other(self._unless_outdated(self.screen(reply)))
-
-    def _unless_outdated(self, reply: Reply) -> Reply:
-        """Turn the result of a site that ignores ``[holdout]``, and so splits by position, into a failure."""
-        if not self.needs_holdout or HOLDOUT in reply.capabilities or reply.failure:
-            return reply
-        if not reply.request.stage and isinstance(operation_of(reply.request), Ping | Initialise | FetchBase):
-            return reply
-        failure = Failure(code="refused", reason="[holdout] needs a newer release of fedfleet at this site")
-        return Reply(site=reply.site, request=reply.request, failure=failure, capabilities=reply.capabilities)
+            self._handle_other(self.screen(reply))
 
     def _handle_other(self, reply: Reply) -> bool:
         """Process the reply to a probe or to an earlier request; return whether it counts for the open round."""
@@ -259,7 +223,7 @@ class Exchange(Waiter):
                 return
             on_poll(waiting)
             for reply in self.sites.replies(min(clock.poll_s, left_s)):
-                reply = self._unless_outdated(self.screen(reply))
+                reply = self.screen(reply)
                 if reply.request is not request and reply.request != request:
                     counts_for_round = self._handle_other(reply)
                     if counts_for_round and request.phase == "train":
@@ -278,7 +242,7 @@ class Exchange(Waiter):
             self._check_own_disk()
         else:
             self.approvals.decided(reply.site)
-        if reply.warnings or reply.fingerprint or HASH_SPLIT not in reply.capabilities:
+        if reply.warnings or reply.fingerprint:
             self._check_data(reply)
         return self._classify(reply)
 

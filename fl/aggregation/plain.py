@@ -21,7 +21,7 @@ from fl.protocol._causes import Cause, with_cause
 from fl.protocol._time_parts import IS_RESUMED, QUEUED_S
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import Train
-from fl.protocol.port import MixesReleases, Reply, Request
+from fl.protocol.port import OutlivesEngine, Reply, Request
 
 log = logging.getLogger(__name__)
 
@@ -107,7 +107,7 @@ class PlainCollector:
             self.exchange.await_return(set(opened.cohort) - early.asked, reads_replies=True)
             self._early = None
             self.exchange._on_early_reply = None
-        is_resumed = resumed and early is None and isinstance(self.exchange.sites, MixesReleases)
+        is_resumed = resumed and early is None and isinstance(self.exchange.sites, OutlivesEngine)
         reason = self._collect(early or _EarlyRequests(opened, self._request(opened)), is_resumed=is_resumed)
         return Collected(reason, tuple(sorted(self.journal.state.round(opened.round).landed)))
 

@@ -24,7 +24,6 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 
 from fl.aggregation import _clipping, _history, _ranges, private
-from fl.aggregation._clipping import LEGACY_MAX_METRICS
 from fl.aggregation._negotiation import Negotiation
 from fl.aggregation._reply_window import ReplyWindow
 from fl.aggregation.aggregator import digest_of
@@ -45,7 +44,7 @@ from fl.metrics.diagnostic import Tables
 from fl.protocol import private_sum
 from fl.protocol._causes import Cause, has_cause
 from fl.protocol._time_parts import IS_RESUMED
-from fl.protocol.port import _BLAKE3, EVALUATION, NOT_FINITE, Failure, Reply, Request
+from fl.protocol.port import EVALUATION, NOT_FINITE, Failure, Reply, Request
 from fl.runfile import RunConfig
 from fl.secagg import _flags
 from fl.secagg.aggregator import AggregatorSession
@@ -55,6 +54,7 @@ from fl.secagg.masked_sum import Fault, RoundSum
 from fl.secagg.parameters import MIN_SITES
 from fl.secagg.sidevector import SideSum
 from fl.secagg.storage import ROSTER
+from fl.system._hashes import MIN_BLAKE3_BYTES
 from fl.system.text import counted
 
 __all__ = ["NOT_IN_ROSTER", "Credentials", "SecureCollector", "check_strategy"]
@@ -165,7 +165,7 @@ class SecureCollector:
         """Choose the hash and the ranges of a new attempt."""
         with self._broadcast.open() as model:
             layout = model.layout
-        self._uses_blake3 = self._negotiation.uses_blake3(opened, layout)
+        self._uses_blake3 = layout.size_bytes >= MIN_BLAKE3_BYTES
         if self.terms:
             return
         previous = self.journal.state.rounds.get(opened.round - 1)
@@ -174,11 +174,10 @@ class SecureCollector:
 
     def _record_failure(self, reply: Reply, failure: Failure, waited_s: float) -> None:
         """Journal a site's failure. One that refuses only what was negotiated takes part in the next attempt."""
-        if reply.request.stage == "advertise" and (self._ranges.wide or self._ranges.grown or self._uses_blake3):
+        if reply.request.stage == "advertise" and (self._ranges.wide or self._ranges.grown):
             self._negotiation.forget(reply.site)
             is_about_ranges = has_cause(failure.reason, Cause.RANGES) and reply.request.attempt == 1
-            was_downgraded = self._uses_blake3 and _BLAKE3 not in reply.capabilities
-            if (is_about_ranges or was_downgraded) and failure.code == "refused":
+            if is_about_ranges and failure.code == "refused":
                 failure = dataclasses.replace(failure, code="ranges_refused")
         self.exchange.record_failure(reply, failure, waited_s)
 
@@ -301,7 +300,7 @@ class SecureCollector:
             )
         if number == self.config.run.rounds:
             counts = [*(entry.sum.clipped for entry in state.rounds.values() if entry.sum), result.side.clipped]
-            # A release before 0.3.0 may have begun the run, and clipped without a warning.
+            # The total is news unless it covers only the round that already has a warning.
             is_reported = any(has_cause(warning, Cause.CLIPPED) for warning in (*state.warnings, *warnings))
             reported_rounds = 1 if is_reported else 0
             clipped_rounds = sum(1 for count in counts if count)
@@ -319,8 +318,7 @@ class SecureCollector:
         requested_metrics = self.config.evaluation.metrics
         if self._evaluates(number):
             names += tuple(EVALUATION + name for name in names)
-        flagged = names if 2 * len(names) <= LEGACY_MAX_METRICS else ()  # within the limit of 0.1.0 sites
-        names += tuple(NOT_FINITE + name for name in flagged)
+        names += tuple(NOT_FINITE + name for name in names)
         if requested_metrics and self._evaluates(number):
             names += tuple(EVALUATION + name for name in pooled.masked_names(requested_metrics, self._classes))
         return _clipping.with_flags(names, self.section.metrics)
@@ -427,7 +425,6 @@ class _Attempt(SessionCallbacks):
             if reply.failure:
                 self._collector._record_failure(reply, self._with_cause(reply.failure), waited_s)
             else:
-                self._collector._negotiation.note(reply)
                 self._collector._withheld.update(_flags.metric_names(reply.report.get(_flags.WITHHELD)))
                 self._reply = reply, waited_s
                 self._own_s[reply.site] = round(waited_s - window.queued_s(reply.site), 3)

@@ -1,6 +1,6 @@
 """The table of the rows that each criterion and each column's missing values excluded from a fit.
 
-Only a run file with ``task.filter`` or ``task.formula`` has it, because older sites do not send these counts.
+Only a run file with ``task.filter`` or ``task.formula`` has it.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from fl.tasks.builtin._filter import built_in_option
 
 FIELD = "excluded rows and people"
 BY_CAUSE = "false and undecided rows and people"
-"""Divides each criterion's count. Sites of 0.3.0 do not send it."""
+"""Divides each criterion's count."""
 
 
 def reasons(analysis: Analysis) -> list[str]:
@@ -37,7 +37,7 @@ def table(analysis: Analysis, total: Total, min_cell: int) -> list[dict[str, Any
         # The rows that meet all criteria are known anyway, as the sum of those used and those dropped.
         is_hidden = None in excluded[index : criteria if index <= criteria else None]
         line = {"reason": reason, "excluded": count, "remaining": None if is_hidden else remaining}
-        if 0 < index <= criteria and count is not None and BY_CAUSE in total.values:
+        if 0 < index <= criteria and count is not None:
             causes = total[BY_CAUSE].reshape(-1, 2, 2)[index - 1].tolist()
             lines += _by_cause(line, str(analysis._criteria()[index - 1]), causes, min_cell)
         elif index <= criteria or count != 0:  # a column that drops no row needs no line

@@ -11,7 +11,7 @@ from __future__ import annotations
 import dataclasses
 
 KEY = "(omission)"
-"""The entry in a joined query's arguments. Sites of 0.3.0 ignore it, and answer the parts that they are asked for."""
+"""The entry in a joined query's arguments."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -28,7 +28,6 @@ from fl.queries.evaluation import SelfEvaluating
 from fl.system.files import _convert_paths
 from fl.system.text import counted
 from fl.tasks.base import Site, Task
-from fl.tasks.builtin import _filter
 from fl.tasks.builtin.tabular_data import TableOptions
 from fl.tasks.data.summary import DataSummary, format_error
 from fl.tasks.shards import Part
@@ -155,9 +154,11 @@ class Analysis(TableOptions, SelfEvaluating):
         return {}
 
     def evaluate_at_site(self, model: Arrays, site: Site, asked: Sequence[str]) -> EvaluationResult:  # noqa: D102
-        site = self._with_row_rule(site, by_term=_row_rule.TENSOR in model)
-        if _row_rule.TENSOR not in model:
-            self._warn_of_old_rule("the model was fitted by the rule of fedfleet 0.3.0; fit it again to include them")
+        site = self._with_row_rule(site, model)
+        if _row_rule.TENSOR not in model and (nullable := self._nullable()):
+            rule = _row_rule.describe_old_rule(nullable)
+            warning = f"{rule}, because the model was fitted without them; fit it again to include them"
+            data_warnings.warn(warning, public=warning)
         tensors = {name: tensor for name, tensor in model.items() if name != _row_rule.TENSOR}
         return evaluation.evaluate(self, tensors, site, asked)
 
@@ -196,7 +197,6 @@ class Analysis(TableOptions, SelfEvaluating):
 
     def _table_options(self, more: Sequence[str], yes_no: Sequence[str]) -> dict[str, Any]:
         options = {field.name: getattr(self, field.name) for field in dataclasses.fields(TableOptions)}
-        options["filter"] = _filter.built_in_option(self, "filter")
         options |= {"columns": (*self.columns, *more, *yes_no), "yes_no": (*self.yes_no, *yes_no)}
         return options | {"hidden": (), "missing": "mean"}
 
@@ -225,33 +225,14 @@ class Analysis(TableOptions, SelfEvaluating):
         """Return ``_nullable`` under the site's rule."""
         return self._nullable() if _row_rule.of_access(site.access) == _row_rule.BY_TERM else {}
 
-    def _warn_of_old_rule(self, cause: str) -> None:
-        if nullable := self._nullable():
-            warning = f"{_row_rule.describe_old_rule(nullable)}, because {cause}"
-            data_warnings.warn(warning, public=warning)
-
-    def _with_row_rule(self, site: Site, *, by_term: bool) -> Site:
-        """Return the site with the rule of a sum or a model. An approval of R's rule also covers the old one.
-
-        Raises:
-            TaskError: If the owner has approved only the old rule.
-        """
-        if not (nullable := self._nullable()):
+    def _with_row_rule(self, site: Site, model: Arrays) -> Site:
+        """Return the site with the rule by which a model was fitted."""
+        if _row_rule.TENSOR in model or not self._nullable():
             return site
-        if not by_term:
-            return dataclasses.replace(site, access=dataclasses.replace(site.access, row_rule=_row_rule.BY_COLUMN))
-        if _row_rule.of_access(site.access) != _row_rule.BY_TERM:
-            raise TaskError(
-                f"the owner's approval is from fedfleet 0.3.0, and does not cover rows without {' or '.join(nullable)}",
-                hint="change run.purpose to request a new approval",
-                public=True,
-            )
-        return site
+        return dataclasses.replace(site, access=dataclasses.replace(site.access, row_rule=_row_rule.BY_COLUMN))
 
     def _read_rows(self, source: TableSource, site: Site, part: Part) -> Rows:
-        if nullable := self._nullable_at(site):  # a custom source's method may lack the parameter
-            return source.read_rows(site, part, self.optional_columns(), _nullable=nullable)
-        return source.read_rows(site, part, self.optional_columns())
+        return source.read_rows(site, part, self.optional_columns(), _nullable=self._nullable_at(site))
 
     def _derive(self, rows: Rows) -> Rows:
         """Add the columns that are computed from the table's."""

@@ -240,7 +240,7 @@ class Cox(_inference.Regression, TimeToEvent):
 
     def _fit(self, options: FitOptions) -> Fit[Estimates]:
         """See ``Analysis``."""
-        total = yield _inference.first_step(options)
+        total = yield _inference.first_step()
         events = int(total["events"][0])
         if not events:
             raise RunError(

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from typing import Protocol
+from typing import Any, Protocol
 
 import numpy as np
 
-from fl.analyses.rows import Rows, TableSource
+from fl.analyses.rows import Rows
 from fl.arrays import F64, Arrays
 from fl.data import data_warnings
 from fl.errors import TaskError
@@ -27,7 +27,7 @@ from fl.tasks.trainer.loop import EvaluationResult
 class Predictive(Protocol):
     """The methods of ``fl.analyses.Analysis`` that an evaluation uses."""
 
-    def source(self) -> TableSource: ...  # noqa: D102
+    def _outcome(self) -> tuple[str, tuple[Any, ...]]: ...
     def read(self, site: Site, part: Part) -> Rows: ...  # noqa: D102
     def predict(self, model: Arrays, rows: Rows) -> F64: ...  # noqa: D102
     def mean_metrics(self, predictions_N: F64, rows: Rows) -> Mapping[str, float]: ...  # noqa: D102
@@ -40,11 +40,7 @@ def evaluate(analysis: Predictive, model: Arrays, site: Site, asked: Sequence[st
     Raises:
         TaskError: If the site's data or the model does not match the analysis.
     """
-    if outcome := getattr(analysis, "_outcome", None):  # the released protocol does not require it
-        target, classes = outcome()
-    else:
-        source = analysis.source()
-        target, classes = source.target, source.classes
+    target, classes = analysis._outcome()
     rows = analysis.read(site, "evaluation")
     if not len(rows):
         return EvaluationResult(0, {})

@@ -66,11 +66,12 @@ class AnalysisQuery(Query):
     """SHA-256 of the step's tensors, which are sent in place of a model."""
     length: int
     cells: bool | None = None
-    """Whether the sum also counts people for output control. Sites before 0.3.0 refuse this key."""
-    coverage: bool | None = None
-    """Whether the first sum also counts undecided rows, and sites without data. Sites up to 0.3.0 refuse this key."""
+    """Whether the sum also counts people for output control."""
+    coverage: bool = True
+    """That the first sum also counts undecided rows, and sites without data."""
     by_term: bool | None = None
-    """Whether a formula drops rows by R's rule; see ``fl.data._row_rule``. Sites up to 0.3.0 refuse this key."""
+    """That R's rule decides which rows a formula drops; see ``fl.data._row_rule``. Sites read neither this key nor the
+    previous one. Both are in the digest of a journaled sum, so a resumed fit replays only sums that have them."""
 
     kind: ClassVar[str] = ANALYSIS
 
@@ -92,7 +93,6 @@ class AnalysisQuery(Query):
         fit: str,
         number: int,
         cells: bool = False,
-        coverage: bool = False,
         by_term: bool = False,
     ) -> AnalysisQuery:
         """Encode a step."""
@@ -102,9 +102,8 @@ class AnalysisQuery(Query):
             step=step.name,
             arguments=dict(step.arguments),
             arrays=_digest(step.arrays),
-            length=_length(_fields(analysis, step, number, cells, coverage, by_term)),
+            length=_length(_fields(analysis, step, number, cells)),
             cells=cells or None,
-            coverage=coverage or None,
             by_term=by_term or None,
         )
 
@@ -180,13 +179,10 @@ class AnalysisQuery(Query):
             raise TaskError("the run's task is not an analysis", hint="leave [analysis] out", public=True)
         if _digest(model) != self.arrays:
             raise TaskError("the received tensors do not match the digest in the query", public=True)
-        site = task._with_row_rule(site, by_term=bool(self.by_term))
         if "" not in task._parts():
             return self._answer_parts(task, site, training, model or {})
-        if not (self.by_term or self.coverage):  # the centre may be too old to warn of it
-            task._warn_of_old_rule("the fit began with a site or centre of fedfleet 0.3.0; upgrade it, and fit again")
         step = Step(self.step, self.arguments, model)
-        fields = _fields(task, step, self.number, bool(self.cells), bool(self.coverage), bool(self.by_term))
+        fields = _fields(task, step, self.number, bool(self.cells))
         if _length(fields) != self.length:
             raise TaskError("the site's code of the analysis differs from the centre's", public=True)
         rows = _ROWS.read(self.fit, task, site)
@@ -233,9 +229,7 @@ class AnalysisQuery(Query):
         return Total(values=values, rows=rows, dropped=dropped, sites=sites, has_overflow=bool(overflows))
 
 
-def _fields(
-    analysis: Analysis, step: Step, number: int, counts_people: bool, has_coverage: bool = False, by_term: bool = False
-) -> dict[str, Field]:
+def _fields(analysis: Analysis, step: Step, number: int, counts_people: bool) -> dict[str, Field]:
     fields = dict(analysis.fields(step))
     if counts_people and number == 1:
         fields[_cells.CELLS] = Integers(len(analysis._cells()))
@@ -243,11 +237,11 @@ def _fields(
         fields[_cells.SHARES] = field
     if number == 1 and (reasons := _exclusions.reasons(analysis)):
         fields[_exclusions.FIELD] = Integers(2 * len(reasons))
-    if number == 1 and has_coverage:
+    if number == 1:
         fields[_coverage.FIELD] = Integers(_coverage.field_size(analysis))
         if criteria := analysis._criteria():
             fields[_exclusions.BY_CAUSE] = Integers(4 * len(criteria))
-    if number == 1 and by_term and (gaps := analysis._gaps()):
+    if number == 1 and (gaps := analysis._gaps()):
         fields[_incomplete.FIELD] = Integers(_incomplete.field_size(gaps))
     return fields
 

@@ -65,7 +65,7 @@ class FitOptions:
     min_cell: int = 5
     seed: int = 1
     _sites: tuple[str, ...] = ()
-    """The sites that may take part. It is empty if one runs a release before 0.3.0, which answers fewer fields."""
+    """The sites that may take part."""
     _is_in_study: bool = False
     """Whether other analyses of the same rows are published with this one."""
 

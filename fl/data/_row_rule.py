@@ -1,8 +1,9 @@
 """The two rules by which a formula drops incomplete rows, and the columns for which they can differ.
 
-``BY_TERM`` is R's rule: a row is dropped if a term is missing, and ``FALSE & NA`` is not. ``BY_COLUMN`` is that of
-0.3.0: a row is dropped if any of its columns is missing. Only the formula's text is read here, never a type or data,
-so the centre, each site and each owner's approval agree on whether the rule matters.
+``BY_TERM`` is R's rule, which every fit uses: a row is dropped if a term is missing, and ``FALSE & NA`` is not.
+``BY_COLUMN`` is that of a model without ``TENSOR``: a row is dropped if any of its columns is missing. Only the
+formula's text is read here, never a type or data, so the centre, each site and each owner's approval agree on whether
+the rule matters.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ BY_TERM: Final = "terms"
 BY_COLUMN: Final = "columns"
 
 TENSOR = "row_rule"
-"""Marks a model that was fitted ``BY_TERM``, if the rules can differ. Sites of 0.3.0 refuse such a model."""
+"""Marks a model that was fitted ``BY_TERM``, if the rules can differ."""
 
 
 def of_access(access: DataAccess) -> str:

@@ -51,7 +51,7 @@ class DataAccess:
     """Whether the owner has approved this request's selections; before version 3, set only for filters and formulas."""
 
     row_rule: Literal["terms", "columns"] | None = None
-    """Whether a formula drops a row for a missing term or column, if an approval or the request decides that."""
+    """Whether a formula drops a row for a missing term or column, if the request's model decides that."""
 
     approved_intervals: bool | None = dataclasses.field(default=None, kw_only=True)
     """Whether the owner has approved the sums for intervals for this study."""

@@ -91,7 +91,7 @@ class SiteTask:
     def encode(self) -> str:
         """Encode the settings as one base64 string, for Flower's node config."""
         settings = to_dict(self)
-        # Column names alone keep the format of earlier releases, which a task pod's image may still have.
+        # Column names alone have a short form. Personalised models store the text, so it must stay the same.
         content = settings["rename"] if len(settings) == 1 else [settings]
         return base64.urlsafe_b64encode(json.dumps(content).encode()).decode()
 

@@ -90,7 +90,6 @@ def _answer(message: Message, context: Context) -> Reply:
     site = dataclasses.replace(
         site,
         split=records.read_split(message.content),
-        shows_warnings=records.shows_warnings(message.content),
         num_rounds=records._read_num_rounds(message.content),
     )
     try:

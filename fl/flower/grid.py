@@ -111,7 +111,7 @@ class GridSites:
         awaits_room: Whether sites may postpone a task for lack of room, sent with each request.
     """
 
-    mixes_releases = True
+    outlives_engine = True
 
     def __init__(
         self,

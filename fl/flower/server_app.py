@@ -41,9 +41,9 @@ from fl.system import _command_line, state_directory
 from fl.system.logs import log_records
 from fl.tasks._user_code._outline import Outline, of_source
 from fl.tasks.weights import _sent_base
-from fl.workflows._kinds import ENGINES
+from fl.workflows._kinds import engine_for
 from fl.workflows.central_evaluation import PRIVATE_LOG, centre_evaluation
-from fl.workflows.training import CentreEvaluation, Engine
+from fl.workflows.training import CentreEvaluation
 
 app = ServerApp()
 log = logging.getLogger(__name__)
@@ -96,9 +96,8 @@ def main(grid: Grid, context: Context) -> None:
             awaits_room=bool(config.kind.step) and Timeouts.of(config.round).outage_s is not None,
         )
         journal.recycle = sites.recycle
-        engine_type = ENGINES.get(config.kind, Engine)
         strategy = create_aggregator(config.strategy, plugin_directory if plugin_directory.is_dir() else None)
-        engine = engine_type(
+        engine = engine_for(config.kind)(
             journal,
             config,
             sites,
@@ -106,7 +105,6 @@ def main(grid: Grid, context: Context) -> None:
             evaluate_centre=_centre_evaluation(config, directory, base_folder),
             credentials=_credentials(config, str(run_config.get("secagg", ""))),
         )
-        engine.exchange.task_methods = outline.opted_in
         engine.exchange._has_own_training = outline.has_own_training
         if project and project.requirements:
             engine.preflight = partial(project_requirements.check, engine.exchange, config, project)

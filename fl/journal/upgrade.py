@@ -10,6 +10,9 @@ import os
 import re
 from pathlib import Path
 
+POSITION_FINGERPRINT = "older-release"
+"""In a journal or a lineage: the fingerprint of a site of 0.1.0, which split by position in every run."""
+
 _MODEL_OF_CENTRE = re.compile(r"(/[^\0]*)/(models/\d+\.safetensors|runs/[^/]+/(?:rounds/\d+|files)/[^\0]+)")
 _PINNED = "/."
 """A prefix that does not change the meaning of an absolute path, and that no earlier release wrote."""
@@ -31,3 +34,8 @@ def model_path(stored: str, root: Path) -> Path:
 def pinned(path: str) -> str:
     """Return the form of a path outside the state directory that ``model_path`` never redirects."""
     return _PINNED + path if _MODEL_OF_CENTRE.fullmatch(path) else path
+
+
+def refuses_ambiguous_values(release: str) -> bool:
+    """Whether a run that this release created refuses an ambiguous yes/no map. Before 0.3.0 it only warns."""
+    return not release.startswith(("0.1.", "0.2."))

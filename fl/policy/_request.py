@@ -9,7 +9,6 @@ from typing import Protocol
 
 from fl.analyses import Analysis
 from fl.arrays import Arrays
-from fl.data import _row_rule
 from fl.policy._tolerance import outside
 from fl.policy.loader import FILE, Policy
 from fl.policy.owner_policy import OwnerPolicy
@@ -76,13 +75,10 @@ class DecodedRequest:
     policy: OwnerPolicy
 
     def __post_init__(self) -> None:
-        """Apply the row rule of the sum or model, so that every check counts the rows that the result will use."""
-        if not isinstance(self.task, Analysis):
-            return
-        if isinstance(self.operation, RunQuery) and self.operation.query.get(KIND) == ANALYSIS:
-            self.site = self.task._with_row_rule(self.site, by_term=bool(self.operation.query.get("by_term")))
-        elif self.arrays:
-            self.site = self.task._with_row_rule(self.site, by_term=_row_rule.TENSOR in self.arrays)
+        """Apply the row rule of a fitted model, so that every check counts the rows that the result will use."""
+        is_sum = isinstance(self.operation, RunQuery) and self.operation.query.get(KIND) == ANALYSIS
+        if isinstance(self.task, Analysis) and self.arrays and not is_sum:
+            self.site = self.task._with_row_rule(self.site, self.arrays)
 
     @property
     def is_masked(self) -> bool:

@@ -1,4 +1,4 @@
-"""The faults of a policy file that an entry point only warns about, because its earlier releases accepted them.
+"""The faults of a policy file that an entry point only warns about, because it can work safely despite them.
 
 The loader finds the same faults everywhere, and names each after the part of the file that has it: a table, which is
 then ignored; a ``table.key`` that needs a later version; or a constant below. Truncation is never tolerated. Do not

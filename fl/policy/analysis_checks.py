@@ -17,7 +17,7 @@ from fl.analyses._errors import _naming
 from fl.analyses._omission import Omission
 from fl.analyses._study import Study
 from fl.analyses.query import _ROWS, AnalysisQuery
-from fl.data import _people, _row_rule, data_warnings
+from fl.data import _people, data_warnings
 from fl.errors import TaskError
 from fl.policy._request import DecodedRequest, is_fit_request
 from fl.policy.analyses import _BY_SITE, CUSTOM
@@ -143,7 +143,7 @@ def check_rows(job: DecodedRequest, rows: int, people: int | None, *, is_subgrou
     if is_unchecked and data.min_cell > 1 and (problem := next(_unprotected_cells(job, data.min_cell), None)):
         raise PolicyError(
             f"{problem} than the site's policy allows (data.min_cell = {data.min_cell}) "
-            "unless the centre counts people over all sites; upgrade the centre and every site to fedfleet 0.3.0"
+            "unless the centre counts people over all sites; start the fit again"
         )
 
 
@@ -171,10 +171,7 @@ def _check_omission(job: DecodedRequest, withheld: set[str]) -> None:
         return
     omission = job.query._omitted() if isinstance(job.query, AnalysisQuery) else Omission()
     if not (withheld.issubset(omission.columns) and (job.is_masked or omission.includes_table_one)):
-        raise PolicyError(
-            f"{_describe_withheld(withheld)}; remove these subgroups, or fit again with a centre of "
-            "fedfleet 0.4.0 or later, which leaves them out"
-        )
+        raise PolicyError(f"{_describe_withheld(withheld)}; remove these subgroups, or start the fit again")
 
 
 def _describe_withheld(columns: set[str]) -> str:
@@ -206,38 +203,19 @@ def obstacle(job: DecodedRequest, *, may_read: bool) -> str:
     return _preview(job, may_read=may_read)[0]
 
 
-def _preview(job: DecodedRequest, *, may_read: bool) -> tuple[str, dict[str, list[str]]]:
-    """Return the ``obstacle``, and the withheld columns by row rule, which the centre chooses after the data check."""
+def _preview(job: DecodedRequest, *, may_read: bool) -> tuple[str, list[str]]:
+    """Return the ``obstacle``, and the columns whose subgroups the site withholds."""
     if not isinstance(job.task, Analysis):
-        return "", {}
+        return "", []
     try:
         check_options(job)
+        withheld = _check_parts(job) if may_read else set()
     except PolicyError as err:
-        return err.message, {}
-    if not may_read:
-        return "", {}
-    sites = {_row_rule.BY_COLUMN: job.task._with_row_rule(job.site, by_term=False)}
-    if _approved_row_rule(job) == _row_rule.BY_TERM:
-        sites[_row_rule.BY_TERM] = job.site
-    refusal = ""
-    withheld = {}
-    for rule, site in sites.items():
-        try:
-            withheld[rule] = _check_parts(dataclasses.replace(job, site=site))
-        except PolicyError as err:
-            refusal = err.message
-    if not withheld:
-        return refusal, {}
-    if always := set.intersection(*withheld.values()):
-        warning = f"{_describe_withheld(always)}, so the site withholds all levels"
+        return err.message, []
+    if withheld:
+        warning = f"{_describe_withheld(withheld)}, so the site withholds all levels"
         data_warnings.warn(warning, public=warning)
-    return "", {rule: sorted(columns) for rule, columns in withheld.items() if columns}
-
-
-def _approved_row_rule(job: DecodedRequest) -> str | None:
-    """For a data check: return the newest row rule that the site may apply, if the rules can differ."""
-    can_differ = isinstance(job.task, Analysis) and job.task._nullable()
-    return _row_rule.of_access(job.site.access) if can_differ else None
+    return "", sorted(withheld)
 
 
 def _warn_of_coverage(job: DecodedRequest) -> None:

@@ -105,7 +105,7 @@ class Manifest:
         return self.outputs or (_Output(name=self.output),)
 
     def to_json(self) -> str:
-        """Serialise the manifest, in the oldest possible format, so that older model servers can read it."""
+        """Serialise the manifest in the lowest format that can express it, which keeps an export's digest stable."""
         fields = dataclasses.asdict(self)
         if self.outputs or any(spec.num_indices or -1 in spec.shape for spec in self.inputs):
             return json.dumps(fields | {"format": max(3, self.format)}, sort_keys=True, allow_nan=False)

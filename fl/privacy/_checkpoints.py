@@ -1,7 +1,7 @@
 """Caches the replay of a long privacy ledger, because each task is a new process.
 
 A checkpoint applies only to the ledger with the same ``fingerprint``. Any other write, whether by an editor, a restore
-or an earlier release, changes the fingerprint, and the ledger is then replayed. Damage that leaves no trace in the file
+or another program, changes the fingerprint, and the ledger is then replayed. Damage that leaves no trace in the file
 system's metadata is found only by a replay; until then the checkpoint counts every charge that the ledger had.
 """
 

@@ -337,7 +337,7 @@ class Ledger:
         """Record that a result leaves the site without differential privacy. Call this before sending it.
 
         Only the first use of each ``reason`` is recorded for a data set, so the ledger does not grow with such work.
-        The line has no cost, so earlier releases skip it. A damaged or newer ledger is left unchanged: it supports no
+        The line has no cost, so it adds nothing to ε. A damaged or newer ledger is left unchanged: it supports no
         bound anyway, and must not block work that does not depend on it.
 
         Raises:

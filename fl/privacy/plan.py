@@ -1,8 +1,7 @@
 """The noise level of a private run, computed before any training; used by ``fl run privacy``.
 
 The noise ratio ``R = z √(n/m) √P / N`` is the L2 norm of the noise on the mean gradient, relative to the clipping
-norm. It does not predict accuracy. ``GOOD_RATIO``, ``LOSSES`` and the properties that use them hold only for small
-networks on handwritten digits; no command uses them, and they remain for programs written for earlier releases.
+norm. It does not predict accuracy.
 
 Notation: n sites, m sites whose noise is guaranteed, P trained parameters, N training records, z noise multiplier.
 """
@@ -14,17 +13,6 @@ import math
 
 from fl.privacy.cost import Cost
 from fl.privacy.quantisation import ALIGNED_RECORDS, Quantisation
-
-GOOD_RATIO = 0.3
-"""On handwritten digits, the R up to which the noise cost at most one percentage point of accuracy."""
-
-LOSSES = (
-    (GOOD_RATIO, "at most a point of accuracy"),
-    (0.5, "1 to 3 points of accuracy"),
-    (0.7, "2 to 5 points of accuracy"),
-    (1.0, "5 to 12 points of accuracy"),
-    (2.0, "12 to 25 points of accuracy"),
-)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -108,21 +96,6 @@ class Plan:
     def ratio(self) -> float:
         """The noise ratio R."""
         return self.noise * math.sqrt(self.parameters) / self.examples
-
-    @property
-    def loss(self) -> str:
-        """The accuracy that handwritten digits lost at this noise ratio, as text. It does not hold for other data."""
-        return next((words for most, words in LOSSES if self.ratio <= most), "25 points of accuracy and more")
-
-    @property
-    def enough_examples(self) -> int:
-        """The number of records that would bring R down to ``GOOD_RATIO``."""
-        return math.ceil(self.examples * self.ratio / GOOD_RATIO)
-
-    @property
-    def few_parameters(self) -> int:
-        """The number of parameters that would bring R down to ``GOOD_RATIO``."""
-        return int(self.parameters * (GOOD_RATIO / self.ratio) ** 2)
 
     def metric_error(self, limit: float, evaluated: int, divisor: float | None = None) -> float:
         """Return the standard deviation of one round's metric, clipped to ``limit``, over ``evaluated`` records.

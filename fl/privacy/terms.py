@@ -54,8 +54,7 @@ class Terms:
     turns: Annotated[int | None, Range(at_least=2, at_most=100_000)] = None
     """The number of partitions of the records or sites, of which each round uses one; unset if it uses all."""
 
-    # The following keys are omitted when unset. An earlier release rejects unknown keys, so it refuses a run that uses
-    # them before it computes or charges anything.
+    # The following keys are omitted when unset. The terms are part of digests that sites store, which must not change.
 
     class_weights: tuple[float, ...] | None = None
     """The weight of each class. A record's clipped gradient is multiplied by its weight over the largest weight."""

@@ -1,13 +1,13 @@
 """The causes of failures and waits, for texts that cross a process or are stored. No other code reads their wording.
 
-A Flower error, a site's report and a journal's event have a text, but no field for its cause, and earlier releases
-refuse new fields. The cause is therefore sent in the text::
+A Flower error, a site's report and a journal's event have a text, but no field for its cause. The cause is therefore
+sent in the text::
 
     REASON [cause: NAME] [again from TIME]
 
 The code that writes a reason calls ``with_cause``, and the code that decides calls ``has_cause``. The tag is omitted
-while the reason has a released wording of its cause, so rewording a message adds the tag and changes no decision.
-Earlier releases know only that wording. A text that quotes another has the causes of both.
+while the reason has the standard wording of its cause, so rewording a message adds the tag and changes no decision.
+A text that quotes another has the causes of both.
 """
 
 from __future__ import annotations
@@ -34,13 +34,6 @@ class Cause(enum.StrEnum):
     """The policy refuses the clipping ranges of secure aggregation."""
     RESTARTED = enum.auto()
     OFFLINE = enum.auto()
-    OLD_SITE = enum.auto()
-    UNKNOWN_SETTING = enum.auto()
-    """How a site of 0.2.0 refuses a later key, kind or family."""
-    UNKNOWN_ROW_RULE = enum.auto()
-    """How a site of 0.3.0 refuses a formula or a model that needs R's rule for incomplete rows."""
-    UNKNOWN_NOTATION = enum.auto()
-    """How a site of 0.3.0 refuses later notation in a formula or filter."""
 
     # The end of an attempt
     DEADLINE = enum.auto()
@@ -86,7 +79,7 @@ class Cause(enum.StrEnum):
     MERGED_TIMES = enum.auto()
 
 
-_RELEASED = {
+_WORDING = {
     Cause.APPROVAL: r"waiting for the owner's approval",
     Cause.DECIDED: r"^the owner has decided on the study$",
     Cause.TRAINING_WINDOW: r"outside hours\.|training window",
@@ -95,12 +88,6 @@ _RELEASED = {
     Cause.RANGES: r"secagg\.(max_clip|wide)",
     Cause.RESTARTED: r"restarted while it was",
     Cause.OFFLINE: r"^(was offline|is not online)$",
-    Cause.OLD_SITE: r"^runs an older release of fedfleet, which may not support this query",
-    Cause.UNKNOWN_SETTING: r"^(unknown keys? task\.|unknown task |task\.family is )",
-    Cause.UNKNOWN_ROW_RULE: r"is\.na\(\) is never true|tensors are not those of a linear model",
-    Cause.UNKNOWN_NOTATION: r"unknown key task\.formula|task\.(formula|filter)\b.*(has an unexpected|cannot have : here"
-    r"|is not available here|unsupported argument|needs its cut points|has 1 where a term|lacks an outcome"
-    r"|must be a condition)",
     Cause.DEADLINE: r"deadline",
     Cause.LINGERED: r"^the quorum had answered$",
     Cause.ALL_SETTLED: r"^every site replied$",
@@ -132,7 +119,7 @@ _RELEASED = {
     Cause.ROUNDED_ENTRIES: r"survival may be overstated",
     Cause.MERGED_TIMES: r"analysis\.min_cell",
 }
-"""The wording of older sites and stored journals. Do not edit it along with a message."""
+"""The standard wordings. Journals store them without a tag, so do not edit one along with a message."""
 
 _TAG = re.compile(r" \[cause: [a-z_]{1,32}\]")
 _MAX_TAGS = 2
@@ -140,14 +127,14 @@ _RETRY_SUFFIX = re.compile(r" \[again from (\d{4}-\d\d-\d\dT\d\d:\d\d:\d\dZ)\]$"
 
 
 def has_cause(text: str, *causes: Cause) -> bool:
-    """Return whether a text of any release has one of these causes.
+    """Return whether a text has one of these causes.
 
     Example:
         >>> has_cause("a disk is full or is not writable", Cause.DISK_FULL), has_cause("", Cause.DISK_FULL)
         (True, False)
     """
     wording = _TAG.sub("", text)
-    return any(_tag(cause) in text or (cause in _RELEASED and re.search(_RELEASED[cause], wording)) for cause in causes)
+    return any(_tag(cause) in text or (cause in _WORDING and re.search(_WORDING[cause], wording)) for cause in causes)
 
 
 def with_cause(text: str, cause: Cause) -> str:

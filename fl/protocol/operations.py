@@ -1,8 +1,8 @@
 """Typed requests: what the centre can ask a site to do, and how each is encoded in a ``Request``.
 
-``Request`` is the wire format, a phase and a dictionary of options, and is the same as in earlier releases. This module
-is the only place that writes or interprets those options. Whether a result is masked (``Request.stage``) or private
-(``privacy_terms``) is independent of the operation.
+``Request`` is the wire format, a phase and a dictionary of options. This module is the only place that writes or
+interprets those options. Whether a result is masked (``Request.stage``) or private (``privacy_terms``) is independent
+of the operation.
 """
 
 from __future__ import annotations
@@ -25,6 +25,11 @@ VARIABLES, METHOD, _BUFFERS, _PROTECTS = "variables", "method", "buffers", "prot
 
 ANALYSIS = "analysis"
 """The kind of the query that carries a step of an analysis."""
+
+OUTPUT_CONTROL = "output-control"
+"""In the report of a data check: the smallest cell of an analysis that the site's owner accepts."""
+WITHHELD_SUBGROUPS = "withheld-subgroups"
+"""In the report of a data check: the columns whose subgroups the site withholds from a study."""
 
 NOT_TRAINING = (EVALUATE, CLASSES, WORK, EFFORT, QUESTION, KNOWN, NUMBERS, PRIVACY, VARIABLES, METHOD)
 
@@ -84,10 +89,10 @@ class Initialise(Operation):
     """Send frozen tensors too, instead of the entry that names them (``fl.tasks.weights.frozen``)."""
 
     list_buffers: bool = False
-    """Send no tensors, but report the names of those that are buffers. Sites before 0.3.0 ignore this."""
+    """Send no tensors, but report the names of those that are buffers."""
 
     protects: str = ""
-    """The privacy unit of a private run: refuse a model that it cannot train. Sites before 0.3.0 ignore this."""
+    """The privacy unit of a private run: refuse a model that it cannot train."""
 
     phase: ClassVar[Phase] = "initialise"
 
@@ -113,7 +118,7 @@ class CountClasses(Operation):
     """Count the training examples of each class."""
 
     only_weight: bool = False
-    """Report only the site's weight, rounded up to a power of two. A site before 0.5.0 counts its classes instead."""
+    """Report only the site's weight, rounded up to a power of two."""
 
     phase: ClassVar[Phase] = "initialise"
 
@@ -237,14 +242,14 @@ class EvaluatePersonalised(Operation):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Ping(Operation):
-    """Reply without reading any data, so that the centre learns the site's capabilities."""
+    """Reply without reading any data, so that the centre learns that the site admits the run."""
 
     with_max_clip: bool = False
-    """Also report the policy's ``secagg.max_clip``. Sites before 0.3.0 ignore this."""
+    """Also report the policy's ``secagg.max_clip``."""
     with_requirements: bool = False
-    """Have the runner reply instead, with the bundle's unmet requirements. It needs the capability ``projects``."""
+    """Have the runner reply instead, with the bundle's unmet requirements."""
     with_intervals: bool = False
-    """Also report why the policy refuses the sums for intervals, if it does. Sites before 0.5.0 ignore this."""
+    """Also report why the policy refuses the sums for intervals, if it does."""
 
     phase: ClassVar[Phase] = "measure"
 

@@ -13,68 +13,11 @@ from typing import Any, Literal, Protocol, runtime_checkable
 from fl.arrays import ArrayFile, Arrays
 from fl.protocol.hours import Spans
 from fl.protocol.release import Release
-from fl.protocol.site_state import SITE_STATE
 from fl.secagg.sidevector import EVALUATION as EVALUATION
 from fl.secagg.vectors import Pieces
 
 NOT_FINITE = "not finite "
 """Prefix of the masked metric that gives the fraction of examples with a non-finite value, which a sum cannot hold."""
-
-HASH_SPLIT, FROZEN_BASE, EXACT_QUERIES = "hash-split", "frozen-base", "exact-queries"
-PRIVATE_CLASSES, HOLDOUT, ROW_COUNT, ANALYSES = "private-classes", "holdout", "row-count", "analyses"
-_SPLIT_CATEGORIES = "split-categories"
-_VALUE_CHECKS = "value-checks"
-"""A site reports values that a yes/no map leaves undecided, and ties survival times that differ only by rounding."""
-_OUTPUT_CONTROL = "output-control"
-"""A site can count people in the sums of an analysis. In a data check: the smallest cell that its owner accepts."""
-_VERBATIM_TEXTS = "verbatim-texts"
-"""The task ``text`` reads strings unchanged from every format, and reports truncation."""
-_ROW_RULE = "row-rule"
-"""A site can drop a formula's rows as R does, and count sites without data. In a data check: the rule it may apply."""
-_WITHHELD_SUBGROUPS = "withheld-subgroups"
-"""A site can compute a study without some subgroups. In a data check: the columns that it withholds, by row rule."""
-_TASK_METHODS = "task-methods"
-"""A site calls a task's ``evaluate`` and ``site_weight``."""
-_OVERLAPPING_SETS = "overlapping-sets"
-"""A site adds the noise of ``privacy.sets_may_overlap``."""
-_PROJECTS = "projects"
-"""A site runs a ``[code]`` project with listed files, requirements or a ``src/`` layout."""
-_SENT_BASE = "sent-base"
-"""A site's tasks can use the base model of ``run.send_base``."""
-_TRAINING_MOMENTS = "training-moments"
-"""A site can leave its evaluation rows out of the statistics for ``[data]``."""
-_EVIDENCE = "evidence"
-"""A site can sum squared influences for intervals, and train a local baseline."""
-_BLAKE3 = "blake3"
-"""A site accepts a secure session whose vectors are hashed with BLAKE3."""
-CAPABILITIES = frozenset(
-    {
-        _BLAKE3,
-        _EVIDENCE,
-        _TRAINING_MOMENTS,
-        _SENT_BASE,
-        _PROJECTS,
-        _TASK_METHODS,
-        HASH_SPLIT,
-        _VERBATIM_TEXTS,
-        _VALUE_CHECKS,
-        _OVERLAPPING_SETS,
-        _OUTPUT_CONTROL,
-        _ROW_RULE,
-        _WITHHELD_SUBGROUPS,
-        HOLDOUT,
-        FROZEN_BASE,
-        EXACT_QUERIES,
-        PRIVATE_CLASSES,
-        SITE_STATE,
-        ROW_COUNT,
-        ANALYSES,
-        _SPLIT_CATEGORIES,
-    }
-)
-"""What this release can do beyond 0.1.0: split by hash or by ``[holdout]``, answer ``FetchBase``, answer queries of
-version 2, apply class weights and count scores under differential privacy, keep site state, count rows,
-answer the sums of analyses, and apply ``task.split_categories``."""
 
 Phase = Literal["initialise", "train", "evaluate", "secagg", "measure"]
 
@@ -138,7 +81,6 @@ class Reply:
         failure: Set if there is no result; the fields before ``report`` are then meaningless.
         warnings: Data warnings, redacted so that they may leave the site; see ``fl.data.data_warnings``.
         fingerprint: The fingerprint of the data that the site read; see ``fl.tasks.data.fingerprints``.
-        capabilities: What the site advertises with every reply; empty for a site of 0.1.0.
         release: What the reply discloses, for the site's egress log. It is never sent to the centre.
     """
 
@@ -154,7 +96,6 @@ class Reply:
     failure: Failure | None = None
     warnings: tuple[str, ...] = ()
     fingerprint: str = ""
-    capabilities: frozenset[str] = CAPABILITIES
     release: Release | None = dataclasses.field(default=None, compare=False)
 
 
@@ -204,10 +145,10 @@ class Prefetches(Protocol):
 
 
 @runtime_checkable
-class MixesReleases(Protocol):
-    """A transport whose sites may run earlier releases, unlike simulated sites."""
+class OutlivesEngine(Protocol):
+    """A transport whose sites keep working while the engine restarts, unlike simulated sites."""
 
-    mixes_releases: bool
+    outlives_engine: bool
 
 
 class Sites(Protocol):

@@ -40,7 +40,7 @@ class MinimumProtection:
     delta: NonNegative = 0.0
     protects: Unit = "record"
     sets_may_overlap: bool | None = None
-    """Whether a training's ε holds for a record in both sets. Never false, because 0.4.0 rejects the key."""
+    """Whether a training's ε holds for a record in both sets. Never false, so that approvals keep their digests."""
 
     def __post_init__(self) -> None:
         check_bounds(self)

@@ -1,8 +1,7 @@
 """The message that asks a site whether it has a Flower app's declared requirements, and the site's report.
 
 The site's runner answers after admission, without running the app. The request has no content, because the site reads
-the requirements from the app's bundle. An earlier release would pass the message to the app, so the centre sends it
-only to sites whose status report has ``checks_requirements``.
+the requirements from the app's bundle.
 
 A run file asks with ``Ping.with_requirements`` instead, because its admission needs the ``[task]`` table.
 """

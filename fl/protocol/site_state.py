@@ -4,11 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 
-SITE_STATE = "site-state"
-"""The capability of a site that keeps state."""
-
-OUTDATED = "the run uses site state, which needs a newer release of fedfleet at this site and in its task image"
-
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class StateRef:

@@ -18,7 +18,7 @@ _DATASET = re.compile(r"[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?")
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Study:
-    """A run's description. Every field is the centre's claim and untrusted text; a centre of 0.1.0 sends none."""
+    """A run's description. Every field is the centre's claim and untrusted text."""
 
     run: str = ""
     """The run's name, which stays the same when the run is resumed."""
@@ -32,7 +32,7 @@ class Study:
     state_id: str = ""
     """Set for a Flower app that can resume: the key under which a site keeps ``context.state`` and its last replies."""
     initial_model: str = ""
-    """``supplied`` if the run file sets ``run.initial_model``; a centre up to 0.4.0 does not state it."""
+    """``supplied`` if the run file sets ``run.initial_model``."""
     intervals: str = ""
     """``requested`` if the run will ask for the sums behind confidence intervals."""
     baseline: str = ""

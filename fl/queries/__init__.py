@@ -4,9 +4,9 @@ At a site (``fl.worker``) a query turns local data into integers. At the server 
 all sites' integers. A query does not depend on whether that sum is masked; see ``fl.aggregation``.
 """
 
-from fl.queries import _baseline, _intervals, legacy  # noqa: F401  # registers their queries
+from fl.queries import _baseline, _intervals  # noqa: F401  # registers their queries
 from fl.queries.base import Query, query_of
-from fl.queries.evaluation import Evaluation, ExactEvaluation
+from fl.queries.evaluation import Evaluation
 from fl.queries.readiness import Readiness
 from fl.queries.row_count import RowCount
 from fl.queries.statistics import Moments, Statistics
@@ -14,7 +14,6 @@ from fl.queries.vote import Vote
 
 __all__ = [
     "Evaluation",
-    "ExactEvaluation",
     "Moments",
     "Query",
     "Readiness",

@@ -18,7 +18,7 @@ from fl.tasks.interface.training import TrainingConfig
 KIND, HEAD = "kind", 2 * COUNT_DIGITS
 
 VERSION = "version"
-"""The key of a query's wire format version; 1 if it is missing. Version 2 needs the capability ``exact-queries``."""
+"""The key of a query's wire format version; 1 if it is missing. It is part of the digest of a journaled sum."""
 
 QUERIES: dict[tuple[str, int], type[Query]] = {}
 """The registry of queries by kind and version. Defining a subclass of ``Query`` registers it."""

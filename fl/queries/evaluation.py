@@ -37,10 +37,7 @@ class SelfEvaluating(abc.ABC):
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class Evaluation(Query):
-    """The loss and metrics of one model, in the format that sites of all releases answer.
-
-    Its sums have a limited range, beyond which a site refuses. ``ExactEvaluation`` has no such limit.
-    """
+    """The loss and metrics of one model. Its sums cover the range of float64, so they are exact in any unit."""
 
     model: str
     """SHA-256 of its parameters, so that all sites evaluate the same one."""
@@ -52,17 +49,11 @@ class Evaluation(Query):
     """The model's number of classes, if the ``asked`` metrics depend on it."""
     personalised: bool | None = None
     """Whether each site evaluates the personalised model that it built from this one."""
+    version: int = 2
 
     kind: ClassVar[str] = "evaluation"
     counts_people: ClassVar[bool] = False
     is_short: ClassVar[bool] = True
-
-    shows_warnings: ClassVar[bool] = False
-    """Whether every centre that sends this version shows a site's data warnings."""
-
-    unit: ClassVar[int] = 30
-    digits: ClassVar[int] = 9
-    """A metric's sum over examples is a fixed-point number in units of ``2**-unit``, with this many digits."""
 
     @property
     def size(self) -> int:
@@ -81,16 +72,19 @@ class Evaluation(Query):
     @property
     def _metric_size(self) -> int:
         """Integers per metric: the examples with a finite value, those without, and the sum."""
-        return 2 * COUNT_DIGITS + self.digits
+        return 2 * COUNT_DIGITS + FLOAT_SUM
+
+    @property
+    def _is_count(self) -> dict[str, bool]:
+        """The sums behind the ``asked`` metrics. ``masked_names`` lists each digit of a sum that is not a count."""
+        return {name.partition("~")[0]: "~" not in name for name in self._names}
 
     @property
     def _sums_size(self) -> int:
-        return COUNT_DIGITS * len(self._names)
+        return sum(COUNT_DIGITS if is_count else FLOAT_SUM for is_count in self._is_count.values())
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         """See ``Query``."""
-        if not self.shows_warnings and pooled.of_classes(self.asked):
-            suppression.refuse_old_format(site)
         with suppression._counting_people(task, site) as people:
             found = evaluate_model(
                 task, site, training, model, digest=self.model, asked=self.asked, personalised=bool(self.personalised)
@@ -105,10 +99,10 @@ class Evaluation(Query):
         for name in self.metrics:
             value = found.metrics.get(name)
             is_good = value is not None and math.isfinite(value)
-            total = round(Fraction(value) * number * 2**self.unit) if value is not None and is_good else 0
+            total = round(Fraction(value) * number * 2**FLOAT_UNIT) if value is not None and is_good else 0
             numbers += digits_of(number if is_good else 0, COUNT_DIGITS)
             numbers += digits_of(number if value is not None and not is_good else 0, COUNT_DIGITS)
-            numbers += digits_of(total, self.digits)
+            numbers += digits_of(total, FLOAT_SUM)
         if self.asked:
             numbers += self._encode_sums(found.sums, number)
         return np.array(numbers, np.int64)
@@ -121,7 +115,7 @@ class Evaluation(Query):
             *parts, rest = np.split(rest, (COUNT_DIGITS, 2 * COUNT_DIGITS, self._metric_size))
             good, bad, total = map(number_of, parts)
             if good or bad:
-                metrics[name] = _quotient(total, good << self.unit, name) if good and not bad else None
+                metrics[name] = _quotient(total, good << FLOAT_UNIT, name) if good and not bad else None
         result = {"rows": rows, "metrics": metrics}
         if self.asked and rows > 0:
             sums = self._pooled_sums(sum_P)
@@ -137,35 +131,7 @@ class Evaluation(Query):
         """Return the sums behind the ``asked`` metrics."""
         rows = self.examples(sum_P)[0]
         start = HEAD + self._metric_size * len(self.metrics)
-        return self._decode_sums(sum_P[start:], rows) if self.asked and rows > 0 else {}
-
-    def _encode_sums(self, sums: Mapping[str, float], rows: int) -> list[int]:
-        means = pooled.masked(self.asked, self.classes, sums, max(1, rows))
-        return [digit for name in self._names for digit in digits_of(round(means[name] * rows), COUNT_DIGITS)]
-
-    def _decode_sums(self, numbers: I64, rows: int) -> dict[str, float]:
-        totals = zip(self._names, map(number_of, numbers.reshape(-1, COUNT_DIGITS)), strict=True)
-        return pooled.unmasked({name: total / rows for name, total in totals}, rows)
-
-
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class ExactEvaluation(Evaluation):
-    """Version 2, whose sums cover the range of float64, so that metrics in any unit of the target are exact."""
-
-    version: int = 2
-
-    shows_warnings: ClassVar[bool] = True
-    unit: ClassVar[int] = FLOAT_UNIT
-    digits: ClassVar[int] = FLOAT_SUM
-
-    @property
-    def _is_count(self) -> dict[str, bool]:
-        """The sums behind the ``asked`` metrics. ``masked_names`` lists each digit of a sum that is not a count."""
-        return {name.partition("~")[0]: "~" not in name for name in self._names}
-
-    @property
-    def _sums_size(self) -> int:
-        return sum(COUNT_DIGITS if is_count else FLOAT_SUM for is_count in self._is_count.values())
+        return self._decode_sums(sum_P[start:]) if self.asked and rows > 0 else {}
 
     def _encode_sums(self, sums: Mapping[str, float], rows: int) -> list[int]:
         finite = {name: value for name, value in sums.items() if math.isfinite(value)}
@@ -177,7 +143,7 @@ class ExactEvaluation(Evaluation):
             numbers += digits_of(round(value), COUNT_DIGITS) if is_count else digits_of(fixed_point(value), FLOAT_SUM)
         return numbers
 
-    def _decode_sums(self, numbers: I64, rows: int) -> dict[str, float]:
+    def _decode_sums(self, numbers: I64) -> dict[str, float]:
         sums, start = {}, 0
         for name, is_count in self._is_count.items():
             end = start + (COUNT_DIGITS if is_count else FLOAT_SUM)

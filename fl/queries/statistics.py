@@ -63,7 +63,7 @@ class Statistics(Query):
     columns: tuple[Column, ...]
     version: int = 2
     criteria: tuple[str, ...] | None = None
-    """The criteria of ``task.filter``, whose counts end the answer. Sites before 0.3.0 refuse this key."""
+    """The criteria of ``task.filter``, whose counts end the answer."""
 
     kind: ClassVar[str] = "statistics"
     grids: ClassVar[tuple[Grid, ...]] = (LogGrid(),)
@@ -164,7 +164,7 @@ class Moments(Statistics):
     """Only counts and moments, as needed for global standardisation. The mean of a date column is a number of days."""
 
     training_only: bool | None = None
-    """Whether a table's evaluation rows are left out under the default split too. Sites before 0.5.0 refuse it."""
+    """Whether a table's evaluation rows are left out under the default split too."""
 
     kind: ClassVar[str] = "moments"
     grids: ClassVar[tuple[Grid, ...]] = ()

@@ -51,25 +51,6 @@ def min_cell_of(site: Site | None) -> int:
     return 1 if site is None else site.access.min_cell
 
 
-def refuse_old_format(site: Site | None) -> None:
-    """Refuse a query of version 1: a centre of 0.1.0 shows no data warning, so suppressed counts would look exact.
-
-    Raises:
-        PolicyError: If the site suppresses counts.
-    """
-    if min_cell_of(site) > 1:
-        raise PolicyError(
-            "the site's policy suppresses small counts (data.min_cell), which fedfleet 0.1.0 cannot show",
-            hint="upgrade fedfleet at the centre and at every site",
-        )
-
-
-def check_centre(site: Site, metrics: Sequence[str] | None = None) -> None:
-    """Apply ``refuse_old_format`` to class counts, or to a run's per-class ``metrics``, if the centre runs 0.1.0."""
-    if not site.shows_warnings and (metrics is None or pooled.of_classes(metrics)):
-        refuse_old_format(site)
-
-
 def suppress_survey(survey: Survey, min_cell: int) -> Survey:
     """Return a survey in which no count of a column is small. If rows have groups, a cell's groups are counted.
 

@@ -1,7 +1,7 @@
 """Flags in the side vector, whose sums count the sites at which something was clipped.
 
-A flag is requested like a metric, so a site before 0.3.0 treats it as a metric that it lacks. Unlike a metric it is not
-weighted, because its sum would then be the number of examples of the one site that sets it.
+A flag is requested like a metric. Unlike a metric it is not weighted, because its sum would then be the number of
+examples of the one site that sets it.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 PREFIX = "__flag__/"
 REPORTS = PREFIX + "reports"
-"""Set by every site that knows the flags."""
+"""Set by every site. Requesting it marks a round with flags."""
 NORM, WIDE = PREFIX + "norm", PREFIX + "wide"
 """The update's norm, or an element in the wide encoding, was clipped."""
 METRIC, OTHER = PREFIX + "metric/", PREFIX + "other"

@@ -164,13 +164,12 @@ class Attempt:
         if site not in headers:
             raise KeySubstitutionError("this site's own shares are missing from the session", code="own_shares_missing")
         sharers = check_sharers(cohort, list(headers))
-        channel = keys.private_key(state.channel_private)
         for dealer, ciphertext in zip(
             headers, pieces(request.ciphertexts, keys.CIPHERTEXT_BYTES, len(headers)), strict=True
         ):
             if dealer != site:
-                cached_channel = state.channels.pop(dealer, bytearray())  # an older release sealed none
-                secret = bytes(cached_channel) or keys.exchange(channel, cohort.members[dealer].channel_key, dealer)
+                cached_channel = state.channels.pop(dealer)
+                secret = bytes(cached_channel)
                 cached_channel[:] = bytes(len(cached_channel))
                 shares = keys.open_share(secret, config.suite, cohort.sid, dealer, site, ciphertext)
                 state.shares[dealer] = bytearray(b"".join(shares))

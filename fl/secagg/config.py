@@ -93,10 +93,10 @@ class RoundConfig:
     by the metrics as one more tensor."""
 
     wide: tuple[int, ...] | None = None
-    """The positions of the tensors in the wide encoding, in order. Sites before 0.3.0 refuse this key."""
+    """The positions of the tensors in the wide encoding, in order."""
 
     digest: Literal["blake3"] | None = None
-    """Hashes the model, the masked vectors and the mean in place of SHA-256. Sites before 0.5.0 refuse this key."""
+    """Hashes the model, the masked vectors and the mean in place of SHA-256."""
 
     def __post_init__(self) -> None:
         check_bounds(self)

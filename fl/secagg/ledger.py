@@ -21,7 +21,7 @@ DATA = "the site's data"
 """The start of the subject of every query about columns; the name of a population may follow."""
 
 _CURRENT_SUBJECT = re.compile(rf"{DATA}( of .*)?|(the vote on )?model [0-9a-f]{{16}}", re.DOTALL)
-"""Any other subject is a column name. Earlier releases recorded these, as the run file spelled them."""
+"""Any other subject in a ledger is a column name, as a run file spelled it. It keeps counting against differencing."""
 
 
 @dataclasses.dataclass(slots=True)

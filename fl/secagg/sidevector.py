@@ -26,7 +26,7 @@ METRIC_UNIT = 2**20
 METRIC_LIMIT = 2.0**12
 """Metrics are never clipped below this absolute value, and have a resolution of about 1e-6.
 
-In a round with flags, a site since 0.3.0 uses its whole share of the 63 bits: up to 2**43 / (sites × its examples)."""
+In a round with flags, a site uses its whole share of the 63 bits: up to 2**43 / (sites × its examples)."""
 
 MAX_EXAMPLES = 2**31
 """Limit on the total weight of a metric; its product with the two constants above fits in 63 bits."""

@@ -76,7 +76,7 @@ class SiteState:
         values |= {name: bytes.fromhex(document[name]) for name in ("config", "roster", "advertisement", "model")}
         values |= {name: tuple(bytes.fromhex(item) for item in document[name]) for name in ("keys", "headers")}
         for name in ("shares", "channels"):
-            values[name] = {site: bytearray.fromhex(secret) for site, secret in document.get(name, {}).items()}
+            values[name] = {site: bytearray.fromhex(secret) for site, secret in document[name].items()}
         return cls(**values)
 
     def share_of(self, dealer: str, *, of_self_mask: bool) -> bytes:

@@ -83,7 +83,7 @@ def read_tokens(path: Path) -> Tokens:
     except OSError as err:
         raise ConfigError(f"cannot read the token in {path}: {err.strerror}") from None
     tokens: dict[bytes, str] = {}
-    is_one_line = "\n" not in text.strip()  # up to 0.2.0, the whole line was the token
+    is_one_line = "\n" not in text.strip()  # such a line may be a bare token, whatever characters it has
     for number, line in enumerate(map(str.strip, text.split("\n")), 1):
         if not line or (line.startswith("#") and not (is_one_line and re.fullmatch(r"#\S+", line))):
             continue

@@ -12,7 +12,7 @@ from fl.errors import ConfigError
 
 FORMAT = 1
 _SCHEMA_FORMAT = 2
-"""Adds ``has_new_schema``. Only such a release has it, so that older sites can read all others."""
+"""Adds ``has_new_schema``. Only such a release has it, so that the signed bytes of all others stay the same."""
 DEFAULT_PROJECT = "default"
 MAX_MODEL_BYTES = 2 * 1024**3
 """The limit of a single ONNX file."""

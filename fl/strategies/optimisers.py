@@ -24,6 +24,7 @@ import numpy as np
 
 from fl.arrays import F32
 from fl.config._bounds import NonNegative, Positive, Range, check_bounds
+from fl.errors import ConfigError
 from fl.strategies.averaging import FedAvg
 
 
@@ -71,14 +72,11 @@ class AdaptiveStrategy(FedAvg):
         check_bounds(self, "strategy.")
 
     def __init_subclass__(cls) -> None:
-        """Give each hook both its names, because a subclass that was written for 0.1.0 defines the earlier one."""
+        """Refuse a hook under a name that nothing calls, because the subclass would silently act like its base."""
         super(AdaptiveStrategy, cls).__init_subclass__()  # ``slots`` replaces the class that plain super() would use
         for hook in ("moments", "second_moment"):
-            if method := vars(cls).get(f"_update_{hook}"):
-                if f"_move_{hook}" not in vars(cls):
-                    setattr(cls, f"_move_{hook}", method)
-            elif method := vars(cls).get(f"_move_{hook}"):
-                setattr(cls, f"_update_{hook}", method)
+            if f"_move_{hook}" in vars(cls):
+                raise ConfigError(f"{cls.__name__}._move_{hook} is never called", hint=f"rename it to _update_{hook}")
 
     def initial_state(self, name: str) -> float:
         """Return ``second_moment_start`` for the second moment, 0 for the first."""

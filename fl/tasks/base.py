@@ -109,7 +109,7 @@ class Task(abc.ABC):
         batch_keys: Sequence[str] | None = None,
         **options: Any,
     ) -> None:
-        """Take the class keywords. An older release fails on a keyword, whereas it would ignore an attribute."""
+        """Take the class keywords."""
         super().__init_subclass__(**options)
         for method, is_used in (("evaluate", evaluate), ("site_weight", site_weight)):
             if is_used is not None:
@@ -580,7 +580,7 @@ def has_fit(task: Task) -> bool:
 
 def _uses_training_step(task: Task, model: nn.Module) -> bool:
     """Whether a model is a ``LightningModule`` whose steps provide its task's loss."""
-    # Releases up to 0.2.0 trained a module with cross entropy if it has ``forward``, and such tasks keep that result.
+    # A module with ``forward`` also works as a plain one, so its task must opt in with ``lightning=True``.
     has_step = _offers_training_step(task, model)
     return has_step and bool(getattr(task, "_is_lightning", not _own_loss.defines(model, "forward")))
 

@@ -180,7 +180,7 @@ def _identities(groups: npt.NDArray[Any] | None, keys: Any) -> Identities | None
 
 
 def _by_position(num_examples: int, site: Site, fraction: float, groups: npt.NDArray[Any] | None) -> tuple[Mask, U64]:
-    """The split of earlier releases: the exact fraction is held out, and each set gets one of two or more examples.
+    """Split by position: the exact fraction is held out, and each set gets one of two or more examples.
 
     Returns:
         Whether each example is held out, and its rank in the permutation.

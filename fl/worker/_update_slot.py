@@ -1,6 +1,6 @@
 """The two files in a site's store through which the runner and a task exchange a kept update.
 
-They exist only during the task. Without ``OFFER``, as in a simulation or under an older runner, nothing is kept.
+They exist only during the task. Without ``OFFER``, as in a simulation, nothing is kept.
 """
 
 from __future__ import annotations

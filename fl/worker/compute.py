@@ -18,9 +18,9 @@ from fl.metrics import pooled
 from fl.policy import analysis_checks, minimums, request_checks
 from fl.protocol import operations
 from fl.protocol.operations import MAX_EFFORT, MIN_EFFORT, Train, operation_of
-from fl.protocol.port import _OUTPUT_CONTROL, _ROW_RULE, _WITHHELD_SUBGROUPS, EVALUATION, NOT_FINITE, Request
+from fl.protocol.port import EVALUATION, NOT_FINITE, Request
 from fl.queries import Readiness
-from fl.queries.suppression import _counting_people, _People, check_centre, suppress_evaluation, suppress_sums
+from fl.queries.suppression import _counting_people, _People, suppress_evaluation, suppress_sums
 from fl.secagg._flags import MAX_CLIP
 from fl.secagg.errors import PolicyError
 from fl.tasks._user_code import late_imports
@@ -164,13 +164,11 @@ def _check_data(job: Job, with_counts: bool) -> Result:
     if request_checks.hides_records(job):  # only whether the data fits, because the reason could name a row
         report |= {key: [DATA_MISMATCH] * bool(report[key]) for key in ("unreadable", "refused")}
     if min_cell := analysis_checks._output_control(job):
-        report[_OUTPUT_CONTROL] = min_cell
-    if row_rule := analysis_checks._approved_row_rule(job):
-        report[_ROW_RULE] = row_rule
+        report[operations.OUTPUT_CONTROL] = min_cell
     may_read = not (report["refused"] or request_checks.hides_records(job))
     refusal, withheld_columns = analysis_checks._preview(job, may_read=may_read)
     if withheld_columns:
-        report[_WITHHELD_SUBGROUPS] = withheld_columns
+        report[operations.WITHHELD_SUBGROUPS] = withheld_columns
     if refusal:  # not among ``unreadable``, because statistics remain possible
         report["refused"] = [refusal, *report["refused"]]
     return Result(report=report, withheld=refusal)
@@ -190,7 +188,6 @@ def _rounded_weight(job: Job) -> Result:
 
 
 def _count_classes(job: Job, trainer: Trainer) -> Result:
-    check_centre(job.site)
     num_classes = trainer.stated_classes(job.site, job.training)
     if num_classes is None:
         rows, sums = _class_sums(job)
@@ -231,7 +228,6 @@ def _allowed_evaluation(job: Job) -> tuple[EvaluationResult, str]:
     training, withheld = job.training, ""
     if training.metrics and not request_checks.allows_sums(job):
         training, withheld = dataclasses.replace(training, metrics=None), SUMS_WITHHELD
-    check_centre(job.site, training.metrics or ())
     is_personalised = isinstance(job.operation, operations.EvaluatePersonalised)
     with _counting_people(job.task, job.site) as people:
         evaluated = evaluate(
@@ -241,8 +237,6 @@ def _allowed_evaluation(job: Job) -> tuple[EvaluationResult, str]:
         minimums.check(job, "evaluation", evaluated.num_examples)
     except PolicyError as err:
         evaluated, withheld = EvaluationResult(0, {}), f"no evaluation metrics: in its evaluation set, {err.message}"
-    if withheld and not (job.is_masked or job.site.shows_warnings):  # a centre of 0.1.0 shows only refusals
-        raise PolicyError(withheld)
     if withheld:
         data_warnings.warn(withheld, public=withheld)
         return evaluated, withheld

@@ -21,7 +21,6 @@ from fl.journal import checkpoint, events
 from fl.metrics import _estimates, _influence, pooled
 from fl.metrics._estimates import Baseline, LocalComparison, MetricEstimate, Units, Variance
 from fl.protocol.operations import Ping, _CompareBaseline, _TrainBaseline
-from fl.protocol.port import _EVIDENCE
 from fl.queries._baseline import SiteDifferences
 from fl.runfile import RunConfig
 from fl.secagg.parameters import MIN_SITES
@@ -53,10 +52,8 @@ def train_and_compare(exchange: Exchange, config: RunConfig) -> None:
     state = exchange.journal.state
     requests = EverySite(exchange, config, purpose=PURPOSE, seed=config.run.seed)
     failures: dict[str, str] = {}
-    replies = list(requests.ask(Ping(), state.trained.union(exchange.online()), failures, None))
-    # An older site would take the requests for data checks.
-    sites = {reply.site for reply in replies if _EVIDENCE in reply.capabilities}
-    failures |= {reply.site: _intervals.OLD_SITE for reply in replies if reply.site not in sites}
+    # A site that is gone is waited for only here, and not again in each of the following steps.
+    sites = {reply.site for reply in requests.ask(Ping(), state.trained.union(exchange.online()), failures, None)}
     _train(exchange, config, requests, sites, failures)
     operation = _CompareBaseline(
         rounds=num_rounds(config, state.committed_rounds),

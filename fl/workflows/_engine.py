@@ -17,7 +17,6 @@ from fl.journal.event_log import Journal
 from fl.journal.state import RunState
 from fl.protocol.port import Sites
 from fl.runfile import RunConfig
-from fl.tasks.weights import _adapters
 from fl.workflows import complete_model
 
 if TYPE_CHECKING:
@@ -61,7 +60,6 @@ class BaseEngine(abc.ABC):
         """Checks the sites before any other request. It may wait for them, and so suspend the run."""
         self.credentials: Credentials | None = None
         self.exchange = Exchange(journal, sites, config.round, minimum=strategy.minimum_updates())
-        self.exchange._reads_texts = _adapters.is_text_task(config.task)
         self.exchange._strategy_name = config.strategy["name"]
         if config.secagg:
             from fl.aggregation.secure import _require_masking  # imports cryptography

@@ -18,13 +18,12 @@ from fl.metrics import _estimates, _influence, pooled
 from fl.metrics._estimates import Intervals, MetricEstimate, Units, Variance
 from fl.metrics._merging import Allowance
 from fl.protocol.operations import _INTERVALS, Ping
-from fl.protocol.port import _EVIDENCE, Reply
+from fl.protocol.port import Reply
 from fl.queries._intervals import ReportingSites, SquaredInfluences
 from fl.secagg.parameters import MIN_SITES
 from fl.workflows.queries import SingleQuery
 from fl.workflows.workflow import Result, Runner, Step, Workflow
 
-OLD_SITE = "runs a release before 0.5.0"
 DATA_CHANGED = "the sites' data changed during the evaluation"
 
 
@@ -65,7 +64,7 @@ class Evaluated:
 
 def refusal_of(reply: Reply) -> str:
     """Return why the site that has answered a ``Ping`` would not send the sums."""
-    return str(reply.report.get(_INTERVALS, "")) if _EVIDENCE in reply.capabilities else OLD_SITE
+    return str(reply.report.get(_INTERVALS, ""))
 
 
 def check_sites(aggregator: Aggregator, sites: Sequence[str]) -> str:

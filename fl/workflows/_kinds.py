@@ -1,4 +1,4 @@
-"""The engine of each kind of run without rounds. ``training.Engine`` trains, and a Flower app has its own ServerApp."""
+"""The engine of each kind of run, except a Flower app, which has its own ServerApp."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from fl.system.text import counted
 from fl.workflows import analytics
 from fl.workflows._engine import BaseEngine
 from fl.workflows._value_checks import ValueChecks
+from fl.workflows.training import Engine
 
 
 class QueryEngine(BaseEngine):
@@ -50,3 +51,9 @@ ENGINES: Mapping[RunKind, type[BaseEngine]] = {
     EVALUATION: QueryEngine,
     QUERY: QueryEngine,
 }
+"""The kinds without rounds."""
+
+
+def engine_for(kind: RunKind) -> type[BaseEngine]:
+    """Return the class of the engine that runs a kind."""
+    return Engine if kind.has_rounds else ENGINES[kind]

@@ -1,8 +1,8 @@
 """Runs an ``fl.analyses.Analysis`` as a workflow, and journals its estimates and its model.
 
 A fit is only valid if all its sums cover the same rows. ``fl.workflows.fixed_cohort`` keeps its sites the same, and the
-fit fails if the checksum of their rows changes. A resumed run replays the journaled sums. A failed run has deleted
-them, so resuming it starts a new fit.
+fit fails if the checksum of their rows changes. A resumed run replays the journaled sums, or starts the fit again if
+the first one answered another query. A failed run has deleted them, so resuming it starts a new fit.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import hashlib
 import inspect
 import json
 import traceback
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -36,7 +36,8 @@ from fl.data import _logarithms, _row_rule
 from fl.data.holdout import holdout_of
 from fl.errors import FLError, RunError, TooFewSitesError
 from fl.journal import checkpoint, events, spool
-from fl.protocol.port import _OUTPUT_CONTROL, _ROW_RULE, Reply
+from fl.protocol.operations import OUTPUT_CONTROL
+from fl.protocol.port import Reply
 from fl.runfile import RunConfig, options
 from fl.system._formatting import join_names, one_line
 from fl.system.files import write_atomic
@@ -75,11 +76,13 @@ class FitAnalysis(Workflow[_Progress]):
     _counts_people: bool = dataclasses.field(default=False, init=False)
     _checks_recoded: bool = dataclasses.field(default=False, init=False)
     _tables: dict[str, Any] = dataclasses.field(default_factory=dict, init=False)
-    _has_coverage: bool = dataclasses.field(default=False, init=False)
     _by_term: bool = dataclasses.field(default=False, init=False)
     _omission: Omission = dataclasses.field(default=Omission(), init=False)
     _site_notes: tuple[str, ...] = dataclasses.field(default=(), init=False)
     _warn: Callable[[str], None] | None = dataclasses.field(default=None, init=False)
+
+    def __post_init__(self) -> None:
+        self._by_term = bool(self.analysis._nullable())
 
     def start(self) -> _Progress:  # noqa: D102
         with _analysis_errors(self.analysis):
@@ -114,9 +117,7 @@ class FitAnalysis(Workflow[_Progress]):
                 hint="fl data describe RUN.toml counts the missing values of each column",
             )
         with _analysis_errors(self.analysis):
-            fields = _fields(
-                self.analysis, state.pending, state.number, self._counts_people, self._has_coverage, self._by_term
-            )
+            fields = _fields(self.analysis, state.pending, state.number, self._counts_people)
             decoded = query.total(fields, total.vector_P, len(total.survivors))
             if _coverage.FIELD in decoded.values:
                 self._report_coverage(decoded)
@@ -144,7 +145,6 @@ class FitAnalysis(Workflow[_Progress]):
             fit=self.fit,
             number=state.number,
             cells=self._counts_people,
-            coverage=self._has_coverage,
             by_term=self._by_term,
         )
 
@@ -321,82 +321,44 @@ def run_analysis(exchange: Exchange, config: RunConfig, credentials: Credentials
 def _fit_with_output_control(
     exchange: Exchange, runner: FixedCohortRunner, workflow: FitAnalysis, *, is_masked: bool
 ) -> Result:
-    """Fit with the sites' output control, row rule and omission, which are stored for a run that replays its sums."""
+    """Fit with the sites' output control and omission, which are stored for a run that replays its sums."""
     # The name sorts before those of the sums, so that a backup has it whenever it has one of them.
     path, asked = exchange.journal.directory / spool.SUMS / "control.json", workflow.options
 
-    def apply(
-        min_cell: int,
-        counts_people: bool,
-        checks_recoded: bool,
-        sites: Sequence[str] = (),
-        coverage: bool = False,
-        by_term: bool = False,
-        omission: dict[str, Any] | None = None,
-    ) -> None:
-        workflow.options = dataclasses.replace(asked, min_cell=min_cell, _sites=tuple(sites))
-        workflow._counts_people = counts_people
-        workflow._checks_recoded = checks_recoded
-        workflow._has_coverage = coverage
-        workflow._by_term = by_term
-        workflow._omission = load(Omission, omission or {})
+    def apply(control: Mapping[str, Any]) -> None:
+        workflow.options = dataclasses.replace(asked, min_cell=control["min_cell"], _sites=tuple(control["sites"]))
+        workflow._counts_people = control["counts_people"]
+        workflow._checks_recoded = control["checks_recoded"]
+        workflow._omission = load(Omission, control.get("omission", {}))
 
     def prepare(checks: Sequence[Reply]) -> None:
-        minimums = {it.site: value for it in checks if isinstance(value := it.report.get(_OUTPUT_CONTROL), int)}
+        minimums = {it.site: value for it in checks if isinstance(value := it.report.get(OUTPUT_CONTROL), int)}
         min_cell = max([asked.min_cell, *minimums.values()])
         if min_cell > asked.min_cell:
             sites = join_names([site for site, value in minimums.items() if value == min_cell])
             exchange.warn(f"analysis.min_cell is raised from {asked.min_cell} to {min_cell} by the policy of {sites}")
-        outdated = [check.site for check in checks if _OUTPUT_CONTROL not in check.capabilities]
-        if minimums and outdated:
-            exchange.warn(
-                "output control counts rows instead of people, and does not check recoded columns; "
-                f"upgrade {join_names(outdated)} to fedfleet 0.3.0"
-            )
         checks_recoded = any(value > 1 for value in minimums.values())  # a version 2 policy reports 1
-        current = [] if outdated else sorted(check.site for check in checks)
         stored: dict[str, Any] = {
             "min_cell": min_cell,
-            "counts_people": bool(minimums) and not outdated,
+            "counts_people": bool(minimums),
             "checks_recoded": checks_recoded,
-            "sites": current,
-            "coverage": not outdated and all(_ROW_RULE in check.capabilities for check in checks),
-            "by_term": _agree_on_row_rule(exchange, workflow.analysis, checks),
+            "sites": sorted(check.site for check in checks),
         }
         if isinstance(workflow.analysis, Study):
-            omission = _withheld.agree(workflow.analysis, checks, by_term=stored["by_term"], is_masked=is_masked)
+            omission = _withheld.agree(workflow.analysis, checks, is_masked=is_masked)
             for warning in _withheld.warnings(workflow.analysis, omission):
                 exchange.warn(warning)
             if omission.columns:
                 stored["omission"] = to_dict(omission)
-        apply(**stored)
-        if minimums or current or path.exists():
-            path.parent.mkdir(mode=0o700, exist_ok=True)
-            write_atomic(path, json.dumps(stored).encode(), mode=0o600)
+        apply(stored)
+        path.parent.mkdir(mode=0o700, exist_ok=True)
+        write_atomic(path, json.dumps(stored).encode(), mode=0o600)
 
     if path.exists():
-        apply(**json.loads(path.read_bytes()))
-    if not isinstance(workflow.analysis, Study):
-        return runner.fit(workflow, prepare=prepare)
-    try:
+        apply(json.loads(path.read_bytes()))
+    if isinstance(workflow.analysis, Study):
         return runner.fit(_FitStudy(workflow.analysis, workflow), prepare=prepare)
-    except TooFewSitesError as err:
-        err.hint = _withheld.upgrade_hint(workflow.analysis, runner._checks.values()) or err.hint
-        raise
-
-
-def _agree_on_row_rule(exchange: Exchange, analysis: analyses.Analysis, checks: Sequence[Reply]) -> bool:
-    """Return whether the sums must ask for R's rule: if it can make a difference, and every site can apply it."""
-    if not (columns := analysis._nullable()):
-        return False
-    fixes = []
-    if outdated := [check.site for check in checks if _ROW_RULE not in check.capabilities]:
-        fixes.append(f"upgrade fedfleet at {join_names(outdated)}")
-    if unapproved := [check.site for check in checks if check.report.get(_ROW_RULE) == _row_rule.BY_COLUMN]:
-        fixes.append(f"change run.purpose to replace the approval that {join_names(unapproved)} gave under 0.3.0")
-    if fixes:
-        exchange.warn(f"at all sites, {_row_rule.describe_old_rule(columns)}; {', and '.join(fixes)}")
-    return not fixes
+    return runner.fit(workflow, prepare=prepare)
 
 
 def _store_model(exchange: Exchange, model: Arrays, kind: str) -> Path:

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING, Any, Literal
 
 from fl import seeding
 from fl.aggregation import cohort, data_checks, private
-from fl.aggregation.aggregator import LINGER_S, Aggregator, Sum
+from fl.aggregation.aggregator import LINGER_S, Aggregator
 from fl.aggregation.exchange import Exchange, Window
 from fl.aggregation.transport import list_reasons
 from fl.arrays import ArrayFile, vector_of
@@ -33,14 +33,12 @@ from fl.metrics import pooled, risk_scores
 from fl.metrics._estimates import Intervals
 from fl.protocol._causes import Cause, with_cause
 from fl.protocol.operations import CheckData, Ping
-from fl.protocol.port import _SPLIT_CATEGORIES, _TRAINING_MOMENTS, EXACT_QUERIES, ROW_COUNT, Failure
-from fl.queries import Evaluation, ExactEvaluation, Moments, Query, Readiness, RowCount, Statistics, Vote, suppression
-from fl.queries.legacy import MomentsV1
+from fl.protocol.port import Failure
+from fl.queries import Evaluation, Moments, Query, Readiness, RowCount, Statistics, Vote, suppression
 from fl.queries.noised import NoisedEvaluation, NoisedStatistics
 from fl.runfile import RunConfig
 from fl.secagg.parameters import MIN_SITES
 from fl.secagg.vectors import vector_digest
-from fl.system._formatting import join_names
 from fl.system.files import write_atomic
 from fl.system.text import counted
 from fl.tasks.builtin import _filter
@@ -81,20 +79,11 @@ class Participation:
         ready: The reports of the sites that are ready.
         without: The excluded sites, each with the reason.
         sites: The sites that the result describes.
-        capabilities: The capabilities of each site that is ready.
     """
 
     ready: dict[str, Mapping[str, Any]] = dataclasses.field(default_factory=dict)
     without: dict[str, str] = dataclasses.field(default_factory=dict)
     sites: tuple[str, ...] = ()
-    capabilities: dict[str, frozenset[str]] = dataclasses.field(default_factory=dict)
-
-    def legacy_sites(self) -> list[str]:
-        """Return the ready sites that only support version 1 of the queries."""
-        return [site for site in self.ready if EXACT_QUERIES not in self.capabilities[site]]
-
-    def _without_split_categories(self) -> list[str]:
-        return sorted(site for site in self.ready if _SPLIT_CATEGORIES not in self.capabilities[site])
 
     def min_cells(self) -> dict[str, int]:
         """Return the threshold of each site in the result that suppresses small counts."""
@@ -214,7 +203,7 @@ def compute_standardisation(exchange: Exchange, config: RunConfig, credentials: 
         quorum = min(num_available, share_or_count(config.round.quorum, num_available))
         analytics.aggregator.quorum = 1 if data.optional else quorum
         try:
-            query = _moments_query(analytics, answers, training_only=training_only)
+            query = Moments(columns=analytics.agree_on_columns(answers), training_only=training_only or None)
             result = analytics.run(SingleQuery(Step(query)), answers).value
         except TooFewSitesError as err:
             if data.optional and exchange.closed().keys().isdisjoint(asked):  # otherwise a later attempt has more sites
@@ -237,7 +226,7 @@ def compute_standardisation(exchange: Exchange, config: RunConfig, credentials: 
             "data.scale has no effect: the task's survey has no input columns; "
             'see "Statistics of all sites" in docs/reference/custom-tasks.md'
         )
-    agreed |= _stable_split(exchange, config.task, agreed, answers)
+    agreed |= _stable_split(config.task, agreed)
     result = suppression.mark(result, min_cells) | {"agreed": agreed}
     log.info(
         "computed statistics of %d rows at %d sites%s",
@@ -248,35 +237,12 @@ def compute_standardisation(exchange: Exchange, config: RunConfig, credentials: 
     return analytics.write(Moments.kind, result, answers)
 
 
-def _moments_query(analytics: Analytics, answers: Participation, *, training_only: bool) -> Statistics:
-    """Return the query for ``[data]``, and exclude the sites that cannot answer it."""
-    for site in list(answers.ready):
-        if training_only and _TRAINING_MOMENTS not in answers.capabilities[site]:
-            answers.without[site] = "runs a release before 0.5.0, which lacks data.training_only"
-            analytics.aggregator.refusals.add(site)
-            del answers.ready[site]
-    columns = analytics.agree_on_columns(answers)
-    if answers.legacy_sites():
-        return MomentsV1(columns=columns)
-    return Moments(columns=columns, training_only=training_only or None)
-
-
-def _stable_split(
-    exchange: Exchange, task: Mapping[str, Any], agreed: Mapping[str, Any], answers: Participation
-) -> dict[str, Any]:
+def _stable_split(task: Mapping[str, Any], agreed: Mapping[str, Any]) -> dict[str, Any]:
     """Return the override with which the split does not depend on the categories that were found."""
     if not spec_of(task).has_split_categories or task.get("group") or "categories" not in agreed:
         return {}
     wanted = comparison._split_categories(task)
-    if wanted != agreed["categories"] and (outdated := answers._without_split_categories()):
-        wanted = agreed["categories"]
-        if _is_hashed(exchange.split):
-            exchange.warn(f"the categories that were found decide which rows are held out; {_upgrade_hint(outdated)}")
     return {"split_categories": [wanted]} if wanted != agreed["categories"] or "split_categories" in task else {}
-
-
-def _upgrade_hint(sites: Sequence[str]) -> str:
-    return f"upgrade {join_names(sites)} to fedfleet 0.3.0, or set task.group"
 
 
 def _is_hashed(split: str) -> bool:
@@ -305,8 +271,6 @@ class Analytics:
         self._personalised = personalised
         self._common_rows: dict[Path, dict[str, Any]] = {}
         """For each compared model, the override that restricts it to the rows that the other model also held out."""
-        self._outdated: list[str] = []
-        """The sites of a comparison that ignore ``task.split_categories``."""
         self._evaluated: list[_intervals.Evaluated] = []
         """The models of the last comparison."""
         if personalised:
@@ -366,10 +330,10 @@ class Analytics:
                 failure = Failure(code="task_failed", reason="; ".join(map(str, problems)))
                 self.aggregator.exclude(reply, failure, answers.without)
             else:
-                answers.ready[reply.site], answers.capabilities[reply.site] = reply.report, reply.capabilities
+                answers.ready[reply.site] = reply.report
 
     def agree_on_columns(self, answers: Participation) -> tuple[Column, ...]:
-        """Return the columns that most sites report, and exclude the other sites, which may be running another release.
+        """Return the columns that most sites report, and exclude the other sites.
 
         Raises:
             TooFewSitesError: If no site is ready.
@@ -381,7 +345,7 @@ class Analytics:
             self.aggregator.check_quorum((), answers.without)
         majority = max(sites_by_columns, key=lambda columns: len(sites_by_columns[columns]))
         for site in [site for columns, sites in sites_by_columns.items() if columns != majority for site in sites]:
-            answers.without[site] = "interprets the run file's columns differently; it may run another release"
+            answers.without[site] = "interprets the run file's columns differently from most sites"
             del answers.ready[site]
         try:
             return tuple(load(Column, column, table="column") for column in json.loads(majority))
@@ -399,20 +363,16 @@ class Analytics:
         if any(report.get("criteria") for report in answers.ready.values()):  # not a custom option of the same name
             criteria = tuple(map(str, _filter.criteria(self._config.task.get("filter"))))
             query = dataclasses.replace(query, criteria=criteria or None)
-        if answers.legacy_sites():
-            moments = MomentsV1(columns=query.columns, omitted="quantiles need fedfleet 0.2.0 at every site")
-            return self.run(SingleQuery(Step(moments)), answers).value
         description = self.run(Describe(query, self._config.round.attempts), answers).value
         return suppression.mark(description, answers.min_cells())
 
     def count_rows(self, answers: Participation, preferred: Sequence[str]) -> dict[str, Any]:
-        """Sum the rounded row counts of the ready sites, or only of ``preferred`` if all of these can count.
+        """Sum the rounded row counts of the ready sites, or only of ``preferred`` if all of these are ready.
 
         A failure is part of the result, because the sites' readiness is still valid.
         """
-        able = [site for site in sorted(answers.ready) if ROW_COUNT in answers.capabilities[site]]
-        without = {site: "runs an older release of fedfleet" for site in sorted(answers.ready) if site not in able}
-        sites = sorted(set(preferred)) if preferred and set(preferred) <= set(able) else able
+        without: dict[str, str] = {}
+        sites = sorted(set(preferred) if preferred and set(preferred) <= answers.ready.keys() else answers.ready)
         query, self.aggregator.quorum = RowCount(), 1
         try:
             total = self.runner.run(SingleQuery(Step(query)), sites, without).basis
@@ -438,7 +398,7 @@ class Analytics:
         """
         if holdout_of(self._exchange.split).is_empty:
             return {}
-        prepare = partial(self._evaluation_query, pooled.MEAN_METRICS, classes, set())
+        prepare = partial(self._evaluation_query, pooled.MEAN_METRICS, classes)
         self.aggregator.quorum = 1
         try:
             result = Runner(self.aggregator, "evaluation").run(EvaluateModels([file], prepare), fitted.sites, {})
@@ -469,8 +429,7 @@ class Analytics:
                 f"the models were trained with different split methods ({', '.join(sorted(set(splits)))}), "
                 "so their results are not comparable: they do not share an evaluation set"
             )
-        prepare = partial(self._evaluation_query, metrics, classes, set(answers.legacy_sites()))
-        self._outdated = answers._without_split_categories()
+        prepare = partial(self._evaluation_query, metrics, classes)
         tasks = [self._task_of(file) for file in files]
         if len(files) > 1 and self._splits_by_categories(files[0]) and not self._category_obstacle(tasks):
             self._restrict_to_common_rows(files, tasks)
@@ -529,7 +488,7 @@ class Analytics:
             return ""
         if not spec_of(self._config.task).has_split_categories or self._config.privacy or len(splits) > 2:
             return 'train both with task.group, or with data.categories = "listed"'
-        return _upgrade_hint(self._outdated) if self._outdated else ""
+        return ""
 
     def _restrict_to_common_rows(self, files: Sequence[Path], tasks: Sequence[Mapping[str, Any]]) -> None:
         splits = [comparison._split_categories(task) for task in tasks]
@@ -565,9 +524,7 @@ class Analytics:
             return {"has_data_changed": True}
         return {}
 
-    def _evaluation_query(
-        self, metrics: Sequence[str], classes: int, outdated: set[str], file: Path, last: Sum | None
-    ) -> Query:
+    def _evaluation_query(self, metrics: Sequence[str], classes: int, file: Path) -> Query:
         digest = self._prepare_model(file)
         if self._config.privacy:
             limits = self._config.privacy.metric_limits
@@ -576,8 +533,7 @@ class Analytics:
         classes = classes or pooled.class_count({**self._config.task, **self._exchange.agreed})
         requested = self._config.evaluation.metrics or ()
         pooled_metrics = [name for name in requested if classes or name not in pooled.of_classes(requested)]
-        query_type = Evaluation if outdated.intersection(last.survivors if last else outdated) else ExactEvaluation
-        return query_type(
+        return Evaluation(
             model=digest,
             metrics=tuple(metrics),
             asked=tuple(pooled_metrics),

@@ -16,7 +16,6 @@ from pathlib import Path
 
 import numpy as np
 
-from fl import seeding
 from fl.aggregation._reply_window import ReplyWindow
 from fl.aggregation.exchange import Exchange
 from fl.arrays import F32, ArrayFile, Arrays, Layout, LazyArrays
@@ -24,7 +23,7 @@ from fl.errors import JournalError
 from fl.journal import checkpoint, events, spool
 from fl.journal.event_log import Journal
 from fl.protocol.operations import FetchBase
-from fl.protocol.port import FROZEN_BASE, Reply
+from fl.protocol.port import Reply
 from fl.system._file_errors import writing
 from fl.system.files import sync_directory
 from fl.tasks.weights.frozen import base_of, local_names
@@ -62,15 +61,11 @@ def fetch_base(exchange: Exchange, trained: Layout, seed: int, deadline_s: float
     if (base := base_of(names)) is None or local_names(names):  # without its local tensors a model is never complete
         return
     path = exchange.journal.directory / BASE_FILE
-    # A site of an earlier release ignores the option and builds the model from the request's seed.
-    is_from_seed = base.seed == seeding.derive(seed, "initial parameters")
     request = FetchBase(entry=base.entry).request(round=0, attempt=2, seed=seed)
 
     def store(reply: Reply) -> bool:
         if not reply.arrays or base_of(reply.arrays):
             return True  # the task overrides ``role`` or ``is_shared``
-        if FROZEN_BASE not in reply.capabilities and not (is_from_seed and reply.site == first):
-            return False  # the site has not verified that this is the base of the run
         shapes = dict(Layout.of(reply.arrays).entries)
         if any(shapes.get(name) != shape for name, shape in trained.entries if name != base.entry):
             raise spool.UnusableError("wrong_shape", "the whole model lacks a trained tensor")

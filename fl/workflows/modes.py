@@ -2,38 +2,23 @@
 
 from __future__ import annotations
 
-import dataclasses
 import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from fl.aggregation import cohort, data_checks, private
-from fl.aggregation.aggregator import Aggregator
 from fl.aggregation.exchange import Exchange
 from fl.aggregation.overrides import site_options, strategy_options
 from fl.aggregation.plain import Collector, PlainCollector
-from fl.errors import BudgetError, RunError
+from fl.errors import BudgetError
 from fl.journal import checkpoint, events
 from fl.journal.checkpoint import BlockAggregator
 from fl.journal.state import RoundState
 from fl.metrics import weighted_mean
 from fl.metrics.risk_scores import TOO_NOISY
 from fl.protocol import private_sum
-from fl.protocol._causes import Cause, has_cause
-from fl.protocol.operations import Ping
-from fl.protocol.port import (
-    _OVERLAPPING_SETS,
-    _SENT_BASE,
-    _TASK_METHODS,
-    EVALUATION,
-    HOLDOUT,
-    PRIVATE_CLASSES,
-    MixesReleases,
-)
-from fl.protocol.site_state import SITE_STATE
+from fl.protocol.port import EVALUATION
 from fl.runfile import RunConfig
-from fl.system._formatting import join_names
-from fl.tasks.weights import _sent_base
 from fl.workflows import private_evaluation
 
 if TYPE_CHECKING:
@@ -69,56 +54,6 @@ class Mode:
     def split(self, wanted: str) -> str:
         """Return the train/evaluation split method that sites use when this one is requested."""
         return data_checks.effective(wanted, is_private=bool(self.terms))
-
-    def check_sites(self) -> None:
-        """Before the first round, check that the sites support the run.
-
-        Raises:
-            RunError: If the run uses site state, and a site's release keeps none.
-        """
-        if self.config.uses_site_state:
-            self._require(SITE_STATE, "the run uses site state, which")
-
-    def check_variables(self, aggregator: BlockAggregator) -> None:
-        """Before the first round, check that the sites can receive the strategy's variables.
-
-        Raises:
-            RunError: If a site's release cannot. Variables came with site state, so one capability covers both.
-        """
-        strategy = checkpoint.strategy_of(aggregator)
-        if strategy and strategy.site_variables() and not self.config.uses_site_state:  # else ``check_sites`` does it
-            self._require(SITE_STATE, f"strategy {strategy.name} sends variables, which")
-
-    def check_holdout(self) -> None:
-        """Before any site reads its data, check that the sites can apply the run's ``[holdout]`` and its task.
-
-        Raises:
-            RunError: If a site's release would ignore it.
-        """
-        if self.exchange.needs_holdout:
-            self._require(HOLDOUT, "[holdout]")
-        if _sent_base.digest_of(self.config.task):
-            self._require(_SENT_BASE, "run.send_base")
-        if methods := self.exchange.task_methods:
-            self._require(_TASK_METHODS, f"the task's {methods[0]} method")
-
-    def _require(self, capability: str, subject: str) -> None:
-        if isinstance(self.exchange.sites, MixesReleases) and (outdated := self._sites_without(capability)):
-            raise RunError(
-                f"{subject} needs a newer release of fedfleet at {outdated}",
-                hint="upgrade these sites and their task images, then fl run resume; or list the others in round.sites",
-            )
-
-    def _sites_without(self, capability: str) -> str:
-        """Name the online sites that lack a capability; empty if there are none, or the first round has opened."""
-        if self.journal.state.round(1).opened:
-            return ""
-        sites, failures = self.exchange.await_sites("checking the sites' releases"), dict[str, str]()
-        without_terms = Aggregator(self.exchange, dataclasses.replace(self.config, privacy=None), None)
-        replies = without_terms.ask(Ping(), sites, failures)
-        outdated = [reply.site for reply in replies if capability not in reply.capabilities]
-        outdated += [site for site, reason in failures.items() if has_cause(reason, Cause.OLD_SITE)]
-        return join_names(sorted(outdated))
 
     def await_cohort(self, number: int, deadline_s: float, left_out: ExclusionFilter) -> None:
         """Wait until a round can open."""
@@ -167,26 +102,6 @@ class PrivateMode(Mode):
     """Updates and metrics carry noise. The last model is not evaluated at the sites."""
 
     evaluates_separately, evaluates_last_model = False, False
-
-    def check_sites(self) -> None:
-        """See ``Mode``. An older site that comes online later refuses the terms, whose new keys it does not know.
-
-        Raises:
-            RunError: If the run has privacy terms that a site's release does not support.
-        """
-        assert self.terms
-        if self.terms.squared_norm:
-            self._require_terms(_OVERLAPPING_SETS, "privacy.sets_may_overlap")
-        if self.terms.class_weights or self.terms.score_bins:
-            key = "training.class_weights" if self.terms.class_weights else "evaluation.metrics"
-            self._require_terms(PRIVATE_CLASSES, f"{key} with [privacy]")
-
-    def _require_terms(self, capability: str, subject: str) -> None:
-        if outdated := self._sites_without(capability):
-            raise RunError(
-                f"{subject} needs a newer release of fedfleet at {outdated}",
-                hint="upgrade these sites, then fl run resume; or list the others in round.sites; no budget was spent",
-            )
 
     def charge(self, opened: events.RoundOpened) -> None:  # noqa: D102
         assert self.terms

@@ -100,11 +100,11 @@ class EvaluateModels(Workflow[_Evaluations]):
 
     Attributes:
         files: The models.
-        prepare: Sets the sites up for a model and returns its query, given the last sum.
+        prepare: Sets the sites up for a model and returns its query.
     """
 
     files: Sequence[Path]
-    prepare: Callable[[Path, Sum | None], Query]
+    prepare: Callable[[Path], Query]
 
     def start(self) -> _Evaluations:  # noqa: D102
         return _Evaluations()
@@ -113,7 +113,7 @@ class EvaluateModels(Workflow[_Evaluations]):
         if state.last and len(state.models) == len(self.files):
             return Result({"rows": state.models[0]["rows"], "models": state.models, "pooled": state.pooled}, state.last)
         file = self.files[len(state.models)]
-        state.query = self.prepare(file, state.last)
+        state.query = self.prepare(file)
         return Step(state.query, file)
 
     def absorb(self, state: _Evaluations, total: Sum) -> _Evaluations:  # noqa: D102

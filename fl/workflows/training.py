@@ -45,7 +45,7 @@ from fl.journal import _live, checkpoint, events, spool
 from fl.journal.best_round import best_round
 from fl.journal.checkpoint import BlockAggregator
 from fl.journal.event_log import Journal
-from fl.journal.state import RoundState, RunState
+from fl.journal.state import RoundState
 from fl.metrics import _PERSONALISED, _guessed_direction, pooled, undefined_in, weighted_mean
 from fl.metrics.diagnostic import Tables
 from fl.protocol import _time_parts
@@ -70,7 +70,6 @@ from fl.workflows import (
 )
 from fl.workflows._engine import BaseEngine
 from fl.workflows._engine import CentreEvaluation as CentreEvaluation
-from fl.workflows._kinds import ENGINES
 from fl.workflows._stall import check_progress
 from fl.workflows._value_checks import ValueChecks
 from fl.workflows.modes import mode_for
@@ -97,23 +96,14 @@ class Engine(BaseEngine):
         evaluate_centre: CentreEvaluation | None = None,
         credentials: Credentials | None = None,
     ) -> None:
+        if not config.kind.has_rounds:
+            raise ValueError("this engine only trains; fl.workflows._kinds.engine_for chooses that of another kind")
         check_variables(strategy, config)
         super().__init__(journal, config, sites, strategy, evaluate_centre=evaluate_centre, credentials=credentials)
         self.mode = mode_for(self.exchange, config, credentials)
         self.terms = self.mode.terms
         self.collect = self.mode.collector(strategy)
         self._kept_best: int | None = None
-
-    def run(self) -> RunState:
-        """See ``BaseEngine``. Programs of earlier releases pass any run file, so other kinds go to their engines."""
-        if self.config.kind.has_rounds:
-            return super().run()
-        engine_type = ENGINES[self.config.kind]
-        engine = engine_type(
-            self.journal, self.config, self.exchange.sites, self.strategy, credentials=self.credentials
-        )
-        engine.exchange = self.exchange  # it has used up the scheduler's permission to suspend the run
-        return engine.run()
 
     def _recover(self) -> None:
         super()._recover()
@@ -123,11 +113,8 @@ class Engine(BaseEngine):
         checkpoint._check_finite(self.journal)
         self.exchange.screen = ValueChecks(self.config, self.state)
         self._choose_split()
-        self.mode.check_holdout()
         self._standardise()
         self._initialise()
-        self.mode.check_sites()
-        self.mode.check_variables(self.strategy)
         if not self.terms and class_counts.are_needed(self.config) and self.state.classes is None:
             class_counts.count(self.exchange, self.config, self.credentials)
         self._prune(whole=True)  # including files that a crashed process left

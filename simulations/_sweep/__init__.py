@@ -80,8 +80,7 @@ def _complete(variants: Sequence[Variant], directory: Path, search_path: Path) -
         if state.status == "completed":
             task = create_task(variant.scenario.run_config(), search_path)
             stale = Inputs.of(variant.scenario, task, search_path).changes(place)
-            settings = _effects.warnings(variant.scenario, task, is_on_ray=True)  # for journals of earlier releases
-            state.warnings = list(dict.fromkeys([*stale, *state.warnings, *settings]))
+            state.warnings = list(dict.fromkeys([*stale, *state.warnings]))
             found[variant.name] = Outcome.of(place, state, variant.scenario)
     return found
 

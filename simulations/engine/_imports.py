@@ -40,7 +40,7 @@ def module_file(root: Path, name: str) -> Path | None:
 
 
 def imports_of(source: bytes, path: Path) -> Iterator[str]:
-    """Yield the names in a file's import statements. Only for the digests that journals up to 0.4.0 also have."""
+    """Yield the names in a file's import statements. Journals store a digest that depends on them."""
     with contextlib.suppress(SyntaxError, ValueError):  # reported if the file is ever imported
         for node in ast.walk(ast.parse(source)):
             if isinstance(node, ast.Import):

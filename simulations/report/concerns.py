@@ -151,7 +151,7 @@ def _summaries(trials: Sequence[Trial]) -> Iterator[Concern]:
             level="warning",
             what="the metrics are not comparable",
             why=warning,
-            do="repeat the older runs with this release",
+            do="repeat the runs with the same evaluation.split",
         )
 
 

@@ -20,8 +20,7 @@ from fl.journal import events
 from fl.journal.event_log import Journal, load_config
 from fl.report._kinds import RESULT_FORMATS
 from fl.runfile import RunConfig
-from fl.workflows._kinds import ENGINES
-from fl.workflows.training import Engine
+from fl.workflows._kinds import ENGINES, engine_for
 from server import backup, web
 from server.client import Client
 from server.commands import connect, query_result
@@ -89,9 +88,7 @@ def centre(tmp_path_factory):
 
 def execute(directory, config, data):
     with Journal.create(directory, config.to_dict()) as journal:
-        ENGINES.get(config.kind, Engine)(
-            journal, config, WorkingSites(config, data), create_aggregator(config.strategy)
-        ).run()
+        engine_for(config.kind)(journal, config, WorkingSites(config, data), create_aggregator(config.strategy)).run()
 
 
 @pytest.fixture

@@ -16,7 +16,7 @@ from fl.runfile import RunConfig
 from fl.tasks.interface.state import SiteState
 from fl.worker.state_store import DirectoryStore
 from fl.worker.state_versions import StateVersions
-from fl.workflows.training import Engine
+from fl.workflows._kinds import engine_for
 from simulations.engine.secure import secure_federation
 from tests.support.rounds.simulator import SimulatedTime
 from tests.support.rounds.working import WorkingSites
@@ -105,7 +105,7 @@ class Federation:
         credentials = self._credentials if config.secagg else None
         with Journal(self.journal, clock=SimulatedTime().clock) as journal:
             self.sites.state_of = functools.partial(state_ref_for, config, journal.state)
-            return Engine(
+            return engine_for(config.kind)(
                 journal, config, self.sites, create_aggregator(config.strategy), credentials=credentials
             ).run()
 

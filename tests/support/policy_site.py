@@ -57,10 +57,10 @@ class PolicySite:
         if policy:
             (self.state / "policy.toml").write_text(policy)
 
-    def ask(self, operation, *, private=None, task=None, access=None, shows_warnings=True, split="hash", **training):
+    def ask(self, operation, *, private=None, task=None, access=None, split="hash", **training):
         table = TASK | (task or {})
         created = registry.create(table["name"], options(table))
-        site = Site("a", self.data, access=access or DataAccess(), shows_warnings=shows_warnings, split=split)
+        site = Site("a", self.data, access=access or DataAccess(), split=split)
         worker = Worker(created, TrainingConfig(**training), site, SecureSite(self.state, {}), run="plain-run")
         request = operation.request(round=1, attempt=1, seed=1, cohort=3, privacy=private)
         return worker.answer(request, initial_arrays(created, 1))

@@ -20,7 +20,7 @@ from fl.analyses.estimates import Estimates
 from fl.analyses.regression.design import INTERCEPT, Basis, Design, Term, _estimate_row
 from fl.analyses.regression.linear import NUMERIC
 from fl.analyses.rows import Rows
-from fl.analyses.steps import FitOptions, Step, Total
+from fl.analyses.steps import Step, Total
 from fl.arrays import F64
 from fl.config import unknown
 from fl.data._formula import respelled
@@ -77,9 +77,9 @@ def _known_name(key: str, kind: str, name: str, known: list[str]) -> str:
     return name
 
 
-def first_step(options: FitOptions) -> Step:
-    """Return the first step, which also counts by level if all sites can."""
-    return Step("moments", {_BY_LEVEL: True} if options._sites else {})
+def first_step() -> Step:
+    """Return the first step, which also counts by level."""
+    return Step("moments", {_BY_LEVEL: True})
 
 
 def level_fields(task: Regression, step: Step) -> dict[str, Field]:
@@ -110,7 +110,7 @@ def _levels(task: Regression) -> list[tuple[Term, int]]:
 
 def with_levels(found: Estimates, task: Regression, first: Total, min_cell: int) -> Estimates:
     """Add the table ``levels``. One small count hides all events of its factor, because the total would reveal it."""
-    if not (_BY_LEVEL in first.values and (levels := _levels(task))):
+    if not (levels := _levels(task)):
         return found
     counts = list(zip(levels, first[_BY_LEVEL].reshape(-1, 4).tolist(), strict=True))
     hidden = {term.label for (term, _), (_, _, *people) in counts if any(0 < it < min_cell for it in people)}

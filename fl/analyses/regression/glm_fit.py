@@ -122,7 +122,7 @@ class _Problem:
 
 def fit(task: GLMOptions, options: FitOptions) -> Fit[Estimates]:
     """See ``Analysis.workflow``."""
-    first = yield _inference.first_step(options)
+    first = yield _inference.first_step()
     problem = _read_problem(task, first, options.min_cell)
     basis, family = problem.basis, FAMILIES[task.family]
     solution = yield from _solve(problem)
@@ -252,7 +252,7 @@ def _solve(problem: _Problem) -> Fit[newton.Solution]:
 def _sandwich(
     problem: _Problem, solution: newton.Solution, variances_P: F64, options: FitOptions
 ) -> Fit[tuple[F64, F64 | None, int | None]]:
-    """Return the robust variances, their scaled matrix if all sites can send it, and the number of any clusters.
+    """Return the robust variances, their scaled matrix, and the number of any clusters.
 
     Sites apply the bread themselves. They then send only each variance's ratio to the model-based one, which suits the
     codec whatever the scale of the residuals.
@@ -261,7 +261,7 @@ def _sandwich(
     errors_P = np.sqrt(np.where(solution.is_aliased_P, 1, variances_P))
     bread_PP = problem.basis.contrasts(len(errors_P)) @ solution.covariance_PP / errors_P[:, None]
     step = problem.step("sandwich", solution.coefficients_P)
-    arguments = {**step.arguments, "pairs": True} if options._sites else step.arguments
+    arguments = {**step.arguments, "pairs": True}
     total = yield Step(step.name, arguments, {"bread": pack_float64(bread_PP)})
     clusters = int(total["clusters"][0]) if problem.task.group else None
     if clusters is not None and clusters <= solution.rank:
@@ -270,10 +270,9 @@ def _sandwich(
             f"{problem.task.group} has {clusters}",
             hint="use a finer task.group or fewer columns, or leave task.robust out",
         )
-    scaled_PP = None
-    if options._sites:
-        scaled_PP, upper = np.diag(total["variances"]), np.triu_indices(len(errors_P), 1)
-        scaled_PP[upper] = scaled_PP[upper[::-1]] = total["covariances"]
+    scaled_PP = np.diag(total["variances"])
+    upper = np.triu_indices(len(errors_P), 1)
+    scaled_PP[upper] = scaled_PP[upper[::-1]] = total["covariances"]
     return np.where(total["variances"] > 1e-9, total["variances"] * variances_P, np.nan), scaled_PP, clusters
 
 

@@ -5,11 +5,10 @@ Shape letters: N rows.
 
 from __future__ import annotations
 
-import dataclasses
 import functools
 import inspect
 from collections.abc import Iterable, Sequence
-from typing import Any, ClassVar
+from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -26,11 +25,12 @@ Excluded = tuple[tuple[int, int], ...]
 _parse = functools.lru_cache(maxsize=256)(parse)
 
 
-_NEWER_OPTIONS = ("filter", "formula", "contrasts", "by_site", "truncate", "keep_head", "tools_column")
+_RESERVED_OPTIONS = ("filter", "formula", "contrasts", "by_site", "truncate", "keep_head", "tools_column")
+"""Only a run file may set these, because the centre and the owner's review read them from its ``[task]`` table."""
 
 
 def built_in_option(task: object, key: str) -> Any:
-    """Return an option, or ``None`` if a custom class declares it, because that class gives it its own meaning."""
+    """Return an option, or ``None`` if the task has no such built-in option, but at most its own of that name."""
     task_class: type = type(task)
     return getattr(task, key) if _is_built_in(task_class, key) else None
 
@@ -41,52 +41,23 @@ def _is_built_in(task_class: type, key: str) -> bool:
     return owner.__module__.startswith("fl.")
 
 
-class _OwnAttribute:
-    """A method, property or constant that an inherited ``__init__`` must not hide with an option's default."""
+def refuse_redefined_options(cls: type) -> None:
+    """Refuse a custom class that declares a reserved option of its built-in base, or hides it with another member.
 
-    def __init__(self, name: str, value: Any) -> None:
-        self._name, self._value = name, value
-
-    def __get__(self, task: object, cls: type) -> Any:
-        if task is not None and self._name in vars(task):
-            return vars(task)[self._name]
-        return self._value.__get__(task, cls) if hasattr(type(self._value), "__get__") else self._value
-
-    def __set__(self, task: object, value: object) -> None:
-        if value is not None:
-            vars(task)[self._name] = value
-
-
-def keep_own_attributes(cls: Any) -> None:
-    """Remove the options that are newer than 0.2.0 from a custom class that uses their names for something else."""
-    custom = [base for base in cls.__mro__ if not base.__module__.startswith("fl.")]
-    redeclares = False
-    for key in _NEWER_OPTIONS:
-        if not any(key in vars(base) for base in cls.__mro__ if base not in custom):
-            continue
-        owner = next((base for base in custom if key in {**vars(base), **inspect.get_annotations(base)}), None)
-        if owner and "ClassVar" in str(inspect.get_annotations(owner).get(key, ClassVar)) and key in vars(owner):
-            setattr(cls, key, _OwnAttribute(key, vars(owner)[key]))
-            # The annotation applies if the class is then decorated as a dataclass, and the fields if it is not.
-            cls.__annotations__ = {**inspect.get_annotations(cls), key: ClassVar[Any]}
-            cls.__dataclass_fields__ = {name: it for name, it in cls.__dataclass_fields__.items() if name != key}
-        elif owner is cls:
-            redeclares = True
-    if redeclares:
-        _keep_field_order(cls)
-
-
-def _keep_field_order(cls: Any) -> None:
-    """Order a class's own fields as it declares them, although a built-in base now has one of their names.
-
-    ``dataclasses`` places a field where the last base first names it, so a further base names all fields in order.
+    Raises:
+        ConfigError: Naming the class and the member.
     """
-    own = inspect.get_annotations(cls)
-    inherited = [name for name in cls.__dataclass_fields__ if not (name in own and name in _NEWER_OPTIONS)]
-    placeholders = [(name, ClassVar) for name in dict.fromkeys([*inherited, *own])]
-    ordered = dataclasses.make_dataclass("Ordered", placeholders, frozen=True)
-    members = {name: vars(ordered)[name] for name in ("__dataclass_fields__", "__dataclass_params__")}
-    cls.__bases__ += (type("FieldOrder", (), members),)
+    built_in = [base for base in cls.__mro__ if base.__module__.startswith("fl.")]
+    options = {key for base in built_in for key in inspect.get_annotations(base)}.intersection(_RESERVED_OPTIONS)
+    for base in cls.__mro__:
+        if base in built_in:
+            continue
+        if redefined := sorted(options.intersection({*vars(base), *inspect.get_annotations(base)})):
+            raise ConfigError(
+                f"{base.__name__}.{redefined[0]} redefines the built-in option task.{redefined[0]}",
+                hint="rename it, or set that option in the run file",
+                public=True,
+            )
 
 
 def refuse_network(setting: object) -> None:

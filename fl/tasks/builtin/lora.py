@@ -32,7 +32,6 @@ from fl.data.tables import as_text
 from fl.errors import TaskError
 from fl.tasks import hub
 from fl.tasks.builtin import chat
-from fl.tasks.builtin._filter import built_in_option
 from fl.tasks.builtin._pooler import ClassifierWithPooler
 
 IGNORE_INDEX = -100
@@ -116,6 +115,8 @@ class Options(Protocol):
     def chat(self) -> bool | None: ...  # noqa: D102
     @property
     def lora_factors(self) -> str | None: ...  # noqa: D102
+    @property
+    def keep_head(self) -> bool | None: ...  # noqa: D102
 
 
 def model(task: Options) -> Adapted:
@@ -125,9 +126,9 @@ def model(task: Options) -> Adapted:
         TaskError: If the base cannot be read, or does not fit the task's options.
     """
     words = tokenizer(task.base)
-    keep_head = built_in_option(task, "keep_head")
-    # Options that were written against an earlier release lack these two.
-    is_chat, trains_a = getattr(task, "chat", None), getattr(task, "lora_factors", None) == "both"
+    keep_head = task.keep_head
+    is_chat = task.chat
+    trains_a = task.lora_factors == "both"
     if is_chat and (why := chat.missing_support(words)):
         raise TaskError(f"task.chat is set, but the model in {task.base} {why}", hint=chat.MODEL_HINT, public=True)
     base, missing = _pretrained(task)

@@ -70,7 +70,7 @@ class TableOptions(Task):
     decimal: Literal[".", ","] | None = None
     """The decimal separator for tables whose numbers are ambiguous, such as 11.250. Unset: they are rejected."""
 
-    # These keys default to None, so that they stay out of the digests that private runs of earlier releases stored.
+    # These keys default to None, so that they do not change the stored digests of private runs that lack them.
     header: tuple[str, ...] | None = None
     """The names of all columns, in order, for tables without a header row."""
 
@@ -100,10 +100,10 @@ class TableOptions(Task):
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
-        _filter.keep_own_attributes(cls)
+        _filter.refuse_redefined_options(cls)
 
     def _criteria(self) -> list[Node]:
-        return _filter.criteria(_filter.built_in_option(self, "filter"))
+        return _filter.criteria(self.filter)
 
     def _filter_columns(self) -> list[str]:
         return list(dict.fromkeys(name for criterion in self._criteria() for name in criterion.columns))

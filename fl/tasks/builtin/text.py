@@ -25,7 +25,7 @@ from fl.system.files import _convert_paths
 from fl.system.text import counted
 from fl.tasks import hub, shards
 from fl.tasks.base import Site, Task, weighted_cross_entropy
-from fl.tasks.builtin._filter import built_in_option, keep_own_attributes
+from fl.tasks.builtin._filter import refuse_redefined_options
 from fl.tasks.builtin._truncation import Truncation
 from fl.tasks.builtin.tabular_split import of_group
 from fl.tasks.data.summary import DataSummary, format_error
@@ -126,11 +126,10 @@ class Text(Task):
     missing_target: Literal["refuse", "skip"] | None = None
     """What to do with a row without a class: refuse the table (the default), or skip and count the row."""
 
-    # Subclasses that were written for 0.2.0 may use any newer name. Newer options are therefore read with
-    # ``built_in_option``, and newer helper methods have two leading underscores.
+    # Helper methods with two leading underscores cannot collide with those of a custom subclass.
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
-        keep_own_attributes(cls)
+        refuse_redefined_options(cls)
 
     def __post_init__(self) -> None:
         _convert_paths(self, "base", "path", "centre")
@@ -144,10 +143,10 @@ class Text(Task):
         for key, hint in (("prompt", f"leave one out; {_unsupported.NO_PAIRS}"), ("chat", "leave one out")):
             if self.classes and getattr(self, key):
                 raise ConfigError(f"task.{key} is for text generation, but task.classes is set", hint=hint)
-        cuts_middle = built_in_option(self, "truncate") == "middle"
+        cuts_middle = self.truncate == "middle"
         for key, is_unusable, needs in (
-            ("keep_head", built_in_option(self, "keep_head") and not self.classes, "task.classes"),
-            ("tools_column", built_in_option(self, "tools_column") and not self.chat, "task.chat = true"),
+            ("keep_head", self.keep_head and not self.classes, "task.classes"),
+            ("tools_column", self.tools_column and not self.chat, "task.chat = true"),
             ("truncate", cuts_middle and not (self.prompt or self.chat), "task.prompt or task.chat"),
         ):
             if is_unusable:
@@ -273,7 +272,7 @@ class Text(Task):
         """Also confine ``task.path``, and ``task.base``, whose weights the centre can fetch."""
         site.check_source()
         super().check_access(site)
-        hub._check_declared(self.base, site, is_uploaded=bool(built_in_option(self, "keep_head")))
+        hub._check_declared(self.base, site, is_uploaded=bool(self.keep_head))
 
     def labels(self, source: Path | None) -> I64:
         """Return the class of each text, or 0 for text generation."""
@@ -341,7 +340,7 @@ class Text(Task):
 
     def _columns(self) -> list[str]:
         others = [self.target] if self.classes else self._prompt_columns()
-        return [self.text, *filter(None, (*others, built_in_option(self, "tools_column"), self.group))]
+        return [self.text, *filter(None, (*others, self.tools_column, self.group))]
 
     def _prompt_columns(self) -> list[str]:
         return list(filter(None, [self.prompt] if isinstance(self.prompt, str) else self.prompt or ()))
@@ -388,7 +387,7 @@ class Text(Task):
             target=self.target if self.classes else None,
             verbatim=[name for name in (*values, *keys) if name not in listed],
             texts=[name for name in values if name not in listed],
-            nested=[*self.__message_columns(), *filter(None, [built_in_option(self, "tools_column")])],
+            nested=[*self.__message_columns(), *filter(None, [self.tools_column])],
             listed=listed,
             header=self.header,
             missing_values=self.missing_values,
@@ -466,7 +465,7 @@ class Text(Task):
             targets[torch.from_numpy(self._are_blank(table, rows))] = lora.IGNORE_INDEX
             return inputs, targets, truncation
         self.__warn_of_raw_messages(examples, prompts)
-        rule = built_in_option(self, "truncate")
+        rule = self.truncate
         if self.prompt or not all(isinstance(example, str) for example in examples):
             truncation.warn_of_prompts(table.path, rule)
         elif rule is None:
@@ -541,11 +540,11 @@ class Text(Task):
             tokenizer=tokenizer,
             max_tokens=self.max_tokens,
             is_chat=is_pair,
-            cuts_middle=built_in_option(self, "truncate") == "middle",
+            cuts_middle=self.truncate == "middle",
             join_prompt=self.__join_prompt,
             truncation=truncation,
         )
-        tools_column = built_in_option(self, "tools_column")
+        tools_column = self.tools_column
         tools = _read_cells(table, tools_column, rows) if tools_column else [None] * len(rows)
         hint = chat.MODEL_HINT if chat.missing_support(tokenizer) else "correct the row, or use another chat template"
         for at in places:

@@ -38,9 +38,6 @@ MARKED = "marked"
 UNCHECKED = "unchecked"
 """The split is not stable, and differential privacy allows no digest."""
 
-OLDER_RELEASE = "older-release"
-"""The placeholder fingerprint of an older site, which sends none and always splits by position."""
-
 NUM_SAMPLED_EXAMPLES = 16
 """How many evenly spaced examples represent a dataset that loads them one by one."""
 

@@ -54,9 +54,6 @@ class Site:
     access: DataAccess = dataclasses.field(default_factory=DataAccess, repr=False)
     """What the owner has declared about the dataset in ``data_dir``."""
 
-    shows_warnings: bool = dataclasses.field(default=True, repr=False)
-    """Whether the centre shows the site's data warnings; a centre of 0.1.0 does not."""
-
     round: int = dataclasses.field(default=0, compare=False, repr=False)
     """The round of the current request, from 1; 0 outside the rounds."""
 
@@ -64,7 +61,7 @@ class Site:
     """What the site keeps between the rounds of this run; see ``run.site_state``. Outside a run it is empty."""
 
     num_rounds: int = dataclasses.field(default=0, compare=False, repr=False, kw_only=True)
-    """The run's number of rounds; 0 if it is unknown, as with a centre before 0.4.0."""
+    """The run's number of rounds; 0 outside a run."""
 
     work_dir: Path | None = dataclasses.field(default=None, compare=False, repr=False, kw_only=True)
     """With ``code.work_directory``: a directory whose files last for the run. It is not rolled back on a resume."""

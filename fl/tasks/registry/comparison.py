@@ -60,5 +60,5 @@ def _split_categories(task: Mapping[str, Any]) -> Any:
 
 
 def with_overrides(task: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
-    """Apply overrides to a ``[task]`` table. ``None`` removes a key, which a site of an older release may not know."""
+    """Apply overrides to a ``[task]`` table. ``None`` removes a key."""
     return {key: value for key, value in {**task, **overrides}.items() if value is not None or key not in overrides}

@@ -1,7 +1,7 @@
 """Checks that a model file of the task ``text`` is used with the options that trained it. Needs no torch.
 
 The tensors show the rank, the layers and the trained factors. ``alpha`` leaves no trace in them, so the centre records
-it in the file's header. In the base's digest it would exclude stored files, and sites of earlier releases.
+it in the file's header. In the base's digest it would change the digests of stored files.
 """
 
 from __future__ import annotations
@@ -20,18 +20,12 @@ from fl.errors import ConfigError, JournalError, TaskError
 HEADER = "fedfleet.lora"
 """Key in the header of a model file: ``task`` and ``alpha`` as JSON. ``alpha`` is null for a subclass's default."""
 
-OLDER_SITE = (
-    "the site runs an earlier release, which alters texts in JSON files and workbooks, does not report truncation, "
-    "reads fewer chat formats, and zeroes a new head's normalisation weights; upgrade it"
-)
-
 NEW_HEAD = (
     "the head of task.base has pretrained layers that fit this task, but they start from random weights; "
     "set task.keep_head = true to keep them, which sends them to the centre, or false to silence this warning"
 )
 
 _PEFT_HINT = "merge it into its base model with peft's merge_and_unload(), save that, and name the folder in task.base"
-_TEXT_KEYS = frozenset({"text", "target", "prompt", "chat", "max_tokens", "rank", "alpha"})
 
 Shapes = Mapping[str, Sequence[int]]
 
@@ -39,11 +33,6 @@ Shapes = Mapping[str, Sequence[int]]
 def is_built_in_text(table: Mapping[str, Any]) -> bool:
     """Whether a ``[task]`` table names ``text`` itself."""
     return spec_of(table).outcome == "classes_or_text"
-
-
-def is_text_task(table: Mapping[str, Any]) -> bool:
-    """Whether a ``[task]`` table names ``text``, or has the keys of a subclass, which the centre cannot import."""
-    return is_built_in_text(table) or ("base" in table and not _TEXT_KEYS.isdisjoint(table))
 
 
 def as_header(table: Mapping[str, Any], layout: Layout) -> dict[str, str]:

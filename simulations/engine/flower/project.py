@@ -56,18 +56,16 @@ def from_objects(apps: tuple[object, object], run_config: Mapping[str, Any]) -> 
 
 
 @contextlib.contextmanager
-def loaded(directory: Path, overrides: Mapping[str, Any], *, allow_deprecated: bool = False) -> Iterator[App]:
+def loaded(directory: Path, overrides: Mapping[str, Any]) -> Iterator[App]:
     """Load an app, and unload its modules on exit because the next app may use the same module names.
 
     Args:
         directory: Where its ``pyproject.toml`` is.
         overrides: Overrides for its run config.
-        allow_deprecated: Ignored, because every app may use Flower's legacy API.
 
     Raises:
         ConfigError: If it isn't a Flower app, has no such key, or can't be loaded.
     """
-    del allow_deprecated
     directory = directory.resolve()
     project, defaults = read(directory)
     for key, value in overrides.items():

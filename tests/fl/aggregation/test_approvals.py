@@ -10,7 +10,7 @@ from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
 from fl.journal.event_log import Journal, read
 from fl.protocol.port import Failure, Reply
-from fl.workflows.training import Engine
+from fl.workflows._kinds import engine_for
 from server.views.health import status
 from tests.support import control_planes, members
 from tests.support.approvals import a_home, a_request, ask
@@ -79,7 +79,9 @@ class Federation:
             Journal.create(self.directory, self.config.to_dict(), clock=self.time.clock).close()
         with Journal(self.directory, clock=self.time.clock) as journal:
             strategy = create_aggregator(self.config.strategy)
-            return Engine(journal, self.config, self, strategy, credentials=self.credentials).run()
+            return engine_for(self.config.kind)(
+                journal, self.config, self, strategy, credentials=self.credentials
+            ).run()
 
     def run_suspending(self):
         """Run as under the scheduler, which resumes the suspended run every ten minutes."""

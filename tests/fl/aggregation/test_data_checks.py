@@ -14,10 +14,9 @@ from fl.arrays import ArrayFile
 from fl.data import data_warnings
 from fl.flower import records
 from fl.journal.checkpoint import model_path
-from fl.protocol.port import CAPABILITIES, Reply, Request
+from fl.protocol.port import Reply, Request
 from fl.tasks.base import Site
 from fl.tasks.builtin.tabular import Tabular
-from fl.tasks.data.fingerprints import OLDER_RELEASE
 from fl.tasks.shards import divide
 from tests.support.rounds.hospitals import answer
 from tests.support.rounds.working import measuring, serve
@@ -189,22 +188,14 @@ def test_only_the_public_form_of_a_warning_leaves_the_site_and_none_under_privac
         assert state.data_warnings == {site: ["x0 may contain a missing-value code"] for site in "abc"}
 
 
-def test_findings_cross_the_wire_and_a_site_of_an_earlier_release_is_reported():
+def test_findings_cross_the_wire():
     request = Request(phase="evaluate", round=1, attempt=1, seed=1)
     content = records.encode_reply(Reply(site="a", request=request, warnings=("a\x1b[2Jb",), fingerprint="stable"))
     reply = records.decode_reply("a", request, content)
     assert (reply.warnings, reply.fingerprint) == (("a [2Jb",), "stable")
-    del content.config_records["reply"][records.DATA]
-    assert (reply.capabilities, records.decode_reply("a", request, content).capabilities) == (CAPABILITIES, set())
-    old = OLDER_RELEASE
-    assert "older release" in data_checks.split_warning("a", old, "hash", None, [])
-    assert "older release" in data_checks.split_warning("a", "stable", "hash", data_checks.Lineage({"a": [old]}), [])
-    assert not data_checks.split_warning("a", old, "position", None, [old])
 
 
-def test_a_centre_of_an_earlier_release_gets_the_split_that_it_expects():
-    job = records.Job(request=Request(phase="train", round=1, attempt=1, seed=1), task={}, training={})
-    content = records.encode_job(job, None)
-    assert records.read_split(content) == "hash"
-    del content.config_records["request"][records.SPLIT]
-    assert records.read_split(content) == "position"
+def test_a_stored_lineage_reports_a_site_that_split_by_position():
+    lineage = data_checks.Lineage({"a": ["older-release"]})
+    assert "by position in earlier training" in data_checks.split_warning("a", "stable", "hash", lineage, [])
+    assert not data_checks.split_warning("a", "stable", "position", lineage, [])

@@ -84,13 +84,13 @@ class WithMetric(Level):
 
 
 class Workers(SecureSimulator):
-    """Three sites with the real request pipeline. Those in ``older`` announce nothing, like releases before 0.3.0."""
+    """Three sites with the real request pipeline."""
 
-    def __init__(self, directory, config, older=()):
+    def __init__(self, directory, config):
         directory.mkdir()
         self.credentials, secure = secure_federation(directory, list(secure_sites(3)))
         super().__init__(secure_sites(3), secure)
-        self.config, self.older, self.before = config, older, lambda request: None
+        self.config, self.before = config, lambda request: None
 
     def set_max_clip(self, site, value):
         (self.secure[site].directory / "policy.toml").write_text(f"[secagg]\nmax_clip = {value}\n")
@@ -101,9 +101,7 @@ class Workers(SecureSimulator):
         task = registry.create(options.pop("name"), options)
         where = Site(id=name, partition_id=int(name[-1]) - 1, num_partitions=3)
         payload = self._payloads[name, request.round, request.attempt, request.stage]
-        assert name not in self.older or b'"wide":' not in payload
-        reply = Worker(task, self.config.training, where, self.secure[name]).answer(request, arrays, payload)
-        return dataclasses.replace(reply, report={}) if name in self.older else reply
+        return Worker(task, self.config.training, where, self.secure[name]).answer(request, arrays, payload)
 
 
 def run_file(task="Sensors", rounds=3, rate=0.05, target=None, **tables):
@@ -157,10 +155,9 @@ def test_buffers_of_any_scale_are_those_of_the_unmasked_run(tmp_path, secagg, to
     assert variances[0] < 2e-6 < 5e8 < variances[2]
 
 
-@pytest.mark.parametrize("cause", ["release", "policy"])
-def test_a_site_without_the_wide_encoding_takes_part_and_is_named(tmp_path, cause):
+def test_a_site_without_the_wide_encoding_takes_part_and_is_named(tmp_path):
     config = run_file(rounds=2)
-    sites = Workers(tmp_path / "keys", config, older=["site-2"] * (cause == "release"))
+    sites = Workers(tmp_path / "keys", config)
     sites.set_max_clip("site-2", 1.0)
     state = run(tmp_path, config, sites)
     assert [len(state.rounds[number].opened) for number in (1, 2)] == [1, 1]

@@ -7,13 +7,11 @@ import time
 import pytest
 
 from fl.aggregation.site_state import state_ref_for
-from fl.errors import RunError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal.event_log import Journal, load_state
 from fl.journal.snapshot import mark_restored
 from fl.protocol.operations import asks_for_update
-from fl.protocol.port import CAPABILITIES, Failure, Reply
-from fl.protocol.site_state import SITE_STATE
+from fl.protocol.port import Failure, Reply
 from fl.runfile import RunConfig
 from fl.worker.state_store import DirectoryStore
 from fl.worker.state_versions import StateVersions
@@ -47,10 +45,7 @@ class Federation(WorkingSites):
             name, request, arrays, payload = self._due.popleft()
             ref = state_ref_for(self.config, self._journal.state, name, request)
             reply = self.workers[name].answer(request, arrays, payload, ref)
-            yield from self.intercept(reply) if asks_for_update(request) else [self.advertise(reply)]
-
-    def advertise(self, reply):
-        return reply
+            yield from self.intercept(reply) if asks_for_update(request) else [reply]
 
     def run(self):
         self._due.clear()
@@ -148,16 +143,3 @@ def test_a_run_continues_after_a_crash_and_from_a_backup(tmp_path, tables, last_
     else:
         assert sorted(state.data_warnings) == NAMES
         assert all("is missing or damaged" in warnings[0] for warnings in state.data_warnings.values())
-
-
-def test_a_site_of_an_earlier_release_stops_the_run_before_its_first_round(tmp_path):
-    sites = Federation(tmp_path, 1)
-    sites.mixes_releases = True
-    sites.advertise = lambda reply: dataclasses.replace(
-        reply, capabilities=CAPABILITIES - {SITE_STATE} if reply.site == "site-4" else CAPABILITIES
-    )
-    with pytest.raises(RunError, match=r"needs a newer release of fedfleet at site-4$"):
-        sites.run()
-    assert not load_state(sites.directory).round(1).opened
-    del sites.advertise
-    assert sites.run().status == "completed"

@@ -11,7 +11,7 @@ from fl.errors import ConfigError
 from fl.journal.checkpoint import model_path
 from fl.protocol.operations import RunQuery, operation_of
 from fl.protocol.port import Failure, Reply
-from fl.queries.evaluation import ExactEvaluation
+from fl.queries.evaluation import Evaluation
 from fl.runfile import RunConfig, options
 from fl.secagg.vectors import vector_digest
 from fl.tasks import registry
@@ -102,7 +102,7 @@ def test_a_site_with_few_test_events_withholds_their_counts(cohort, kind, column
     task, found = registry.create(config.task["name"], options(config.task)), []
     site = Site("site-1", cohort.directories["site-1"], split=config.analysis_split())
     with ArrayFile(model_path(journal, 0)) as file:
-        query = ExactEvaluation(model=vector_digest(file.vector_P).hex(), metrics=(), asked=(metric,), classes=2)
+        query = Evaluation(model=vector_digest(file.vector_P).hex(), metrics=(), asked=(metric,), classes=2)
         for min_cell in (1, 3):
             strict = dataclasses.replace(site, access=dataclasses.replace(site.access, min_cell=min_cell))
             found.append(query.read(query.answer(task, strict, config.training, file.arrays()))["metrics"][metric])

@@ -9,8 +9,7 @@ import pytest
 from fl.analyses import Total, _exclusions
 from fl.data import data_warnings
 from fl.data.access import DataAccess
-from fl.errors import ConfigError, FLError, TaskError, TooFewSitesError
-from fl.protocol.port import _OUTPUT_CONTROL, Failure
+from fl.errors import ConfigError, FLError, TaskError
 from fl.queries.statistics import Statistics
 from fl.report import data
 from fl.runfile import RunConfig, options
@@ -102,7 +101,13 @@ def test_masked_sums_count_each_reason(tmp_path):
 
 def test_a_small_count_of_people_does_not_follow_from_the_others():
     def shown(*counts):
-        total = Total(values={_exclusions.FIELD: np.ravel(counts)}, rows=100, dropped=3, sites=3)
+        by_cause = [(count, (0, 0)) for count in counts[:3]]
+        total = Total(
+            values={_exclusions.FIELD: np.ravel(counts), _exclusions.BY_CAUSE: np.ravel(by_cause)},
+            rows=100,
+            dropped=3,
+            sites=3,
+        )
         lines = _exclusions.table(create(GLM | {"filter": ["a > 0", "b > 0", "c > 0"]}), total, 5)
         return [(it["excluded"], it["remaining"]) for it in lines]
 
@@ -180,15 +185,3 @@ def test_privacy_is_refused_in_the_run_file():
     task = {"name": "kaplan_meier", "step": 30, "until": 300, "filter": "age > 1", **SURVIVAL}
     with pytest.raises(ConfigError, match="filter does not support"):
         RunConfig.from_dict({"task": task, "privacy": {"epsilon": 1.0, "delta": 1e-6, "protects": "record"}})
-
-
-def test_an_older_site_stops_the_run_before_any_sum(tmp_path):
-    study = Study(tmp_path, task=GLM | {"target": "age", "filter": "age > 1"})
-    failure = Failure(code="task_failed", reason="unknown key task.filter")
-    study.sites.failure, replies = lambda site, _: failure if site == "site-2" else None, study.sites.replies
-    study.sites.replies = lambda timeout_s: (
-        dataclasses.replace(it, capabilities=it.capabilities - {_OUTPUT_CONTROL}) for it in replies(timeout_s)
-    )
-    with pytest.raises(TooFewSitesError, match=r"older release of fedfleet \(unknown key task.filter\); upgrade"):
-        study.serve()
-    assert not study.sites.asked()

@@ -91,10 +91,6 @@ def test_a_term_may_be_spelled_as_in_the_formula():
         fit(table | {"contrasts": {"20 years": {"I(age / 10)": 1, "I(age/10)": 1}}})
 
 
-def test_older_sites_are_not_asked_for_levels_or_a_robust_covariance():
-    assert list(fit(LOGISTIC | {"robust": True}, names=()).tables) == ["coefficients"]
-
-
 @pytest.mark.parametrize("rare", [0, 1])
 def test_few_people_with_one_outcome_hide_the_events_of_the_whole_factor(rare):
     table, is_last = LOGISTIC | {"yes_no": ["treated"]}, DATA["stage"] == 2

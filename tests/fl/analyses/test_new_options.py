@@ -1,4 +1,4 @@
-"""Options that are newer than 0.2.0 change nothing for classes and run files that do not use them."""
+"""A subclass cannot redefine a reserved option, and an unset option changes no digest."""
 
 import dataclasses
 import functools
@@ -8,6 +8,7 @@ import pytest
 from fl.analyses.glm import GLM
 from fl.config import load, to_dict
 from fl.errors import ConfigError
+from fl.tasks.builtin._filter import built_in_option
 from fl.tasks.builtin.tabular import Tabular
 
 OPTIONS = {"target": "y", "columns": ["x"]}
@@ -18,26 +19,22 @@ def own(task):
 
 
 @pytest.mark.parametrize(("base", "key"), [(Tabular, "filter"), (GLM, "filter"), (GLM, "formula"), (GLM, "by_site")])
-@pytest.mark.parametrize("decorate", [lambda cls: cls, dataclasses.dataclass(frozen=True, kw_only=True)])
-def test_a_subclass_keeps_its_own_attribute(base, key, decorate):
-    for value in (own, property(own), functools.cached_property(own), "own"):
-        parent, mixin = type("Parent", (base,), {key: value}), type("Mixin", (), {key: value})
-        for bases, body in [((base,), {key: value}), ((parent,), {}), ((base, mixin), {})]:
-            cls = decorate(type("Custom", bases, body))
-            task = dataclasses.replace(load(cls, OPTIONS))
-            assert (getattr(task, key)() if value is own else getattr(task, key)) == "own"
-            assert to_dict(task) == to_dict(load(base, OPTIONS))
-            with pytest.raises(ConfigError, match="unknown key"):
-                load(cls, OPTIONS | {key: "x > 1"})
+def test_a_subclass_that_redefines_a_reserved_option_is_refused(base, key):
+    bodies = [{key: value} for value in (own, property(own), functools.cached_property(own), "own")]
+    for body in (*bodies, {"__annotations__": {key: str}}):
+        with pytest.raises(ConfigError, match=f"Custom.{key} redefines the built-in option task.{key}"):
+            type("Custom", (base,), body)
+        with pytest.raises(ConfigError, match=f"Mixin.{key} redefines"):
+            type("Custom", (base, type("Mixin", (), body)), {})
 
 
-def test_a_subclass_keeps_its_own_field():
+def test_a_name_is_free_if_the_base_class_has_no_such_option():
     @dataclasses.dataclass(frozen=True, kw_only=True)
-    class Custom(GLM):
-        filter: str = "low pass"
+    class Custom(Tabular):
+        formula: str = "H2O"
 
-    task = load(Custom, OPTIONS | {"filter": "high pass"})
-    assert (task.filter, task.source().filter) == ("high pass", None)
+    task = load(Custom, OPTIONS | {"formula": "CO2"})
+    assert (task.formula, built_in_option(task, "formula")) == ("CO2", None)
 
 
 def test_unset_options_are_not_part_of_a_fit_in_the_ledger():

@@ -4,8 +4,6 @@
 """
 
 import dataclasses
-import json
-import subprocess
 
 import numpy as np
 import pytest
@@ -18,7 +16,6 @@ from fl.data.access import DataAccess
 from fl.data.holdout import Holdout
 from fl.errors import ConfigError, RunError, TaskError
 from fl.policy._selections import selections_of
-from fl.protocol._causes import Cause, has_cause
 from fl.protocol.operations import RunQuery
 from fl.report.analysis import analysis_tables
 from fl.runfile import RunConfig, options
@@ -29,7 +26,6 @@ from fl.worker.secagg import SecureSite
 from fl.worker.worker import Worker
 from fl.workflows import export
 from fl.workflows.analysis import FitAnalysis
-from tests.support import old_release
 from tests.support.rounds import cohort
 from tests.support.rounds.hospitals import answer
 
@@ -215,27 +211,3 @@ def test_an_infinite_smd_is_not_printed_like_a_suppressed_one(study):
         ("status", True),
     }
     assert ["status", "", "", "", "Inf"] in analysis_tables.tables(result)[0].rows
-
-
-OLD_SITE = """
-import json, sys
-from fl.errors import ConfigError
-from fl.tasks import registry
-for table in json.load(sys.stdin):
-    try:
-        print("accepted", registry.create(table.pop("name"), table))
-    except ConfigError as err:
-        print(err.message)  # as its ClientApp replies
-"""
-
-
-@pytest.mark.extended
-def test_release_0_3_0_refuses_the_notation_in_words_that_the_centre_recognises(tmp_path):
-    terms = ["1", "offset(x)", "I(x > 4L)", "I(x %in% 3:4)", "as.factor(x > 0)", "factor(x, c(1, 2), c('a', 'b'))"]
-    tables = [glm(f"y ~ {it}") for it in terms]
-    tables += [glm("y - 1 ~ x"), glm("y ~ x", filter="x %in% 3:4"), CURVE | {"formula": "Surv(t, e) ~ 1"}]
-    tables += [{"name": "study", "analyses": [table | {"id": "a"}]} for table in tables]
-    command = [old_release.install(tmp_path / "old", "aa465822"), "-I", "-c", OLD_SITE]
-    reasons = subprocess.check_output(command, input=json.dumps(tables), text=True).splitlines()
-    assert len(reasons) == len(tables)
-    assert [reason for reason in reasons if not has_cause(reason, Cause.UNKNOWN_NOTATION)] == []

@@ -1,9 +1,6 @@
-"""A formula drops the rows that R drops, unless a site, an approval or a stored model has the rule of 0.3.0."""
+"""A formula drops the rows that R drops, and a model that was fitted by columns keeps that rule."""
 
 import dataclasses
-import pickle
-import subprocess
-import types
 
 import numpy as np
 import pandas as pd
@@ -11,13 +8,14 @@ import pytest
 
 from fl import predict
 from fl.analyses import Estimates, Reals, Step
+from fl.analyses.query import AnalysisQuery
 from fl.analyses.regression.glm_options import GLMOptions
 from fl.data import _row_rule, data_warnings
 from fl.data.access import DataAccess
-from fl.errors import FLError, RunError, TooFewSitesError
-from fl.protocol.port import _ROW_RULE, Failure, Reply
+from fl.errors import FLError, RunError
 from fl.workflows import export
-from tests.support import analyses, old_release
+from fl.workflows.analysis import FitAnalysis
+from tests.support import analyses
 from tests.support.rounds.fits import Study, number_of
 
 TASK = {
@@ -28,23 +26,8 @@ TASK = {
 KINDS = [(drug, died, cause) for drug in (0, 1) for died, cause in [(1, "heart"), (1, "other"), (0, None)]]
 TABLE = pd.DataFrame(KINDS, columns=["drug", "died", "cause"]).loc[np.repeat(range(6), [10, 10, 20, 6, 3, 31])]
 AS_IN_R = (240, pytest.approx((6 / 34) / (10 / 30)))
-AS_BEFORE = (87, pytest.approx((6 / 3) / (10 / 10)))
 COVARIATE = TASK | {"family": "gaussian", "formula": 'drug ~ I(died == 1 & cause == "heart")'}
 MARKED = {"column": "part", "values": ["test"]}
-
-OLD_SITE = """
-import dataclasses, pickle, sys
-from fl.protocol.port import Request
-from fl.tasks import registry
-from fl.tasks.site import Site
-from fl.tasks.training import TrainingConfig
-from fl.worker.worker import Worker
-while True:
-    task, site, request, arrays = pickle.load(sys.stdin.buffer)
-    worker = Worker(registry.create(task.pop("name"), task), TrainingConfig(), Site(**site))
-    pickle.dump(dataclasses.asdict(worker.answer(Request(**request), arrays)), sys.stdout.buffer)
-    sys.stdout.flush()
-"""
 
 
 def prepare(folder, task=TASK, table=TABLE, **options):
@@ -59,6 +42,18 @@ def set_access(study, **access):
     worker = study.sites.workers["site-2"]
     site = dataclasses.replace(worker.site, access=DataAccess(**access))
     study.sites.workers["site-2"] = dataclasses.replace(worker, site=site)
+
+
+def fit_by_column(patch):
+    """Ask and answer as 0.3.0 did: without ``by_term``, and dropping every row that lacks a column."""
+    answer = AnalysisQuery.answer
+
+    def by_column(query, task, site, *given):
+        access = dataclasses.replace(site.access, row_rule=_row_rule.BY_COLUMN)
+        return answer(query, task, dataclasses.replace(site, access=access), *given)
+
+    patch.setattr(FitAnalysis, "__post_init__", lambda fit: None)
+    patch.setattr(AnalysisQuery, "answer", by_column)
 
 
 def odds_ratio(result):
@@ -82,7 +77,7 @@ def test_the_text_says_where_the_rules_can_differ(formula, columns):
 def test_a_masked_study_keeps_the_rule_after_its_formula_has_finished(tmp_path):
     parts = [COVARIATE | {"id": "short"}, {"id": "long", "name": "glm", "formula": "died ~ drug"}]
     study = prepare(tmp_path, {"name": "study", "analyses": parts}, secure=True)
-    set_access(study, approved_analysis="study", row_rule="terms")
+    set_access(study, approved_analysis="study")
     state = study.serve()
     short, long = study.result()["parts"]
     assert short["sums"] < long["sums"]
@@ -91,96 +86,32 @@ def test_a_masked_study_keeps_the_rule_after_its_formula_has_finished(tmp_path):
     assert not any(state.data_warnings.values())
 
 
-@pytest.mark.parametrize("older", ["site", "approval"])
-def test_all_sites_use_the_old_rule_if_one_must(tmp_path, older):
-    study = prepare(tmp_path)
-    replies = study.sites.replies
-    if older == "approval":
-        set_access(study, approved_analysis="glm")
-    else:
-        study.sites.replies = lambda timeout_s: (
-            dataclasses.replace(it, capabilities=it.capabilities - {_ROW_RULE}) if it.site == "site-2" else it
-            for it in replies(timeout_s)
-        )
-    [warning] = study.serve().warnings
-    assert odds_ratio(study.result()) == AS_BEFORE
-    assert "rows without died or cause" in warning
-    assert "site-2" in warning
-
-
-@pytest.mark.extended
-def test_a_real_site_of_0_3_0_takes_part_by_the_old_rule(tmp_path):
-    command = [old_release.install(tmp_path / "old", "aa465822"), "-I", "-c", OLD_SITE]
-
-    def with_old_site(name, task):
-        study = prepare(tmp_path / name, task)
-        use_split = study.sites.use_split
-
-        def replace_site(split):
-            def answer(request, arrays, payload):
-                site = {"id": "site-2", "data_dir": study.data["site-2"], "split": split}
-                pickle.dump((task, site, dataclasses.asdict(request), arrays), process.stdin)
-                process.stdin.flush()
-                reply = pickle.load(process.stdout)
-                failure = reply["failure"] and Failure(**reply["failure"])
-                return Reply(**reply | {"request": request, "failure": failure, "release": None})
-
-            use_split(split)
-            study.sites.workers["site-2"] = types.SimpleNamespace(answer=answer)
-
-        study.sites.use_split = replace_site
-        return study
-
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
-        study = with_old_site("run", TASK | {"filter": "drug >= 0"})
-        assert "upgrade fedfleet at site-2" in study.serve().warnings[0]
-        assert odds_ratio(study.result()) == AS_BEFORE
-
-
-def test_an_older_site_that_refuses_is_na_is_asked_to_upgrade(tmp_path):
-    study = prepare(tmp_path, TASK | {"formula": "drug ~ is.na(cause)"})
-    failure = Failure(code="task_failed", reason="task.formula: is.na() is never true, because a fit uses complete")
-    study.sites.failure = lambda site, _: failure
-    replies = study.sites.replies
-    study.sites.replies = lambda timeout_s: (
-        dataclasses.replace(it, capabilities=it.capabilities - {_ROW_RULE}) for it in replies(timeout_s)
-    )
-    with pytest.raises(TooFewSitesError, match="cannot use incomplete rows; upgrade"):
-        study.serve()
-
-
-@pytest.mark.parametrize(("approved", "expected"), [(None, AS_IN_R), ("glm", AS_BEFORE)])
-def test_a_resumed_fit_keeps_its_rule(tmp_path, approved, expected):
+@pytest.mark.parametrize("secure", [False, True])
+@pytest.mark.parametrize("began_by_column", [False, True])
+def test_a_resumed_fit_replays_only_sums_of_the_same_rule(tmp_path, monkeypatch, began_by_column, secure):
     def crash(site, request):
         if number_of(request) == 3:
             raise SystemExit
 
-    study = prepare(tmp_path)
-    set_access(study, approved_analysis=approved)
+    study = prepare(tmp_path, secure=secure)
     study.sites.failure = crash
-    with pytest.raises(SystemExit):
-        study.serve()
-    set_access(study)
+    with monkeypatch.context() as patch:
+        if began_by_column:
+            fit_by_column(patch)
+        with pytest.raises(SystemExit):
+            study.serve()
     study.sites.failure = lambda site, request: None
     study.serve()
-    assert odds_ratio(study.result()) == expected
-    assert study.sites.asked().count(1) == 1
-
-
-def test_a_site_refuses_a_sum_by_a_rule_that_its_owner_has_not_approved(tmp_path):
-    study = prepare(tmp_path)
-    study.sites.failure = lambda site, request: (
-        set_access(study, approved_analysis="glm") if number_of(request) else None
-    )
-    with pytest.raises(TooFewSitesError, match="does not cover rows without died or cause"):
-        study.serve()
+    assert odds_ratio(study.result()) == AS_IN_R
+    assert study.sites.asked().count(1) == (2 if began_by_column else 1)
 
 
 @pytest.mark.parametrize("is_old", [False, True])
-def test_a_model_keeps_its_rule_in_evaluations_and_exports(tmp_path, is_old):
+def test_a_model_keeps_its_rule_in_evaluations_and_exports(tmp_path, monkeypatch, is_old):
     table = pd.concat([TABLE.assign(part="fit"), TABLE.assign(part="test")])
     study = prepare(tmp_path, COVARIATE, table, holdout=MARKED, secure=True)
-    set_access(study, approved_analysis="glm" if is_old else None)
+    if is_old:
+        fit_by_column(monkeypatch)
     state = study.serve()
     assert study.result()["evaluation"]["rows"] == (87 if is_old else 240)
     assert ("rows without died or cause" in str(state.data_warnings)) == is_old
@@ -236,7 +167,7 @@ def test_incomplete_rows_with_enough_look_alikes_are_used(tmp_path, terms, missi
     assert study.result()["rows"] == 270
 
 
-def test_fits_and_exports_compute_logarithms_as_0_3_0_does(tmp_path):
+def test_fits_and_exports_compute_the_same_logarithms(tmp_path):
     table = pd.DataFrame({"x": [10, 1000, 2000, 3000] * 10, "y": [1, 3, 6, 8] * 10})
     study = prepare(tmp_path, {"name": "glm", "family": "gaussian", "formula": "y ~ I(log10(x) >= 3)"}, table)
     assert "log10(x) is compared or rounded" in str(study.serve().data_warnings)
@@ -246,7 +177,7 @@ def test_fits_and_exports_compute_logarithms_as_0_3_0_does(tmp_path):
     assert predict.load(tmp_path / "model.onnx").predict({"x": [1000, 1001]})["value"] == pytest.approx([2, 7])
 
 
-def test_a_subclass_of_the_options_needs_only_the_methods_of_0_2_0():
+def test_a_subclass_of_the_options_needs_only_fields_answer_and_workflow():
     @dataclasses.dataclass(frozen=True, kw_only=True)
     class Mean(GLMOptions):
         def fields(self, step):

@@ -4,8 +4,6 @@ import contextlib
 import dataclasses
 import itertools
 import json
-import pickle
-import subprocess
 
 import pandas as pd
 import pytest
@@ -15,44 +13,23 @@ from fl.analyses import FitOptions
 from fl.analyses._omission import KEY, Omission
 from fl.config import to_dict
 from fl.data.access import DataAccess
-from fl.errors import RunError, TooFewSitesError
+from fl.errors import TooFewSitesError
 from fl.journal.event_log import load_state
 from fl.policy.templates import _PRESETS
 from fl.protocol.operations import RunQuery
-from fl.protocol.port import _WITHHELD_SUBGROUPS, Failure, Request
+from fl.protocol.port import Failure
 from fl.workflows import _withheld
 from fl.workflows.analysis import FitAnalysis, _FitStudy
-from tests.support import old_release
-from tests.support.rounds import fits, working
+from tests.support.rounds import fits
 
 GLM = {"id": "model", "name": "glm", "formula": "y ~ drug", "treatment": "drug", "subgroups": ["old", "male == 1"]}
 COX = GLM | {"name": "cox", "formula": "Surv(time, y) ~ drug"}
 ONLY_OLD = GLM | {"subgroups": ["old"]}
 AS_COLUMN = {"id": "as_column", "name": "table_one", "columns": ["old", "y"], "by": "drug", "yes_no": ["drug", "y"]}
 AS_GROUPS = {"id": "as_groups", "name": "table_one", "columns": ["y"], "by": "old", "yes_no": ["y"]}
-APPROVED = DataAccess(approved_analysis="study", approved_selections=True, row_rule="terms")
+APPROVED = DataAccess(approved_analysis="study", approved_selections=True)
 SMALL = (range(7), range(32), range(32))
 extended = pytest.mark.extended
-
-OLD_CENTRE = """
-import dataclasses, json, pathlib, pickle, runpy, sys, types
-from fl.protocol.port import Failure, Reply
-from fl.runfile import RunConfig
-from fl.tasks.registry import comparison
-sys.modules["fl.tasks.registry.comparison"] = comparison  # its path in the file below
-support = types.SimpleNamespace(**runpy.run_path(sys.argv[1]))
-
-def answer(worker, request, arrays, payload):
-    pickle.dump((worker.site.id, dataclasses.asdict(request)), sys.stdout.buffer)
-    sys.stdout.flush()
-    reply = pickle.load(sys.stdin.buffer)
-    return Reply(**reply | {"request": request, "failure": reply["failure"] and Failure(**reply["failure"])})
-
-support.Worker.answer = answer
-config = RunConfig.from_dict({"task": json.loads(sys.argv[2])})
-support.serve(pathlib.Path(sys.argv[3]), config, support.WorkingSites(config, dict.fromkeys(sys.argv[4:])))
-"""
-"""Runs the engine of 0.3.0, whose sites answer through standard input."""
 
 
 def patients(old):
@@ -310,34 +287,6 @@ def test_a_centre_that_ignores_the_data_check_gets_a_refusal(create, monkeypatch
     with pytest.raises(TooFewSitesError, match=r"a subgroup by old .* a centre of fedfleet 0\.4\.0"):
         study.serve()
     assert not load_state(study.directory).sums
-
-
-@extended
-def test_a_centre_of_0_3_0_gets_a_refusal_that_names_the_fix(create, tmp_path):
-    study = create(GLM)
-    study.sites.use_split(study.config.analysis_split())
-    command = [old_release.install(tmp_path / "old", "aa465822"), "-I", "-c", OLD_CENTRE, working.__file__]
-    command += [json.dumps(study.config.task), study.directory, *study.data]
-    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as centre:
-        while centre.stdout.peek(1):
-            site, request = pickle.load(centre.stdout)
-            reply = dataclasses.asdict(study.sites.workers[site].answer(Request(**request), None))
-            assert site != "site-1" or reply["arrays"] is None
-            pickle.dump({key: reply[key] for key in ("site", "failure", "report", "arrays")}, centre.stdin)
-            centre.stdin.flush()
-    assert "fit again with a centre of fedfleet 0.4.0 or later" in load_state(study.directory).ended.reason
-
-
-def test_an_older_site_is_named_if_it_would_have_to_reduce_table_one(create):
-    study = create(AS_COLUMN, ONLY_OLD)
-    replies = study.sites.replies
-    study.sites.replies = lambda timeout_s: (
-        dataclasses.replace(it, capabilities=it.capabilities - {_WITHHELD_SUBGROUPS}) if it.site == "site-2" else it
-        for it in replies(timeout_s)
-    )
-    with pytest.raises(RunError, match="site-2 cannot leave out of the table as_column"):
-        study.serve()
-    assert study.sites.asked() == []
 
 
 @extended

@@ -12,7 +12,7 @@ from fl.journal import events, snapshot
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import EVENTS, Journal, Reader, load_state
 from fl.secagg.storage import load_ledger
-from fl.workflows.training import Engine
+from fl.workflows._kinds import engine_for
 from tests.fl.workflows import test_private as private
 from tests.support.rounds.secure_simulator import run_securely, secure_config, secure_simulator, secure_sites
 from tests.support.rounds.simulator import SiteSimulator, federation, run_config
@@ -37,7 +37,9 @@ def run(directory, sites, config, *, credentials=None, on_record=lambda record: 
     clock = sites.time.clock if hasattr(sites, "time") else None
     with Journal(directory, clock=clock, durable=False) as journal:
         journal.listener = on_record
-        return Engine(journal, config, sites, create_aggregator(config.strategy), credentials=credentials).run()
+        return engine_for(config.kind)(
+            journal, config, sites, create_aggregator(config.strategy), credentials=credentials
+        ).run()
 
 
 def snapshot_at(folder, is_wanted):

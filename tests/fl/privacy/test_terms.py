@@ -62,8 +62,3 @@ def test_a_plan_predicts_the_noise_that_the_sites_add(in_clear, summed, noisy):
     noise = 3 * grid.sigma / grid.scale
     assert plan.noise == pytest.approx(noise, rel=1e-12)
     assert (plan.ratio, plan.metric_error(5.0, 1000)) == pytest.approx((noise / 50, noise / 100))
-    enough, few = plan.enough_examples, plan.few_parameters
-    assert (
-        dataclasses.replace(plan, examples=enough).ratio <= 0.3 < dataclasses.replace(plan, examples=enough - 1).ratio
-    )
-    assert dataclasses.replace(plan, parameters=few).ratio <= 0.3 < dataclasses.replace(plan, parameters=few + 1).ratio

@@ -1,4 +1,4 @@
-"""Causes survive rewording, and are derived from the texts of older sites and stored journals."""
+"""Causes survive rewording, and are derived from the texts of stored journals."""
 
 import errno
 import os
@@ -37,9 +37,6 @@ restarted: the site's runner was restarted while it was handling this message
 restarted: the site was restarted while it was processing this message
 offline: was offline
 offline: is not online
-old_site: runs an older release of fedfleet, which may not support this query: unknown key version
-unknown_setting: unknown key task.formula
-unknown_row_rule: the tensors are not those of a linear model
 deadline: the deadline of 120 s had passed
 lingered: the quorum had answered
 all_settled: every site replied
@@ -94,7 +91,7 @@ def test_a_reworded_text_has_exactly_its_cause():
 def test_a_long_reworded_refusal_reaches_the_run_with_its_cause_and_time():
     reason = with_cause("nobody has looked at study 0a1b: " + "x" * 1000, Cause.APPROVAL)
     sent = with_retry_time(reason, 86_400.0)
-    assert re.search(r" \[again from 1970-01-02T00:00:00Z\]$", sent)  # where older centres look
+    assert re.search(r" \[again from 1970-01-02T00:00:00Z\]$", sent)
     assert split_retry_time(sent) == (reason, 86_400.0)
     failure = failure_of(messages.REFUSED, sent)
     assert (len(failure.reason), failure.until_s) == (256, 86_400.0)

@@ -1,6 +1,5 @@
 """The summed answers of many sites equal pandas on the joined column, at any scale and for any division of the rows."""
 
-import hashlib
 import math
 import statistics
 
@@ -172,27 +171,10 @@ def test_a_refinement_counts_each_column_of_its_first_pass_at_most_once():
             query_of(options | {"windows": windows})
 
 
-# ---- centres of earlier releases ----
-
-
-def answer_to_version_1(kind, values):
-    question = query_of({"kind": kind, "columns": [{"name": "x", "kind": "number"}]})
-    answer = question.answer(Given(values), None, TrainingConfig(), None)
-    assert answer.shape == (question.size,)
-    return answer
-
-
-@pytest.mark.parametrize(("kind", "digest"), [("statistics", "effa1aa485e6452b"), ("moments", "bf3ee5cd9d7531e3")])
-def test_version_1_is_answered_as_the_first_release_answered_it(kind, digest):
-    """The digests were recorded with the code of that release."""
-    answer = answer_to_version_1(kind, [-3.5, 0, 0.25, math.nan, 71, 1002.25])
-    assert hashlib.sha256(answer.astype("<i8").tobytes()).hexdigest()[:16] == digest
-
-
-@pytest.mark.parametrize("values", [[1, 7e9], [1.5e-11, 2e-11]])
-def test_version_1_is_refused_for_values_that_it_cannot_represent(values):
-    with pytest.raises(TaskError, match="column x are too large or too small for the centre's release"):
-        answer_to_version_1("moments", values)
+@pytest.mark.parametrize("kind", ["statistics", "moments", "evaluation"])
+def test_a_query_of_another_version_is_refused(kind):
+    with pytest.raises(ConfigError, match=f"unknown query {kind}, version 1"):
+        query_of({"kind": kind})
 
 
 # ---- with differential privacy ----

@@ -9,8 +9,7 @@ from sklearn.metrics import roc_auc_score
 from fl.data import data_warnings
 from fl.metrics import pooled
 from fl.policy.data import DataPolicy
-from fl.queries import Evaluation, Moments, Statistics
-from fl.queries.legacy import MomentsV1, StatisticsV1
+from fl.queries import Moments, Statistics
 from fl.queries.log_histogram import LinearGrid
 from fl.queries.statistics import Refinement, Window
 from fl.queries.suppression import merge_buckets, suppress_sums
@@ -113,19 +112,6 @@ def test_the_warning_does_not_depend_on_the_data():
         answer(CATEGORY, [0] * 10 + [1])
     assert clean == rare
     assert "counts below 5 are suppressed" in clean[0].public
-
-
-@pytest.mark.parametrize(
-    "query",
-    [
-        StatisticsV1(columns=(CATEGORY,)),
-        MomentsV1(columns=(CATEGORY,)),
-        Evaluation(model="0" * 64, metrics=(), asked=("auroc",), classes=2),
-    ],
-)
-def test_a_centre_that_cannot_show_the_warning_gets_no_answer(query):
-    with pytest.raises(PolicyError, match="suppresses small counts"):
-        query.answer(Given(CATEGORY, [0] * 10), SITE, TrainingConfig(), None)
 
 
 def test_a_small_class_is_counted_as_the_largest():

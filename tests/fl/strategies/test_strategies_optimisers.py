@@ -8,6 +8,7 @@ from flwr.supercore.task_identity import TaskIdentity
 
 from fl.errors import ConfigError
 from fl.strategies import create
+from fl.strategies.optimisers import FedAdam
 from tests.support.strategies import fold_all, updates_of
 
 ROUNDS, SITES, SIZE = 6, 4, 501
@@ -133,3 +134,8 @@ def test_without_momentum_fedavgm_is_fedavg():
 def test_a_value_out_of_its_range_is_refused(name, key, value):
     with pytest.raises(ConfigError, match=f"strategy.{key} is "):
         create(name, {key: value})
+
+
+def test_a_hook_that_would_never_be_called_is_refused():
+    with pytest.raises(ConfigError, match="_move_second_moment is never called"):
+        type("Custom", (FedAdam,), {"_move_second_moment": lambda *given: None})

@@ -9,15 +9,10 @@ from fl import Digits
 from fl.arrays import ArrayFile, Layout
 from fl.errors import ConfigError, RunError, TaskError
 from fl.journal import checkpoint
-from fl.journal.event_log import Journal
-from fl.protocol.port import CAPABILITIES
-from fl.protocol.site_state import SITE_STATE
 from fl.strategies import FedAvg, Variable
 from fl.tasks import StrategyVariables, TrainingHook, current_site
 from fl.updates.variables import layout_of
-from fl.workflows.training import Engine
 from simulations import Scenario, simulate
-from tests.support.rounds.working import WorkingSites
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -104,22 +99,6 @@ def test_variables_that_would_be_ignored_or_exposed_are_refused_before_the_run(t
 def test_an_invalid_next_value_fails_the_run(tmp_path, fault, cause):
     with pytest.raises(RunError, match=f"round 1: strategy Counting: update_variables .*{cause}"):
         simulate(scenario(fault=fault), tmp_path / "run")
-
-
-def test_a_site_of_an_earlier_release_stops_the_run_before_its_first_round(tmp_path):
-    class OldSites(WorkingSites):
-        mixes_releases = True
-
-        def replies(self, timeout_s):
-            for reply in super().replies(timeout_s):
-                yield dataclasses.replace(reply, capabilities=CAPABILITIES - {SITE_STATE})
-
-    config = scenario().config
-    sites = OldSites(config, dict.fromkeys(["a", "b"]))
-    with Journal.create(tmp_path / "run", config.to_dict()) as journal:
-        with pytest.raises(RunError, match="sends variables, which needs a newer release of fedfleet at a, b"):
-            Engine(journal, config, sites, checkpoint.StreamingAggregator(Counting())).run()
-        assert not journal.state.round(1).opened
 
 
 @pytest.fixture

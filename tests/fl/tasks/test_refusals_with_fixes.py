@@ -1,7 +1,6 @@
 """Following the first advice of a refusal gives a working task."""
 
 import copy
-import dataclasses
 import itertools
 
 import pytest
@@ -77,18 +76,3 @@ def test_a_vector_among_the_metrics_is_named():
     with pytest.raises(TaskError, match="'classes' is neither") as raised:
         loop.evaluate_at_site(Vector(), loop.initial_arrays(Vector(), 1), SITE, CPU)
     assert "classes" not in raised.value.public  # a name may come from a record
-
-
-@pytest.mark.parametrize("slots", [False, True])
-def test_a_subclass_keeps_the_order_of_an_option_that_text_gained_later(tmp_path, slots):
-    @dataclasses.dataclass(frozen=True, slots=slots)
-    class Notes(fl.Text):
-        domain: str
-        truncate: int = 0
-
-    @dataclasses.dataclass(frozen=True)
-    class Letters(Notes):
-        keep_head: int = 1
-
-    task = Letters("oncology", 7, 9, base=tmp_path).with_options({"rank": 2})
-    assert (task.domain, task.truncate, task.keep_head, task.rank) == ("oncology", 7, 9, 2)

@@ -23,7 +23,7 @@ from fl.policy.analyses import DISCLOSES
 from fl.policy.owner_policy import SIMULATED, OwnerPolicy
 from fl.privacy.section import PrivacySection
 from fl.protocol.operations import CheckData, RunQuery
-from fl.queries import ExactEvaluation, Statistics
+from fl.queries import Evaluation, Statistics
 from fl.queries.base import QUERIES
 from fl.secagg.ledger import Ledger
 from fl.secagg.storage import load_ledger
@@ -266,7 +266,7 @@ def test_statistics_need_no_permission_and_are_suppressed(tmp_path):
 def test_an_evaluation_needs_no_permission_but_enough_people_among_its_complete_cases(tmp_path):
     task = registry.create("glm", BUILT_IN["glm"])
     model = fit(task, [task.read(Site("a", write(tmp_path / "other")))])[0].model
-    query = ExactEvaluation(model=vector_digest(vector_of(model)).hex(), metrics=("loss",))
+    query = Evaluation(model=vector_digest(vector_of(model)).hex(), metrics=("loss",))
 
     def refusal(minimum):
         policy = f"{V2}[data]\nholdouts = 'any'\nmin_people = {minimum}"

@@ -1,4 +1,4 @@
-"""``[holdout]`` between a centre and real workers: the owner's policy, privacy, older sites, and later evaluations."""
+"""``[holdout]`` between a centre and real workers: the owner's policy, privacy, and later evaluations."""
 
 import dataclasses
 
@@ -14,7 +14,6 @@ from fl.errors import RunError
 from fl.journal.checkpoint import model_path
 from fl.privacy.section import PrivacySection
 from fl.protocol.operations import CheckData, Evaluate, Train
-from fl.protocol.port import CAPABILITIES, HOLDOUT
 from fl.tasks.base import Site
 from fl.tasks.builtin.digits import Digits
 from fl.tasks.builtin.tabular import Tabular
@@ -157,23 +156,6 @@ def test_the_centre_knows_which_holdouts_can_contain_training_examples(trained, 
 def test_a_run_without_a_test_set_trains_on_every_example(tmp_path, secure):
     state = run(tmp_path / "all", holdout={"fraction": 0}, secure=secure, evaluation={"metrics": ["auroc"]})
     assert (state.status, state.round(1).committed.num_examples, state.warnings) == ("completed", 270, [])
-
-
-@pytest.mark.parametrize("joins_late", [False, True])
-def test_an_older_site_is_refused_instead_of_using_another_split(tmp_path, joins_late):
-    config, sites, _ = prepare(tmp_path / "old", holdout=WARD)
-    replies, sites.mixes_releases = sites.replies, True
-
-    def as_older(reply):
-        is_old = reply.site == "b" and not (joins_late and reply.request.round == 0)
-        return dataclasses.replace(reply, capabilities=CAPABILITIES - {HOLDOUT}) if is_old else reply
-
-    sites.replies = lambda timeout_s: map(as_older, replies(timeout_s))
-    if joins_late:
-        assert set(serve(tmp_path / "old/run", config, sites).round(1).landed) == {"a", "c"}
-    else:
-        with pytest.raises(RunError, match=r"\[holdout\] needs a newer release of fedfleet at b$"):
-            serve(tmp_path / "old/run", config, sites)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

@@ -145,29 +145,14 @@ def test_the_minimum_of_a_version_3_site_applies_also_after_a_crash(tmp_path, mo
     assert min(row["events"] for row in found["tables"]["survival"]) >= 7
 
 
-@pytest.mark.parametrize("version", [2, 3])
 @pytest.mark.parametrize(
     ("task", "reason"),
     [(GLM | {"columns": ["rare"]}, "column rare is rarer"), (CURVE, "period or leaf"), (TREES, "period or leaf")],
 )
-def test_with_an_older_site_the_centre_warns_and_a_version_3_site_checks_itself(
-    tmp_path, monkeypatch, version, task, reason
-):
-    real = Worker.answer
-
-    def older(worker, request, *args, **options):
-        assert "cells" not in request.options.get("question", {})
-        reply = real(worker, request, *args, **options)
-        lacking = {"output-control"} if reply.site == "c" else set()
-        return dataclasses.replace(reply, capabilities=reply.capabilities - lacking)
-
-    monkeypatch.setattr(Worker, "answer", older)
-    federation = Federation(tmp_path, task, first=POLICY.format(version, 5))
-    if version == 2:
-        assert "upgrade c to" in str(federation.fit()["warnings"])
-    else:
-        with pytest.raises(RunError, match=reason):
-            federation.fit()
+def test_a_version_3_site_checks_its_own_cells_if_the_centre_counts_no_people(tmp_path, monkeypatch, task, reason):
+    monkeypatch.setattr("fl.workflows.analysis.OUTPUT_CONTROL", "a key that no site reports")
+    with pytest.raises(RunError, match=reason):
+        Federation(tmp_path, task, first=POLICY.format(3, 5)).fit()
 
 
 def test_a_request_carries_the_output_control():

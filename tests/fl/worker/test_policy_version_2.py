@@ -200,13 +200,6 @@ def test_a_site_with_a_small_evaluation_set_sends_no_metrics_and_says_why(tmp_pa
     assert "auroc" in PolicySite(tmp_path / "old", FLOORS, rows=100).ask(Evaluate(), metrics=("auroc",)).metrics
 
 
-def test_a_centre_that_shows_no_warnings_gets_a_refusal_instead_of_a_partial_answer(tmp_path):
-    site = PolicySite(tmp_path, V2 + FLOORS, rows=100)
-    assert "data.min_rows = 50" in refusal(site.ask(Evaluate(), shows_warnings=False))
-    assert "data.min_cell" in refusal(site.ask(CountClasses(), shows_warnings=False))
-    assert site.ask(Train(), shows_warnings=False).failure is None
-
-
 @pytest.mark.parametrize("is_masked", [False, True])
 def test_a_run_continues_without_the_small_site_and_the_metrics_of_the_middle_one(tmp_path, is_masked):
     tables = {"training": {"class_weights": "balanced"}, "evaluation": {"metrics": ["auroc"]}}

@@ -10,9 +10,8 @@ from torch import nn
 
 import fl
 from fl.errors import TaskError
-from fl.protocol.port import _TRAINING_MOMENTS, CAPABILITIES
 from fl.tasks import create
-from fl.worker import compute, worker
+from fl.worker import compute
 from simulations.parity import prove
 from tests.fl.workflows.test_data_policy import TASK, Federation
 
@@ -137,15 +136,6 @@ def test_a_replay_does_not_repeat_a_query_that_the_sites_declined(federation, tm
     for site, directory in federation.directories.items():
         (tmp_path / "copies" / site).symlink_to(directory)
     assert prove(federation.journal, tmp_path / "replay", data=tmp_path / "copies").first_divergent_round is None
-
-
-def test_sites_of_an_earlier_release_are_not_asked_for_training_moments(federation, monkeypatch):
-    answer = worker.Worker.answer
-    older = CAPABILITIES - {_TRAINING_MOMENTS}
-    monkeypatch.setattr(worker.Worker, "answer", lambda *given: dataclasses.replace(answer(*given), capabilities=older))
-    state = federation.run(data=SCALING)
-    assert any("before 0.5.0" in text for text in state.warnings)
-    assert trained_sites(federation.journal) == "abcd"
 
 
 def readings(site, part="training"):

@@ -14,7 +14,7 @@ from fl.journal import events, expected_sites, snapshot
 from fl.journal.event_log import Journal, load_state, read
 from fl.journal.spool import SUMS as SUMS_DIRECTORY
 from fl.protocol.approval import PENDING
-from fl.protocol.port import ANALYSES, CAPABILITIES, Failure
+from fl.protocol.port import Failure
 from fl.workflows.analytics import RESULT
 from simulations.world.clock import START_TIME_S
 from tests.support.rounds.fits import SUMS, TASK, CentralMoments, Study, number_of
@@ -310,17 +310,6 @@ def test_killed_at_a_durable_step_a_fit_repeats_at_most_one_sum_and_has_the_same
         assert not [*study.directory.rglob("*.part"), *study.directory.glob(SUMS_DIRECTORY)], step
     assert step > 40, "the steps that can be killed are not counted"
     assert undisturbed.result()["evaluation"]["rows"] > 0
-
-
-def test_a_site_of_an_older_release_is_named(tmp_path):
-    study = Study(tmp_path)
-    replies, unknown = study.sites.replies, Failure(code="task_failed", reason="unknown task")
-
-    def as_old(reply):
-        return dataclasses.replace(reply, failure=unknown, capabilities=CAPABILITIES - {ANALYSES})
-
-    study.sites.replies = lambda timeout_s: (as_old(it) if it.site == "site-2" else it for it in replies(timeout_s))
-    check_failed(study, TooFewSitesError, "site-2: runs an older release of fedfleet, which has no analyses; upgrade")
 
 
 @pytest.mark.parametrize(

@@ -10,7 +10,6 @@ import pandas as pd
 import pytest
 import torch
 
-from fl.aggregation.aggregator import OLD_SITE
 from fl.arrays import ArrayFile
 from fl.errors import TooFewSitesError
 from fl.journal import events
@@ -120,22 +119,6 @@ def test_a_site_reports_its_tables_problems_in_terms_of_the_run_file(tmp_path, h
     assert said["without"]["site-2"].partition(";")[0] == "column age holds a non-numeric value in row 1"
     assert said["ready"] == {"site-3": {"rows": 40, "people": found[2].patient.nunique(), "missing": {}}}
     assert "thirty" not in (tmp_path / "run" / "events.jsonl").read_text() + json.dumps(said)
-
-
-def test_a_site_of_an_older_release_is_excluded_and_named(tmp_path, hospitals):
-    _, directories = hospitals(40, 40, 40)
-    config, sites, _ = measuring(tmp_path, tables("statistics"), directories)
-
-    class Old:
-        def answer(self, request, arrays, payload=b""):
-            failure = Failure(code="task_failed", reason="AssertionError: the site's log says more, under 12345678")
-            return Reply(site="site-2", request=request, failure=failure, capabilities=frozenset())
-
-    sites.workers["site-2"] = Old()
-    serve(tmp_path / "run", config, sites)
-    said = answer(tmp_path / "run")
-    assert said["without"] == {"site-2": f"{OLD_SITE}: AssertionError: the site's log says more, under 12345678"}
-    assert said["rows"] == 80
 
 
 def test_a_requested_site_that_is_offline_is_named(tmp_path, hospitals):

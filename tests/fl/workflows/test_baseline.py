@@ -1,7 +1,5 @@
 """Local baselines: their models, their comparisons, and what the owners' policies let leave."""
 
-import dataclasses
-
 import numpy as np
 import pandas as pd
 import pytest
@@ -11,7 +9,6 @@ from fl.errors import ConfigError
 from fl.journal.event_log import EVENTS
 from fl.metrics._estimates import FEW_SITES, TOO_FEW
 from fl.protocol.operations import _TRAIN_BASELINE, QUESTION
-from fl.protocol.port import _EVIDENCE
 from fl.runfile import RunConfig
 from fl.tasks.personalisation.site import RESULT
 from tests.support.evidence import OPEN_POLICY, TABLES, Federation, table
@@ -112,22 +109,12 @@ def test_a_masked_mean_needs_three_sites_that_have_a_comparison(tmp_path):
         (OPEN_POLICY + "min_rows = 10\n", "its owner can set data.intervals = true"),
         ("version = 2\n" + OPEN_POLICY, "its owner can set data.intervals = true"),
         (OPEN_POLICY + "intervals = false\n", "data.intervals = false"),
-        (None, "runs a release before 0.5.0"),
     ],
-    ids=["limit", "version", "refusal", "older"],
+    ids=["limit", "version", "refusal"],
 )
 def test_without_one_owners_agreement_no_site_is_asked_for_the_sums(tmp_path, policy, cause):
     federation = Federation(tmp_path)
-
-    def as_older(reply):
-        if reply.site != "site-2":
-            return reply
-        return dataclasses.replace(reply, capabilities=frozenset(reply.capabilities) - {_EVIDENCE})
-
-    if policy:
-        federation.set_policy("site-2", policy)
-    else:
-        federation.sites.alter = as_older
+    federation.set_policy("site-2", policy)
     state = federation.run()
     assert state.status == "completed"
     assert state.evidence.intervals.units is None

@@ -220,9 +220,3 @@ def test_an_evaluation_query_about_fewer_rows_than_the_threshold_is_refused(fede
     federation.set_policy(V2 + "min_cell = 50")
     with pytest.raises(TooFewSitesError, match=r"data\.min_cell = 50"):
         federation.run(measure=measure)
-
-
-def test_a_centre_that_shows_no_warnings_gets_no_suppressed_class_counts(federation):
-    federation.set_policy(V2)
-    with pytest.raises(TooFewSitesError, match="suppresses small counts"):
-        federation.run(training={"class_weights": "balanced"}, site={"shows_warnings": False})

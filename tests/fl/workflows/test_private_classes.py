@@ -13,13 +13,12 @@ from torch.utils.data import TensorDataset
 
 from fl.aggregation.private import terms_of
 from fl.config import to_dict
-from fl.errors import RunError, TaskError
+from fl.errors import TaskError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import Journal, load_config
 from fl.metrics.risk_scores import TOO_NOISY
 from fl.protocol import private_sum
-from fl.protocol.port import CAPABILITIES, PRIVATE_CLASSES
 from fl.runfile import MeasureSection, RunConfig
 from fl.tasks.base import Site
 from fl.tasks.builtin.digits import Digits
@@ -116,23 +115,19 @@ def test_a_site_refuses_weights_or_scores_that_do_not_fit_its_model(table, terms
         sum_records(task, initial_arrays(task, 1), Site("a"), what.training, terms, (records, records), 1)
 
 
-def test_only_runs_with_weights_or_auroc_send_terms_that_earlier_releases_refuse(table):
+def test_only_runs_with_weights_or_auroc_have_those_keys_in_their_terms(table):
     released = {"epsilon", "delta", "answers", "mode", "clip", "limits", "max_dropouts", "protects"}
     assert to_dict(terms_of(config(table))).keys() == released
     assert to_dict(terms_of(config(table, **WEIGHTED))).keys() == released | {"class_weights", "score_bins"}
 
 
 class TableSites(Sites):
-    """Sites with real keys, ledgers and secret noise. Those in ``capabilities`` advertise an earlier release."""
+    """Sites with real keys, ledgers and secret noise."""
 
     def __init__(self, directory, what):
         super().__init__(directory)
-        task, self.capabilities = create_task(what, None), {}
+        task = create_task(what, None)
         self.workers = {name: dataclasses.replace(it, task=task) for name, it in self.workers.items()}
-
-    def replies(self, timeout_s):
-        for reply in super().replies(timeout_s):
-            yield dataclasses.replace(reply, capabilities=self.capabilities.get(reply.site, CAPABILITIES))
 
 
 def run(directory, sites, what):
@@ -140,20 +135,6 @@ def run(directory, sites, what):
     with Journal.create(directory, what.to_dict(), durable=False) if is_new else Journal(directory) as journal:
         what = RunConfig.from_dict(load_config(directory))
         return Engine(journal, what, sites, create_aggregator(what.strategy, None), credentials=sites.credentials).run()
-
-
-@pytest.mark.parametrize("capabilities", [frozenset(), CAPABILITIES - {PRIVATE_CLASSES}])
-def test_an_older_site_stops_the_run_before_any_budget_is_spent_and_it_resumes_after_the_upgrade(
-    tmp_path, table, capabilities
-):
-    what = config(table, 1, **WEIGHTED)
-    sites = TableSites(tmp_path, what)
-    sites.capabilities["site-2"] = capabilities
-    with pytest.raises(RunError, match=r"training.class_weights with \[privacy\] needs a newer release .* at site-2$"):
-        run(tmp_path / "run", sites, what)
-    assert not any(sites.ledger(site).read().runs for site in sites.workers)
-    sites.capabilities.clear()
-    assert run(tmp_path / "run", sites, what).status == "completed"
 
 
 @pytest.mark.parametrize("mode", ["distributed", "local"])
@@ -270,13 +251,8 @@ def test_a_regression_is_learned_with_only_epsilon_and_rounds_set(tmp_path):
     assert state.rounds[30].evaluated["centre"].metrics["loss"] < 0.25  # 1.09 for a constant, 0.09 at best
 
 
-def test_a_masked_run_that_plans_for_overlapping_sets_names_older_sites_and_then_completes(tmp_path, table):
+def test_a_masked_run_that_plans_for_overlapping_sets_completes(tmp_path, table):
     what = config(table, 1, "distributed")
     what = dataclasses.replace(what, privacy=dataclasses.replace(what.privacy, sets_may_overlap=True))
     sites = TableSites(tmp_path, what)
-    sites.capabilities["site-2"] = CAPABILITIES - {"overlapping-sets"}
-    with pytest.raises(RunError, match=r"privacy.sets_may_overlap needs a newer release .* at site-2$"):
-        run(tmp_path / "run", sites, what)
-    assert not any(sites.ledger(site).read().runs for site in sites.workers)
-    sites.capabilities.clear()
     assert run(tmp_path / "run", sites, what).status == "completed"

@@ -41,7 +41,7 @@ from fl.tasks.per_example._records import Records
 from fl.tasks.trainer.loop import evaluate, initial_arrays
 from fl.worker.privacy import PrivateSite, records_for_round
 from fl.workflows import complete_model
-from fl.workflows.training import Engine
+from fl.workflows._kinds import engine_for
 from server import journals
 from tests.fl.workflows.test_private import Sites, asked, config, run
 
@@ -350,7 +350,7 @@ def test_a_server_that_is_killed_at_any_step_gets_no_uncharged_answer(tmp_path, 
             with Journal(home / "run", durable=False) as journal:
                 journal.listener, sites.asked = sites.step, []
                 try:
-                    state = Engine(
+                    state = engine_for(what.kind)(
                         journal, what, sites, create_aggregator(what.strategy, None), credentials=sites.credentials
                     ).run()
                     break
@@ -379,7 +379,7 @@ def kill_after_the_second_charge(directory, sites, what):
 
     with Journal.create(directory, what.to_dict(), durable=False) as journal:
         journal.listener = listen
-        engine = Engine(journal, what, sites, create_aggregator(what.strategy, None))
+        engine = engine_for(what.kind)(journal, what, sites, create_aggregator(what.strategy, None))
         with pytest.raises(Killed):
             engine.run()
 
@@ -395,7 +395,7 @@ def test_a_run_that_is_restored_in_its_last_attempt_reports_its_whole_budget(tmp
     kill_after_the_second_charge(tmp_path / "run", sites, what)
     mark_restored(tmp_path / "run", time.time() + 1)
     with Journal(tmp_path / "run", durable=False) as journal:
-        state = Engine(journal, what, sites, create_aggregator(what.strategy, None)).run()
+        state = engine_for(what.kind)(journal, what, sites, create_aggregator(what.strategy, None)).run()
     assert state.committed_rounds == 2
     assert state.epsilon == pytest.approx(what.privacy.epsilon, abs=0.01)
 

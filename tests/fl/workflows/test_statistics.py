@@ -1,6 +1,5 @@
-"""Statistics of columns at awkward scales through whole runs: both passes, policies, dropouts and older sites."""
+"""Statistics of columns at awkward scales through whole runs: both passes, policies and dropouts."""
 
-import dataclasses
 import os
 import signal
 from functools import partial
@@ -10,15 +9,11 @@ import pandas as pd
 import pytest
 
 from fl.arrays import ArrayFile
-from fl.errors import RunError, TaskError
 from fl.journal.checkpoint import model_path
-from fl.metrics import pooled
 from fl.policy.data import DataPolicy
 from fl.protocol.operations import QUESTION
 from fl.protocol.port import Failure, Reply
 from fl.queries import Moments, Statistics
-from fl.queries.legacy import MomentsV1
-from fl.queries.limbs import digits_of
 from fl.queries.log_histogram import LinearGrid
 from fl.queries.statistics import Refinement, Window
 from fl.report import data
@@ -100,11 +95,6 @@ def lost_in_second_pass(request, get_reply):
     if is_second_pass(request):
         return Reply(site="b", request=request, failure=Failure(code="site_lost", reason="is offline"))
     return get_reply()
-
-
-def as_earlier_release(request, get_reply):
-    assert "version" not in request.options.get(QUESTION, {})
-    return dataclasses.replace(get_reply(), capabilities=frozenset())
 
 
 def assert_matches(result, joined, *, quantiles=5):
@@ -224,36 +214,6 @@ def test_a_centre_that_stops_between_passes_resumes_within_the_daily_limit(tmp_p
     assert_matches(federation.describe(), federation.joined())
 
 
-def with_an_earlier_release(tmp_path, run_file, columns):
-    task = {"name": "tabular", "target": "ill", "classes": run_file["task"]["classes"], "columns": columns}
-    federation = Federation(tmp_path, run_file | {"task": task}, sites="abc")
-    federation.intercept("b", as_earlier_release)
-    return federation
-
-
-def test_with_a_site_of_an_earlier_release_there_are_moments_but_no_quantiles(tmp_path):
-    federation = with_an_earlier_release(tmp_path, DESCRIBE, ["year", "ph"])
-    result = federation.describe()
-    assert_matches(result, federation.joined(), quantiles=0)
-    assert "0.2.0 at every site" in result["columns"][0]["omitted"]
-
-
-def test_a_site_of_an_earlier_release_takes_part_in_a_global_scale(tmp_path):
-    federation = with_an_earlier_release(tmp_path, TRAIN, ["year", "ph"])
-    state, ph = federation.run(), federation.joined().ph
-    assert state.trained == set("abc")
-    assert state.measured.agreed["scale"]["ph"] == pytest.approx([ph.mean(), ph.std()], rel=1e-6)
-
-
-@pytest.mark.parametrize("values", [[2.0**31] * 3, [0.0] * 99 + [2.0**31], [1e-8] * 3])
-def test_sums_that_an_earlier_release_may_have_saturated_or_rounded_away_are_refused(values):
-    total, squares = round(sum(values) * 2**30), round(sum(value * value for value in values) * 2**60)
-    query = MomentsV1(columns=(Column(name="x", kind="number"),))
-    sum_P = np.array([*query.head(len(values), None), 0, 0, 0, *digits_of(total, 9), *digits_of(squares, 14)])
-    with pytest.raises(RunError, match="column x may be too large or too small"):
-        query.read(sum_P)
-
-
 # ---- evaluation ----
 
 
@@ -281,18 +241,3 @@ def evaluation(tmp_path, target, *, secure=False):
 def test_metrics_are_exact_in_any_unit_of_the_target(tmp_path, target, secure):
     federation, expected = evaluation(tmp_path, target, secure=secure)
     assert federation.describe()["models"][0]["metrics"] == pytest.approx(expected, rel=1e-4, abs=0)
-
-
-def test_a_cohort_with_an_earlier_release_is_still_evaluated(tmp_path):
-    federation, expected = evaluation(tmp_path, "ph")
-    federation.intercept("b", as_earlier_release)
-    result = federation.describe()
-    assert result["sites"] == ["a", "b", "c"]
-    assert result["models"][0]["metrics"] == pytest.approx(expected, rel=1e-4)
-
-
-@pytest.mark.parametrize(("target", "cause"), [(7e9, "too large"), (1.5e-11, "too small")])
-def test_the_earlier_encoding_of_metrics_raises_outside_of_its_range(target, cause):
-    sums = pooled.regression_sums(np.array([1.0, 1.1]) * target, np.array([1.0, 1.2]) * target)
-    with pytest.raises(TaskError, match=cause):
-        pooled.masked(["r2"], 0, sums, 2)

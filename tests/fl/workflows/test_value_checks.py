@@ -12,7 +12,6 @@ from fl.errors import RunError, TaskError
 from fl.journal import event_log
 from fl.predict import load
 from fl.predict.manifest import Input
-from fl.protocol.port import _VALUE_CHECKS
 from fl.tasks import Site, registry
 from tests.support.artifacts import tabular_artifact
 from tests.support.rounds.fits import Study
@@ -31,15 +30,6 @@ def study_of(folder, task, value_map, codes, *, last=None, **tables):
     for site, own in zip(study.data, (codes, codes, last or codes), strict=True):
         columns = {"days": rng.integers(1, 90, 30), "age": rng.normal(60, 9, 30), "status": np.resize(own, 30)}
         study.write(site, pd.DataFrame(columns))
-    return study
-
-
-def as_older_release(study):
-    replies = study.sites.replies
-    study.sites.replies = lambda timeout_s: (
-        dataclasses.replace(reply, warnings=(), capabilities=reply.capabilities - {_VALUE_CHECKS})
-        for reply in replies(timeout_s)
-    )
     return study
 
 
@@ -77,10 +67,6 @@ def test_a_site_with_another_coding_is_named(tmp_path, no, warning):
 
 def test_a_site_that_cannot_report_its_values_needs_a_complete_map(tmp_path_factory):
     folder = tmp_path_factory.mktemp
-    with pytest.raises(RunError, match=QUESTION):
-        as_older_release(study_of(folder("old"), CURVE, {"yes": [2]}, [1, 2])).serve()
-    state = as_older_release(study_of(folder("complete"), CURVE, {"yes": [2], "no": [1]}, [1, 2])).serve()
-    assert "does not tie times" in state.data_warnings["site-1"][0]
     private = study_of(folder("private"), CURVE, {"yes": [2]}, [0, 2], privacy={"epsilon": 3, "mode": "local"})
     with pytest.raises(RunError, match=QUESTION):
         private.serve()

@@ -15,7 +15,7 @@ from fl.arrays import ArrayFile
 from fl.errors import ConfigError, RunError
 from fl.flower import records
 from fl.journal.checkpoint import model_path
-from fl.protocol.port import CAPABILITIES, Request
+from fl.protocol.port import Request
 from fl.runfile import RunConfig
 from fl.tasks import registry
 from fl.tasks.base import Site
@@ -42,20 +42,14 @@ def trained(number, task=None, path="model.safetensors", **tables):
     return TrainedModel(row, RunConfig.from_dict({"task": TASK | (task or {}), **tables}).to_dict())
 
 
-class ReleasedSites(WorkingSites):
-    """Sites of 0.2.0, which never see ``task.split_categories``."""
-
-    def amend(self, agreed):
-        super().amend({**agreed, "split_categories": None})
-
-    def replies(self, timeout_s):
-        for reply in super().replies(timeout_s):
-            yield dataclasses.replace(reply, capabilities=CAPABILITIES - {"split-categories"})
+def train_with_found_split(federation, monkeypatch, **tables):
+    """Return a model as 0.2.0 stored it, whose split follows the categories that were found."""
+    with monkeypatch.context() as patch:
+        patch.setattr("fl.workflows.analytics._stable_split", lambda task, agreed: {})
+        return federation.train(WARDS, **tables)
 
 
 class Federation:
-    transport = WorkingSites
-
     def __init__(self, root):
         self.root, self._numbers = root, itertools.count(1)
         _, self.directories = write_tables(root, 150, 200, 250)
@@ -64,7 +58,7 @@ class Federation:
 
     def run(self, config, sites=None):
         journal = self.root / f"run-{next(self._numbers)}"
-        sites = sites or self.transport(config, self.directories, self.secure)
+        sites = sites or WorkingSites(config, self.directories, self.secure)
         serve(journal, config, sites, self.credentials if config.secagg else None)
         return journal
 
@@ -174,15 +168,9 @@ def test_the_categories_found_do_not_decide_which_rows_are_held_out(federation, 
     assert rows_compared(federation, model, baseline, secagg=secagg) == len(listed)
 
 
-def test_a_stored_model_keeps_its_split_and_is_never_compared_on_its_training_rows(federation):
-    federation.transport = ReleasedSites
-    stored = federation.train(WARDS, **FOUND)
+def test_a_stored_model_keeps_its_split_and_is_never_compared_on_its_training_rows(federation, monkeypatch):
+    stored = train_with_found_split(federation, monkeypatch, **FOUND)
     open_a_ward(federation)
-    with pytest.raises(ConfigError, match="different categories") as refusal:
-        rows_compared(federation, federation.train(WARDS, **FOUND), stored)
-    assert refusal.value.hint.startswith("upgrade site-1, site-2, site-3")
-
-    federation.transport = WorkingSites
     old_rows = federation.held_out(**WARDS | {"categories": {"ward": ["surgery", "medicine"]}})
     warm = federation.train(WARDS, run={"initial_model": stored.row.path}, **FOUND)
     assert federation.held_out(stored) == federation.held_out(warm) == old_rows
@@ -193,10 +181,10 @@ def test_a_stored_model_keeps_its_split_and_is_never_compared_on_its_training_ro
     assert rows_compared(federation, of_pipeline, stored) == len(old_rows)
 
 
-def test_categories_do_not_matter_for_a_test_file_even_at_released_sites(federation):
-    federation.transport, tables = ReleasedSites, FOUND | {"holdout": {"file": "test.csv"}}
+def test_categories_do_not_matter_for_a_test_file(federation, monkeypatch):
+    tables = FOUND | {"holdout": {"file": "test.csv"}}
     federation.write(lambda seed: table(30, seed + 20), "test.csv")
-    baseline = federation.train(WARDS, **tables)
+    baseline = train_with_found_split(federation, monkeypatch, **tables)
     open_a_ward(federation)
     assert rows_compared(federation, federation.train(WARDS, **tables), baseline) == 90
 

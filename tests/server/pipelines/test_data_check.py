@@ -1,6 +1,5 @@
 """A pipeline's data check on in-process sites: readiness, rounded row counts, and the decision to train."""
 
-import dataclasses
 import itertools
 import json
 import time
@@ -8,7 +7,7 @@ import time
 import pytest
 
 from fl.errors import ConfigError
-from fl.protocol.port import CAPABILITIES, ROW_COUNT, Failure, Reply
+from fl.protocol.port import Failure, Reply
 from fl.runfile import RunConfig
 from server.pipelines import data_check
 from simulations.engine.secure import secure_federation
@@ -22,7 +21,7 @@ class Federation:
     """Four sites with 107, 203, 309 and 55 rows."""
 
     def __init__(self, root):
-        self.root, self._numbers, self.old = root, itertools.count(), ()
+        self.root, self._numbers = root, itertools.count()
         _, self.directories = write_tables(root, 107, 203, 309, 55)
         (root / "keys").mkdir()
         self.credentials, self.secure = secure_federation(root / "keys", list(self.directories))
@@ -34,18 +33,11 @@ class Federation:
         (self.secure[f"site-{site}"].directory / "policy.toml").write_text(text)
 
     def check(self, min_new_data, previous=None, *, secure=False, at="1234"):
-        config, old = RunConfig.from_dict(RUN | ({"secagg": {}} if secure else {})), self.old
+        config = RunConfig.from_dict(RUN | ({"secagg": {}} if secure else {}))
         previous = json.loads(json.dumps(previous.counts)) if previous else None
         query = RunConfig.from_dict(data_check.plan(config, min_new_data, previous).to_dict())
 
-        class Sites(WorkingSites):
-            def replies(self, timeout_s):
-                for reply in super().replies(timeout_s):
-                    yield dataclasses.replace(
-                        reply, capabilities=CAPABILITIES - {ROW_COUNT} if reply.site in old else CAPABILITIES
-                    )
-
-        self.sites = Sites(
+        self.sites = WorkingSites(
             query, {name: path for name, path in self.directories.items() if name[-1] in at}, self.secure
         )
         journal = self.root / f"run-{next(self._numbers)}"
@@ -124,16 +116,6 @@ def test_the_check_and_its_count_are_one_query_of_the_daily_limit(federation):
     assert first.counts["rows"] == 650
     federation.resize(4, 80)
     assert "daily query limit" in federation.check(10, first).reason
-
-
-def test_a_site_of_an_older_release_is_ready_but_is_not_asked_to_count(federation):
-    federation.old = ("site-4",)
-    first = federation.check(10)
-    assert first.reason == "600 rows at 3 sites, and no earlier count; site-4: runs an older release of fedfleet"
-    assert [reply.site for reply in federation.sites.seen].count("site-4") == 1
-    federation.old = tuple(federation.directories)
-    decision = federation.check(10, first)
-    assert (decision.action, decision.reason.partition(":")[0]) == ("train", "the rows could not be counted")
 
 
 def test_the_check_fails_if_fewer_sites_are_ready_than_a_round_needs(federation):

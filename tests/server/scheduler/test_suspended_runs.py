@@ -15,7 +15,7 @@ from fl.protocol.approval import PENDING
 from fl.protocol.port import Failure
 from fl.report.facts.gather import gather
 from fl.runfile import RunConfig
-from fl.workflows.training import Engine
+from fl.workflows._kinds import engine_for
 from server import backup
 from server.actions import Actions, recovery
 from server.home import Home
@@ -92,7 +92,7 @@ class Fleet(Play):
             config, sites = RunConfig.from_dict(load_config(directory)), SiteSimulator(self.sites, self.time)
             try:
                 with Journal(directory, clock=self.time.clock) as journal:
-                    Engine(journal, config, sites, create_aggregator(config.strategy)).run()
+                    engine_for(config.kind)(journal, config, sites, create_aggregator(config.strategy)).run()
             except TooFewSitesError:
                 pass
             self.superlink.finish(int(self.run(name).flower_run), "completed")

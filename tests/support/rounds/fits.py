@@ -11,7 +11,7 @@ from fl.journal.event_log import EVENTS, Journal
 from fl.protocol.operations import ANALYSIS, RunQuery, operation_of
 from fl.protocol.port import Reply
 from fl.runfile import RunConfig
-from fl.workflows.training import Engine
+from fl.workflows._kinds import engine_for
 from simulations.engine.secure import secure_federation
 from simulations.world.clock import VirtualTime
 from tests.support.rounds.hospitals import answer, write_tables
@@ -119,7 +119,9 @@ class Study:
             Journal.create(self.directory, self.config.to_dict(), clock=clock).close()
         with Journal(self.directory, clock=clock) as journal:
             strategy = create_aggregator(self.config.strategy)
-            return Engine(journal, self.config, self.sites, strategy, credentials=self.credentials).run()
+            return engine_for(self.config.kind)(
+                journal, self.config, self.sites, strategy, credentials=self.credentials
+            ).run()
 
     def result(self):
         return answer(self.directory)

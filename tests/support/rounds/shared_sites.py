@@ -15,7 +15,7 @@ from fl.journal.event_log import Clock, Journal
 from fl.protocol._activity import State
 from fl.protocol.operations import asks_for_update
 from fl.protocol.port import Failure, Reply
-from fl.workflows.training import Engine
+from fl.workflows._kinds import engine_for
 from server.gateway.direct._turns import Turns
 from tests.support.rounds.secure_simulator import secure_simulator, secure_sites
 from tests.support.rounds.simulator import SiteSimulator
@@ -141,7 +141,7 @@ class Run:
                 self.state = journal.state
                 journal.listener = self.records.append
                 strategy = create_aggregator(self.config.strategy)
-                Engine(journal, self.config, self, strategy, credentials=self.credentials).run()
+                engine_for(self.config.kind)(journal, self.config, self, strategy, credentials=self.credentials).run()
         except Exception as err:
             self.error = err
         finally:

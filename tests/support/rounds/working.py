@@ -10,7 +10,7 @@ from fl.tasks import registry
 from fl.tasks.base import Site
 from fl.tasks.registry.comparison import with_overrides
 from fl.worker.worker import Worker
-from fl.workflows.training import Engine
+from fl.workflows._kinds import engine_for
 from simulations.engine.secure import secure_federation
 
 
@@ -57,7 +57,9 @@ def serve(directory, config, sites, credentials=None):
     if not directory.exists():
         Journal.create(directory, config.to_dict()).close()
     with Journal(directory) as journal:
-        return Engine(journal, config, sites, create_aggregator(config.strategy), credentials=credentials).run()
+        return engine_for(config.kind)(
+            journal, config, sites, create_aggregator(config.strategy), credentials=credentials
+        ).run()
 
 
 def measuring(directory, tables, directories, *, secure=False):

@@ -241,7 +241,7 @@ def _with_collate(task: Any, data: Any) -> Any:
 
 
 def _why_not_collating(task: Any, data: Any) -> str:
-    """Recognise a ``collate`` with another purpose in a task that works without it, as before 0.3.0."""
+    """Recognise a ``collate`` with another purpose in a task that works without it."""
     import torch
 
     if isinstance(data, Batched) or hasattr(getattr(task.with_options, "__self__", task), "_held_data"):

@@ -16,7 +16,6 @@ from typing import Any
 SINGLE_FILE = "model.safetensors"
 """The name in the archive of a base that is one file. The reference then ends with it."""
 
-OUTDATED = "run.send_base needs a newer release of fedfleet at this site and in its task image"
 
 _REFERENCE = re.compile(r"sent:sha256:([0-9a-f]{64})(?:/model\.safetensors)?")
 

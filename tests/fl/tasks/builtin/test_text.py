@@ -17,7 +17,6 @@ from fl.data import data_warnings
 from fl.data.access import DataAccess
 from fl.errors import ConfigError, FLError, TaskError
 from fl.journal.checkpoint import model_path
-from fl.journal.event_log import load_state
 from fl.runfile import RunConfig
 from fl.tasks import Site, TrainingConfig, create, load_model
 from fl.tasks.trainer.loop import evaluate, initial_arrays, train
@@ -292,13 +291,11 @@ def test_a_pretrained_head_is_kept_or_replaced_by_a_working_one(place, keep_head
     assert ["task.keep_head" in warning.public for warning in warnings] == ([True] if keep_head is None else [])
 
 
-def test_a_subclass_with_its_own_keep_head_sends_no_pretrained_head(place):
-    @dataclasses.dataclass(frozen=True, kw_only=True)
-    class Custom(Text):
-        keep_head: int = 64
+def test_a_subclass_with_its_own_keep_head_is_refused():
+    with pytest.raises(ConfigError, match=r"Custom\.keep_head redefines the built-in option"):
 
-    options = {"base": place / "modernbert", "max_tokens": 12, **THREE}
-    np.testing.assert_equal(dict(initial_arrays(Custom(**options), 1)), dict(initial_arrays(Text(**options), 1)))
+        class Custom(Text):
+            keep_head: int = 64
 
 
 def test_a_kept_classifier_starts_with_the_logits_of_transformers(place):
@@ -379,19 +376,6 @@ def test_an_evaluation_refuses_another_alpha(place, stored, tmp_path):
     config = RunConfig.from_dict({"task": task, "measure": {"question": "evaluation", "models": [str(stored)]}})
     with raises_error(ConfigError, key="task.alpha"):
         serve(tmp_path / "run", config, WorkingSites(config, dict.fromkeys("ab", place / "notes.jsonl")), None)
-
-
-def test_a_site_of_an_earlier_release_is_named(place, tmp_path):
-    class Mixed(WorkingSites):
-        def replies(self, timeout_s):
-            for reply in super().replies(timeout_s):
-                lacking = {"verbatim-texts"} if reply.site == "old" else set()
-                yield dataclasses.replace(reply, capabilities=reply.capabilities - lacking)
-
-    config = RunConfig.from_dict({"task": {"name": "text", **options(place, **WRITE)}, "run": {"rounds": 1}})
-    serve(tmp_path / "run", config, Mixed(config, dict.fromkeys(["old", "new"], place / "notes.jsonl")), None)
-    warnings = load_state(tmp_path / "run").data_warnings
-    assert [site for site in warnings if "earlier release" in str(warnings[site])] == ["old"]
 
 
 def test_a_peft_adapter_is_refused_as_a_model_file_with_a_workaround(place, tmp_path):
