@@ -20,7 +20,6 @@ from pathlib import Path
 from typing import Any
 
 import click
-import typer
 
 from edge.datasets import Dataset
 from edge.fleet._bundle_file import BundleSource, Download
@@ -30,9 +29,7 @@ from edge.home import SiteFile
 from edge.runner.pods.config import PodConfig
 from fl import console, errors
 from fl._notify.site_settings import NotifySettings
-from fl.cli import build
-from fl.commands import _aliases
-from fl.commands.help import documented_names
+from fl.commands import tree
 from fl.config import DOCUMENTED_KEYS, field_docs, names, toml
 from fl.config._bounds import field_ranges
 from fl.config._fields import default_of, is_required
@@ -201,7 +198,6 @@ def _pages() -> Iterator[tuple[Path, str]]:
         "run-file.md": {"tables": _run_file, "tasks": _tasks, "strategies": _strategies},
         "scenarios.md": {"shipped": _shipped, "tables": _scenario, "presets": _presets},
         "commands.md": {"commands": _commands},
-        "compatibility.md": {"aliases": _earlier_names},
         "fleet-file.md": {"keys": _fleet_file, "site": _fleet_site, "bundle": _bundle_file},
         "exit-status.md": {"errors": _errors},
         "scripts.md": {"keys": lambda: _keys(Command)},
@@ -492,8 +488,7 @@ def _has_table(hint: Any) -> bool:
 
 
 def _commands() -> str:
-    root = typer.main.get_command(build(markup=None))
-    return "\n\n".join(_command(command, path) for command, path in _walk(root, "fl"))
+    return "\n\n".join(_command(command, path) for command, path in _walk(tree.build(), "fl"))
 
 
 def _walk(command: click.Command, path: str) -> Iterator[tuple[click.Command, str]]:
@@ -503,41 +498,20 @@ def _walk(command: click.Command, path: str) -> Iterator[tuple[click.Command, st
             yield from () if below.hidden else _walk(below, f"{path} {name}")
 
 
-def _earlier_names() -> str:
-    forms = {form: _aliases.COMMANDS.get(path, path) for form, path in _aliases.FORMS.items()}
-    spellings = {**_aliases.COMMANDS, **forms, **_aliases.ACTION_OPTIONS}
-    for group, default in _aliases.DEFAULTS.items():
-        spellings = {earlier.replace(f"{group} {default}", group): visible for earlier, visible in spellings.items()}
-        spellings[group] = f"{group} {default}"
-    commands = [(f"`fl {old}`", f"`fl {new}`") for old, new in sorted(spellings.items()) if old != new]
-    options = [
-        (f"`{earlier}`", f"`{visible}`", ", ".join(f"`fl {path}`" for path in paths))
-        for (earlier, visible), paths in _aliases.OPTIONS.items()
-    ]
-    return f"{_table(('hidden command', 'now'), commands)}\n\n{_table(('earlier option', 'now', 'of'), options)}"
-
-
 def _command(command: click.Command, path: str) -> str:
     context = click.Context(command, info_name=path, max_content_width=200)
     pieces = [f"{'#' * min(path.count(' ') + 2, 5)} `{path}`", _plain(command.help)]
     if subs := sorted((name, sub) for name, sub in getattr(command, "commands", {}).items() if not sub.hidden):
         listed = [(f"`{path} {name}`", _plain(sub.help).split("\n", 1)[0]) for name, sub in subs]
         pieces.append(_table(("command", "description"), listed))
-        if path.removeprefix("fl ") in _aliases.DEFAULTS:  # its parameters are those of a subcommand
-            return "\n\n".join(pieces)
     if not subs or getattr(command, "invoke_without_command", False):
         usage = " ".join([path, *command.collect_usage_pieces(context)])
         pieces.append(f"```\n{usage}\n```")
     helps = _helps(command)
-    rows = [_parameter(parameter, helps) for parameter in command.params if not _is_left_out(parameter)]
+    rows = [_parameter(parameter, helps) for parameter in command.params if parameter.name != "help"]
     if rows:
         pieces.append(_table(("argument or option", "default", "description"), rows))
     return "\n\n".join(pieces)
-
-
-def _is_left_out(parameter: click.Parameter) -> bool:
-    """Return whether a parameter is ``--help`` or a hidden, deprecated option."""
-    return parameter.name == "help" or getattr(parameter, "hidden", False)
 
 
 def _helps(command: click.Command) -> dict[str | None, str]:
@@ -552,9 +526,7 @@ def _helps(command: click.Command) -> dict[str | None, str]:
 
 def _parameter(parameter: click.Parameter, helps: Mapping[str | None, str]) -> tuple[str, str, str]:
     is_flag = isinstance(parameter, click.Option) and parameter.is_flag
-    names = (
-        ", ".join(documented_names(parameter)) if isinstance(parameter, click.Option) else parameter.human_readable_name
-    )
+    names = ", ".join(parameter.opts) if isinstance(parameter, click.Option) else parameter.human_readable_name
     if parameter.param_type_name == "option":
         names = " / ".join([names, *parameter.secondary_opts])
         if not is_flag:

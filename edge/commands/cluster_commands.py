@@ -12,15 +12,7 @@ from fl import console
 from fl.config.toml import read_text
 from fl.errors import RefusedError
 
-app = typer.Typer(help="Run a site, and control what leaves it.", no_args_is_help=True)
 
-
-@app.callback()
-def site() -> None:
-    """Run a site, and control what leaves it."""
-
-
-@app.command()
 def enrol(
     secret: Annotated[str, typer.Option(help="Secret in this namespace that stores the site's identity.")],
     home: HomeOption = None,
@@ -77,7 +69,6 @@ def enrol(
             console.say(f"{name}: {value}")
 
 
-@app.command("check-cluster")
 def check_cluster(
     pods: Annotated[Path, typer.Argument(help="The site's pods.toml.")],
 ) -> None:

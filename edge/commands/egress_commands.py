@@ -60,9 +60,6 @@ def show(
         typer.Option(min=1, max=MAX_ROWS, help=f"Only the latest N entries; a table has {DEFAULT_ROWS} by default."),
     ] = None,
     output_format: Annotated[Format, typer.Option("--format", help="Output format.")] = Format.TABLE,
-    verify: Annotated[
-        bool, typer.Option("--verify", hidden=True, help="Check the whole log instead of printing it.")
-    ] = False,
     as_json: AsJson = False,
 ) -> int:
     """Show, export and verify the egress log.
@@ -86,7 +83,7 @@ def show(
         protection=protection,
         is_refused=refused,
     )
-    if (verify or calls_verify) and (selection != export.Selection() or last or output_format != Format.TABLE):
+    if calls_verify and (selection != export.Selection() or last or output_format != Format.TABLE):
         raise ConfigError("verify checks the whole log, so it takes no filter or format", hint="fl site log verify")
     if calls_verify:
         return 0
@@ -96,8 +93,6 @@ def show(
     if dataset:
         _warn_of_former_names(site, dataset)
     reader = Reader(site.egress)
-    if verify:
-        return _verify(reader, as_json=as_json)
     if output_format == Format.TABLE and not as_json:
         _print_latest(site, reader, selection, last or DEFAULT_ROWS)
         return 0

@@ -12,15 +12,7 @@ from edge.commands.options import HomeOption, PolicyOption, home_of
 from fl import console
 from fl.errors import ConfigError
 
-app = typer.Typer(help="Run a site, and control what leaves it.", no_args_is_help=True)
 
-
-@app.callback()
-def site() -> None:
-    """Run a site, and control what leaves it."""
-
-
-@app.command()
 def join(
     token: Annotated[
         str, typer.Argument(metavar="TOKEN|@FILE|-", help="The join token; from a file with @, from stdin with -.")

@@ -58,7 +58,7 @@ def status(
 def _accept(
     alias: AliasArgument,
     version: Annotated[
-        int | None, typer.Option(help="Accept only this version; by default the one that waits.")
+        int | None, typer.Option("--model-version", help="Accept only this version; by default the one that waits.")
     ] = None,
     home: HomeOption = None,
 ) -> None:
@@ -83,7 +83,10 @@ def _accept(
 def rollback(
     alias: AliasArgument,
     version: Annotated[
-        int | None, typer.Option(help="The version to remove; by default the newest. Required for the only version.")
+        int | None,
+        typer.Option(
+            "--model-version", help="The version to remove; by default the newest. Required for the only version."
+        ),
     ] = None,
     home: HomeOption = None,
 ) -> None:

@@ -33,7 +33,8 @@ def check(
     file: FileArgument = None,
     home: HomeOption = None,
     app_digest: Annotated[
-        str | None, typer.Option("--app", metavar="DIGEST", help="Check whether this app may run as custom code.")
+        str | None,
+        typer.Option("--app-digest", metavar="DIGEST", help="Check whether this app may run as custom code."),
     ] = None,
     at: Annotated[datetime.datetime | None, typer.Option(help="Check at this time, in the policy's time zone.")] = None,
     as_json: AsJson = False,
@@ -106,12 +107,13 @@ def upgrade(
     home: HomeOption = None,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Show what would change, and write nothing.")] = False,
     output: Annotated[
-        Path | None, typer.Option(metavar="FILE|-", help="Write the result to a new file or to stdout instead.")
+        Path | None,
+        typer.Option("--out", metavar="FILE|-", help="Write the result to a new file or to stdout instead."),
     ] = None,
     key: KeyOption = None,
     password_file: PasswordFile = None,
     *,
-    version: Annotated[int, typer.Option(min=2, max=3, help="The version to write.")] = 2,
+    version: Annotated[int, typer.Option("--policy-version", min=2, max=3, help="The version to write.")] = 2,
     as_json: AsJson = False,
 ) -> None:
     """Convert a policy to version 2 or 3, and show what changes.

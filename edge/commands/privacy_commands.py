@@ -48,7 +48,7 @@ def new(
     context: typer.Context,
     name: Annotated[str, typer.Argument(help="Name for the new dataset, such as a year.")],
     because: Annotated[
-        str, typer.Option("--reason", "--because", help="Why earlier spending does not apply; recorded in the ledger.")
+        str, typer.Option("--reason", help="Why earlier spending does not apply; recorded in the ledger.")
     ],
     population: Annotated[
         str, typer.Option(metavar="NAME", help="The population whose budget restarts; defaults to the common budget.")

@@ -85,7 +85,7 @@ def show(
         str | None, typer.Argument(metavar="ID", help="The study's id; omit it if only one study needs a decision.")
     ] = None,
     diff: Annotated[
-        bool, typer.Option("--diff", help="Omit the source if there is an approved version to compare with.")
+        bool, typer.Option("--changes-only", help="Omit the source if there is an approved version to compare with.")
     ] = False,
     home: HomeOption = None,
     as_json: AsJson = False,

@@ -109,12 +109,12 @@ def init(
     choices, templates = _choices(), _templates()
     if name is None:
         columns = ("name", "kind", "description")
-        rows = [(it, "template" if it in templates else "example", example._title(at)) for it, at in choices.items()]
+        rows = [(it, "template" if it in templates else "example", example.title(at)) for it, at in choices.items()]
         print_rows([dict(zip(columns, row, strict=True)) for row in rows], columns, rows, as_json=as_json)
     elif name.endswith(".py"):
         _init_script.prepare(Path(name), to, as_json=as_json)
     elif name.startswith("examples/") or (name in choices and name not in templates):
-        path = str(example._copy(name.removeprefix("examples/").rstrip("/"), to))
+        path = str(example.copy(name.removeprefix("examples/").rstrip("/"), to))
         if name == "fleet" and not as_json:
             console.say("copied the example; for your own hosts: fl init fleet --host USER@HOST")
         print_result({"directory": path}, lambda: console.print_text(path), as_json=as_json)
@@ -122,7 +122,7 @@ def init(
         to, template = to or Path(key), templates[key]
         if to.exists() and not (to.is_dir() and not any(to.iterdir())):
             raise ConfigError(f"{to} already exists", hint=f"choose a new or empty directory: fl init {key} DIR")
-        with example._staged(to) as part:
+        with example.staged(to) as part:
             _write_project(template, choices[key], part)
         steps = [*([] if to == Path() else [f"cd {shlex.quote(str(to))}"]), template["command"]]
         text = "\n  ".join([f"Wrote the project; see {to / 'README.md'}.\n{template['needs']}\nNext steps:", *steps])

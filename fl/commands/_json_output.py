@@ -37,20 +37,19 @@ def _message(text: str) -> dict[str, str]:
 
 
 READERS: Mapping[str, Callable[[str], object]] = {
-    "audit export": lambda text: [json.loads(line) for line in text.split("\n") if line],
-    "chart path": lambda text: {"paths": text.splitlines()},
+    "server audit export": lambda text: [json.loads(line) for line in text.split("\n") if line],
+    "fleet chart": lambda text: {"paths": text.splitlines()},
     "data scale": _tables,
-    "example copy": lambda text: {"path": text.strip()},
     "model key": _tables,
     "model predict": _predictions,
-    "roster init": lambda text: {"key": text.strip()},
+    "server roster init": lambda text: {"key": text.strip()},
     "run log": lambda text: {"lines": text.splitlines()},
     "site model accept": _message,
     "site model reset-baseline": _message,
     "site model rollback": _message,
     "site policy template": _tables,
 }
-"""By a command's registered name, the function that converts its stdout."""
+"""By command, the function that converts its stdout."""
 
 
 def add_option(command: click.Command, path: str) -> None:

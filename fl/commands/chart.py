@@ -10,16 +10,8 @@ from fl import console
 from fl.errors import ConfigError
 from fl.system import resources
 
-app = typer.Typer(help="Locate the bundled Helm charts.", no_args_is_help=True)
 
-
-@app.callback()
-def charts() -> None:
-    """Locate the bundled Helm charts."""
-
-
-@app.command()
-def path(
+def chart(
     name: Annotated[str | None, typer.Argument(metavar="[fl-site|fl-server]", help="The chart; default: both.")] = None,
 ) -> None:
     """Print the directory of a chart.
@@ -30,5 +22,5 @@ def path(
     if name is not None and name not in known:
         raise ConfigError(f"unknown chart {name}", hint=f"use {' or '.join(known)}")
     folder = resources.folder("helm")
-    for chart in [name] if name else known:
-        console.out.print(str(folder / chart), markup=False, soft_wrap=True)
+    for chart_name in [name] if name else known:
+        console.out.print(str(folder / chart_name), markup=False, soft_wrap=True)

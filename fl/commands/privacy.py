@@ -1,4 +1,4 @@
-"""``fl run privacy``: plans a differentially private run, reports its spent budget, and audits its guarantee."""
+"""The commands that plan a differentially private run, report its spent budget, and audit its guarantee."""
 
 from __future__ import annotations
 
@@ -26,23 +26,15 @@ FEW_SITES = 100
 
 RunFile = Annotated[Path, typer.Argument(metavar="FILE", help="The run file, with a privacy table.")]
 
-app = typer.Typer(no_args_is_help=True, help="Plan and audit differential privacy.")
 
-
-@app.callback()
-def privacy() -> None:
-    """Plan and audit differential privacy."""
-
-
-@app.command()
 def plan(
     file: RunFile,
-    sites: Annotated[int, typer.Option(min=1, help="Number of participating sites.")],
+    sites: Annotated[int, typer.Option("--num-sites", min=1, help="Number of participating sites.")],
     examples: Annotated[int, typer.Option(min=1, help="Total training records, or patients, at all sites.")],
     as_json: AsJson = False,
     trial: Annotated[
         bool,
-        typer.Option("--simulate", "--try", help="Also simulate the run with and without noise, on the task's data."),
+        typer.Option("--simulate", help="Also simulate the run with and without noise, on the task's data."),
     ] = False,
     *,
     overrides: Overrides = None,
@@ -256,10 +248,9 @@ def _planned(config: RunConfig, mode: str, sites: int, parameters: int, examples
     )
 
 
-@app.command()
 def audit(
     file: RunFile,
-    sites: Annotated[int, typer.Option(min=2, help="Number of simulated sites.")] = 5,
+    sites: Annotated[int, typer.Option("--num-sites", min=2, help="Number of simulated sites.")] = 5,
     canaries: Annotated[int, typer.Option(min=200, max=50_000, help="More canaries detect smaller errors.")] = 5000,
     as_json: AsJson = False,
 ) -> None:
@@ -300,8 +291,7 @@ def audit(
         )
 
 
-@app.command()
-def spent(directory: JournalDirectory, as_json: AsJson = False) -> None:
+def budget(directory: JournalDirectory, as_json: AsJson = False) -> None:
     """Show the privacy budget that a run has spent.
 
     This is the centre's accounting. The privacy ledgers of the sites are authoritative.

@@ -46,7 +46,10 @@ def report(
     as_json: Annotated[bool, typer.Option("--json", help="List the written files as JSON.")] = False,
     *,
     labels: Annotated[
-        Path | None, typer.Option(metavar="FILE.toml", help="File with a labels table, to replace an analysis's own.")
+        Path | None,
+        typer.Option(
+            "--labels-file", metavar="FILE.toml", help="File with a labels table, to replace an analysis's own."
+        ),
     ] = None,
 ) -> None:
     """Write a report of a run.

@@ -1,7 +1,7 @@
 """``fl server roster``: manages the signed list of sites that may take part in secure aggregation.
 
-``add`` and ``remove`` leave the roster unsigned; ``sign`` increments its version and signs it. The roster can therefore
-be edited anywhere, and only ``init`` and ``sign`` need the roster signing key, which should be kept off the server.
+``add`` and ``remove`` leave the roster unsigned; ``sign-file`` increments its version and signs it. The roster can
+therefore be edited anywhere. Only ``init`` and ``sign-file`` need the signing key, which should be kept off the server.
 """
 
 from __future__ import annotations
@@ -29,8 +29,6 @@ from fl.system._file_errors import reading
 from fl.system.files import write_atomic
 from fl.system.text import counted
 
-app = typer.Typer(no_args_is_help=True, help="Manage the signed list of sites for secure aggregation.")
-
 DAY_S = 86_400
 
 File = Annotated[Path, typer.Option("--roster", help="The roster file.")]
@@ -42,7 +40,6 @@ ROSTER = Path("fleet.roster")
 KEY = Path("roster-authority.key")
 
 
-@app.command()
 def init(roster: File = ROSTER, key: Key = KEY, password_file: PasswordFile = None, days: _Days = 365) -> None:
     """Create a signing key and an empty, signed roster.
 
@@ -63,7 +60,6 @@ def init(roster: File = ROSTER, key: Key = KEY, password_file: PasswordFile = No
     console.out.print(authority.public.hex(), markup=False, soft_wrap=True)
 
 
-@app.command()
 def add(
     site: _Site,
     public_key: Annotated[str, typer.Argument(metavar="KEY", help="Its public key: 64 hex digits, or a file.")],
@@ -84,7 +80,6 @@ def add(
     console.say(f"added {site} with key {fingerprint(public)}; now run fl server roster sign-file")
 
 
-@app.command()
 def remove(site: _Site, roster: File = ROSTER) -> None:
     """Revoke a site in a roster file.
 
@@ -97,8 +92,7 @@ def remove(site: _Site, roster: File = ROSTER) -> None:
     console.say(f"revoked {site}; now run fl server roster sign-file")
 
 
-@app.command()
-def sign(
+def sign_file(
     roster: File = ROSTER,
     key: Key = KEY,
     password_file: PasswordFile = None,
@@ -121,7 +115,6 @@ def sign(
     )
 
 
-@app.command()
 def show(
     roster: File = ROSTER,
     authority: Annotated[str | None, typer.Option(help="The pinned public key: 64 hex digits, or a file.")] = None,

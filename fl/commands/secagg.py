@@ -16,10 +16,7 @@ from fl.secagg.roster import parse_roster, read_roster
 from fl.secagg.storage import read_identity, read_public_key, read_roster_file, write_private_key
 from fl.system._file_errors import reading
 
-app = typer.Typer(no_args_is_help=True, help="Create keys and verify receipts of secure aggregation.")
 
-
-@app.command()
 def key(
     path: Annotated[Path, typer.Argument(help="The private key file; created if it does not exist.")],
     as_json: AsJson = False,
@@ -36,7 +33,6 @@ def key(
         console.out.print(identity.public.hex(), markup=False, soft_wrap=True)
 
 
-@app.command()
 def verify(
     receipt: Annotated[Path, typer.Argument(help="A round's receipt.")],
     roster: Annotated[Path, typer.Option("--roster", help="The signed roster of that round.")],

@@ -34,8 +34,6 @@ from fl.tasks.interface.site import use_site
 from fl.tasks.registry._naming import site_names
 from fl.tasks.trainer.loop import CentralResult, centralised
 
-app = typer.Typer(no_args_is_help=True, help="List tasks, validate a site's data, or train locally.")
-
 EPOCHS = 10
 """The default of ``--epochs``. ``training.epochs`` of a run file is not used, because it applies per round."""
 
@@ -47,7 +45,6 @@ SIMULATION_TABLES = _tables.SIMULATION_TABLES
 _Data = Annotated[Path | None, typer.Option(help="A site's data directory, or its only file.")]
 
 
-@app.command("list")
 def list_tasks(as_json: AsJson = False) -> None:
     """List the built-in tasks."""
     tasks = available()
@@ -58,7 +55,6 @@ def list_tasks(as_json: AsJson = False) -> None:
     console.say("Refer to a custom task as my_module:MyTask; see docs/how-to/write-a-task.md")
 
 
-@app.command()
 def train(
     task: Annotated[str, typer.Argument(help="A task's name, my_module:MyTask, or a run file (.toml).")],
     epochs: Annotated[int, typer.Option(min=1, help="Number of epochs.")] = EPOCHS,
@@ -122,12 +118,12 @@ def train(
         console.warn(warning)
 
 
-@app.command()
-def check(
+def inspect_data(
     task: Annotated[str, typer.Argument(help="A run file (.toml), a task's name, or my_module:MyTask.")],
     data: _Data = None,
     site: Annotated[
-        Path | None, typer.Option(metavar="site.toml", help="Apply this file's column mapping (task.rename).")
+        Path | None,
+        typer.Option("--mapping", metavar="site.toml", help="Apply this file's column mapping (task.rename)."),
     ] = None,
     as_json: AsJson = False,
 ) -> None:
@@ -165,7 +161,6 @@ def check(
         raise TaskError(f"a run would refuse this data: {summary.refused[0]}{more}")
 
 
-@app.command()
 def sign(
     code: Annotated[str, typer.Argument(help="A run file (.toml), my_module:MyTask, or a Flower app's directory.")],
     key: Annotated[Path, typer.Option(help="The publisher's private key, created with fl site key.")],

@@ -1,8 +1,8 @@
 """Finds what was revoked since a backup, as commands that repeat it after a restore.
 
 The backup's store is compared with the current one, so the result does not depend on which changes led there. The
-commands and options are those of every release that can restore the backup. The last one lifts the suspension of the
-restore, so nobody has access if an earlier one fails.
+script also runs after an upgrade has been undone, so a test runs it under the code to which an operator goes back. Its
+last command lifts the suspension of the restore, so nobody has access if another one fails.
 """
 
 from __future__ import annotations
@@ -75,16 +75,18 @@ def since(file: Path, centre: Registrar) -> Revocations:
             manual.append(f"server.toml differs in {', '.join(changed)}; repeat the changes before the centre starts")
         if TransportCA(home.ca).trusted()[0].fingerprint != centre.ca.trusted()[0].fingerprint:
             manual.append("the CA was rotated; run fl server rotate-ca --immediately, and enrol all sites again")
-    if str(facts["step"]) > backup._LAST_FORMAT_1_REVISION:  # 0.1.0 suspends nothing, and has no fl server confirm
-        commands = _with_confirmation(commands)
+    commands = _with_confirmation(commands)
     return Revocations(backup=iso(facts["at_s"]), exported=iso(time.time()), commands=commands, manual=manual)
 
 
 def _with_confirmation(commands: list[Command]) -> list[Command]:
     """Add ``fl server confirm``. It takes over the commands that would fail for a site or user that is suspended."""
-    options: dict[Command, str] = {("site", "quarantine"): "--quarantine", ("user", "disable"): "--disable"}
-    kept = [word for command in commands if command[:2] in options for word in (options[command[:2]], command[2])]
-    return [*(command for command in commands if command[:2] not in options), ("server", "confirm", "--yes", *kept)]
+    options: dict[Command, str] = {
+        ("server", "site", "quarantine"): "--quarantine",
+        ("server", "user", "disable"): "--disable",
+    }
+    kept = [word for command in commands if command[:3] in options for word in (options[command[:3]], command[3])]
+    return [*(command for command in commands if command[:3] not in options), ("server", "confirm", "--yes", *kept)]
 
 
 def _sites(then: Session, now: Session) -> Iterator[Command]:
@@ -99,9 +101,10 @@ def _sites(then: Session, now: Session) -> Iterator[Command]:
     for number, site, state, reason in then.execute(select(Site.number, Site.id, Site.state, Site.reason)):
         is_refused = state == "invited" and number in refused_sites
         if state != "revoked" and (number in lost or is_refused or states.get(site) == "revoked"):
-            yield "site", "revoke", site, "--reason", "its access ended after the backup that the centre has restored"
+            ended = "its access ended after the backup that the centre has restored"
+            yield "server", "site", "revoke", site, "--reason", ended
         elif states.get(site) == "quarantined" and (state == "active" or reason == recovery.REASON):
-            yield "site", "quarantine", site
+            yield "server", "site", "quarantine", site
 
 
 def _users(then: Session, now: Session) -> Iterator[Command]:
@@ -113,13 +116,20 @@ def _users(then: Session, now: Session) -> Iterator[Command]:
             continue
         valid = select(AccessToken.sha256).where(AccessToken.user == before.number, AccessToken.revoked_s.is_(None))
         for token in sorted(revoked.intersection(then.scalars(valid))):
-            yield "user", "token", user.name, "--revoke", token[:12]
+            yield "server", "user", "revoke-token", user.name, token[:12]
         if before.may_submit_code and not user.may_submit_code:
-            yield "user", "revoke", user.name, SUBMIT_CODE
+            yield "server", "user", "revoke", user.name, SUBMIT_CODE
         if (before.role, before.projects) != (user.role, user.projects):
-            yield "user", "role", user.name, user.role, *(f"--project={name}" for name in json.loads(user.projects))
+            yield (
+                "server",
+                "user",
+                "role",
+                user.name,
+                user.role,
+                *(f"--project={name}" for name in json.loads(user.projects)),
+            )
         if user.disabled_s is not None and (before.disabled_s is None or before in suspended):
-            yield "user", "disable", user.name
+            yield "server", "user", "disable", user.name
 
 
 def _work(then: Session, now: Session) -> Iterator[Command]:
@@ -128,7 +138,7 @@ def _work(then: Session, now: Session) -> Iterator[Command]:
     ended = set(now.execute(identity.where(Rollout.state.in_(ENDED))))
     for project, alias, number in then.execute(identity.where(Rollout.state.not_in(ENDED))):
         if (project, alias, number) in ended:
-            yield "model", "withdraw", alias, "--version", str(number), "--project", project
+            yield "model", "withdraw", alias, "--model-version", str(number), "--project", project
     scheduled = select(Pipeline.project, Pipeline.name).where(Pipeline.suspended_by == "", Pipeline.deleted_s.is_(None))
     for project, name in sorted(set(then.execute(scheduled)) - set(now.execute(scheduled))):
         yield "pipeline", "suspend", name, "--project", project

@@ -20,8 +20,10 @@ if TYPE_CHECKING:
 HomeOption = Annotated[
     Path | None, typer.Option("--home", help="The centre's state directory. [dim]default: .fedfleet/server[/]")
 ]
-Labels = Annotated[list[str] | None, typer.Option(metavar="KEY=VALUE", help="Only sites with this label; repeatable.")]
-NumSites = Annotated[int, typer.Option(help="Number of sites.")]
+Labels = Annotated[
+    list[str] | None, typer.Option("--label", metavar="KEY=VALUE", help="Only sites with this label; repeatable.")
+]
+NumSites = Annotated[int, typer.Option("--num-sites", help="Number of sites.")]
 TokenOut = Annotated[Path | None, typer.Option(help="Write the token to this file (mode 0600) instead of stdout.")]
 
 
@@ -66,34 +68,35 @@ class Centre(NamedTuple):
 
 
 def connected(command: Callable[..., None]) -> Callable[..., None]:
-    """Replace a command's ``centre`` parameter, if any, with the fields of ``Centre``, for Typer and Python callers."""
-    *released, proxy = inspect.signature(Centre).parameters.values()
-    return _expand(command, [*released, proxy.replace(kind=proxy.KEYWORD_ONLY)])
+    """Replace a command's ``centre`` parameter, if any, with one option for each field of ``Centre``."""
+    return _expand(command, connect.Home, rare=("proxy",))
 
 
 def administers(command: Callable[..., None]) -> Callable[..., None]:
-    """Like ``connected``, for a command that was released with only ``home``: the other fields are keyword-only."""
-    home, *remote = inspect.signature(Centre).parameters.values()
-    keywords = [field.replace(kind=field.KEYWORD_ONLY) for field in remote]
-    return _expand(command, [home.replace(annotation=HomeOption), *keywords])
+    """Like ``connected``, for a command that usually works on a centre's state directory."""
+    return _expand(command, HomeOption, rare=("server", "token_file", "ca", "proxy"))
 
 
-def _expand(command: Callable[..., None], fields: list[inspect.Parameter]) -> Callable[..., None]:
+def _expand(command: Callable[..., None], home: Any, *, rare: tuple[str, ...]) -> Callable[..., None]:
+    """The help lists the ``rare`` options with the command's keyword-only parameters, after all others."""
     declared = inspect.signature(command, eval_str=True)
     if "centre" not in declared.parameters:
         return command
-    parameters, place = list(declared.parameters.values()), list(declared.parameters).index("centre")
-    parameters[place : place + 1] = fields
+    fields = dict(inspect.signature(Centre).parameters)
+    fields["home"] = fields["home"].replace(annotation=home)
+    for name in rare:
+        fields[name] = fields[name].replace(kind=inspect.Parameter.KEYWORD_ONLY)
+    parameters = list(declared.parameters.values())
+    place = list(declared.parameters).index("centre")
+    parameters[place : place + 1] = fields.values()
     parameters.sort(key=lambda parameter: parameter.kind)
-    expanded = declared.replace(parameters=parameters)
 
     @functools.wraps(command)
-    def call(*arguments: Any, **options: Any) -> None:
-        given = expanded.bind(*arguments, **options).arguments
-        centre = Centre(**{name: given.pop(name) for name in Centre._fields if name in given})
-        command(**given, centre=centre)
+    def call(**options: Any) -> None:
+        centre = Centre(**{name: options.pop(name) for name in Centre._fields})
+        command(**options, centre=centre)
 
-    vars(call)["__signature__"] = expanded
+    vars(call)["__signature__"] = declared.replace(parameters=parameters)
     call.__annotations__ = {parameter.name: parameter.annotation for parameter in parameters}
     return call
 

@@ -1,4 +1,4 @@
-"""The centre's ``fl site`` commands: invite, approve, list, quarantine, revoke, label, rename and re-enrol sites."""
+"""``fl server site``: invite, approve, list, quarantine, revoke, label, rename and re-enrol sites."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from server.views.site.fleet import SiteRow
     from server.views.site.site_errors import SiteError
 
-app = typer.Typer(help="Run a site, and control what leaves it.", no_args_is_help=True)
+app = typer.Typer(help="Invite, approve, list and revoke the centre's sites.", no_args_is_help=True)
 
 Site = Annotated[str, typer.Argument(metavar="ID", help="The site's id.", autocompletion=_completion.sites)]
 Reason = Annotated[str, typer.Option(help="The reason, which is shown to the site's owner.")]
@@ -60,14 +60,9 @@ _Namespace = Annotated[
 ]
 
 
-@app.callback()
-def site() -> None:
-    """Run a site, and control what leaves it."""
-
-
 @app.command()
 @administers
-def add(
+def invite(
     site: Site,
     hours: Hours = None,
     out: _Out = None,
@@ -178,6 +173,26 @@ def _write_invitations(centre: Centre, invitations: Invitations, hours: float | 
 
 @app.command()
 @administers
+def rename(
+    site: Site,
+    new: Annotated[str, typer.Argument(metavar="NEW", help="The new id.")],
+    out: TokenOut = None,
+    centre: Centre = Centre(),
+    as_json: AsJson = False,
+) -> None:
+    """Change a site's id.
+
+    Its history is kept. The site must enrol again with the join token that this command prints.
+    """
+    _check_token_file(out)
+    with centre.site_admin() as admin:
+        token, lines = admin.rename(site, new)
+        _print_lines(f"{site} is now {new}, and cannot connect until it joins again", lines)
+        _output_token(token, out, as_json)
+
+
+@app.command()
+@administers
 def approve(
     site: Annotated[
         str | None,
@@ -188,7 +203,6 @@ def approve(
     fingerprint: Annotated[
         str | None, typer.Option(help="The fingerprint from the site's owner; approves without a prompt if it matches.")
     ] = None,
-    refuse: Annotated[str | None, typer.Option("--reject", "--refuse", hidden=True)] = None,
     centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
@@ -199,20 +213,19 @@ def approve(
     with centre.site_admin() as admin:
         if site is None:
             _list_waiting(admin.waiting(), as_json)
-        elif refuse is not None:
-            admin.refuse(site, refuse)
-            console.say(f"{site} is rejected; its token cannot be used again")
         else:
             confirmed = fingerprint or _confirmed_fingerprint(site, admin.waiting())
             lines = admin.approve(site, confirmed or "none")  # the centre explains why the site is not pending
             _print_lines(f"{site} is approved", lines)
 
 
-@app.command("reject")
+@app.command()
 @administers
-def _reject(site: Site, reason: Reason, centre: Centre = Centre()) -> None:
+def reject(site: Site, reason: Reason, centre: Centre = Centre()) -> None:
     """Reject a pending site; its token cannot be used again."""
-    approve(site, refuse=reason, **centre._asdict())
+    with centre.site_admin() as admin:
+        admin.refuse(site, reason)
+    console.say(f"{site} is rejected; its token cannot be used again")
 
 
 def _list_waiting(known: list[enrolment.WaitingSite], as_json: bool) -> None:
@@ -313,43 +326,6 @@ def _error_row(error: SiteError) -> tuple[str, ...]:
 
 @app.command()
 @administers
-def quarantine(
-    site: Site,
-    reason: Reason = "",
-    release: Annotated[bool, typer.Option("--undo", "--release", hidden=True)] = False,
-    centre: Centre = Centre(),
-) -> None:
-    """Quarantine a site until fl server site release.
-
-    From its next message on, a quarantined site receives no work, but it stays connected.
-    """
-    with centre.site_admin() as admin:
-        if release:
-            _print_lines(f"{site} is active again", admin.end_quarantine(site))
-        else:
-            _print_lines(f"{site} is in quarantine", admin.quarantine(site, reason))
-
-
-@app.command("release")
-@administers
-def _release(site: Site, centre: Centre = Centre()) -> None:
-    """Release a site from quarantine."""
-    quarantine(site, release=True, **centre._asdict())
-
-
-@app.command()
-@administers
-def revoke(site: Site, reason: Reason = "", centre: Centre = Centre()) -> None:
-    """Revoke a site's access.
-
-    Takes effect with its next message, even during a run. Its keys are never accepted again.
-    """
-    with centre.site_admin() as admin:
-        _print_lines(f"{site} is revoked", admin.revoke(site, reason))
-
-
-@app.command()
-@administers
 def label(
     site: Site,
     labels: Annotated[list[str], typer.Argument(metavar="KEY=VALUE", help="A label; an empty value removes it.")],
@@ -372,30 +348,32 @@ def label(
 
 @app.command()
 @administers
-def rename(
-    site: Site,
-    new: Annotated[str, typer.Argument(metavar="NEW", help="The new id.")],
-    out: TokenOut = None,
-    centre: Centre = Centre(),
-    as_json: AsJson = False,
-    *,
-    cluster: Annotated[str | None, typer.Option(hidden=True)] = None,
-    values: Annotated[list[Path] | None, typer.Option(hidden=True)] = None,
-) -> None:
-    """Change a site's id.
+def quarantine(site: Site, reason: Reason = "", centre: Centre = Centre()) -> None:
+    """Quarantine a site until fl server site release.
 
-    Its history is kept. The site must enrol again with the join token that this command prints.
+    From its next message on, a quarantined site receives no work, but it stays connected.
     """
-    if cluster is not None or values:
-        raise ConfigError(
-            "an invitation cannot change a site's id",
-            hint="leave out --cluster and --values; the owner stores the token, and sets site.id with helm upgrade",
-        )
-    _check_token_file(out)
     with centre.site_admin() as admin:
-        token, lines = admin.rename(site, new)
-        _print_lines(f"{site} is now {new}, and cannot connect until it joins again", lines)
-        _output_token(token, out, as_json)
+        _print_lines(f"{site} is in quarantine", admin.quarantine(site, reason))
+
+
+@app.command()
+@administers
+def release(site: Site, centre: Centre = Centre()) -> None:
+    """Release a site from quarantine."""
+    with centre.site_admin() as admin:
+        _print_lines(f"{site} is active again", admin.end_quarantine(site))
+
+
+@app.command()
+@administers
+def revoke(site: Site, reason: Reason = "", centre: Centre = Centre()) -> None:
+    """Revoke a site's access.
+
+    Takes effect with its next message, even during a run. Its keys are never accepted again.
+    """
+    with centre.site_admin() as admin:
+        _print_lines(f"{site} is revoked", admin.revoke(site, reason))
 
 
 def _check_token_file(out: Path | None) -> None:

@@ -2,57 +2,24 @@
 
 from __future__ import annotations
 
-import dataclasses
 from pathlib import Path
-from typing import Annotated, Any
-
-import typer
+from typing import Any
 
 from fl import console
-from fl.commands._options import AsJson, Overrides
 from fl.flower.strategy_factory import _preview_warnings, create_aggregator
 from fl.report.formatting import names
 from fl.report.summary import group_by_message
 from fl.runfile import options
-from fl.system import _nvml_check
 from fl.tasks import registry
-from simulations import _effects, _site_count, sources
+from simulations import _effects, _site_count
 from simulations._inputs import Inputs
-from simulations.commands._options import scenario_names
 from simulations.engine import _isolation
 from simulations.sources import Source
 from simulations.world.simulated import build
 
 
-@_nvml_check.enabled()
-def check(
-    what: Annotated[
-        str,
-        typer.Argument(
-            metavar="FILE|NAME|APP",
-            help="A scenario, a run file, or a Flower app's directory.",
-            autocompletion=scenario_names,
-        ),
-    ],
-    as_json: AsJson = False,
-    *,
-    overrides: Overrides = None,
-    num_sites: Annotated[int | None, typer.Option(min=1, help="Number of sites (population.sites).")] = None,
-) -> None:
-    """Validate a scenario or Flower app without running it.
-
-    Checks every variant of the scenario's sweep. Exits with status 2 if one is invalid.
-    """
-    changes = sources.settings(overrides or [])
-    if sources.is_app(what):
-        facts = _app(Path(what), changes)
-    else:
-        source, changes = sources.find(what), changes | ({"population.sites": num_sites} if num_sites else {})
-        facts = _scenario(dataclasses.replace(source, scenario=source.scenario.changed(changes)) if changes else source)
-    console.print_runnable(what, facts, as_json=as_json)
-
-
-def _scenario(source: Source) -> dict[str, Any]:
+def check_scenario(source: Source) -> dict[str, Any]:
+    """Validate every variant of a scenario, print their warnings, and return the facts of the run."""
     variants, lines = source.scenario.variants(), dict[str, list[str]]()
     for variant in variants:
         scenario = variant.scenario.with_resolved_paths(source.directory)  # also checks the strategy
@@ -78,7 +45,8 @@ def _scenario(source: Source) -> dict[str, Any]:
     return {"task": first.task["name"], "strategy": first.strategy["name"], **sizes, **sweep}
 
 
-def _app(directory: Path, changes: dict[str, Any]) -> dict[str, Any]:
+def check_app(directory: Path, changes: dict[str, Any]) -> dict[str, Any]:
+    """Load a Flower app with these changes of its run config, and return its facts."""
     from simulations.engine.flower import project
 
     with project.loaded(directory, changes) as app:

@@ -28,7 +28,9 @@ def compare(
     metric: Metric = None,
     to: Annotated[
         float | None,
-        typer.Option(help="Report the cost to reach this value, e.g. 0.9. [dim]default: best reached by all runs[/]"),
+        typer.Option(
+            "--target", help="Report the cost to reach this value, e.g. 0.9. [dim]default: best reached by all runs[/]"
+        ),
     ] = None,
     plot: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Also write a plot: a .svg, .png or .html file.")

@@ -25,7 +25,9 @@ def parity(
     ] = None,
     sites: Annotated[
         int | None,
-        typer.Option(min=1, help="Number of sites in the run. [dim]default: the most that were online at once[/]"),
+        typer.Option(
+            "--num-sites", min=1, help="Number of sites in the run. [dim]default: the most that were online at once[/]"
+        ),
     ] = None,
     data: Annotated[
         Path | None,

@@ -20,7 +20,7 @@ def report(
         Path | None, typer.Option(metavar="FILE|DIR", help="Output path. [dim]default: DIR/simulation.html[/]")
     ] = None,
     metric: Metric = None,
-    to: Annotated[float | None, typer.Option(help="Report the cost to reach this value, e.g. 0.9.")] = None,
+    to: Annotated[float | None, typer.Option("--target", help="Report the cost to reach this value, e.g. 0.9.")] = None,
     exports: Annotated[
         list[Path] | None,
         typer.Option(

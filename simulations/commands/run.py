@@ -27,6 +27,7 @@ from fl.system.files import check_exists
 from fl.workflows.analytics import RESULT
 from simulations import _more_rounds, sources
 from simulations import scenario as scenarios
+from simulations.commands import check
 from simulations.commands._options import scenario_names
 from simulations.commands.ray_options import RayAddress, RayGpus, ray_arguments, ray_options
 from simulations.engine._task_errors import SiteError, one_line_errors
@@ -67,7 +68,8 @@ def run(
         Path | None, typer.Option(metavar="DIR", help="Journal directory. [dim]default: runs/<time>-<name>[/]")
     ] = None,
     sites: Annotated[
-        int | None, typer.Option(min=1, help="Number of sites (population.sites). [dim]default for an app: 10[/]")
+        int | None,
+        typer.Option("--num-sites", min=1, help="Number of sites (population.sites). [dim]default for an app: 10[/]"),
     ] = None,
     seed: Annotated[int | None, typer.Option(min=0, help="Override run.seed.")] = None,
     options: Annotated[
@@ -98,7 +100,6 @@ def run(
     node_config: Annotated[
         str | None, typer.Option(metavar="KEY=VALUE…", help="Extra entries for an app's context.node_config.")
     ] = None,
-    stream: Annotated[bool, typer.Option("--stream", hidden=True, help="Accepted as for flwr run; no effect.")] = False,
     ray_address: RayAddress = None,
     ray_gpus: RayGpus = None,
     *,
@@ -108,6 +109,9 @@ def run(
     rounds: Annotated[
         int | None, typer.Option(min=1, help="Total rounds (run.rounds). A simulation's journal continues in place.")
     ] = None,
+    dry_run: Annotated[
+        bool, typer.Option("--dry-run", help="Validate a scenario or Flower app without running it.")
+    ] = False,
 ) -> None:
     """Run a scenario or Flower app on simulated sites.
 
@@ -116,12 +120,15 @@ def run(
     """
     changes = {**parse_overrides(run_config or []), **sources.settings(options or [])}
     if sources.is_app(what):
-        from simulations.commands.flower_app import run_app
-
         others = {"--mode": mode, "--exact": exact or None, "--fresh": None if resume else True, "--data": data}
         others["--rounds"] = rounds is not None or None
         if wrong := [name for name, value in others.items() if value is not None]:
             raise ConfigError(f"{wrong[0]} is for scenarios, and {what} is a Flower app", hint=f"remove {wrong[0]}")
+        if dry_run:
+            console.print_runnable(what, check.check_app(Path(what), changes), as_json=as_json)
+            return
+        from simulations.commands.flower_app import run_app
+
         run_app(
             Path(what),
             changes,
@@ -136,7 +143,8 @@ def run(
             ray_gpus=ray_gpus,
         )
         return
-    _more_rounds.recover(out or Path(what))
+    if not dry_run:
+        _more_rounds.recover(out or Path(what))
     source = sources.find(what)
     if backend is not None:
         raise ConfigError("--backend is for Flower apps", hint="--mode and --ray-address apply to scenarios")
@@ -144,7 +152,8 @@ def run(
         raise ConfigError("--node-config is for Flower apps", hint="--set task.KEY=VALUE sets an option of the task")
     ray = ray_options(ray_address, ray_gpus)
     has_sweep = source.scenario.sweep and Path(what).is_file()
-    source = dataclasses.replace(source, scenario=source.scenario.unswept())
+    if not dry_run:  # a dry run checks every variant
+        source = dataclasses.replace(source, scenario=source.scenario.unswept())
     engine = {"engine.mode": mode.value if mode else None, "engine.workers": workers}
     overrides = {"run.seed": seed, "run.rounds": rounds, "population.sites": sites, **engine}
     changes |= {key: value for key, value in overrides.items() if value is not None}
@@ -154,6 +163,10 @@ def run(
             raise ConfigError(f"--data: {data} is not a directory of sites", hint="task.path names a single dataset")
         replaced = (key for key in ("column", "examples", "label_alpha") if getattr(source.scenario.population, key))
         changes = {f"population.{key}": None for key in replaced} | changes | {"population.data": str(data.resolve())}
+    if dry_run:
+        changed = dataclasses.replace(source, scenario=source.scenario.changed(changes)) if changes else source
+        console.print_runnable(what, check.check_scenario(changed), as_json=as_json)
+        return
     scenario = source.scenario.changed(changes).with_resolved_paths(source.directory) if changes else source.scenario
     if rounds and resume and out is None and not source.is_deployed:
         out = source.journal

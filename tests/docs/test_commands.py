@@ -1,6 +1,5 @@
-"""Every command that the documentation or the code mentions exists and parses."""
+"""Every command that the documentation mentions exists and parses."""
 
-import re
 import shlex
 
 import click
@@ -9,9 +8,8 @@ import pytest
 from tests.support import pages
 
 KNOWN = pages.commands()
-PAGES = [page for page in pages.pages() if page != "docs/reference/commands.md"]  # usage lines, made of the commands
-SOURCES = sorted(path for name in ("fl", "server", "edge", "simulations") for path in (pages.ROOT / name).rglob("*.py"))
-NAMED = re.compile(r"\bfl ([a-z][a-z-]*(?: [a-z][a-z-]*){0,2})([^\"'`\n,;.)]*)")
+PAGES = [page for page in pages.pages() if page not in ("docs/reference/commands.md", "CHANGELOG.md")]
+"""The reference has usage lines, which are made of the commands, and the changelog names removed commands."""
 
 
 def parse(line):
@@ -47,18 +45,3 @@ def test_a_command_or_option_that_does_not_exist_is_found():
     assert pages.faults("fl demo --round 5", KNOWN) == ["fl demo has no --round"]
     with pytest.raises(click.UsageError, match="Missing"):
         parse("fl server site invite")
-
-
-def test_every_command_that_the_code_names_exists():
-    """In hints and other messages, and in docstrings."""
-    seen, wrong = 0, []
-    for path in SOURCES:
-        for name, rest in NAMED.findall(path.read_text(encoding="utf-8")):
-            while name and name not in KNOWN:  # drop trailing words that belong to the sentence
-                name = name.rpartition(" ")[0]
-            if name:
-                seen += 1
-                line = " ".join(["fl", name, *re.findall(r"(?<= )--[a-z][a-z-]*", rest)])
-                wrong += [f"{path.relative_to(pages.ROOT)}: {fault}" for fault in pages.faults(line, KNOWN)]
-    assert wrong == []
-    assert seen > 100

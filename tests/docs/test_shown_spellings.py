@@ -1,65 +1,103 @@
-"""Hints, pages, alert rules, charts, examples and the manual use only the spellings that the help shows."""
+"""The real parser accepts each command in hints, pages, alert rules, charts, invitations, examples and the manual."""
 
+import ast
 import re
+import subprocess
 
+import click
 import pytest
 
-from fl.commands import _aliases
-from fl.commands.help import documented_names
-from tests.support import pages, walkthrough
+from tests.support import old_release, pages, walkthrough
 
 COMMANDS = pages.commands()
-PLACES = ("fl", "server", "edge", "simulations", "helm", "examples", "notebooks", "docs", "benchmarks")
-SUFFIXES = {".py", ".html", ".js", ".jinja", ".json", ".yaml", ".tpl", ".txt", ".toml", ".md", ".ipynb", ".sh"}
-MENTION = re.compile(r"fl (?<![\w./-]fl )([a-z](?:(?! fl )[^`\"\n,;|<])*)")
-TABLE_OF_ALIASES = re.compile(r"<!-- begin aliases.*?<!-- end", re.DOTALL)
-CONTINUATION = re.compile(r'\\\n|"\n *f?"')  # of a shell command, or of a Python string
-WRAPPED_CODE = re.compile(r"(`fl [^`\n]*)\n[ #]*")
+PLACES = ("fl", "server", "edge", "simulations", "helm", "images", "examples", "notebooks", "docs", "benchmarks")
+SUFFIXES = {".py", ".html", ".js", ".jinja", ".json", ".yaml", ".yml", ".tpl", ".txt", ".toml", ".md", ".ipynb", ".sh"}
+MENTION = re.compile(r"(?<![\w./-])fl ((?:[a-z]|--[a-z])(?:(?! fl )[^`\"\n,;|<&)])*)")
+VALUE = "X"
+"""Stands for whatever a template or a program inserts."""
+PROSE = {"and", "or", "of", "on", "in", "is", "with", "to", "only", "command", "commands"}
+PROSE |= {"has", "needs", "reads", "builds", "supports", "import"}
+"""Words of a sentence that may follow ``fl`` or the name of a group."""
 
 
-def is_shown(mention):
-    """Return whether the help shows the command that starts a text, and those of its options that follow."""
-    words = [word.strip("[]().:'").partition("=")[0] for word in mention.split()]
-    path = ""
-    while words and words[0] in getattr(COMMANDS[path], "commands", ()):
-        path = f"{path} {words.pop(0)}".strip()
-        if COMMANDS[path].hidden:
-            return path in _aliases.INTERNAL  # these have no other name
-    if path in _aliases.DEFAULTS:
-        return not any(word.startswith("--") and word != "--help" for word in words)
-    hidden = set(COMMANDS[path]._forms)
-    for option in COMMANDS[path].params:
-        hidden.update(option.opts)
-        if not getattr(option, "hidden", False):
-            hidden.difference_update(documented_names(option))
-    return hidden.isdisjoint(words)
+def fault(mention):
+    """Return what the parser says about the command that starts a text and about its options, if it refuses them."""
+    words = [word.strip("[]().:'") for word in mention.replace("\\n", " -- ").split()]
+    command = COMMANDS[""]
+    context = click.Context(command, info_name="fl", **command.context_settings)
+    try:
+        while isinstance(command, click.Group) and words and re.fullmatch("[a-z][a-z-]*", words[0]):
+            if words[0] in PROSE:
+                return ""
+            name, command, words = command.resolve_command(context, words)
+            context = click.Context(command, context, name, **command.context_settings)
+        words = words[: words.index("--")] if "--" in words else words
+        if words[:1] == ["--version"] or (isinstance(command, click.Group) and words[:1] == [VALUE]):
+            return ""
+        for option in (word.partition("=")[0] for word in words if re.match("--[a-z]", word) and word != "--verbose"):
+            command.make_parser(context).parse_args([option, VALUE])
+    except click.UsageError as error:
+        return error.format_message()
+    return ""
 
 
-def mentions(text):
-    text = TABLE_OF_ALIASES.sub("", text)
-    text = CONTINUATION.sub("", text)
-    text = WRAPPED_CODE.sub(r"\1 ", text)
+def text_mentions(text):
+    text = re.sub(r"\{\{.*?\}\}", VALUE, text)
+    text = text.replace("\\\n", "")
+    text = re.sub(r"(`fl [^`\n]*)\n[ #]*", r"\1 ", text)  # inline code that is wrapped
+    text = re.sub(r"\[fl, [^\]\n]*", lambda found: found[0].replace(",", ""), text)  # a container's command
+    text = re.sub(r"- fl\n( +(- .*|X)\n)+", lambda found: re.sub(r"\n +(- )?\"?|\"", " ", found[0]), text)
     return MENTION.findall(text)
 
 
-@pytest.mark.parametrize("pattern", ["*.md", *(f"{place}/**/*" for place in PLACES)])
-def test_texts_use_only_the_spellings_that_the_help_shows(pattern):
-    files = [file for file in pages.ROOT.glob(pattern) if file.suffix in SUFFIXES]
-    used = [(file, mention) for file in files for mention in mentions(file.read_text(encoding="utf-8"))]
-    hidden = [f"{file.relative_to(pages.ROOT)}: fl {mention}" for file, mention in used if not is_shown(mention)]
-    assert used
-    assert not hidden, "\n".join(hidden)
+def python_mentions(source):
+    """Yield the commands in a module's comments, strings, f-strings and argument lists."""
+    yield from text_mentions("\n".join(re.findall(r"# .*", source)))
+    nodes = list(ast.walk(ast.parse(source)))
+    pieces = {id(piece) for node in nodes if isinstance(node, ast.JoinedStr) for piece in node.values}
+    for node in nodes:
+        if isinstance(node, ast.Constant | ast.JoinedStr) and id(node) not in pieces:
+            yield from text_mentions(text_of(node))
+        elif isinstance(node, ast.List | ast.Tuple):
+            words = [text_of(element).replace(" ", "_") or VALUE for element in node.elts]
+            programs = [place for place, word in enumerate(words[:-1]) if word in ("fl", "fl.cli")]
+            has_option = any(word.startswith("--") for word in words)
+            if programs and has_option:
+                yield " ".join(words[programs[-1] + 1 :])
+            elif "--json" in words or "--home" in words:
+                while words[0] == VALUE:
+                    words.pop(0)
+                if not words[0].startswith("-"):
+                    yield " ".join(words)
 
 
-def test_no_help_names_a_hidden_option_of_its_own_command():
-    hidden = []
-    for path, command in COMMANDS.items():
-        if not is_shown(path) or path in _aliases.DEFAULTS:
-            continue
-        texts = [getattr(part, "help", "") or "" for part in (command, *command.params)]
-        flags = re.findall(r"--[a-z-]+", MENTION.sub("", "\n".join(texts)))
-        hidden += [f"{path} {flag}" for flag in flags if not is_shown(f"{path} {flag}")]
-    assert not hidden
+def text_of(node):
+    if isinstance(node, ast.JoinedStr):
+        return "".join(map(text_of, node.values))
+    return node.value if isinstance(node, ast.Constant) and isinstance(node.value, str) else VALUE
+
+
+@pytest.mark.parametrize("pattern", ["*.md", ".github/**/*", *(f"{place}/**/*" for place in PLACES)])
+def test_the_parser_accepts_each_command_in_a_text(pattern):
+    wrong = []
+    files = [file for file in pages.ROOT.glob(pattern) if file.suffix in SUFFIXES and file.name != "CHANGELOG.md"]
+    for file in files:
+        find = python_mentions if file.suffix == ".py" else text_mentions
+        for mention in find(file.read_text(encoding="utf-8")):
+            if message := fault(mention):
+                wrong.append(f"{file.relative_to(pages.ROOT)}: fl {mention}: {message}")
+    assert files
+    assert not wrong, "\n".join(wrong)
+
+
+def test_the_charts_of_the_previous_release_can_run_this_image():
+    argv = ["git", "grep", "-h", "", "f28274a1", "--", "helm/*/templates/*"]
+    templates = subprocess.run(argv, cwd=old_release.ROOT, capture_output=True, text=True, check=False)
+    if templates.returncode:
+        pytest.skip("the repository does not have commit f28274a1")
+    mentions = text_mentions(templates.stdout)
+    assert any(mention.startswith("server api") and "--beside" in mention for mention in mentions)
+    assert [mention for mention in mentions if fault(mention)] == []
 
 
 def test_the_cluster_test_expects_the_spellings_of_the_helm_tutorial():
@@ -73,19 +111,21 @@ def test_the_cluster_test_expects_the_spellings_of_the_helm_tutorial():
 
 
 @pytest.mark.parametrize(
-    ("text", "expected"),
+    ("find", "text", "expected"),
     [
-        ("fl fleet pause fleet.yaml", [True]),
-        ("fl sim run first-steps --dry-run", [True]),
-        ("<code>fl model evaluate {{ m.number }} --vote</code>", [False]),
-        ('"run fl fleet apply "\n    f"{file} --resume"', [False]),
-        ("`fl server site invite\n  # --rejoin`", [False]),
-        ("fl site log or fl site log --verify.", [True, False]),
-        ("fl server notify --test", [False]),
-        ("fl up --sites=3", [False]),
-        ("fl user add ada", [False]),
-        ("fl data inspect; formerly fl task check", [True, False]),
+        (text_mentions, "fl fleet pause fleet.yaml", [True]),
+        (text_mentions, "fl sim run first-steps --dry-run", [True]),
+        (text_mentions, "<code>fl model evaluate {{ m.number }} --vote</code>", [False]),
+        (text_mentions, "`fl server site invite\n  # --rejoin`", [False]),
+        (text_mentions, "fl site log or fl site log --verify.", [True, False]),
+        (text_mentions, "fl up --sites=3", [False]),
+        (text_mentions, "fl data inspect; fl task check; fl site add", [True, False, False]),
+        (text_mentions, "command: [fl, site, run, --house, {{ $home }}]", [False]),
+        (text_mentions, "  - fl\n  - server\n  - api\n  {{- if .x }}\n  - --port=1\n", [False]),
+        (python_mentions, '("run fl fleet apply "\n    f"{file} --resume")', [False]),
+        (python_mentions, '[python, "-m", "fl.cli", "up", "--sites", str(3)]', [False]),
+        (python_mentions, '["site", "list", "--json"], ["server", "site", "list", "--json"]', [False, True]),
     ],
 )
-def test_each_kind_of_hidden_spelling_is_found(text, expected):
-    assert [is_shown(mention) for mention in mentions(text)] == expected
+def test_each_kind_of_mistake_is_found(find, text, expected):
+    assert [not fault(mention) for mention in find(text)] == expected

@@ -47,7 +47,7 @@ class Api:
         address = f"127.0.0.1:{ports.free_port()}"
         self.url, self.log = f"https://{address}", folder / "api.log"
         with centre.client() as main:
-            argv = [program("fl"), "server", "api", "--home", str(centre.home.path), "--beside", main.url]
+            argv = [program("fl"), "server", "api", "--home", str(centre.home.path), "--control-plane", main.url]
         with self.log.open("ab") as log:
             self.process = subprocess.Popen([*argv, "--listen", address], stdout=log, stderr=log)
         self.ca, self.token = centre.home.control / "authorities.pem", token
@@ -134,7 +134,15 @@ def test_an_api_replica_requires_postgresql(tmp_path, monkeypatch):
     monkeypatch.delenv(VARIABLE, raising=False)
     registrar = make_centre(tmp_path / "home")
     registrar.close()
-    argv = [program("fl"), "server", "api", "--home", str(registrar.home.path), "--beside", "https://127.0.0.1:1"]
+    argv = [
+        program("fl"),
+        "server",
+        "api",
+        "--home",
+        str(registrar.home.path),
+        "--control-plane",
+        "https://127.0.0.1:1",
+    ]
     done = subprocess.run(argv, capture_output=True, text=True, check=False)
     assert done.returncode == 2
     assert "an API replica needs a store in PostgreSQL" in done.stderr

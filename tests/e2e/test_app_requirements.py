@@ -23,7 +23,7 @@ def start(running, tmp_path, imports):
     project, client = app / "pyproject.toml", app / "mean_app" / "client.py"
     project.write_text(project.read_text().replace('"numpy"', '"numpy<1", "absent-tool"'))
     client.write_text(client.read_text() + imports)
-    return fl("run", "start", "--app", app, "--stream", home=running.home)
+    return fl("run", "start", "--app", app, home=running.home)
 
 
 def test_an_app_that_does_not_import_what_is_missing_runs_with_warnings(running, tmp_path):

@@ -92,7 +92,7 @@ def test_each_run_writes_to_its_own_directory(running, tmp_path):
     (tmp_path / "changes.toml").write_text("rounds = 1\n")
     found = []
     for _ in range(2):
-        done = fl("run", "start", "--app", app, "-c", tmp_path / "changes.toml", "--stream", home=running.home)
+        done = fl("run", "start", "--app", app, "-c", tmp_path / "changes.toml", home=running.home)
         assert done.returncode == 0, done.stderr
         folder = done.stderr.partition("the app's files are in ")[2].split("\n")[0]
         assert (Path(folder) / "mean.txt").read_text() == "1.5"

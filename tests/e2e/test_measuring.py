@@ -71,7 +71,7 @@ def test_a_model_stores_the_global_standardisation_and_matches_its_simulation(ru
 
 
 def test_a_checkpoint_is_evaluated_as_its_run_did(running, trained):
-    done = fl("model", "evaluate", f"{trained['run']}@1", "--beside", trained["number"], "--json", home=running.home)
+    done = fl("model", "evaluate", f"{trained['run']}@1", "--against", trained["number"], "--json", home=running.home)
     assert done.returncode == 0, done.stderr
     rounds = load_state(running.home / "runs" / trained["run"]).rounds
     for number, result in enumerate(json.loads(done.stdout)["models"], 1):

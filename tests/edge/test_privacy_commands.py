@@ -107,7 +107,7 @@ def test_each_population_has_its_own_budget_and_can_start_a_new_one(site):
 
 
 def test_home_is_accepted_before_and_after_new(site):
-    site.run("privacy", "new", "first", "--because", "x")
+    site.run("privacy", "new", "first", "--reason", "x")
     assert cli.run(["site", "privacy", "--home", str(site.home.path), "new", "second", "--reason", "x"]) == 0
     assert "already has a data set 'second'" in site.run("privacy", "new", "second", "--reason", "x", status=2)
 

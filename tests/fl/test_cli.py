@@ -5,13 +5,15 @@ import json
 import os
 import subprocess
 import sys
+import types
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
-import click
 import pytest
 import typer
 
 from fl import cli, errors
+from fl.commands import tree
 
 
 def test_every_error_class_has_a_status_and_a_line_of_its_tree() -> None:
@@ -34,7 +36,7 @@ def test_every_error_class_has_a_status_and_a_line_of_its_tree() -> None:
         (["nonsense"], 2, "fl: error: no such command 'nonsense'"),
         (["run", "strat"], 2, "fl: hint: did you mean 'start'?"),
         (["--version", "--jsno"], 2, "did you mean '--json'?"),
-        (["report", "/nonexistent"], 2, "is not a journal"),
+        (["run", "report", "/nonexistent"], 2, "is not a journal"),
     ],
 )
 def test_commands_end_with_the_status_of_their_outcome(
@@ -70,38 +72,38 @@ def test_version_names_flower_torch_and_cuda(capfd: pytest.CaptureFixture[str]) 
     assert (facts["cuda"], facts["device"]) == (torch_build().cuda, torch_build().device)
 
 
-class EntryPoint:
-    """An entry point of a package that is, or is not, part of the install."""
+@pytest.fixture
+def use(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., None]]:
+    """Replace the commands with the given functions, or sources."""
+    module = types.ModuleType("here")
+    monkeypatch.setitem(sys.modules, "here", module)
 
-    def __init__(self, name: str, module: str, command: object) -> None:
-        self.name, self.module, self._command = name, module, command
+    def replace(**commands: object) -> None:
+        vars(module).update(commands)
+        sources = {name: it if isinstance(it, str) else f"here:{name}" for name, it in commands.items()}
+        monkeypatch.setattr(tree, "SOURCES", sources)
+        tree._assemble.cache_clear()
 
-    def load(self) -> object:
-        if isinstance(self._command, Exception):
-            raise self._command
-        return self._command
-
-
-def use(monkeypatch: pytest.MonkeyPatch, *entries: EntryPoint) -> None:
-    monkeypatch.setattr(cli, "_entries", lambda: entries)
+    yield replace
+    tree._assemble.cache_clear()
 
 
 def test_a_package_that_is_absent_has_no_commands_and_breaks_none(
-    monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+    use: Callable[..., None], capfd: pytest.CaptureFixture[str]
 ) -> None:
-    def there() -> None:
-        typer.echo("here")
-
-    absent = ModuleNotFoundError("no module named edge", name="edge")
-    use(monkeypatch, EntryPoint("site", "edge.commands", absent), EntryPoint("up", "server.up", there))
-    assert cli.run(["up"]) == 0
+    use(**{"site": "absent.commands:app", "site key": lambda: typer.echo("here"), "up": "absent.up:up"})
+    assert cli.run(["site", "key"]) == 0
     assert "here" in capfd.readouterr().out
-    assert cli.run(["site"]) == 2
+    assert cli.run(["site", "run"]) == cli.run(["up"]) == 2
+    assert cli.run(["--help"]) == 0
 
 
-def test_a_broken_package_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
-    broken = ModuleNotFoundError("no module named numpy", name="numpy")
-    use(monkeypatch, EntryPoint("up", "server.up", broken))
+def test_a_broken_package_is_reported(
+    use: Callable[..., None], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "broken.py").write_text("import absent\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    use(up="broken:up")
     with pytest.raises(ModuleNotFoundError):
         cli.run(["up"])
 
@@ -118,19 +120,19 @@ def test_a_broken_package_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
         (OSError(28, "No space left on device", "/data/x"), 1),
     ],
 )
-def test_each_outcome_has_its_status(monkeypatch: pytest.MonkeyPatch, error: BaseException, status: int) -> None:
+def test_each_outcome_has_its_status(use: Callable[..., None], error: BaseException, status: int) -> None:
     def fail() -> None:
         raise error
 
-    use(monkeypatch, EntryPoint("fail", "here", fail), EntryPoint("other", "here", lambda: None))
+    use(fail=fail)
     assert cli.run(["fail"]) == status
 
 
-def test_a_bug_shows_its_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_bug_shows_its_traceback(use: Callable[..., None]) -> None:
     def bug() -> None:
         raise ZeroDivisionError
 
-    use(monkeypatch, EntryPoint("bug", "here", bug), EntryPoint("other", "here", lambda: None))
+    use(bug=bug)
     with pytest.raises(ZeroDivisionError):
         cli.run(["bug"])
 
@@ -179,15 +181,9 @@ def test_the_help_of_fl_imports_no_command_and_matches_their_summaries(tmp_path:
     done = subprocess.run([sys.executable, "-c", HELP], cwd=tmp_path, capture_output=True, text=True, timeout=110)
     assert done.returncode == 0, done.stderr
     assert "fleet" in done.stdout
-    whole, outlined = (
-        typer.main.get_command(cli.build(load=load)) for load in (importlib.metadata.EntryPoint.load, cli._placeholder)
-    )
+    whole, outlined = tree.build(), tree.for_words([])
     said = {name: command.get_short_help_str(500) for name, command in whole.commands.items()}
     assert said == {name: command.get_short_help_str(500) for name, command in outlined.commands.items()}
-
-
-def test_a_program_that_builds_the_command_gets_rich_markup_as_in_0_2_0() -> None:
-    assert cli.build(()).rich_markup_mode == "rich"
 
 
 SERVER_WITHOUT_TORCH = """
@@ -197,21 +193,9 @@ sys.modules["torch"] = None
 import fl.cli, fl.flower.server_app, fl.report, server.commands.run, server.commands.federation, edge.commands
 from fl.runfile import RunConfig
 RunConfig.from_dict({"task": {"name": "digits"}})
-fl.cli.build()
+fl.commands.tree.build()
 sys.exit(fl.cli.run(["run", "tasks"]))
 """
-
-
-def test_introspection_finds_each_commands_options() -> None:
-    def options(command: click.Command) -> dict[str, object]:
-        return {"": sorted(it.opts for it in command.params)} | {
-            name: options(below) for name, below in (getattr(command, "commands", None) or {}).items()
-        }
-
-    known = cli._command(cli._entries_for(["--help"]), is_called=False)
-    assert isinstance(known, click.Group)
-    assert isinstance(known.commands["site"], cli._LazyCommand)
-    assert options(known) == options(cli._command(cli._entries_for(["--help"])))
 
 
 @pytest.mark.extended

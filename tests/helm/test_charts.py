@@ -219,7 +219,7 @@ def test_separate_api_pods_autoscale_and_receive_the_routes():
     assert api["strategy"]["rollingUpdate"]["maxUnavailable"] == 0
     assert (centre["replicas"], centre["strategy"]["type"]) == (1, "Recreate")
     (container,) = api["template"]["spec"]["containers"]
-    assert "--beside=https://fl-fl-server:8444" in container["command"]
+    assert "--control-plane=https://fl-fl-server:8444" in container["command"]
     assert any(one["name"] == "FEDFLEET_OIDC_SECRET" for one in container["env"])
     (path,) = only(made, "Ingress")["spec"]["rules"][0]["http"]["paths"]
     (backend,) = only(made, "HTTPRoute")["spec"]["rules"][0]["backendRefs"]

@@ -47,7 +47,7 @@ def install(folder, commit=COMMIT):
     (metadata / "entry_points.txt").write_text(
         "".join(
             f"[{group}]\n" + "".join(f"{name} = {target}\n" for name, target in entries.items())
-            for group, entries in project["entry-points"].items()
+            for group, entries in project.get("entry-points", {}).items()
         )
     )
     python = folder / "bin" / "python"

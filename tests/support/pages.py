@@ -5,9 +5,8 @@ import shlex
 from pathlib import Path
 
 import click
-import typer
 
-from fl.cli import build
+from fl.commands import tree
 
 ROOT = Path(__file__).parents[2]
 ROOT_PAGES = ("README.md", "ARCHITECTURE.md", "CONTRIBUTING.md", "SECURITY.md", "CHANGELOG.md", "benchmarks/README.md")
@@ -82,7 +81,7 @@ def mentioned(page):
 
 def commands():
     """Return every installed command, keyed by its path, such as ``run start``."""
-    return dict(_walk(typer.main.get_command(build(markup=None)), ()))
+    return dict(_walk(tree.build(), ()))
 
 
 def _walk(command, words):
@@ -101,9 +100,6 @@ def faults(line, known):
     if words and isinstance(command, click.Group) and not words[0].startswith("-"):
         return [f"no command {words[0]} in fl {' '.join(path)}"]
     names = {"--help", "-h", "--verbose"}
-    if flag := next((word for word in words if word in command._forms), None):
-        names.add(flag)
-        command = command._forms[flag].command
     for parameter in command.params:
         names |= {*parameter.opts, *parameter.secondary_opts}
     return [f"fl {' '.join(path)} has no {word}" for word in words if word.startswith("-") and word not in names]

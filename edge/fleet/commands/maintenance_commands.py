@@ -30,7 +30,7 @@ Names = Annotated[list[str] | None, typer.Option("--site", metavar="ID", help="O
 Labels = Annotated[
     list[str] | None, typer.Option("--label", metavar="KEY=VALUE", help="Only sites with this label; may be repeated.")
 ]
-Parallel = Annotated[int, typer.Option(min=1, max=500, help="Number of sites to work on at once.")]
+Parallel = Annotated[int, typer.Option("--jobs", min=1, max=500, help="Number of sites to work on at once.")]
 
 
 def open_session(file: Path, home: Path | None, names: Any = (), labels: Any = ()) -> Session:

@@ -72,9 +72,6 @@ class Session:
         ) as connections:
             yield connections
 
-    hands = connect
-    """Deprecated name of ``connect``."""
-
 
 def open_fleet(
     file: Path,

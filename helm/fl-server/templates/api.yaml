@@ -90,7 +90,7 @@ spec:
             - server
             - api
             - --home={{ $home }}
-            - --beside=https://{{ $name }}:{{ .Values.control.port }}
+            - --control-plane=https://{{ $name }}:{{ .Values.control.port }}
           env:
             {{- include "fl.environment" . | nindent 12 }}
             {{- with (include "server.oidcSecret" . | trim) }}

@@ -19,7 +19,7 @@ from server.commands._options import Centre, ConnectedGroup
 if TYPE_CHECKING:
     from server.store import Store
 
-app = ConnectedGroup(help="List, verify and export the tamper-evident audit log.")
+app = ConnectedGroup(help="List, export and verify the audit log.", no_args_is_help=True)
 
 VERIFY_HINT = (
     "record the last chain hash outside the centre, and check it later with fl server audit verify --expect-hash"
@@ -28,7 +28,7 @@ VERIFY_HINT = (
 
 @app.command("list")
 def list_rows(
-    who: Annotated[str, typer.Option("--user", "--who", help="Only changes by this user.")] = "",
+    who: Annotated[str, typer.Option("--user", help="Only changes by this user.")] = "",
     action: Annotated[str, typer.Option(help="Only this action, such as run.stop, or run for all run actions.")] = "",
     subject: Annotated[str, typer.Option(help="Only changes to this run, site or user.")] = "",
     limit: Annotated[int, typer.Option(min=1, help="Maximum number of entries.")] = 50,
@@ -63,8 +63,31 @@ def list_rows(
 
 
 @app.command()
+def export(
+    out: Annotated[Path | None, typer.Argument(metavar="FILE", help="Output file; default: stdout.")] = None,
+    after: Annotated[int, typer.Option(min=0, help="Only rows after this number.")] = 0,
+    centre: Centre = Centre(),
+) -> None:
+    """Export the audit log as JSON Lines, with chain hashes."""
+    with centre.optional_client() as client:
+        lines = client.export_audit(after) if client is not None else _lines(centre.home, after)
+        if out is None:
+            for line in lines:
+                console.out.print(line, markup=False, soft_wrap=True)
+            return
+        try:
+            with out.open("w", encoding="utf-8") as file:
+                count = sum(1 for line in lines if file.write(line + "\n"))
+        except OSError as err:
+            raise StorageError(f"cannot write {out}: {err.strerror}") from err
+    console.say(f"wrote {counted(count, 'row')} to {out}")
+
+
+@app.command()
 def verify(
-    expect: Annotated[str | None, typer.Option(metavar="CHAIN", help="A previously recorded chain hash.")] = None,
+    expect: Annotated[
+        str | None, typer.Option("--expect-hash", metavar="CHAIN", help="A previously recorded chain hash.")
+    ] = None,
     centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
@@ -88,27 +111,6 @@ def verify(
         return
     console.say(f"{counted(rows, 'row')} verified; {VERIFY_HINT}")
     console.out.print(chain, markup=False, soft_wrap=True)
-
-
-@app.command()
-def export(
-    out: Annotated[Path | None, typer.Argument(metavar="FILE", help="Output file; default: stdout.")] = None,
-    after: Annotated[int, typer.Option(min=0, help="Only rows after this number.")] = 0,
-    centre: Centre = Centre(),
-) -> None:
-    """Export the audit log as JSON Lines, with chain hashes."""
-    with centre.optional_client() as client:
-        lines = client.export_audit(after) if client is not None else _lines(centre.home, after)
-        if out is None:
-            for line in lines:
-                console.out.print(line, markup=False, soft_wrap=True)
-            return
-        try:
-            with out.open("w", encoding="utf-8") as file:
-                count = sum(1 for line in lines if file.write(line + "\n"))
-        except OSError as err:
-            raise StorageError(f"cannot write {out}: {err.strerror}") from err
-    console.say(f"wrote {counted(count, 'row')} to {out}")
 
 
 def _lines(home: Path | None, after: int) -> Iterator[str]:

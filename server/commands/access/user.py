@@ -70,43 +70,6 @@ def add(
     _output_token(name, new_token.secret, new_token.expires_s, out, as_json, login)
 
 
-@app.command()
-def token(
-    name: Name,
-    purpose: Annotated[str, typer.Option("--for", help="The token's purpose.")] = "",
-    days: Days = 90.0,
-    revoke: Annotated[str | None, typer.Option(hidden=True)] = None,
-    out: TokenOut = None,
-    centre: Centre = Centre(),
-    as_json: AsJson = False,
-    *,
-    as_login: _AsLogin = False,
-) -> None:
-    """Create an access token.
-
-    A new token is shown only once.
-    """
-    _check_out(out)
-    login = _login_template(centre) if as_login else None
-    with _admin(centre) as admin:
-        if revoke is not None:
-            admin.revoke_token(name, revoke)
-            console.say(f"token {revoke} of {name} is revoked")
-            return
-        new_token = admin.add_token(name, purpose, days)
-    _output_token(name, new_token.secret, new_token.expires_s, out, as_json, login)
-
-
-@app.command("revoke-token")
-def _revoke_token(
-    name: Name,
-    token_id: Annotated[str, typer.Argument(metavar="ID", help="The token's id, from fl server user list.")],
-    centre: Centre = Centre(),
-) -> None:
-    """Revoke one of a user's access tokens."""
-    token(name, revoke=token_id, **centre._asdict())
-
-
 @app.command("list")
 def list_users(centre: Centre = Centre(), as_json: AsJson = False) -> None:
     """List users with their roles, projects and tokens."""
@@ -130,6 +93,40 @@ def list_users(centre: Centre = Centre(), as_json: AsJson = False) -> None:
     ]
     columns = ["user", "role", "projects", "token", "purpose", "valid", "last used"]
     print_rows(as_plain(found), columns, rows, as_json=as_json)
+
+
+@app.command()
+def token(
+    name: Name,
+    purpose: Annotated[str, typer.Option("--for", help="The token's purpose.")] = "",
+    days: Days = 90.0,
+    out: TokenOut = None,
+    centre: Centre = Centre(),
+    as_json: AsJson = False,
+    *,
+    as_login: _AsLogin = False,
+) -> None:
+    """Create an access token.
+
+    A new token is shown only once.
+    """
+    _check_out(out)
+    login = _login_template(centre) if as_login else None
+    with _admin(centre) as admin:
+        new_token = admin.add_token(name, purpose, days)
+    _output_token(name, new_token.secret, new_token.expires_s, out, as_json, login)
+
+
+@app.command("revoke-token")
+def revoke_token(
+    name: Name,
+    token_id: Annotated[str, typer.Argument(metavar="ID", help="The token's id, from fl server user list.")],
+    centre: Centre = Centre(),
+) -> None:
+    """Revoke one of a user's access tokens."""
+    with _admin(centre) as admin:
+        admin.revoke_token(name, token_id)
+    console.say(f"token {token_id} of {name} is revoked")
 
 
 @app.command()

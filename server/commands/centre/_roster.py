@@ -1,4 +1,4 @@
-"""The ``fl server roster`` commands that fetch a centre's draft. The signing key never leaves this computer."""
+"""The ``fl server roster`` commands that work with a centre. The signing key never leaves this computer."""
 
 from __future__ import annotations
 
@@ -20,10 +20,10 @@ from fl.link.identity import PublicKeys
 from fl.secagg._roster_review import Change, read_record, record_file, review
 from fl.secagg.identity import fingerprint
 from fl.secagg.roster import Roster, iso, parse_roster, sign_roster
-from fl.secagg.storage import read_identity
-from fl.system.files import Lock, write_atomic
+from fl.secagg.storage import read_identity, read_roster_file
+from fl.system.files import Lock, check_exists, write_atomic
 from fl.system.text import counted
-from server.commands._options import Centre, ConnectedGroup
+from server.commands._options import Centre, ConnectedGroup, administers
 
 app = ConnectedGroup(
     help="Sign and install the list of sites for secure aggregation.",
@@ -79,7 +79,7 @@ def sign(
         except FLError:
             console.say(f"version {roster.version} is signed, but may not be installed; repeat this command")
             raise
-    print_installed(roster, notes)
+    _print_installed(roster, notes)
 
 
 @app.command()
@@ -97,7 +97,24 @@ def fetch(
     )
 
 
-def print_installed(roster: Roster, notes: list[str]) -> None:
+@app.command()
+@administers
+def install(
+    file: Annotated[Path, typer.Argument(help="The roster, signed by fl server roster sign-file.")],
+    centre: Centre = Centre(),
+) -> None:
+    """Install a roster that was signed elsewhere.
+
+    Sites receive it with their next request.
+    """
+    check_exists(file)
+    data = read_roster_file(file)
+    with centre.site_admin() as admin:
+        notes = admin.install_roster(data)
+    _print_installed(parse_roster(data), notes)
+
+
+def _print_installed(roster: Roster, notes: list[str]) -> None:
     """Report an installed roster."""
     sites = counted(len(roster.active()), "site")
     console.say(f"the roster has version {roster.version}, {sites}, until {iso(roster.expires_s)}")

@@ -15,16 +15,11 @@ from fl.system.processes import interrupt_on_signals
 from server.commands.centre.server import HomeOption
 from server.home import choose
 
-app = typer.Typer()
 
-
-@app.command()
 def api(
     beside: Annotated[
         str,
-        typer.Option(
-            "--control-plane", "--beside", metavar="URL", help="URL of the main control plane: https://HOST:8444."
-        ),
+        typer.Option("--control-plane", metavar="URL", help="URL of the main control plane: https://HOST:8444."),
     ],
     listen: Annotated[
         str, typer.Option(metavar="HOST:PORT", help="Listen address. [dim]default: control.listen of server.toml[/]")

@@ -13,10 +13,7 @@ from fl.flower.wire._versions import require_supported_flower
 from fl.system import _command_line, portable
 from server.home import choose
 
-app = typer.Typer()
 
-
-@app.command(hidden=True)
 def gateway(
     home: Annotated[Path | None, typer.Option("--home", help="The centre's state directory.")] = None,
 ) -> None:

@@ -24,15 +24,12 @@ from server.registry.registrar import init_home
 from server.settings.control_plane import ControlPlaneConfig
 from server.settings.server import ServerConfig
 
-app = typer.Typer()
-
 BACKUPS = "fedfleet-*.backup"
 """The names that the chart's CronJob gives its backups; they sort by time."""
 _RELEASE = "prepared-by"
 """The file in the state directory that names the release of its last start."""
 
 
-@app.command()
 def prepare(
     settings: Annotated[Path, typer.Option(help="The complete server.toml, which replaces the current one.")],
     roster_authority: Annotated[

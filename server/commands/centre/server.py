@@ -1,4 +1,4 @@
-"""``fl server``: set up, show, back up and restore the centre; install rosters, rotate the CA, test notifications."""
+"""``fl server``: set up, show, back up and restore the centre; rotate the CA; test notifications."""
 
 from __future__ import annotations
 
@@ -18,15 +18,13 @@ from fl.commands._output import print_rows
 from fl.config import unknown
 from fl.errors import ConfigError, UnreachableError
 from fl.secagg.identity import fingerprint
-from fl.secagg.roster import iso, parse_roster
-from fl.secagg.storage import read_public_key, read_roster_file
+from fl.secagg.roster import iso
+from fl.secagg.storage import read_public_key
 from fl.system import state_directory
-from fl.system.files import check_exists
 from fl.system.text import counted
 from server.commands._options import Centre, administers
 from server.commands._options import HomeOption as HomeOption
 from server.commands.access import _login
-from server.commands.centre import _roster
 from server.commands.centre.recovery import as_facts, print_restored_access, print_rollback
 from server.commands.local_actions import open_actions, operator
 from server.home import choose
@@ -41,8 +39,7 @@ app = typer.Typer(help="Run and administer the centre.", no_args_is_help=True)
 app.command()(_login.login)
 app.command()(_login.logout)
 app.command()(_login.whoami)
-app.add_typer(_roster.app, name="roster")
-_notify = typer.Typer(help="List or test the notification recipients.")
+_notify = typer.Typer(help="List or test the notification recipients.", no_args_is_help=True)
 app.add_typer(_notify, name="notify")
 
 JournalsOption = Annotated[
@@ -150,30 +147,11 @@ def show(centre: Centre = Centre(), as_json: AsJson = False) -> None:
     print_rows(facts, ["", ""], rows, as_json=as_json)
 
 
-@_roster.app.command("install")
-@administers
-def roster(
-    file: Annotated[Path, typer.Argument(help="The roster, signed by fl server roster sign-file.")],
-    centre: Centre = Centre(),
-) -> None:
-    """Install a roster that was signed elsewhere.
-
-    Sites receive it with their next request.
-    """
-    check_exists(file)
-    data = read_roster_file(file)
-    with centre.site_admin() as admin:
-        notes = admin.install_roster(data)
-    _roster.print_installed(parse_roster(data), notes)
-
-
 @app.command("rotate-ca")
 def rotate_ca(
     at_once: Annotated[
         bool,
-        typer.Option(
-            "--immediately", "--at-once", help="Distrust the old CA immediately; every site must enrol again."
-        ),
+        typer.Option("--immediately", help="Distrust the old CA immediately; every site must enrol again."),
     ] = False,
     home: HomeOption = None,
 ) -> None:
@@ -272,7 +250,8 @@ def restore(
 @app.command()
 def confirm(
     revoke: Annotated[
-        list[str] | None, typer.Option(metavar="SITE", help="Revoke this site instead of releasing it; repeatable.")
+        list[str] | None,
+        typer.Option("--revoke-site", metavar="SITE", help="Revoke this site instead of releasing it; repeatable."),
     ] = None,
     quarantine: Annotated[
         list[str] | None, typer.Option(metavar="SITE", help="Keep this site in quarantine; repeatable.")
@@ -330,33 +309,29 @@ def _revocations(
 
 
 @_notify.command("list")
-def notify(
-    is_trial: Annotated[bool, typer.Option("--test", "--try", hidden=True)] = False,
-    home: HomeOption = None,
-    as_json: AsJson = False,
-) -> None:
+def list_recipients(home: HomeOption = None, as_json: AsJson = False) -> None:
     """List the recipients, with their undelivered notifications."""
     from server.notifications import delivery_status
 
-    where = choose(home)
-    rows = delivery_status.recipients(where, is_trial=is_trial)
-    if is_trial:
-        columns, cells = ["name", "to", "response"], [[row.name, row.to, row.answer] for row in rows]
-    else:
-        columns = ["name", "to", "about", "pending", "last response"]
-        kinds = {row.name: "default" if set(row.about) == set(DEFAULT_KINDS) else ", ".join(row.about) for row in rows}
-        cells = [[row.name, row.to, kinds[row.name], str(row.waiting), row.answer] for row in rows]
+    rows = delivery_status.recipients(choose(home), is_trial=False)
+    kinds = {row.name: "default" if set(row.about) == set(DEFAULT_KINDS) else ", ".join(row.about) for row in rows}
+    cells = [[row.name, row.to, kinds[row.name], str(row.waiting), row.answer] for row in rows]
+    columns = ["name", "to", "about", "pending", "last response"]
     print_rows([dataclasses.asdict(row) for row in rows], columns, cells, as_json=as_json)
+
+
+@_notify.command("test")
+def notify_recipients(home: HomeOption = None, as_json: AsJson = False) -> None:
+    """Send each recipient a test notification, and show the response."""
+    from server.notifications import delivery_status
+
+    rows = delivery_status.recipients(choose(home), is_trial=True)
+    cells = [[row.name, row.to, row.answer] for row in rows]
+    print_rows([dataclasses.asdict(row) for row in rows], ["name", "to", "response"], cells, as_json=as_json)
     if missed := [row.name for row in rows if not row.is_told]:
         raise UnreachableError(
             f"could not deliver the test notification to {', '.join(missed)}", hint="check [[notify]] in server.toml"
         )
-
-
-@_notify.command("test")
-def _test_notifications(home: HomeOption = None, as_json: AsJson = False) -> None:
-    """Send each recipient a test notification, and show the response."""
-    notify(is_trial=True, home=home, as_json=as_json)
 
 
 def age(seconds: float | None) -> str:

@@ -19,8 +19,6 @@ from fl.system.processes import Group, interrupt_on_signals
 from server.home import choose
 from server.processes import discovery
 
-app = typer.Typer()
-
 TICK_S = 0.2
 LOGS = ("auto", "human", "json")
 
@@ -33,7 +31,6 @@ Log = Annotated[
 ]
 
 
-@app.command()
 def up(home: _Home = None, log: Log = "auto", as_json: AsJson = False) -> None:
     """Run the centre until Ctrl-C.
 

@@ -132,7 +132,7 @@ def evaluate(
     reference: AnyModel,
     beside: Annotated[
         str | None,
-        typer.Option("--against", "--beside", metavar="MODEL", help="A second model to evaluate on the same data."),
+        typer.Option("--against", metavar="MODEL", help="A second model to evaluate on the same data."),
     ] = None,
     sites: Sites = "",
     secagg: Masked = False,
@@ -272,22 +272,7 @@ app.command()(model_release.key)
 app.command()(model_release.release)
 app.command()(model_status.status)
 app.command()(model_release.withdraw)
-
-
-@app.command("continue")
-def _continue_rollout(
-    alias: model_release.Alias,
-    detach: Annotated[bool, typer.Option("--detach", "-d", help="Do not follow the rollout.")] = False,
-    centre: Centre = Centre(),
-    as_json: AsJson = False,
-    project: model_release.Project = None,
-) -> None:
-    """End a release's canary phase now, and roll it out to all sites."""
-    model_release.release(
-        alias, should_continue=True, detach=detach, as_json=as_json, project=project, **centre._asdict()
-    )
-
-
+app.command("continue")(model_release.continue_rollout)
 app.command()(model_serve.serve)
 app.command("delete")(retention.delete_models)
 app.command()(_erasure.erase)

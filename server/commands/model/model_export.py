@@ -47,7 +47,7 @@ def export(
         ),
     ],
     out: Annotated[Path, typer.Argument(metavar="FILE.onnx", help="Output file.")],
-    force: Annotated[bool, typer.Option("--force", help="Replace the output file if it exists.")] = False,
+    force: Annotated[bool, typer.Option("--overwrite", help="Replace the output file if it exists.")] = False,
     code: Code = None,
     base: Base = None,
     task_file: TaskFile = None,

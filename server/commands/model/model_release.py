@@ -28,6 +28,7 @@ Project = Annotated[
     str | None, typer.Option("--project", help="The alias's project; needed if several of yours have the alias.")
 ]
 PasswordFile = Annotated[Path | None, typer.Option("--password-file", help="File with the password of the key.")]
+_Detach = Annotated[bool, typer.Option("--detach", "-d", help="Do not follow the rollout.")]
 _LIMITS = "Automatic rollback at each site"
 
 
@@ -97,9 +98,8 @@ def release(
     file: Annotated[
         Path | None, typer.Option(metavar="MODEL.onnx", help="An export of the alias's model; needs no torch.")
     ] = None,
-    should_continue: Annotated[bool, typer.Option("--continue", hidden=True)] = False,
     retry: Annotated[bool, typer.Option("--retry", help="Release a model again that failed or was withdrawn.")] = False,
-    detach: Annotated[bool, typer.Option("--detach", "-d", help="Do not follow the rollout.")] = False,
+    detach: _Detach = False,
     password_file: PasswordFile = None,
     code: Code = None,
     base: Base = None,
@@ -135,8 +135,6 @@ def release(
         raise ConfigError("--sites names no site", hint="omit it to release to all sites")
     if file and (code or base or task_file):
         raise ConfigError("--code, --base and --task apply to an export, but --file is already exported")
-    if should_continue and retry:
-        raise ConfigError("--continue and --retry exclude each other")
     plan = release_client.Plan(
         shadow_s=parse_duration("--shadow", shadow or "0"),
         limits=Limits(**{name: value for name, value in limits.items() if value is not None}),  # type: ignore[arg-type]
@@ -147,17 +145,29 @@ def release(
     )
     if max_disagreement is not None and not plan.shadow_s:
         raise ConfigError("--max-disagreement is measured in shadow mode", hint="add --shadow 1h")
-    signer = None
-    if not should_continue:
-        if key_file is None:
-            raise ConfigError("a release needs --key FILE", hint=f"create a key with fl model key release.key {alias}")
-        signer = read_identity(key_file, "release", read_password(password_file)).key
+    if key_file is None:
+        raise ConfigError("a release needs --key FILE", hint=f"create a key with fl model key release.key {alias}")
+    signer = read_identity(key_file, "release", read_password(password_file)).key
+    source = release_client.Source(file=file, code=code, base=base, task_file=task_file)
     with centre.client() as client:
-        if signer is None:
-            row = release_client.continue_rollout(client, alias, project)
-        else:
-            source = release_client.Source(file=file, code=code, base=base, task_file=task_file)
-            row = release_client.release(client, alias, signer, plan, source, project=project, retry=retry)
+        row = release_client.release(client, alias, signer, plan, source, project=project, retry=retry)
+        if not detach:
+            row = release_client.follow(client, row)
+    if as_json:
+        console.print_json(as_plain(row))
+
+
+@connected
+def continue_rollout(
+    alias: Alias, detach: _Detach = False, centre: Centre = Centre(), as_json: AsJson = False, project: Project = None
+) -> None:
+    """End a release's canary phase now, and roll it out to all sites."""
+    from server.commands.model import release_client
+    from server.commands.run.run_client import as_plain
+
+    names.MODEL.check(alias)
+    with centre.client() as client:
+        row = release_client.continue_rollout(client, alias, project)
         if not detach:
             row = release_client.follow(client, row)
     if as_json:
@@ -168,7 +178,7 @@ def release(
 def withdraw(
     alias: Alias,
     version: Annotated[
-        int | None, typer.Option(min=1, help="The release to withdraw. [dim]default: the newest[/]")
+        int | None, typer.Option("--model-version", min=1, help="The release to withdraw. [dim]default: the newest[/]")
     ] = None,
     centre: Centre = Centre(),
     project: Project = None,

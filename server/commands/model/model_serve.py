@@ -16,7 +16,8 @@ def serve(
     host: Annotated[str, typer.Option(help="The address to listen on.")] = "127.0.0.1",
     port: Annotated[int, typer.Option(help="The port; 0 selects a free one.")] = 8080,
     token_file: Annotated[
-        Path | None, typer.Option(help="File with the clients' bearer token, or with one NAME: TOKEN per line.")
+        Path | None,
+        typer.Option("--client-tokens", help="File with the clients' bearer token, or with one NAME: TOKEN per line."),
     ] = None,
     tls_cert: Annotated[Path | None, typer.Option(help="Certificate chain for HTTPS, in PEM format.")] = None,
     tls_key: Annotated[Path | None, typer.Option(help="Its private key.")] = None,

@@ -130,7 +130,7 @@ def trigger(
     ] = None,
     force: Annotated[bool, typer.Option("--force", help="Train even if there is less than min_new_data.")] = False,
     wait: Annotated[
-        bool, typer.Option("--wait", help="Wait for the result; fail if it is rejected, failed or cancelled.")
+        bool, typer.Option("--follow", help="Wait for the result; fail if it is rejected, failed or cancelled.")
     ] = False,
     project: Project = None,
     centre: Centre = Centre(),

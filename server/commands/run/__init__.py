@@ -42,7 +42,7 @@ Reference = Annotated[
         metavar="RUN", help="Name of a run, its journal, or its Flower run id.", autocompletion=_completion.runs
     ),
 ]
-Follow = Annotated[bool, typer.Option("--follow/--detach", "--stream", help="Whether to wait until the run ends.")]
+Follow = Annotated[bool, typer.Option("--follow/--detach", help="Whether to wait until the run ends.")]
 
 
 @app.command()
@@ -60,7 +60,6 @@ def start(
             help="Override of the app's run config, or a TOML file of overrides.",
         ),
     ] = None,
-    more: Annotated[list[str] | None, typer.Option("--config", hidden=True, help="As --run-config.")] = None,
     federation: Annotated[
         str | None, typer.Option(metavar="ID", help="Flower federation; the open-source SuperLink has only one.")
     ] = None,
@@ -86,7 +85,7 @@ def start(
     overrides: Overrides = None,
 ) -> None:
     """Submit a run file or a Flower app to the queue."""
-    options = [*(options or []), *(more or [])]
+    options = list(options or [])
     if (file is None) == (app_directory is None):
         raise ConfigError("a run file or --app is needed, and not both", hint="fl run start run.toml")
     if file is not None and file.suffix == ".toml" and not file.exists():
@@ -344,7 +343,7 @@ def log(
 
 
 @app.command("files")
-def _list_files(reference: Reference, centre: Centre = Centre(), as_json: AsJson = False) -> None:
+def list_files(reference: Reference, centre: Centre = Centre(), as_json: AsJson = False) -> None:
     """List the files that a Flower app's ServerApp wrote."""
     from server.commands.run import _files
 
@@ -354,7 +353,7 @@ def _list_files(reference: Reference, centre: Centre = Centre(), as_json: AsJson
 
 
 @app.command("download")
-def _download_files(
+def download_files(
     reference: Reference,
     paths: Annotated[
         list[str] | None, typer.Argument(metavar="[PATH]…", help="Files or directories of the run; default: all.")
@@ -362,7 +361,7 @@ def _download_files(
     out: Annotated[
         Path | None, typer.Option(metavar="DIR", help="Destination. [dim]default: the run's name[/]")
     ] = None,
-    force: Annotated[bool, typer.Option("--force", help="Replace existing files.")] = False,
+    force: Annotated[bool, typer.Option("--overwrite", help="Replace existing files.")] = False,
     centre: Centre = Centre(),
     as_json: AsJson = False,
 ) -> None:
@@ -405,7 +404,7 @@ def export(
         list[str],
         typer.Argument(metavar="RUN…", help="Names, numbers or journals of runs.", autocompletion=_completion.runs),
     ],
-    to: Annotated[Target, typer.Option(help="Export format.")],
+    to: Annotated[Target, typer.Option("--format", help="Export format.")],
     out: Annotated[
         Path | None,
         typer.Option(metavar="FILE|DIR", help="Output path. [dim]default: runs.csv, tensorboard or report[/]"),
@@ -418,7 +417,7 @@ def export(
     ] = None,
     *,
     labels: Annotated[
-        Path | None, typer.Option(metavar="FILE.toml", help="File with a labels table, for report.")
+        Path | None, typer.Option("--labels-file", metavar="FILE.toml", help="File with a labels table, for report.")
     ] = None,
 ) -> None:
     """Export run metrics to CSV, TensorBoard or MLflow.
@@ -465,14 +464,7 @@ def _compatible_exit_status(centre: Centre) -> contextlib.AbstractContextManager
 
 app.command()(run_forecast.forecast)
 app.command()(_sweep.sweep)
-
-
-@app.command("backtest")
-def _backtest(project: Project = None, centre: Centre = Centre(), as_json: AsJson = False) -> None:
-    """Compare earlier forecasts with the runs' actual durations."""
-    run_forecast.forecast(backtest=True, project=project, as_json=as_json, **centre._asdict())
-
-
+app.command()(run_forecast.backtest)
 app.command("delete")(retention.delete_runs)
 app.command()(retention.retention)
 app.command()(wheels)

@@ -1,4 +1,4 @@
-"""``fl run forecast``: prints the forecast for a run file, or the backtest of earlier forecasts."""
+"""``fl run forecast`` prints the forecast for a run file, and ``fl run backtest`` checks earlier forecasts."""
 
 from __future__ import annotations
 
@@ -29,7 +29,6 @@ MAX_OUTCOMES_SHOWN = 20
 @connected
 def forecast(
     file: Annotated[Path | None, typer.Argument(metavar="FILE.toml", help="A run file.")] = None,
-    backtest: Annotated[bool, typer.Option("--backtest", hidden=True)] = False,
     project: Project = None,
     sites: Labels = None,
     at: Annotated[
@@ -45,29 +44,32 @@ def forecast(
 
     The estimate comes from earlier runs of the same task. Without any, there is none.
     """
-    if backtest and (file or overrides or sites or at or dataset):
-        raise ConfigError("--backtest takes no run file, --label, --at or --dataset", hint="fl run backtest")
-    if not backtest and file is None:
+    if file is None:
         raise ConfigError("a run file is needed", hint="fl run forecast run.toml")
     check_exists(file)
-    if file is not None and file.is_dir():
+    if file.is_dir():
         raise ConfigError(
             f"{file} is a directory, and a Flower app cannot be forecast", hint="fl run forecast run.toml"
         )
     from server import journals
     from server.commands.run import run_client
 
-    if file is None:
-        with centre.client() as client:
-            tested = client.backtest(project=project or "")
-        print_result(run_client.as_plain(tested), lambda: _print_backtest(tested), as_json=as_json)
-        return
     config = journals.read_run_file(file, for_centre=True, is_local=centre.is_local_federation, overrides=overrides)
     tables = journals.with_study(config, dataset, None).to_dict()
     labels, start_s = run_client.parse_labels(sites or []), run_client.parse_start_time(at) if at else 0.0
     with centre.client() as client:
         found = client.forecast(config=tables, project=project or "", sites=labels, start_s=start_s)
     print_result(run_client.as_plain(found), lambda: _print_forecast(found), as_json=as_json)
+
+
+@connected
+def backtest(project: Project = None, centre: Centre = Centre(), as_json: AsJson = False) -> None:
+    """Compare earlier forecasts with the runs' actual durations."""
+    from server.commands.run import run_client
+
+    with centre.client() as client:
+        tested = client.backtest(project=project or "")
+    print_result(run_client.as_plain(tested), lambda: _print_backtest(tested), as_json=as_json)
 
 
 def _print_forecast(found: Forecast) -> None:

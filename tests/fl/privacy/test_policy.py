@@ -82,7 +82,7 @@ def test_the_owner_sees_the_spent_budget_and_resets_it_for_new_data(tmp_path, ca
     assert said["epsilon"] == pytest.approx(4.0, abs=0.001)
     assert said["after_another"]["4"] == pytest.approx(5.96, abs=0.01)
     assert "refused" in site()
-    site("new", "2999", "--because", "other patients")
+    site("new", "2999", "--reason", "other patients")
     assert json.loads(site("--json"))["epsilon"] == 0
 
 

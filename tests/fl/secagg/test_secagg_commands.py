@@ -8,11 +8,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import typer
-from typer.testing import CliRunner
+from click.testing import CliRunner
 
-from fl.commands import roster as roster_command
-from fl.commands import secagg as secagg_command
+from fl.commands import tree
 from fl.errors import FLError
 from fl.secagg import errors
 from fl.secagg.ledger import Ledger
@@ -23,9 +21,9 @@ from tests.support.errors import raises_error
 from tests.support.secagg.federation import AUTHORITY, Federation, identity, make_roster
 
 
-def run(app: typer.Typer, *arguments: str) -> str:
+def run(*arguments: str) -> str:
     """Return the standard output of a command; its errors propagate."""
-    result = CliRunner().invoke(app, list(arguments))
+    result = CliRunner().invoke(tree.for_words(arguments), arguments)
     if result.exception and not isinstance(result.exception, SystemExit):
         raise result.exception
     assert result.exit_code == 0, result.output
@@ -39,49 +37,49 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def site_key(home: Path, name: str) -> str:
-    return str(json.loads(run(secagg_command.app, "key", str(home / f"{name}.key"), "--json"))["key"])
+    return str(json.loads(run("site", "key", str(home / f"{name}.key"), "--json"))["key"])
 
 
 def test_a_roster_is_created_filled_and_signed(home: Path) -> None:
-    authority = run(roster_command.app, "init").strip()
+    authority = run("server", "roster", "init").strip()
     assert stat.S_IMODE((home / "roster-authority.key").stat().st_mode) == 0o600
     for name in ("berlin", "paris", "rome"):
-        run(roster_command.app, "add", name, site_key(home, name))
+        run("server", "roster", "add", name, site_key(home, name))
     with raises_error(errors.RosterSignatureError, "roster_unsigned"):
         load_roster(home / "fleet.roster", bytes.fromhex(authority))
-    run(roster_command.app, "sign")
+    run("server", "roster", "sign-file")
     roster, _ = load_roster(home / "fleet.roster", bytes.fromhex(authority))
     assert (roster.version, roster.active()) == (2, ["berlin", "paris", "rome"])
-    run(roster_command.app, "remove", "paris")
-    run(roster_command.app, "sign", "--days", "30")
-    shown = json.loads(run(roster_command.app, "show", "--json", "--authority", authority))
+    run("server", "roster", "remove", "paris")
+    run("server", "roster", "sign-file", "--days", "30")
+    shown = json.loads(run("server", "roster", "show", "--json", "--authority", authority))
     assert shown["version"] == 3
     assert shown["signed"]
     assert shown["sites"]["paris"]["revoked"]
-    assert "berlin" in run(roster_command.app, "show")
+    assert "berlin" in run("server", "roster", "show")
 
 
 def test_a_key_is_never_overwritten_and_must_not_be_accessible_to_others(home: Path) -> None:
-    run(roster_command.app, "init")
+    run("server", "roster", "init")
     with pytest.raises(FLError, match="exists"):
-        run(roster_command.app, "init")
+        run("server", "roster", "init")
     with raises_error(FLError, "key_exists"):
-        run(roster_command.app, "init", "--roster", "other.roster")
+        run("server", "roster", "init", "--roster", "other.roster")
     (home / "roster-authority.key").chmod(0o644)
     with raises_error(FLError, "key_exposed"):
-        run(roster_command.app, "sign")
+        run("server", "roster", "sign-file")
 
 
 def test_the_roster_signing_key_may_be_encrypted(home: Path) -> None:
     (home / "password").write_text("a password that nobody guesses\n")
     (home / "wrong").write_text("another\n")
-    run(roster_command.app, "init", "--password-file", "password")
+    run("server", "roster", "init", "--password-file", "password")
     assert b"ENCRYPTED" in (home / "roster-authority.key").read_bytes()
-    run(roster_command.app, "sign", "--password-file", "password")
+    run("server", "roster", "sign-file", "--password-file", "password")
     with pytest.raises(FLError, match="encrypted and needs its password"):
-        run(roster_command.app, "sign")
+        run("server", "roster", "sign-file")
     with raises_error(FLError, "wrong_password"):
-        run(roster_command.app, "sign", "--password-file", "wrong")
+        run("server", "roster", "sign-file", "--password-file", "wrong")
 
 
 @pytest.mark.parametrize(
@@ -93,30 +91,30 @@ def test_the_roster_signing_key_may_be_encrypted(home: Path) -> None:
         (["remove", "x"], "the site x is not in the roster"),
         (["show", "--roster", "none.roster"], "cannot read the roster none.roster"),
         (["show", "--authority", "ab" * 32], "not signed with the pinned key"),
-        (["sign", "--key", "none.key"], "cannot read none.key"),
+        (["sign-file", "--key", "none.key"], "cannot read none.key"),
     ],
 )
 def test_bad_input_gives_a_one_line_error(home: Path, arguments: list[str], words: str) -> None:
-    run(roster_command.app, "init")
+    run("server", "roster", "init")
     with pytest.raises(FLError, match=words) as caught:
-        run(roster_command.app, *arguments)
+        run("server", "roster", *arguments)
     assert caught.value.exit_status == 2
 
 
 def test_two_sites_cannot_share_a_key(home: Path) -> None:
-    run(roster_command.app, "init")
+    run("server", "roster", "init")
     key = site_key(home, "one")
     (home / "one.pub").write_text(key + "\n")
-    run(roster_command.app, "add", "one", "one.pub")
+    run("server", "roster", "add", "one", "one.pub")
     with pytest.raises(errors.RosterSiteError, match="site one already has this key"):
-        run(roster_command.app, "add", "two", key)
+        run("server", "roster", "add", "two", key)
 
 
 def test_a_different_key_cannot_sign_the_roster(home: Path) -> None:
-    run(roster_command.app, "init")
-    run(roster_command.app, "init", "--roster", "b.roster", "--key", "b.key")
+    run("server", "roster", "init")
+    run("server", "roster", "init", "--roster", "b.roster", "--key", "b.key")
     with raises_error(errors.RosterSignatureError, "wrong_signing_key"):
-        run(roster_command.app, "sign", "--key", "b.key")
+        run("server", "roster", "sign-file", "--key", "b.key")
 
 
 def test_a_ledger_survives_on_disk(tmp_path: Path) -> None:
@@ -202,12 +200,12 @@ def test_verify_prints_text_and_json(played: Federation, tmp_path: Path) -> None
     (tmp_path / "receipt").write_bytes(played.server.result().receipt)
     (tmp_path / "roster").write_bytes(played.roster)
     arguments = ["verify", str(tmp_path / "receipt"), "--roster", str(tmp_path / "roster")]
-    text = " ".join(run(secagg_command.app, *arguments).split())
+    text = " ".join(run("run", *arguments).split())
     assert "so no other set of sites can have collected enough" in text
-    facts = json.loads(run(secagg_command.app, *arguments, "--authority", AUTHORITY.public.hex(), "--json"))
+    facts = json.loads(run("run", *arguments, "--authority", AUTHORITY.public.hex(), "--json"))
     assert facts["agreed"] == facts["survivors"]
     assert facts["authority_pinned"]
     with pytest.raises(errors.RosterSignatureError):
-        run(secagg_command.app, *arguments, "--authority", identity("mallory").public.hex())
+        run("run", *arguments, "--authority", identity("mallory").public.hex())
     with pytest.raises(FLError, match="cannot read"):
-        run(secagg_command.app, "verify", "nothing", "--roster", str(tmp_path / "roster"))
+        run("run", "verify", "nothing", "--roster", str(tmp_path / "roster"))

@@ -192,7 +192,7 @@ def test_a_variable_is_named_and_outlined_like_a_class(module, tmp_path):
 @pytest.mark.parametrize("train", ['{"ulm": read()}', "read()"])
 def test_data_in_memory_can_be_checked_but_not_sent(module, tmp_path, train, capsys):
     module(train)
-    commands.check("gauges:task")
+    commands.inspect_data("gauges:task")
     assert "16 examples for training, 4 for evaluation" in capsys.readouterr().out
     with pytest.raises(TaskError, match="in memory"):
         _naming.check_module("gauges:task", tmp_path)

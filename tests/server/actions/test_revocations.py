@@ -2,7 +2,11 @@
 
 import contextlib
 import json
+import os
 import shlex
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
 
@@ -14,7 +18,7 @@ from server.actions.users import find_user
 from server.home import Home
 from server.registry.registrar import Registrar
 from server.store.tables import Pipeline, Run, User
-from tests.support import members
+from tests.support import members, old_release
 from tests.support.control_planes import OPERATOR, a_run
 from tests.support.releases import Fleet
 
@@ -25,18 +29,61 @@ def actions(tmp_path):
         yield Actions(centre)
 
 
-def test_the_script_ends_all_access_that_ended_after_the_backup(actions, tmp_path, capsys):
-    centre, users, file = actions.registrar, actions.users, tmp_path / "before.backup"
-    for name in ("kept", "revoked", "held", "renamed", "rekeyed", "cleared", "gone"):
-        members.join(centre, name)
-    actions.sites.invite(OPERATOR, "invited")
-    actions.sites.revoke(OPERATOR, "gone")
-    tokens = {}
-    for name in ("ada", "eve", "max", "zoe"):
-        users.add_user(OPERATOR, name, "operator")
-        users.set_permission(OPERATOR, name, "submit-code", is_granted=True)
-        tokens[name] = users.add_token(OPERATOR, name).secret
-    backup.write(centre.home, file)
+PREVIOUS = "f28274a1"
+BEFORE = """
+import json
+from pathlib import Path
+import members
+from server import backup
+from server.actions import Actions
+from server.store.audit import Actor
+
+actor = Actor(who="operator", via="cli")
+centre = members.make_centre(Path("home").resolve())
+actions, tokens = Actions(centre), {}
+for name in ("kept", "revoked", "held", "renamed", "rekeyed", "cleared", "gone"):
+    members.join(centre, name)
+actions.sites.invite(actor, "invited")
+actions.sites.revoke(actor, "gone")
+for name in ("ada", "eve", "max", "zoe"):
+    actions.users.add_user(actor, name, "operator")
+    actions.users.set_permission(actor, name, "submit-code", is_granted=True)
+    tokens[name] = actions.users.add_token(actor, name).secret
+backup.write(centre.home, Path("before.backup").resolve())
+centre.close()
+Path("tokens.json").write_text(json.dumps(tokens))
+"""
+
+
+@pytest.fixture(params=["current", pytest.param("previous", marks=pytest.mark.extended)])
+def shell(request, tmp_path):
+    """Run shell commands with the release that writes and restores the backup, and with its ``members.py``."""
+    if request.param == "current":
+        python = sys.executable
+        source = Path(members.__file__).read_bytes()
+    else:
+        python = old_release.install(tmp_path / "previous", PREVIOUS)
+        source = subprocess.check_output(["git", "show", f"{PREVIOUS}:tests/support/members.py"], cwd=old_release.ROOT)
+    (tmp_path / "members.py").write_bytes(source)
+    environment = os.environ | {"PATH": f"{Path(python).parent}{os.pathsep}{os.environ['PATH']}"}
+    environment.pop("PYTHONPATH", None)
+
+    def run(commands):
+        argv = ["sh", "-ec", commands]
+        done = subprocess.run(argv, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=300)
+        assert done.returncode == 0, done.stderr
+
+    return run
+
+
+def test_the_script_ends_all_access_that_ended_after_the_backup(shell, tmp_path, capsys, request):
+    shell(f"python -c {shlex.quote(BEFORE)}")
+    file = tmp_path / "before.backup"
+    tokens = json.loads((tmp_path / "tokens.json").read_text())
+    centre = Registrar(Home(tmp_path / "home"))
+    request.addfinalizer(centre.close)
+    actions = Actions(centre)
+    users = actions.users
 
     for name in ("revoked", "rekeyed", "invited"):
         actions.sites.revoke(OPERATOR, name)
@@ -59,10 +106,8 @@ def test_the_script_ends_all_access_that_ended_after_the_backup(actions, tmp_pat
     script, warnings = capsys.readouterr()
     assert all(words in warnings for words in ("site late enrolled", "site rekeyed enrolled", "user sam is disabled"))
     restored = Home(tmp_path / "restored")
-    recovery.restore(file, restored, OPERATOR)
-    for line in script.splitlines():
-        if line.startswith("fl "):
-            assert cli.run([*shlex.split(line)[1:-2], "--home", str(restored.path)]) == 0, line
+    (tmp_path / "revocations.sh").write_text(script)
+    shell("fl server restore before.backup --suspend --home restored; sh revocations.sh --home restored")
 
     with contextlib.closing(Registrar(restored)) as back:
         states = {record.site: record.state for record in back.registry.all()}
@@ -78,7 +123,7 @@ def test_the_script_ends_all_access_that_ended_after_the_backup(actions, tmp_pat
         assert recovery.unconfirmed(back.registry, restored) is None
 
 
-def test_withdrawn_releases_suspended_pipelines_and_stopped_runs_do_not_continue(tmp_path):
+def test_withdrawn_releases_suspended_pipelines_and_stopped_runs_do_not_continue(shell, tmp_path):
     fleet, file = Fleet(tmp_path), tmp_path / "before.backup"
     actions = fleet.actions
     fleet.roll_out(1)
@@ -93,8 +138,11 @@ def test_withdrawn_releases_suspended_pipelines_and_stopped_runs_do_not_continue
     with actions.store.write() as session:
         session.query(Run).filter_by(name="stopped-later").one().state = "stopped"
         session.query(Pipeline).filter_by(name="suspended-later").one().suspended_by = "ada"
-    assert [" ".join(command) for command in _revocations.since(file, actions.registrar).commands] == [
-        "model withdraw production --version 2 --project default",
+    revocations = _revocations.since(file, actions.registrar)
+    (tmp_path / "revocations.sh").write_text(revocations.script())
+    shell("sh revocations.sh --help")  # parses each command; these need a running centre
+    assert [" ".join(command) for command in revocations.commands] == [
+        "model withdraw production --model-version 2 --project default",
         "pipeline suspend suspended-later --project default",
         "run stop stopped-later",
         "server confirm --yes",

@@ -170,7 +170,7 @@ def test_the_other_site_commands_work_as_they_do_locally(run, centre, monkeypatc
         run(f"server site {command}")
     token = decode(run("server site rename berlin bonn").out.strip())
     members.ask(centre.registrar, token, members.make_keys())
-    run("server site reject bonn unknown")
+    run("server site reject bonn --reason unknown")
     monkeypatch.setattr("time.time", lambda: token.expires_s)
     for command in ("server site list", "server site show bonn"):
         assert run(f"server {command} --json").out == run(f"server {command} --json --home {centre.home.path}").out

@@ -1,31 +1,23 @@
-"""The shared connection options, and the released signatures that the shared options replaced."""
+"""The shared connection options."""
+
+from pathlib import Path
 
 import pytest
+import typer
+from typer.testing import CliRunner
 
-from fl.runfile import RunConfig
-from server.client import Client
-from server.commands._options import Centre, connected
-from server.commands.run import run_client
-from tests.support import control_planes
+from server.commands._options import Centre, administers, connected
 
 
-def test_a_python_call_passes_the_connection_options_by_position_or_by_name():
+@pytest.mark.parametrize("decorate", [connected, administers])
+def test_the_connection_options_arrive_as_one_parameter(decorate):
     calls = []
+    app = typer.Typer()
 
-    @connected
-    def command(name: str, centre: Centre = Centre(), as_json: bool = False) -> None:
-        calls.append((name, centre, as_json))
+    @app.command()
+    @decorate
+    def command(name: str, centre: Centre = Centre()) -> None:
+        calls.append((name, centre))
 
-    command("a", "home", "url", "token", "ca", True)
-    command("b", ca="ca")
-    assert calls == [("a", Centre("home", "url", "token", "ca"), True), ("b", Centre(ca="ca"), False)]
-
-
-def test_the_released_options_of_start_become_a_submission(tmp_path):
-    centre, config = control_planes.create(tmp_path), RunConfig.from_dict({"task": {"name": "digits"}})
-    client = Client("https://fl.example.org", control_planes.LOCAL_TOKEN, transport=centre.client()._transport)
-    with pytest.warns(DeprecationWarning, match="this signature of start"):
-        name = run_client.start(client, tmp_path / "run.toml", config, project="xray", priority=3, sites=[], at=None)
-    row = client.run(name).row
-    centre.store.close()
-    assert (row.project, row.priority) == ("xray", 3)
+    CliRunner().invoke(app, "a --server url --ca ca --proxy proxy", catch_exceptions=False)
+    assert calls == [("a", Centre(server="url", ca=Path("ca"), proxy="proxy"))]

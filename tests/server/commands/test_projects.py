@@ -71,7 +71,7 @@ class Centre:
         return Client("https://fl.example.org", self.tokens[name], transport=self.control_plane.client()._transport)
 
     def fl(self, name, line):
-        group, *arguments = line.split()
+        group, *arguments = line.removeprefix("server ").split()
         module = {"data": data, "model": model, "run": run, "user": user}[group]
         for target in (connect, user_admin):
             self._monkeypatch.setattr(

@@ -125,13 +125,13 @@ def test_each_change_is_audited_with_its_actor_and_values_before_and_after(fl, p
     keys, _ = asks(path, add(fl))
     fl("server", "site", "approve", "berlin", "--fingerprint", keys.public.fingerprint)
     fl("server", "site", "quarantine", "berlin", "--reason", "odd updates")
-    fl("server", "site", "quarantine", "berlin", "--release")
+    fl("server", "site", "release", "berlin")
     fl("server", "site", "label", "berlin", "region=north")
     fl("server", "site", "rename", "berlin", "potsdam")
     fl("server", "site", "revoke", "potsdam", "--reason", "sold")
     token = decode(fl("server", "site", "rejoin", "potsdam").out)
     _, _ = asks(path, token)
-    fl("server", "site", "approve", "potsdam", "--refuse", "who is this?")
+    fl("server", "site", "reject", "potsdam", "--reason", "who is this?")
     fl("server", "site", "revoke", "potsdam", status=2)  # already revoked, so not audited
     fl("server", "site", "rename", "potsdam", "no id!", status=2)
     assert "11 rows verified" in fl("server", "audit", "verify").err
@@ -206,7 +206,7 @@ def test_the_ca_rotates_with_overlap_or_at_once(fl, path):
     assert both[1] == first[0]
     assert len(decode(fl("server", "site", "invite", "berlin").out).authorities) == 2
     assert "takes over at" in fl("server", "rotate-ca", status=2).err
-    assert "0 sites have to join again" in fl("server", "rotate-ca", "--at-once").err
+    assert "0 sites have to join again" in fl("server", "rotate-ca", "--immediately").err
     rows = [json.loads(line) for line in fl("server", "audit", "export").out.splitlines()]
     entries = [
         (row["subject"], json.loads(row["after"])["at_once"]) for row in rows if row["action"] == "server.rotate_ca"

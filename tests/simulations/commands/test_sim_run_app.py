@@ -131,7 +131,7 @@ def test_an_app_runs_unmodified(capsys):
 
 def test_the_run_config_is_overridden_as_with_flwr_run(tmp_path, capsys):
     (tmp_path / "more.toml").write_text("rounds = 3\n")
-    for words in (["-c", "rounds=3 pause-s=0", "--stream"], ["--run-config", str(tmp_path / "more.toml")]):
+    for words in (["-c", "rounds=3 pause-s=0"], ["--run-config", str(tmp_path / "more.toml")]):
         assert cli.run(["sim", "run", MEAN, "--num-sites", "2", "--workers", "1", *words]) == 0
         assert "6 answered" in capsys.readouterr().out
 

@@ -136,7 +136,7 @@ def test_the_commands_try_and_audit_a_run_file(tmp_path, capsys):
     fl(["run", "audit-privacy", str(file), "--canaries", "1000", "--json"])
     low, high = json.loads(capsys.readouterr().out)["between"]
     assert 1 < low < 4 < high
-    fl(["run", "privacy", str(file), "--num-sites", "5", "--examples", "50", "--try", "--json"])
+    fl(["run", "privacy", str(file), "--num-sites", "5", "--examples", "50", "--simulate", "--json"])
     output = json.loads(capsys.readouterr().out)
     assert output["tried"]["with_noise"]["loss"] != output["tried"]["without_noise"]["loss"]
     assert "noise is larger than its gradient" in output["warnings"][0]

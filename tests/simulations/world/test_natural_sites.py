@@ -6,11 +6,11 @@ import numpy as np
 import pandas as pd
 import pytest
 import tomli_w
+from click.testing import CliRunner
 from hypothesis import given
 from hypothesis import strategies as st
-from typer.testing import CliRunner
 
-from fl.commands.task import app
+from fl.commands import tree
 from fl.config.names import SITE
 from fl.data import site_naming
 from fl.data.holdout import Holdout
@@ -147,7 +147,11 @@ def test_task_check_counts_the_examples_of_each_site(tmp_path):
     table().to_csv(tmp_path / "all.csv", index=False)
     tables = {"task": TASK | {"path": "all.csv"}, "population": {"column": "site"}, "holdout": MARKED}
     (tmp_path / "run.toml").write_text(tomli_w.dumps(tables))
-    found = json.loads(CliRunner().invoke(app, ["check", str(tmp_path / "run.toml"), "--json"]).stdout)
+    found = json.loads(
+        CliRunner()
+        .invoke(tree.for_words(["data", "inspect"]), ["data", "inspect", str(tmp_path / "run.toml"), "--json"])
+        .stdout
+    )
     assert (found["training"], found["evaluation"]) == (64, 32)
     assert {name: site["evaluation"] for name, site in found["sites"].items()} == dict(
         zip(NAMES, [8, 16, 8], strict=True)

@@ -83,7 +83,7 @@ def with_sources(name, root, target):
 
 @functools.cache
 def _sources(root=ROOT):
-    """A layer that replaces our packages and their entry points."""
+    """A layer that replaces our packages."""
     layer = io.BytesIO()
     with tempfile.TemporaryDirectory() as folder, tarfile.open(fileobj=layer, mode="w") as tar:
         for package in PACKAGES:
@@ -93,20 +93,7 @@ def _sources(root=ROOT):
             assert compileall.compile_dir(copy, ddir=f"/{there}", quiet=1, invalidation_mode=unchecked)
             (copy / ".wh..wh..opq").touch()  # hides what lower layers have in this folder
             tar.add(copy, there, filter=lambda member: member.replace(mtime=0, mode=0o755, deep=False))
-        entry_points = Path(folder, "entry_points.txt")
-        entry_points.write_text(_entry_points(root))
-        there = f"{INSTALLED}/fedfleet-{VERSION}.dist-info/{entry_points.name}"
-        tar.add(entry_points, there, filter=lambda member: member.replace(mtime=0, mode=0o644, deep=False))
     return layer.getvalue()
-
-
-def _entry_points(root):
-    project = tomllib.loads((root / "pyproject.toml").read_text())["project"]
-    groups = {"console_scripts": project["scripts"], **project["entry-points"]}
-    return "".join(
-        f"[{group}]\n" + "".join(f"{name} = {target}\n" for name, target in entries.items())
-        for group, entries in groups.items()
-    )
 
 
 def _add_layer(source, layer, target):

@@ -13,7 +13,7 @@ import typer
 
 from fl import console
 from fl.commands._options import AsJson, Overrides
-from server.commands._options import Centre, Labels
+from server.commands._options import Centre
 from server.commands.connect import Dataset, Project, Purpose
 
 
@@ -32,7 +32,9 @@ def sweep(
     follow: Annotated[bool, typer.Option("--follow/--detach", help="Whether to wait until the runs end.")] = True,
     overrides: Overrides = None,
     project: Project = None,
-    sites: Labels = None,
+    sites: Annotated[
+        list[str] | None, typer.Option(metavar="KEY=VALUE", help="Only sites with this label; repeatable.")
+    ] = None,
     dataset: Dataset = None,
     purpose: Purpose = None,
     centre: Centre = Centre(),
