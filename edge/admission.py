@@ -27,7 +27,7 @@ from fl.policy.loader import Policy
 from fl.protocol.operations import privacy_terms
 from fl.protocol.protection import MinimumProtection
 
-DATA_KEYS = ("data-dir", "task-rename", "data-access", "fedfleet-row-rule", "fedfleet-intervals")
+DATA_KEYS = ("data-dir", "task-rename", "data-access")
 """The keys of Flower's node config that describe the dataset; see ``fl.flower.node``."""
 
 _PRIVATE_WORK = "a work directory carries information between rounds, which differential privacy does not account for"
@@ -50,19 +50,16 @@ class Admission:
 
     def node_config(self, current: Mapping[str, Any]) -> dict[str, Any]:
         """Return the task's node config, given that of the run's previous task or of the SuperNode."""
-        if self.access == DataAccess() and current.keys().isdisjoint(("data-access", "fedfleet-intervals")):
+        if self.access == DataAccess() and "data-access" not in current:
             return dict(current)
         config = {key: value for key, value in current.items() if key not in DATA_KEYS}
         if self.dataset.path is not None:
             config["data-dir"] = str(self.dataset.path)
         if self.dataset.task != SiteTask():
             config["task-rename"] = self.dataset.task.encode()
-        if self.access.row_rule:  # a task image of 0.3.0 ignores this key, but refuses an unknown one in data-access
-            config["fedfleet-row-rule"] = self.access.row_rule
-        if self.access.approved_intervals:  # likewise for 0.4.0
-            config["fedfleet-intervals"] = True
-        access = dataclasses.replace(self.access, row_rule=None, approved_intervals=None)
-        return config if access == DataAccess() else config | {"data-access": access.encode()}
+        if self.access != DataAccess():
+            config["data-access"] = self.access.encode()
+        return config
 
 
 def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> Admission:
@@ -144,9 +141,8 @@ def _approved_access(access: DataAccess, approval: Approval, policy: Policy, req
         access,
         columns=columns,
         approved_analysis=_gaps.analysis_kind(request),
-        row_rule=approval.row_rule,
         approved_intervals=bool(_gaps.of_intervals(policy, request)) or None,
-        approved_selections=has_selections or None,  # an unset key is not sent, and older task images do not know it
+        approved_selections=has_selections or None,
     )
 
 

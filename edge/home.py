@@ -25,6 +25,7 @@
     runs/                output of Flower apps, one directory per run, named after its first Flower run id
     app-state/           context.state and the last replies of Flower apps (edge.runner.app_state_store)
     permits/             the admissions of replies that have not left (edge._permits.store)
+    lock                 held by fl site run, and during an upgrade (edge.upgrade)
     paused               exists while the owner has paused the site, and then becomes last-pause
     kept-replies/        the last slow replies to unfinished runs (edge.spool._kept_replies)
     site-state/          what the tasks of run files keep between rounds (edge.runner.site_state)
@@ -72,8 +73,6 @@ RESERVED = (
     "secagg-dir",
     "task-rename",
     "data-access",
-    "fedfleet-row-rule",
-    "fedfleet-intervals",
     "fedfleet-ranks",
     "fedfleet-interpreter",
     "fedfleet-work-dir",
@@ -361,11 +360,7 @@ class _Entry:
     relative: str
 
     def __get__(self, home: Home | None, owner: type | None = None) -> Path:
-        if home is None:
-            return Path(self.relative)
-        parent, _, name = self.relative.rpartition("/")
-        directory: Path = getattr(home, parent or "path")  # a subclass may have moved it
-        return directory / name
+        return Path(self.relative) if home is None else home.path / self.relative
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -424,6 +419,10 @@ class Home:
     """Directory of the direct route's unanswered messages, with their runs, apps and contexts."""
     outbox = _Entry("outbox")
     """Directory of replies waiting to be uploaded."""
+    permits = _Entry("permits")
+    """Directory of the admissions of the replies in the outbox."""
+    lock = _Entry("lock")
+    """The lock of the running site."""
     files = _Entry("files")
     """Directory of downloaded models and of files attached to replies."""
     serving = _Entry("serving")

@@ -11,7 +11,7 @@ from markupsafe import Markup
 from starlette.exceptions import HTTPException
 
 from edge._shell import owner_command
-from edge.approvals.review import visible
+from edge.approvals._code import visible
 from edge.home import Home
 from fl._web import layout
 from fl.errors import FLError

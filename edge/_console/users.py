@@ -37,7 +37,7 @@ class User:
     token_sha256: str
     """A token has 256 random bits, so it needs neither a slow hash nor a limit on attempts."""
     read_only: bool = False
-    """Stored only if true. A release without this role refuses a file with the key, and so that user's sign-in."""
+    """Whether the person may only read, and decides nothing."""
 
 
 def add(home: Home, name: str, *, read_only: bool = False) -> str:
@@ -55,9 +55,6 @@ def add(home: Home, name: str, *, read_only: bool = False) -> str:
     token = TOKEN_PREFIX + secrets.token_hex(32)
     now = datetime.datetime.now(datetime.UTC)
     user = User(name=name, added=f"{now:%Y-%m-%dT%H:%M:%SZ}", token_sha256=sha256(token), read_only=read_only)
-    fields = dataclasses.asdict(user)
-    if not read_only:
-        del fields["read_only"]
     path = _path(home, name)
     with writing(path):
         _check_account(home)
@@ -70,7 +67,7 @@ def add(home: Home, name: str, *, read_only: bool = False) -> str:
                     hint="to replace the token, first run fl site console user remove NAME",
                 )
             _record(home, "added", name, read_only=read_only)
-            write_atomic(path, json.dumps(fields), mode=0o600)
+            write_atomic(path, json.dumps(dataclasses.asdict(user)), mode=0o600)
     return token
 
 
@@ -126,7 +123,6 @@ def _check_account(home: Home) -> None:
 
 
 def _record(home: Home, outcome: str, name: str, *, read_only: bool) -> None:
-    """The ``reason`` is a whole sentence, because earlier releases show nothing else of an unknown event."""
     reason = f"{outcome} the {'read-only ' if read_only else ''}console user {name}"
     with open_log(home.egress) as log:
         log.append("console_user", {"outcome": outcome, "name": name, "read_only": read_only, **describe_owner(reason)})

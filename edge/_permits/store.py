@@ -7,7 +7,7 @@
     kept-replies/*/permit.json      as long as that reply
     work/*/permit.json              as long as that work directory
 
-A permit is written before its reply. A reply without one is an error of the site itself, or was stored by 0.4.0.
+A permit is written before its reply. A reply without one is an error of the site itself.
 """
 
 from __future__ import annotations
@@ -48,14 +48,14 @@ ORPHAN_S = 3600.0
 
 def path_of(home: Home, message_id: str) -> Path:
     """Return the file for the reply to a message."""
-    return _directory(home) / f"{Path(message_id).name}.json"
+    return home.permits / f"{Path(message_id).name}.json"
 
 
 def write(home: Home, path: Path, permit: Permit) -> None:
     """Store a permit; raises ``StorageError``."""
     request = permit.request
     with writing(path):
-        _directory(home).mkdir(mode=0o700, exist_ok=True)
+        home.permits.mkdir(mode=0o700, exist_ok=True)
         if not request.is_builtin:
             _keep_code(_code_path(home, request), request.bundle)
     described = field_values(request) | {
@@ -114,19 +114,15 @@ def delete(home: Home, message_id: str) -> None:
 def sweep(home: Home, waiting: Collection[str]) -> None:
     """Delete the old files that no reply needs, given the messages whose replies are in the outbox."""
     is_code_needed = bool(waiting or _kept_replies.entries(home) or _work_directories.entries(home))
-    for path in _directory(home).glob("*"):
+    for path in home.permits.glob("*"):
         is_needed = is_code_needed if path.suffix == ".fab" else path.stem in waiting
         with contextlib.suppress(OSError):
             if not is_needed and path.stat().st_mtime < time.time() - ORPHAN_S:
                 path.unlink()
 
 
-def _directory(home: Home) -> Path:
-    return home.path / "permits"
-
-
 def _code_path(home: Home, request: SiteRequest) -> Path:
-    return _directory(home) / f"{request.app_digest}.fab"
+    return home.permits / f"{request.app_digest}.fab"
 
 
 def _keep_code(path: Path, bundle: bytes) -> None:

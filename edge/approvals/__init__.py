@@ -1,7 +1,7 @@
 """Study approval at a site: what the policy does not cover waits until the owner approves or rejects it.
 
 ``scope`` defines what an approval is bound to, ``store`` keeps studies and decisions, ``gate`` checks each request, and
-``review`` and ``decisions`` are the owner's side. The names here are imported lazily, so that ``fl`` starts quickly.
+``_review`` and ``decisions`` are the owner's side. The names here are imported lazily, so that ``fl`` starts quickly.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ import importlib
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from edge.approvals.gate import Approval, decide, is_signed, keep_for_review
+    from edge.approvals.gate import decide, keep_for_review
     from edge.approvals.store import Entry, pending
 
-__all__ = ["Approval", "Entry", "decide", "is_signed", "keep_for_review", "pending"]
+__all__ = ["Entry", "decide", "keep_for_review", "pending"]
 
 
 def __getattr__(name: str) -> object:

@@ -9,16 +9,19 @@ import time
 from collections.abc import Mapping, Sequence
 
 from edge import datasets
-from edge.approvals import _binding, _gaps, _identity, _legacy, store
-from edge.approvals._records import Coverage
+from edge.approvals import _binding, _gaps, _identity, store
+from edge.approvals._records import LOST, Coverage
 from edge.approvals.store import Entry
 from edge.datasets import _removals
 from edge.home import Home
-from fl.errors import FLError, StorageError
+from fl.data import _row_rule
+from fl.errors import FLError
 from fl.policy.loader import Policy
 from fl.protocol.study import DEFAULT_DATASET
 
 OTHER_DATASET = "the dataset was removed or replaced since the review, or the record of that review is lost"
+
+_ROW_RULE = "row_rule"
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,6 +35,15 @@ class Need:
     coverage: Coverage
     """What an approval would now cover."""
     history: _identity.History
+
+    def with_row_rule(self, entry: Entry) -> Need:
+        """Add R's row rule if a study's scope lacks it. The owner's signature fixes a scope, but not its coverage."""
+        columns = () if entry.scope.row_rule else _row_rule.nullable_in_task(entry.scope.settings)
+        if not columns:
+            return self
+        text = f"the fit also uses rows without {' or '.join(columns)}, where the formula's terms are defined"
+        coverage = dataclasses.replace(self.coverage, gaps=self.coverage.gaps | {_ROW_RULE})
+        return dataclasses.replace(self, items={**self.items, _ROW_RULE: text}, coverage=coverage)
 
     def beyond(self, covered: Coverage) -> list[str]:
         """Describe the items that a coverage lacks."""
@@ -56,23 +68,17 @@ def of_study(home: Home, policy: Policy, entry: Entry) -> Need:
     with contextlib.suppress(FLError, KeyError):  # no request is admitted then, and the review says why
         dataset = datasets.offered(home, home.site())[name or DEFAULT_DATASET]
         gaps += _gaps.of_study(home, policy, entry, dataset)
-    need = of_gaps(home, gaps, name, history)
+    need = of_gaps(home, gaps, name, history).with_row_rule(entry)
     if entry.hold is None:
         return need
     change = hashlib.sha256(f"{entry.hold.version} {entry.hold.since_s}".encode()).hexdigest()
     return dataclasses.replace(need, coverage=dataclasses.replace(need.coverage, change=change))
 
 
-def of_approval(home: Home, entry: Entry, need: Need, *, keep: bool = False) -> Coverage:
-    """Return what a study's approval covers. With ``keep``, a reconstructed coverage is stored."""
+def of_approval(entry: Entry) -> Coverage:
+    """Return what a study's approval covers."""
     assert entry.decision
-    coverage = entry.decision.coverage
-    if coverage is None or coverage.dataset_id is None:
-        coverage = _legacy.coverage(home, entry, need.history, need.gaps)
-        if keep:
-            with contextlib.suppress(StorageError):
-                store._write_coverage(home, entry.scope, dataclasses.replace(entry.decision, coverage=coverage))
-    return coverage
+    return entry.decision.coverage or LOST
 
 
 def excess(entry: Entry, need: Need, covered: Coverage) -> list[str]:
@@ -95,8 +101,10 @@ def refreshed(home: Home, policy: Policy, entry: Entry, need: Need | None = None
     """Return an approved study as its next request will find it; the stored state is that of its last request."""
     if not (entry.decision and policy.approvals.enabled and entry.own_state(time.time()) == "approved"):
         return entry
+    if entry.decision.coverage is None:  # the next request may come after ``edge.upgrade``
+        return entry
     need = need or of_study(home, policy, entry)
-    reasons = excess(entry, need, of_approval(home, entry, need))
+    reasons = excess(entry, need, of_approval(entry))
     notes = dataclasses.replace(entry.notes, exceeded_s=entry.decision.at_s if reasons else None)
     return dataclasses.replace(entry, notes=notes, unconfirmed=tuple(reasons))
 
@@ -112,12 +120,9 @@ def unseen(home: Home, entry: Entry, need: Need) -> list[str]:
     if seen is None:
         gaps = {*entry.notes.gaps, *_gaps.items(gap for gap in need.gaps if gap in entry.gaps)}
         if entry.notes.files == _binding.files_digest(home):
-            gaps |= need.coverage.gaps
-        if not entry.notes.files:
-            # An earlier release omitted these gaps after a probe, but its review described the analyses.
-            gaps.update(key for key in need.coverage.gaps if key.startswith(("analysis:", "by_site")))
+            gaps |= need.coverage.gaps - {_ROW_RULE}
         if entry.decision and entry.decision.verdict == "approved":
-            gaps |= of_approval(home, entry, need).gaps
+            gaps |= of_approval(entry).gaps
         dataset_id = entry.notes.dataset_id or need.coverage.dataset_id
         seen = dataclasses.replace(need.coverage, gaps=frozenset(gaps), dataset_id=dataset_id)
     if need.coverage.change not in ("", seen.change):

@@ -16,7 +16,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 
 from edge import datasets
-from edge.approvals import _logged
+from edge.approvals import logged_files
 from edge.approvals._records import FORMAT
 from edge.home import Home
 from fl.errors import FLError, StorageError
@@ -138,9 +138,9 @@ def advance(history: History, paths: Mapping[str, str], now_s: float = 0.0) -> l
 def replay(home: Home, history: History, events: Sequence[dict[str, object]]) -> History:
     """Advance through the valid versions of the datasets file among logged events."""
     for event in events:
-        if _logged.is_version_of(event, home.datasets):
+        if logged_files.is_version_of(event, home.datasets):
             with contextlib.suppress(FLError):
-                history = advance(history, paths_of(home, _logged.datasets_in(home, event)))
+                history = advance(history, paths_of(home, logged_files.datasets_in(home, event)))
     return history
 
 
@@ -149,8 +149,9 @@ def _updated(home: Home, history: History) -> History:
         paths = paths_of(home, datasets.declared(home))
     except FLError:
         return history
-    if paths and not history and (home.approvals / "decisions").exists():  # an earlier release kept no history
-        return advance(replay(home, [], _logged.events(home)), paths)
+    if paths and not history and (home.approvals / "decisions").exists():
+        # Without the file, only the log has the former names under which the owner may have rejected a study.
+        return advance(replay(home, [], logged_files.events(home)), paths)
     return advance(history, paths, time.time())
 
 

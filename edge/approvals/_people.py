@@ -8,7 +8,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any, Literal
 
 from edge import datasets
-from edge.approvals import _identity, _logged, _refusals, _removed, _rows, store
+from edge.approvals import _identity, _refusals, _removed, _rows, logged_files, store
 from edge.approvals._refusals import Refusal
 from edge.approvals._rows import USED, Reading
 from edge.approvals.scope import Scope
@@ -235,7 +235,7 @@ class _Source:
 
     def refusals(self) -> list[Refusal]:
         with contextlib.suppress(*_FAILURES):  # invalid data is no refusal by the policy; the data check reports it
-            site = self.site(self.scope.row_rule or _row_rule.BY_COLUMN)
+            site = self.site(_row_rule.BY_TERM)
             task = _parts(self.scope)[0].task
             return list(_refusals.find(self.policy, self.scope, site, lambda: _rows.read(task, site)))
         return []
@@ -244,7 +244,7 @@ class _Source:
         """Return the subgroup variables that no policy since a time would send from today's data."""
         has_subgroups = any(part.variable for part in _parts(self.scope))
         withheld = _withheld(self.refusals()) if has_subgroups else set()
-        for policy in _logged.policies_since(self.home, since_s) if withheld else ():
+        for policy in logged_files.policies_since(self.home, since_s) if withheld else ():
             if policy != self.policy:
                 withheld &= _withheld(dataclasses.replace(self, policy=policy).refusals())
         return withheld
@@ -270,7 +270,7 @@ def _count_itself(people: People, source: _Source) -> list[Reading]:
 
     for part, rule in _variants(scope, _withheld(people.refusals)):
         task = part.task
-        suffix = ", if all incomplete rows are dropped" if scope.row_rule and rule == _row_rule.BY_COLUMN else ""
+        suffix = ", if all incomplete rows are dropped" if rule == _row_rule.BY_COLUMN else ""
         what = _label(part.analysis, part.subgroup) + suffix
         people.add(what, itself(task, rule), part, is_required=source.policy.controls_selections, is_total=True)
         if people.counts[-1].not_counted:
@@ -347,8 +347,8 @@ def _variants(scope: Scope, withheld: Container[str] = ()) -> Iterator[tuple[_Pa
     for part in _parts(scope):
         if part.variable in withheld:
             continue
-        yield part, scope.row_rule or _row_rule.BY_COLUMN
-        if scope.row_rule and _row_rule.nullable_in_task(part.task):
+        yield part, _row_rule.BY_TERM
+        if _row_rule.nullable_in_task(part.task):
             yield part, _row_rule.BY_COLUMN
 
 

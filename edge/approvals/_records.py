@@ -1,4 +1,4 @@
-"""What a site stores beside a study and an approval, in places that releases up to 0.4.0 ignore."""
+"""What a site stores beside a study and an approval."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ class Coverage:
 
     gaps: frozenset[str] = frozenset()
     """The keys of ``_gaps.items``."""
-    dataset_id: str | None = ""
-    """See ``_identity``. Empty if no dataset was on offer; ``None`` until ``_legacy`` has completed the record."""
+    dataset_id: str = ""
+    """See ``_identity``. Empty if no dataset was on offer."""
     path: str = ""
     removals: frozenset[str] = frozenset()
     """The removals that the signed datasets file already had."""
@@ -51,6 +51,10 @@ class Coverage:
         )
 
 
+LOST = Coverage(dataset_id="lost")
+"""Covers nothing, because no dataset has this id."""
+
+
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Notes:
     """What the gate found at a study's latest request. No approval depends on it."""
@@ -60,7 +64,7 @@ class Notes:
     dataset_id: str = ""
     path: str = ""
     app: str = ""
-    """The bundle's digest, which the scope of a built-in task omits. Empty if an earlier release stored the study."""
+    """The bundle's digest, which the scope of a built-in task omits."""
     files: str = ""
     """A digest of the policy and the datasets file."""
     personalisation: str = ""

@@ -91,11 +91,9 @@ def reveals_site(entry: Entry) -> bool:
 def _describe_row_rule(entry: Entry) -> str | None:
     if not (columns := _row_rule.nullable_in_task(entry.scope.settings)):
         return None
-    if not entry.scope.row_rule:
-        return _row_rule.describe_old_rule(columns)
     return (
         f"rows without {' or '.join(columns)} are used where the formula's terms are defined; the centre may also "
-        "drop them all, as it does if another site or approval is older"
+        "drop them all, as it does to evaluate a model that was fitted without them"
     )
 
 

@@ -9,7 +9,7 @@ import time
 from typing import TYPE_CHECKING
 
 from edge import egress
-from edge.approvals import _binding, _holds, review, store
+from edge.approvals import _binding, _code, _holds, store
 from edge.approvals._records import Coverage
 from edge.approvals.store import Decision, Entry
 from edge.egress.entries import describe_owner
@@ -66,7 +66,7 @@ def approve(
     _check_enabled(policy, entry)
     end = _expiry(until, find_zone(policy.hours.time_zone))
     if entry.scope.app:
-        review.read_code(home, entry.scope.app)
+        _code.read_code(home, entry.scope.app)
     pinned = store.pinned_key(home)
     if pinned and (key is None or key.public != pinned):
         raise ConfigError(
@@ -153,7 +153,7 @@ def _reviewed_coverage(home: Home, policy: Policy, entry: Entry, reviewed: str |
         changes = [] if reviewed == need.coverage.token else ["its gaps or its dataset differ"]
     if changes:
         raise _binding.ChangedError(
-            f"study {entry.id} has changed since it was shown or requested: {review.visible(changes[0][:200])}",
+            f"study {entry.id} has changed since it was shown or requested: {_code.visible(changes[0][:200])}",
             hint=f"read its review, and approve it again: fl site study show {entry.id}",
         )
     return need.coverage

@@ -7,10 +7,9 @@ import dataclasses
 import json
 import time
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING
 
 from edge.approvals import _base, _binding, _bundle, _coverage, _gaps, _identity, store
-from edge.approvals._bundle import MAX_CACHED_SIGNERS, MAX_NAME_CHARS, is_signed
 from edge.approvals._coverage import Need
 from edge.approvals._records import Notes
 from edge.approvals.scope import Scope, task_settings
@@ -31,17 +30,6 @@ if TYPE_CHECKING:
     from edge.request import SiteRequest
     from fl.policy.loader import Policy
 
-__all__ = [
-    "MAX_CACHED_SIGNERS",
-    "MAX_GAP_CHARS",
-    "MAX_NAME_CHARS",
-    "Approval",
-    "decide",
-    "is_signed",
-    "keep_for_review",
-    "scope_of",
-]
-
 MAX_GAP_CHARS = 2000
 
 _MAX_GAPS = 100
@@ -60,8 +48,6 @@ class Approval:
     """The columns that the owner approved; ``None`` if the study's code chooses them."""
     until_s: float | None = None
     """The Unix time at which the owner's approval expires."""
-    row_rule: Literal["terms"] | None = None
-    """The approved study's ``Scope.row_rule``."""
 
 
 def decide(
@@ -103,7 +89,7 @@ def decide(
     need = _coverage.of_gaps(home, [*gaps, *idle_gaps], dataset.name, history)
     needs_approval = bool(gaps) or policy.approvals.every_study
     needs_holdout = any(it.key == _selections.HOLDOUT for it in undeclared)
-    known = _find(home, request, scope, need, now_s, needs_holdout=needs_holdout, is_repeat=is_repeat)
+    known = _find(home, scope, need, now_s, needs_holdout=needs_holdout)
     standing: Standing = "pending" if needs_approval else "allowed"
     if known and (kept := [gap for gap in idle_gaps if gap in known.gaps]):
         standing = "pending"
@@ -117,13 +103,7 @@ def decide(
         reason = f": {entry.decision.reason}" if entry.decision.reason else ""
         raise RefusedError(f"the owner {state} study {entry.id}{reason}", code="study_refused")
     if entry.decision and state == "approved":
-        return Approval(
-            id=entry.id,
-            is_approved=True,
-            columns=entry.scope.columns,
-            until_s=entry.decision.until_s,
-            row_rule=entry.scope.row_rule,
-        )
+        return Approval(id=entry.id, is_approved=True, columns=entry.scope.columns, until_s=entry.decision.until_s)
     is_exceeded = entry.own_state(now_s) == "approved"
     if needs_approval or is_exceeded or entry.held_by:
         again = ", whose approval has expired" if entry.decision else ""
@@ -141,7 +121,7 @@ def keep_for_review(home: Home, request: SiteRequest, dataset: str, reason: str)
     try:
         now_s = time.time()
         scope = scope_of(request, dataset)
-        known = _find(home, request, scope, None, now_s)
+        known = _find(home, scope, None, now_s)
         entry = _as_requested(known or _new(home, request, scope, now_s), request, "refused", [reason], now_s)
         _save(home, known, entry, request.bundle)
     except FLError:
@@ -209,22 +189,13 @@ def _bound(scope: Scope, request: SiteRequest, dataset: Dataset) -> Scope:
     )
 
 
-def _find(
-    home: Home,
-    request: SiteRequest,
-    scope: Scope,
-    need: Need | None,
-    now_s: float,
-    *,
-    needs_holdout: bool = False,
-    is_repeat: bool = False,
-) -> Entry | None:
+def _find(home: Home, scope: Scope, need: Need | None, now_s: float, *, needs_holdout: bool = False) -> Entry | None:
     """Return the stored study that a request belongs to. ``need`` is ``None`` while approvals are off."""
 
     def applies(entry: Entry) -> bool:
         state = entry.own_state(now_s)
         if entry.scope.row_rule != scope.row_rule and state not in ("approved", "rejected", "revoked"):
-            return False  # only a decision keeps a study under the old rule
+            return False  # only a decision is worth keeping for a scope that states no row rule
         if entry.scope.mapping == scope.mapping or state in ("rejected", "revoked"):
             return True
         # An approval under another policy version stays valid, but has never allowed an unlisted holdout.
@@ -233,13 +204,12 @@ def _find(
     def precedence(entry: Entry) -> tuple[bool, ...]:
         is_same = entry.scope.digest == dataclasses.replace(scope, dataset=entry.scope.dataset).digest
         is_approved = entry.own_state(now_s) == "approved"
-        is_covered = is_approved and need is not None and not _excess(home, entry, need)
+        is_covered = is_approved and need is not None and not _excess(entry, need)
         return is_same and (entry.is_blocked or is_approved), entry.is_blocked, is_covered, is_approved, is_same
 
     candidates = store.matching(home, scope)
     if need:
         candidates += _under_former_names(home, scope, need, now_s)
-        candidates = [_with_coverage(home, entry, request, need, keep=not is_repeat) for entry in candidates]
     return max(filter(applies, candidates), key=precedence, default=None)
 
 
@@ -251,28 +221,19 @@ def _under_former_names(home: Home, scope: Scope, need: Need, now_s: float) -> I
         for entry in store.matching(home, dataclasses.replace(scope, dataset=name)):
             is_approved = entry.own_state(now_s) == "approved"
             if entry.is_blocked or (
-                is_approved and _coverage.is_same_dataset(entry, need, _coverage.of_approval(home, entry, need))
+                is_approved and _coverage.is_same_dataset(entry, need, _coverage.of_approval(entry))
             ):
                 yield entry
 
 
-def _with_coverage(home: Home, entry: Entry, request: SiteRequest, need: Need, *, keep: bool) -> Entry:
-    """Complete an earlier release's approval, before this request overwrites the study's gaps."""
-    if entry.decision is None or entry.is_blocked:
-        return entry
-    with_app = dataclasses.replace(entry, notes=dataclasses.replace(entry.notes, app=request.app_digest))
-    coverage = _coverage.of_approval(home, with_app, need, keep=keep)
-    return dataclasses.replace(entry, decision=dataclasses.replace(entry.decision, coverage=coverage))
-
-
-def _excess(home: Home, entry: Entry, need: Need) -> list[str]:
-    return _coverage.excess(entry, need, _coverage.of_approval(home, entry, need))
+def _excess(entry: Entry, need: Need) -> list[str]:
+    return _coverage.excess(entry, need.with_row_rule(entry), _coverage.of_approval(entry))
 
 
 def _new(home: Home, request: SiteRequest, scope: Scope, now_s: float) -> Entry:
-    older = dataclasses.replace(scope, row_rule=None)
-    if scope.row_rule and (decision := store.read_decision(home, older)) and decision.verdict != "approved":
-        scope = older  # a rejection outlasts the loss of its study's file
+    unstated = dataclasses.replace(scope, row_rule=None)
+    if scope.row_rule and (decision := store.read_decision(home, unstated)) and decision.verdict != "approved":
+        scope = unstated  # a rejection holds under any row rule, and outlasts the loss of its study's file
     return Entry(
         scope=scope,
         study=request.study,
@@ -293,10 +254,10 @@ def _as_requested(entry: Entry, request: SiteRequest, standing: Standing, gaps: 
 
 def _with_findings(home: Home, entry: Entry, request: SiteRequest, need: Need, now_s: float) -> Entry:
     """Add whether the request exceeds the study's approval, and which related studies hold it."""
-    is_exceeded = entry.own_state(now_s) == "approved" and _excess(home, entry, need)
+    is_exceeded = entry.own_state(now_s) == "approved" and _excess(entry, need)
     notes = Notes(
         gaps=sorted(need.items),
-        dataset_id=need.coverage.dataset_id or "",
+        dataset_id=need.coverage.dataset_id,
         path=need.coverage.path,
         app=request.app_digest,
         files=_binding.files_digest(home),
@@ -318,7 +279,7 @@ def _with_findings(home: Home, entry: Entry, request: SiteRequest, need: Need, n
 def _personalisation(request: SiteRequest) -> str:
     training = request.job.training if request.job else None
     table = training.get("personalisation") if isinstance(training, dict) else None
-    return str(table.get("method", ""))[:MAX_NAME_CHARS] if isinstance(table, dict) else ""
+    return str(table.get("method", ""))[: _bundle.MAX_NAME_CHARS] if isinstance(table, dict) else ""
 
 
 def _save(home: Home, known: Entry | None, entry: Entry, bundle: bytes) -> None:

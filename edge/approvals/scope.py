@@ -44,7 +44,7 @@ class Scope:
     min_cell: int | None = None
     """The lowest ``analysis.min_cell``; ``None`` if the request is not part of a fit."""
     row_rule: Literal["terms"] | None = None
-    """Set under any policy if the rules of ``fl.data._row_rule`` can differ. A study that 0.3.0 stored has none."""
+    """Set under any policy if the rules of ``fl.data._row_rule`` can differ. See ``_coverage.Need.with_row_rule``."""
     base: Mapping[str, Any] | None = None
     """The digest, files and chat templates of the base model that the run sends, if any."""
 

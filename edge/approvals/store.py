@@ -13,7 +13,7 @@
     datasets.json                 the identities of the datasets (``_identity``)
     settled.json                  when the owner settled each removed dataset (``_removed``)
     ended-runs.json               the runs that no longer wait (``_waiting``)
-    deciders/DIGEST.json          who decided; separate, because 0.3.0 takes a decision with a new key for damaged
+    deciders/DIGEST.json          who decided
 
 Every file is written atomically, so only decisions take a lock. Undecided studies are limited in number and
 size. When a limit is reached, new studies are turned away. A recent study's id never passes to another, so that the
@@ -33,7 +33,7 @@ from pathlib import Path
 from typing import Literal
 
 from edge.approvals import _holds, _relation
-from edge.approvals._records import Coverage, Notes
+from edge.approvals._records import LOST, Coverage, Notes
 from edge.approvals.scope import ID_LENGTH, Scope
 from edge.home import Home
 from fl.config._records import as_record
@@ -75,17 +75,16 @@ class Decision:
     verdict: Verdict
     at_s: float
     until_s: float = 0.0
-    """The Unix time at which an approval expires. An integer marks an approval that is void without its coverage.
+    """The Unix time at which an approval expires. An integer marks that the owner's key also signs the coverage.
 
-    Releases up to 0.4.0 wrote a float, and verify either. The signature includes the type, so that deleting a new
-    approval's coverage cannot turn it into an old approval."""
+    The signature includes the type, so that nobody can remove that mark, and then edit or delete the coverage."""
     reason: str = ""
     signature: str = ""
     """An approval's signature by the policy key, in hexadecimal."""
     by: str = ""
-    """Who decided; empty for a decision of an earlier release."""
+    """Who decided, if that is recorded."""
     coverage: Coverage | None = None
-    """What an approval covers; ``None`` if an earlier release stored it."""
+    """What an approval covers. Without it, an approval admits no request; see ``edge.upgrade``."""
     coverage_signature: str = ""
 
     def signed(self, scope: Scope, key: Identity) -> Decision:
@@ -257,10 +256,7 @@ def write_decision(home: Home, scope: Scope, decision: Decision) -> None:
     """
     if decision.verdict == "rejected" and _was_approved(home, scope):
         _write(_decision_path(home, scope).with_suffix(".approved"), b"")
-    if decision.verdict == "approved" and decision.coverage is None:
-        gaps = frozenset(gap for entry in _read_all(home, [_study_path(home, scope)]) for gap in entry.notes.gaps)
-        decision = dataclasses.replace(decision, coverage=Coverage(gaps=gaps, dataset_id=None))
-    _write_coverage(home, scope, decision)
+    write_coverage(home, scope, decision)
     fields = {key: getattr(decision, key) for key in ("verdict", "at_s", "until_s", "reason", "signature")}
     _write(_decision_path(home, scope), json.dumps(fields, indent=1).encode())
     _delete_outdated(home, scope, decision)
@@ -281,7 +277,7 @@ def read_decision(home: Home, scope: Scope) -> Decision | None:
     if coverage is None and isinstance(decision.until_s, int):
         if _read_verdict(home, scope) != decision:  # the owner has just replaced both files
             return read_decision(home, scope)
-        coverage = Coverage(dataset_id="lost")
+        coverage = LOST
     return dataclasses.replace(decision, coverage=coverage)
 
 
@@ -321,7 +317,7 @@ def bundle_path(home: Home, digest: str) -> Path:
 
 def _read_coverage(home: Home, scope: Scope, decision: Decision) -> Coverage | None:
     with contextlib.suppress(*_DAMAGED, SignatureError, ConfigError):
-        fields = json.loads(_coverage_path(home, scope, decision).read_bytes())
+        fields = json.loads(coverage_path(home, scope, decision).read_bytes())
         coverage = Coverage.from_json(fields)
         if isinstance(decision.until_s, int) and (key := pinned_key(home)):
             signature = bytes.fromhex(fields["signature"])
@@ -331,10 +327,11 @@ def _read_coverage(home: Home, scope: Scope, decision: Decision) -> Coverage | N
     return None
 
 
-def _write_coverage(home: Home, scope: Scope, decision: Decision) -> None:
+def write_coverage(home: Home, scope: Scope, decision: Decision) -> None:
+    """Store what an approval covers; raises ``StorageError``."""
     if decision.coverage:
         fields = decision.coverage.to_json() | {"signature": decision.coverage_signature}
-        _write(_coverage_path(home, scope, decision), json.dumps(fields, indent=1).encode())
+        _write(coverage_path(home, scope, decision), json.dumps(fields, indent=1).encode())
 
 
 def _read_shown(home: Home, scope: Scope) -> Coverage | None:
@@ -352,7 +349,7 @@ def _delete_outdated(home: Home, scope: Scope, decision: Decision) -> None:
     paths = {_shown_path(home, scope), *home.approvals.glob(f"coverage/{scope.digest}-*.json")}
     if decision.verdict == "approved":
         paths.add(_remembered_path(home, scope))
-    for path in paths - {_coverage_path(home, scope, decision)}:
+    for path in paths - {coverage_path(home, scope, decision)}:
         with contextlib.suppress(OSError):
             path.unlink()
 
@@ -389,7 +386,6 @@ def _forget(home: Home, scope: Scope) -> None:
 def _encode(entry: Entry) -> bytes:
     fields = {
         "scope": json.loads(entry.scope.text),
-        # Only here do earlier releases ignore an unknown key.
         "study": dataclasses.asdict(entry.study) | {"site_notes": dataclasses.asdict(entry.notes)},
         **{key: getattr(entry, key) for key in ("name", "standing", "gaps", "first_s")},
     }
@@ -410,8 +406,8 @@ def _decision_path(home: Home, scope: Scope) -> Path:
     return home.approvals / "decisions" / f"{scope.digest}.json"
 
 
-def _coverage_path(home: Home, scope: Scope, decision: Decision) -> Path:
-    """Has the decision's time, so that the previous approval keeps its coverage until it is replaced."""
+def coverage_path(home: Home, scope: Scope, decision: Decision) -> Path:
+    """Return a coverage's file. It has the decision's time, so that an approval keeps it until it is replaced."""
     return home.approvals / "coverage" / f"{scope.digest}-{decision.at_s!r}.json"
 
 
@@ -430,7 +426,7 @@ def _decider_path(home: Home, scope: Scope) -> Path:
 def _read_decider(home: Home, scope: Scope, decision: Decision) -> str:
     with contextlib.suppress(OSError, ValueError, TypeError, KeyError):
         decider = json.loads(_decider_path(home, scope).read_bytes())
-        if decider["at_s"] == decision.at_s:  # an earlier release replaces only the decision
+        if decider["at_s"] == decision.at_s:  # the file is written after the decision, so it can be stale
             return str(decider["by"])
     return ""
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from edge.commands.options import HomeOption, home_of
+from edge.commands.options import HomeOption, home_of, upgraded_home_of
 from fl import console
 from fl.commands._options import AsJson
 from fl.commands._output import print_rows
@@ -97,6 +97,6 @@ def list_users(home: HomeOption = None, as_json: AsJson = False) -> None:
 
 
 def _enrolled(option: Path | None) -> Home:
-    home = home_of(option)
+    home = upgraded_home_of(option)
     home.site()  # so that a mistyped --home is an error
     return home

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
-from edge.commands.options import HomeOption, KeyOption, home_of
+from edge.commands.options import HomeOption, KeyOption, home_of, upgraded_home_of
 from fl import console
 from fl.commands._options import AsJson, PasswordFile
 from fl.commands._output import print_rows
@@ -94,7 +94,7 @@ def add(
         "population": population,
         "task": {setting: value for setting, value in task.items() if value} or None,
     }
-    state, signer, proposes = home_of(home), owner_files.read_key(key, password_file), accept
+    state, signer, proposes = upgraded_home_of(home), owner_files.read_key(key, password_file), accept
     with contextlib.nullcontext() if accept else contextlib.suppress(FLError):  # only a proposal needs a valid policy
         proposes |= reloading.current(state.policy).controls_selections
     _identity.notice(state)
@@ -243,7 +243,7 @@ def remove(
     from edge.approvals import _identity
     from edge.datasets import dataset_edits
 
-    state = home_of(home)
+    state = upgraded_home_of(home)
     affected = _approvals_on(state, name)
     remaining = dataset_edits.remove(state, name, key=owner_files.read_key(key, password_file))
     _identity.notice(state)
@@ -271,7 +271,7 @@ def _rename(
     from edge.approvals import _identity
     from edge.datasets import dataset_edits
 
-    state = home_of(home)
+    state = upgraded_home_of(home)
     affected = _approvals_on(state, name)
     dataset_edits._rename(state, name, new_name, owner_files.read_key(key, password_file))
     _identity.notice(state)

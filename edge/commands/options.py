@@ -8,6 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
+from fl import console
+
 if TYPE_CHECKING:
     from edge.home import Home
 
@@ -30,3 +32,12 @@ def home_of(option: Path | None) -> Home:
     from edge.home import DEFAULT_HOME, Home
 
     return Home(option or Path(os.environ.get("FEDFLEET_SITE_HOME") or DEFAULT_HOME))
+
+
+def upgraded_home_of(option: Path | None) -> Home:
+    """Return the state directory for a command that reads approvals, or edits the datasets that they are bound to."""
+    from edge import upgrade
+
+    home = home_of(option)
+    upgrade.before_command(home, console.say)
+    return home

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from edge.commands.options import HomeOption, home_of
+from edge.commands.options import HomeOption, upgraded_home_of
 from fl import console
 from fl.commands._options import AsJson, PasswordFile
 from fl.errors import ConfigError
@@ -40,7 +40,7 @@ def list_studies(
     ] = False,
 ) -> None:
     """List the studies that reached this site, pending ones first."""
-    from edge.approvals import _waiting, review, store
+    from edge.approvals import _code, _waiting, store
     from edge.approvals._summary import study_summary
 
     site, policy = _open(home)
@@ -76,7 +76,7 @@ def list_studies(
         for study in studies
     ]
     columns = ["id", "state", "project", "submitter", "dataset", "code", "purpose"]
-    console.print_table(columns, [[review.visible(cell) for cell in row] for row in rows])
+    console.print_table(columns, [[_code.visible(cell) for cell in row] for row in rows])
 
 
 @app.command()
@@ -249,7 +249,7 @@ def _describe_state(study: StudySummary) -> str:
 def _open(option: Path | None) -> tuple[Home, Policy]:
     from fl.policy.loader import Policy
 
-    home: Home = home_of(option)
+    home: Home = upgraded_home_of(option)
     home.site()  # so that a mistyped --home is an error instead of an empty list
     return home, Policy.from_file(home.policy)
 
@@ -284,7 +284,7 @@ def _print_decision(home: Home, policy: Policy, entry: Entry, *, as_json: bool) 
 
 
 def _print_lines(lines: Iterable[str]) -> None:
-    from edge.approvals.review import visible
+    from edge.approvals._code import visible
 
     sys.stdout.writelines(visible(line).rstrip(" ") + "\n" for line in lines)
 

@@ -1,4 +1,4 @@
-"""Marks removals in ``datasets.toml`` itself, where a signature protects them. Earlier releases ignore a comment."""
+"""Marks removals in ``datasets.toml`` itself, where a signature protects them. A mark is a comment."""
 
 from __future__ import annotations
 

@@ -145,8 +145,8 @@ EXPLANATIONS = {
     "unknown": "Produced by code other than fedfleet's built-in tasks. The site cannot verify what it sent, so treat "
     "it as unprotected.",
     "none": "Contains no statistic of the records: an initial model, a technical error, a checksum, or the "
-    "confirmation that the data fits the study, which reveals that no row has a value that the study forbids. Up to "
-    "fedfleet 0.2.0, errors and warnings about the data were also counted here.",
+    "confirmation that the data fits the study, which reveals that no row has a value that the study forbids. If an "
+    "entry has no study's ID, it may also contain errors and warnings about the data.",
 }
 """What each protection means, for a reader who is not an engineer."""
 

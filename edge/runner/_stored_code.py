@@ -8,7 +8,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from edge.approvals import review, store
+from edge.approvals import _code, store
 from edge.home import Home
 from edge.runner._requirements_review import stored_app
 from edge.runner.wheelhouse.supply import Supply
@@ -36,7 +36,7 @@ def unpacked(home: Home, study: str, task: str) -> Iterator[Path]:
     site = home.site()
     with tempfile.TemporaryDirectory(prefix="fedfleet-code-") as work:
         directory = Path(work, "code")
-        plugins.write_files(review.read_code(home, entry.scope.app), directory)
+        plugins.write_files(_code.read_code(home, entry.scope.app), directory)
         supply = Supply(site.wheelhouse, Path(work, "packages"), site.wheelhouse_mib, say=lambda _: None)
         if packages := supply.directory(stored_app(home, entry), lambda: None):
             sys.path.append(str(packages))

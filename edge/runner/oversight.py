@@ -259,9 +259,9 @@ class Oversight:
         assert self._admission
         if self._request.job is None:
             return None
-        dataset, budget = self._admission.dataset.name, self._admission.access.budget
+        dataset = self._admission.dataset.name
         job, name = self._request.job, self._request.study.run
-        return site_state.for_task(self._home, dataset, budget, job, self._task.message_id, configs, name)
+        return site_state.for_task(self._home, dataset, job, self._task.message_id, configs, name)
 
     def work_directory(self, step: RunStep) -> WorkDirectory | None:
         """Return an admitted task's work directory, if it can use one; raises ``StorageError``."""

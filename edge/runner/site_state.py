@@ -19,7 +19,6 @@ from typing import TYPE_CHECKING
 
 from edge.home import Home
 from edge.runner.task_state import TaskState
-from fl.privacy.ledger import answer_path, ledger_path
 from fl.protocol.operations import privacy_terms
 from fl.worker import error_feedback
 from fl.worker.state_store import ANSWER, DirectoryStore, run_key
@@ -47,9 +46,9 @@ SWEEP_INTERVAL_S = 3600.0
 
 
 def for_task(
-    home: Home, dataset: str, budget: str, job: Job, message_id: str, configs: Mapping[str, bytes], name: str = ""
+    home: Home, dataset: str, job: Job, message_id: str, configs: Mapping[str, bytes], name: str = ""
 ) -> TaskState:
-    """Return the state of an admitted task of a run file, and move its files from where earlier releases kept them."""
+    """Return the state of an admitted task of a run file."""
     from fl.flower import records  # not at the top, because the owner's commands do not need Flower
     from fl.flower.wire import messages
 
@@ -63,23 +62,12 @@ def for_task(
     runs = {part.run for part in (ref, rounding) if part}
     if ref and name and store.read(name_key := f"{run_key(ref.run)}/{NAME}") is None:
         store.write(name_key, [name.encode(errors="replace")])
-    if rounding:
-        key = error_feedback.previous_key(rounding)
-        _adopt(home.path / "runs" / error_feedback.DIRECTORY / key, store, key)
     if isinstance(terms, Mapping) and "run" in terms and job.request.phase != "secagg":
-        runs.add(run := str(terms["run"]))
-        with contextlib.suppress(UnicodeError):
-            _adopt(answer_path(ledger_path(home.secagg, budget), run), store, f"{run_key(run)}/{ANSWER}")
+        runs.add(str(terms["run"]))
     for run in runs:
         with contextlib.suppress(OSError):  # postpones the expiry
             os.utime(store.path / run_key(run))
     return TaskState(store, frozenset(map(run_key, runs)), ref, rounding)
-
-
-def _adopt(old: Path, store: DirectoryStore, key: str) -> None:
-    with contextlib.suppress(OSError), old.open("rb") as file:
-        store.write(key, iter(lambda: file.read(1 << 20), b""))
-        old.unlink()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -132,7 +120,6 @@ class Sweeper:
         """Sweep once an hour."""
         if time.monotonic() >= self._sweep_at:
             self._sweep_at = time.monotonic() + SWEEP_INTERVAL_S
-            error_feedback.sweep(self._home.path / "runs" / error_feedback.DIRECTORY)
             versions = {stored.path: stored.versions for stored in stored_runs(self._home.path)}
             for path in self._home.site_state.glob("*/*"):
                 with contextlib.suppress(OSError):

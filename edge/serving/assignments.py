@@ -84,7 +84,7 @@ class Assignments:
                 again_after_s = await self._fetch()
             except LostError:
                 continue
-            except RefusedError as err:  # an older centre answers UNIMPLEMENTED; it reconnects when it is upgraded
+            except RefusedError as err:  # asking again on the same connection would get the same answer
                 log.info("the centre offers this site no releases: %s", printable(err.message, MAX_REASON_CHARS))
                 failed_on = connection
             else:

@@ -4,7 +4,7 @@
 
     PROJECT@ALIAS/rollout.json    ``Rollout``; written before the model directory changes, which is derived from it
     PROJECT@ALIAS/monitor.json    ``Monitoring``; written every few seconds
-    PROJECT@ALIAS/schema.json     ``_SchemaChange``; not in ``rollout.json``, because 0.2.0 refuses unknown keys there
+    PROJECT@ALIAS/schema.json     ``_SchemaChange``
     PROJECT@ALIAS/request.*       empty files, through which the owner's commands reach the running link
 """
 

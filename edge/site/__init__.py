@@ -15,7 +15,7 @@ import shutil
 import sys
 from collections.abc import Callable, Iterator
 
-from edge import supernode
+from edge import supernode, upgrade
 from edge._shell import join_command
 from edge.enrolment import first_policy
 from edge.home import PRIVATE_LOG, TASKS_LOG, Home, SiteFile
@@ -75,7 +75,7 @@ def run(home: Home, *, say: Callable[[str], None], log: CombinedLog | None = Non
     Raises:
         BusyError: If another process is running this site.
         ConfigError: If the site is not enrolled, or a file is invalid.
-        ProcessError: If a process keeps failing.
+        ProcessError: If a process keeps failing, or the state directory cannot be upgraded.
         StorageError: If the state directory cannot be written.
     """
     site = home.site()
@@ -90,11 +90,13 @@ def run(home: Home, *, say: Callable[[str], None], log: CombinedLog | None = Non
             log.poll()  # a process's last events come before the report of its exit
             log.say(f"{site.id}: {line}", level="warning")
 
-    with Lock(home.path / "lock", hint="another process runs this site") as lock:
+    with Lock(home.lock, hint="another process runs this site") as lock:
         restored = [*restore_modes(home.keys), *restore_modes(home.secagg)]
-        prepare(home)
         if log is not None:
             log.fields = {"site": site.id}
+        upgrade.before_start(home, lock, lambda line: say(f"{site.id}: {line}"))
+        prepare(home)
+        if log is not None:
             site_log.follow(log, home)
         if keys := sorted(path.name for path in restored if path.suffix == ".key"):
             warn(f"made keys private again that their group could read and write: {', '.join(keys)}")

@@ -41,7 +41,7 @@ def notify(home: Home) -> None:
 
 
 def request(home: Home, process: str) -> bool:
-    """Ask ``fl site run`` to stop a process. Return ``False`` if it cannot: it is too old, or the disk is full."""
+    """Ask ``fl site run`` to stop a process. Return ``False`` if it cannot: it does not listen, or the disk is full."""
     if datagrams.has_receiver(socket_path(home)):
         with contextlib.suppress(OSError):
             marker(home, process).touch(0o600)

@@ -9,7 +9,6 @@ for the run).
 
 from __future__ import annotations
 
-import dataclasses
 import hmac
 import json
 from collections.abc import MutableMapping
@@ -42,10 +41,6 @@ def site_of(context: Context) -> Site:
     config = context.node_config
     data_dir = config.get("data-dir")
     access = DataAccess.decode(str(config["data-access"])) if "data-access" in config else DataAccess()
-    if config.get("fedfleet-row-rule") == "terms":
-        access = dataclasses.replace(access, row_rule="terms")
-    if config.get("fedfleet-intervals"):
-        access = dataclasses.replace(access, approved_intervals=True)
     return Site(
         id=str(config.get("site", f"node-{context.node_id}")),
         data_dir=Path(str(data_dir)) if data_dir else None,

@@ -17,8 +17,6 @@ import dataclasses
 import itertools
 import mmap
 import re
-import shutil
-import time
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
@@ -32,18 +30,11 @@ from fl.updates.half_precision import HalfArrays, narrow, widen
 from fl.worker.state_store import Content, DirectoryStore, StateStore, run_key
 
 DIRECTORY = "rounding"
-"""Holds the error files where there is no state store, and at sites of earlier releases."""
+"""Holds the error files where there is no state store."""
 RETENTION_S = 8 * 86_400.0
 """How long the error files of an idle run are kept: the longest time that a round can stay open."""
 FILE = re.compile(r"[0-9]+\.safetensors")
 MISSING = "the rounding error of its previous update is missing or damaged, so it is not added to the next update"
-
-
-def sweep(directory: Path) -> None:
-    """In a directory that holds only error files, delete those of runs that have been idle for ``RETENTION_S``."""
-    for run in directory.glob("*"):
-        if run.stat().st_mtime < time.time() - RETENTION_S:
-            shutil.rmtree(run, ignore_errors=True)
 
 
 def previous_key(rounding: Rounding) -> str:

@@ -152,8 +152,6 @@ class PrivateSite:
         """Build the reply for a stored answer: the model update and its metrics, or the answer to the query."""
         head, _, integers = answer.partition(b"\n")
         num_examples, side = json.loads(head)
-        if isinstance(side, int):  # stored by an earlier release
-            side = {private_sum.EVALUATED: side / num_examples}
         grid = self.terms.grid(len(integers) // 4, sites=1)
         total = noise.decode(np.frombuffer(integers, "<u4").astype(np.uint32), grid)
         if isinstance(operation, RunQuery):

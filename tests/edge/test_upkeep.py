@@ -19,7 +19,7 @@ from fl.errors import NotNowError
 from fl.link import certificates, report
 from fl.privacy.cost import rho_of
 from fl.privacy.ledger import FILE, Charge, Ledger
-from tests.support.approvals import POLICY, a_home, a_request, ask, task_bundle
+from tests.support.approvals import POLICY, a_home, a_request, ask, store_decision, task_bundle
 from tests.support.link.world import until, world
 
 DAY_S = 86_400
@@ -31,7 +31,7 @@ def approve(home, *, age_days, days_left, idle_days=0):
     (entry,) = store.entries(home)
     now_s = time.time()
     decision = store.Decision(verdict="approved", at_s=now_s - age_days * DAY_S, until_s=now_s + days_left * DAY_S)
-    store.write_decision(home, entry.scope, decision)
+    store_decision(home, entry, decision)
     store.touch(home, entry.scope, now_s - idle_days * DAY_S)
     return entry.id
 

@@ -1,9 +1,11 @@
 """A site with approvals enabled, and the requests and bundles that reach it."""
 
+import dataclasses
 import hashlib
 import json
 
-from edge.approvals import decide
+from edge.approvals import decide, store
+from edge.approvals._records import Coverage
 from edge.datasets import Dataset
 from edge.home import Home
 from edge.request import SiteRequest
@@ -63,3 +65,12 @@ def an_app_request(bundle, **run_config):
 
 def ask(home, request, gaps=(GAP,), dataset="heart", **options):
     return decide(home, Policy.from_file(home.policy), request, Dataset(name=dataset, path=home.path), gaps, **options)
+
+
+def store_decision(home, entry, decision):
+    """Store a decision with any times. An approval covers the study's last request."""
+    if decision.verdict == "approved":
+        notes = entry.notes
+        coverage = Coverage(gaps=frozenset(notes.gaps), dataset_id=notes.dataset_id, path=notes.path)
+        decision = dataclasses.replace(decision, coverage=coverage)
+    store.write_decision(home, entry.scope, decision)

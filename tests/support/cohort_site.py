@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from edge import datasets
+from edge import datasets, upgrade
 from edge.admission import admit
 from edge.approvals import store
 from fl import cli
@@ -59,6 +59,7 @@ class CohortSite:
         self.capsys = capsys
         self.owner = None
         self.key = ()
+        self.is_stopped = False
         self.add()
 
     def fl(self, *arguments, status=0):
@@ -95,6 +96,9 @@ class CohortSite:
             datasets.sign(self.home.datasets, self.owner.key)
 
     def ask(self, task, **options):
+        if self.is_stopped:
+            upgrade.run(self.home, print)
+            self.is_stopped = False
         request = a_request(CHECK, task, **options)
         return admit(self.home, self.home.site(), Policy.from_file(self.home.policy), request).approval
 
@@ -117,7 +121,8 @@ class CohortSite:
         return [entry.id for entry in store.pending(self.home)]
 
     def as_released(self):
-        """Rewrite ``approvals/`` as release 0.4.0 stores it."""
+        """Rewrite ``approvals/`` as release 0.4.0 stores it. The next command or request upgrades it."""
+        self.is_stopped = True
         approvals = self.home.approvals
         for name in ("coverage", "remembered"):
             shutil.rmtree(approvals / name, ignore_errors=True)

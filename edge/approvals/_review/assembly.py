@@ -101,7 +101,7 @@ def build(
             if not is_printable:
                 body.append(counts.details(people))
         findings = [
-            *history.unconfirmed(home, entry, need),
+            *history.unconfirmed(entry, need),
             *checks.warnings,
             *counts.refusals(people, is_printable=is_printable),
         ]

@@ -18,7 +18,7 @@ _CODE = re.compile(r"(\.(py[iwx]?|pth|ipynb|(ba)?sh|r|jl|js|sql|c|cc|cpp|cu|h|hp
 
 
 def section(code: Mapping[str, Any], *, blocked: str = "") -> Section:
-    """Return the files, signatures, changes and source, from the result of ``review.code``.
+    """Return the files, signatures, changes and source, from the result of ``_code.code``.
 
     ``blocked`` is a rejected or revoked study that has the same code.
     """

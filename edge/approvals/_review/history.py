@@ -53,11 +53,11 @@ def _describe(entry: Entry, other: Entry, policy: Policy) -> str:
     return " ".join(sentences)
 
 
-def unconfirmed(home: Home, entry: Entry, need: _coverage.Need) -> Iterator[Statement]:
+def unconfirmed(entry: Entry, need: _coverage.Need) -> Iterator[Statement]:
     """Yield why an approved study is pending again."""
     if not entry.unconfirmed:
         return
-    covered = _coverage.of_approval(home, entry, need)
+    covered = _coverage.of_approval(entry)
     if not _coverage.is_same_dataset(entry, need, covered):
         yield warning(f"This study's approval no longer applies, because {_coverage.OTHER_DATASET}.")
     if gaps := need.beyond(covered):

@@ -76,7 +76,6 @@ def _main_request(
         columns=None if access.columns is None else (*access.columns, *(scope.columns or ())),
         approved_analysis=task.kind if isinstance(task, Analysis) else None,
         approved_selections=True,
-        row_rule=scope.row_rule,
     )
     split = load(Holdout, scope.holdout or {}).as_split()
     site = Site("review", dataset.path, task=dataset.task, split=split, access=access)

@@ -1,11 +1,11 @@
 """A kind of analysis that the policy does not list waits for the owner, whose approval covers that kind."""
 
-import time
 
 import pytest
 
 from edge.admission import admit
-from edge.approvals import decisions, review, store
+from edge.approvals import _review, decisions, store
+from edge.approvals._review import terminal
 from fl import cli
 from fl.errors import NotNowError
 from fl.policy.loader import Policy
@@ -22,6 +22,10 @@ OTHERS = (Ping(), RunQuery(query={"kind": "evaluation"}))
 def approved_kind(home, operation, task=TREES, **options):
     request = a_request(operation.request(round=0, attempt=1, seed=1), task, **options)
     return admit(home, home.site(), Policy.from_file(home.policy), request).access.approved_analysis
+
+
+def review_text(home, entry):
+    return "\n".join(terminal.lines(_review.build(home, Policy.from_file(home.policy), entry).sections))
 
 
 def approve_all(home):
@@ -63,10 +67,10 @@ def test_the_owner_sees_what_an_unlisted_kind_discloses_and_approves_only_that_s
             approved_kind(home, operation)
     approved_kind(home, Ping())  # does not hide the pending study
     (entry,) = store.pending(home)
-    shown = "\n".join(review.describe(review.summary(entry, Policy.from_file(home.policy), time.time())))
+    shown = review_text(home, entry)
     assert "| gbdt is not in analyses.allow; the centre would receive histograms of every tree node" in shown
     (listed,) = (other for other in store.entries(home) if other.name == "glm")
-    assert "Sends: sums of products" in "\n".join(review.describe(review.summary(listed, Policy(), time.time())))
+    assert "Sends: sums of products" in review_text(home, listed)
     approve_all(home)
     assert [approved_kind(home, operation) for operation in (CHECK, FIT, *OTHERS)] == ["gbdt"] * 4
     with pytest.raises(NotNowError):

@@ -6,11 +6,10 @@ import shutil
 
 import pytest
 
-from edge.approvals import _binding, _identity, decisions, store
+from edge.approvals import _identity, store
 from edge.home import Home
 from fl.errors import RefusedError
 from fl.policy.analyses import DISCLOSES
-from fl.policy.loader import Policy
 from tests.support.approvals import a_request, ask
 from tests.support.cohort_site import GLM, STUDY, TRAINING, CohortSite, write_cohort
 
@@ -162,20 +161,15 @@ def test_a_released_approval_does_not_gain_the_gaps_that_it_has_already_overridd
     assert site.wait(GLM) == study
 
 
-@pytest.mark.parametrize("is_restricted", [False, True])
-def test_a_study_that_an_earlier_release_stored_from_a_probe_can_be_approved_at_once(site, is_restricted):
+def test_a_study_that_an_earlier_release_stored_from_a_probe_must_be_shown_before_its_approval(site):
     study = site.wait(GLM)
     entry = store.find(site.home, study)
     store.update(site.home, dataclasses.replace(entry, gaps=tuple(gap for gap in entry.gaps if "analyses" not in gap)))
     site.as_released()
-    arguments = site.home, Policy.from_file(site.home.policy), store.find(site.home, study), "2999-01-01"
-    if is_restricted:
-        site.withdraw_column("crp")
-        with pytest.raises(_binding.ChangedError, match="the column crp"):
-            decisions.approve(*arguments, accept_risk=True)
-    else:
-        decisions.approve(*arguments, accept_risk=True)
-        assert site.ask(GLM).is_approved
+    site.approve(study, status=2)
+    site.review(study)
+    site.approve(study)
+    assert site.ask(GLM).is_approved
 
 
 def test_without_evidence_only_a_released_approval_that_overrides_something_needs_confirming(site):

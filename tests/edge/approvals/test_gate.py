@@ -6,7 +6,8 @@ import time
 import pytest
 
 from edge.approvals import decisions, keep_for_review, pending, store
-from edge.approvals.gate import is_signed, scope_of
+from edge.approvals._bundle import is_signed
+from edge.approvals.gate import scope_of
 from fl.config import to_dict
 from fl.errors import NotNowError, RefusedError, StorageError
 from fl.policy.loader import Policy

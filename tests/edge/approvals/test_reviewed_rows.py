@@ -7,13 +7,14 @@ import types
 import pytest
 
 from edge.admission import admit
-from edge.approvals import _people, decisions, review, store
+from edge.approvals import _coverage, _people, decisions, store
+from edge.approvals._summary import study_summary
 from fl.data import _row_rule
 from fl.errors import ConfigError, NotNowError, RefusedError
 from fl.flower.node import site_of
 from fl.policy.loader import Policy
 from fl.protocol.operations import CheckData
-from tests.support.approvals import a_home, a_request
+from tests.support.approvals import a_home, a_request, store_decision
 
 pytestmark = pytest.mark.guarantee
 
@@ -54,7 +55,7 @@ def stored_by_0_3_0(home, verdict, valid_s=1000):
     store._study_path(home, entry.scope).unlink()
     entry = dataclasses.replace(entry, scope=dataclasses.replace(entry.scope, row_rule=None))
     store.update(home, entry)
-    store.write_decision(home, entry.scope, store.Decision(verdict=verdict, at_s=1, until_s=time.time() + valid_s))
+    store_decision(home, entry, store.Decision(verdict=verdict, at_s=1, until_s=time.time() + valid_s))
     return entry
 
 
@@ -92,7 +93,7 @@ def test_a_new_approval_covers_both_rules_and_the_review_counts_both(home):
     assert groups["the study"] == {"used": 106, "dropped": 2}
     expected = {"used": 104, "dropped": 4, "other rows used than an earlier analysis": 2}
     assert groups["the study, if all incomplete rows are dropped"] == expected
-    assert "rows without lab or rx are used" in " ".join(review.describe(review.summary(entry, policy, 0)))
+    assert "rows without lab or rx are used" in study_summary(entry, policy, 0).row_rule
     decisions.approve(home, policy, entry, "2999-01-01", accept_risk=True)
     assert admitted_rule(home, GLM) == "terms"
 
@@ -101,11 +102,22 @@ def test_a_study_for_which_the_rules_agree_keeps_its_id(home):
     assert "row_rule" not in submit(home, GLM | {"formula": "age ~ log(lab)"}).scope.text
 
 
-def test_an_older_approval_keeps_the_old_rule(home):
+def test_an_approval_under_the_old_rule_keeps_its_record_and_must_be_confirmed(home):
     entry = stored_by_0_3_0(home, "approved")
-    assert admitted_rule(home, GLM) == "columns"
-    assert counts(home, entry)["the study"] == {"used": 104, "dropped": 4}
-    assert not store.pending(home)
+    policy = Policy.from_file(home.policy)
+    decision = store.read_decision(home, entry.scope)
+    (listed,) = _coverage.entries(home, policy)
+    assert listed.unconfirmed == ("the fit also uses rows without lab or rx, where the formula's terms are defined",)
+    assert submit(home, GLM).id == entry.id
+    assert [pending.id for pending in store.pending(home)] == [entry.id]
+    assert store.read_decision(home, entry.scope) == decision
+    assert counts(home, entry)["the study"] == {"used": 106, "dropped": 2}
+
+    with pytest.raises(ConfigError, match="also uses rows without lab or rx"):
+        decisions.approve(home, policy, entry, "2999-01-01", accept_risk=True)
+    shown = _coverage.of_study(home, policy, entry).coverage.token
+    decisions.approve(home, policy, entry, "2999-01-01", accept_risk=True, reviewed=shown)
+    assert admitted_rule(home, GLM) == "terms"
 
 
 def test_an_expired_older_approval_is_requested_with_the_new_rule(home):

@@ -15,7 +15,7 @@ from fl.tasks.base import Site
 from fl.tasks.builtin.tabular import Tabular
 from fl.tasks.interface.training import TrainingConfig
 from fl.worker.worker import Worker
-from tests.support.approvals import POLICY, a_home, a_request
+from tests.support.approvals import POLICY, a_home, a_request, store_decision
 
 pytestmark = pytest.mark.guarantee
 
@@ -54,7 +54,7 @@ def wait(*args, **fields):
 
 def decide(home, verdict="approved"):
     (entry,) = store.pending(home)
-    store.write_decision(home, entry.scope, store.Decision(verdict=verdict, at_s=0, until_s=4e9))
+    store_decision(home, entry, store.Decision(verdict=verdict, at_s=0, until_s=4e9))
     return entry.id
 
 

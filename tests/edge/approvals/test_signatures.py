@@ -8,7 +8,7 @@ import zipfile
 
 import pytest
 
-from edge.approvals import is_signed
+from edge.approvals._bundle import is_signed
 from fl import cli
 from fl.config.toml import read_toml
 from fl.flower import signing

@@ -3,9 +3,6 @@
 import json
 import logging
 import re
-import subprocess
-import sys
-from pathlib import Path
 
 import pytest
 
@@ -83,18 +80,6 @@ def test_a_read_only_user_reads_every_page_and_can_only_sign_out(http, home, cap
         assert re.findall(r'method="post" action="(.*?)"', shown.text) == ["/sign-out"]
     submit_form(http, page, "sign-out")
     assert not is_signed_in(http)
-
-
-def test_a_release_without_roles_accepts_only_the_users_who_may_decide(tmp_path):
-    home = a_home(tmp_path)
-    users.add(home, "Kari")
-    users.add(home, "Aud", read_only=True)
-    command = ["git", "show", "4733e675:edge/_console/users.py"]
-    released = subprocess.run(command, cwd=Path(__file__).parent, capture_output=True, text=True, check=False)
-    if released.returncode:
-        pytest.skip("this clone lacks the earlier release")
-    program = released.stdout + f"print(*(user.name for user in read_all(Home(Path({str(home.path)!r})))))"
-    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "Kari\n"
 
 
 def test_the_egress_log_has_each_added_and_removed_user(tmp_path):

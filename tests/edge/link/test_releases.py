@@ -470,16 +470,16 @@ def test_a_quarantine_stops_a_download_and_lifting_it_resumes(it):
     serving_v1(it, scenario)
 
 
-def test_an_older_centre_is_asked_for_releases_once_and_keeps_its_connection(tmp_path):
-    class OlderCentre(FleetCentre):
+def test_a_centre_that_refuses_to_list_releases_is_asked_once_and_keeps_its_connection(tmp_path):
+    class RefusingCentre(FleetCentre):
         calls_for_releases = 0
 
         async def Releases(self, request, context):
             self.calls_for_releases += 1
-            await context.abort(grpc.StatusCode.UNIMPLEMENTED, "Method not found!")
+            await context.abort(grpc.StatusCode.INVALID_ARGUMENT, "invalid request")
 
     async def scenario():
-        async with world(tmp_path, centre=OlderCentre(), start=False) as made:
+        async with world(tmp_path, centre=RefusingCentre(), start=False) as made:
             made.home.policy.write_text('[serving]\nmodels = ["production"]\n')
             async with link(made):
                 await until(lambda: made.centre.calls_for_releases)

@@ -19,7 +19,7 @@ from edge.status import _deliveries
 from fl.errors import ConfigError, NotNowError
 from fl.privacy.cost import rho_of
 from fl.privacy.ledger import FILE, Charge, Ledger
-from tests.support.approvals import POLICY, a_home, a_request, ask
+from tests.support.approvals import POLICY, a_home, a_request, ask, store_decision
 from tests.support.link.wires import Proxy
 from tests.support.post import PASSWORD, SECRET, TAKEN, Certificate, Webhook, mail_server, secret_file
 
@@ -60,7 +60,7 @@ class Site:
     def approve(self, entry, days_left):
         now_s = time.time()
         decision = store.Decision(verdict="approved", at_s=now_s - 300 * DAY_S, until_s=now_s + days_left * DAY_S)
-        store.write_decision(self.home, entry.scope, decision)
+        store_decision(self.home, entry, decision)
 
     def spend(self, run, share):
         self.ledger.charge(Charge(run=run, round=1, rho=share * rho_of(8.0, 1e-6), answers=1, terms="", question=""))

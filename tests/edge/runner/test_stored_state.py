@@ -1,4 +1,4 @@
-"""Site state in the state directory: what a task and its pod get, files of earlier releases, and retention."""
+"""Site state in the state directory: what a task and its pod get, and retention."""
 
 import json
 import os
@@ -38,12 +38,12 @@ def home(tmp_path):
     return Home(tmp_path / "home")
 
 
-def task_state(home, dataset="", budget="", privacy=None, name="", **fields):
+def task_state(home, dataset="", privacy=None, name="", **fields):
     job = records.Job(request=Train().request(round=2, attempt=1, seed=1, privacy=privacy), task={}, training={})
     messages.ensure_identity()
     message = Message(records.encode_job(job, None, **fields), 7, "train")
     objects = {key: piece.deflate() for key, piece in messages.split_message(message).objects.items()}
-    return site_state.for_task(home, dataset, budget, job, message.object_id, objects, name)
+    return site_state.for_task(home, dataset, job, message.object_id, objects, name)
 
 
 def train(home, rounds, run=RUN, dataset=""):
@@ -87,23 +87,13 @@ def test_an_upload_with_a_file_outside_the_run_changes_nothing(home, tmp_path, n
     assert not home.site_state.exists()
 
 
-def test_the_rounding_error_of_an_earlier_release_is_still_fed_back(home, tmp_path):
-    first, second = (Rounding(encoding="bfloat16", run=RUN, round=number, carries=number > 1) for number in (1, 2))
-    for directory in (home.path / "runs" / "rounding", tmp_path / "reference"):
-        ErrorFeedback(first, directory).compress(UPDATE)
-    sent = ErrorFeedback(second, task_state(home, rounding=second).store).compress(UPDATE).bits_P.tobytes()
-    assert sent == ErrorFeedback(second, tmp_path / "reference").compress(UPDATE).bits_P.tobytes()
-    assert sent != ErrorFeedback(first, tmp_path / "fresh").compress(UPDATE).bits_P.tobytes()
-
-
 @pytest.mark.parametrize("budget", ["", "adults"])
-@pytest.mark.parametrize("is_from_earlier_release", [False, True])
-def test_a_repeated_answer_spends_no_budget_in_a_new_pod(home, tmp_path, budget, is_from_earlier_release):
+def test_a_repeated_answer_spends_no_budget_in_a_new_pod(home, tmp_path, budget):
     ledger = Ledger(ledger_path(home.secagg, budget))
     payment = Charge(run=RUN, round=2, rho=0.1, answers=9, terms="", question="q")
 
     def charge_in_a_pod(answer):
-        state, file, pod = task_state(home, "heart", budget, {"run": RUN}), tmp_path / "transfer", tmp_path / "pod"
+        state, file, pod = task_state(home, "heart", {"run": RUN}), tmp_path / "transfer", tmp_path / "pod"
         state_files.pack(state, file)
         before = state_files.unpack(file, pod)
         ledger.answer_cache = StoredAnswers(DirectoryStore(pod))
@@ -112,7 +102,7 @@ def test_a_repeated_answer_spends_no_budget_in_a_new_pod(home, tmp_path, budget,
             state_files.keep(file, state)
         return sent
 
-    assert (ledger.charge(payment, b"first") if is_from_earlier_release else charge_in_a_pod(b"first")) == b"first"
+    assert charge_in_a_pod(b"first") == b"first"
     assert charge_in_a_pod(b"second") == b"first"
     assert ledger.read().runs[RUN].answers == 1
 

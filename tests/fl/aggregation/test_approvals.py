@@ -13,7 +13,7 @@ from fl.protocol.port import Failure, Reply
 from fl.workflows._kinds import engine_for
 from server.views.health import status
 from tests.support import control_planes, members
-from tests.support.approvals import a_home, a_request, ask
+from tests.support.approvals import a_home, a_request, ask, store_decision
 from tests.support.ingest import take_all
 from tests.support.rounds.hospitals import TASK, answer, write_tables
 from tests.support.rounds.simulator import SimulatedTime
@@ -60,7 +60,7 @@ class Federation:
         for name, decision in self.plans:
             if name == site and decision.at_s <= self.now_s:
                 for entry in store.entries(self.homes[site]):
-                    store.write_decision(self.homes[site], entry.scope, decision)
+                    store_decision(self.homes[site], entry, decision)
         try:
             return ask(self.homes[site], a_request(request, self.task, tables=self.config.to_dict()), now_s=self.now_s)
         except RefusedError as err:

@@ -1,7 +1,5 @@
 """16-bit updates: rounding, error feedback, and the uploaded file."""
 
-import os
-import time
 import tracemalloc
 
 import numpy as np
@@ -19,7 +17,6 @@ from fl.protocol.rounding import Rounding
 from fl.runfile import RunConfig
 from fl.updates import LocalUpdate, Quantise
 from fl.updates.half_precision import LARGEST, HalfArrays, narrow, widen
-from fl.worker import error_feedback
 from fl.worker.error_feedback import ErrorFeedback
 from simulations import simulate
 
@@ -82,10 +79,6 @@ def test_a_repeated_request_gets_the_same_update_and_foreign_or_damaged_errors_a
     assert sent(2, run="../another") == first
     next(tmp_path.glob("*/1.safetensors")).write_bytes(b"")
     assert sent(2) == first
-    old, new = tmp_path.iterdir()
-    os.utime(old, (0, time.time() - error_feedback.RETENTION_S - 1))
-    error_feedback.sweep(tmp_path)
-    assert list(tmp_path.iterdir()) == [new]
 
 
 @KINDS

@@ -1,4 +1,4 @@
-"""Reads the earlier versions of the owner's files from the egress log."""
+"""Reads from the egress log what the owner's policy and datasets file said in the past."""
 
 from __future__ import annotations
 
@@ -31,6 +31,7 @@ def _read(directory: Path, _size_bytes: int) -> tuple[Entry, ...]:
 
 
 def is_version_of(event: Entry, path: Path) -> bool:
+    """Whether an event records the text of this file."""
     return event["event"] == "policy" and event.get("file") == path.name and "text" in event
 
 

@@ -1,7 +1,10 @@
-"""Reconstructs the coverage of an approval that a release up to 0.4.0 stored without one.
+"""Derives the coverage of each approval that a release up to 0.4.0 stored without one.
 
 Such an approval waives the gaps that can be shown to predate it. Those releases overwrote a study's gaps at every
 request, so the evidence is the owner's files: as the egress log had them at the decision, or unchanged since then.
+
+The decision stays as it is, because it may be signed. Its expiry is a float, which tells the store that the owner's
+key has not signed the coverage. An approval of 0.5.0 or later that has lost its coverage never gets another one.
 """
 
 from __future__ import annotations
@@ -9,41 +12,90 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import datetime
-from collections.abc import Mapping, Sequence
+import hashlib
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 
 from edge import datasets
-from edge.approvals import _gaps, _identity, _logged
+from edge.approvals import _coverage, _gaps, _identity, logged_files, store
 from edge.approvals._records import Coverage
 from edge.approvals.store import Entry
 from edge.datasets import Dataset, _removals, dataset_edits
 from edge.egress.state import Entry as Event
 from edge.home import Home
 from fl.errors import FLError
+from fl.flower import signing
 from fl.policy.loader import Policy
 from fl.system import state_directory
+from fl.system._file_errors import writing
+from fl.system.files import write_atomic
 
 CLOCK_MARGIN_S = 1.0
 """A file system's times lag behind the clock, and some have only whole seconds."""
 
 
-def coverage(home: Home, entry: Entry, history: _identity.History, gaps: Sequence[str]) -> Coverage:
-    """Return what the study's approval covers. ``gaps`` are today's."""
+def without_coverage(home: Home) -> list[Entry]:
+    """Return the studies whose approval, expired or not, has no coverage yet."""
+    decided = [entry for entry in store.entries(home) if not entry.is_blocked]
+    return [entry for entry in decided if entry.decision and entry.decision.coverage is None]
+
+
+def upgrade(home: Home, say: Callable[[str], None]) -> None:
+    """Store the coverage of each approval that has none.
+
+    Raises:
+        FLError: If a file of the owner is invalid, which would hide evidence, or a file cannot be written.
+    """
+    entries = without_coverage(home)
+    if not entries:
+        return
+    policy = Policy.from_file(home.policy)
+    home.site()
+    datasets.declared(home)
+    _identity.observe(home)  # first, because a coverage names its dataset by a random id in that history
+    for entry in entries:
+        assert entry.decision
+        coverage = _derive(home, policy, _with_app(entry))
+        _copy_damaged_coverage(home, entry)
+        store.write_coverage(home, entry.scope, dataclasses.replace(entry.decision, coverage=coverage))
+    say("upgraded the approvals of an earlier release; fl site study list --unconfirmed lists any that need confirming")
+
+
+def _with_app(entry: Entry) -> Entry:
+    """Add the digest of the built-in tasks' bundle, which ``apps.allow`` may list, and those releases did not note."""
+    if entry.scope.app or entry.notes.app:
+        return entry
+    digest = hashlib.sha256(signing._task_bundle({})).hexdigest()
+    return dataclasses.replace(entry, notes=dataclasses.replace(entry.notes, app=digest))
+
+
+def _copy_damaged_coverage(home: Home, entry: Entry) -> None:
+    """This is the only file that the upgrade replaces. The study's next decision deletes it with its copy."""
     assert entry.decision
+    path = store.coverage_path(home, entry.scope, entry.decision)
+    with writing(path):
+        if path.exists():
+            write_atomic(path.with_suffix(".before-upgrade.json"), path.read_bytes())
+
+
+def _derive(home: Home, policy: Policy, entry: Entry) -> Coverage:
+    assert entry.decision
+    need = _coverage.of_study(home, policy, entry)
+    history = need.history
     at_s = entry.decision.at_s
-    events = _logged.events(home)
+    events = logged_files.events(home)
     position = _position(events, entry.id, at_s)
-    waived = set(entry.decision.coverage.gaps if entry.decision.coverage else ())
+    waived = set[str]()
     if entry.last_s <= at_s:  # no request has overwritten the gaps that the review showed
-        waived.update(_gaps.items(gap for gap in gaps if gap in entry.gaps))
+        waived.update(_gaps.items(gap for gap in need.gaps if gap in entry.gaps))
     identity = _identity.follow(history, entry.scope.dataset, None)
     with contextlib.suppress(FLError, LookupError):  # no evidence
         declared = _datasets_then(home, events[:position], at_s)
         dataset = (declared or {})[entry.scope.dataset] if entry.scope.dataset else Dataset(task=home.site().task)
         if dataset.name:
             identity = _successor(home, declared, dataset.name, events[position:], history)
-        policy = _policy_then(home, events[:position], at_s)
-        waived.update(_gaps.items(_gaps.of_study(home, policy, entry, dataset)))
+        policy_then = _policy_then(home, events[:position], at_s)
+        waived.update(_gaps.items(_gaps.of_study(home, policy_then, entry, dataset)))
     found = Coverage(gaps=frozenset(waived), removals=_removals.read(home))
     if identity is None or _may_have_been_removed(home, entry.scope.dataset, identity, history, at_s):
         return found
@@ -67,7 +119,7 @@ def _latest(events: Sequence[Event], path: Path) -> Event | None:
     for event in reversed(events):
         if event["event"] == "gap":  # a later version may be lost
             break
-        if _logged.is_version_of(event, path):
+        if logged_files.is_version_of(event, path):
             return event
     return None
 
@@ -83,14 +135,14 @@ def _policy_then(home: Home, events: Sequence[Event], at_s: float) -> Policy:
     if _is_unchanged(home.policy, at_s):
         return Policy.from_file(home.policy)
     if event := _latest(events, home.policy):
-        return _logged.policy_in(home, event)
+        return logged_files.policy_in(home, event)
     return Policy()  # restricts nothing, so that only the dataset's own restrictions count
 
 
 def _datasets_then(home: Home, events: Sequence[Event], at_s: float) -> Mapping[str, Dataset] | None:
     if _is_unchanged(home.datasets, at_s):
         return datasets.declared(home)
-    return _logged.datasets_in(home, _latest(events, home.datasets))
+    return logged_files.datasets_in(home, _latest(events, home.datasets))
 
 
 def _successor(

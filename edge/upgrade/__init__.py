@@ -1,0 +1,101 @@
+"""Upgrades a site's state directory from any earlier release. No other code of a site knows their formats.
+
+=============  ===========  ==============================================================================
+module         stored by    change
+=============  ===========  ==============================================================================
+``approvals``  up to 0.4.0  derives what each approval covers, and stores that beside the decision
+``run_state``  0.1.0        renames rounding errors and private answers into ``site-state/``
+``replies``    up to 0.4.0  withholds the unsent results that have no permit; the centre asks for them again
+=============  ===========  ==============================================================================
+
+The directory has no version number. Each step recognises its work from the files, and each file operation is atomic.
+So a killed upgrade continues, and so does one after the site has gone back to an earlier release in between.
+
+Release 0.5.0 opens the result as it is, so going back restores nothing and cannot undo a decision. No step writes a
+decision, a signed file, a ledger or the egress log. Files are only added or renamed, except as the modules state.
+
+The steps run under the site's lock, and are imported only if they have work, because they import Flower and the tasks.
+"""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from collections.abc import Callable
+
+from edge.home import Home
+from edge.upgrade import remains
+from fl.errors import BusyError, FLError, ProcessError
+from fl.system.files import Lock
+from fl.system.processes import python
+
+Say = Callable[[str], None]
+
+_NOT_UPGRADED = "the approvals of an earlier release are not upgraded"
+_UNCHECKED = f"{_NOT_UPGRADED}, so some may need confirming although they are shown as approved"
+
+
+def run(home: Home, say: Say) -> None:
+    """Perform all steps. The caller holds the site's lock.
+
+    An invalid file of the owner or a full disk postpones a step, because the site must still report that fault.
+
+    Raises:
+        StorageError: If a reply cannot be withheld.
+    """
+    if remains.has_unpermitted_replies(home):
+        from edge.upgrade import replies
+
+        replies.upgrade(home, say)
+    if remains.has_run_state(home):
+        from edge.upgrade import run_state
+
+        try:
+            run_state.upgrade(home, say)
+        except FLError as err:
+            say(f"the stored state of runs is not upgraded: {err.message}; correct that, and restart the site")
+    if remains.has_bare_approvals(home):
+        from edge.upgrade import approvals
+
+        try:
+            approvals.upgrade(home, say)
+        except FLError as err:
+            say(f"{_NOT_UPGRADED}, so their studies wait: {err.message}; correct that, and restart the site")
+
+
+def before_start(home: Home, lock: Lock, say: Say) -> None:
+    """Call ``run`` for ``fl site run``, in a child process, so that the supervisor does not keep its imports.
+
+    Raises:
+        ProcessError: If the upgrade fails.
+    """
+    if not (remains.has_unpermitted_replies(home) or remains.has_run_state(home) or remains.has_bare_approvals(home)):
+        return
+    # The child shares the lock, so that no site starts while it outlives a killed supervisor.
+    argv = python("edge.upgrade", str(home.path))
+    child = subprocess.run(argv, pass_fds=[lock.fileno()], capture_output=True, text=True, check=False)
+    for line in child.stdout.splitlines():
+        say(line)
+    if child.returncode:
+        cause = child.stderr.strip().rpartition("\n")[2] or f"exit status {child.returncode}"
+        raise ProcessError(f"cannot upgrade {home.path}: {cause}", hint="correct that, and start the site again")
+
+
+def before_command(home: Home, say: Say) -> None:
+    """Upgrade the approvals for an owner's command, or say why that is impossible. A revocation must still work."""
+    if not remains.has_bare_approvals(home):
+        return
+    from edge.upgrade import approvals
+
+    if not approvals.without_coverage(home):
+        return
+    if home.approvals.stat().st_uid != os.geteuid():  # the site could not replace another account's files
+        say(f"{_UNCHECKED}: {home.approvals} belongs to another account; run this command as the site's account")
+        return
+    try:
+        with Lock(home.lock):
+            approvals.upgrade(home, say)
+    except BusyError:
+        say(f"{_UNCHECKED}: the site is running; restart it with this release")
+    except FLError as err:
+        say(f"{_UNCHECKED}: {err.message}; correct that, and repeat this command")
