@@ -39,3 +39,9 @@ def pinned(path: str) -> str:
 def refuses_ambiguous_values(release: str) -> bool:
     """Whether a run that this release created refuses an ambiguous yes/no map. Before 0.3.0 it only warns."""
     return not release.startswith(("0.1.", "0.2."))
+
+
+def site_state_directory(current: Path) -> Path:
+    """Return where a simulation's journal has its sites' state. Release 0.1.0 kept the same files in ``rounding``."""
+    earlier = current.with_name("rounding")
+    return earlier if earlier.is_dir() else current

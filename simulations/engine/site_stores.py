@@ -11,10 +11,10 @@ from pathlib import Path
 
 from fl.aggregation.encoding import encoding_of, rounding_for
 from fl.aggregation.site_state import state_ref_for
+from fl.journal import upgrade
 from fl.journal.event_log import Journal
 from fl.protocol.port import Reply
 from fl.runfile import RunConfig
-from fl.worker import error_feedback
 from fl.worker.state_store import DirectoryStore, apply_changes
 from simulations.engine.work import Job, ReplyWithState
 
@@ -24,8 +24,7 @@ DIRECTORY = "site-state"
 
 def site_store(directory: Path, site: str) -> DirectoryStore:
     """Return a site's store in the directory of a simulation."""
-    released = directory / error_feedback.DIRECTORY  # where earlier releases kept the same files
-    return DirectoryStore((released if released.is_dir() else directory / DIRECTORY) / site, durable=False)
+    return DirectoryStore(upgrade.site_state_directory(directory / DIRECTORY) / site, durable=False)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

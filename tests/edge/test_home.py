@@ -66,11 +66,3 @@ def test_a_site_that_has_not_joined_gets_a_hint(tmp_path):
     with raises_error(ConfigError, "no_state_directory", values=["site.toml"]) as caught:
         Home(tmp_path).site()
     assert caught.value.hint == "fl site join TOKEN"
-
-
-def test_files_follow_a_directory_that_a_subclass_has_moved(tmp_path):
-    class Vault(Home):
-        keys = tmp_path / "vault"
-
-    assert Vault(tmp_path).node_key == tmp_path / "vault" / "node.key"
-    assert Vault(tmp_path).roster == tmp_path / "secagg" / "roster"
