@@ -14,9 +14,11 @@ import pytest
 
 from fl.config import _task_specs, to_dict
 from fl.flower import signing
+from fl.flower.apps.resume.object_graph import ObjectGraph
 from fl.journal import events
 from fl.privacy.terms import Terms
 from fl.tasks import create
+from tests.support import stored_states
 
 STORED = json.loads((Path(__file__).parent / "vectors" / "stored-names.json").read_text())
 
@@ -72,3 +74,13 @@ def test_the_apps_that_stored_bundles_name_exist(name):
 @pytest.mark.parametrize("module", ["edge.runner.pod_agent", "fl.serving.__main__"])
 def test_the_commands_of_pods_exist(module):
     assert importlib.util.find_spec(module)
+
+
+@pytest.mark.parametrize("release", ["9738fb56", "f28274a1"])
+def test_the_pickled_snapshot_of_a_flower_app_still_loads(release):
+    """Each release captured a changed list, its loop's results and a message."""
+    state = {"seen": []}
+    results, message = ObjectGraph(state).restore((stored_states.FOLDER / f"{release}.snapshot").read_bytes())
+    assert state == {"seen": [7]}
+    assert results.metrics["train", 1]["loss"] == 0.25
+    assert message.content["m"]["loss"] == 0.5

@@ -16,6 +16,7 @@ POSITION_FINGERPRINT = "older-release"
 _MODEL_OF_CENTRE = re.compile(r"(/[^\0]*)/(models/\d+\.safetensors|runs/[^/]+/(?:rounds/\d+|files)/[^\0]+)")
 _PINNED = "/."
 """A prefix that does not change the meaning of an absolute path, and that no earlier release wrote."""
+_MOVED_MODULES = {"fl.flower.apps.snapshots": "fl.flower.apps.resume.snapshots"}
 
 
 def model_path(stored: str, root: Path) -> Path:
@@ -45,3 +46,8 @@ def site_state_directory(current: Path) -> Path:
     """Return where a simulation's journal has its sites' state. Release 0.1.0 kept the same files in ``rounding``."""
     earlier = current.with_name("rounding")
     return earlier if earlier.is_dir() else current
+
+
+def pickled_module(stored: str) -> str:
+    """Return the current path of a module that a Flower app's snapshot names."""
+    return _MOVED_MODULES.get(stored, stored)

@@ -30,6 +30,7 @@ from flwr.serverapp import Grid
 
 from fl.flower.apps.grid import AppGrid
 from fl.flower.wire import app_messages
+from fl.journal import upgrade
 
 MAX_OBJECTS = 200_000
 MAX_PICKLED_BYTES = 1024**3
@@ -332,6 +333,9 @@ class _SnapshotUnpickler(pickle.Unpickler):
 
     def persistent_load(self, position: int) -> Any:
         return self._objects[position]
+
+    def find_class(self, module: str, name: str) -> Any:
+        return super().find_class(upgrade.pickled_module(module), name)
 
 
 class _Hasher:
