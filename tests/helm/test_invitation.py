@@ -220,7 +220,7 @@ def test_bad_input_creates_no_token_and_no_file(invite, here, centre):
     }.items():
         assert cause in invite(line, fails=True).err, line
     assert "no site a" in invite("old a --cluster k3s", command="rejoin", fails=True).err
-    assert "site.id" in invite("old a --cluster k3s", command="rename", fails=True).err
+    assert "--cluster" in invite("old a --cluster k3s", command="rename", fails=True).err
     assert [record.site for record in centre.registry.all()] == ["old"]
     assert centre.registry.events("old") == events
     assert sorted(os.listdir()) == ["images.yaml", "invitation-kept"]

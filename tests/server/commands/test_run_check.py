@@ -13,10 +13,10 @@ EXAMPLES = ROOT / "examples"
 
 
 @pytest.mark.parametrize("what", ["digits/run.toml", "own_task/run.toml", "own_strategy/run.toml", "flower_app"])
-@pytest.mark.parametrize("command", ["run", "sim"])
+@pytest.mark.parametrize("command", ["run check", "sim run --dry-run"])
 def test_valid_examples_pass_the_check(command, what, capsys, monkeypatch):
     monkeypatch.setattr("sys.path", [*__import__("sys").path])
-    assert cli.run([command, "check", str(EXAMPLES / what)]) == 0
+    assert cli.run([*command.split(), str(EXAMPLES / what)]) == 0
     assert " can be run: " in capsys.readouterr().out
 
 
@@ -29,10 +29,10 @@ def test_valid_examples_pass_the_check(command, what, capsys, monkeypatch):
         ('[task]\nname = "no_such_module:Wards"\n', "no_such_module"),
     ],
 )
-@pytest.mark.parametrize("command", ["run", "sim"])
+@pytest.mark.parametrize("command", ["run check", "sim run --dry-run"])
 def test_an_invalid_run_file_fails_with_the_cause(command, text, words, tmp_path, capsys):
     (tmp_path / "run.toml").write_text(text)
-    assert cli.run([command, "check", str(tmp_path / "run.toml"), "--json"]) == 2
+    assert cli.run([*command.split(), str(tmp_path / "run.toml"), "--json"]) == 2
     assert words in json.loads(capsys.readouterr().out)["error"]
 
 
