@@ -6,7 +6,7 @@ from pathlib import Path
 
 from fl.system.files import Lock
 
-REVISION = "0012"
+REVISION = "0013"
 """The latest schema revision in ``server/store/migrations/versions``."""
 
 

@@ -7,6 +7,7 @@ the store has lost, and would be imported as a run of the default project.
 from __future__ import annotations
 
 import contextlib
+import re
 import shutil
 from pathlib import Path
 
@@ -15,6 +16,9 @@ from sqlalchemy.orm import Session
 
 from fl.errors import JournalError
 from fl.journal.event_log import _SUBMITTING, EVENTS, load_state
+
+RUN_NAME = re.compile(r"\d{8}-\d{6}-.*")
+"""The name of a directory that a submission has created."""
 
 
 def mark(directory: Path) -> None:

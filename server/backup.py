@@ -4,7 +4,7 @@ A backup contains the store as a SQLite file (a SQLite online backup, or a singl
 ``server.toml``, the certificate authority, the gateway's key, the roster and its signing key, the models that have
 an alias, the released artifacts and uploaded weights. It can be restored into either database backend. Journals are
 large, so by default the backup only lists them.
-Included journals are read after the store (``fl.journal.snapshot``), so none is older than its run's rows.
+Included journals are read after the store (``fl.journal.snapshot``), so none is behind its run's rows.
 The log of a run whose journal is not included goes to ``run-logs/``, so that ``runs/`` can be copied back as a whole.
 A Flower app's secret seed and recorded replies are never included.
 
@@ -39,16 +39,15 @@ from fl.system._handles import open_descriptor
 from fl.system.files import storage_error, sync_directory, write_atomic
 from server import run_logs
 from server.home import Home
-from server.store import Store, _upgrade, copying, releases
+from server.store import Store, copying, releases
 from server.store.backends import Backend, Postgres, select_backend
 from server.store.database import REVISION
+from server.store.migrations import backups, schema
 
 log = logging.getLogger(__name__)
 
 FORMAT = 2
-"""Format 2 adds ``runs/``. A backup without journals is still written as format 1."""
-_LAST_FORMAT_1_REVISION = "0005"
-"""Releases with a store up to this revision refuse format 2, but unpack the ``runs/`` of a format 1 backup."""
+"""Format 2 adds ``runs/``. A backup without journals has format 1."""
 METADATA, STORE = "backup.json", "store.db"
 INCLUDED = ("server.toml", "ca", "gateway", "secagg", "models")
 """Files and directories that are copied unchanged."""
@@ -72,7 +71,7 @@ class Listed:
 
 
 def write(home: Home, file: Path, *, journals: Journals = "none") -> list[Listed]:
-    """Write a backup. The centre may be running. An older store keeps its revision, so its release can restore it.
+    """Write a backup. The centre may be running. The store is not migrated, so that the backup is a way back.
 
     Args:
         home: The centre's state directory.
@@ -99,7 +98,7 @@ def write(home: Home, file: Path, *, journals: Journals = "none") -> list[Listed
                 revision = _copy_store(backend, copy)
                 listed = _journals(home.runs, journals)
                 facts = {
-                    "format": 1 if journals == "none" or revision <= _LAST_FORMAT_1_REVISION else FORMAT,
+                    "format": backups.format_for(revision, 1 if journals == "none" else FORMAT),
                     "includes_journals": journals != "none",
                     "fedfleet": __version__,
                     "step": revision,
@@ -169,6 +168,8 @@ def restore(
     try:
         with _opened(file) as tar:
             _extract(tar, part.resolve(), file)
+        if not (part / STORE).is_file():
+            raise ConfigError(f"{file} has no {STORE}", hint="restore a file that fl server backup wrote")
         (part / METADATA).unlink()
         staged = Home(part)
         if settings is not None:
@@ -183,7 +184,7 @@ def restore(
         _sync_tree(part)
         if isinstance(backend, Postgres):
             with contextlib.closing(Store(backend, as_is=True)) as store:
-                copying._check_empty(store)  # before a migration, because it may be the store of an older centre
+                copying._check_empty(store)  # before a migration, because it may be the store of another centre
             with contextlib.closing(Store(part / STORE)) as copied, contextlib.closing(Store(backend)) as store:
                 copying.copy(copied, store)
             for file_of_store in part.glob(f"{STORE}*"):
@@ -216,10 +217,6 @@ def read(file: Path) -> Mapping[str, Any]:
             raise ConfigError(
                 f"{file} is not a backup of a centre", hint="create one with fl server backup FILE"
             ) from err
-    if facts.get("store", STORE) != STORE:
-        raise ConfigError(
-            f"{file} contains a pg_dump dump instead of {STORE}", hint="restore it with the version that wrote it"
-        )
     if int(str(facts["format"])) > FORMAT or str(facts["step"]) > REVISION:
         raise ConfigError(f"{file} was written by fedfleet {facts['fedfleet']}", hint="install that version or later")
     return facts
@@ -266,7 +263,7 @@ def _extract(tar: tarfile.TarFile, directory: Path, file: Path, *, only: Contain
 def _copy_store(backend: Backend, copy: Path) -> str:
     """Copy the store without migrating it, and return its revision."""
     with contextlib.closing(Store(backend, upgrade=False, as_is=True)) as store, store.read() as session:
-        _upgrade.write_copy(backend, session.connection(), copy)
+        schema.write_copy(backend, session.connection(), copy)
     with contextlib.closing(Store(copy, as_is=True)) as copied:
         return str(copied.revision())
 

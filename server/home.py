@@ -30,7 +30,7 @@ from fl import config as configs
 from fl.errors import ConfigError, UnreachableError
 from fl.system.files import write_atomic
 from fl.system.portable import socket_name
-from server.settings.server import ControlConfig as ControlConfig  # programs import these from here
+from server.settings.server import ControlConfig as ControlConfig
 from server.settings.server import EnrolmentConfig as EnrolmentConfig
 from server.settings.server import ServerConfig
 from server.settings.server import StoreConfig as StoreConfig
@@ -194,10 +194,10 @@ class Home:
 
         Args:
             config: The configuration, if it is already loaded or not written yet.
-            as_is: Do not migrate an older store; see ``Store``.
+            as_is: Do not migrate the store; see ``Store``.
 
         Raises:
-            BusyError: If the store needs a migration while an older centre is running.
+            BusyError: If the store needs a migration while a centre of another revision is running.
             ConfigError: If the state directory is not initialised, or the store's URL is invalid.
             StorageError: If the store cannot be opened.
         """

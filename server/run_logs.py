@@ -3,14 +3,13 @@
 The log is in the run's journal (``fl.journal.run_log``). Two other places can have lines that the journal lacks:
 
 * ``run-logs/NAME/``, where a restore puts the logs of the journals that were not in the backup;
-* SuperLink's database, for a run of an earlier release, or if the state directory is mounted ``noexec`` so that Flower
-  starts ServerApps without fedfleet's launcher. ``import_from_superlink`` copies these to the journals.
+* SuperLink's database, for a run without a stored log. If the state directory is mounted ``noexec``, Flower starts
+  ServerApps without fedfleet's launcher, and each start of the centre copies their lines to the journals.
 """
 
 from __future__ import annotations
 
 import contextlib
-import logging
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -24,8 +23,6 @@ from fl.system._file_errors import reading
 from fl.system.logs import log_rotation
 from server.flower.runs import JOURNAL_KEY
 from server.home import Home
-
-log = logging.getLogger(__name__)
 
 
 def run_names(home: Home) -> list[str]:
@@ -66,14 +63,19 @@ def read(home: Home, name: str, *, after_us: int = 0, flower_runs: Sequence[int]
     return lines + [line for line in _in_superlink(home, name, attempts) if line.at_us > max(after_us, stored_us)]
 
 
-def import_from_superlink(home: Home) -> None:
-    """Copy the logs that only SuperLink has to their journals. Failures are logged, and a later call tries again."""
-    try:
-        for name, attempts in flower_runs_by_name(home).items():
-            if (home.runs / name).is_dir() and not is_stored(home, name):
-                run_log.replace(home.runs / name, read(home, name, flower_runs=attempts))
-    except StorageError as err:
-        log.warning("cannot copy the logs of earlier runs from SuperLink: %s", err.message)
+def import_from_superlink(home: Home) -> list[str]:
+    """Copy the logs that only SuperLink has to their journals, and return the runs that have no directory for them.
+
+    Raises:
+        StorageError: If a log cannot be read or written.
+    """
+    without_directory = []
+    for name, attempts in flower_runs_by_name(home).items():
+        if not (home.runs / name).is_dir():
+            without_directory.append(name)
+        elif not is_stored(home, name):
+            run_log.replace(home.runs / name, read(home, name, flower_runs=attempts))
+    return without_directory
 
 
 def flower_runs_by_name(home: Home) -> dict[str, list[int]]:

@@ -44,12 +44,13 @@ from server.notifications.notifier import Notifier
 from server.pipelines.executor import Executor
 from server.registry.registrar import Registrar
 from server.retention.worker import RetentionWorker
-from server.scheduler import model_cards, recover, summaries, traces, uploaded_tasks
+from server.scheduler import recover, traces, uploaded_tasks
 from server.scheduler.loop import Controller
 from server.settings.control_plane import ControlPlaneConfig
 from server.store import Store
 from server.store.backends import Postgres
 from server.store.database import wait_for_store
+from server.store.migrations import backfills
 from server.views.forecast.recorder import ForecastRecorder
 from server.views.site import site_status
 from server.views.site.history_recorder import Recorder
@@ -89,11 +90,12 @@ def run(home: Home) -> None:
         executor.recover()
         for name in recover.adopt(services.store, home.runs):
             log.info("adopted run %s, which was missing from the store", name)
-        model_cards.backfill(services.store, home.runs)
         uploaded_tasks._log_refusals(home)
         with _liveness.long_step("wait for the other processes"):
             while home._starting.exists():  # clients take an answer to mean that the whole centre is up
                 stopped.wait(0.05)
+        with _liveness.long_step("migration"):  # only now, because SuperLink may have migrated its own database
+            backfills.run_before_scheduler(services.store, home)
         _liveness.expect_main_loop()
         earlier = _read_previous(home.path / CONTROL)
         listening = stack.enter_context(_listen(config.control.listen, again=earlier.get("port")))
@@ -130,7 +132,7 @@ def run(home: Home) -> None:
             ),
             "notifications": notifier.run,
             "retention": retention.run,
-            "summaries": lambda ended: summaries.rebuild(services.store, home.runs, ended),
+            "backfills": lambda ended: backfills.run_in_background(services.store, home, ended),
             "history": Recorder(services.store, is_standby=home._standby.exists).run,
             "forecasts": ForecastRecorder(services.store, config.prices).run,
         }

@@ -8,12 +8,12 @@ together share a notification. The decision depends only on the audit log, so it
 from __future__ import annotations
 
 import json
-from typing import Any
 
 from sqlalchemy import ColumnElement, and_, func, select
 from sqlalchemy.orm import Session
 
 from server.settings.notify import Kind
+from server.store.migrations.audit_rows import started_drifting
 from server.store.releases import SITE_FAILURES
 from server.store.tables import Audit, Rollout
 from server.views.model.serving_status import command, name_of
@@ -56,8 +56,8 @@ def describe(session: Session, row: Audit) -> tuple[Kind | None, str, str]:
                 return None, "", ""  # the halt that follows names the site and its reason
             summary = f"{name}: site {row.who} {SITE_FAILURES[facts['state']]}{reason}"
         case _:
-            known = {feature for after in earlier for feature in _started(json.loads(after or "{}"))}
-            inputs = [feature for feature in _started(facts) if feature not in known]
+            known = {feature for after in earlier for feature in started_drifting(json.loads(after or "{}"))}
+            inputs = [feature for feature in started_drifting(facts) if feature not in known]
             summary, is_repeated = f"{name}: drift at site {row.who} in {', '.join(inputs)}", not inputs
             is_repeated |= len(known) >= _MAX_INPUTS
     first_sites = select(Audit.who).where(recent).group_by(Audit.who).order_by(func.min(Audit.number)).limit(MAX_SITES)
@@ -66,11 +66,6 @@ def describe(session: Session, row: Audit) -> tuple[Kind | None, str, str]:
         return None, "", ""
     is_last = len(notified) == MAX_SITES - 1 and not earlier
     return kind, summary + ("; further sites are not notified for a day" if is_last else ""), action
-
-
-def _started(facts: dict[str, Any]) -> list[str]:
-    """Return the inputs that started to drift in the same report as an event's. Before 0.3.0, one event had all."""
-    return list(facts.get("started", facts["inputs"]))
 
 
 def _is_in_canary_phase(session: Session, row: Audit, project: str, alias: str, number: int) -> bool:

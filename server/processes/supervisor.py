@@ -80,8 +80,11 @@ def _start(
     group.on_hang = functools.partial(_hangs.record, home)
     run_log.rotation()  # an invalid setting would otherwise crash each ServerApp
     portable.raise_open_file_limit()  # the gateway has a socket for each site, and a ServerApp maps each update
-    _make_links_relative(home)
-    run_logs.import_from_superlink(home)
+    if run_logs.is_noexec(home):
+        try:
+            run_logs.import_from_superlink(home)
+        except StorageError as err:
+            say(f"cannot copy the runs' logs from SuperLink to their journals: {err.message}")
     keys = home.superlink / "keys"
     home.superlink.mkdir(mode=0o700, exist_ok=True)
     home._standby.unlink(missing_ok=True)
@@ -167,17 +170,6 @@ def _environment(home: Home) -> dict[str, str]:
     return processes.environment(home=home.superlink / "flower", extra=state_directory.environment(home.root))
 
 
-def _make_links_relative(home: Home) -> None:
-    """Replace the absolute links from Flower runs to their files, which earlier releases created."""
-    for link in home.run_folders.iterdir() if home.run_folders.is_dir() else ():
-        if link.is_symlink() and (target := link.readlink()).is_absolute():
-            part = link.with_suffix(".part")
-            with contextlib.suppress(OSError):  # on a full disk, the old link still identifies its run
-                part.unlink(missing_ok=True)
-                part.symlink_to(Path("..", "..", *target.parts[-3:]))
-                part.replace(link)
-
-
 def start_control_plane(group: Group, home: Home) -> None:
     """Start the control plane in a process group, which restarts it at the same address if it exits or hangs."""
     home.control.mkdir(mode=0o700, exist_ok=True)
@@ -226,10 +218,9 @@ class ExecutorWatch:
 
     Args:
         group: The executor's process group, which restarts it.
-        control: Unused. The watch reads SuperLink's database, which is next to the executor's log.
     """
 
-    def __init__(self, group: Group, control: Control | None = None) -> None:
+    def __init__(self, group: Group) -> None:
         self._group = group
         self._checked_at = 0.0
         self._pending_s: dict[int, float] = {}

@@ -6,7 +6,7 @@ get ``RECONNECT_S`` to reconnect, and their state is unknown meanwhile.
 
 from __future__ import annotations
 
-from sqlalchemy import func, select, update
+from sqlalchemy import update
 from sqlalchemy.orm import Session
 
 from fl.link import waits
@@ -22,17 +22,12 @@ GATEWAY_DOWN_AFTER_S = 30.0
 """Age of the heartbeat at which the gateway counts as down."""
 RECONNECT_S = 90.0
 """Time for the sites to reconnect after the centre was down: three times a link's default maximum backoff."""
-UPGRADE_S = 3600.0
-"""The longest silence that is attributed to an upgrade from a release without a heartbeat."""
 
 
 def record_heartbeat(session: Session, now_s: float, *, is_first: bool) -> None:
     """Store the gateway's heartbeat, and mark the sites that were silent while it was running as offline."""
     row = session.get(GatewayHeartbeat, 1)
-    if row is None:  # the earlier releases stored no heartbeat, but ran at least until the latest contact
-        last_s = max(session.scalar(select(func.max(Site.seen_s))) or now_s, now_s - UPGRADE_S)
-        _mark_silent_sites(session, last_s)
-        session.execute(update(Site).values(holds_until_s=0.0).execution_options(synchronize_session=False))
+    if row is None:
         session.add(GatewayHeartbeat(number=1, started_s=now_s, at_s=now_s))
         return
     was_clock_set_back = now_s < row.at_s

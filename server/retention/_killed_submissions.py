@@ -6,7 +6,6 @@ The store does not know such a directory, and a repeated submission gets a new o
 from __future__ import annotations
 
 import contextlib
-import re
 from pathlib import Path
 
 from sqlalchemy import select
@@ -17,17 +16,13 @@ from server.home import Home
 from server.store import Store
 from server.store.tables import Run
 
-_RUN_NAME = re.compile(r"\d{8}-\d{6}-.*")
-_BEFORE_FIRST_EVENT = re.compile(r"rounds|config\.json|environment\.json|\..+\.part")
-"""What ``Journal.create`` writes before ``events.jsonl``."""
-
 
 def remove_directories(store: Store, home: Home, now_s: float) -> None:
     """Remove the abandoned directories, and the stale marks of stored runs."""
     with store.read() as session:
         known = set(session.scalars(select(Run.name)))
     for directory in home.runs.glob("*/"):
-        if not _RUN_NAME.fullmatch(directory.name):
+        if not _submitting.RUN_NAME.fullmatch(directory.name):
             continue
         with contextlib.suppress(FileNotFoundError):  # a submission that fails removes its own directory
             if directory.name in known:
@@ -39,8 +34,4 @@ def remove_directories(store: Store, home: Home, now_s: float) -> None:
 def _is_abandoned(directory: Path, now_s: float) -> bool:
     if directory.is_symlink() or directory.stat().st_mtime >= now_s - ABANDONED_AFTER_S:
         return False
-    if _submitting.is_marked(directory):
-        return True
-    # A submitter of an earlier release left no mark. Any other content may be a damaged journal.
-    contents = (path.relative_to(directory) for path in directory.rglob("*"))
-    return all(_BEFORE_FIRST_EVENT.fullmatch(str(path)) for path in contents)
+    return _submitting.is_marked(directory) or not any(directory.iterdir())  # killed before it wrote the mark

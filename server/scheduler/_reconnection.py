@@ -12,8 +12,7 @@ import logging
 import math
 from collections.abc import Callable, Collection
 
-from sqlalchemy import func, select
-from sqlalchemy.orm import Session
+from sqlalchemy import select
 
 from fl.aggregation._wait_rule import Availability, Requirement, Wait, decide
 from fl.errors import StorageError
@@ -32,8 +31,6 @@ log = logging.getLogger(__name__)
 
 RECENT_S = 60.0
 """A site that left this shortly before a stop or an interruption may have been part of it, as in ``fl up``."""
-LONG_DOWNTIME_S = 3600.0
-"""At most ``server.registry.presence.UPGRADE_S``, which this layer cannot import."""
 POLL_S = 0.5
 
 _KNOWN_SITES = select(Site.id, Site.seen_s, Site.changed_s, Site.disconnected_s).where(
@@ -42,20 +39,6 @@ _KNOWN_SITES = select(Site.id, Site.seen_s, Site.changed_s, Site.disconnected_s)
     ~_space.is_site_full(),
     select(GatewayHeartbeat).exists(),  # without a gateway, nothing records that a site has left
 )
-
-
-def _online_before_long_downtime(session: Session, now_s: float) -> set[str]:
-    """Return the sites of the latest contacts, if the gateway has just started after a long silence of all sites.
-
-    A release without a heartbeat left no record of its stop, so the gateway marks even these sites as offline.
-    """
-    started_s = session.scalar(select(GatewayHeartbeat.started_s)) or now_s
-    if now_s - started_s > RECENT_S:
-        return set()
-    last_s = session.scalar(select(func.max(Site.seen_s)).where(Site.seen_s < started_s))
-    if last_s is None or started_s - last_s < LONG_DOWNTIME_S:
-        return set()
-    return set(session.scalars(select(Site.id).where(Site.seen_s > last_s - RECENT_S)))
 
 
 class Reconnection:
@@ -80,7 +63,6 @@ class Reconnection:
                 for site in session.execute(_KNOWN_SITES)
                 if site.disconnected_s is None or site.disconnected_s > stopped_s - RECENT_S
             }
-            self._not_back |= _online_before_long_downtime(session, self._restart_s)
 
     def begin(self) -> None:
         """Count the wait from now, when the rest of the centre is up too."""

@@ -1,7 +1,7 @@
 """Start and track the Flower apps that have no journal, for the run controller. Their state is SuperLink's.
 
-These are the runs of earlier releases, and those of a centre whose state directory is mounted ``noexec``. If such an
-app's ServerApp crashes, the run fails, and ``fl run resume`` restarts it from the beginning.
+These are the runs that were submitted while the centre's state directory was mounted ``noexec``. If such an app's
+ServerApp crashes, the run fails, and ``fl run resume`` restarts it from the beginning.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ from fl.journal.event_log import load_state
 from fl.journal.events import RoundCommitted
 from fl.workflows import standardisation
 from server import journals
-from server.store import Store, _ancestry
+from server.store import _ancestry
 from server.store.model_files import origin_of
 from server.store.tables import Metric, Model, ModelResult, RoundReply, Run
 
@@ -55,29 +55,13 @@ def record(session: Session, run: Run, journal: Path, committed: RoundCommitted 
     session.flush()
 
 
-def backfill(store: Store, runs: Path) -> None:
-    """Complete the cards of the models that an earlier release registered. Called when the control plane starts."""
-    with store.read() as session:
-        training = list(session.scalars(select(Model.run).where(Model.provenance == "").distinct()))
-        is_query = (Run.state == "completed") & Run.config.contains('"measure": {')
-        queries = list(session.scalars(select(Run.number).where(is_query))) if training else []
-        is_unsearched = Model.parent_run.is_(None) & ~Model.provenance.contains(f'"{_ancestry.INITIAL_DIGEST}": ')
-        warm_started = select(Model.run).join(Run, Run.number == Model.run).where(_ancestry.IS_WARM_STARTED)
-        training += session.scalars(warm_started.where(is_unsearched).distinct())
-    # The queries come first, so that an interrupted backfill is repeated.
-    for number in (*queries, *training):
-        with store.write() as session:
-            run = session.get_one(Run, number)
-            record(session, run, runs / run.name)
-
-
 def _record_parent(session: Session, run: Run, journal: Path) -> None:
     orphans = session.scalars(select(Model).where(Model.run == run.number, Model.parent_run.is_(None))).all()
     if not orphans or not _ancestry.initial_path(run):
         return
     digest = _ancestry.initial_digest(session, run)
     if not digest and not _ancestry.parent_on_card(session, run):
-        # Earlier releases did not hash a file on the centre's host. Round 0 is its copy, unless the header differs.
+        # An imported journal has no audit record with the digest. Round 0 is a copy, unless the header differs.
         with contextlib.suppress(FLError):
             initialised = load_state(journal).initialised
             digest = initialised.digest if initialised else ""

@@ -130,7 +130,7 @@ def _register_round(
 def _next_number(session: Session, models: Path) -> int:
     """Return a number that no model has had, which the database alone does not guarantee.
 
-    A deleted model keeps its number. So does a file in ``models`` that was copied in after restoring an older backup.
+    A deleted model keeps its number. So does a file in ``models`` that was copied in after a restore.
     """
     number = 1 + max(session.scalar(select(func.max(table.number))) or 0 for table in (Model, DeletedModel))
     while (models / f"{number}.safetensors").exists():

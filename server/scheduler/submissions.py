@@ -131,7 +131,7 @@ def _offers(report_json: str, dataset: str, project: str) -> bool:
         report = from_json(report_json) if report_json else SiteReport()
     except (ValueError, RecursionError):
         report = SiteReport()
-    if report.datasets is None:  # an earlier release, or a site that has not reported yet
+    if report.datasets is None:  # the site has not reported yet
         return dataset in ("", DEFAULT_DATASET)
     return any(
         offer.name == (dataset or DEFAULT_DATASET)

@@ -54,7 +54,7 @@ def prepare(home: Home, journal: Path, project: str) -> None:
     Raises:
         ConfigError: If the code cannot be confined, or the grants cannot be read.
     """
-    # Apps of earlier releases have a bundle but no journal, and were never uploaded.
+    # An app without a journal has only its bundle, and is never an upload.
     app = AppRun.load(journal) if (journal / BUNDLE).exists() and (journal / "config.json").exists() else None
     is_app = app is not None and app.is_confined
     if not is_app and not (journal / uploads.FILE).exists():

@@ -13,7 +13,7 @@ from server.store.model_files import Origin, _deleted_origin_of, origin_in, orig
 from server.store.tables import Audit, Model, Round, Run
 
 INITIAL_DIGEST = "initial_digest"
-"""The key in ``Model.provenance``. It is absent if an earlier release registered the model."""
+"""The key in ``Model.provenance``. Only the model of a run with an initial model has it."""
 
 IS_WARM_STARTED = Run.config.contains('"initial_model": "', autoescape=True)
 

@@ -1,4 +1,4 @@
-"""The mark of a model whose weights were erased: the key ``erased`` in its provenance, which older releases ignore."""
+"""The mark of a model whose weights were erased: the key ``erased`` in its provenance."""
 
 from __future__ import annotations
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import sqlalchemy as sa
 
 from fl.errors import ConfigError
-from server.store import _upgrade
 from server.store.database import Store
+from server.store.migrations import schema
 from server.store.tables import Base
 
-BATCH_SIZE = _upgrade.BATCH_SIZE
+BATCH_SIZE = schema.BATCH_SIZE
 """Number of rows held in memory at a time."""
 
 
@@ -28,7 +28,7 @@ def copy(source: Store, target: Store) -> None:
     with source.read() as old, target.write() as new:
         _check_empty(target)
         for table in tables:
-            for rows in _upgrade.batches(source.place, old.connection(), table):
+            for rows in schema.batches(source.place, old.connection(), table):
                 new.execute(table.insert(), rows)
             number = table.autoincrement_column
             if number is not None and new.get_bind().dialect.name == "postgresql":

@@ -21,13 +21,13 @@ from sqlalchemy.orm import Session
 from fl.errors import ConfigError, StorageError
 from fl.system import _liveness
 from server._revision import REVISION as REVISION
-from server.store import _upgrade
 from server.store.backends import Backend, SqliteFile, Watch, options, translated_errors
+from server.store.migrations import schema
 from server.store.tables import Base
 
 log = logging.getLogger(__name__)
 
-MIGRATIONS = _upgrade.MIGRATIONS
+MIGRATIONS = schema.MIGRATIONS
 RETRY_S = 1.0
 SETUP_ERRORS = ("authentication", "password", "does not exist", "pg_hba.conf", "no such", "invalid", "certificate")
 """Words in connection errors that waiting does not fix. libpq gives connection errors no SQLSTATE."""
@@ -39,13 +39,13 @@ class Store:
     Args:
         place: The backend; a path means a SQLite file.
         upgrade: Whether to migrate the schema to the latest revision.
-        as_is: Open an older schema without migrating it, to copy it or to append to its audit log.
+        as_is: Open any supported revision without migrating it, to copy it or to append to its audit log.
         directories: The state directories that a centre with this store locks; by default that of a SQLite file.
             A migration first copies the store to ``store-REVISION.db`` in the first one, if there is any.
 
     Raises:
-        BusyError: If the store needs a migration while an older centre is running.
-        ConfigError: If the database is not a store, or its schema is newer or, without ``upgrade``, older.
+        BusyError: If the store needs a migration while a centre of another revision is running.
+        ConfigError: If the database is not a store, or its schema is newer or, without ``upgrade``, needs a migration.
         StorageError: If it cannot be opened, or copied before a migration.
     """
 
@@ -119,7 +119,7 @@ class Store:
     def revision(self) -> str | None:
         """Return the schema revision; ``None`` for an empty database."""
         with translated_errors(self.place), self.engine.connect() as connection:
-            return _upgrade.revision_of(connection)
+            return schema.revision_of(connection)
 
     @contextmanager
     def _session(self, *, writes: bool) -> Iterator[Session]:
@@ -147,31 +147,14 @@ class Store:
                 f"{self.place.words} has schema revision {found}, but this fl supports only up to {REVISION}",
                 hint="install the newer fedfleet that wrote it",
             )
-        if as_is and found not in (None, "0001"):  # which has no audit log, and was never released
+        if as_is and schema.has_audit_log(found):
             return
         if not upgrade:
             raise ConfigError(
                 f"{self.place.words} has schema revision {found or 0}, but this fl needs {REVISION}",
                 hint="use the fedfleet that wrote it, or start the centre once with this one",
             )
-        self._migrate(directories)
-
-    def _migrate(self, directories: Sequence[Path]) -> None:
-        engine = self.engine.execution_options(**options(self.place, writes=True), migrates=True)
-        with ExitStack() as locks, engine.begin() as connection:
-            found = _upgrade.revision_of(connection)  # a second process waits for the first, then finds nothing to do
-            if found is not None and found < REVISION and directories:
-                for directory in directories:
-                    locks.enter_context(_upgrade.without_older_centre(directory, found, REVISION))
-                _upgrade.keep_copy(self.place, connection, copy := directories[0] / f"store-{found}.db")
-                log.warning(
-                    "migrating the store from revision %s to %s; %s is a copy that the older release can open "
-                    "(see docs/how-to/back-up-and-restore.md)",
-                    found,
-                    REVISION,
-                    copy,
-                )
-            _upgrade.migrate(connection, "head")
+        schema.upgrade(self.place, self.engine, directories)
 
 
 def _is_outage(err: StorageError) -> bool:

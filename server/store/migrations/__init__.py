@@ -1,1 +1,5 @@
-"""Alembic migrations of the store's schema, which ``server.store.database`` applies when it opens a store."""
+"""Everything that knows what earlier releases stored at a centre.
+
+``schema`` copies a store and applies the Alembic revisions in ``versions``. ``backfills`` then completes what needs the
+state directory. ``settings``, ``audit_rows`` and ``backups`` serve what is never rewritten.
+"""

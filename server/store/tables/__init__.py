@@ -2,6 +2,7 @@
 
 from server.store.tables import _totals, _usage  # noqa: F401 (they add their tables to the schema)
 from server.store.tables.audit import Audit
+from server.store.tables.backfills import Backfill
 from server.store.tables.base import Base
 from server.store.tables.device_logins import DeviceLogin
 from server.store.tables.history import AvailabilityBucket, RoundBucket
@@ -30,6 +31,7 @@ __all__ = [
     "Alias",
     "Audit",
     "AvailabilityBucket",
+    "Backfill",
     "Base",
     "Certificate",
     "Counter",

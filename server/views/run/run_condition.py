@@ -13,7 +13,6 @@ from pydantic import TypeAdapter
 from fl.report.condition import Condition, Level, condition_of, remedy
 from fl.report.formatting import plural, progress
 from fl.report.summary import RunSummary
-from server.scheduler.summaries import is_current
 from server.store.tables import Run
 from server.views._advice import advise
 from server.views.run.waits import Waits
@@ -55,7 +54,7 @@ def of(run: Run, now_s: float, waits: Waits | None = None) -> RunCondition:
         words += f", {waits.words}"
         words += f"; {waits.delay.words}" if waits.delay else ""
     if run.state == "completed" and summary is None and run.lines:
-        words += "; missing sites were not recorded"  # see server.scheduler.summaries
+        words += "; missing sites were not recorded"  # its journal is gone
     return RunCondition(
         condition=condition.name,
         level=condition.level,
@@ -69,10 +68,7 @@ def of(run: Run, now_s: float, waits: Waits | None = None) -> RunCondition:
 
 def summary_of(run: Run) -> RunSummary | None:
     """Return the stored summary of a run; ``None`` before it starts, or if it has no journal."""
-    if not run.summary:
-        return None
-    summary = _SUMMARY.validate_json(run.summary)
-    return summary if is_current(run.summary) else dataclasses.replace(summary, missing_sites=summary.never_trained)
+    return _SUMMARY.validate_json(run.summary) if run.summary else None
 
 
 def _condition(run: Run, now_s: float, waits: Waits | None, summary: RunSummary | None) -> Condition:

@@ -18,10 +18,10 @@ from server.actions import _revocations
 from server.client import Client
 from server.home import Home
 from server.retention.worker import RetentionWorker
-from server.scheduler import model_cards, recover, studies
+from server.scheduler import recover, studies
 from server.store import _erased
 from server.store.tables import Audit, Model, Run
-from tests.support import control_planes, journals
+from tests.support import backfills, control_planes, journals
 from tests.support.control_planes import OPERATOR
 from tests.support.errors import raises_error
 from tests.support.journals import SimulatedSite
@@ -159,7 +159,7 @@ def test_a_downloaded_model_is_the_parent_also_on_the_card_of_a_released_version
         model = session.get_one(Model, 2)
         model.parent_run = model.parent_round = None
         model.provenance = json.dumps({"sites": {"berlin": 60, "lyon": 40}})
-    model_cards.backfill(centre.store, centre.home.runs)
+    backfills.upgrade(centre.store, centre.home)
     assert centre.parents(2) == [1]
     assert [child.model for child in centre.client.model_card("1").children] == [2]
     assert centre.uses(site="oslo") == {1: "trained", 2: "descendant"}

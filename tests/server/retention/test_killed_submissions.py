@@ -22,19 +22,6 @@ from tests.support import control_planes
 
 HOUR_S = 3600
 RUN_FILE = '[task]\nname = "digits"\n'
-KILLED_SUBMISSION = """
-import os, pathlib, signal, sys, tomllib
-from fl.runfile import RunConfig
-from server import journals
-
-def kill_before_rename(event, arguments):
-    if event == "os.rename" and os.path.basename(arguments[1]) == sys.argv[3]:
-        os.kill(os.getpid(), signal.SIGKILL)
-
-config = RunConfig.from_dict(tomllib.loads(sys.argv[2]))
-sys.addaudithook(kill_before_rename)
-journals.create(pathlib.Path(sys.argv[1]), config)
-"""
 APP = Path(__file__).parents[2] / "e2e" / "apps" / "retrying"
 KILLED_ACTION = """
 import os, pathlib, signal, sys
@@ -48,7 +35,16 @@ from server.store.audit import Actor
 
 home, kind, source, moment = Home(pathlib.Path(sys.argv[1])), *sys.argv[2:]
 runs = Actions(Registrar(home), EventHub()).runs
-event.listen(Session, moment, lambda *_: any(home.runs.iterdir()) and os.kill(os.getpid(), signal.SIGKILL))
+if moment.endswith("_commit"):
+    event.listen(Session, moment, lambda *_: any(home.runs.iterdir()) and os.kill(os.getpid(), signal.SIGKILL))
+else:  # just before the file of that name is created
+
+    def kill_before_file(name, arguments):
+        path = arguments[name == "os.rename"] if name in ("os.rename", "open") else ""
+        if str(path).startswith(str(home.runs)) and os.path.basename(path) == moment:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    sys.addaudithook(kill_before_file)
 actor = Actor(who="tester", via="cli")
 runs.submit_app(actor, pathlib.Path(source), {}) if kind == "app" else runs.submit(actor, source)
 """
@@ -67,9 +63,10 @@ def left_after(actions, age_s):
     return sorted(os.listdir(actions.home.runs))
 
 
-@pytest.mark.parametrize("file", ["config.json", "environment.json", "events.jsonl"])
+@pytest.mark.parametrize("file", ["submitting", "config.json", "environment.json", "events.jsonl"])
 def test_the_directory_of_a_killed_submission_is_removed_after_an_hour(actions, file):
-    done = subprocess.run([sys.executable, "-c", KILLED_SUBMISSION, actions.home.runs, RUN_FILE, file], timeout=120)
+    argv = [sys.executable, "-c", KILLED_ACTION, actions.home.path, "run", RUN_FILE, file]
+    done = subprocess.run(argv, timeout=120)
     assert done.returncode == -signal.SIGKILL
     assert len(left_after(actions, HOUR_S - 300)) == 1
     assert left_after(actions, HOUR_S + 1) == []

@@ -15,6 +15,7 @@ from server.store.tables import GatewayHeartbeat
 from server.views.run import queue, run_condition
 from server.views.run.waits import waits
 from tests.server.scheduler.test_suspended_runs import DAY_S, Fleet
+from tests.support import backfills
 from tests.support.play import ADA
 from tests.support.rounds.killed import Killed, model_after
 
@@ -216,7 +217,8 @@ def test_a_held_run_does_not_list_superlinks_runs_at_every_tick(centre):
 def test_a_run_waits_for_its_sites_after_a_long_upgrade_from_a_release_without_a_heartbeat(centre):
     with centre.store.write() as session:
         session.delete(session.get(GatewayHeartbeat, 1))
-        session.flush()
+    backfills.migrate_rows(centre.store)
+    with centre.store.write() as session:
         presence.record_heartbeat(session, centre.at_s + DAY_S, is_first=True)
     centre.restart()
     assert centre.held_for_s(centre.submit(rounds=3, min_online=2)) == RoundConfig().rejoin_s

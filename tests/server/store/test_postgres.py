@@ -8,9 +8,10 @@ import pytest
 from sqlalchemy import select, text
 
 from fl.errors import ConfigError, StorageError
-from server.store import Store, _upgrade, backends, copying, database
+from server.store import Store, backends, copying, database
 from server.store import postgres as driver
 from server.store.backends import from_url
+from server.store.migrations import schema
 from server.store.rows import bump_revision
 from server.store.tables import Revision
 from tests.support.postgres import PostgresServer
@@ -141,14 +142,14 @@ def test_a_migration_outlasts_the_deadlines_and_another_process_waits_for_it(
 def test_a_backup_outlasts_the_deadlines_and_a_failure_names_its_source(
     postgres, open_store, short_deadlines, tmp_path, monkeypatch
 ):
-    source, batches = open_store(postgres.database()), _upgrade.batches
+    source, batches = open_store(postgres.database()), schema.batches
     bump(source)
 
     def slow_batches(place, connection, table):
         connection.execute(text("SELECT pg_sleep(0.1)"))  # more than a second over all tables
         return batches(place, connection, table)
 
-    monkeypatch.setattr(_upgrade, "batches", slow_batches)
+    monkeypatch.setattr(schema, "batches", slow_batches)
     with contextlib.closing(Store(tmp_path / "a.db")) as target:
         copying.copy(source, target)
         assert revision(target) == 1
@@ -158,7 +159,7 @@ def test_a_backup_outlasts_the_deadlines_and_a_failure_names_its_source(
             hang.enter_context(postgres.frozen())
             return batches(place, connection, table)
 
-        monkeypatch.setattr(_upgrade, "batches", hung_batches)
+        monkeypatch.setattr(schema, "batches", hung_batches)
         with pytest.raises(StorageError, match=r"cannot use PostgreSQL .*no response"):
             copying.copy(source, target)
 

@@ -13,9 +13,9 @@ from fl.errors import BusyError, ConfigError, StorageError
 from fl.system import ports
 from fl.system.files import Lock
 from server import backup
+from server._revision import revision_lock
 from server.home import Home
 from server.settings.server import ServerConfig
-from server.store._upgrade import revision_lock
 from server.store.backends import VARIABLE, SqliteFile, select_backend
 from server.store.database import REVISION
 from tests.support import old_release, pages, schemas

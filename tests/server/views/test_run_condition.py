@@ -7,8 +7,8 @@ import json
 import math
 import os
 import re
+import shutil
 import socket
-import threading
 import time
 
 import pytest
@@ -26,9 +26,9 @@ from server import journals, web
 from server.client import Client
 from server.commands import status
 from server.commands.run import run_client, run_list
+from server.home import Home
 from server.notifications.conditions import current_conditions
 from server.notifications.outbox import Outbox
-from server.scheduler import summaries
 from server.scheduler.ingest import ingest_all
 from server.scheduler.states import ACTIVE, TRANSITIONS
 from server.scheduler.stored_wait import StoredWait
@@ -37,7 +37,7 @@ from server.settings.notify import NotifyConfig
 from server.store import audit
 from server.store.tables import Round, RoundReply, Run
 from server.views.run import flower_cli
-from tests.support import control_planes
+from tests.support import backfills, control_planes
 
 SITES = ("berlin", "lyon", "oslo")
 NO_COLUMN = "data.csv has no column age"
@@ -316,10 +316,12 @@ def test_the_summary_of_an_earlier_release_is_rebuilt_from_the_journal(centre, s
     add_run(centre.control_plane, "r", journal, state="completed")
     with centre.control_plane.store.write() as session:
         session.get_one(Run, 1).summary = stored
-    summaries.rebuild(centre.control_plane.store, centre.control_plane.folder / "no-journals", threading.Event())
+    home = Home(centre.control_plane.folder / "restored")
+    backfills.upgrade(centre.control_plane.store, home)
     row = centre.run("r").row
     assert before in f"{row.label}: {row.words}"
-    summaries.rebuild(centre.control_plane.store, journal.directory.parent, threading.Event())
+    shutil.copytree(journal.directory, home.runs / "r")
+    backfills.start_control_plane(centre.control_plane.store, home)
     run = centre.run("r")
     assert (run.row.label, run.row.words) == ("completed without oslo", "2 of 2 rounds")
     assert run.summary.failure_lines() == [f"oslo never trained: {NO_COLUMN}"]

@@ -22,11 +22,11 @@ from server import web
 from server.client import Client
 from server.commands.model import model_card, model_client
 from server.commands.run import run_client
-from server.scheduler import model_cards, recover
+from server.scheduler import recover
 from server.store.tables import Model, ModelResult, Run
 from server.views.model import model_card as card_view
 from simulations.engine.secure import secure_federation
-from tests.support import control_planes
+from tests.support import backfills, control_planes
 from tests.support.html_page import Page
 from tests.support.releases import Fleet
 from tests.support.rounds import hospitals
@@ -245,7 +245,7 @@ def test_the_card_of_an_earlier_releases_model_is_completed_at_start(centre):
         stored = session.execute(select(Model.number, Model.provenance)).mappings().all()
         session.execute(update(Model).values(provenance="", parent_run=None, parent_round=None))
         session.execute(delete(ModelResult))
-    model_cards.backfill(centre.store, centre.home.runs)
+    backfills.upgrade(centre.store, centre.home)
     after = centre.client.model_card("1")
     with centre.store.write() as session:
         session.execute(update(Model), [dict(row) for row in stored])

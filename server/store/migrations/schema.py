@@ -7,18 +7,21 @@ its schema revision, so that its own processes may migrate, for example when Pos
 from __future__ import annotations
 
 import contextlib
+import logging
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 import sqlalchemy as sa
 
 from fl.errors import BusyError, StorageError
 from fl.system.files import Lock, storage_error, sync_directory
-from server._revision import revision_lock
-from server.store.backends import Backend, SqliteFile, translated_errors
+from server._revision import REVISION, revision_lock
+from server.store.backends import Backend, SqliteFile, options, translated_errors
 
-MIGRATIONS = Path(__file__).parent / "migrations"
+log = logging.getLogger(__name__)
+
+MIGRATIONS = Path(__file__).parent
 BATCH_SIZE = 1_000
 """Number of rows held in memory at a time."""
 _VERSION_TABLE = "alembic_version"
@@ -29,6 +32,30 @@ def revision_of(connection: sa.Connection) -> str | None:
     if not sa.inspect(connection).has_table(_VERSION_TABLE):
         return None
     return connection.exec_driver_sql("SELECT version_num FROM alembic_version").scalar()
+
+
+def has_audit_log(revision: str | None) -> bool:
+    """Return whether a store of this revision can be used as it is, for a backup."""
+    return revision not in (None, "0001")
+
+
+def upgrade(place: Backend, engine: sa.Engine, directories: Sequence[Path]) -> None:
+    """Migrate a store to ``REVISION`` in one transaction. ``directories`` and the errors are those of ``Store``."""
+    writer = engine.execution_options(**options(place, writes=True), migrates=True)
+    with contextlib.ExitStack() as locks, writer.begin() as connection:
+        found = revision_of(connection)  # a second process waits for the first, then finds nothing to do
+        if found is not None and found < REVISION and directories:
+            for directory in directories:
+                locks.enter_context(without_older_centre(directory, found, REVISION))
+            keep_copy(place, connection, copy := directories[0] / f"store-{found}.db")
+            log.warning(
+                "migrating the store from revision %s to %s; %s is a copy that the older release can open "
+                "(see docs/how-to/back-up-and-restore.md)",
+                found,
+                REVISION,
+                copy,
+            )
+        migrate(connection, "head")
 
 
 def migrate(connection: sa.Connection, revision: str) -> None:

@@ -1,0 +1,10 @@
+"""What a backup must respect if it holds the store of an earlier release, which has to restore it after going back."""
+
+from __future__ import annotations
+
+_LAST_REVISION_OF_0_1 = "0005"
+
+
+def format_for(revision: str, wanted: int) -> int:
+    """Return the format to state. Release 0.1.0 refuses format 2, but unpacks the ``runs/`` of a format 1 backup."""
+    return 1 if revision <= _LAST_REVISION_OF_0_1 else wanted
