@@ -30,10 +30,7 @@ from fl import config as configs
 from fl.errors import ConfigError, UnreachableError
 from fl.system.files import write_atomic
 from fl.system.portable import socket_name
-from server.settings.server import ControlConfig as ControlConfig
-from server.settings.server import EnrolmentConfig as EnrolmentConfig
 from server.settings.server import ServerConfig
-from server.settings.server import StoreConfig as StoreConfig
 from server.store.migrations import settings as stored_settings
 
 if TYPE_CHECKING:

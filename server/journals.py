@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import os
-import shutil
 from collections.abc import Container, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -14,7 +13,7 @@ from fl.aggregation.private import check_deployed
 from fl.aggregation.suspension import waiting_for
 from fl.config import unknown
 from fl.config._task_names import check_task_name, hidden_task_warning
-from fl.errors import ConfigError, JournalError, StorageError
+from fl.errors import ConfigError, JournalError
 from fl.journal import stored_paths
 from fl.journal.event_log import Journal, load_config, load_state
 from fl.report.condition import condition_of
@@ -50,22 +49,8 @@ class Listed:
     """The condition as short text, such as ``completed without oslo``."""
 
 
-def create(runs: Path, config: RunConfig) -> Path:
-    """Create the journal of a new run and return its directory.
-
-    Raises:
-        StorageError: If the journal cannot be written. No partial journal is left behind.
-    """
-    directory = create_directory(runs, config.run.name)
-    try:
-        _create_in(directory, config)
-    except StorageError:
-        shutil.rmtree(directory, ignore_errors=True)
-        raise
-    return directory
-
-
 def _create_in(directory: Path, config: RunConfig) -> None:
+    """Create a run's journal in a directory of ``create_directory``; raises ``StorageError``."""
     Journal.create(directory, stored_paths.for_journal(config.to_dict(), directory)).close()
 
 
@@ -253,20 +238,6 @@ def read_query_result(directory: Path) -> dict[str, Any]:
 def as_dict(run: Listed) -> dict[str, Any]:
     """Convert a list entry to a JSON-compatible dictionary."""
     return dataclasses.asdict(run) | {"journal": str(run.journal) if run.journal else None}
-
-
-def find(reference: str, known: Sequence[Listed]) -> Listed:
-    """Find a run by its name, its directory or its Flower run ID.
-
-    Raises:
-        ConfigError: If there is no such run. The hint suggests the closest name.
-    """
-    for run in known:
-        if reference in (run.id, str(run.flower_run)):
-            return run
-        if run.journal and Path(reference).exists() and run.journal.resolve() == Path(reference).resolve():
-            return run
-    raise unknown("run", reference, [run.id for run in known])
 
 
 def find_in(folder: Path, reference: str) -> Listed:

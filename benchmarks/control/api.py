@@ -240,11 +240,11 @@ def ingest_events_s(quick: bool) -> Iterable[Row]:
     from fl.journal import events
     from fl.journal.event_log import Journal, read
     from fl.runfile import RunConfig
-    from server import journals
     from server.scheduler.ingest import BATCH_LINES, Ingest
     from server.store import Store
     from server.store.tables import Run
     from tests.support import control_planes
+    from tests.support.centre_journals import create_journal
 
     rounds, cohort = (20 if quick else 200), tuple(f"site-{number:03d}" for number in range(100))
     report = {"device": "cuda", "wall_s": 1.0, "energy_j": 100.0, "samples_per_s": 1e3, "precision": "float32"}
@@ -252,7 +252,7 @@ def ingest_events_s(quick: bool) -> Iterable[Row]:
     with tempfile.TemporaryDirectory() as name:
         home = Path(name)
         config = load(RunConfig, {"task": {"name": "digits"}, "run": {"name": "bench", "rounds": rounds}})
-        directory = journals.create(home / "runs", config)
+        directory = create_journal(home / "runs", config)
         with Journal(directory, durable=False) as journal:
             for number in range(1, rounds + 1):
                 journal.append(events.RoundOpened(round=number, cohort=cohort, model_digest="0", **opened))

@@ -15,10 +15,10 @@ from fl.journal.events import RoundCommitted
 from fl.runfile import RunConfig
 from fl.system.files import write_atomic
 from fl.system.processes import Group, program
-from server import journals
 from server.flower import direct
 from server.registry import join_tokens
 from server.registry.registrar import Registrar
+from tests.support.centre_journals import create_journal
 
 TARGET_S = 15.0
 CONFIG = {
@@ -50,7 +50,7 @@ def _join() -> float:
             write_atomic(folder / "token", join_tokens.invite(registry.enrolment, "new").encode(), mode=0o600)
             registry.close()
             (folder / "runs").mkdir()
-            journal = journals.create(folder / "runs", RunConfig.from_dict(CONFIG))
+            journal = create_journal(folder / "runs", RunConfig.from_dict(CONFIG))
             submitted = direct.submit(centre.control, journal)
             started = time.monotonic()
             argv = [program("fl"), "site", "run", "--home", str(folder / "site"), "--token", f"@{folder / 'token'}"]

@@ -16,7 +16,7 @@ import json
 import secrets
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Any, Literal
 
 Topic = Literal["run", "round", "reply", "metric", "site", "model", "release", "pipeline", "queue", "audit", "user"]
@@ -199,8 +199,3 @@ def as_event(batch: Batch) -> bytes:
     lines = [f"event: {change.topic}\ndata: {change.text}\n\n" for change in batch.changes]
     lines[-1] = f"id: {batch.id}\n{lines[-1]}"
     return "".join(lines).encode()
-
-
-def payload_of(change: Change) -> Mapping[str, Any]:
-    """Return the decoded payload of a change."""
-    return dict(json.loads(change.text))

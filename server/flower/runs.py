@@ -49,17 +49,13 @@ def build_app(journal: Path, beside: Path | None = None) -> bytes:
     return signing._task_bundle(files)
 
 
-def submit_run(
-    control: Control, journal: Path, app: bytes, *, secagg: Path | None = None, root: Path | None = None
-) -> int:
+def submit_run(control: Control, journal: Path, app: bytes, *, secagg: Path, root: Path) -> int:
     """Submit a journal's app to SuperLink and return the new Flower run ID.
 
-    With ``root``, the centre's ``Home.root``, SuperLink stores the paths without that directory's location.
+    ``root`` is the centre's ``Home.root``. SuperLink stores the paths without that directory's location.
     """
     places = {JOURNAL_KEY: journal, fab.SECAGG_KEY: secagg}
-    if root is None:
-        return control.start_run(app, {key: str(path.resolve()) if path else "" for key, path in places.items()})
-    paths = {key: str(path.absolute()) if path else "" for key, path in places.items()}
+    paths = {key: str(path.absolute()) for key, path in places.items()}
     return control.start_run(app, state_directory.contract(paths, root))
 
 

@@ -22,8 +22,6 @@ from server.views.disk import disk_space
 from server.views.site.condition import OVERDUE, clock
 
 BUDGETS = ("bytes_left", "gpu_left_s")
-EXPIRY_WARNING_S = _expiry.WARNING_S
-"""How long before its expiry a long-lived certificate of the centre is reported."""
 
 MAX_SUBJECTS = 1000
 """Maximum number of sites, and of runs, per check."""

@@ -6,9 +6,9 @@ import dataclasses
 import secrets
 import time
 
+from fl._notify.messages import Message
 from fl.errors import ConfigError, FLError
 from server.home import Home
-from server.notifications.messages import Message
 from server.notifications.notifier import send
 from server.notifications.outbox import pending_by_recipient
 from server.settings.control_plane import ControlPlaneConfig

@@ -8,12 +8,13 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from fl._notify import email, webhook
+from fl._notify.messages import Message
 from fl.console import human_seconds
 from fl.errors import FLError, UnreachableError
 from fl.system._clock import Jumps
 from server.home import Home
-from server.notifications import conditions, email, webhook
-from server.notifications.messages import Message
+from server.notifications import conditions
 from server.notifications.outbox import Outbox
 from server.settings.notify import NotifyConfig
 from server.store import Store
@@ -37,9 +38,9 @@ def send(config: NotifyConfig, messages: Sequence[Message], centre: str) -> str:
         UnreachableError: If the receiver did not respond.
     """
     if config.webhook:
-        return webhook.send(config.webhook, messages[0], centre)
+        return webhook.send(config.webhook, messages[0], centre, timeout_s=webhook.TIMEOUT_S).description
     assert config.email
-    return email.send(config.email, messages, centre)
+    return email.send(config.email, messages, centre).description
 
 
 class Notifier:

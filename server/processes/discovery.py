@@ -84,15 +84,6 @@ def read(home: Path) -> Mapping[str, Any]:
     return {**facts, **{key: os.path.normpath(home.resolve() / facts[key]) for key in _PATH_KEYS if key in facts}}
 
 
-def secagg_of(home: Path) -> Path:
-    """Return the directory of the running federation's secure aggregation state.
-
-    Raises:
-        UnreachableError: If no federation is running in this state directory.
-    """
-    return Path(str(read(home)["secagg"]))
-
-
 def connect(home: Path) -> Control:
     """Return a Control API client for the running federation's SuperLink.
 

@@ -18,6 +18,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from fl.errors import ConfigError
+from fl.flower import launchers
 from fl.system import fork_server, ports, processes
 from fl.system.files import write_atomic
 from fl.system.processes import Group, Restart
@@ -33,25 +34,12 @@ PROGRAM = """\
 #!/bin/sh
 '''exec' {python} -P "$0" "$@"
 ' '''
-{does}
+from {module} import {function}
+{function}()
 """
 """A shell and Python polyglot, because the interpreter's path may be too long for a shebang line."""
-PROGRAMS = {
-    "flower-superlink": """\
-from fl.flower.wire.superlink import main
-main()""",
-    "flwr-serverapp": """\
-import gc
-from fl.flower.wire.lease import keep_alive
-
-gc.disable()
-with keep_alive():
-    from fl.flower.serverapp_process import main
-gc.freeze()
-gc.enable()
-main()""",
-}
-"""Launchers that patch Flower's programs before running them; see ``docs/design/flower.md``."""
+PROGRAMS = {"flower-superlink": launchers.superlink, "flwr-serverapp": launchers.serverapp}
+"""By the name of a Flower program, the function that patches and runs it."""
 UNPATCHED = "FEDFLEET_UNPATCHED_SUPERLINK"
 """Environment variable: ``1`` starts Flower's own ``flower-superlink``, without the patch that starts runs sooner."""
 SERVERAPP = ("fl.flower.serverapp_process", "fl.flower.server_app", "httpcore")
@@ -156,11 +144,9 @@ def _write_launcher(home: Path, name: str, env: Mapping[str, str]) -> str:
     """Write a launcher that replaces a Flower program. Return its path, or ``""`` on a ``noexec`` file system."""
     program = home.resolve() / "bin" / name
     program.parent.mkdir(mode=0o700, exist_ok=True)
-    write_atomic(
-        program,
-        PROGRAM.format(python=shlex.join(fork_server.forked_command([sys.executable], env)), does=PROGRAMS[name]),
-        mode=0o700,
-    )
+    python = shlex.join(fork_server.forked_command([sys.executable], env))
+    text = PROGRAM.format(python=python, module=PROGRAMS[name].__module__, function=PROGRAMS[name].__name__)
+    write_atomic(program, text, mode=0o700)
     return str(program) if os.access(program, os.X_OK) else ""
 
 

@@ -28,8 +28,7 @@ from fl.system.processes import Child, Group, Restart, python
 from server import _hangs, run_logs
 from server.flower import certificates
 from server.home import Home
-from server.processes import gateway as gateway
-from server.processes import superlink
+from server.processes import gateway, superlink
 
 if TYPE_CHECKING:
     from fl.flower.wire.control import Control

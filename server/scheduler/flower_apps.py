@@ -13,10 +13,9 @@ from typing import TYPE_CHECKING
 
 from fl.errors import FLError, InputError, StorageError, UnreachableError
 from fl.flower.wire.control import _FailedError
-from fl.journal.app_run import BUNDLE as BUNDLE
-from fl.journal.app_run import FILES as FILES
 from server.scheduler import _space
 from server.scheduler.app_submissions import AppSubmissions, find_flower_run
+from server.scheduler.launches import Launches
 from server.scheduler.transitions import Transitions
 from server.store.tables import Run
 
@@ -35,6 +34,7 @@ class Apps:
         runs: Directory of all runs.
         folders: Directory in which a ServerApp looks up its output folder by Flower run ID.
         superlink: Returns a client for SuperLink.
+        launches: Notices a ServerApp that could not start.
         now: The clock.
     """
 
@@ -44,11 +44,13 @@ class Apps:
         runs: Path,
         folders: Path,
         superlink: Callable[[], Control],
+        launches: Launches,
         *,
         now: Callable[[], float],
     ) -> None:
         self._transitions, self._superlink, self._now = transitions, superlink, now
         self._submissions = AppSubmissions(transitions.store, runs, folders, superlink)
+        self._launches = launches
         self._checked_s: dict[int, float] = {}
         self._failed_s: dict[int, list[float]] = {}
         """The times of each run's consecutive failed submissions."""
@@ -77,6 +79,8 @@ class Apps:
             self._finish(run, found)
         elif found.status == "running" and run.state == "starting":
             self._transitions.move(run, "began")
+        elif run.state == "starting" and (reason := self._launches.stop_if_failed(run)):
+            self._transitions.move(run, "fail", reason)
 
     def start(self, run: Run) -> None:
         """Submit an app to SuperLink.
@@ -90,6 +94,7 @@ class Apps:
         self._superlink().runs()
         if not self._transitions.move(run, "start", lives=run.lives + 1, flower_run=None):
             return
+        self._launches.begin(run)
         try:
             started = self._submissions.submit(run)
         except UnreachableError as err:

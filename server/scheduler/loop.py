@@ -25,7 +25,7 @@ Invariants:
 * No run state exists only in memory. It is all in the store and the journals, so the controller can be killed at any
   time.
 * A crash fails a run only if it happens ``MAX_CRASHES`` times without progress, such as a round or a sum. A
-  submission that fails with a server error or a failed write counts as a crash.
+  submission that fails with a server error or a failed write counts as a crash, and so does a failed launch.
 * A full disk is not a crash. The run is restarted when there is space, and fails after ``round.wait_s`` without any.
 """
 
@@ -64,6 +64,7 @@ from server.scheduler._wake_up import WakeUp
 from server.scheduler.audit_watch import AuditWatch
 from server.scheduler.flower_apps import Apps
 from server.scheduler.ingest import Ingest
+from server.scheduler.launches import Launches
 from server.scheduler.notify import publish
 from server.scheduler.rollouts import Rollouts
 from server.scheduler.states import ACTIVE
@@ -152,7 +153,10 @@ class Controller:
         self._submissions = Submissions(store, home, connect or home.connect)
         self._superlink = self._submissions.superlink
         runs = home.path.resolve() / "runs"
-        self._apps = Apps(self.transitions, runs, home.run_folders, self._superlink, now=lambda: self.now())
+        self._launches = Launches(home.superlink, self._superlink)
+        self._apps = Apps(
+            self.transitions, runs, home.run_folders, self._superlink, self._launches, now=lambda: self.now()
+        )
         self._suspended = SuspendedRuns(self.transitions, runs, now=lambda: self.now())
         self._reconnection = Reconnection(store, home, self._submissions, now=lambda: self.now())
         self._wake_up = WakeUp(home, self._submissions)
@@ -285,6 +289,9 @@ class Controller:
                 self.transitions.set(run, flower_run=str(unfinished[0]))
             else:
                 self._handle_crash(run, watched, "the controller was restarted")
+            return
+        if not has_begun and (reason := self._launches.stop_if_failed(run)):
+            self._handle_crash(run, watched, reason)
             return
         found = None
         if has_begun and not journal_lock.is_held(self._journal(run)):
@@ -469,6 +476,7 @@ class Controller:
         is_starting = self.transitions.move(run, "start", lives=lives, from_line=from_line, flower_run=None, wait="")
         if not is_starting:
             return
+        self._launches.begin(run)
         try:
             flower_run_id, digest = self._submissions.submit(run, watched.app)
         except _SUPERLINK_ERRORS as err:

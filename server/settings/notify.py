@@ -5,11 +5,7 @@ from __future__ import annotations
 import dataclasses
 from typing import Annotated, Literal, get_args
 
-from fl._notify.settings import LOOPBACK as LOOPBACK
-from fl._notify.settings import SECRET_BYTES as SECRET_BYTES
-from fl._notify.settings import SECRET_PREFIX as SECRET_PREFIX
-from fl._notify.settings import EmailConfig as EmailConfig
-from fl._notify.settings import WebhookConfig as WebhookConfig
+from fl._notify.settings import EmailConfig, WebhookConfig
 from fl.config._bounds import Range, check_bounds
 from fl.config._lines import is_one_line
 from fl.errors import ConfigError

@@ -146,7 +146,7 @@ def test_any_flower_app_has_secure_aggregation_with_a_line_at_each_end(running: 
     assert "the line has slope" in done.stdout
     from server.processes import discovery
 
-    roster = discovery.secagg_of(running.home) / "roster.json"
+    roster = Path(discovery.read(running.home)["secagg"]) / "roster.json"
     receipts = sorted((tmp_path / "receipts").iterdir())
     assert len(receipts) == 2
     assert "exactly these 4 sites" in verified(receipts[-1], roster)

@@ -11,6 +11,7 @@ from fl.runfile import RunConfig
 from server import journals
 from server.flower import fab
 from server.flower.runs import build_app
+from tests.support.centre_journals import create_journal
 
 
 def config(**tables):
@@ -19,11 +20,11 @@ def config(**tables):
 
 @pytest.fixture
 def journal(tmp_path):
-    return journals.create(tmp_path / "runs", config())
+    return create_journal(tmp_path / "runs", config())
 
 
 def test_two_runs_created_in_the_same_second_get_separate_journals(tmp_path):
-    first, second = (journals.create(tmp_path / "runs", config()) for _ in range(2))
+    first, second = (create_journal(tmp_path / "runs", config()) for _ in range(2))
     assert first != second
     assert load_state(second).created.run == "trial"
 
@@ -38,7 +39,7 @@ def test_the_app_of_a_journal_runs_the_engine(journal):
 
 def test_a_custom_task_is_bundled_and_kept_with_the_journal(tmp_path):
     (tmp_path / "mine.py").write_text("x = 1")
-    journal = journals.create(tmp_path / "runs", config(task={"name": "mine:Task"}))
+    journal = create_journal(tmp_path / "runs", config(task={"name": "mine:Task"}))
     first = build_app(journal, tmp_path)
     (tmp_path / "mine.py").unlink()
     for bundle in (first, build_app(journal, None)):
@@ -50,7 +51,7 @@ def test_a_custom_package_is_bundled_completely(tmp_path):
     (tmp_path / "mine" / "deep").mkdir(parents=True)
     for name in ("__init__.py", "deep/__init__.py", "notes.txt"):
         (tmp_path / "mine" / name).touch()
-    journal = journals.create(tmp_path / "runs", config(task={"name": "mine.deep:Task"}))
+    journal = create_journal(tmp_path / "runs", config(task={"name": "mine.deep:Task"}))
     with zipfile.ZipFile(io.BytesIO(build_app(journal, tmp_path))) as archive:
         assert {name for name in archive.namelist() if name.startswith("mine")} == {
             "mine/__init__.py",
@@ -59,7 +60,7 @@ def test_a_custom_package_is_bundled_completely(tmp_path):
 
 
 def test_a_task_module_that_is_not_there_is_named(tmp_path):
-    journal = journals.create(tmp_path / "runs", config(task={"name": "mine:Task"}))
+    journal = create_journal(tmp_path / "runs", config(task={"name": "mine:Task"}))
     with pytest.raises(ConfigError, match=r"task\.name is 'mine:Task', but there is no mine\.py in"):
         build_app(journal, tmp_path)
 
@@ -81,7 +82,7 @@ def test_a_queued_run_finds_its_initial_model_after_the_state_directory_is_moved
     made = []
     for model in (models / "1.safetensors", elsewhere):
         tables = {"task": {"name": "digits"}, "run": {"name": model.stem, "initial_model": str(model)}}
-        made.append(journals.create(tmp_path / "home" / "runs", RunConfig.from_dict(tables)).name)
+        made.append(create_journal(tmp_path / "home" / "runs", RunConfig.from_dict(tables)).name)
     (tmp_path / "home").rename(tmp_path / "moved")
     found = [load_config(tmp_path / "moved" / "runs" / name)["run"]["initial_model"] for name in made]
     assert found == [str(tmp_path / "moved" / "models" / "1.safetensors"), str(elsewhere)]

@@ -11,6 +11,7 @@ from flwr.app import Array, ArrayRecord, Context, Error, Message, MetricRecord, 
 from fl.flower.apps.grid import AppGrid
 from fl.flower.apps.recorder import Recorder
 from fl.flower.wire.messages import ensure_identity
+from server.store.tables import Run
 from tests.support.play import ADA, Play, PlayedSuperLink
 
 APP = Path(__file__).parents[1] / "e2e" / "apps" / "mean"
@@ -97,3 +98,13 @@ def start_server_app(play, name):
 
 def messages(kind, nodes=SITES):
     return [Message(RecordDict({"arrays": model(0)}), node, kind) for node in nodes]
+
+
+def without_journal(play):
+    """Store a run as a centre on a ``noexec`` file system does."""
+    name = submit(play)
+    for file in ("events.jsonl", "config.json"):
+        (play.centre.home.runs / name / file).unlink()
+    with play.store.write() as session:
+        session.get_one(Run, play.run(name).number).lines = 0
+    return name

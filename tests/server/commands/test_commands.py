@@ -11,9 +11,9 @@ from fl.journal import events
 from fl.journal.event_log import Journal
 from fl.journal.state import Record, RunState
 from fl.runfile import RunConfig
-from server import journals
 from server.commands import demo, demo_run, progress
 from simulations import Scenario, simulate
+from tests.support.centre_journals import create_journal
 
 OPENED = {"attempt": 1, "seed": 1, "online": 3, "wanted": 3, "quorum": 2, "deadline_s": 60.0, "model_digest": "0"}
 LANDED = {
@@ -58,7 +58,7 @@ def fl(capsys):
 def home(tmp_path):
     """A state directory with the journal of a run that has completed one round."""
     tables = {"task": {"name": "digits"}, "run": {"name": "trial", "rounds": 2}}
-    directory = journals.create(tmp_path / "runs", load(RunConfig, tables))
+    directory = create_journal(tmp_path / "runs", load(RunConfig, tables))
     with Journal(directory) as journal:
         for event in HAPPENED:
             journal.append(event)

@@ -8,10 +8,10 @@ import traceback
 import pytest
 
 from fl import cli
+from fl._notify import chat, webhook
+from fl._notify.messages import Message
 from fl.config import load
 from fl.errors import ConfigError, FLError
-from server.notifications import chat, webhook
-from server.notifications.messages import Message
 from server.settings.notify import WebhookConfig
 from tests.support import members
 from tests.support.post import SECRET, Webhook, secret_file
@@ -26,7 +26,7 @@ HEADING = "fl.example.org: run.failed, 2027-01-15 08:00 UTC"
 
 def send(folder, url, form, **more):
     config = WebhookConfig(format=form, url_file=secret_file(folder, f"{url}/{TOKEN}"), **more)
-    return webhook.send(config, MESSAGE, "fl.example.org")
+    return webhook.send(config, MESSAGE, "fl.example.org").description
 
 
 def test_slack_gets_users_text_only_as_literal_or_escaped_text(tmp_path):

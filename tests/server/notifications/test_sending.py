@@ -6,10 +6,10 @@ import sys
 
 import pytest
 
+from fl._notify import email, webhook
+from fl._notify.errors import DeliveryRejectedError
+from fl._notify.messages import Message
 from fl.errors import ConfigError, UnreachableError
-from server.notifications import email, webhook
-from server.notifications.errors import DeliveryRejectedError
-from server.notifications.messages import Message
 from server.settings.notify import EmailConfig, WebhookConfig
 from tests.support.pages import ROOT
 from tests.support.post import (
@@ -47,8 +47,13 @@ def short(monkeypatch):
 def hook(tmp_path):
     """Sends the message to a webhook."""
     secret = secret_file(tmp_path, SECRET)
-    return lambda url, **changes: webhook.send(
-        WebhookConfig(**{"url": url, "secret_file": secret, **changes}), MESSAGE, CENTRE
+    return lambda url, **changes: (
+        webhook.send(
+            WebhookConfig(**{"url": url, "secret_file": secret, **changes}),
+            MESSAGE,
+            CENTRE,
+            timeout_s=webhook.TIMEOUT_S,
+        ).description
     )
 
 
@@ -60,7 +65,7 @@ def mail(tmp_path):
     def mail(server, messages=(MESSAGE,), **changes):
         facts = {"to": ("night@example.org",), "sender": "fl@example.org", "server": server}
         facts |= {"user": "fedfleet", "password_file": password}
-        return email.send(EmailConfig(**facts | changes), messages, CENTRE)
+        return email.send(EmailConfig(**facts | changes), messages, CENTRE, timeout_s=email.TIMEOUT_S).description
 
     return mail
 
@@ -238,7 +243,7 @@ def test_an_accepted_email_counts_even_if_the_server_replies_twice(mail):
 
 
 def test_a_runs_text_cannot_inject_email_headers(mail):
-    from server.notifications.messages import one_line
+    from fl._notify.messages import one_line
 
     summary = one_line("run a failed:\r\nBcc: all@example.org\r\n\r\n<b>\u202eé 機</b>")
     message = Message(id="a", kind="run.failed", subject="a", at_s=0, summary=summary, action="")

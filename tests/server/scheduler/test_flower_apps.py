@@ -18,11 +18,11 @@ from server.scheduler.loop import MAX_CRASHES
 from server.scheduler.studies import study_of
 from server.settings.server import AppsConfig
 from server.store import audit
-from server.store.tables import Run, Site
+from server.store.tables import Site
 from server.views.run.runs import run_row
 from server.views.run.waits import waits
 from tests.support import control_planes
-from tests.support.app_runs import open_play, submit
+from tests.support.app_runs import open_play, submit, without_journal
 from tests.support.play import ADA, SERVER_ERROR
 
 
@@ -39,16 +39,6 @@ def running(play, **options):
     app = play.app(name)
     play.tick()
     return name, app
-
-
-def without_journal(play):
-    """Store a run as an earlier release did."""
-    name = submit(play)
-    for file in ("events.jsonl", "config.json"):
-        (play.centre.home.runs / name / file).unlink()
-    with play.store.write() as session:
-        session.get_one(Run, play.run(name).number).lines = 0
-    return name
 
 
 def interrupt_submission(play, error, *, is_accepted=True):
@@ -339,7 +329,7 @@ def test_on_a_noexec_file_system_an_app_has_no_journal_and_cannot_select_sites(p
         submit(play, sites={"region": "eu"})
 
 
-# ---- runs of earlier releases ----
+# ---- runs without a journal ----
 
 
 def test_an_app_without_a_journal_follows_superlink_and_restarts_from_the_beginning(play):

@@ -1,12 +1,12 @@
 """The rollout of a release: canaries, the soak, failures, withdrawals, and the sites that come and go meanwhile."""
 
+import json
 import os
 
 import pytest
 
 from fl.errors import BusyError, ConfigError
 from server import backup
-from server.events.hub import payload_of
 from server.home import Home
 from server.registry import releases as registry
 from server.scheduler.audit_watch import AuditWatch
@@ -56,7 +56,7 @@ def test_a_release_reaches_the_canaries_and_after_the_soak_all_sites(fleet):
     watch.poll()
     published = [change for change in events if change.topic == "release"]
     assert {(change.name, change.project) for change in published} == {("production", "default")}
-    assert [payload_of(change)["event"].removeprefix("release.") for change in published] == [
+    assert [json.loads(change.text)["event"].removeprefix("release.") for change in published] == [
         *("started", "site_active", "site_active", "soaking", "continued", "site_active", "completed")
     ]
 
