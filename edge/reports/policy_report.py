@@ -180,11 +180,6 @@ def _progress_row(policy: Policy) -> Row:
     return "progress", f"{states}; without masks or noise, also the tenths done"
 
 
-def policy_rows(policy: Policy, usage: Usage, now: datetime.datetime) -> list[Row]:
-    """Return the rows of ``fl site policy check`` that depend only on the policy and on today's usage."""
-    return [*protection_rows(policy, None), *resource_rows(policy, usage, now)]
-
-
 def _dataset_rows(policy: Policy, offered: Mapping[str, Dataset]) -> list[Row]:
     if not offered:
         return [("datasets", "none, so tasks read no files" if policy.is_strict else "none")]

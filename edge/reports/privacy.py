@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any
 
 from edge.egress import ledger_guard, ledgers
 from edge.egress.log import read_head
 from edge.home import Home
-from edge.reports._privacy_budget import HYPOTHETICAL_EPSILONS as HYPOTHETICAL_EPSILONS
 from edge.reports._privacy_budget import BudgetSummary, budget_summary, dataset_budgets, has_logged_unprotected
 from fl.config import check_range, unknown
-from fl.config._records import as_dict, as_record
 from fl.config.names import printable
 from fl.errors import ConfigError, FLError, RefusedError
 from fl.policy.loader import Policy
@@ -53,9 +50,8 @@ def statement(home: Home, policy: Policy) -> list[str]:
     return lines
 
 
-def describe(summary: BudgetSummary | Mapping[str, Any]) -> str:
-    """Return the privacy statement for a summary, or the result of ``facts``."""
-    summary = as_record(BudgetSummary, summary)
+def describe(summary: BudgetSummary) -> str:
+    """Return the privacy statement for a summary."""
     spent, budget = summary.epsilon, summary.budget
     if summary.why_unbounded:
         return f"no privacy bound holds: {summary.why_unbounded}"
@@ -71,21 +67,8 @@ def describe(summary: BudgetSummary | Mapping[str, Any]) -> str:
     return f"noise in every run; ε at most {budget:g} over all runs {unit}, {spent:.2f} spent"
 
 
-def facts(home: Home, population: str = "", owner_policy: Policy | None = None) -> dict[str, Any]:
-    """Return the privacy budget spent per run and in total, and the total after one more run.
-
-    The values of ε cover only private runs. They bound what left the site only if ``why_unbounded`` is empty.
-
-    Raises:
-        RefusedError: If the ledger is incomplete or damaged.
-        ConfigError: If the policy is invalid.
-    """
-    return as_dict(budget_summary(home, population, owner_policy))
-
-
-def rows(summary: BudgetSummary | Mapping[str, Any]) -> list[tuple[str, str, str, str]]:
+def rows(summary: BudgetSummary) -> list[tuple[str, str, str, str]]:
     """Return the rows of ``fl site privacy``."""
-    summary = as_record(BudgetSummary, summary)
     found = [(printable(run.run), f"{run.answers:,}", f"{run.epsilon:.2f}", _minute(run.last)) for run in summary.runs]
     if summary.why_unbounded:
         found += [

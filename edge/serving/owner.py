@@ -6,16 +6,13 @@ import contextlib
 import datetime
 import os
 import time
-from collections.abc import Mapping
-from typing import Any
 
 from edge.home import Home
 from edge.serving import overview
-from edge.serving._summary import ServingSummary, serving_summary
+from edge.serving._summary import ServingSummary
 from edge.serving.model import _ACCEPT_REQUEST, RESET_REQUEST, ROLLBACK_REQUEST, directory_of
 from edge.serving.overview import ModelOverview
 from fl.config import names, unknown
-from fl.config._records import as_record
 from fl.errors import ConfigError
 from fl.link.serving_report import ServedModel
 from fl.protocol._causes import Cause, has_cause
@@ -27,32 +24,19 @@ from fl.system.text import counted
 WAIT_S = 15.0
 
 
-def facts(home: Home, *, is_running: bool) -> dict[str, Any] | None:
-    """Return the server and its models as JSON values; ``None`` if the site serves nothing.
-
-    Args:
-        home: The state directory.
-        is_running: Whether the link runs. Otherwise the models are as it last recorded them.
-    """
-    summary = serving_summary(home, is_running=is_running)
-    return summary.as_dict() if summary else None
-
-
-def summary_rows(found: ServingSummary | Mapping[str, Any] | None) -> list[tuple[str, str]]:
+def summary_rows(found: ServingSummary | None) -> list[tuple[str, str]]:
     """Return one row for the server, and one for each model."""
     if found is None:
         return []
-    if isinstance(found, Mapping):
-        found = as_record(ServingSummary, {**found, "models": [_overview(model) for model in found["models"]]})
     models = [model.served for model in found.models]
     rows = [("model server", found.url + (f": {found.problem}" if found.problem else ""))]
     return rows + [(f"model {model.alias}", names.printable(_describe(model), 2000)) for model in models]
 
 
-def drift_rows(model: ModelOverview | Mapping[str, Any]) -> list[tuple[str, str, str]]:
+def drift_rows(model: ModelOverview) -> list[tuple[str, str, str]]:
     """Return the name, PSI and state of each feature."""
     rows = []
-    for feature in _overview(model).features:
+    for feature in model.features:
         psi, name = feature.psi, names.printable(feature.name, 100)
         if psi is not None:
             rows.append((name, f"{psi:.2f}", "drifted" if psi > THRESHOLD else "stable"))
@@ -63,7 +47,7 @@ def drift_rows(model: ModelOverview | Mapping[str, Any]) -> list[tuple[str, str,
     return rows
 
 
-def event_rows(model: ModelOverview | Mapping[str, Any]) -> list[tuple[str, str, str, str]]:
+def event_rows(model: ModelOverview) -> list[tuple[str, str, str, str]]:
     """Return the time, version, state and reason of each recent transition."""
     return [
         (
@@ -72,7 +56,7 @@ def event_rows(model: ModelOverview | Mapping[str, Any]) -> list[tuple[str, str,
             event.state.replace("_", " "),
             names.printable(event.reason, 1000),
         )
-        for event in _overview(model).events
+        for event in model.events
     ]
 
 
@@ -155,11 +139,6 @@ def _request(home: Home, model: ModelOverview, name: str, is_running: bool) -> b
     while path.exists() and time.monotonic() < deadline:
         time.sleep(0.05)
     return not path.exists()
-
-
-def _overview(model: ModelOverview | Mapping[str, Any]) -> ModelOverview:
-    """Also accept one of the models in the result of ``facts``."""
-    return as_record(ModelOverview, {**model, "served": model}) if isinstance(model, Mapping) else model
 
 
 def _describe(model: ServedModel) -> str:

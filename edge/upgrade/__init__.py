@@ -1,12 +1,13 @@
 """Upgrades a site's state directory from any earlier release. No other code of a site knows their formats.
 
-=============  ===========  ==============================================================================
-module         stored by    change
-=============  ===========  ==============================================================================
-``approvals``  up to 0.4.0  derives what each approval covers, and stores that beside the decision
-``run_state``  0.1.0        renames rounding errors and private answers into ``site-state/``
-``replies``    up to 0.4.0  withholds the unsent results that have no permit; the centre asks for them again
-=============  ===========  ==============================================================================
+===================  ===========  ========================================================================
+module               stored by    change
+===================  ===========  ========================================================================
+``approvals``        up to 0.4.0  derives what each approval covers, and stores that beside the decision
+``pending_studies``  up to 0.4.0  records what the review of each undecided study showed
+``run_state``        0.1.0        renames rounding errors and private answers into ``site-state/``
+``replies``          up to 0.4.0  withholds the unsent results that have no permit; their runs ask again
+===================  ===========  ========================================================================
 
 The directory has no version number. Each step recognises its work from the files, and each file operation is atomic.
 So a killed upgrade continues, and so does one after the site has gone back to an earlier release in between.
@@ -32,7 +33,6 @@ from fl.system.processes import python
 Say = Callable[[str], None]
 
 _NOT_UPGRADED = "the approvals of an earlier release are not upgraded"
-_UNCHECKED = f"{_NOT_UPGRADED}, so some may need confirming although they are shown as approved"
 
 
 def run(home: Home, say: Say) -> None:
@@ -54,11 +54,9 @@ def run(home: Home, say: Say) -> None:
             run_state.upgrade(home, say)
         except FLError as err:
             say(f"the stored state of runs is not upgraded: {err.message}; correct that, and restart the site")
-    if remains.has_bare_approvals(home):
-        from edge.upgrade import approvals
-
+    if remains.has_studies(home):
         try:
-            approvals.upgrade(home, say)
+            _upgrade_studies(home, say)
         except FLError as err:
             say(f"{_NOT_UPGRADED}, so their studies wait: {err.message}; correct that, and restart the site")
 
@@ -69,7 +67,7 @@ def before_start(home: Home, lock: Lock, say: Say) -> None:
     Raises:
         ProcessError: If the upgrade fails.
     """
-    if not (remains.has_unpermitted_replies(home) or remains.has_run_state(home) or remains.has_bare_approvals(home)):
+    if not (remains.has_unpermitted_replies(home) or remains.has_run_state(home) or remains.has_studies(home)):
         return
     # The child shares the lock, so that no site starts while it outlives a killed supervisor.
     argv = python("edge.upgrade", str(home.path))
@@ -83,19 +81,41 @@ def before_start(home: Home, lock: Lock, say: Say) -> None:
 
 def before_command(home: Home, say: Say) -> None:
     """Upgrade the approvals for an owner's command, or say why that is impossible. A revocation must still work."""
-    if not remains.has_bare_approvals(home):
+    if not remains.has_studies(home):
+        return
+    obstacle = _try_upgrading_studies(home, say)
+    if not obstacle:
         return
     from edge.upgrade import approvals
 
-    if not approvals.without_coverage(home):
-        return
+    if approvals.without_coverage(home):
+        say(f"{_NOT_UPGRADED}, so some may need confirming although they are shown as approved: {obstacle}")
+
+
+def _try_upgrading_studies(home: Home, say: Say) -> str:
+    """Return the obstacle with its remedy, if there is one."""
     if home.approvals.stat().st_uid != os.geteuid():  # the site could not replace another account's files
-        say(f"{_UNCHECKED}: {home.approvals} belongs to another account; run this command as the site's account")
-        return
+        return f"{home.approvals} belongs to another account; run this command as the site's account"
     try:
         with Lock(home.lock):
-            approvals.upgrade(home, say)
+            _upgrade_studies(home, say)
     except BusyError:
-        say(f"{_UNCHECKED}: the site is running; restart it with this release")
+        return "the site is running; restart it with this release"
     except FLError as err:
-        say(f"{_UNCHECKED}: {err.message}; correct that, and repeat this command")
+        return f"{err.message}; correct that, and repeat this command"
+    return ""
+
+
+def _upgrade_studies(home: Home, say: Say) -> None:
+    from edge import datasets
+    from edge.approvals import _identity
+    from edge.upgrade import approvals, pending_studies
+    from fl.policy.loader import Policy
+
+    # An invalid file must raise here. Later it would only hide evidence, and the result would be stored.
+    policy = Policy.from_file(home.policy)
+    home.site()
+    datasets.declared(home)
+    _identity.observe(home)  # first, because the steps name each dataset by its random id in that history
+    approvals.upgrade(home, policy, say)
+    pending_studies.upgrade(home, policy)

@@ -40,19 +40,15 @@ def without_coverage(home: Home) -> list[Entry]:
     return [entry for entry in decided if entry.decision and entry.decision.coverage is None]
 
 
-def upgrade(home: Home, say: Callable[[str], None]) -> None:
+def upgrade(home: Home, policy: Policy, say: Callable[[str], None]) -> None:
     """Store the coverage of each approval that has none.
 
     Raises:
-        FLError: If a file of the owner is invalid, which would hide evidence, or a file cannot be written.
+        StorageError: If a file cannot be written.
     """
     entries = without_coverage(home)
     if not entries:
         return
-    policy = Policy.from_file(home.policy)
-    home.site()
-    datasets.declared(home)
-    _identity.observe(home)  # first, because a coverage names its dataset by a random id in that history
     for entry in entries:
         assert entry.decision
         coverage = _derive(home, policy, _with_app(entry))

@@ -29,7 +29,25 @@ def has_unpermitted_replies(home: Home) -> bool:
     return any(not (home.permits / f"{path.stem}.json").exists() for path in home.outbox.glob("[!.]*"))
 
 
-def has_bare_approvals(home: Home) -> bool:
+def has_studies(home: Home) -> bool:
+    """Whether ``approvals/`` may need an upgrade."""
+    return _has_bare_approvals(home) or bool(unshown_studies(home))
+
+
+def unshown_studies(home: Home) -> set[str]:
+    """Return the digests of the undecided studies of a release up to 0.4.0 that nobody has shown since."""
+    digests = set()
+    for path in home.approvals.glob("studies/*/*.json"):
+        if path.with_suffix(".shown").exists() or (home.approvals / "decisions" / path.name).exists():
+            continue
+        with contextlib.suppress(OSError, ValueError, TypeError, LookupError):  # the store skips a damaged study
+            fields = json.loads(path.read_bytes())
+            if fields["standing"] == "pending" and "site_notes" not in fields["study"]:
+                digests.add(path.stem)
+    return digests
+
+
+def _has_bare_approvals(home: Home) -> bool:
     """Whether an approval may lack its coverage. Releases up to 0.4.0 stored none, and wrote the expiry as a float."""
     for path in home.approvals.glob("decisions/*.json"):
         with contextlib.suppress(OSError, ValueError, TypeError, LookupError):  # a damaged decision is a rejection

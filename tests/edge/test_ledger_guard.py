@@ -8,7 +8,7 @@ import pytest
 from edge import egress
 from edge.egress import ledger_guard
 from edge.egress.acceptance import accept
-from edge.reports import privacy
+from edge.reports._privacy_budget import budget_summary
 from fl.errors import ConfigError, RefusedError
 from fl.link import marks
 from tests.support.egress import charge, entries, findings, make_home, refuse, send, send_private
@@ -147,7 +147,7 @@ def test_work_without_noise_is_not_forgotten_with_the_state_directory(home, tmp_
         ledger_guard.compare_with_centre(new, kept(home))
         accept(new, "a new machine")
     assert (len(entries(new, "gap")), list(egress.unprotected_datasets(new))) == (1, ["*"])
-    assert privacy.facts(new)["why_unbounded"]
+    assert budget_summary(new).why_unbounded
 
 
 def test_a_deleted_log_next_to_an_intact_ledger_is_a_gap_but_no_rollback(home):

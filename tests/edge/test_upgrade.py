@@ -23,7 +23,7 @@ from edge.home import Home
 from edge.link._clearance import DAMAGED, Clearance
 from edge.runner import site_state
 from edge.spool.inbox import Inbox
-from edge.upgrade import approvals, remains, replies, run_state  # noqa: F401  # so that no fork imports them again
+from edge.upgrade import approvals, pending_studies, remains, replies, run_state  # noqa: F401  # once, for all forks
 from fl import cli
 from fl.errors import ProcessError
 from fl.flower.wire import heads
@@ -41,7 +41,7 @@ pytestmark = [
 
 CHANGES = ("os.rename", "os.mkdir", "os.remove", "os.rmdir", "os.utime")
 MAY_CHANGE = re.compile(
-    r"approvals/(coverage/|datasets\.json)|permits/|site-state/|runs/rounding/|secagg/privacy-answers/"
+    r"approvals/(coverage/|datasets\.json|studies/.*\.shown)|permits/|site-state/|runs/rounding/|secagg/privacy-answers/"
 )
 
 
@@ -202,8 +202,9 @@ for home in map(Home, map(pathlib.Path, sys.argv[1:])):
         expected = files(home)
         shutil.rmtree(home.approvals / "coverage")
         (home.approvals / "datasets.json").unlink()
-        approvals.upgrade(home, print)
-        assert files(home) == expected
+        run(home)
+        found = {path: content for path, content in files(home).items() if path in expected or "coverage" in path}
+        assert found == expected
 
 
 def test_a_revocation_under_release_0_5_0_outlasts_the_next_upgrade(tmp_path, previous_release, fl):

@@ -161,15 +161,19 @@ def test_a_released_approval_does_not_gain_the_gaps_that_it_has_already_overridd
     assert site.wait(GLM) == study
 
 
-def test_a_study_that_an_earlier_release_stored_from_a_probe_must_be_shown_before_its_approval(site):
+@pytest.mark.parametrize("is_restricted", [False, True])
+def test_a_study_that_an_earlier_release_stored_from_a_probe_can_be_approved_at_once(site, is_restricted):
     study = site.wait(GLM)
     entry = store.find(site.home, study)
     store.update(site.home, dataclasses.replace(entry, gaps=tuple(gap for gap in entry.gaps if "analyses" not in gap)))
     site.as_released()
-    site.approve(study, status=2)
-    site.review(study)
-    site.approve(study)
-    assert site.ask(GLM).is_approved
+    if is_restricted:
+        site.withdraw_column("crp")
+        refusal = site.fl("study", "approve", study, "--until", "2999-01-01", "--accept-risk", status=2)
+        assert "the column crp" in refusal
+    else:
+        site.approve(study)
+        assert site.ask(GLM).is_approved
 
 
 def test_without_evidence_only_a_released_approval_that_overrides_something_needs_confirming(site):

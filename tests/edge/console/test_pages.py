@@ -11,7 +11,7 @@ from fastapi.testclient import TestClient
 
 from edge._console import egress, users, worker
 from edge.egress import acceptance
-from edge.reports import privacy
+from edge.reports._privacy_budget import budget_summary
 from fl.policy.templates import _PRESETS
 from fl.privacy.ledger import ledger_path
 from fl.protocol.study import Study
@@ -125,7 +125,7 @@ def test_a_guarantee_is_stated_only_while_it_holds(home, read):
     home.policy.write_text(PRIVATE)
     text = read("/privacy")
     assert "The guarantee holds" in text
-    assert f"ε = {privacy.facts(home)['epsilon']:.2f} of 4" in text
+    assert f"ε = {budget_summary(home).epsilon:.2f} of 4" in text
     send(home)
     assert "No guarantee" in read("/privacy")
     ledger_path(home.secagg, "").write_text("damaged\n")
