@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import json
 import logging
+import math
 import re
 import threading
 from collections.abc import Callable, Iterable, Mapping
@@ -22,10 +23,12 @@ from sqlalchemy import delete, select
 from sqlalchemy.orm import Session, load_only
 
 from fl.errors import JournalError, StorageError
+from fl.journal import run_log
 from fl.journal.event_log import EVENTS, load_state
 from fl.journal.state import RunState
 from fl.report.summary import summarise
 from fl.system._file_errors import writing
+from fl.system._partial_files import remove_abandoned
 from fl.system.files import sync_directory
 from server import _submitting, run_logs
 from server.home import Home
@@ -144,6 +147,7 @@ def _make_links_relative(_store: Store, home: Home) -> bool:
 
 def _copy_logs(store: Store, home: Home) -> bool:
     """Copy the runs' logs from SuperLink's database, where they also stay, to their journals."""
+    remove_abandoned(home.runs, [f"*/{run_log.DIRECTORY}"], math.inf)  # of this step, if it was killed
     without_journal = run_logs.import_from_superlink(home)
     with store.read() as session:
         return set(session.scalars(select(Run.name).where(Run.state != DELETED))).isdisjoint(without_journal)

@@ -9,6 +9,7 @@ import shutil
 import signal
 import sqlite3
 import sys
+import tarfile
 import time
 import traceback
 import uuid
@@ -16,7 +17,7 @@ import uuid
 import pytest
 import sqlalchemy as sa
 
-from fl.errors import BusyError
+from fl.errors import BusyError, ConfigError
 from fl.journal import run_log
 from fl.system.files import Lock
 from server import backup, run_logs
@@ -158,6 +159,17 @@ def test_journals_that_arrive_after_a_restore_complete_the_same_rows(database, r
     upgrade(home)
     assert completed(rows_of(home)) == completed(expected)
     assert rows_of(home)["backfills"] == expected["backfills"]
+
+
+def test_an_archive_without_a_store_is_not_restored_as_an_empty_centre(tmp_path):
+    stored_states.unpack("43af465", tmp_path)
+    with tarfile.open(tmp_path / "centre.backup") as whole, tarfile.open(tmp_path / "partial", "w") as partial:
+        for member in whole:
+            if member.name != "store.db":
+                partial.addfile(member, whole.extractfile(member))
+    with pytest.raises(ConfigError, match=r"partial has no store\.db"):
+        backup.restore(tmp_path / "partial", Home(tmp_path / "restored"))
+    assert not (tmp_path / "restored").exists()
 
 
 def upgrade_until(home, point):
