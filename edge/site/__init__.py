@@ -33,7 +33,7 @@ from fl.policy.signatures import PINNED
 from fl.policy.templates import FIRST_POLICY
 from fl.system import fork_server, ports
 from fl.system._modes import restore_modes
-from fl.system.files import Lock, write_atomic
+from fl.system.files import write_atomic
 from fl.system.logs import log_stream
 from fl.system.logs.log_stream import CombinedLog
 from fl.system.processes import Group, Restart, python
@@ -90,11 +90,10 @@ def run(home: Home, *, say: Callable[[str], None], log: CombinedLog | None = Non
             log.poll()  # a process's last events come before the report of its exit
             log.say(f"{site.id}: {line}", level="warning")
 
-    with Lock(home.lock, hint="another process runs this site") as lock:
+    if log is not None:
+        log.fields = {"site": site.id}
+    with upgrade.lock_upgraded(home, lambda line: say(f"{site.id}: {line}")) as lock:
         restored = [*restore_modes(home.keys), *restore_modes(home.secagg)]
-        if log is not None:
-            log.fields = {"site": site.id}
-        upgrade.before_start(home, lock, lambda line: say(f"{site.id}: {line}"))
         prepare(home)
         if log is not None:
             site_log.follow(log, home)

@@ -20,13 +20,16 @@ The steps run under the site's lock, and are imported only if they have work, be
 
 from __future__ import annotations
 
+import contextlib
 import os
 import subprocess
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from edge.home import Home
 from edge.upgrade import remains
 from fl.errors import BusyError, FLError, ProcessError
+from fl.system._file_errors import writing
+from fl.system._handles import open_descriptor
 from fl.system.files import Lock
 from fl.system.processes import python
 
@@ -61,12 +64,31 @@ def run(home: Home, say: Say) -> None:
             say(f"{_NOT_UPGRADED}, so their studies wait: {err.message}; correct that, and restart the site")
 
 
-def before_start(home: Home, lock: Lock, say: Say) -> None:
-    """Call ``run`` for ``fl site run``, in a child process, so that the supervisor does not keep its imports.
+@contextlib.contextmanager
+def lock_upgraded(home: Home, say: Say) -> Iterator[Lock]:
+    """Hold the site's lock for ``fl site run``, and upgrade first.
 
     Raises:
+        BusyError: If another process is running this site.
         ProcessError: If the upgrade fails.
+        StorageError: If the state directory cannot be written.
     """
+    with contextlib.ExitStack() as stack:
+        with _turn(home):
+            lock = stack.enter_context(Lock(home.lock, hint="another process runs this site"))
+            _run_in_child(home, lock, say)
+        yield lock
+
+
+@contextlib.contextmanager
+def _turn(home: Home) -> Iterator[None]:
+    """Wait for another upgrade, so that a starting site does not take an owner's command for a running site."""
+    with writing(home.path), open_descriptor(home.path, os.O_RDONLY | os.O_DIRECTORY, lock=True):
+        yield
+
+
+def _run_in_child(home: Home, lock: Lock, say: Say) -> None:
+    """Call ``run`` in a child process, so that the supervisor does not keep its imports."""
     if not (remains.has_unpermitted_replies(home) or remains.has_run_state(home) or remains.has_studies(home)):
         return
     # The child shares the lock, so that no site starts while it outlives a killed supervisor.
@@ -97,7 +119,7 @@ def _try_upgrading_studies(home: Home, say: Say) -> str:
     if home.approvals.stat().st_uid != os.geteuid():  # the site could not replace another account's files
         return f"{home.approvals} belongs to another account; run this command as the site's account"
     try:
-        with Lock(home.lock):
+        with _turn(home), Lock(home.lock):
             _upgrade_studies(home, say)
     except BusyError:
         return "the site is running; restart it with this release"

@@ -1,6 +1,7 @@
 """The upgrade of a site's state directory, on what each release stored."""
 
 import asyncio
+import concurrent.futures
 import itertools
 import json
 import os
@@ -375,14 +376,31 @@ def test_an_unsent_error_needs_no_permit(tmp_path):
 def test_a_starting_site_upgrades_in_a_child_process_and_reports_its_failure(tmp_path):
     home = stored("aa465822", tmp_path, "porto")
     said = []
-    with Lock(home.lock) as lock:
-        home.permits.write_text("")
-        with pytest.raises(ProcessError, match=r"cannot upgrade .*permits"):
-            upgrade.before_start(home, lock, said.append)
-        home.permits.unlink()
-        upgrade.before_start(home, lock, said.append)
+    home.permits.write_text("")
+    with pytest.raises(ProcessError, match=r"cannot upgrade .*permits"), upgrade.lock_upgraded(home, said.append):
+        pass
+    home.permits.unlink()
+    with upgrade.lock_upgraded(home, said.append):
+        assert Lock(home.lock).is_held()
     assert ["withheld" in said[0], "upgraded the approvals" in said[1]] == [True, True]
     assert all(entry.decision.coverage for entry in store.entries(home) if entry.decision and not entry.is_blocked)
+
+
+def test_a_starting_site_waits_for_the_upgrade_by_an_owners_command(tmp_path):
+    home = stored("4733e675", tmp_path)
+    starts = []
+
+    def start_site():
+        with upgrade.lock_upgraded(home, print):
+            return remains.has_studies(home)
+
+    def start_meanwhile(_message):
+        starts.append(pool.submit(start_site))
+        assert not concurrent.futures.wait(starts, timeout=0.3).done
+
+    with concurrent.futures.ThreadPoolExecutor() as pool:
+        upgrade.before_command(home, start_meanwhile)
+    assert [start.result() for start in starts] == [False]
 
 
 def test_a_directory_with_only_an_identity_as_in_a_new_pod_needs_nothing(tmp_path):
