@@ -198,7 +198,8 @@ def _with_recorded_split(task: dict[str, Any], state: RunState) -> dict[str, Any
     agreed = state.measured.agreed if state.measured else {}
     if "categories" not in agreed or not spec_of(task).has_split_categories or task.get("group"):
         return task
-    return {**task, "split_categories": agreed.get("split_categories") or [agreed["categories"]]}
+    key = "split_categories" if "split_categories" in agreed else "categories"
+    return {**task, key: agreed[key]}
 
 
 def _replay_config(config: RunConfig, state: RunState) -> RunConfig:
