@@ -141,7 +141,8 @@ def prove(
         )
     modules = run / MODULES_DIRECTORY
     search_path = search_path or (modules if modules.is_dir() else None)
-    config = dataclasses.replace(deployed.config, task=with_local_base(deployed.config.task, run))
+    table = _with_recorded_split(deployed.config.task, deployed.state)
+    config = dataclasses.replace(deployed.config, task=with_local_base(table, run))
     if config.code:
         config = dataclasses.replace(config, simulation={"engine": {"isolate_sites": True}})
         known = {name: path.absolute() for name, path in known.items()}

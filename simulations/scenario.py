@@ -413,7 +413,8 @@ def _with_stored_keys(config: RunConfig, stored: RunConfig) -> RunConfig:
     if config.secagg and stored.secagg:
         secagg = dataclasses.replace(config.secagg, clip_grows=stored.secagg.clip_grows)
         config = dataclasses.replace(config, secagg=secagg)
-    if not is_written(config.round.deadline_max_s) and stored.round.deadline_max_s == MAX_SILENCE_S:  # up to 0.3.0
+    if not is_written(config.round.deadline_max_s) and stored.round.deadline_max_s == MAX_SILENCE_S:
+        # The journal has this default written out, so the run continues with it as its limit.
         config = dataclasses.replace(config, round=dataclasses.replace(config.round, deadline_max_s=MAX_SILENCE_S))
     if stored.privacy:
         config = with_resolved_overlap(config, Outline(sets_may_overlap=bool(stored.privacy.sets_may_overlap)))

@@ -11,11 +11,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, TypeVar
 
 from fl.aggregation import data_checks
-from fl.aggregation._waiting import CONFIRMATIONS as CONFIRMATIONS
-from fl.aggregation._waiting import MIN_RETRY_S as MIN_RETRY_S
+from fl.aggregation._waiting import MIN_RETRY_S, Waiter
 from fl.aggregation._waiting import SUSPEND_OFFLINE_AFTER_S as SUSPEND_OFFLINE_AFTER_S
-from fl.aggregation._waiting import WINDOW_POLL_S as WINDOW_POLL_S
-from fl.aggregation._waiting import Waiter
 from fl.aggregation._window import Window as Window
 from fl.aggregation.approvals import PROBE
 from fl.data.holdout import parse_split

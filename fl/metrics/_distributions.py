@@ -71,11 +71,6 @@ def chi_squared_sf(statistic: float, df: float) -> float:
     return 1 - factor * total
 
 
-def chi_squared_isf(p: float, df: float) -> float:
-    """Return the value that a chi-squared variable exceeds with probability ``p``."""
-    return _invert(lambda statistic: chi_squared_sf(statistic, df), p)
-
-
 def _f_sf(statistic: float, df: float, df_denominator: float) -> float:
     """Return the probability that an F variable exceeds ``statistic``."""
     a, b, odds = df_denominator / 2, df / 2, statistic * df / df_denominator

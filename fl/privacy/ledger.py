@@ -51,7 +51,7 @@ FORMAT = 1
 1. A later format must keep the hash chain, so that this release can distinguish a newer ledger from a damaged one."""
 
 MAX_STORED_ANSWERS = 8
-"""How many recent runs have their last answer stored. An older run that repeats a request is charged again."""
+"""How many recent runs have their last answer stored. Any other run that repeats a request is charged again."""
 
 DAMAGED_MESSAGE = "this site's privacy ledger is missing or damaged, so the site refuses private runs"
 

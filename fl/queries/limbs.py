@@ -68,7 +68,7 @@ def _sign_and_size(value: int, bits: int) -> tuple[int, int]:
     if abs(value) >> bits:
         raise TaskError(
             f"overflow: a count or sum needs more than the {bits} bits that the answer has for it",
-            hint="upgrade fedfleet at the centre and all sites, or express the values in a larger unit",
+            hint="express the values in a larger unit",
             public=True,
         )
     return -1 if value < 0 else 1, abs(value)

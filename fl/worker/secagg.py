@@ -19,9 +19,7 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from fl.arrays import Arrays, Layout, named_blocks
-from fl.policy.data import DataPolicy
 from fl.policy.owner_policy import OwnerPolicy
-from fl.policy.privacy import PrivacyPolicy
 from fl.privacy.terms import Terms
 from fl.protocol.operations import asks_for_update
 from fl.protocol.port import EVALUATION, NOT_FINITE, Failure, Reply, Request
@@ -73,14 +71,6 @@ class SecureSite:
         """
         return OwnerPolicy.read(self.directory).secagg
 
-    def privacy_policy(self) -> PrivacyPolicy:
-        """Load the owner's differential privacy policy.
-
-        Raises:
-            ConfigError: If the table is invalid.
-        """
-        return OwnerPolicy.read(self.directory).privacy
-
     def check_unmasked(self, phase: str, *, is_private: bool = False) -> None:
         """Refuse to ``train``, ``evaluate`` or ``answer queries`` unmasked or without noise, if the owner forbids it.
 
@@ -91,14 +81,6 @@ class SecureSite:
         policy.secagg.check_unmasked(phase)
         if not is_private:
             policy.check_non_private()
-
-    def data_policy(self) -> DataPolicy:
-        """Load the owner's policy for queries.
-
-        Raises:
-            ConfigError: If the table is invalid.
-        """
-        return OwnerPolicy.read(self.directory).data
 
 
 def answer_securely(

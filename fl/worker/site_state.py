@@ -16,7 +16,7 @@ WITH_PRIVACY = "site state cannot be used with [privacy], because it carries inf
 _PRIVATE = UnavailableState(WITH_PRIVACY, "remove [privacy], or use a task and methods without site state")
 _DISABLED = UnavailableState(
     "the task uses site state, which needs run.site_state = true",
-    "add it to the run file; a centre that does not accept the key needs an upgrade",
+    "add it to the run file",
 )
 
 

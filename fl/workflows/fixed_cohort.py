@@ -19,7 +19,7 @@ from fl.config import share_or_count
 from fl.errors import TooFewSitesError
 from fl.journal import expected_sites
 from fl.protocol._causes import Cause, with_cause
-from fl.protocol._room import OFFLINE as OFFLINE
+from fl.protocol._room import OFFLINE
 from fl.protocol.operations import CheckData
 from fl.protocol.port import Failure, Reply
 from fl.secagg.parameters import MIN_SITES

@@ -10,14 +10,9 @@ from __future__ import annotations
 import sys
 from typing import Any
 
-from fl.system import _cuda_probe, _nvml_check
+from fl.system import _cuda_probe
 
 USED_BEFORE_FORK = "this process has initialised CUDA or autograd's GPU threads, which do not survive a fork"
-
-
-def use_nvml_check() -> None:
-    """Make ``torch.cuda.is_available()`` ask NVML if the driver works, so that it does not initialise the driver."""
-    _nvml_check.enable()
 
 
 def has_gpus() -> bool:

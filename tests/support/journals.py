@@ -13,7 +13,7 @@ from fl.journal import events
 from fl.journal.event_log import Journal, Record, read
 from fl.protocol.port import Failure
 from fl.runfile import RunConfig
-from fl.workflows.training import Engine
+from fl.workflows._kinds import engine_for
 from tests.support.rounds.simulator import SimulatedSite, SiteSimulator, federation, run_config
 
 EVENTS = "events.jsonl"
@@ -30,7 +30,9 @@ def journal(directory: Path, sites: Mapping[str, SimulatedSite] | SiteSimulator 
 def resume(directory: Path, port: SiteSimulator, config: RunConfig) -> Path:
     """Resume a run until it completes or fails."""
     with Journal(directory, clock=port.time.clock) as opened, contextlib.suppress(RunError):
-        Engine(opened, config, port, create_aggregator(config.strategy), evaluate_centre=evaluate_centre).run()
+        engine_for(config.kind)(
+            opened, config, port, create_aggregator(config.strategy), evaluate_centre=evaluate_centre
+        ).run()
     return directory
 
 

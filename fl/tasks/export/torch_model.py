@@ -37,13 +37,11 @@ from fl.tasks.data._loading.structure import call_model
 from fl.tasks.export import export_file, onnx_graph
 from fl.tasks.export._inputs import ExampleModule, Reference, other_lengths, synthetic_references, widened
 from fl.tasks.export._outputs import WithOutputs
-from fl.tasks.export.export_file import Exported as Exported
+from fl.tasks.export.export_file import Exported
 from fl.tasks.export.serving import ServingModule
 from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.trainer._outputs import loss_and_outputs
 from fl.tasks.trainer.parameters import load_model
-
-_RANDOM_ROWS = 32
 
 
 def export_task(task: Task, arrays: Arrays, out: Path, *, name: str, lineage: Mapping[str, Any]) -> Exported:

@@ -21,8 +21,7 @@ from fl.tasks.interface._results import (
 from fl.tasks.interface._results import (
     TrainResult as TrainResult,
 )
-from fl.tasks.interface._trainer import Feature, Work, features_of
-from fl.tasks.interface._trainer import Progress as Progress
+from fl.tasks.interface._trainer import Feature, Progress, Work, features_of
 from fl.tasks.interface.hooks import TrainingHook
 from fl.tasks.interface.site import use_site
 from fl.tasks.interface.training import TrainingConfig
@@ -35,7 +34,6 @@ from fl.tasks.trainer._loops.built_in import (
 )
 from fl.tasks.trainer._selection import trainer_of
 from fl.tasks.trainer._torch_trainer import TorchTrainer
-from fl.tasks.trainer._torch_trainer import log as log
 
 if TYPE_CHECKING:
     from torch.utils.data import Dataset

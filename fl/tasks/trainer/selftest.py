@@ -19,7 +19,6 @@ from fl.arrays import F32
 from fl.system.processes import python
 from fl.tasks.base import Site, Task
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.runtime import _hardware
 from fl.tasks.runtime.device import choose, choose_precision
 from fl.tasks.trainer import _ranks, loop, parameters
 
@@ -54,20 +53,6 @@ class _SyntheticImages(Task):
 
     def evaluation_data(self, site: Site) -> Dataset[Any]:
         return self.train_data(site)
-
-
-def describe_build() -> dict[str, Any]:
-    """Return the versions of torch, its CUDA and its ROCm, and the device type that tasks would select."""
-    return dataclasses.asdict(_hardware.torch_build())
-
-
-def describe_cuda_device() -> dict[str, Any]:
-    """Initialise CUDA, and describe the GPU that tasks use.
-
-    Raises:
-        RuntimeError: If CUDA cannot be initialised.
-    """
-    return dataclasses.asdict(_hardware.cuda_device())
 
 
 def run_kernel(device: str) -> None:

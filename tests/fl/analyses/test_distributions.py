@@ -23,8 +23,6 @@ def test_chi_squared_tails_keep_their_relative_accuracy(df):
     for statistic in (0, 1e-12, 0.5, df, df + 2, df + 2.1, 1.2 * df + 30, 1300, 1e9):
         expected = special.chdtrc(df, statistic)
         assert _distributions.chi_squared_sf(statistic, df) == pytest.approx(expected, rel=1e-9, abs=1e-300)
-    for p in TAILS:
-        assert _distributions.chi_squared_isf(p, df) == pytest.approx(special.chdtri(df, p), rel=1e-9)
 
 
 def test_infinite_degrees_of_freedom_give_the_normal_distribution():

@@ -10,7 +10,7 @@ from fl.journal.event_log import Journal, load_state, read
 from fl.protocol.port import Failure
 from fl.report.summary import summarise
 from fl.system import disk
-from fl.workflows.training import Engine
+from fl.workflows._kinds import engine_for
 from tests.support.rounds.secure_simulator import secure_config, secure_simulator, secure_sites
 from tests.support.rounds.simulator import SiteSimulator, federation, run_config
 
@@ -31,7 +31,9 @@ def run(tmp_path, *, secure, full_for_s, failure=UNWRITTEN, full=("site-3",), fr
             failure if request.round >= from_round and sites.time.now_s < began_s + full_for_s else None
         )
     with Journal.create(tmp_path / "run", config.to_dict(), clock=sites.time.clock, durable=False) as journal:
-        Engine(journal, config, sites, create_aggregator(config.strategy), credentials=credentials).run()
+        engine_for(config.kind)(
+            journal, config, sites, create_aggregator(config.strategy), credentials=credentials
+        ).run()
     return sites.time.now_s - began_s
 
 
@@ -62,7 +64,7 @@ def test_a_deadline_that_passes_while_the_centres_disk_is_full_uses_no_attempt(t
     def serve():
         suspension.permit(tmp_path)
         with Journal(tmp_path, clock=sites.time.clock, durable=False) as journal:
-            return Engine(journal, config, sites, create_aggregator(config.strategy)).run()
+            return engine_for(config.kind)(journal, config, sites, create_aggregator(config.strategy)).run()
 
     with monkeypatch.context() as patch:
         patch.setattr(disk, "_FULL_BYTES", 2**62)

@@ -17,7 +17,7 @@ from fl.tasks.base import Site
 from fl.tasks.builtin.digits import Digits
 from fl.tasks.trainer.loop import initial_arrays
 from fl.worker.worker import Worker
-from fl.workflows.training import Engine
+from fl.workflows._kinds import engine_for
 from simulations import simulate
 from simulations.engine.secure import secure_federation
 
@@ -71,7 +71,9 @@ class Sites:
 
 def run(directory, sites, what):
     with Journal.create(directory, what.to_dict(), durable=False) as journal:
-        engine = Engine(journal, what, sites, create_aggregator(what.strategy, None), credentials=sites.credentials)
+        engine = engine_for(what.kind)(
+            journal, what, sites, create_aggregator(what.strategy, None), credentials=sites.credentials
+        )
         try:
             return engine.run()
         except BudgetError as err:

@@ -23,7 +23,7 @@ from fl.protocol.port import EVALUATION, Failure, Reply, Request
 from fl.runfile import RunConfig
 from fl.secagg.local import LocalUpdate
 from fl.worker.secagg import SecureSite, answer_securely
-from fl.workflows.training import Engine
+from fl.workflows._kinds import engine_for
 from simulations.engine.secure import secure_federation
 from tests.support.rounds.simulator import SimulatedSite, SimulatedTime, SiteSimulator, run_config
 
@@ -136,4 +136,6 @@ def run_securely(
     if not directory.exists():
         Journal.create(directory, config.to_dict(), clock=sites.time.clock).close()
     with Journal(directory, clock=sites.time.clock) as journal:
-        return Engine(journal, config, sites, create_aggregator(config.strategy), credentials=credentials).run()
+        return engine_for(config.kind)(
+            journal, config, sites, create_aggregator(config.strategy), credentials=credentials
+        ).run()
