@@ -131,13 +131,6 @@ def uploaded(
     return bundle, f"{labels['publisher']}/{labels['name']}", overrides
 
 
-def from_files(files: Mapping[str, bytes]) -> bytes:
-    """Build a bundle from a mapping of relative paths to file contents."""
-    from fl.flower.wire import bundles
-
-    return bundles.pack(files)
-
-
 def _check_components(directory: Path) -> None:
     """Check that the app's components exist. Flower itself would only notice when the run fails."""
     project = read_toml(directory / "pyproject.toml")

@@ -8,7 +8,6 @@ import pytest
 from edge.runner import clientapp
 from fl.config import plugins
 from fl.flower.wire import bundles
-from server.flower import fab
 from tests.support.installed import installed
 from tests.support.supernode import PROJECT
 
@@ -52,7 +51,7 @@ def test_a_users_file_does_not_replace_a_submodule(run, tmp_path):
 
 def test_uploaded_code_is_not_added_to_a_package(run, tmp_path):
     files = encoded(UTILS | {"pyproject.toml": PROJECT, "probe_app.py": "app = 1", "probe_server.py": ""})
-    bundle = fab.from_files(files)
+    bundle = bundles.pack(files)
     at_site = clientapp.unpack(bundle, hashlib.sha256(bundle).hexdigest(), tmp_path / "apps").directory
     at_supernode = bundles.unpack(bundle, tmp_path / "flower")
     plugins.write_files(files, tmp_path / "upload")

@@ -10,18 +10,18 @@ from edge.datasets import Dataset
 from edge.home import Home
 from edge.request import SiteRequest
 from fl.flower.records import Job
+from fl.flower.wire import bundles
 from fl.policy.loader import Policy
 from fl.protocol.operations import Train
 from fl.protocol.protection import declared
 from fl.protocol.study import Study
-from server.flower import fab
 from server.flower.runs import PYPROJECT
 from tests.support.rounds.hospitals import TASK
 
 POLICY = "version = 2\n[approvals]\nenabled = true\n"
 GAP = "the column crp is not among the dataset's columns"
 TRAIN = Train().request(round=1, attempt=1, seed=1)
-BUILTIN_BUNDLE = fab.from_files({"pyproject.toml": PYPROJECT.encode()})
+BUILTIN_BUNDLE = bundles.pack({"pyproject.toml": PYPROJECT.encode()})
 
 
 def a_home(path, policy=POLICY):
@@ -33,7 +33,7 @@ def a_home(path, policy=POLICY):
 
 def task_bundle(files):
     """The bundle that the centre generates for a custom task."""
-    return fab.from_files({"pyproject.toml": PYPROJECT.encode(), **files})
+    return bundles.pack({"pyproject.toml": PYPROJECT.encode(), **files})
 
 
 def a_request(request=TRAIN, task=TASK, *, tables=None, bundle=BUILTIN_BUNDLE, run_id=1, **claims):

@@ -22,10 +22,10 @@ from flwr.supernode import start_client_internal as steps
 from flwr.supernode.main import create_app
 from flwr.supernode.nodestate import NodeStateFactory
 
+from fl.flower.wire import bundles
 from fl.flower.wire.messages import ensure_identity
 from fl.system import ports
 from fl.system.files import write_atomic
-from server.flower import fab as bundle
 from tests.support.waiting import wait_until
 
 PROJECT = """\
@@ -52,7 +52,7 @@ def reply(message, **values):
 def app_of(body, **files):
     """The bundle of an app whose module has this text, after some imports; and more files of it."""
     more = {f"{name}.py": text.encode() for name, text in files.items()}
-    return bundle.from_files(
+    return bundles.pack(
         {"pyproject.toml": PROJECT.encode(), "probe_app.py": (HEAD + body).encode(), "probe_server.py": b"", **more}
     )
 

@@ -5,7 +5,7 @@ import hashlib
 import json
 import zipfile
 
-from server.flower import fab
+from fl.flower.wire import bundles
 from tests.support.supernode import HEAD, PROJECT
 
 
@@ -41,7 +41,7 @@ def app_files(dependencies, client="", server=""):
 
 def app_requiring(dependencies, client="", server=""):
     """The bundle of such an app."""
-    return fab.from_files({path: text.encode() for path, text in app_files(dependencies, client, server).items()})
+    return bundles.pack({path: text.encode() for path, text in app_files(dependencies, client, server).items()})
 
 
 def _digest(text):

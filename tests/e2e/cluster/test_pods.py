@@ -9,9 +9,9 @@ import tomli_w
 
 from edge.runner.pods.spec import SITE
 from fl.flower import records
+from fl.flower.wire import bundles
 from fl.privacy.ledger import FILE, Ledger
 from fl.protocol.operations import Train
-from server.flower import fab as bundle
 from server.flower.runs import PYPROJECT
 from tests.support.cluster.kube import KUBECONFIG, OUTER, UNSCHEDULABLE
 from tests.support.cluster.rights import RIGHTS, SYSTEM, TASKS
@@ -363,7 +363,7 @@ def test_a_large_private_result_is_charged_once_and_replayed_by_another_pod(make
     job = records.Job(request=request, task={"name": "digits", "network": "mlp", "hidden": hidden}, training={})
     shapes = {"1.weight": (hidden, 64), "1.bias": (hidden,), "3.weight": (10, hidden), "3.bias": (10,)}
     model = records.pack({name: np.zeros(shape, np.float32) for name, shape in shapes.items()})
-    fab = bundle.from_files({"pyproject.toml": PYPROJECT.encode()})
+    fab = bundles.pack({"pyproject.toml": PYPROJECT.encode()})
 
     def train():
         site.deliver(fab, records.encode_job(job, model))

@@ -8,12 +8,11 @@ from edge.admission import admit
 from edge.home import Home
 from edge.spool import studies
 from fl.flower import records
-from fl.flower.wire import messages
+from fl.flower.wire import bundles, messages
 from fl.policy.loader import Policy
 from fl.policy.templates import SAFE_POLICY
 from fl.protocol.port import Request
 from fl.protocol.study import Study
-from server.flower import fab
 from server.flower.runs import PYPROJECT
 from tests.support import egress
 from tests.support.egress import entries
@@ -64,7 +63,7 @@ def test_the_safe_policy_runs_only_a_bundle_without_code_that_names_a_built_in_t
     def ask(task, files):
         request = Request(phase="initialise", round=0, attempt=1, seed=1)
         job = records.Job(request=request, task={"name": task}, training={})
-        return site.ask(fab.from_files(files), records.encode_job(job, None))
+        return site.ask(bundles.pack(files), records.encode_job(job, None))
 
     assert ask("digits", files).content.array_records
     assert "is not in apps.allow" in ask("fl.tasks.builtin.digits:Digits", files).error.reason

@@ -14,10 +14,10 @@ from edge.home import Home
 from edge.spool import studies
 from edge.spool.datagrams import NotificationSocket, send
 from fl.flower import records
+from fl.flower.wire import bundles
 from fl.link import envelope
 from fl.protocol.port import Request
 from fl.protocol.study import Study
-from server.flower import fab
 from tests.support.egress import entries, findings
 from tests.support.supernode import PROJECT, app_of
 from tests.support.waiting import wait_until
@@ -167,7 +167,7 @@ def test_a_crash_at_any_step_gives_one_logged_reply_and_the_matching_context(mak
     assert not site.node.has_reply()
 
 
-RUN_FILE = fab.from_files({"pyproject.toml": PROJECT.replace("probe_app:app", "fl.flower.client_app:app").encode()})
+RUN_FILE = bundles.pack({"pyproject.toml": PROJECT.replace("probe_app:app", "fl.flower.client_app:app").encode()})
 
 
 def task_process(site, run_id, name="digits"):

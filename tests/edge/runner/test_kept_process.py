@@ -20,9 +20,9 @@ from edge.link import show
 from edge.link.status import VERSION
 from edge.spool import datagrams, studies
 from fl.flower.node import STAGE_RECORD
+from fl.flower.wire import bundles
 from fl.policy.loader import Policy
 from fl.protocol.study import Study
-from server.flower import fab
 from tests.support.runner import sites
 from tests.support.supernode import HEAD, PROJECT
 from tests.support.waiting import wait_until
@@ -71,7 +71,7 @@ class Run:
         project = f"{PROJECT}[tool.fedfleet]\nkeep_loaded = {json.dumps(keep_loaded)}\n"
         modules |= {"probe_app": HEAD + APP.format(at_import=at_import), "probe_server": ""}
         files = {f"{name}.py": text.encode() for name, text in modules.items()}
-        self.bundle = fab.from_files({"pyproject.toml": project.encode(), **files})
+        self.bundle = bundles.pack({"pyproject.toml": project.encode(), **files})
         studies.store(Home(site.home), self.id, Study(run=self.name))
 
     def send(self, code="", **stage):

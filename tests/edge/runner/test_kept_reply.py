@@ -13,9 +13,9 @@ from edge.link._clearance import erase_withdrawn
 from edge.spool import _kept_replies, studies
 from edge.spool.datagrams import NotificationSocket
 from fl.flower import records
+from fl.flower.wire import bundles
 from fl.protocol.port import Request
 from fl.protocol.study import Study
-from server.flower import fab
 from server.local import shards
 from tests.support import egress
 from tests.support.permits import declare
@@ -49,7 +49,7 @@ def train(site, run, *, request=REQUEST, bias=0.0, files=FILES, sleep_s=0.8, bat
     training = {"learning_rate": sleep_s, "batch_size": batch_size}
     job = records.Job(request=request, task={"name": "slow:Slow", "network": "linear"}, training=training)
     model = records.pack({"1.weight": np.zeros((10, 64), np.float32), "1.bias": np.full(10, bias, np.float32)})
-    message = site.ask(fab.from_files(files), records.encode_job(job, model), run_id=run_id)
+    message = site.ask(bundles.pack(files), records.encode_job(job, model), run_id=run_id)
     if message.has_error():
         return message.error.reason
     reply = records.decode_reply("", request, message.content)

@@ -15,9 +15,9 @@ from fl import disclosure
 from fl.config import load
 from fl.errors import RefusedError
 from fl.flower import records
+from fl.flower.wire import bundles
 from fl.protocol.operations import Train
 from fl.system import ports
-from server.flower import fab as bundles
 from tests.edge.runner.test_pod_datasets import cluster  # noqa: F401  # a fixture
 from tests.edge.runner.test_pods import IMAGE, write_message
 from tests.support.policy_site import privacy
@@ -162,7 +162,7 @@ class Ecg(fl.Task):
 @pytest.mark.usefixtures("task_policy")
 def test_a_tasks_error_names_its_line_unless_the_run_is_private(site, source, terms, expected):
     project = PROJECT.replace("probe_app:app", clientapp.RUN_FILE_APP)
-    fab = bundles.from_files({"pyproject.toml": project.encode(), "probe_server.py": b"", "ecg.py": source.encode()})
+    fab = bundles.pack({"pyproject.toml": project.encode(), "probe_server.py": b"", "ecg.py": source.encode()})
     request = Train().request(round=1, attempt=1, seed=1, cohort=3, privacy=terms)
     job = records.Job(request=request, task={"name": "ecg:Ecg"}, training={})
     reply = site.ask(fab, records.encode_job(job, records.pack({"weight": np.ones((1, 1), np.float32)})))

@@ -13,10 +13,10 @@ from fl import cli
 from fl.config._project import manifest
 from fl.errors import NotNowError, RefusedError
 from fl.flower import records, signing
+from fl.flower.wire import bundles
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import Initialise, Ping
 from fl.protocol.requirements import REPORT_KEY, Report, Unmet
-from server.flower import fab
 from server.flower.runs import PYPROJECT
 from tests.edge.runner.test_pod_datasets import cluster  # noqa: F401
 from tests.edge.runner.test_requirements import OTHER_IMAGE, pods  # noqa: F401
@@ -134,7 +134,7 @@ def test_only_recent_runs_keep_a_copy_and_a_changed_copy_is_restored(tmp_path):
 @pytest.mark.parametrize(("dependencies", "is_builtin"), [("[]", True), ('["tool"]', False)])
 def test_a_bundle_with_requirements_is_not_built_in(tmp_path, dependencies, is_builtin):
     pyproject = PYPROJECT.replace("dependencies = []", f"dependencies = {dependencies}")
-    app = unpack(fab.from_files({"pyproject.toml": pyproject.encode()}), tmp_path)
+    app = unpack(bundles.pack({"pyproject.toml": pyproject.encode()}), tmp_path)
     request = approvals.a_request()
     assert clientapp.describe(request, app, {}, request.job).is_builtin is is_builtin
 

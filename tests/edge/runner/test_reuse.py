@@ -10,6 +10,7 @@ from edge.runner import _reuse
 from edge.runner.run_step import _KEY_STAGES, RunStep
 from fl.errors import ConfigError
 from fl.flower.records import Job
+from fl.flower.wire import bundles
 from fl.policy.loader import Policy
 from fl.protocol.port import Request
 from fl.secagg.messages import STAGES
@@ -58,7 +59,7 @@ def test_a_run_files_request(asked, settings, expected):
 @pytest.mark.parametrize(("source", "expected"), [(b"", True), (b"from fl.flower.privacy import privacy_mod", False)])
 def test_a_private_flower_app_is_never_kept(source, expected):
     files = {"pyproject.toml": f"{PROJECT}[tool.fedfleet]\nkeep_loaded = true".encode(), "probe_app.py": source}
-    request = dataclasses.replace(egress.request(), bundle=fab.from_files(files), is_builtin=False)
+    request = dataclasses.replace(egress.request(), bundle=bundles.pack(files), is_builtin=False)
     assert is_allowed(request) is expected
 
 

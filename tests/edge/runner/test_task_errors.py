@@ -12,9 +12,9 @@ from edge.runner.pods.config import PodConfig
 from edge.runner.pods.executor import PodExecutor
 from fl.config import load
 from fl.flower import records
+from fl.flower.wire import bundles
 from fl.protocol.operations import CheckData, Train
 from fl.system import ports
-from server.flower import fab
 from tests.edge.runner.test_long_tasks import NEEDS_NOISE, task_policy  # noqa: F401  # a fixture
 from tests.edge.runner.test_pod_datasets import cluster  # noqa: F401  # a fixture
 from tests.edge.runner.test_pods import IMAGE, write_message
@@ -24,7 +24,7 @@ from tests.support.runner import on_both_routes
 from tests.support.supernode import PROJECT
 
 TEXTS = {"pyproject.toml": PROJECT.replace("probe_app:app", clientapp.RUN_FILE_APP), "probe_server.py": "", **FILES}
-BUNDLE = fab.from_files({name: text.encode() for name, text in TEXTS.items()})
+BUNDLE = bundles.pack({name: text.encode() for name, text in TEXTS.items()})
 TRAIN = Train().request(round=1, attempt=1, seed=1, cohort=3)
 PRIVATE = Train().request(round=1, attempt=1, seed=1, cohort=3, privacy=privacy())
 IMPORT = {"name": "scans.needs_library:Task"}

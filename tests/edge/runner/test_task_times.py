@@ -12,9 +12,9 @@ from edge.spool import studies
 from edge.status import _round_times
 from edge.status._round_times import Recorder, SiteRound
 from fl.flower import records
+from fl.flower.wire import bundles
 from fl.protocol.port import Request
 from fl.protocol.study import Study
-from server.flower import fab
 from tests.support import egress
 from tests.support.runner import on_both_routes
 from tests.support.supernode import PROJECT
@@ -46,7 +46,7 @@ def test_times_leave_with_a_log_entry_unless_the_policy_withholds_them(site, rou
     request = Request(phase="train", round=1, attempt=1, seed=1)
     job = records.Job(request=request, task={"name": "slow:Slow", "network": "linear"}, training={})
     model = records.pack({"1.weight": np.zeros((10, 64), np.float32), "1.bias": np.zeros(10, np.float32)})
-    message = site.ask(fab.from_files(FILES), records.encode_job(job, model), run_id=run_id)
+    message = site.ask(bundles.pack(FILES), records.encode_job(job, model), run_id=run_id)
     reply = records.decode_reply("", request, message.content)
     assert (reply.failure, reply.arrays["1.bias"].shape) == (None, (10,))
 

@@ -17,12 +17,12 @@ from edge.status import _work_directories
 from fl import cli
 from fl.config import to_dict
 from fl.flower import records, signing
+from fl.flower.wire import bundles
 from fl.privacy.section import PrivacySection
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import CountClasses, Initialise, Train
 from fl.protocol.study import Study
 from fl.tasks.data import fingerprints
-from server.flower import fab
 from tests.edge.runner.test_long_tasks import NEEDS_NOISE, task_policy  # noqa: F401  # a fixture
 from tests.fl.tasks.script.test_trainer import ZEROS
 from tests.support import approvals, egress
@@ -224,7 +224,7 @@ def train(message, context):
     return reply(message, files=len(list(directory.iterdir())))
 """
     texts = {"pyproject.toml": PROJECT + "[tool.fedfleet]\nwork_directory = true\n", "probe_app.py": HEAD + client}
-    bundle = fab.from_files({name: text.encode() for name, text in {**texts, "probe_server.py": ""}.items()})
+    bundle = bundles.pack({name: text.encode() for name, text in {**texts, "probe_server.py": ""}.items()})
     studies.store(Home(site.home), 8, Study(run="app"))
     assert [site.ask(bundle, run_id=8).content["answer"]["files"] for _ in range(2)] == [1, 2]
 

@@ -10,8 +10,8 @@ from edge.runner import clientapp
 from fl import disclosure
 from fl.config import plugins
 from fl.errors import TaskError
+from fl.flower.wire import bundles
 from fl.system._bundle_source import MANIFEST
-from server.flower import fab
 from tests.support.supernode import PROJECT
 
 pytestmark = pytest.mark.guarantee
@@ -22,7 +22,7 @@ NET = "src/heart/net.py"
 def unpack(source, apps):
     files = {"pyproject.toml": PROJECT, "probe_app.py": "app = 1", "probe_server.py": "", NET: source}
     files["src/heart/task.py"] = "from heart import net"
-    bundle = fab.from_files({name: text.encode() for name, text in files.items()})
+    bundle = bundles.pack({name: text.encode() for name, text in files.items()})
     return clientapp.unpack(bundle, hashlib.sha256(bundle).hexdigest(), apps).directory
 
 

@@ -10,12 +10,12 @@ from flwr.proto.fab_pb2 import Fab
 from sqlalchemy import func, select
 
 from fl.errors import ConfigError, UnreachableError
+from fl.flower.wire import bundles
 from fl.journal.app_run import AppRun
 from server import web
 from server.actions import Actions, device_logins
 from server.api import flower_control
 from server.api.app import create_app
-from server.flower import fab
 from server.scheduler.states import TRANSITIONS
 from server.store import audit
 from server.store.tables import Run
@@ -87,7 +87,7 @@ def log_of(client, run_id):
 
 
 def submission(config=None, **fields):
-    bundle = fab.from_files(APP_FILES)
+    bundle = bundles.pack(APP_FILES)
     fields = {"fab": Fab(hash_str=hashlib.sha256(bundle).hexdigest(), content=bundle), **fields}
     return pb.StartRunRequest(override_config=user_config_to_proto(config or {}), **fields)
 
@@ -372,4 +372,4 @@ def test_fl_up_refuses_the_app_of_anyone_but_its_local_operator(centre, monkeypa
     centre.users.set_permission(control_planes.OPERATOR, "root", "submit-code", is_granted=True)
     runs = centre.app.state.context.actions.runs
     with pytest.raises(ConfigError, match="the sites of fl up"):
-        runs.submit_bundle(audit.Actor(who="root", via="api"), fab.from_files(APP_FILES), {})
+        runs.submit_bundle(audit.Actor(who="root", via="api"), bundles.pack(APP_FILES), {})

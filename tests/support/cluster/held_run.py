@@ -14,7 +14,8 @@ from pathlib import Path
 
 import tomli_w
 
-from server.flower import fab, runs
+from fl.flower.wire import bundles
+from server.flower import runs
 from tests.support.cluster.kube import OUTER
 
 TASKS = Path(__file__).with_name("gated_tasks.py")
@@ -23,7 +24,7 @@ TASKS = Path(__file__).with_name("gated_tasks.py")
 def app_digest():
     """Return the digest that a site's policy must allow."""
     files = {"pyproject.toml": runs.PYPROJECT.encode(), TASKS.name: TASKS.read_bytes()}
-    return hashlib.sha256(fab.from_files(files)).hexdigest()
+    return hashlib.sha256(bundles.pack(files)).hexdigest()
 
 
 class RoundGate(socketserver.ThreadingTCPServer):

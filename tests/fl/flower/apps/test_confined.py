@@ -36,7 +36,7 @@ from fl.flower.apps.resume._files import starting_empty
 from fl.flower.apps.resume.recording import Recording
 from fl.flower.apps.resume.replay import Replay
 from fl.flower.gateway_client import SOCKET_ENV_VAR
-from fl.flower.wire import app_messages, apps
+from fl.flower.wire import app_messages, apps, bundles
 from fl.flower.wire.messages import identity, set_id
 from fl.journal.app_run import BUNDLE, FILES, AppRun
 from fl.journal.event_log import Journal, load_state
@@ -145,7 +145,7 @@ def new_run(directory, bundle, grants=()):
 
 def bundle_of(body):
     source = HEAD + textwrap.indent(textwrap.dedent(body), "    ")
-    return fab.from_files({"pyproject.toml": PROJECT.encode(), "server.py": source.encode()})
+    return bundles.pack({"pyproject.toml": PROJECT.encode(), "server.py": source.encode()})
 
 
 def run(tmp_path, body, grid=None, *, grants=(), **limits):
@@ -310,7 +310,7 @@ def server_fn(context):
     return ServerAppComponents(strategy=strategy, config=ServerConfig(num_rounds=2))
 app = ServerApp(server_fn=server_fn)
 """
-    bundle = fab.from_files({"pyproject.toml": PROJECT.encode(), "server.py": source.encode()})
+    bundle = bundles.pack({"pyproject.toml": PROJECT.encode(), "server.py": source.encode()})
     sites = Sites(ClientApp(client_fn=lambda context: Client().to_client()))
     run_confined(sites, context_with(), new_run(tmp_path / "run", bundle), SEED)
     assert np.load(tmp_path / "run" / FILES / "model.npy").tolist() == [2, 2]
