@@ -26,6 +26,7 @@ from fl.flower.wire import fleet
 from fl.link import link_pb2 as link
 from fl.link import link_pb2_grpc
 from fl.link.identity import GATEWAY_NAME
+from fl.protocol.handshake import REVISION
 from server.flower import fab
 from tests.support.gateway.bare import BareStub
 from tests.support.gateway.player import Player, beating, make_reply
@@ -46,7 +47,7 @@ def gateway_ratio(quick: bool) -> list[Row]:
         with (
             channel(centre.address, site) as opened,
             beating(Player(bare_site, None, stub)) as theirs_through,
-            beating(Player(site, opened)) as ours_through,
+            beating(Player(site, opened).greeted()) as ours_through,
         ):
             players = {"superlink": theirs_through, "gateway": ours_through}
             players["gateway"].activate()
@@ -197,7 +198,7 @@ async def _wait(address: str, sites: list[Site], ready: Any) -> None:
             while not is_connected:
                 async with connecting:
                     with ignore_disconnect():
-                        await stub.Hello(link.HelloRequest(clock_s=time.time(), protocol=1))
+                        await stub.Hello(link.HelloRequest(clock_s=time.time(), protocol=2, revision=REVISION))
                         await call("activate-node", activate.SerializeToString())
                         is_connected = True
             connected += 1

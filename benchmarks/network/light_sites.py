@@ -38,6 +38,7 @@ from fl.link import envelope, keepalive, link_pb2_grpc
 from fl.link import link_pb2 as link
 from fl.link.identity import GATEWAY_NAME
 from fl.link.report import SiteReport
+from fl.protocol.handshake import REVISION
 from fl.protocol.port import EVALUATION, Reply, Request
 from fl.secagg.storage import AUTHORITY, IDENTITY, write_private_key
 from fl.updates import LocalUpdate
@@ -119,7 +120,9 @@ class LightSite:
         activate = fleet_pb2.ActivateNodeRequest(public_key=self._site.node_public_key, heartbeat_interval=30)
         while True:
             with ignore_disconnect():
-                hello = link.HelloRequest(clock_s=time.time(), protocol=envelope.DIRECT_PROTOCOL, **versions)
+                hello = link.HelloRequest(
+                    clock_s=time.time(), protocol=envelope.DIRECT_PROTOCOL, revision=REVISION, **versions
+                )
                 reply = await self._stub.Hello(hello, wait_for_ready=True)
                 assert reply.protocol >= envelope.DIRECT_PROTOCOL, "the centre does not offer the direct route"
                 answer = await self._call("activate-node", activate)

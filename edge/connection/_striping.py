@@ -49,7 +49,7 @@ class Striping:
 
     Args:
         rtt_s: An estimate of the round-trip time.
-        dial: Opens another channel on the same path; ``None`` if the gateway does not support stripes.
+        dial: Opens another channel on the same path; without it, no transfer is striped.
     """
 
     def __init__(self, rtt_s: float = 0.0, dial: Callable[[], grpc.aio.Channel] | None = None) -> None:

@@ -11,6 +11,7 @@ from pathlib import Path
 from edge.connection.channel import Channel, LostError
 from edge.connection.limits import Limits
 from edge.connection.signing import NodeKey
+from fl.errors import RefusedError
 from fl.link import link_pb2
 
 CALL_S = 15.0
@@ -78,6 +79,8 @@ class CentreClient:
             RefusedError: If the centre refuses this site or call.
         """
         async with self.channel.calling(wait_s) as stub:
+            if self.channel.centre_problem:  # even a heartbeat would keep the node online, so that runs select it
+                raise RefusedError(self.channel.centre_problem)
             if before_sending:
                 await before_sending()
             call = link_pb2.FleetCall(
@@ -187,7 +190,3 @@ class CentreClient:
 def is_final(answer: Response) -> bool:
     """Return whether a retry would get the same response."""
     return answer.status not in RETRYABLE_STATUSES and answer.status < 500
-
-
-Centre = CentreClient
-"""Deprecated alias."""

@@ -25,15 +25,14 @@ from edge.connection import dial
 from edge.connection._striping import StripesFailedError, Striping
 from edge.connection.certificate import credentials, ends_s, read_authorities
 from edge.connection.diagnosis import describe_error, diagnose
-from edge.connection.dial import OPTIONS as OPTIONS
-from edge.connection.dial import options as options
-from edge.connection.dial import target as target
+from edge.connection.dial import options, target
 from edge.egress import ledger_guard
 from edge.home import Home, SiteFile
 from fl.errors import FLError, RefusedError, UnreachableError
-from fl.link import flow_control, keepalive, link_pb2, link_pb2_grpc, waits, windows
-from fl.link._stripes import STRIPES_KEY
+from fl.link import keepalive, link_pb2, link_pb2_grpc, waits, windows
 from fl.link.chunks import stub_of
+from fl.link.envelope import DIRECT_PROTOCOL, SUPERLINK_PROTOCOL
+from fl.protocol import handshake
 from fl.protocol._causes import Cause, has_cause
 from fl.system._backoff import backoff_s
 
@@ -48,8 +47,7 @@ FAIL_S = 1.0
 _HELLO_ROUND_TRIPS = 4
 """TCP, TLS, HTTP/2's settings and the call."""
 JITTER = random.SystemRandom()
-PROTOCOL = 2
-"""The protocol version announced by default. With version 1, models are sent inside Flower's messages."""
+QUARANTINED = "the operator has put this site in quarantine"
 REFUSAL_CODES = (grpc.StatusCode.PERMISSION_DENIED, grpc.StatusCode.UNAUTHENTICATED)
 
 
@@ -80,19 +78,18 @@ class Channel:
         home: The state directory, with the certificate and keys.
         site: The gateway addresses and proxy settings.
         on_message: Callback for log messages.
-        protocol: The highest protocol version to announce in the handshake.
     """
 
-    def __init__(
-        self, home: Home, site: SiteFile, *, on_message: Callable[[str], None], protocol: int = PROTOCOL
-    ) -> None:
+    def __init__(self, home: Home, site: SiteFile, *, on_message: Callable[[str], None]) -> None:
         self.home, self.site = home, site
         self.protocol = 0
-        """The protocol version negotiated on the latest connection; 0 before the first one."""
+        """The route that was negotiated on the latest connection; 0 before the first one."""
         self.wait_reason = "connecting"
         """Why there is no connection; empty while connected."""
         self.refused = ""
-        """Why the centre refuses this site; empty if it does not."""
+        """Why the centre refuses this site, or else ``centre_problem``. While it is set, the site takes no work."""
+        self.centre_problem = ""
+        """Why this site refuses the centre to which it is connected; empty if it does not."""
         self.message = ""
         """The centre's message for the site's owner."""
         self.clock_offset_s = 0.0
@@ -109,7 +106,7 @@ class Channel:
         """The highest marks that the centre has of this site, as JSON; empty if the centre keeps none."""
         self.max_download_window_bytes: Callable[[], int] = lambda: windows.MAX_WINDOW_BYTES
         """Returns how far the gateway may send ahead of a download. The owner's traffic limits lower it."""
-        self._log, self._max_protocol = on_message, protocol
+        self._log = on_message
         self._instance = secrets.token_hex(8)
         self._current: Connection | None = None
         self._connected = asyncio.Event()
@@ -165,7 +162,7 @@ class Channel:
             watch.cancel()
             if self._current is now:
                 self._connected.clear()
-                self._current = None
+                self._current, self.centre_problem = None, ""
                 self.wait_reason = self.wait_reason or "reconnecting"
                 self._log("the connection to the centre was lost")
                 self._retire(now, grace_s=FAIL_S)
@@ -196,21 +193,23 @@ class Channel:
     def _use(self, connection: Connection) -> None:
         self._current, self.protocol = connection, connection.hello.protocol
         self.wait_reason = ""
+        self.centre_problem = handshake.centre_problem(handshake.revision_of(connection.hello.revision))
         self.apply_reply(connection.hello)
         self._log(f"connected to {connection.address} as {connection.hello.site}")
+        if self.centre_problem:
+            self._log(f"this site takes no work: {self.centre_problem}")
         self._connected.set()
 
     def apply_reply(self, reply: link_pb2.HelloReply | link_pb2.ReportReply) -> None:
         """Record the centre's message, versions, marks, renewal time and quarantine state."""
-        if reply.message != self.message and has_cause(reply.message, Cause.DUPLICATE):
+        if reply.message != self.message and reply.message:
             log.warning("%s", reply.message)
         self.message = reply.message
         self.roster_version = reply.roster_version
         self.releases_version = reply.releases_version
         self.kept_marks = reply.ledger_marks
         self.renew_at_s = time.time() + max(0.0, reply.renew_after_s)
-        is_quarantined = reply.state == "quarantined"
-        self.refused = (reply.message or "the operator has put this site in quarantine") if is_quarantined else ""
+        self.refused = QUARANTINED if reply.state == "quarantined" else self.centre_problem
 
     def _note_call(self, took_s: float) -> None:
         """Refine the round-trip time, which the handshake overestimates while the gateway is busy."""
@@ -221,11 +220,11 @@ class Channel:
         """Correct ``clock_offset_s`` if a reply contradicts it, because either clock has been set since the handshake.
 
         Args:
-            centre_s: The centre's time in the reply that has just arrived; 0 if it has none.
+            centre_s: The centre's time in the reply that has just arrived.
             sent_s: This site's time when it sent the request.
         """
         now_s = time.time()
-        if not centre_s or not 0 <= now_s - sent_s <= HELLO_S:  # a slow call, or the clock was set during it
+        if not 0 <= now_s - sent_s <= HELLO_S:  # a slow call, or the clock was set during it
             return
         if not sent_s - 1 <= centre_s - self.clock_offset_s <= now_s + 1:
             self.clock_offset_s = centre_s - (sent_s + now_s) / 2
@@ -274,37 +273,28 @@ class Channel:
         self._server_names.pop(address, None)
         raise UnreachableError(f"{address}: {reasons[0] if diagnosis.may_depend_on_name else reasons[-1]}")
 
-    async def _handshake(self, address: str, server_name: str, *, has_large_window: bool = True) -> Connection:
+    async def _handshake(self, address: str, server_name: str) -> Connection:
         until_s = ends_s(self.home)
-        chosen = (*options(self.site, server_name), *(windows.OPTIONS if has_large_window else ()))
+        chosen = (*options(self.site, server_name), *windows.OPTIONS)
         dial_again = functools.partial(grpc.aio.secure_channel, target(address), credentials(self.home), chosen)
         channel = dial_again()
-        stub = stub_of(channel)
+        stub = stub_of(channel, max_window_bytes=lambda: self.max_download_window_bytes())
         request = link_pb2.HelloRequest(
             version=importlib.metadata.version("fedfleet"),
             flower=importlib.metadata.version("flwr"),
-            protocol=self._max_protocol,
+            protocol=DIRECT_PROTOCOL if self.site.route == "direct" else SUPERLINK_PROTOCOL,
             clock_s=time.time(),
             instance=self._instance,
-            reports_activity=True,
+            revision=handshake.REVISION,
         )
         sent_s = time.time()
         try:
             metadata = ((waits._DUPLICATE_KEY, "1"),) if has_cause(self.refused, Cause.DUPLICATE) else None
-            call = stub.Hello(request, timeout=HELLO_S, metadata=metadata, wait_for_ready=False)
-            hello, trailer = await call, await call.trailing_metadata()
+            hello = await stub.Hello(request, timeout=HELLO_S, metadata=metadata, wait_for_ready=False)
         except BaseException:
             await channel.close()
             raise
         now_s = time.time()
-        if not 0 < hello.protocol <= self._max_protocol:
-            await channel.close()
-            raise RefusedError(f"the centre (fedfleet {hello.version}) uses the unsupported protocol {hello.protocol}")
-        if flow_control.window_of(trailer):
-            stub = stub_of(channel, max_window_bytes=lambda: self.max_download_window_bytes())
-        elif has_large_window:  # an older gateway would fill it, regardless of the owner's limits
-            await channel.close()
-            return await self._handshake(address, server_name, has_large_window=False)
         self.last_contact_s = now_s
         self.clock_offset_s = hello.clock_s - (sent_s + now_s) / 2
         try:
@@ -313,8 +303,7 @@ class Channel:
         except BaseException:
             await channel.close()
             raise
-        has_stripes = any(key == STRIPES_KEY for key, _ in trailer or ())
-        striping = Striping((now_s - sent_s) / _HELLO_ROUND_TRIPS, dial_again if has_stripes else None)
+        striping = Striping((now_s - sent_s) / _HELLO_ROUND_TRIPS, dial_again)
         return Connection(address, channel, stub, hello, now_s, ends_s=until_s, _striping=striping)
 
     @contextlib.asynccontextmanager

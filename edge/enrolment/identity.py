@@ -35,6 +35,7 @@ from fl.link.identity import (
     spki,
 )
 from fl.link.token import JoinToken, decode
+from fl.protocol import handshake
 from fl.secagg.identity import fingerprint
 from fl.secagg.roster import read_roster
 from fl.secagg.storage import AUTHORITY, IDENTITY, ROSTER, read_identity, read_public_key, write_private_key
@@ -138,6 +139,8 @@ def join(
                     first_policy.summarise(home, say, is_installed=first is not None)
                 if is_new and not home.egress.exists():
                     say(first_policy.EARLIER_STATE)
+                if problem := handshake.centre_problem(handshake.revision_of(reply.revision)):
+                    say(f"this site will take no work yet: {problem}")
                 next_step = "" if is_in_pod else f"; start it with {start_command()}"
                 say(f"{token.site} has joined{next_step}")
                 return True
@@ -243,6 +246,7 @@ def request_of(token: JoinToken, keys: Keys, report: str = "") -> link_pb2.JoinR
         node_proof=node_proof,
         report=report,
         clock_s=time.time(),
+        revision=handshake.REVISION,
     )
 
 

@@ -128,7 +128,7 @@ class ActivityReporter:
         self._quiet_runs = {}
         questions = quiet_runs | waiting_runs
         connection = self._channel.connection
-        if not (states or kept or questions) or connection is None or not connection.hello.accepts_activity:
+        if not (states or kept or questions) or connection is None:
             return
         if now >= self._sampled_at + INTERVAL_S:
             self._sampled = self._running

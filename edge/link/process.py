@@ -17,7 +17,7 @@ import uvicorn
 
 from edge.connection._tasks import cancel_all
 from edge.connection.centre import CentreClient
-from edge.connection.channel import PROTOCOL, Channel
+from edge.connection.channel import Channel
 from edge.connection.files import Files
 from edge.connection.limits import Limits
 from edge.connection.signing import NodeKey
@@ -37,7 +37,6 @@ from edge.spool.datagrams import NotificationSocket
 from edge.status import probe
 from fl import console
 from fl.errors import FLError
-from fl.link.envelope import _BLAKE3_PROTOCOL
 from fl.policy.reloading import PolicyFile
 from fl.system import _liveness, memory
 from fl.system._hangs import Hang
@@ -88,9 +87,7 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
     """
     log = logging.getLogger("edge.link")
     site = home.site()
-    channel = Channel(
-        home, site, on_message=log.info, protocol=_BLAKE3_PROTOCOL if site.route == "direct" else PROTOCOL
-    )
+    channel = Channel(home, site, on_message=log.info)
     limits = Limits(PolicyFile(home.policy), home.usage)
     centre = CentreClient(channel, NodeKey(home.node_key), limits, _flower_versions())
     files = Files(home.files, centre, runner=home.runner_socket)

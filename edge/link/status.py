@@ -27,7 +27,6 @@ from edge.link import _upkeep
 from edge.link._site_status import Failure, LinkStatus, OutboxStatus, UsageToday
 from edge.spool import _standby
 from edge.status import _isolation, _pending_pod, crashes, devices, refused_images
-from fl.config._project import manifest
 from fl.errors import FLError
 from fl.link import link_pb2, waits
 from fl.link.envelope import DIRECT_PROTOCOL
@@ -207,6 +206,8 @@ class Status:
             private: Whether to include details from the site's files, which only the owner may see.
         """
         channel = self.centre.channel
+        if channel.centre_problem:
+            return f"an upgrade of the centre: {channel.centre_problem}"
         if channel.refused:
             return with_cause(f"the centre to accept this site: {channel.refused}", Cause.AWAITS_CENTRE)
         if channel.wait_reason:
@@ -303,9 +304,6 @@ class Status:
             lost_policy_version=_lost_version(self.home.policy),
             datasets=self._datasets(),
             has_approvals=policy.approvals.enabled,
-            checks_requirements=True,
-            runs_projects=True,
-            project_format=manifest.FORMAT,
             pending=tuple(sorted({entry.study.run for entry in pending}))[:PENDING_REPORTED],
             pending_studies=tuple(sorted(entry.id for entry in pending)),
             policy_changed_s=self._policy_changed_s(),

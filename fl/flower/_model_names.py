@@ -1,8 +1,8 @@
-"""Chooses the digest under which a site downloads a model: the BLAKE3 of a large one, if its link supports that."""
+"""Chooses the digest under which the sites download a model: the BLAKE3 of a large one, else its SHA-256."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from pathlib import Path
 
 from fl.arrays import ArrayFile
@@ -11,29 +11,22 @@ from fl.system.digests import Algorithm, _file_digests, file_digest
 
 
 class ModelNames:
-    """The digests of the model that was sent last. See ``GridSites`` for the arguments."""
+    """The digest of the model that was sent last. See ``GridSites`` for the arguments."""
 
     def __init__(self, sha256_of: Callable[[Path], str], blake3_of: Callable[[str], str]) -> None:
         self._sha256_of = sha256_of
         self._blake3_of = blake3_of
         self._model: tuple[Path, str] | None = None
-        self._digests: dict[Algorithm, str] = {}
+        self._digest = ""
 
-    def of(self, model: ArrayFile, *, prefers_blake3: bool) -> str:
+    def of(self, model: ArrayFile) -> str:
         """Return a model's name; raises ``JournalError`` if the file has to be hashed and cannot be read."""
         recorded = self._sha256_of(model.path)
         if self._model != (model.path, recorded):
+            algorithm: Algorithm = "blake3" if model.layout.size_bytes >= MIN_BLAKE3_BYTES else "sha256"
+            self._digest = self._compute(model.path, algorithm, recorded)
             self._model = model.path, recorded
-            self._digests = {}
-        is_large = model.layout.size_bytes >= MIN_BLAKE3_BYTES
-        algorithm: Algorithm = "blake3" if prefers_blake3 and is_large else "sha256"
-        if algorithm not in self._digests:
-            self._digests[algorithm] = self._compute(model.path, algorithm, recorded)
-        return self._digests[algorithm]
-
-    def known(self) -> Collection[str]:
-        """Return the names that this model has been given."""
-        return self._digests.values()
+        return self._digest
 
     def _compute(self, path: Path, algorithm: Algorithm, recorded: str) -> str:
         if not recorded:

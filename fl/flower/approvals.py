@@ -7,7 +7,6 @@ run can be suspended even if it could not be resumed later.
 
 from __future__ import annotations
 
-import contextlib
 import time
 from collections.abc import Callable, Iterator, Mapping
 
@@ -36,21 +35,21 @@ def await_sites(grid: Grid, journal: Journal) -> None:
     """
     suspender, last, clock = Suspender(journal), journal.state.last_suspension, journal.clock
     ends_s = clock.unix_time() + suspender.remaining_s(last.timeout_s if last else 0.0, TRAINING_WINDOW_WAIT_S)
-    with contextlib.closing(GatewayClient.from_environment(0)) as gateway:
-        logged_s = 0.0
-        while (windows := gateway.hours()) and (sites := [node.name for node in grid.get_nodes()]):
-            now_s = clock.unix_time()
-            availability = Availability(hours={site: windows.get(site) for site in sites})
-            requirement = Requirement(needed=1, window_left_s=ends_s - now_s, fails_early=True)
-            decision = decide(availability, requirement, now_s)
-            if not isinstance(decision, Wait):  # the app itself handles refusals
-                break
-            opens_s = decision.until_s
-            if opens_s != logged_s:
-                logged_s = opens_s
-                console.say(f"waiting for the sites' training windows, until {format_utc(opens_s)}")
-            suspender.suspend("training_window", sites, until_s=opens_s, left_s=ends_s - now_s, online=len(sites))
-            clock.sleep(min(WINDOW_POLL_S, opens_s - now_s))
+    gateway = GatewayClient.from_environment()
+    logged_s = 0.0
+    while (windows := gateway.hours()) and (sites := [node.name for node in grid.get_nodes()]):
+        now_s = clock.unix_time()
+        availability = Availability(hours={site: windows.get(site) for site in sites})
+        requirement = Requirement(needed=1, window_left_s=ends_s - now_s, fails_early=True)
+        decision = decide(availability, requirement, now_s)
+        if not isinstance(decision, Wait):  # the app itself handles refusals
+            break
+        opens_s = decision.until_s
+        if opens_s != logged_s:
+            logged_s = opens_s
+            console.say(f"waiting for the sites' training windows, until {format_utc(opens_s)}")
+        suspender.suspend("training_window", sites, until_s=opens_s, left_s=ends_s - now_s, online=len(sites))
+        clock.sleep(min(WINDOW_POLL_S, opens_s - now_s))
 
     for refusals, num_online in _probe_while_pending(grid, ends_s - clock.unix_time()):
         if (left_s := ends_s - clock.unix_time()) > 0:
@@ -71,7 +70,7 @@ def await_approvals(
 
 def _probe_while_pending(grid: Grid, timeout_s: float) -> Iterator[tuple[Mapping[str, str], int]]:
     """After each round of probes, yield the pending sites' refusals, and the number of sites that were online."""
-    gateway = GatewayClient.from_environment(0)
+    gateway = GatewayClient.from_environment()
     began_s = time.monotonic()
     asked: set[str] = set()
     refusals: dict[str, str] = {}

@@ -3,8 +3,8 @@
 A site's id is its node's registered name, or ``node-<number>`` without one. ``DirectGrid`` chooses each site's route,
 waits for the replies, and reports lost messages, which are then sent again; the site returns the same result.
 
-Models, updates and masked vectors are files in the run's directory at the gateway (``fl.flower.files``). With a site
-of link protocol 1, or without a gateway, they are inside the messages, and a reply is pulled from SuperLink array by
+Models, updates and masked vectors are files in the run's directory at the gateway (``fl.flower.files``). With a plain
+SuperNode, or without a gateway, they are inside the messages, and a reply is pulled from SuperLink array by
 array while it is written to disk. Either way, only one reply is in memory at a time.
 """
 
@@ -211,10 +211,8 @@ class GridSites:
             self._push(messages, sent, None)
             return
         with ArrayFile(prefetch) as announced:
-            digests = self._publish(announced, reachable)
-        for digest in sorted(set(digests.values())):
-            reference = link.FileRef(digest=digest, size_bytes=prefetch.stat().st_size)
-            self._push({site: messages[site] for site in reachable if digests[site] == digest}, sent, reference)
+            digest = self._publish(announced)
+        self._push(messages, sent, link.FileRef(digest=digest, size_bytes=prefetch.stat().st_size))
 
     def _push(self, messages: Mapping[str, Message], sent: _SentRequest, prefetch: link.FileRef | None) -> None:
         ids = self.grid.push_messages(messages.values(), prefetch=prefetch, resend=self._message_to_resend)
@@ -305,9 +303,9 @@ class GridSites:
             assert self.grid.directory is not None
             self._blob_store._offer_base(self.grid.directory, self._base.path, self._base.description.digest)
             file_group = with_base(file_group, self._base.description.digest)
-        digests: Mapping[str, str] = {}
+        digest = ""
         if model is not None and file_capable_nodes:
-            digests = self._publish(model, [site for site in sites if self._nodes[site] in file_capable_nodes])
+            digest = self._publish(model)
             file_group = self._describe_model(file_group, request, model, sites, deadline)
         packed = None
         if model is not None and len(file_capable_nodes) < len(sites):
@@ -338,7 +336,7 @@ class GridSites:
                     state=state,
                     sent_base=self._base.description.encode() if self._base else "",
                 )
-            group_id = with_file(file_group, digests.get(site, "")) if uses_files else group
+            group_id = with_file(file_group, digest) if uses_files else group
             messages.append(
                 Message(contents[key], self._nodes[site], MESSAGE_TYPE[request.phase], ttl=ttl, group_id=group_id)
             )
@@ -364,17 +362,13 @@ class GridSites:
             self._await_space(partial(capacity.check_disk, request.round, model, num_updates, directory, spare_bytes))
         return group_id
 
-    def _publish(self, model: ArrayFile, sites: Sequence[str]) -> dict[str, str]:
-        """Offer a model for download, and return the digest by which each site verifies it."""
+    def _publish(self, model: ArrayFile) -> str:
+        """Offer a model for download, and return the digest by which the sites verify it."""
         assert self.grid.directory is not None
-        names = self._model_names
-        digests = {
-            site: names.of(model, prefers_blake3=self.grid._supports_blake3(self._nodes[site])) for site in sites
-        }
-        in_use = {message.model_digest for message in self._outstanding.values()}.union(names.known())
-        for digest in set(digests.values()):
-            self._blob_store.offer(self.grid.directory, model, in_use, digest)
-        return digests
+        digest = self._model_names.of(model)
+        in_use = {digest, *(message.model_digest for message in self._outstanding.values())}
+        self._blob_store.offer(self.grid.directory, model, in_use, digest)
+        return digest
 
     def _sizes(self, request: Request, model: ArrayFile, site: str) -> tuple[int, int]:
         """Return the sizes in bytes of the model file and of the expected update."""

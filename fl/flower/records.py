@@ -41,7 +41,7 @@ BRIEF = "brief"
 SPLIT, DATA = "split", "data"
 """In a request: the train/evaluation split method. In a reply: see ``read_data``."""
 _SPLIT_CATEGORIES = "split_categories"
-"""In a request: this option of ``tabular``. It is outside the job, where sites before 0.3.0 would refuse it."""
+"""In a request: this option of ``tabular``. It is outside the job, because the keys of kept replies must not change."""
 _MIN_CELL = "min_cell"
 _NUM_ROUNDS = "num_rounds"
 _SENT_BASE = "sent_base"
@@ -95,14 +95,14 @@ def encode_job(
         model: The model, if it is sent inside the message.
         payload: The secure aggregation message for this site.
         files: Whether arrays are sent as files (``fl.flower.files``), in both directions.
-        rounding: How to round the update. It is stored outside the job, so that older sites reply in float32.
+        rounding: How to round the update.
         split: The train/evaluation split method.
         state: The version of its state that the site must use, if the run has site state.
-        min_cell: The output control of an analysis, for approvals. Sites before 0.3.0 ignore it.
-        num_rounds: The run's number of rounds. Sites before 0.4.0 ignore it.
-        keep_loaded: The run file's ``run.keep_loaded``. Sites before 0.4.0 ignore it.
+        min_cell: The output control of an analysis, for approvals.
+        num_rounds: The run's number of rounds.
+        keep_loaded: The run file's ``run.keep_loaded``.
         sent_base: The description of the base model that the run sends, if any.
-        awaits_room: Whether the run waits for a site that postpones the task. Sites up to 0.4.0 ignore it.
+        awaits_room: Whether the run waits for a site that postpones the task.
     """
     fields = dataclasses.asdict(job)
     split_categories = fields["task"].pop(_SPLIT_CATEGORIES, None) if spec_of(job.task).has_split_categories else None
@@ -156,18 +156,13 @@ def request_content(request: ConfigRecord) -> RecordDict:
     return RecordDict({"request": request})
 
 
-def shows_warnings(content: RecordDict) -> bool:
-    """Whether the centre shows a site's data warnings, as every release does that names a split method."""
-    return SPLIT in content.config_records["request"]
-
-
 def read_split(content: RecordDict) -> str:
-    """The split method that a request asks for; a centre of an earlier release names none."""
-    return str(content.config_records["request"].get(SPLIT, "position"))
+    """The split method that a request asks for."""
+    return str(content.config_records["request"].get(SPLIT, "hash"))
 
 
 def _read_min_cell(content: RecordDict) -> int | None:
-    """The run's ``analysis.min_cell``; ``None`` for other kinds of run, and from a centre before 0.3.0."""
+    """The run's ``analysis.min_cell``; ``None`` for other kinds of run."""
     min_cell = content.config_records["request"].get(_MIN_CELL)
     return min_cell if isinstance(min_cell, int) else None
 
@@ -184,7 +179,7 @@ def _read_sent_base(content: RecordDict) -> str:
 
 
 def _read_num_rounds(content: RecordDict) -> int:
-    """The run's number of rounds; 0 from a centre before 0.4.0."""
+    """The run's number of rounds; 0 for a kind of run without rounds."""
     num_rounds = content.config_records["request"].get(_NUM_ROUNDS)
     return num_rounds if isinstance(num_rounds, int) else 0
 

@@ -107,7 +107,7 @@ def _run_app(inner: Run, grid: _CountingGrid, context: Context, reference: str) 
         from fl.flower.apps.run import run_with_journal
 
         return run_with_journal(journal, grid, context)
-    # A run of an earlier release, or one that was submitted to SuperLink directly.
+    # An app without a journal, such as one that was submitted to SuperLink directly.
     if is_uploaded(folders, grid.run.fab_hash):
         raise RunError("this app was uploaded, and runs only through the centre's queue", hint="submit it again")
     os.chdir(folder)

@@ -4,7 +4,6 @@ A connection carries at most one kernel buffer per round trip, which is 19 MB/s 
 ``n`` *stripes*, call ``k`` carries the chunks ``k``, ``k + n``, … of the rest of the file, within its own flow-control
 window. The receiver reads the calls in turn, so it hashes, writes and resumes a file exactly as with one call.
 
-The gateway announces support with the key ``STRIPES_KEY`` in the trailer of ``Hello``.
 """
 
 from __future__ import annotations
@@ -21,7 +20,6 @@ from fl.errors import RefusedError
 from fl.link.framing import Piece
 from fl.link.link_pb2 import FileAsk, FilePiece, FileState
 
-STRIPES_KEY = "fl-stripes"
 MAX_STRIPES = 8
 
 

@@ -12,14 +12,12 @@ from typing import Any, cast
 import grpc
 
 from fl.link import flow_control, link_pb2_grpc
-from fl.link._stripes import STRIPES_KEY
 from fl.link.framing import DataPiece as DataPiece
 from fl.link.framing import Piece as Piece
 from fl.link.framing import field_header
 from fl.link.link_pb2 import FileAsk, FilePiece, FileState, FleetAnswer, PushPiece
-from fl.link.windows import FIRST_UPLOAD_BYTES
+from fl.link.windows import UNLIMITED
 
-HELLO, FIND_FILE = "/fedfleet.link.v1.Link/Hello", "/fedfleet.link.v1.Link/FindFile"
 PUSH = "/fedfleet.link.v1.Link/Push"
 GET_FILE, PUT_FILE = "/fedfleet.link.v1.Link/GetFile", "/fedfleet.link.v1.Link/PutFile"
 SIZES, HEAD_BYTES = range(1 << 14, 1 << 21), 4
@@ -42,28 +40,20 @@ def decode(raw: bytes) -> Piece:
     return FilePiece.FromString(raw)
 
 
-def stub_of(
-    channel: grpc.aio.Channel, *, max_window_bytes: Callable[[], int] | None = None
-) -> link_pb2_grpc.LinkAsyncStub:
+def stub_of(channel: grpc.aio.Channel, *, max_window_bytes: Callable[[], int]) -> link_pb2_grpc.LinkAsyncStub:
     """Return the generated stub, with this module's serialisers for file transfers.
 
     Args:
         channel: The channel to the gateway.
-        max_window_bytes: Enables ``fl.link.flow_control``, which the gateway must support, and limits each download's
-            window.
+        max_window_bytes: Limits each download's window; see ``fl.link.flow_control``.
     """
     stub: Any = link_pb2_grpc.LinkStub(channel)
-    if max_window_bytes is None:
-        stub.GetFile = channel.unary_stream(GET_FILE, FileAsk.SerializeToString, decode)
-        stub.PutFile = channel.stream_unary(PUT_FILE, encode, FileState.FromString)
-    else:
-        get = channel.stream_stream(GET_FILE, FileAsk.SerializeToString, decode)
-        put = channel.stream_stream(PUT_FILE, encode, FileState.FromString)
-        push = channel.stream_stream(PUSH, PushPiece.SerializeToString, FleetAnswer.FromString)
-        stub.Push = lambda pieces, timeout=None: flow_control.push(push, pieces, timeout)
-        stub.GetFile = lambda request, timeout=None: flow_control.Download(get, request, timeout, max_window_bytes)
-        stub.PutFile = lambda pieces, timeout=None: flow_control.upload(put, pieces, timeout)
-        stub.FindFile = functools.partial(stub.FindFile, metadata=flow_control.metadata_of(FIRST_UPLOAD_BYTES))
+    get = channel.stream_stream(GET_FILE, FileAsk.SerializeToString, decode)
+    put = channel.stream_stream(PUT_FILE, encode, FileState.FromString)
+    push = channel.stream_stream(PUSH, PushPiece.SerializeToString, FleetAnswer.FromString)
+    stub.Push = lambda pieces, timeout=None: flow_control.push(push, pieces, timeout)
+    stub.GetFile = lambda request, timeout=None: flow_control.Download(get, request, timeout, max_window_bytes)
+    stub.PutFile = lambda pieces, timeout=None: flow_control.upload(put, pieces, timeout)
     return cast("link_pb2_grpc.LinkAsyncStub", stub)
 
 
@@ -76,38 +66,16 @@ class PieceInterceptor(grpc.aio.ServerInterceptor):
     async def intercept_service(self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: Any) -> Any:
         """Return the handler for a call."""
         found, method = await continuation(handler_call_details), handler_call_details.method
-        if found is None or method not in (HELLO, PUSH, GET_FILE, PUT_FILE, FIND_FILE):
+        if found is None or method not in (PUSH, GET_FILE, PUT_FILE):
             return found
-        if method == HELLO:
-            return found._replace(unary_unary=functools.partial(_announce_windows, found.unary_unary))
-        if window_bytes := flow_control.window_of(handler_call_details.invocation_metadata):
-            return self._with_flow_control(method, found, window_bytes)
-        return self._without_flow_control(method, found)
-
-    def _with_flow_control(self, method: str, found: Any, window_bytes: int) -> Any:
+        window_bytes = flow_control.window_of(handler_call_details.invocation_metadata)
         if method == GET_FILE:
-            serve = functools.partial(flow_control.serve_download, found.unary_stream, window_bytes)
+            serve = functools.partial(flow_control.serve_download, found.unary_stream, window_bytes or UNLIMITED)
             return grpc.stream_stream_rpc_method_handler(serve, FileAsk.FromString, encode)
+        if not window_bytes:
+            return found
         if method == PUT_FILE:
             serve = functools.partial(self._uploads.serve, found.stream_unary)
             return grpc.stream_stream_rpc_method_handler(serve, decode, FileState.SerializeToString)
-        if method == PUSH:
-            serve = functools.partial(flow_control.serve_push, found.stream_unary)
-            return grpc.stream_stream_rpc_method_handler(serve, PushPiece.FromString, FleetAnswer.SerializeToString)
-        return found
-
-    def _without_flow_control(self, method: str, found: Any) -> Any:
-        if method == GET_FILE:
-            return grpc.unary_stream_rpc_method_handler(found.unary_stream, FileAsk.FromString, encode)
-        if method == PUT_FILE:
-            serve = functools.partial(self._uploads.serve_legacy, found.stream_unary)
-            return grpc.stream_unary_rpc_method_handler(serve, decode, FileState.SerializeToString)
-        if method == FIND_FILE:
-            return found._replace(unary_unary=functools.partial(self._uploads.find_legacy, found.unary_unary))
-        return found
-
-
-async def _announce_windows(handler: flow_control.Handler, request: Any, context: Any) -> Any:
-    reply = await handler(request, context)
-    context.set_trailing_metadata((*flow_control.metadata_of(FIRST_UPLOAD_BYTES), (STRIPES_KEY, "1")))
-    return reply
+        serve = functools.partial(flow_control.serve_push, found.stream_unary)
+        return grpc.stream_stream_rpc_method_handler(serve, PushPiece.FromString, FleetAnswer.SerializeToString)

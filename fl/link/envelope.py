@@ -17,10 +17,8 @@ from fl.link import link_pb2 as link
 from fl.link import task_file
 from fl.system.files import storage_error
 
-DIRECT_PROTOCOL = 3
-"""The first link protocol version with the direct route."""
-_BLAKE3_PROTOCOL = 4
-"""The first version in which a message's attachment, and then that of its reply, may be named by its BLAKE3."""
+SUPERLINK_PROTOCOL, DIRECT_PROTOCOL = 2, 3
+"""The values by which ``Hello`` negotiates the route."""
 
 INLINE_OBJECT_BYTES = 64 * 1024
 """Maximum total size of the objects in an envelope."""

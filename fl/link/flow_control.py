@@ -2,8 +2,8 @@
 
 On the wire every gRPC call is a pair of streams, so the receiver of a file can send grants on its side of the call:
 
-* The gateway announces support with the metadata key ``WINDOW_KEY`` in the trailer of ``Hello``. The link then adds the
-  key to its file calls; on ``GetFile``, the value is the first window. Without the key, calls are as in link.proto.
+* The link adds the metadata key ``WINDOW_KEY`` to its file calls; on ``GetFile``, the value is the first window.
+  Without the key, calls are as in link.proto.
 * ``GetFile``: each further ``FileAsk`` has a new limit in ``offset``. Closing the request stream lifts the limit.
 * ``PutFile``: each ``FileState`` with the status ``CONTINUE`` has a new limit in ``offset``. The result comes last.
 * ``Push`` has no grants, but a ``FleetAnswer`` with that status for every ``PROGRESS_BYTES``. The large HTTP/2 window
@@ -27,8 +27,6 @@ from fl.link.windows import FIRST_DOWNLOAD_BYTES, FIRST_UPLOAD_BYTES, UNLIMITED,
 WINDOW_KEY = "fl-window"
 CONTINUE = 100
 PROGRESS_BYTES = 512 << 10
-MAX_LEGACY_UPLOADS = 32
-"""Concurrent uploads of links that take no grants. Each can fill a whole HTTP/2 window."""
 
 Handler = Callable[[Any, Any], Any]
 
@@ -187,7 +185,7 @@ class Uploads:
     """Bounds the memory of all uploads that one server receives."""
 
     def __init__(self) -> None:
-        self._pool, self._legacy_uploads = WindowPool(), 0
+        self._pool = WindowPool()
 
     async def serve(self, handler: Handler, requests: AsyncIterator[Piece], context: Any) -> None:
         """Run a ``PutFile`` handler, and grant a window as the handler consumes the chunks."""
@@ -205,23 +203,3 @@ class Uploads:
         with self._pool.window() as window:
             result = await handler(pieces(window), context)
         await context.write(result)
-
-    async def serve_legacy(self, handler: Handler, requests: AsyncIterator[Piece], context: Any) -> Any:
-        """Run a ``PutFile`` handler for a link that takes no grants, or defer the upload if there are too many."""
-        if self._legacy_uploads >= MAX_LEGACY_UPLOADS:
-            return _deferral()
-        self._legacy_uploads += 1
-        try:
-            return await handler(requests, context)
-        finally:
-            self._legacy_uploads -= 1
-
-    async def find_legacy(self, handler: Handler, request: FileAsk, context: Any) -> Any:
-        """Run a ``FindFile`` handler for such a link, and defer its upload before it sends any data."""
-        state = await handler(request, context)
-        is_full = self._legacy_uploads >= MAX_LEGACY_UPLOADS
-        return _deferral() if is_full and not state.is_whole and not state.refusal else state
-
-
-def _deferral() -> FileState:
-    return FileState(status=UNAVAILABLE, refusal=f"{MAX_LEGACY_UPLOADS} sites of older releases are already uploading")

@@ -4,7 +4,7 @@ isort:skip_file
 The protocol between a site's link and the gateway, over one HTTP/2 connection with mTLS (TLS 1.3).
 
 `make proto` generates the Python code next to this file. The package name contains the major version. Within it,
-fields are only ever added, so that a centre and a site that are one minor version apart are compatible.
+field numbers are never reused, so that a site with another revision (fl.protocol.handshake) can stay connected.
 """
 
 from collections import abc as _abc
@@ -32,19 +32,19 @@ class HelloRequest(_message.Message):
     PROTOCOL_FIELD_NUMBER: _builtins.int
     CLOCK_S_FIELD_NUMBER: _builtins.int
     INSTANCE_FIELD_NUMBER: _builtins.int
-    REPORTS_ACTIVITY_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     """of fedfleet at the site"""
     flower: _builtins.str
     """of flwr at the site"""
     protocol: _builtins.int
-    """highest protocol that the site supports"""
+    """the route that the site prefers: 2 through SuperLink, from 3 direct"""
     clock_s: _builtins.float
     """the site's wall clock, as Unix time"""
     instance: _builtins.str
     """random per link process, to distinguish a restart from a reconnect"""
-    reports_activity: _builtins.bool
-    """whether the site calls Activity"""
+    revision: _builtins.int
+    """see fl.protocol.handshake"""
     def __init__(
         self,
         *,
@@ -53,11 +53,11 @@ class HelloRequest(_message.Message):
         protocol: _builtins.int = ...,
         clock_s: _builtins.float = ...,
         instance: _builtins.str = ...,
-        reports_activity: _builtins.bool = ...,
+        revision: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_s", b"clock_s", "flower", b"flower", "instance", b"instance", "protocol", b"protocol", "reports_activity", b"reports_activity", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_s", b"clock_s", "flower", b"flower", "instance", b"instance", "protocol", b"protocol", "revision", b"revision", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -79,11 +79,11 @@ class HelloReply(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     LEDGER_MARKS_FIELD_NUMBER: _builtins.int
     RELEASES_VERSION_FIELD_NUMBER: _builtins.int
-    ACCEPTS_ACTIVITY_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
     version: _builtins.str
     flower: _builtins.str
     protocol: _builtins.int
-    """the negotiated protocol"""
+    """the negotiated route: 2 or 3"""
     clock_s: _builtins.float
     """the centre's wall clock"""
     site: _builtins.str
@@ -100,9 +100,9 @@ class HelloReply(_message.Message):
     ledger_marks: _builtins.str
     """JSON: the highest counters that the site has reported; see fl.link.marks"""
     releases_version: _builtins.int
-    """changes whenever this site's assignments do; 0 without any, and from an older centre"""
-    accepts_activity: _builtins.bool
-    """whether the centre serves Activity"""
+    """changes whenever this site's assignments do; 0 without any"""
+    revision: _builtins.int
+    """see fl.protocol.handshake"""
     def __init__(
         self,
         *,
@@ -118,11 +118,11 @@ class HelloReply(_message.Message):
         message: _builtins.str = ...,
         ledger_marks: _builtins.str = ...,
         releases_version: _builtins.int = ...,
-        accepts_activity: _builtins.bool = ...,
+        revision: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_activity", b"accepts_activity", "clock_s", b"clock_s", "flower", b"flower", "hold_s", b"hold_s", "ledger_marks", b"ledger_marks", "message", b"message", "protocol", b"protocol", "releases_version", b"releases_version", "renew_after_s", b"renew_after_s", "roster_version", b"roster_version", "site", b"site", "state", b"state", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_s", b"clock_s", "flower", b"flower", "hold_s", b"hold_s", "ledger_marks", b"ledger_marks", "message", b"message", "protocol", b"protocol", "releases_version", b"releases_version", "renew_after_s", b"renew_after_s", "revision", b"revision", "roster_version", b"roster_version", "site", b"site", "state", b"state", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -964,7 +964,7 @@ class ReportReply(_message.Message):
     releases_version: _builtins.int
     """as in HelloReply"""
     clock_s: _builtins.float
-    """as in HelloReply; 0 from a centre up to 0.3.0"""
+    """as in HelloReply"""
     def __init__(
         self,
         *,
@@ -1179,6 +1179,7 @@ class JoinRequest(_message.Message):
     REPORT_FIELD_NUMBER: _builtins.int
     CLOCK_S_FIELD_NUMBER: _builtins.int
     NODE_PROOF_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
     token_id: _builtins.str
     version: _builtins.str
     transport_csr: _builtins.bytes
@@ -1194,6 +1195,8 @@ class JoinRequest(_message.Message):
     clock_s: _builtins.float
     node_proof: _builtins.bytes
     """ECDSA signature of the node's key over the same statement as identity_proof"""
+    revision: _builtins.int
+    """see fl.protocol.handshake"""
     def __init__(
         self,
         *,
@@ -1206,10 +1209,11 @@ class JoinRequest(_message.Message):
         report: _builtins.str = ...,
         clock_s: _builtins.float = ...,
         node_proof: _builtins.bytes = ...,
+        revision: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_s", b"clock_s", "identity_proof", b"identity_proof", "identity_public_key", b"identity_public_key", "node_proof", b"node_proof", "node_public_key", b"node_public_key", "report", b"report", "token_id", b"token_id", "transport_csr", b"transport_csr", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_s", b"clock_s", "identity_proof", b"identity_proof", "identity_public_key", b"identity_public_key", "node_proof", b"node_proof", "node_public_key", b"node_public_key", "report", b"report", "revision", b"revision", "token_id", b"token_id", "transport_csr", b"transport_csr", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1228,6 +1232,7 @@ class JoinReply(_message.Message):
     ROSTER_FIELD_NUMBER: _builtins.int
     ROSTER_AUTHORITY_FIELD_NUMBER: _builtins.int
     CLOCK_S_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     """waiting, approved, refused"""
     message: _builtins.str
@@ -1241,6 +1246,8 @@ class JoinReply(_message.Message):
     roster_authority: _builtins.bytes
     """32 bytes"""
     clock_s: _builtins.float
+    revision: _builtins.int
+    """see fl.protocol.handshake"""
     @_builtins.property
     def certificates(self) -> Global___Certificates:
         """once approved"""
@@ -1257,10 +1264,11 @@ class JoinReply(_message.Message):
         roster: _builtins.bytes = ...,
         roster_authority: _builtins.bytes = ...,
         clock_s: _builtins.float = ...,
+        revision: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["again_after_s", b"again_after_s", "certificates", b"certificates", "clock_s", b"clock_s", "fingerprint", b"fingerprint", "message", b"message", "roster", b"roster", "roster_authority", b"roster_authority", "site", b"site", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["again_after_s", b"again_after_s", "certificates", b"certificates", "clock_s", b"clock_s", "fingerprint", b"fingerprint", "message", b"message", "revision", b"revision", "roster", b"roster", "roster_authority", b"roster_authority", "site", b"site", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

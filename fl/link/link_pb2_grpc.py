@@ -107,7 +107,7 @@ class LinkServicer:
     """
 
     def Hello(self, request, context):
-        """The handshake: exchanges versions and clocks, and returns the site's state.
+        """The handshake: exchanges revisions and clocks, and returns the site's state. Every other call needs it first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -164,7 +164,7 @@ class LinkServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetFile(self, request, context):
-        """From protocol 2, models, updates and masked vectors are transferred as files, outside Flower's messages.
+        """Models, updates and masked vectors are transferred as files, outside Flower's messages.
 
         Downloads the file attached to one of this site's messages, or the model of a release that is assigned to this
         site, starting at an offset. With the metadata key fl-window, the receiver of GetFile and PutFile also sends
@@ -189,7 +189,7 @@ class LinkServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Exchange(self, request_iterator, context):
-        """From protocol 3, the direct route: messages and replies use this stream instead of through SuperLink and the
+        """The direct route: messages and replies use this stream instead of through SuperLink and the
         SuperNode. A link keeps one open, and a newer one replaces it. The first frame has `open`. The gateway's first
         frame, which may be empty, confirms the node's authentication.
         """
@@ -199,7 +199,7 @@ class LinkServicer:
 
     def Activity(self, request, context):
         """The states of the requests that the site has had for over a second, on either route. Sent after each change and
-        every 10 s, if the centre's HelloReply has accepts_activity.
+        every 10 s.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -4,7 +4,7 @@ isort:skip_file
 The protocol between a site's link and the gateway, over one HTTP/2 connection with mTLS (TLS 1.3).
 
 `make proto` generates the Python code next to this file. The package name contains the major version. Within it,
-fields are only ever added, so that a centre and a site that are one minor version apart are compatible.
+field numbers are never reused, so that a site with another revision (fl.protocol.handshake) can stay connected.
 """
 
 from collections import abc as _abc
@@ -38,7 +38,7 @@ class LinkStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> LinkAsyncStub: ...
     Hello: _grpc.UnaryUnaryMultiCallable[_link_pb2.HelloRequest, _link_pb2.HelloReply]
-    """The handshake: exchanges versions and clocks, and returns the site's state."""
+    """The handshake: exchanges revisions and clocks, and returns the site's state. Every other call needs it first."""
     Call: _grpc.UnaryUnaryMultiCallable[_link_pb2.FleetCall, _link_pb2.FleetAnswer]
     """A Fleet API call with a small body. `pull-messages` is a long poll of up to hold_s."""
     Push: _grpc.StreamUnaryMultiCallable[_link_pb2.PushPiece, _link_pb2.FleetAnswer]
@@ -56,7 +56,7 @@ class LinkStub:
     whose policy allows serving, so that a rollback arrives within seconds.
     """
     GetFile: _grpc.UnaryStreamMultiCallable[_link_pb2.FileAsk, _link_pb2.FilePiece]
-    """From protocol 2, models, updates and masked vectors are transferred as files, outside Flower's messages.
+    """Models, updates and masked vectors are transferred as files, outside Flower's messages.
 
     Downloads the file attached to one of this site's messages, or the model of a release that is assigned to this
     site, starting at an offset. With the metadata key fl-window, the receiver of GetFile and PutFile also sends
@@ -67,13 +67,13 @@ class LinkStub:
     PutFile: _grpc.StreamUnaryMultiCallable[_link_pb2.FilePiece, _link_pb2.FileState]
     """Uploads the rest of that file. The first chunk identifies the file, and all have data."""
     Exchange: _grpc.StreamStreamMultiCallable[_link_pb2.SiteFrame, _link_pb2.CentreFrame]
-    """From protocol 3, the direct route: messages and replies use this stream instead of through SuperLink and the
+    """The direct route: messages and replies use this stream instead of through SuperLink and the
     SuperNode. A link keeps one open, and a newer one replaces it. The first frame has `open`. The gateway's first
     frame, which may be empty, confirms the node's authentication.
     """
     Activity: _grpc.UnaryUnaryMultiCallable[_link_pb2.ActivityReport, _link_pb2.ActivityReply]
     """The states of the requests that the site has had for over a second, on either route. Sent after each change and
-    every 10 s, if the centre's HelloReply has accepts_activity.
+    every 10 s.
     """
 
 @_typing.type_check_only
@@ -82,7 +82,7 @@ class LinkAsyncStub(LinkStub):
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Hello: _aio.UnaryUnaryMultiCallable[_link_pb2.HelloRequest, _link_pb2.HelloReply]  # type: ignore[assignment]
-    """The handshake: exchanges versions and clocks, and returns the site's state."""
+    """The handshake: exchanges revisions and clocks, and returns the site's state. Every other call needs it first."""
     Call: _aio.UnaryUnaryMultiCallable[_link_pb2.FleetCall, _link_pb2.FleetAnswer]  # type: ignore[assignment]
     """A Fleet API call with a small body. `pull-messages` is a long poll of up to hold_s."""
     Push: _aio.StreamUnaryMultiCallable[_link_pb2.PushPiece, _link_pb2.FleetAnswer]  # type: ignore[assignment]
@@ -100,7 +100,7 @@ class LinkAsyncStub(LinkStub):
     whose policy allows serving, so that a rollback arrives within seconds.
     """
     GetFile: _aio.UnaryStreamMultiCallable[_link_pb2.FileAsk, _link_pb2.FilePiece]  # type: ignore[assignment]
-    """From protocol 2, models, updates and masked vectors are transferred as files, outside Flower's messages.
+    """Models, updates and masked vectors are transferred as files, outside Flower's messages.
 
     Downloads the file attached to one of this site's messages, or the model of a release that is assigned to this
     site, starting at an offset. With the metadata key fl-window, the receiver of GetFile and PutFile also sends
@@ -111,13 +111,13 @@ class LinkAsyncStub(LinkStub):
     PutFile: _aio.StreamUnaryMultiCallable[_link_pb2.FilePiece, _link_pb2.FileState]  # type: ignore[assignment]
     """Uploads the rest of that file. The first chunk identifies the file, and all have data."""
     Exchange: _aio.StreamStreamMultiCallable[_link_pb2.SiteFrame, _link_pb2.CentreFrame]  # type: ignore[assignment]
-    """From protocol 3, the direct route: messages and replies use this stream instead of through SuperLink and the
+    """The direct route: messages and replies use this stream instead of through SuperLink and the
     SuperNode. A link keeps one open, and a newer one replaces it. The first frame has `open`. The gateway's first
     frame, which may be empty, confirms the node's authentication.
     """
     Activity: _aio.UnaryUnaryMultiCallable[_link_pb2.ActivityReport, _link_pb2.ActivityReply]  # type: ignore[assignment]
     """The states of the requests that the site has had for over a second, on either route. Sent after each change and
-    every 10 s, if the centre's HelloReply has accepts_activity.
+    every 10 s.
     """
 
 class LinkServicer(metaclass=_abc_1.ABCMeta):
@@ -129,7 +129,7 @@ class LinkServicer(metaclass=_abc_1.ABCMeta):
         request: _link_pb2.HelloRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_link_pb2.HelloReply, _abc.Awaitable[_link_pb2.HelloReply]]:
-        """The handshake: exchanges versions and clocks, and returns the site's state."""
+        """The handshake: exchanges revisions and clocks, and returns the site's state. Every other call needs it first."""
 
     @_abc_1.abstractmethod
     def Call(
@@ -195,7 +195,7 @@ class LinkServicer(metaclass=_abc_1.ABCMeta):
         request: _link_pb2.FileAsk,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_link_pb2.FilePiece], _abc.AsyncIterator[_link_pb2.FilePiece]]:
-        """From protocol 2, models, updates and masked vectors are transferred as files, outside Flower's messages.
+        """Models, updates and masked vectors are transferred as files, outside Flower's messages.
 
         Downloads the file attached to one of this site's messages, or the model of a release that is assigned to this
         site, starting at an offset. With the metadata key fl-window, the receiver of GetFile and PutFile also sends
@@ -224,7 +224,7 @@ class LinkServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_link_pb2.SiteFrame],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_link_pb2.CentreFrame], _abc.AsyncIterator[_link_pb2.CentreFrame]]:
-        """From protocol 3, the direct route: messages and replies use this stream instead of through SuperLink and the
+        """The direct route: messages and replies use this stream instead of through SuperLink and the
         SuperNode. A link keeps one open, and a newer one replaces it. The first frame has `open`. The gateway's first
         frame, which may be empty, confirms the node's authentication.
         """
@@ -236,7 +236,7 @@ class LinkServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_link_pb2.ActivityReply, _abc.Awaitable[_link_pb2.ActivityReply]]:
         """The states of the requests that the site has had for over a second, on either route. Sent after each change and
-        every 10 s, if the centre's HelloReply has accepts_activity.
+        every 10 s.
         """
 
 def add_LinkServicer_to_server(servicer: LinkServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -1,6 +1,6 @@
 """The status report that a site's link sends to the gateway: a versioned JSON document.
 
-Readers ignore unknown keys, so that a newer site can report to an older centre.
+Readers ignore unknown keys, and every key is optional, because a site with another revision also reports its status.
 """
 
 from __future__ import annotations
@@ -14,10 +14,12 @@ from fl.config.names import printable
 from fl.link import serving_report
 from fl.link.serving_report import ServedModel
 from fl.link.waits import RUN_OVER as RUN_OVER
+from fl.protocol import handshake
 
 VERSION = 1
 MAX_REPORT_BYTES = 64 * 1024
 MAX_TEXT_CHARS = 500
+MAX_RELEASE_CHARS = 64
 MAX_UNIX_TIME_S = 1e11
 """Upper bound for plausible Unix times."""
 MAX_CRASHES = 10
@@ -92,6 +94,8 @@ class SiteReport:
     """A site's status."""
 
     version: int = VERSION
+    revision: int = handshake.REVISION
+    """See ``fl.protocol.handshake``."""
     waits_for: str = ""
     """What the site is waiting for; empty while it is working or ready."""
     run_id: int = 0
@@ -110,60 +114,60 @@ class SiteReport:
     gpu_left_s: float | None = None
     """Seconds for which tasks may hold the GPU today; ``None`` without a budget."""
     bytes_per_day: float | None = None
-    """The daily traffic budget; ``None`` without one, and from an earlier release."""
+    """The daily traffic budget; ``None`` without one."""
     gpu_s_per_day: float | None = None
-    """The daily GPU budget in seconds; ``None`` without one, and from an earlier release."""
+    """The daily GPU budget in seconds; ``None`` without one."""
     budgets_reset_s: float | None = None
     """When the budgets are next reset, in Unix time on the centre's clock; ``None`` without budgets."""
     certificate_ends_s: float | None = None
     """Unix time at which the site's certificate expires."""
     hours: tuple[tuple[float, float], ...] | None = None
     """The training windows of the next days, as start and end in Unix time on the centre's clock; ``None`` if work is
-    always allowed or the site does not report windows."""
+    always allowed."""
     facts: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     """The machine's properties, from ``edge.status.probe``."""
     policy_version: int = 1
     """The version of the owner's policy."""
     datasets: tuple[OfferedDataset, ...] | None = None
-    """The site's named datasets; ``None`` from a site of 0.1.0, which would ignore the dataset that a run names."""
+    """The site's named datasets; ``None`` until it has reported them."""
     has_approvals: bool = False
     """Whether the owner has enabled study approval."""
-    checks_requirements: bool = False
-    """Whether the site's runner answers the message of ``fl.protocol.requirements``."""
-    runs_projects: bool = dataclasses.field(default=False, kw_only=True)
-    """Whether the site has the capability ``projects``, which the centre needs before any request is admitted."""
-    project_format: int = dataclasses.field(default=1, kw_only=True)
-    """With ``runs_projects``: the newest format of a project's manifest that the site reads."""
     pending: tuple[str, ...] = ()
     """The names of the runs that wait for the owner's approval."""
     ledger_marks: Mapping[str, str] = dataclasses.field(default_factory=dict)
     """The counters of ``fl.link.marks``. The centre keeps the highest, to reveal a rollback."""
     serving: tuple[ServedModel, ...] | None = None
-    """The models that the owner's policy allows; ``None`` from a site whose version cannot serve models."""
+    """The models that the owner's policy allows; ``None`` until it has reported them."""
     pending_studies: tuple[str, ...] | None = None
-    """The IDs of the studies that wait for the owner's approval; ``None`` from an earlier release."""
+    """The IDs of the studies that wait for the owner's approval; ``None`` until it has reported them."""
     policy_changed_s: float = 0.0
     """When ``policy.toml`` or ``datasets.toml`` was last changed, on the site's clock."""
     crashes: tuple[Crash, ...] = ()
     """The latest crash of each process since ``fl site run`` started."""
     disk_bytes: tuple[int, int] | None = None
-    """Free and total space of the state directory's file system; ``None`` from a site that does not report it."""
+    """Free and total space of the state directory's file system; ``None`` if unknown."""
     lost_policy_version: int = dataclasses.field(default=0, kw_only=True)
     """The version that the policy has had, if the file is now missing or has no version; otherwise 0."""
     has_policy_file: bool | None = dataclasses.field(default=None, kw_only=True)
-    """Whether ``policy.toml`` exists; ``None`` from a site that does not report it."""
+    """Whether ``policy.toml`` exists; ``None`` if unknown."""
     lacks_task_isolation: bool = dataclasses.field(default=False, kw_only=True)
     """Whether the site's latest task pod found that the cluster does not enforce its NetworkPolicy."""
     has_refused_image: bool = dataclasses.field(default=False, kw_only=True)
     """Whether the site's runner has refused one of its task images at the handshake."""
     clock_ahead_s: int = dataclasses.field(default=0, kw_only=True)
-    """The site's clock minus the centre's; 0 from a site that does not report it."""
+    """The site's clock minus the centre's."""
     approval_ends_s: float = dataclasses.field(default=0.0, kw_only=True)
     """When the approval of a study in use expires, on the site's clock, if that is soon; otherwise 0."""
     lacks_room: bool = dataclasses.field(default=False, kw_only=True)
     """Whether the site has postponed a task, whose pod still waits; see ``fl.protocol._room``."""
     duplicate: tuple[str, float] | None = dataclasses.field(default=None, kw_only=True)
     """Added by the gateway: the address of a second machine with this site's identity, and since when it is refused."""
+
+    @property
+    def release(self) -> str:
+        """The site's version of fedfleet; empty if unknown."""
+        stated = self.facts.get("fedfleet") if isinstance(self.facts, Mapping) else None
+        return printable(str(stated or ""), MAX_RELEASE_CHARS)
 
     def to_json(self) -> str:
         """Serialise the report."""
@@ -223,9 +227,6 @@ def from_json(text: str) -> SiteReport:
         if abs(values["clock_ahead_s"]) >= MAX_UNIX_TIME_S:
             raise ValueError("clock_ahead_s is out of range")
         values["lacks_room"] = bool(values.get("lacks_room"))
-        values["runs_projects"] = bool(values.get("runs_projects"))
-        values["project_format"] = int(values.get("project_format", 1))
-        values["checks_requirements"] = bool(values.get("checks_requirements"))
         if values.get("has_policy_file") is not None:
             values["has_policy_file"] = bool(values["has_policy_file"])
         values["lost_policy_version"] = int(values.get("lost_policy_version", 0))
@@ -238,6 +239,10 @@ def from_json(text: str) -> SiteReport:
             values["hours"] = tuple((float(begins_s), float(ends_s)) for begins_s, ends_s in values["hours"])
             if not all(0 <= moment_s < MAX_UNIX_TIME_S for span in values["hours"] for moment_s in span):
                 raise ValueError("hours are out of range")
+        if isinstance(values.get("facts"), dict) and "fedfleet" in values["facts"]:
+            values["revision"] = handshake.revision_of(int(values.get("revision", 0)))
+        else:  # it says nothing about the site's software
+            values.pop("revision", None)
         return SiteReport(**values)
     except (TypeError, AttributeError, KeyError, ValueError, OverflowError) as err:
         raise ValueError(f"a report has invalid values: {err}") from err

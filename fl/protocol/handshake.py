@@ -6,10 +6,65 @@ This is the only module that knows which earlier releases exist as peers.
 
 from __future__ import annotations
 
+import re
+
 REVISION = 2
 """Raise this with each change to a request, to a reply, or to what a site computes for a request."""
 UNSTATED_REVISION = 1
 """The revision of a peer that states none, which is every release up to 0.5.0."""
+OLDEST_SITE = (0, 5)
+"""The oldest release whose sites may connect, so that they can be upgraded from the centre."""
+
+SITE_STEP = "fl fleet apply, or install the centre's release at the site and restart it"
+"""How to upgrade a site, from any release."""
+
+
+def revision_of(stated: int) -> int:
+    """Return a peer's revision, given the field of its message, which is 0 if the peer has left it out."""
+    return stated or UNSTATED_REVISION
+
+
+def is_refused(revision: int, release: str) -> bool:
+    """Return whether a site is too old to connect.
+
+    Example:
+        >>> is_refused(1, "0.4.0"), is_refused(1, "0.5.0"), is_refused(1, ""), is_refused(REVISION, "")
+        (True, False, True, False)
+    """
+    if revision > UNSTATED_REVISION:
+        return False
+    numbers = re.match(r"(\d{1,9})\.(\d{1,9})", release)
+    return numbers is None or (int(numbers[1]), int(numbers[2])) < OLDEST_SITE
+
+
+def for_owner(revision: int, release: str) -> str:
+    """Return why the centre refuses a site or sends it no request; empty unless the site needs an upgrade."""
+    if revision >= REVISION:
+        return ""
+    effect = "is too old to connect" if is_refused(revision, release) else "gets no requests"
+    return (
+        f"this site needs an upgrade: {_named(release)} {effect}; install the centre's release and restart the site, "
+        "which keeps its state, or ask the operator for: fl fleet apply"
+    )
+
+
+def for_operator(revision: int, release: str) -> str:
+    """Return the status of a site that needs an upgrade; empty for any other site."""
+    if revision >= REVISION:
+        return ""
+    effect = "is refused" if is_refused(revision, release) else "gets no requests"
+    return f"needs an upgrade: {_named(release)} {effect}"
+
+
+def centre_problem(revision: int) -> str:
+    """Return why a site takes no work from a centre; empty if it does."""
+    if revision >= REVISION:
+        return ""
+    return f"the centre has revision {revision}, and this site {REVISION}: upgrade the centre first"
+
+
+def _named(release: str) -> str:
+    return f"fedfleet {release}" if release else "its release of fedfleet"
 
 
 def task_pod_refusal(*, pod: int, runner: int) -> str:

@@ -28,12 +28,14 @@ from fl.errors import BusyError, ConfigError, JournalError, StorageError
 from fl.journal import stored_paths
 from fl.journal.app_run import BUNDLE, AppRun
 from fl.journal.event_log import load_config
+from fl.protocol import handshake
 from fl.protocol.study import DEFAULT_DATASET, check_study
 from fl.runfile import RunConfig
 from fl.runfile._effects import check_methods, with_resolved_overlap, with_task_directions
 from fl.runfile._site_minimum import check_listed
 from fl.system import state_directory
 from fl.system._file_errors import writing
+from fl.system._formatting import join_names
 from fl.system.files import write_atomic
 from fl.tasks._user_code._outline import of_source
 from fl.tasks.builtin import _filter
@@ -61,11 +63,11 @@ from server.retention import kept_files, references
 from server.scheduler import uploaded_tasks
 from server.scheduler.states import DELETED, State, Trigger, next_state
 from server.settings._submission import Submission
-from server.store import audit
+from server.store import audit, site_revisions
 from server.store.audit import Actor
 from server.store.tables import Run, Site
 from server.views.page import Visible, check_not_deleted
-from server.views.site.datasets import _selected_sites, check_app_dataset, sites_offering
+from server.views.site.datasets import NAMES_SHOWN, _selected_sites, sites_offering
 
 
 class RunActions:
@@ -111,6 +113,7 @@ class RunActions:
         check_base(self._context.home, row.project, config)
         config = self.select_sites(config, row.project, labels)
         check_listed(config)
+        self._refuse_outdated_sites(config.run.dataset, row.project, config.round.sites)
         task = str(config.task["name"])
         code = config.code
         if config.measure and config.measure.models and not beside and not upload:
@@ -355,14 +358,27 @@ class RunActions:
                 hint="omit --label, or mount the directory with exec",
             )
         sites = self._sites_with_labels(labels, ()) if labels else None
+        self._refuse_outdated_sites(run.dataset, run.project, sites or ())
         with self._context.store.read() as session:
-            if run.dataset and not has_journal:
-                check_app_dataset(session, run.dataset, run.project)
-            elif run.dataset:
-                return sites_offering(session, run.dataset, run.project, sites or ())
-            elif sites or session.scalar(select(Site.id).where(Site.state == "active").limit(1)):
+            if run.dataset:
+                offering = sites_offering(session, run.dataset, run.project, sites or ())
+                return offering if has_journal else None
+            if sites or session.scalar(select(Site.id).where(Site.state == "active").limit(1)):
                 sites_offering(session, DEFAULT_DATASET, run.project, sites or ())  # or the app would wait for ever
         return sites
+
+    def _refuse_outdated_sites(self, dataset: str | None, project: str, candidates: Collection[str]) -> None:
+        """Refuse a new run that is meant for a site that would get none of its requests."""
+        with self._context.store.read() as session:
+            sites = site_revisions.outdated(session, candidates or None)
+            if sites and not candidates:
+                sites = list(_selected_sites(session, dataset, project, sites))
+        if sites:
+            verb, them = ("needs", "it") if len(sites) == 1 else ("need", "them")
+            raise ConfigError(
+                f"{join_names(sites, NAMES_SHOWN)} {verb} an upgrade, and would get no request of this run",
+                hint=f"upgrade {them} ({handshake.SITE_STEP}), or select the other sites with round.sites or --label",
+            )
 
     def _enqueue(self, actor: Actor, row: Run, facts: Mapping[str, Any], idempotency: Idempotency | None) -> None:
         """Insert a new run and its audit log entry."""

@@ -436,4 +436,5 @@ def _facts(record: SiteRecord, row: SiteRow) -> dict[str, object]:
         value = facts.pop(key)
         facts[key.removesuffix("_s")] = None if value is None else iso(value)
     facts |= {"policy_version": row.policy_version, "has_policy_file": row.has_policy_file}
+    facts["needs_upgrade"] = row.needs_upgrade
     return facts | {key: getattr(row, key) for key in ("condition", "level", "label", "words", "notes", "advice")}

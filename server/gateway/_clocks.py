@@ -1,7 +1,7 @@
 """Finds the links that still sign with the centre's time from before a jump of its clock.
 
-Their calls would be refused, and their tasks fail, until the next report. Links of earlier releases compare clocks only
-when they connect. The gateway therefore ends such a call with UNAVAILABLE: the link reconnects, and repeats it.
+Their calls would be refused, and their tasks fail, until the next report. The gateway therefore ends such a call with
+UNAVAILABLE: the link reconnects, and repeats it.
 """
 
 from __future__ import annotations

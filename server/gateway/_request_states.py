@@ -124,7 +124,7 @@ def _derive(node: Node, held: list[Unanswered]) -> int | None:
 def _claimed_state(node: Node, message: Unanswered) -> State:
     if node.is_offline:
         return State.SILENT
-    return message.progress.claimed_state() if node.reports_activity else State.DELIVERED
+    return message.progress.claimed_state()
 
 
 def _occupying_run(node: Node, held: list[Unanswered], claims: Mapping[str, State]) -> int | None:

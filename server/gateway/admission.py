@@ -1,7 +1,8 @@
 """Authenticate each gateway call by its client certificate, and apply per-site rate limits. Used by ``servicers``.
 
 A rejected certificate ends the call with PERMISSION_DENIED, and an exceeded limit with RESOURCE_EXHAUSTED. If the
-store is unavailable, the status is UNAVAILABLE, so that the site retries.
+store is unavailable, the status is UNAVAILABLE, so that the site retries. The same status answers any call of a site
+whose ``Hello`` has not been accepted, so that its link reconnects.
 """
 
 from __future__ import annotations
@@ -11,7 +12,7 @@ import functools
 import logging
 import ssl
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Any, NoReturn, TypeVar
 
@@ -19,6 +20,7 @@ import grpc
 from grpc import aio
 
 from fl.errors import FLError, RefusedError
+from server.gateway._duplicates import Refusal
 from server.gateway.counters import Counters
 from server.gateway.limits import SiteLimits
 from server.gateway.nodes import Node, Nodes
@@ -108,7 +110,7 @@ class Admission:
         context: Context,
         *,
         renews_lease: bool = True,
-        check: Callable[[Admitted], tuple[grpc.StatusCode, str] | None] = lambda admitted: None,
+        handshake: Callable[[Admitted], Awaitable[Refusal | None]] | None = None,
         is_file: bool = False,
     ) -> AsyncIterator[tuple[Admitted, Node]]:
         """Admit a site's call for the duration of the block, or abort it with a gRPC status.
@@ -116,7 +118,7 @@ class Admission:
         Args:
             context: The call.
             renews_lease: False for calls that a link makes also while its SuperNode is down.
-            check: Returns the status with which to refuse the call, which then is no contact with the site.
+            handshake: For ``Hello``: returns the status that refuses it. It then is no contact with the site.
             is_file: Whether it transfers a file. Its connection may end with it, while the site stays connected.
         """
         der = certificate(context)
@@ -138,7 +140,12 @@ class Admission:
         except RefusedError as err:
             self._counters.refused += 1
             await abort(context, grpc.StatusCode.RESOURCE_EXHAUSTED, err.message)
-        if refusal := check(admitted):
+        try:
+            refusal = await handshake(admitted) if handshake else self._without_handshake(admitted)
+        except BaseException:
+            limits.leave()
+            raise
+        if refusal:
             limits.leave()
             self._counters.refused += 1
             await abort(context, *refusal)
@@ -167,6 +174,10 @@ class Admission:
             if renews_lease:
                 node.calls -= 1
                 node.contact_at = time.monotonic()
+
+    def _without_handshake(self, admitted: Admitted) -> Refusal | None:
+        node = self._nodes.by_site(admitted.site)
+        return None if node and node.revision else (grpc.StatusCode.UNAVAILABLE, "the connection has had no handshake")
 
     async def readmit(self, der: bytes) -> tuple[Admitted, Node]:
         """Check the certificate of an open stream again, and update the state of its site's node.

@@ -84,7 +84,7 @@ class Leases:
                 self._changed()
             if now - node.signed_at >= SIGNATURE_REUSE_S:
                 continue
-            if not is_present or node.is_quarantined or node.is_disk_full:
+            if not is_present or not node.gets_requests or node.is_disk_full:
                 if is_online:
                     calls.append(self._take_offline(node))
             elif not node.has_left and node.renew_at <= now and self._bucket.delay_s() == 0:

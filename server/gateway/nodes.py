@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import base64
 import dataclasses
+import math
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -18,6 +19,7 @@ from fl.flower.wire import fleet, messages, node_auth
 from fl.flower.wire._base import base_digest
 from fl.link import link_pb2 as link
 from fl.link.envelope import DIRECT_PROTOCOL
+from fl.protocol import handshake
 from fl.protocol._causes import Cause, with_cause
 from server.gateway.direct.mailboxes import DirectMessage, Mailbox
 from server.gateway.superlink.ledger import Delivery, Ledger
@@ -74,9 +76,13 @@ class Node:
     instance: str = ""
     """Instance ID of the site's link."""
     protocol: int = 0
-    """The link's protocol version; 0 until it has called ``Hello`` on this gateway process."""
-    reports_activity: bool = dataclasses.field(default=False, kw_only=True)
-    """Whether the link reports the states of its requests."""
+    """The route that ``Hello`` has negotiated."""
+    revision: int = 0
+    """The link's revision; 0 until this gateway process has accepted its ``Hello``."""
+    upgrade_notice: str = ""
+    """What the site's owner is told if the site needs an upgrade."""
+    has_logged_notice: bool = False
+    """Whether the link has been sent that notice in a form that it logs; see ``direct.exchange``."""
     deliveries: dict[str, Delivery] = dataclasses.field(default_factory=dict)
     landed: tuple[str, frozenset[str]] = ("", frozenset())
     """Session and object IDs of the last complete reply, so that a retried upload can be acknowledged."""
@@ -87,7 +93,21 @@ class Node:
     @property
     def is_direct(self) -> bool:
         """Whether the node uses the direct route."""
-        return self.protocol >= DIRECT_PROTOCOL or self.mailbox.stream is not None
+        return self.protocol >= DIRECT_PROTOCOL
+
+    @property
+    def gets_requests(self) -> bool:
+        """Whether runs may use the node. Otherwise it is offline at SuperLink, and neither route delivers to it."""
+        return not self.is_quarantined and self.revision == handshake.REVISION
+
+    def greet(self, protocol: int, revision: int, upgrade_notice: str) -> None:
+        """Record a handshake."""
+        if not self.revision and revision != handshake.REVISION and time.monotonic() < self.recovery_ends_at:
+            self.online_until = math.inf  # so that ``leases`` ends a lease from the previous gateway process
+        elif revision == handshake.REVISION and self.online_until == math.inf:
+            self.online_until = -math.inf
+        self.protocol, self.revision = protocol, revision
+        self.upgrade_notice, self.has_logged_notice = upgrade_notice, False
 
     def sign(self, signature: link.Signature) -> None:
         """Store a call's signature.
@@ -119,6 +139,12 @@ class Node:
         """Refuse a call of a quarantined site."""
         if self.is_quarantined:
             raise RefusedError(f"site {self.site} is quarantined")
+
+    def check_gets_requests(self) -> None:
+        """Refuse a call that belongs to a request, unless runs may use the node."""
+        self.check_not_quarantined()
+        if not self.gets_requests:
+            raise RefusedError(with_cause(f"site {self.site} has another revision than the centre", Cause.NOT_NEEDED))
 
     def unconfirmed(self) -> Delivery | None:
         """Return a message that was sent but never confirmed, which means that the response was lost."""
@@ -285,12 +311,11 @@ class Nodes:
         """Return the node of an admitted site, creating it on first use or when its identity has changed."""
         node = self._nodes.get(admitted.site)
         if node is None or node.node_id != admitted.node_id or node.public_key != admitted.node_public_key:
-            protocol = 0 if node is None else node.protocol  # the link's connection has not changed
-            reports_activity = node is not None and node.reports_activity
-            if node is not None:
-                self.forget(node)
-            node = Node(admitted.site, admitted.node_id, admitted.node_public_key, protocol=protocol)
-            node.reports_activity = reports_activity
+            before = node
+            node = Node(admitted.site, admitted.node_id, admitted.node_public_key)
+            if before is not None:
+                self.forget(before)
+                node.greet(before.protocol, before.revision, before.upgrade_notice)  # its connection has not changed
             for delivery in self._earlier.pop(admitted.node_id, []):
                 node.deliveries[delivery.message_id] = delivery
             node.recovery_ends_at = self._recovery_ends_at

@@ -3,16 +3,12 @@
 The protocol is JSON lines, and only processes of the gateway's user can connect. A client sends:
 
 * ``{"direct": id}``: the rest of the connection carries this run's messages on the direct route; see ``serverapps``.
-* ``{"run": id}``: this ServerApp will report each message that it sends. The gateway then sends it
-  ``{"landed": message}`` for each complete reply.
-* ``{"mail": [nodes]}``: these nodes have pending messages.
 * ``{"expected": [sites]}``: a run that may use these sites is starting, so they should leave standby.
 * ``{"changed": true}``: the site registry has changed.
 * ``{"hours": true}``: requests the sites' training windows, ``{"hours": {site: [[from, to], …]}}``.
 * ``{"approvals": true}``: requests the sites that have study approval enabled, ``{"approvals": {site: true}}``.
-* ``{"requirements": true}``: requests which sites check an app's requirements, ``{"requirements": {site: bool}}``.
-* ``{"files": true}``: requests ``{"files": {"directory": …, "nodes": {node: supported}, "most_bytes": …,
-  "direct": {node: bool}}}``: the file directory, the nodes that support files, the upload size limit, and the routes.
+* ``{"files": true}``: requests ``{"files": {"directory": …, "most_bytes": …, "direct": {node: bool}, "usable":
+  [nodes]}}``: the file directory, the upload size limit, the routes, and the nodes that get requests.
 """
 
 from __future__ import annotations
@@ -22,7 +18,6 @@ import json
 import logging
 import os
 import socket
-from collections import Counter
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
@@ -34,8 +29,6 @@ from server.gateway.direct.router import Router
 log = logging.getLogger(__name__)
 
 MAX_LINE_BYTES = 1024 * 1024
-MAX_UNREAD_BYTES = 256 * 1024
-"""Unread bytes after which a ServerApp is disconnected; it then falls back to polling."""
 
 
 class Notices:
@@ -56,16 +49,12 @@ class Notices:
         router: Router | None = None,
     ) -> None:
         self._mail, self._changed, self._files, self._router = mail, changed, files, router
-        self._listeners: dict[asyncio.StreamWriter, int | None] = {}
-        self._runs: Counter[int] = Counter()
         self._hours: dict[str, Spans] = {}
         self._approvals: dict[str, bool] = {}
-        self._runs_projects: dict[str, int] = {}
-        self._checks_requirements: dict[str, bool] = {}
 
     def is_noticed(self, run_id: int) -> bool:
         """Return whether a run's ServerApp is connected and reports the messages that it sends."""
-        return self._runs[run_id] > 0 or (self._router is not None and self._router.has_run(run_id))
+        return self._router is not None and self._router.has_run(run_id)
 
     def set_training_windows(self, site: str, hours: Spans | None) -> None:
         """Store a site's training windows; ``None`` means no restriction."""
@@ -79,25 +68,10 @@ class Notices:
         if has_approvals:
             self._approvals[site] = True
 
-    def set_checks_requirements(self, site: str, checks_requirements: bool) -> None:
-        """Store whether a site can check a Flower app's requirements."""
-        self._checks_requirements[site] = checks_requirements
-
-    def set_runs_projects(self, site: str, runs_projects: bool, *, newest: int = 1) -> None:
-        """Store whether a site can run a ``[code]`` project, and the newest format of its manifest."""
-        self._runs_projects[site] = newest if runs_projects and newest > 1 else runs_projects
-
     def landed(self, run_id: int, message_id: str) -> None:
         """Notify a run's ServerApp that the reply to one of its messages is complete."""
         if self._router:
             self._router.landed(run_id, message_id)
-        line = json.dumps({"landed": message_id}).encode() + b"\n"
-        for writer, run in self._listeners.items():
-            if run == run_id:
-                if writer.transport.get_write_buffer_size() > MAX_UNREAD_BYTES:
-                    writer.close()
-                else:
-                    writer.write(line)
 
     async def serve(self, path: Path) -> asyncio.Server:
         """Listen; a socket that a crashed gateway left behind is replaced."""
@@ -109,7 +83,6 @@ class Notices:
         return await asyncio.start_unix_server(self._serve_client, sock=listening, limit=MAX_LINE_BYTES)
 
     async def _serve_client(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._listeners[writer] = None
         try:
             while line := await reader.readline():
                 match json.loads(line):
@@ -123,29 +96,16 @@ class Notices:
         except (ValueError, TypeError, AttributeError) as err:
             log.warning("invalid line on the gateway's socket: %s", err)
         finally:
-            if (run := self._listeners.pop(writer)) is not None:
-                self._runs[run] -= 1
-                if not self._runs[run]:
-                    del self._runs[run]
             writer.close()
 
     def _handle_line(self, writer: asyncio.StreamWriter, line: dict[str, object]) -> None:
         match line:
-            case {"run": int(run)} if self._listeners[writer] is None:
-                self._listeners[writer] = run
-                self._runs[run] += 1
-            case {"mail": [*nodes]}:
-                self._mail([node for node in nodes if isinstance(node, int)])
             case {"expected": [*sites]} if self._router:
                 self._router.announce_run([site for site in sites if isinstance(site, str)])
             case {"hours": True}:
                 writer.write(json.dumps({"hours": self._hours}).encode() + b"\n")
             case {"approvals": True}:
                 writer.write(json.dumps({"approvals": self._approvals}).encode() + b"\n")
-            case {"requirements": True}:
-                writer.write(json.dumps({"requirements": self._checks_requirements}).encode() + b"\n")
-            case {"projects": True}:
-                writer.write(json.dumps({"projects": self._runs_projects}).encode() + b"\n")
             case {"files": True}:
                 writer.write(json.dumps({"files": self._files()}).encode() + b"\n")
             case {"changed": True}:

@@ -15,12 +15,14 @@ from typing import TypeVar
 
 import grpc
 
+from fl.config.names import printable
 from fl.errors import FLError, RefusedError, StorageError
 from fl.link import _stripes, link_pb2_grpc, report, waits
 from fl.link import link_pb2 as link
 from fl.link.chunks import Piece
-from fl.link.envelope import _BLAKE3_PROTOCOL, DIRECT_PROTOCOL
+from fl.link.envelope import DIRECT_PROTOCOL, SUPERLINK_PROTOCOL
 from fl.link.files import FORBIDDEN, UNAVAILABLE
+from fl.protocol import handshake
 from server.gateway import _request_states, files, store_access
 from server.gateway._clocks import Clocks
 from server.gateway._duplicates import Duplicates, Refusal
@@ -28,7 +30,7 @@ from server.gateway._kept_work import KeptWork
 from server.gateway.admission import INTERNAL_ERROR, Admission, Context, abort, certificate
 from server.gateway.counters import Counters
 from server.gateway.direct.exchange import Exchange
-from server.gateway.nodes import NotReadyError
+from server.gateway.nodes import Node, NotReadyError
 from server.gateway.releases import ReleaseDelivery
 from server.gateway.site_registry import SiteRegistry
 from server.gateway.superlink.calls import Calls
@@ -40,8 +42,6 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T", link.PushPiece, link.FilePiece)
 
-PROTOCOL = _BLAKE3_PROTOCOL
-"""The latest link protocol version. Version 3 has only SHA-256, 2 only the SuperLink route, and 1 no files."""
 CLOCK_TOLERANCE_S = 60.0
 MAX_CONCURRENT_JOINS = 4
 
@@ -64,27 +64,29 @@ class LinkService(link_pb2_grpc.LinkServicer):
         self._config, self._admission, self._calls, self._counters = config, admission, calls, counters
         self._version, self._flower = version, flower
         self._releases = releases or ReleaseDelivery()
-        self._exchange = Exchange(config, admission, calls.router, counters)
+        self._exchange = Exchange(admission, calls.router, counters)
         self._kept_work = KeptWork(store, calls.router)
         self._uploads = _stripes.Uploads()
         self._clocks = Clocks()
         self.duplicates = Duplicates(admission._nodes, admission.registry)
-        self._protocol = PROTOCOL if config.route == "direct" else DIRECT_PROTOCOL - 1
 
     async def Hello(self, request: link.HelloRequest, context: Context) -> link.HelloReply:
-        """Negotiate the protocol version and compare clocks. This is the first call on a connection."""
+        """Compare revisions and clocks, and negotiate the route. This is the first call on a connection."""
+        revision, release = (
+            handshake.revision_of(request.revision),
+            printable(request.version, report.MAX_RELEASE_CHARS),
+        )
 
-        def check(admitted: Admitted) -> Refusal | None:
+        async def check(admitted: Admitted) -> Refusal | None:
             was_refused = any(key == waits._DUPLICATE_KEY for key, _ in context.invocation_metadata() or ())
-            return self.duplicates.check(admitted, request.instance[:64], context.peer(), was_refused=was_refused)
+            duplicate = self.duplicates.check(admitted, request.instance[:64], context.peer(), was_refused=was_refused)
+            return duplicate or await self._check_release(admitted, revision, release)
 
-        async with self._admission.admit(context, check=check) as (admitted, node):
+        async with self._admission.admit(context, handshake=check) as (admitted, node):
             node.instance = request.instance[:64]
-            node.reports_activity = request.reports_activity
-            protocol = min(self._protocol, request.protocol or 1)
-            if protocol != node.protocol:
-                node.protocol = protocol
-                self._calls.router.check_node(node)
+            is_direct = self._config.route == "direct" and request.protocol >= DIRECT_PROTOCOL
+            protocol = DIRECT_PROTOCOL if is_direct else SUPERLINK_PROTOCOL
+            self._greet(node, protocol, revision, handshake.for_owner(revision, release))
             self._clocks.note_handshake(admitted.site)
             skew_s = request.clock_s - time.time()
             message = ""
@@ -103,10 +105,10 @@ class LinkService(link_pb2_grpc.LinkServicer):
                 roster_version=self._admission.registry.roster_version(),
                 renew_after_s=admitted.renew_after_s,
                 hold_s=self._config.hold_s,
-                message=message,
+                message="; ".join(filter(None, (node.upgrade_notice, message))),
                 ledger_marks=await store_access.read(self._admission.registry.load_marks, admitted.number),
                 releases_version=await self._releases.version(admitted),
-                accepts_activity=True,
+                revision=handshake.REVISION,
             )
 
     async def Call(self, request: link.FleetCall, context: Context) -> link.FleetAnswer:
@@ -227,13 +229,12 @@ class LinkService(link_pb2_grpc.LinkServicer):
             node.is_disk_full = waits.kind_of(parsed.waits_for) == "space"
             self._calls.notices.set_training_windows(admitted.site, parsed.hours)
             self._calls.notices.set_has_approvals(admitted.site, bool(parsed.has_approvals))
-            self._calls.notices.set_checks_requirements(admitted.site, parsed.checks_requirements)
-            self._calls.notices.set_runs_projects(admitted.site, parsed.runs_projects, newest=parsed.project_format)
+            duplicate = self.duplicates.message(admitted.site) if admitted.state == "active" else ""
             return link.ReportReply(
                 state=admitted.state,
                 roster_version=self._admission.registry.roster_version(),
                 renew_after_s=admitted.renew_after_s,
-                message=self.duplicates.message(admitted.site) if admitted.state == "active" else "",
+                message=duplicate or node.upgrade_notice,
                 ledger_marks=self._admission.registry.keep_marks(admitted.number, parsed.ledger_marks),
                 releases_version=await self._releases.version(admitted) if parsed.serving else 0,
                 clock_s=time.time(),
@@ -253,6 +254,24 @@ class LinkService(link_pb2_grpc.LinkServicer):
         """Return the roster and the CA certificates."""
         async with self._admission.admit(context) as (admitted, _):
             return await asyncio.to_thread(self._admission.registry.trust, admitted, request)
+
+    async def _check_release(self, admitted: Admitted, revision: int, release: str) -> Refusal | None:
+        """Record what a site runs, for the operator and the scheduler, and refuse a site that is too old to connect."""
+        try:
+            await store_access.read(self._admission.registry.record_handshake, admitted.number, revision, release)
+        except StorageError as err:  # the site's first report has the same facts
+            log.error("%s", err.message)
+        if not handshake.is_refused(revision, release):
+            return None
+        if (node := self._admission._nodes.by_site(admitted.site)) and node.revision:
+            self._greet(node, node.protocol, 0, "")
+        return grpc.StatusCode.PERMISSION_DENIED, handshake.for_owner(revision, release)
+
+    def _greet(self, node: Node, protocol: int, revision: int, upgrade_notice: str) -> None:
+        has_changed = (protocol, revision) != (node.protocol, node.revision)
+        node.greet(protocol, revision, upgrade_notice)
+        if has_changed:
+            self._calls.router.check_node(node)
 
     async def _check_clock(self, context: Context, admitted: Admitted, signature: link.Signature) -> None:
         if self._clocks.needs_handshake(admitted.site, signature.timestamp):

@@ -34,6 +34,13 @@ class SiteRegistry(Protocol):
             RefusedError: If the report is invalid.
         """
 
+    def record_handshake(self, number: int, revision: int, release: str) -> None:
+        """Store the revision and the release that the site with this number has stated. May block.
+
+        Raises:
+            StorageError: If the store cannot be written.
+        """
+
     def disconnected(self, site: str, ago_s: float) -> None:
         """Record that a site lost its connection ``ago_s`` seconds ago and is not back."""
 

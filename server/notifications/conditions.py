@@ -30,7 +30,7 @@ KINDS: dict[str, Kind] = {
     "away": "site.away",
     "gateway_down": "site.away",
     "failing": "site.fails",
-    "waiting": "site.fails",  # only a full disk is bad enough
+    "waiting": "site.fails",  # only a full disk and a refused release are bad enough
     "run_waits": "run.waits",
     "release_warning": "model.warning",
     "release_stranded": "model.warning",

@@ -22,6 +22,7 @@ from sqlalchemy.orm import Session
 from fl.errors import ConfigError, RefusedError
 from fl.link import link_pb2 as link
 from fl.link.identity import RENEW_AT, PublicKeys, check_statement, read_request
+from fl.protocol import handshake
 from fl.secagg.encoding import printable
 from fl.secagg.roster import iso
 from server.registry.ca import Issued, TransportCA
@@ -98,6 +99,9 @@ def _join(enrolment: Enrolment, session: Session, der: bytes, request: link.Join
     if token is None or token.id != request.token_id:
         raise RefusedError("this join token was not issued by this centre, or does not match its certificate")
     row = session.get_one(Site, token.site)
+    revision, release = handshake.revision_of(request.revision), printable(request.version, 64)
+    if handshake.is_refused(revision, release):  # the token stays valid
+        raise RefusedError(handshake.for_owner(revision, release))
     pending = session.get(Request, token.id)
     keys = PublicKeys(read_request(request.transport_csr, row.id), request.node_public_key, request.identity_public_key)
     check_statement(keys, token.id, request.node_proof, request.identity_proof)
@@ -121,7 +125,7 @@ def _join(enrolment: Enrolment, session: Session, der: bytes, request: link.Join
             node=keys.node,
             identity=keys.identity,
             fingerprint=keys.fingerprint,
-            version=printable(request.version, 64),
+            version=release,
             asked_s=now_s,
             state="waiting",
         )

@@ -12,10 +12,12 @@ import threading
 import time
 from collections.abc import Callable, Mapping
 
+from fl.config.names import printable
 from fl.errors import ConfigError, FLError, RefusedError, UnreachableError
 from fl.link import link_pb2 as link
 from fl.link.bundle import check_no_secrets
 from fl.link.identity import describe_clock_skew
+from fl.protocol import handshake
 from fl.system import _liveness
 from fl.system._clock import Jumps
 from fl.system._handles import Closing
@@ -126,6 +128,10 @@ class Registrar(Closing):
         """Store a site's status report, given as JSON."""
         self.registry.seen(site, report)
 
+    def record_handshake(self, number: int, revision: int, release: str) -> None:
+        """Store a site's revision and release."""
+        self.registry.record_handshake(number, revision, release)
+
     def disconnected(self, site: str, ago_s: float) -> None:
         """Record that a site lost its connection ``ago_s`` seconds ago and is not back."""
         self.registry.disconnected(site, ago_s)
@@ -170,8 +176,10 @@ class Registrar(Closing):
             )
         reply.roster_authority = self.rosters.authority
         reply.clock_s = time.time()
+        reply.revision = handshake.REVISION
+        upgrade = handshake.for_owner(handshake.revision_of(request.revision), printable(request.version, 64))
         clock_warning = describe_clock_skew(request.clock_s - reply.clock_s)
-        reply.message = "; ".join(filter(None, (reply.message, clock_warning)))
+        reply.message = "; ".join(filter(None, (reply.message, upgrade, clock_warning)))
         return reply
 
     def renew(self, admitted: Admitted, request: link.CertificateRequest) -> link.Certificates:

@@ -29,7 +29,7 @@ from fl.secagg.encoding import printable
 from fl.secagg.roster import iso
 from server.registry import presence, releases
 from server.registry.marks import KeptMarks
-from server.store import Store, availability_history
+from server.store import Store, availability_history, site_revisions
 from server.store._totals import Totals
 from server.store.rows import bump_revision, find, live_key, record_site_event
 from server.store.tables import Certificate, Counter, Event, GatewayHeartbeat, Key, Request, Served, Site, Tally, Token
@@ -169,6 +169,18 @@ class Registry:
             _, last = self._seen.get(site, (0.0, ""))
             self._seen[site] = (self.now(), report or last)
             self._disconnected.pop(site, None)
+
+    def record_handshake(self, number: int, revision: int, release: str) -> None:
+        """Store a site's revision and release at once, if they have changed.
+
+        Raises:
+            StorageError: If the store cannot be written.
+        """
+        with self.store.read() as session:
+            if site_revisions.is_stated(session.get_one(Site, number), revision, release):
+                return
+        with self.store.write() as session:
+            site_revisions.state(session.get_one(Site, number), revision, release)
 
     def disconnected(self, site: str, ago_s: float = 0.0) -> None:
         """Record that a site lost its connection ``ago_s`` seconds ago and is not back. ``flush`` stores it."""

@@ -24,7 +24,7 @@ from fl.system.files import write_atomic
 from server.home import Home
 from server.scheduler import _space
 from server.scheduler.submissions import Submissions
-from server.store import Store
+from server.store import Store, site_revisions
 from server.store.tables import GatewayHeartbeat, Run, Site
 
 log = logging.getLogger(__name__)
@@ -33,7 +33,9 @@ RECENT_S = 60.0
 """A site that left this shortly before a stop or an interruption may have been part of it, as in ``fl up``."""
 POLL_S = 0.5
 
-_KNOWN_SITES = select(Site.id, Site.seen_s, Site.changed_s, Site.disconnected_s).where(
+_KNOWN_SITES = select(
+    Site.id, Site.seen_s, Site.changed_s, Site.disconnected_s, site_revisions.is_incompatible().label("is_incompatible")
+).where(
     Site.state == "active",
     Site.seen_s.is_not(None),
     ~_space.is_site_full(),
@@ -112,7 +114,7 @@ class Reconnection:
                     continue
             # A site that was just readmitted, as after a restore, could not connect until then.
             last_s = max(site.disconnected_s or math.inf, site.changed_s)
-            if resumed_s is not None and last_s > resumed_s - RECENT_S:
+            if resumed_s is not None and last_s > resumed_s - RECENT_S and not site.is_incompatible:
                 since_s[site.id] = max(resumed_s, since_s.get(site.id, 0.0))
         return since_s
 

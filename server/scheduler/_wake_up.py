@@ -6,7 +6,6 @@ The notice is only a hint: it names neither the run nor its code, and a site tha
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterable
 
 from fl.config import share_or_count
@@ -41,8 +40,7 @@ class WakeUp:
         table = run.run_file.get("measure") or run.run_file.get("round", {})
         cohort_size = share_or_count(table.get("cohort", 1.0), len(sites))
         if cohort_size >= MIN_COHORT_FRACTION * len(sites):
-            with contextlib.closing(GatewayClient(self._home.socket)) as gateway:
-                gateway.announce_run(sorted(sites))
+            GatewayClient(self._home.socket).announce_run(sorted(sites))
 
 
 def _start_of(run: Run) -> tuple[int, float]:

@@ -87,11 +87,12 @@ class Submissions:
         return expected if selected is None else expected.intersection(selected)
 
     def connected_sites(self) -> set[str]:
-        """Return the sites that SuperLink lists as online, and whose link has reached the gateway.
+        """Return the sites that SuperLink lists as online, and to which the gateway would deliver a request.
 
         Both are needed, because after a short outage a node is listed until its earlier lease expires.
         """
-        _, linked = GatewayClient(self._home.socket).files()
+        support = GatewayClient(self._home.socket).file_support()
+        linked = support.usable if support else frozenset()
         return {node.name for node in self.superlink().nodes() if node.status == "online" and node.node_id in linked}
 
     def permit_sites(self, run: Run, app: AppRun) -> None:

@@ -28,6 +28,7 @@ from server.scheduler.states import DELETED
 from server.scheduler.stored_wait import StoredWait, wait_of
 from server.scheduler.transitions import Transitions
 from server.scheduler.wait_conditions import FleetSnapshot, WaitCondition
+from server.store import site_revisions
 from server.store.tables import Run, Site
 
 log = logging.getLogger(__name__)
@@ -142,7 +143,8 @@ class SuspendedRuns:
         gone = set(awaited)
         with self._store.read() as session:
             is_online = (Site.state == "active", Site.seen_s.is_not(None), Site.disconnected_s.is_(None))
-            online = frozenset(session.scalars(select(Site.id).where(*is_online, ~_space.is_site_full())))
+            can_work = ~_space.is_site_full() & ~site_revisions.is_incompatible()
+            online = frozenset(session.scalars(select(Site.id).where(*is_online, can_work)))
             for start in range(0, len(awaited), SITES_PER_QUERY):
                 query = select(Site.id, Site.report, Site.disconnected_s).where(Site.state != "revoked")
                 for site, report, disconnected_s in session.execute(

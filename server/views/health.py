@@ -31,7 +31,7 @@ from server.views.run.queue import Queued, queue
 from server.views.run.runs import RunRow, counts, run_row
 from server.views.run.waits import ACTIVE_OR_SUSPENDED, waits
 from server.views.site import _groups, fleet
-from server.views.site.condition import CRASH_LOOP, Level, clock
+from server.views.site.condition import CRASH_LOOP, NEEDS_UPGRADE, Level, clock
 
 MAX_LISTED = 100
 """Maximum number of sites, of runs and of problems of releases that are listed."""
@@ -138,7 +138,7 @@ class Status:
     without_policy: tuple[str, ...] = ()
     """The active sites whose policy is missing or has no version. They do not affect the level; empty for ``fl up``."""
     grouped: tuple[Problem, ...] = ()
-    """All problems, worst first, with one row for the sites that share a cause. Empty from a centre before 0.3.0."""
+    """All problems, worst first, with one row for the sites that share a cause."""
 
     @property
     def level(self) -> Level:
@@ -399,6 +399,7 @@ SITE_PHRASES = {
     "failing": ("is failing", "are failing"),
     "duplicate": ("runs on two machines", "run on two machines"),
     "disk full": ("has a full disk", "have a full disk"),
+    NEEDS_UPGRADE: ("needs an upgrade", "need an upgrade"),
     "expired": ("has an expired certificate", "have an expired certificate"),
     "refusing": ("refuses work", "refuse work"),
     "waiting": ("cannot work yet", "cannot work yet"),
@@ -408,8 +409,8 @@ SITE_PHRASES = {
     "noted": ("has a warning", "have warnings"),
 }
 """Singular and plural phrase for each kind of site problem, worst first."""
-_LABELLED = ("duplicate", "disk full")
-"""Labels that have a phrase of their own. They are not conditions, because older clients refuse an unknown one."""
+_LABELLED = ("duplicate", "disk full", NEEDS_UPGRADE)
+"""Labels that have a phrase of their own."""
 
 
 def _is_in_sentence(problem: Problem) -> bool:

@@ -1,31 +1,23 @@
-"""Sites of both routes and of every release share a round, and a current site serves an earlier centre."""
+"""Sites of both routes share a round, and sites and centres of earlier releases get no work until they are upgraded."""
 
-import contextlib
 import json
-import os
 import subprocess
 import sys
-import tomllib
-import types
-from pathlib import Path
 
 import numpy as np
 import pytest
 import tomli_w
 
-from edge.fleet import skew
-from fl import __version__
+from edge.home import Home as SiteHome
+from fl.errors import ConfigError
 from fl.journal import events
 from fl.journal.event_log import load_state, read
-from fl.system import ports
 from fl.system.files import write_atomic
-from fl.system.processes import Group
-from server.local import shards
 from server.processes import gateway
-from server.registry.registrar import Registrar
 from tests.e2e.test_control_plane import model_of, undisturbed
 from tests.support import gates, old_release
 from tests.support.real_centre import RealCentre
+from tests.support.released_centre import ReleasedCentre, output_of
 from tests.support.routes import SuperLinkMessages
 from tests.support.up import fl
 
@@ -39,12 +31,6 @@ RUN = {
 }
 
 
-@pytest.fixture(scope="module")
-def released(tmp_path_factory):
-    """The interpreter of the earlier release."""
-    return old_release.install(tmp_path_factory.mktemp("released"))
-
-
 def train_and_simulate(centre, config):
     """Return the model of a run, and that of its simulation on the data of all sites."""
     folder = centre.folder / f"reference-{len(list(centre.folder.glob('reference-*')))}"
@@ -56,86 +42,13 @@ def train_and_simulate(centre, config):
     return model_of(centre.home.runs / name, 2), undisturbed(centre, config, folder)
 
 
-@pytest.mark.timeout(1800)
-def test_sites_of_every_release_share_plain_and_secure_rounds(tmp_path, monkeypatch, released):
-    # The child processes of 43af465 import from the working directory, so it must not have the current source.
-    (tmp_path / "empty").mkdir()
-    monkeypatch.chdir(tmp_path / "empty")
-    sites = {
-        "site-1": {"python": old_release.install(tmp_path / "first", "43af465")},
-        "site-2": {"python": released},
-        "site-3": {"python": old_release.install(tmp_path / "third", "9738fb56")},
-        "site-4": {"python": old_release.install(tmp_path / "fourth", "aa465822")},
-        "site-5": {"python": old_release.install(tmp_path / "fifth", "4733e675")},
-        "site-6": {},
-    }
-    config = {**RUN, "round": {"min_online": len(sites), "quorum": 1.0}}
-    centre = RealCentre(tmp_path, sites=0)
-    try:
-        centre.start_sites(sites)
-        trained, simulated = train_and_simulate(centre, config)
-        assert trained == simulated
-
-        trained, simulated = train_and_simulate(centre, {**config, "secagg": {"weight_cap": 500}})
-        difference = np.frombuffer(trained, np.float32) - np.frombuffer(simulated, np.float32)
-        assert np.abs(difference).max() < 1e-6  # sites use stochastic rounding before masking
-
-        with contextlib.closing(Registrar(centre.home)) as registrar:
-            releases = [registrar.registry.show(site).release for site in sites]
-        assert releases == ["0.1.0", "0.1.0", "0.2.0", "0.3.0", "0.4.0", __version__]
-        assert [release for release in releases if skew.problem(__version__, release)] == []
-    finally:
-        centre.end()
-
-
-@pytest.mark.timeout(900)
-def test_a_large_model_uses_blake3_with_the_sites_that_support_it(tmp_path):
-    sites = {
-        "site-1": {"python": old_release.install(tmp_path / "fifth", "4733e675")},
-        "site-2": {"route": "superlink"},
-        "site-3": {},
-        "site-4": {},
-    }
-    task = {"name": "digits", "network": "mlp", "hidden": 16_000}
-    training = {"max_batches": 1, "learning_rate": 0.0001}
-    plain = {**RUN, "task": task, "training": training, "evaluation": {"sites_every": 1}}
-    plain["round"] = {"min_online": 4, "quorum": 1.0}
-    secure = {**plain, "secagg": {"weight_cap": 500}}
-    newer = {**secure, "round": {"sites": ["site-2", "site-3", "site-4"], "min_online": 3, "quorum": 1.0}}
-    centre = RealCentre(tmp_path, sites=0)
-    try:
-        (tmp_path / "site-3").mkdir()
-        write_atomic(tmp_path / "site-3" / "policy.toml", "[limits]\ndownload_mbit_per_s = 20\n")
-        centre.start_sites(sites)
-        trained, simulated = train_and_simulate(centre, plain)
-        assert trained == simulated
-        for config in (secure, newer):
-            trained, simulated = train_and_simulate(centre, config)
-            difference = np.frombuffer(trained, np.float32) - np.frombuffer(simulated, np.float32)
-            assert np.abs(difference).max() < 1e-6  # sites use stochastic rounding before masking
-    finally:
-        centre.end()
-
-    journals = [path.parent for path in centre.home.runs.glob("*/events.jsonl")]
-    first, mixed, new = sorted(journals, key=lambda journal: load_state(journal).created_at)
-    state = load_state(first)
-    with_blake3 = [site for site, landed in state.rounds[2].landed.items() if landed.digest.startswith("blake3:")]
-    assert sorted(with_blake3) == ["site-3", "site-4"]
-    assert state.rounds[1].evaluation.landed["site-3"].transfer_s > 0.5
-    kinds = [(record.event.kind, getattr(record.event, "round", 0)) for record in read(first)]
-    assert kinds.index(("round_opened", 2)) < kinds.index(("evaluated", 1))
-    for journal, version in ((mixed, "v1"), (new, "v2")):
-        assert [len(entry.opened) for entry in load_state(journal).rounds.values() if entry.opened] == [1, 1]
-        assert f"fl-secagg-receipt/{version}" in max(journal.glob("rounds/*/receipt.json")).read_text()
-
-
-def test_sites_of_both_routes_and_releases_share_rounds_and_a_revoked_site_drops_out(tmp_path, released):
+def test_sites_of_both_routes_share_rounds_and_a_revoked_site_drops_out(tmp_path):
     centre = RealCentre(tmp_path, sites=0)
 
     try:
         assert gateway.is_ready(centre.home.path), "the control plane is the last to answer"
         counter = SuperLinkMessages(centre.home)
-        centre.start_sites({"site-1": {}, "site-2": {"route": "superlink"}, "site-3": {"python": released}})
+        centre.start_sites({"site-1": {}, "site-2": {"route": "superlink"}, "site-3": {}})
         ours, theirs = train_and_simulate(centre, RUN)
         assert ours == theirs
         models = train_and_simulate(centre, {**RUN, "secagg": {"weight_cap": 500}})
@@ -143,24 +56,7 @@ def test_sites_of_both_routes_and_releases_share_rounds_and_a_revoked_site_drops
         assert np.abs(ours - theirs).max() < 1e-6  # sites use stochastic rounding before masking
         with centre.home.connect() as control:
             names = {node.node_id: node.name for node in control.nodes()}
-        assert {names[node] for node in counter.take()} == {"site-2", "site-3"}
-
-        with centre.client() as client:
-            name = client.start_run(config={**RUN, "run": {"rounds": 2, "site_state": True}})
-            centre.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the run with site state")
-        refused = load_state(centre.home.runs / name)
-        assert "needs a newer release of fedfleet at site-3" in refused.ended.reason
-        assert not refused.round(1).opened
-
-        # The earlier release has no wide encoding for buffers. It takes part all the same, and the run names it.
-        code = tmp_path / "buffers"
-        code.mkdir()
-        source = Path(gates.__file__).with_name("unscaled_tasks.py").read_text()
-        (code / "unscaled_tasks.py").write_text(source.replace("from fl import", "from fl.tasks.base import"))
-        (code / "run.toml").write_text(tomli_w.dumps({**RUN, "task": {"name": "unscaled_tasks:Series"}, "secagg": {}}))
-        done = fl("run", "start", code / "run.toml", home=centre.home.path)
-        assert done.returncode == 0, done.stderr
-        assert "site-3 must run fedfleet 0.3.0" in " ".join((done.stdout + done.stderr).split())
+        assert {names[node] for node in counter.take()} == {"site-2"}
 
         # The round ends without the revoked site, long before its deadline and although the site is still training.
         gate = gates.gates_of(tmp_path)["site-1"]
@@ -184,35 +80,118 @@ def test_sites_of_both_routes_and_releases_share_rounds_and_a_revoked_site_drops
         centre.end()
 
 
-@pytest.mark.parametrize("commit", ["47a502a", "4733e675"])
-def test_a_current_site_trains_for_a_centre_of_an_earlier_release(tmp_path, commit):
-    released = old_release.install(tmp_path / "released", commit)
-    home, site, address = tmp_path / "server", tmp_path / "site-1", f"127.0.0.1:{ports.free_port()}"
-    config = {**RUN, "round": {"min_online": 1}}
+def status_of(centre, site, python=sys.executable):
+    """Return what ``fl site status`` of a release shows to the site's owner."""
+    argv = [python, "-P", "-m", "fl.cli", "site", "status", "--json", "--home", centre.folder / site]
+    return json.loads(subprocess.run(argv, capture_output=True, text=True, check=False).stdout or "{}")
 
-    def command(*arguments):
-        return [released, "-P", "-m", "fl.cli", *map(str, arguments), "--home", str(home)]
 
-    def output(*arguments):
-        done = subprocess.run(command(*arguments), capture_output=True, text=True, timeout=400)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+def link_log(centre, site):
+    path = centre.folder / site / "link.log"
+    return path.read_text() if path.exists() else ""
 
-    output("server", "init", "--address", address, "--listen", address, "--roster-key-here", "--approval", "automatic")
-    settings = tomllib.loads((home / "server.toml").read_text())
-    settings.setdefault("control", {})["listen"] = "127.0.0.1:0"
-    (home / "server.toml").write_text(tomli_w.dumps(settings))
-    (site / "data").mkdir(parents=True)
-    shards.write(shards.ShardsConfig(task="digits"), [site / "data"])
-    (site / "site.toml").write_text(
-        tomli_w.dumps({"id": site.name, "gateways": [address], "data_dir": str(site / "data")})
-    )
-    write_atomic(site / "token", output("site", "add", site.name), mode=0o600)
-    (tmp_path / "run.toml").write_text(tomli_w.dumps(config))
-    with Group() as group:
-        group.start("centre", command("server", "up"), env=os.environ, log=tmp_path / "centre.log")
-        group.wait((home / "control.json").exists, what="the centre", timeout_s=400, say=print)
-        argv = [sys.executable, "-m", "fl.cli", "site", "run", "--home", str(site), "--token", f"@{site}/token"]
-        group.start("site", argv, env=os.environ, log=site / "site.log")
-        name = json.loads(output("run", "start", tmp_path / "run.toml", "--json"))["run"]
-    assert model_of(home / "runs" / name, 2) == undisturbed(types.SimpleNamespace(folder=tmp_path), config, tmp_path)
+
+def online_sites(centre):
+    with centre.home.connect() as control:
+        return {node.name for node in control.nodes() if node.status == "online"}
+
+
+def test_sites_of_the_previous_release_stay_connected_without_requests(tmp_path):
+    previous = old_release.install(tmp_path / "previous", "f28274a1")
+    outdated = {"site-2": {"python": previous}, "site-3": {"python": previous, "route": "superlink"}}
+    centre = RealCentre(tmp_path, sites=0)
+    try:
+        centre.start_sites({"site-1": {}, **outdated})
+        with centre.client() as client:
+            for site in outdated:
+                centre.wait(lambda site=site: client.site(site).row.label == "needs upgrade", "its report")
+                row = client.site(site).row
+                assert (row.needs_upgrade, row.words) == (True, "needs an upgrade: fedfleet 0.5.0 gets no requests")
+                centre.wait(lambda site=site: status_of(centre, site, previous).get("message"), "its status")
+                status = status_of(centre, site, previous)
+                assert status["state"] == "connected"
+                assert status["message"].startswith("this site needs an upgrade")
+            centre.wait(lambda: "this site needs an upgrade" in link_log(centre, "site-2"), "its log")
+            for command in (["site", "list"], ["site", "show", "site-2"], ["status"]):
+                assert "an upgrade" in " ".join(fl("server", *command, home=centre.home.path).stdout.split()), command
+
+            with pytest.raises(ConfigError, match=r"site-2(,| and) site-3 need an upgrade"):
+                client.start_run(config=RUN)
+            name = client.start_run(config=RUN | {"round": {"sites": ["site-1"], "min_online": 1}})
+            centre.wait(lambda: client.run(name).row.state == "completed", "the run without them")
+            assert online_sites(centre) == {"site-1"}
+
+        centre.start_site("late")  # which changes the roster
+        for site in outdated:
+            roster = SiteHome(tmp_path / site).roster
+            centre.wait(lambda roster=roster: "late" in roster.read_text(), "the new roster")
+            assert status_of(centre, site, previous)["crashes"] == []
+        assert link_log(centre, "site-2").count("this site needs an upgrade") == 1
+        centre.sites.stop("late", timeout_s=120)
+
+        for site in outdated:
+            centre.replace_site(site, sys.executable)
+        centre.wait(lambda: online_sites(centre) == {"site-1", *outdated}, "the upgraded sites")
+        trained, simulated = train_and_simulate(centre, RUN)
+        assert trained == simulated
+    finally:
+        centre.end()
+
+
+def test_an_older_site_is_refused_until_it_is_upgraded_directly(tmp_path, monkeypatch):
+    older = old_release.install(tmp_path / "older", "4733e675")
+    monkeypatch.chdir(tmp_path)  # in the repository, the old interpreter would import the current source
+    centre = ReleasedCentre(tmp_path, sites=1, pythons=(older, older))
+    refusal = "this site needs an upgrade: fedfleet 0.4.0 is too old to connect"
+    try:
+        centre.wait(lambda: "connected to" in link_log(centre, "site-1"), "the site")
+        centre.stop()
+        centre.pythons = (sys.executable, older)
+        centre.start()
+        centre.wait(lambda: refusal in status_of(centre, "site-1", older)["waits_for"], "the refusal")
+        assert link_log(centre, "site-1").count(refusal) == 1
+        with centre.client() as client:
+            row = client.site("site-1").row
+            assert (row.state, row.level, row.words) == ("active", "bad", "needs an upgrade: fedfleet 0.4.0 is refused")
+            assert "1 site needs an upgrade" in fl("server", "status", home=centre.home.path).stdout
+            with pytest.raises(ConfigError, match="site-1 needs an upgrade"):
+                client.start_run(config=RUN)
+
+            write_atomic(tmp_path / "token", centre.invite("new").encode(), mode=0o600)
+            join = ["-m", "fl.cli", "site", "join", f"@{tmp_path}/token", "--home", tmp_path / "new"]
+            refused = subprocess.run([older, "-P", *join], capture_output=True, text=True, check=False)
+            assert refused.returncode
+            assert refusal in " ".join(refused.stderr.split())
+            output_of(sys.executable, *join)  # the token is still valid
+
+            centre.replace_site("site-1", sys.executable)
+            centre.wait(lambda: not client.site("site-1").row.needs_upgrade, "the upgraded site")
+        trained, simulated = train_and_simulate(centre, RUN | {"round": {"min_online": 1}})
+        assert trained == simulated
+    finally:
+        centre.end()
+
+
+def test_a_current_site_takes_no_work_until_its_centre_is_upgraded(tmp_path, monkeypatch):
+    previous = old_release.install(tmp_path / "previous", "f28274a1")
+    monkeypatch.chdir(tmp_path)
+    centre = ReleasedCentre(tmp_path, sites=1, pythons=(previous, sys.executable))
+    step = "upgrade the centre first"
+    try:
+        centre.wait(lambda: step in status_of(centre, "site-1").get("waits_for", ""), "the site's refusal")
+        assert step in link_log(centre, "site-1")
+        centre.wait(lambda: step in centre.fl("server", "site", "list", "--json"), "its report")
+        config = RUN | {"round": {"min_online": 1}}
+        (tmp_path / "run.toml").write_text(tomli_w.dumps(config))
+        journal = centre.home.runs / json.loads(centre.fl("run", "start", "run.toml", "--detach", "--json"))["run"]
+        centre.wait(lambda: load_state(journal).sessions, "the run's start")
+        assert not online_sites(centre)
+
+        centre.stop()
+        assert not load_state(journal).initialised
+        centre.pythons = (sys.executable, sys.executable)
+        centre.start()
+        centre.wait(lambda: load_state(journal).status == "completed", "the run")
+        assert model_of(journal, 2) == undisturbed(centre, config, tmp_path)
+    finally:
+        centre.end()

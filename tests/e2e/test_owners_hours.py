@@ -68,7 +68,7 @@ def set_windows(centre: RealCentre, opens: dict[str, datetime.datetime]) -> None
         start = opens.get(site)
         window = start and f'"daily {start:%H:%M}-{start + datetime.timedelta(hours=6):%H:%M} UTC"'
         write_atomic(centre.folder / site / "policy.toml", f"[hours]\nwork = [{window}]\n" if window else "version = 1")
-    gateway = GatewayClient(centre.home.socket, 0)
+    gateway = GatewayClient(centre.home.socket)
     centre.wait(lambda: gateway.hours().keys() == opens.keys(), "the sites' reports")
 
 

@@ -59,7 +59,7 @@ def set_policies(centre, *, every="false", apps=""):
     for site in SITES:
         write_atomic(centre.folder / site / "policy.toml", POLICY.format(every=every, apps=apps))
     centre.wait(lambda: online_nodes(centre.home) == set(SITES), "the sites")
-    gateway = GatewayClient(centre.home.socket, 0)
+    gateway = GatewayClient(centre.home.socket)
     centre.wait(lambda: gateway.with_approvals() == list(SITES), "the sites' reports")
 
 

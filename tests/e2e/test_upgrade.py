@@ -1,24 +1,21 @@
-"""A release is upgraded during a secure, private run and brought back, following docs/how-to/upgrade.md."""
+"""The previous release is upgraded during a secure run, and brought back, following docs/how-to/upgrade.md."""
 
 import contextlib
 import datetime
 import json
 import os
-import sqlite3
 import subprocess
 import sys
 from pathlib import Path
 
+import numpy as np
 import pytest
 import tomli_w
 from sqlalchemy import select
 
 from edge.approvals import store as approvals
 from edge.home import Home as SiteHome
-from fl import __version__
-from fl.config import read_toml
 from fl.journal.event_log import Journal, load_state
-from fl.link import token
 from fl.privacy.ledger import FILE
 from fl.system.files import write_atomic
 from server.actions import Actions
@@ -27,9 +24,10 @@ from server.home import Home
 from server.registry.registrar import Registrar
 from server.store.database import REVISION
 from server.store.tables import Run
+from tests.e2e.test_control_plane import model_of, undisturbed
 from tests.support import old_release
 from tests.support.control_planes import OPERATOR
-from tests.support.real_centre import RealCentre
+from tests.support.released_centre import ReleasedCentre, output_of
 
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(1800), pytest.mark.extended]
 
@@ -43,8 +41,8 @@ RUN = {
     "privacy": {"epsilon": 4.0, "max_dropouts": 0, "spare_rounds": 2_000},
 }
 POLICY = "version = 2\n\n[privacy]\nepsilon = 20.0\n\n[approvals]\nenabled = true\n"
-RELEASES = {"0.2.0": "9738fb56", "0.3.0": "aa465822", "0.4.0": "4733e675"}
-STORE_REVISIONS = {"0.2.0": "0011", "0.3.0": "0011", "0.4.0": "0012"}
+RELEASES = {"0.2.0": "9738fb56", "0.3.0": "aa465822", "0.4.0": "4733e675", "0.5.0": "f28274a1"}
+PREVIOUS, PREVIOUS_STORE = "f28274a1", "0012"
 
 ADD_MEMBERS = """
 import runpy, sys
@@ -73,37 +71,6 @@ print(hashlib.sha256(build_app(journal, journal.parent)).hexdigest())
 """
 
 
-def output_of(python, *arguments):
-    done = subprocess.run([python, "-P", *arguments], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    return done.stdout.strip()
-
-
-class ReleasedCentre(RealCentre):
-    """A centre that its own release sets up, because the current code would migrate its store."""
-
-    def fl(self, *arguments):
-        return output_of(self.pythons[0], "-m", "fl.cli", *arguments, "--home", self.home.path)
-
-    def initialise(self, config):
-        (address,) = config.addresses
-        options = ("--address", address, "--listen", address, "--roster-key-here", "--approval", "automatic")
-        self.fl("server", "init", *options)
-        tables = read_toml(self.home.config_file)
-        tables.setdefault("control", {})["listen"] = config.control.listen
-        self.home.config_file.write_text(tomli_w.dumps(tables))
-
-    def invite(self, name):
-        return token.decode(self.fl("site", "add", name))
-
-    def store_revision(self):
-        with contextlib.closing(sqlite3.connect(self.home.store)) as database:
-            return database.execute("SELECT version_num FROM alembic_version").fetchone()[0]
-
-    def site_releases(self):
-        return {site["release"] for site in json.loads(self.fl("site", "list", "--json")) if site["site"] in SITES}
-
-
 @pytest.mark.parametrize("release", RELEASES)
 def test_a_custom_task_keeps_the_digest_that_its_owners_allowed(tmp_path, release):
     old = old_release.install(tmp_path / "old", RELEASES[release])
@@ -116,10 +83,53 @@ def test_a_custom_task_keeps_the_digest_that_its_owners_allowed(tmp_path, releas
     assert digests[0] == digests[1] != ""
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_a_federation_is_upgraded_during_a_secure_run_and_goes_back(tmp_path, monkeypatch, release):
+def test_a_centre_and_three_sites_are_upgraded_one_by_one_during_a_secure_run(tmp_path, monkeypatch):
+    old = old_release.install(tmp_path / "old", PREVIOUS)
+    monkeypatch.chdir(tmp_path)  # in the repository, the old interpreter would import the current source
+    rounds = 30
+    config = {key: RUN[key] for key in ("task", "round", "evaluation")}
+    config |= {"run": RUN["run"] | {"rounds": rounds}, "secagg": {"weight_cap": 1000}}
+    (tmp_path / "run.toml").write_text(tomli_w.dumps(config))
+    centre = ReleasedCentre(tmp_path, sites=3, pythons=(old, old))
+    try:
+        name = json.loads(centre.fl("run", "start", "run.toml", "--detach", "--json"))["run"]
+        journal = centre.home.runs / name
+        centre.wait(lambda: load_state(journal).committed_rounds >= 2, "two rounds")
+        centre.stop()
+        committed = load_state(journal).committed_rounds
+        assert committed < rounds
+
+        centre.pythons = (sys.executable, old)
+        centre.start()
+        with centre.client() as client:
+
+            def waits_for(cause):
+                row = client.run(name).row
+                assert row.state not in ("failed", "completed"), row.reason
+                return row.waits is not None and row.waits.words.endswith(f"; {cause}")
+
+            centre.wait(lambda: waits_for("site-1, site-2 and site-3 need an upgrade"), "the cause")
+            centre.replace_site("site-1", sys.executable)
+            centre.wait(lambda: waits_for("site-2 and site-3 need an upgrade"), "the first upgrade")
+            centre.replace_site("site-2", sys.executable)
+            centre.wait(lambda: load_state(journal).suspended, "the suspension")
+            centre.wait(
+                lambda: client.run(name).row.state == "queued" and waits_for("site-3 needs an upgrade"), "the slot"
+            )
+            assert load_state(journal).committed_rounds == committed
+            centre.replace_site("site-3", sys.executable)
+            centre.wait(lambda: client.run(name).row.state in ("completed", "failed"), "the run", timeout_s=900)
+    finally:
+        centre.end()
+    assert load_state(journal).status == "completed", load_state(journal).ended
+    trained, simulated = model_of(journal, rounds), undisturbed(centre, config, tmp_path)
+    difference = np.frombuffer(trained, np.float32) - np.frombuffer(simulated, np.float32)
+    assert np.abs(difference).max() < 1e-5  # sites use stochastic rounding before masking
+
+
+def test_a_federation_is_upgraded_during_a_private_run_and_goes_back(tmp_path, monkeypatch):
     """The owner of site-1 upgrades the policy, that of site-2 approves the study, and that of site-3 lists the app."""
-    old = old_release.install(tmp_path / "old", RELEASES[release])
+    old = old_release.install(tmp_path / "old", PREVIOUS)
     new = sys.executable
     monkeypatch.chdir(tmp_path)  # in the repository, the old interpreter would import the current source
     state = tmp_path / ".fedfleet"
@@ -131,8 +141,8 @@ def test_a_federation_is_upgraded_during_a_secure_run_and_goes_back(tmp_path, mo
         assert done.returncode == 0, done.stderr
         return done.stdout
 
-    def step(python, name, folder=tmp_path):
-        shell(python, old_release.documented_step(name), folder)
+    def step(python, name):
+        shell(python, old_release.documented_step(name))
 
     def continues():
         """Wait for two more rounds, of which the second began after the call."""
@@ -156,15 +166,9 @@ def test_a_federation_is_upgraded_during_a_secure_run_and_goes_back(tmp_path, mo
         assert all(now[file].startswith(text) and now[file] != text for file, text in before.items())
         return now
 
-    def stop_centre():
-        centre.up.terminate()
-        centre.up.wait()
-
     def replace_sites(python):
         for site in SITES:
-            argv = centre.sites.children[site].argv
-            centre.sites.stop(site, timeout_s=120)
-            centre.sites.start(site, [python, *argv[1:]], env=os.environ, log=state / site / "site.log")
+            centre.replace_site(site, python)
 
     def approve(python, *, days):
         """Approve the only study of site-2, and return the decision."""
@@ -179,7 +183,7 @@ def test_a_federation_is_upgraded_during_a_secure_run_and_goes_back(tmp_path, mo
     approving_site = SiteHome(state / "site-2")
     (approving_site.path / "policy.toml").write_text(f"{POLICY}every_study = true\n")
     members = tmp_path / "members.py"
-    members.write_text(shell(new, f"git show {RELEASES[release]}:tests/support/members.py", old_release.ROOT))
+    members.write_text(shell(new, f"git show {PREVIOUS}:tests/support/members.py", old_release.ROOT))
     centre = ReleasedCentre(state, sites=3, pythons=(old, old))
     try:
         leaked, kept, eves = output_of(old, "-c", ADD_MEMBERS, centre.home.path, members).split()
@@ -190,20 +194,19 @@ def test_a_federation_is_upgraded_during_a_secure_run_and_goes_back(tmp_path, mo
         centre.wait(lambda: approvals.pending(approving_site), "the study")
         first_approval = approve(old, days=30)
         continues()
-        assert centre.store_revision() == STORE_REVISIONS[release]
+        assert centre.store_revision() == PREVIOUS_STORE
         step(old, "backup")
         before = records()
 
-        stop_centre()
+        centre.stop()
         centre.pythons = (new, old)
         centre.start()
-        continues()
-        before = assert_extended(before)
         replace_sites(new)
         shell(new, f"fl site policy upgrade --policy-version 3 --home {state / 'site-1'}")
         continues()
-        assert centre.site_releases() == {__version__}
         assert centre.store_revision() == REVISION
+        before = assert_extended(before)
+        continues()
         renewal = approve(new, days=60)  # after the return, the old release works under this decision
         assert renewal.until_s > first_approval.until_s
         assert renewal.by
@@ -215,10 +218,8 @@ def test_a_federation_is_upgraded_during_a_secure_run_and_goes_back(tmp_path, mo
             actions.users.revoke_token(OPERATOR, "ada", digest(leaked))
         before = assert_extended(before)
 
-        stop_centre()
+        centre.stop()
         upgraded_rounds = load_state(journal).committed_rounds
-        if release == "0.2.0":
-            step(new, "policy", state / "site-1")
         replace_sites(old)
         step(new, "export")
         step(old, "restore")
@@ -227,12 +228,11 @@ def test_a_federation_is_upgraded_during_a_secure_run_and_goes_back(tmp_path, mo
         centre.start()
         step(old, "confirm")
         continues()
-        assert centre.site_releases() == {release}
-        assert centre.store_revision() == STORE_REVISIONS[release]
+        assert centre.store_revision() == PREVIOUS_STORE
         assert_extended(before)
 
-        stop_centre()  # the current code migrates the store below, which it refuses while an older centre runs
-        shell(old, "fl audit verify")
+        centre.stop()  # the current code migrates the store below, which it refuses while an older centre runs
+        shell(old, "fl server audit verify")
         for site in SITES:
             shell(old, f"fl site log --verify --home {state / site}")
         with contextlib.closing(Registrar(centre.home)) as registrar:

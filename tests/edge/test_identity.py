@@ -23,6 +23,7 @@ from fl.link import link_pb2, link_pb2_grpc
 from fl.link.identity import GATEWAY_NAME
 from fl.policy.loader import Policy, sign
 from fl.policy.templates import SAFE_POLICY
+from fl.protocol.handshake import REVISION
 from fl.secagg.errors import RosterSignatureError
 from fl.secagg.roster import read_roster
 from fl.system import ports
@@ -72,7 +73,7 @@ def hello(home, port, key=None):
     credentials = grpc.ssl_channel_credentials(home.authorities.read_bytes(), key, home.chain.read_bytes())
     options = [("grpc.ssl_target_name_override", GATEWAY_NAME), ("grpc.use_local_subchannel_pool", 1)]
     with grpc.secure_channel(f"127.0.0.1:{port}", credentials, options) as channel:
-        request = link_pb2.HelloRequest(protocol=1, clock_s=time.time(), version="0", flower="1")
+        request = link_pb2.HelloRequest(clock_s=time.time(), revision=REVISION)
         return link_pb2_grpc.LinkStub(channel).Hello(request, timeout=60)
 
 

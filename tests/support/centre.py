@@ -98,7 +98,7 @@ class Registry:
     def __init__(self):
         self.sites = {}
         self.refused, self.offline = {}, set()
-        self.reports, self.counts, self.marks = [], {}, {}
+        self.reports, self.counts, self.marks, self.handshakes = [], {}, {}, {}
 
     def site_of_certificate(self, der):
         site = self.sites.get(der)
@@ -118,6 +118,9 @@ class Registry:
         self.offline.discard(site)
         if report:
             self.reports.append((site, report))
+
+    def record_handshake(self, number, revision, release):
+        self.handshakes[number] = revision, release
 
     def disconnected(self, site, ago_s):
         self.offline.add(site)

@@ -13,6 +13,7 @@ from anyio.from_thread import BlockingPortal
 from prometheus_client.parser import text_string_to_metric_families
 from starlette.testclient import TestClient
 
+from fl.protocol.handshake import REVISION
 from fl.system import ports
 from server.actions import Actions
 from server.actions.users import digest
@@ -27,7 +28,7 @@ from tests.support.members import make_centre
 
 LOCAL_TOKEN = "fl_the-token-of-the-local-operator"
 OPERATOR = Actor(who="tester", via="cli")
-REPORT = {"facts": {"fedfleet": "0.1.0", "gpus": [{"name": "NVIDIA L4"}, {"name": "NVIDIA L4"}]}}
+REPORT = {"revision": REVISION, "facts": {"fedfleet": "0.1.0", "gpus": [{"name": "NVIDIA L4"}, {"name": "NVIDIA L4"}]}}
 TRAINED = {"device": "cuda", "wall_s": 30.0, "energy_j": 3600.0, "cpu_s": 36.0}
 
 

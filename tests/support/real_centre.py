@@ -156,6 +156,12 @@ class RealCentre:
             self.up.terminate()
             self.up.wait(READY_S)
 
+    def replace_site(self, name: str, python: str) -> None:
+        """Stop a site, and start it with another interpreter and the same state directory."""
+        argv = self.sites.children[name].argv
+        self.sites.stop(name, timeout_s=120)
+        self.sites.start(name, [python, *argv[1:]], env=os.environ, log=self.folder / name / "site.log")
+
     def start_site(self, name: str, *, python: str | None = None, **settings: Any) -> None:
         """Invite and start a site, optionally with another interpreter or more keys of ``site.toml``."""
         site = self.folder / name

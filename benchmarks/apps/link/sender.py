@@ -8,8 +8,6 @@ from flwr.app import Array, ArrayRecord, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
-from fl.flower.gateway_client import GatewayClient
-
 app = ServerApp()
 client = ClientApp()
 LAYERS = 10
@@ -19,7 +17,6 @@ LAYERS = 10
 def main(grid: Grid, context: Context) -> None:
     out, sites = Path(str(context.run_config["out"])), int(context.run_config["sites"])
     size = int(context.run_config["model-mb"]) * 250_000 // LAYERS
-    gateway = GatewayClient.from_environment(grid.run.run_id)
     for number in range(int(context.run_config["rounds"])):
         while not (out / f"go-{number}").exists():
             time.sleep(0.1)
@@ -28,6 +25,5 @@ def main(grid: Grid, context: Context) -> None:
         values = np.random.default_rng(number).standard_normal((LAYERS, size), dtype=np.float32)
         model = ArrayRecord({f"layer-{i}": Array(values[i]) for i in range(LAYERS)})
         grid.push_messages([Message(RecordDict({"arrays": model}), node, "query") for node in nodes])
-        gateway.notify_pending(nodes)
     while not (out / "end").exists():
         time.sleep(0.1)

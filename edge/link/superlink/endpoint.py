@@ -145,9 +145,6 @@ class Endpoint:
             return {}
         return {self._message.message_id: all(fetch.done() for fetch in self._fetches.values())}
 
-    def notify_reply_ready(self, message_id: str) -> None:
-        """Do nothing. Deprecated: confirmations are no longer held until the reply is ready."""
-
     async def _deactivate(self, body: bytes) -> Response:
         return await self._centre.call("deactivate-node", body, wait_s=2.0, timeout_s=3.0)
 

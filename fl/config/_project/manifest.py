@@ -50,11 +50,6 @@ class Manifest:
         """The files that are not modules."""
         return tuple(path for path in self.files if not path.endswith(".py"))
 
-    @property
-    def needs_site_support(self) -> bool:
-        """Whether a site must know this file to run the project. Any release can import plain modules."""
-        return bool(self.requirements or self.uses_src or self.resources or self.format > 1)
-
     def encode(self) -> bytes:
         """Return the file's content."""
         fields = {"format": self.format, **dataclasses.asdict(self)}

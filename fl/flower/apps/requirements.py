@@ -8,7 +8,6 @@ every online site, unconditionally imports a module that is missing.
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping
 
 from flwr.app import Message, RecordDict
 
@@ -22,7 +21,6 @@ from fl.flower.apps._unmet import MAX_WARNINGS as MAX_WARNINGS
 from fl.flower.apps._unmet import SITE_FIX as SITE_FIX
 from fl.flower.apps.environment import Declaration
 from fl.flower.apps.grid import AppGrid
-from fl.flower.gateway_client import GatewayClient
 from fl.journal import events
 from fl.journal.event_log import Journal
 from fl.protocol.requirements import MAX_DETAIL_CHARS, REPORT_KEY, REQUIREMENTS_MESSAGE_TYPE, Report
@@ -32,37 +30,22 @@ STRAGGLER_TIMEOUT_S = 10.0
 """How long the other sites are awaited once one site can run the app, because their reports only add warnings."""
 WAIT_SLICE_S = 0.5
 CENTRE_FIX = "install them in the centre's Python environment"
-WITHOUT_REPLY = {
-    True: "no reply in time; the site may be busy",
-    False: "the site's release is too old for the check",
-    None: "the gateway has no status from the site",
-}
-"""Why a site is unchecked, by whether it supports the check."""
+NO_REPLY = "no reply in time; the site may be busy"
 
 
-def check(grid: AppGrid, journal: Journal, bundle: bytes) -> frozenset[str]:
+def check(grid: AppGrid, journal: Journal, bundle: bytes) -> None:
     """Compare the app's requirements with each environment that will run it, and journal the warnings.
 
     A run that resumes after its first round began is not checked again. A run that restarts earlier is not stopped
     because of its sites, which may still be reconnecting.
 
-    Returns:
-        The online sites whose release is too old for the check.
-
     Raises:
         RunError: If the ServerApp cannot be imported, or the ClientApp cannot be imported at any online site.
         StorageError: If the journal cannot be written.
     """
-    sites = {node: grid.site_of(node) for node in grid.get_node_ids()}
-    is_capable = GatewayClient.from_environment(0).checks_requirements()
-    if not journal.state.rounds:
-        _check(grid, journal, Declaration.of(bundle), sites, is_capable)
-    return frozenset(site for site in sites.values() if is_capable.get(site) is False)
-
-
-def _check(
-    grid: AppGrid, journal: Journal, declaration: Declaration, online: Mapping[int, str], is_capable: Mapping[str, bool]
-) -> None:
+    if journal.state.rounds:
+        return
+    declaration = Declaration.of(bundle)
     warnings = [f"requirements not checked: {problem}" for problem in declaration.problems]
     unmet = environment.compare(declaration)
     if lacking := _unmet.describe(declaration, Report(unmet)):
@@ -73,7 +56,7 @@ def _check(
             )
         warnings.append(f"the centre lacks {lacking}: if the ServerApp needs them, {CENTRE_FIX}")
     if declaration.requirements:
-        reports = _ask_sites(grid, online, is_capable)
+        reports = _ask_sites(grid)
         if journal.state.sessions <= 1:
             _unmet.require_one_site(declaration, reports, "ClientApp")
         warnings += _unmet.site_warnings(declaration, reports, "ClientApp")
@@ -101,11 +84,11 @@ def check_locally(bundle: bytes) -> list[str]:
     return warnings
 
 
-def _ask_sites(grid: AppGrid, sites: Mapping[int, str], is_capable: Mapping[str, bool]) -> dict[str, Report]:
-    """Return the report of each online site, asking only those that are known to support the check."""
-    asked = [node for node, site in sites.items() if is_capable.get(site)]
-    reports = {site: Report(unchecked=WITHOUT_REPLY[is_capable.get(site)]) for site in sites.values()}
-    messages = [Message(RecordDict(), node, REQUIREMENTS_MESSAGE_TYPE) for node in asked]
+def _ask_sites(grid: AppGrid) -> dict[str, Report]:
+    """Return the report of each online site."""
+    sites = {node: grid.site_of(node) for node in grid.get_node_ids()}
+    reports = {site: Report(unchecked=NO_REPLY) for site in sites.values()}
+    messages = [Message(RecordDict(), node, REQUIREMENTS_MESSAGE_TYPE) for node in sites]
     waiting = set(filter(None, grid.push_messages(messages))) if messages else set()
     deadline = time.monotonic() + FIRST_REPLY_TIMEOUT_S
     while waiting and (left_s := deadline - time.monotonic()) > 0:

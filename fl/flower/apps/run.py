@@ -69,7 +69,7 @@ def run_with_journal(
         journal.append(started)
         with _record_end(journal), starting_empty(directory.resolve()):
             recorder._report_replay(replay._is_replaying)
-            _check_sites(delivery, journal)
+            requirements.check(delivery, journal, (journal.directory / app_run.BUNDLE).read_bytes())
             secret = seed.load_or_create(directory)
             try:
                 if settings.is_confined:
@@ -127,16 +127,6 @@ def _check_layers(*layers: Delivery | Replay | Recorder) -> None:
     """Raise the first error of a layer, because the app may have caught it."""
     for layer in layers:
         layer.check()
-
-
-def _check_sites(grid: Delivery, journal: Journal) -> None:
-    """Check the app's requirements, and that every site would keep its state if the run had to resume."""
-    outdated = requirements.check(grid, journal, (journal.directory / app_run.BUNDLE).read_bytes())
-    if outdated and not journal.state.resume_disabled:
-        reason = f"{min(outdated)} runs an older release, which loses context.state when a run resumes"
-        journal.append(events.ResumeDisabled(reason=reason))
-        if journal.state.rounds:
-            raise RunError(f"the run cannot resume: {reason}", hint="upgrade the site, and start a new run")
 
 
 @contextlib.contextmanager

@@ -154,11 +154,6 @@ class DirectGrid(Grid):
         with self._calls:
             return self._routes.is_direct(node_id)
 
-    def _supports_blake3(self, node_id: int) -> bool:
-        """Return whether a node's attachments may be named by their BLAKE3."""
-        with self._calls:
-            return self._routes.is_direct(node_id) and self._routes._supports_blake3(node_id)
-
     def file_capable_nodes(self, nodes: Collection[int]) -> list[int]:
         """Return those of ``nodes`` that support attachments. This also determines ``directory``."""
         with self._calls:

@@ -34,7 +34,6 @@ class Routes:
         self._support: FileSupport | None = None
         self._nodes_valid_until = self._support_valid_until = 0.0
         self._pinned: dict[int, bool] = {}
-        self._blake3: dict[int, bool] = {}
         self._has_settled = False
         self._awaited: set[int] = set()
 
@@ -75,32 +74,27 @@ class Routes:
         if support is None and not self._has_settled:
             self._has_settled = True
             support = self._await(())
-        if support is None or support.direct is None:
+        if support is None:
             return False
         if node_id not in support.direct and node_id not in self._awaited and node_id in self.online():
             self._awaited |= self.online().keys()
             support = self._await(self.online())
-        return bool(support and support.direct and support.direct.get(node_id))
+        return bool(support and support.direct.get(node_id))
 
     def pin(self, node_id: int, *, is_direct: bool) -> None:
         """Fix a node's route for the rest of the run."""
         self._pinned[node_id] = is_direct
 
     def file_capable_nodes(self, nodes: Collection[int]) -> list[int]:
-        """Return those of ``nodes`` that support attachments, waiting briefly for links that are reconnecting."""
+        """Return those of ``nodes`` that can use the gateway's files, waiting briefly for reconnecting links."""
         support = self._await([node for node in nodes if not self._pinned.get(node)])
-        return [node for node in nodes if self._pinned.get(node) or (support and support.nodes.get(node))]
-
-    def _supports_blake3(self, node_id: int) -> bool:
-        """Return whether a node's link last announced that, so that a model keeps its name while the link is away."""
-        self._query()
-        return self._blake3.get(node_id, False)
+        return [node for node in nodes if self._pinned.get(node) or (support and node in support.direct)]
 
     def _await(self, nodes: Collection[int]) -> FileSupport | None:
         deadline = time.monotonic() + (SETTLE_S if self._gateway.has_gateway else 0.0)
         while True:
             support = self._query()
-            if (support and support.nodes.keys() >= set(nodes)) or time.monotonic() >= deadline:
+            if (support and support.direct.keys() >= set(nodes)) or time.monotonic() >= deadline:
                 return support
             self._support_valid_until = 0.0
             time.sleep(0.1)
@@ -110,5 +104,4 @@ class Routes:
         if time.monotonic() >= self._support_valid_until:
             self._support_valid_until = time.monotonic() + MAX_AGE_S
             self._support = self._gateway.file_support() or self._support
-            self._blake3.update(self._support.blake3 if self._support else {})
         return self._support

@@ -1,4 +1,4 @@
-"""Names a run's sent base in a ``group_id``, which lets the message's site download it. Older sites ignore it."""
+"""Names a run's sent base in a ``group_id``, which lets the message's site download it."""
 
 from __future__ import annotations
 

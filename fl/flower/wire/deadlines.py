@@ -1,7 +1,7 @@
 """Tells a site how long the run waits for its reply, so that it can refuse a transfer that would take longer.
 
 A message's TTL must outlast its round, because a late reply is still recorded. The round's deadline is therefore sent
-in the ``group_id``, which sites of earlier releases ignore.
+in the ``group_id``.
 """
 
 from __future__ import annotations

@@ -355,7 +355,3 @@ def _node(node_id: int) -> Any:
 
 def _bytes(message: Proto) -> bytes:
     return bytes(message.SerializeToString())
-
-
-Reply = ReplyHead
-"""Deprecated alias."""

@@ -32,7 +32,7 @@ UPDATE objects SET ref_count = ref_count - 1
 WHERE ref_count > 0 AND object_id IN (SELECT child_id FROM object_children WHERE parent_id = ?)
 """
 _DELETE_ORPHANED_CONTEXTS_SQL = "DELETE FROM series_context WHERE series_id NOT IN (SELECT series_id FROM run_series)"
-"""The ServerApp of an earlier release, or one without its launcher, can store its context after its run's removal."""
+"""A ServerApp without its launcher can store its context after its run's removal."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

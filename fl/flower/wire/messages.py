@@ -57,8 +57,7 @@ _PARTS = ("run_id", "task_id", "node_id")
 _FILE = re.compile(r"(?s)(.*?)(?: blake3:([0-9a-f]{64}))? file ([0-9a-f]{64})")
 """A ``group_id`` with an attachment's digest. Flower forwards it unchanged, in the message's metadata.
 
-A BLAKE3 is written twice. An older task image reads and replaces only the last word, so it still finds its model, and
-the two words then differ, which marks its reply's digest as a SHA-256.
+The last word is the digest. It is a BLAKE3 if the word before repeats it. Sites store replies with this text.
 """
 
 _SIZES = re.compile(r" bytes (\d{1,18}) (\d{1,18})\b")

@@ -7,6 +7,7 @@ The stream's status tells the link what to do:
 
 * OK: open a new stream. A newer stream has replaced this one, or the site's node is not registered yet or has changed.
 * UNAVAILABLE, FAILED_PRECONDITION, UNAUTHENTICATED: reconnect, which negotiates the route and compares the clocks.
+* UNIMPLEMENTED: log the reason, and open a new stream. The site needs an upgrade.
 * INVALID_ARGUMENT, RESOURCE_EXHAUSTED: the link has violated the protocol or a limit.
 * PERMISSION_DENIED: the site is no longer admitted.
 """
@@ -30,7 +31,6 @@ from server.gateway.direct.router import Router
 from server.gateway.direct.tasks import until_first_ends
 from server.gateway.nodes import Node
 from server.registry.sites import Admitted
-from server.settings.gateway import GatewayConfig
 
 log = logging.getLogger(__name__)
 
@@ -53,14 +53,13 @@ class Exchange:
     """Serves the streams of all sites.
 
     Args:
-        config: Provides the route.
         admission: Authenticates and rate-limits frames.
         router: Consumes and produces the frames.
         counters: Counts the refusals.
     """
 
-    def __init__(self, config: GatewayConfig, admission: Admission, router: Router, counters: Counters) -> None:
-        self._config, self._admission, self._router, self._counters = config, admission, router, counters
+    def __init__(self, admission: Admission, router: Router, counters: Counters) -> None:
+        self._admission, self._router, self._counters = admission, router, counters
 
     async def serve(self, node: Node, context: Context) -> None:
         """Serve an admitted site's stream until it ends.
@@ -79,8 +78,11 @@ class Exchange:
             await abort(context, grpc.StatusCode.UNAVAILABLE, "the gateway is stopping")
 
     async def _serve(self, node: Node, context: Context) -> None:
-        if self._config.route != "direct":
-            raise StreamError(grpc.StatusCode.FAILED_PRECONDITION, "this centre does not use the direct route")
+        if not node.is_direct:
+            raise StreamError(grpc.StatusCode.FAILED_PRECONDITION, "the handshake did not select the direct route")
+        if node.upgrade_notice and not node.has_logged_notice:  # every link logs why its stream was refused
+            node.has_logged_notice = True
+            raise StreamError(grpc.StatusCode.UNIMPLEMENTED, node.upgrade_notice)
         der, changes = certificate(context), self._admission.changes
         first = await self._read_open(node, context)
         admitted, current = await self._admission.readmit(der)

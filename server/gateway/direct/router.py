@@ -27,7 +27,7 @@ from collections.abc import Callable, Collection, Mapping
 from fl.errors import RefusedError, StorageError
 from fl.flower.wire import messages, metadata
 from fl.link import link_pb2 as link
-from fl.link.envelope import DIRECT_PROTOCOL, INLINE_FILE_BYTES
+from fl.link.envelope import INLINE_FILE_BYTES
 from fl.link.files import DIGEST
 from fl.protocol._activity import State
 from fl.protocol._causes import Cause, with_cause
@@ -48,8 +48,6 @@ CANCELLED, REFUSED = link.Settlement.CANCELLED, link.Settlement.REFUSED
 TICK_S = 0.5
 RECONNECT_S = 5.0
 """A run ends if its ServerApp stays disconnected for this long."""
-HELLO_WAIT_S = 3.0
-"""How long a message waits for the ``Hello`` of a node that already makes Flower's calls."""
 _ANNOUNCE_FOR_S = 60.0
 """How long the notice of a starting run waits for a site's stream, as after a restart of the centre."""
 
@@ -258,9 +256,6 @@ class Router:
         mailbox, held = node.mailbox, set(held)
         if mailbox.stream:
             mailbox.stream.closed.set()
-        if not node.is_direct:
-            self.nodes_changed()
-        node.protocol = max(node.protocol, DIRECT_PROTOCOL)
         mailbox.stream, mailbox.inline_bytes, mailbox.last_attachment = Connection(), 0, ""
         mailbox.settlements = {
             message_id: settlement
@@ -294,7 +289,7 @@ class Router:
         mailbox = node.mailbox
         message = _resumed_message(mailbox) if mailbox.in_flight else self._next_message(mailbox)
         announced_until = self._announced_until.pop(node.site, 0.0)
-        expects_run = announced_until > time.monotonic()
+        expects_run = node.gets_requests and announced_until > time.monotonic()
         if message is None and not (mailbox.settlements or mailbox.ended_runs or expects_run):
             return None
         frame = link.CentreFrame(settlements=mailbox.settlements.values(), ended_runs=mailbox.ended_runs)
@@ -531,7 +526,7 @@ class Router:
         node = self._nodes.by_id(mailbox.node_id)
         if message.head.expires_s <= time.time():
             self._remove(message, CANCELLED)  # the Grid creates the error reply
-        elif self._uses_superlink(node, message):
+        elif self._uses_superlink(node):
             if message.deliveries:
                 self._fail(message, messages.CRASHED, "the site changed its route while it was processing this message")
             else:
@@ -539,18 +534,14 @@ class Router:
         elif self._is_unavailable(node):
             self._fail(message, messages.NODE_UNAVAILABLE, metadata.NODE_UNAVAILABLE_REASON)
 
-    def _uses_superlink(self, node: Node | None, message: DirectMessage) -> bool:
-        if self._config.route != "direct":
-            return True
-        if node is None or node.is_direct:
-            return False
-        return node.protocol > 0 or (node.signed_at > 0 and time.monotonic() - message.submitted_at > HELLO_WAIT_S)
+    def _uses_superlink(self, node: Node | None) -> bool:
+        return self._config.route != "direct" or (node is not None and not node.is_direct)
 
     def _is_unavailable(self, node: Node | None) -> bool:
         now, lost_after_s = time.monotonic(), self._config.lost_after_s
         if node is None:  # it has not connected to this gateway process yet, or its site has another node now
             return now - self._started_at >= lost_after_s
-        if node.is_quarantined or node.is_deactivated:
+        if not node.gets_requests or node.is_deactivated:
             return True
         if node.online_until > now and now - node.signed_at < SIGNATURE_REUSE_S:
             # ``Leases`` takes a lost node offline first. A run would otherwise select it for each further attempt.

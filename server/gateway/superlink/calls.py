@@ -35,7 +35,6 @@ from typing import Any
 from fl.errors import RefusedError, StorageError
 from fl.flower.wire import fleet
 from fl.link import link_pb2 as link
-from fl.link.envelope import _BLAKE3_PROTOCOL
 from fl.protocol.study import Study
 from server.gateway import store_access
 from server.gateway.counters import Counters
@@ -55,9 +54,6 @@ log = logging.getLogger(__name__)
 
 OUTBOX_HEADER = "fedfleet-holds"
 """Header of an activation: comma-separated IDs of the messages whose replies are still in the link's outbox."""
-
-FILES_PROTOCOL = 2
-"""The first link protocol version in which sites receive models as files."""
 
 ALREADY_ONLINE = 412
 MAX_CONCURRENT_ACTIVATIONS = 8
@@ -171,7 +167,7 @@ class Calls:
             RefusedError: If no reply of this node announced the object, or its size is too large or not as declared.
         """
         node.sign(head.signature)
-        node.check_not_quarantined()
+        node.check_gets_requests()
         return await self._uploads.push(node, head, pieces)
 
     def files(self, node: Node) -> Files:
@@ -184,14 +180,12 @@ class Calls:
         return self._files
 
     def _file_transfer_info(self) -> dict[str, object]:
-        """Describe file transfer to ServerApps: the directory, the size limit, and each node's capabilities."""
-        nodes = [node for node in self._nodes if node.protocol]
+        """Describe file transfer to ServerApps: the directory, the size limit, and each node's route."""
         return {
             "directory": str(self._files.directory.resolve()),
             "most_bytes": self._files.most_bytes,
-            "nodes": {str(node.node_id): node.protocol >= FILES_PROTOCOL for node in nodes},
-            "direct": {str(node.node_id): node.is_direct for node in nodes},
-            "blake3": {str(node.node_id): node.protocol >= _BLAKE3_PROTOCOL for node in nodes},
+            "direct": {str(node.node_id): node.is_direct for node in self._nodes},
+            "usable": [node.node_id for node in self._nodes if node.gets_requests],
         }
 
     def sweep(self) -> None:
@@ -208,8 +202,10 @@ class Calls:
         claimed_node_id = fleet.node_of(request)
         if claimed_node_id not in (None, node.node_id) and call.method not in KEEPALIVE_METHODS:
             raise RefusedError(f"{call.method} names node {claimed_node_id}, which is not site {node.site}")
-        if call.method not in ("activate-node", "send-node-heartbeat", "pull-messages"):
+        if call.method == "deactivate-node":
             node.check_not_quarantined()
+        elif call.method not in ("activate-node", *KEEPALIVE_METHODS):
+            node.check_gets_requests()
         return request
 
     # ---- node lifecycle ----
@@ -217,7 +213,7 @@ class Calls:
     async def _activate(self, node: Node, call: link.FleetCall, request: Any) -> tuple[int, bytes]:
         if request.public_key.strip() != node.public_key.strip():
             raise RefusedError(f"the key to activate does not belong to site {node.site}")
-        if node.is_quarantined:
+        if not node.gets_requests:
             return 200, fleet.activated(node.node_id)
         # An activation outlives its call, and the SuperNode's retry collects the result. Otherwise, when many sites
         # connect at once, each call would time out just as it reaches the front of the queue.
@@ -277,7 +273,13 @@ class Calls:
 
     async def _end(self, node: Node) -> None:
         """Deactivate a node at SuperLink, using the last signature that the node sent."""
-        cause = "has a full disk" if node.is_disk_full else "is not responding"
+        cause = (
+            "has a full disk"
+            if node.is_disk_full
+            else "is not responding"
+            if node.gets_requests
+            else "gets no requests"
+        )
         log.info("site %s %s; marking its node offline", node.site, cause)
         await self._superlink.call("deactivate-node", fleet.deactivate(node.node_id), node.signature)
 
@@ -285,7 +287,7 @@ class Calls:
 
     async def _pull_messages(self, node: Node, call: link.FleetCall, request: Any) -> tuple[int, bytes]:
         hold_s = min(max(call.hold_s, SHORTEST_HOLD_S), self._config.hold_s)
-        if (delivery := node.unconfirmed()) and not node.is_quarantined:
+        if (delivery := node.unconfirmed()) and node.gets_requests:
             delivery.given += 1
             return 200, delivery.body or b""
         polled = await self.polls.wait(node, hold_s)
@@ -296,7 +298,7 @@ class Calls:
 
     async def _poll(self, node: Node) -> Polled:
         """Pull a node's pending message from SuperLink, and record it in the ledger before it can be lost."""
-        if node.is_quarantined:
+        if not node.gets_requests:
             return Polled(200, b"")
         status, body = await self._superlink.call("pull-messages", fleet.pull_messages(node.node_id), node.signature)
         pending = fleet.parse_pending_message(body) if status == 200 else None

@@ -13,7 +13,7 @@ from sqlalchemy import ColumnElement, case, false, func, select, true
 from sqlalchemy.orm import Session
 
 from fl.config import load
-from fl.journal import _live, _reconnecting
+from fl.journal import _live, _reconnecting, app_sites
 from fl.protocol import _room
 from fl.protocol._activity import State
 from fl.protocol.approval import is_pending
@@ -22,6 +22,7 @@ from server._activity import SiteRequest
 from server.scheduler import _space
 from server.scheduler.states import ACTIVE
 from server.scheduler.stored_wait import StoredWait, wait_of
+from server.store import site_revisions
 from server.store.tables import Round, RoundReply, Run, Site
 from server.store.tables.runs import OUTSTANDING
 from server.views import _requests
@@ -96,7 +97,22 @@ def waits(session: Session, now_s: float, runs: Iterable[Run]) -> Mapping[int, W
             found[run.number] = reconnecting
         elif run.state == "running":
             found[run.number] = _of_running(session, now_s, run)
+        if wait := found.get(run.number):
+            found[run.number] = _with_outdated_sites(session, run, wait)
     return {number: wait for number, wait in found.items() if wait is not None}
+
+
+def _with_outdated_sites(session: Session, run: Run, wait: Waits) -> Waits:
+    """Name those of a held-up run's sites that need an upgrade, because they look online."""
+    if not wait.is_held_up or wait.is_for_space or wait.is_for_hours:
+        return wait
+    selected = run.run_file.get("round", {}).get("sites") or None
+    if run.is_app and (journal := _journal(session, run)):
+        selected = app_sites.load(journal)
+    if not (sites := site_revisions.outdated(session, selected)):
+        return wait
+    cause = f"{format_site_names(sites)} {'needs' if len(sites) == 1 else 'need'} an upgrade"
+    return dataclasses.replace(wait, words=f"{wait.words}; {cause}", sites=wait.sites or tuple(sites[:100]))
 
 
 def _of_running(session: Session, now_s: float, run: Run) -> Waits | None:
@@ -206,7 +222,7 @@ def _is_available(session: Session, now_s: float) -> ColumnElement[bool]:
     """Select the sites that can work for a run."""
     if gateway_down_since(session, now_s) is not None:
         return false()
-    return (Site.state == "active") & _is_online(now_s) & ~_space.is_site_full()
+    return (Site.state == "active") & _is_online(now_s) & ~_space.is_site_full() & ~site_revisions.is_incompatible()
 
 
 def _without_space(session: Session, now_s: float, run: Run) -> set[str]:

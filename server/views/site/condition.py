@@ -12,6 +12,7 @@ from fl.link import waits
 from fl.link.identity import describe_clock_skew
 from fl.link.report import Crash, Refused, SiteReport
 from fl.link.waits import LIMITS
+from fl.protocol import handshake
 from fl.protocol._causes import Cause, has_cause
 from fl.system._hangs import SHOWN_FOR_S
 from server._activity import REFRESH_S
@@ -56,6 +57,8 @@ OVERDUE_AFTER_S: dict[waits.Wait, float] = {"upload": 300.0, "supernode": 120.0,
 AT_THE_SITE = "at the site: fl site status"
 READ_LINK_LOG = "at the site: read link.log in its state directory"
 WAIT_ADVICE = {"upload": READ_LINK_LOG, "supernode": "at the site: read supernode.log in its state directory"}
+NEEDS_UPGRADE = "needs upgrade"
+"""The label of a site that gets no requests, or is refused, because of its release."""
 FREE_SPACE = "at the site: free up space on the disk of its state directory"
 
 OVERDUE = 0.25
@@ -70,10 +73,6 @@ class Work:
     project: str
     round: int
     phase: str
-    outcome: str = ""
-    reason: str = ""
-    is_open: bool = True
-    """Always true. This field, ``outcome`` and ``reason`` exist only for programs that read them."""
     words: str = dataclasses.field(default="", kw_only=True)
     """The status text, which names the run, if the gateway reports the request's state."""
 
@@ -182,7 +181,7 @@ def needs_last_success(report: SiteReport) -> bool:
 
 
 def is_temporary(refused: Refused) -> bool:
-    """Return whether a refusal only applies the owner's hours or daily budget. The first release gave no end time."""
+    """Return whether a refusal only applies the owner's hours or daily budget."""
     return refused.until_s is not None or has_cause(str(refused.reason), Cause.TRAINING_WINDOW)
 
 
@@ -228,6 +227,8 @@ def _unavailable(facts: Facts, now_s: float) -> SiteCondition | None:
             advise(f"fl server site rejoin {site.id}", "reinvite"),
             since_s=facts.certificate[0],
         )
+    if handshake.is_refused(facts.report.revision, facts.report.release):
+        return _outdated(facts.report, "bad")
     if site.seen_s is None:
         description = "approved, but has not connected yet"
         if now_s - site.changed_s < FIRST_CONTACT_S:
@@ -248,11 +249,13 @@ def _connected(facts: Facts, now_s: float, visible: Any) -> SiteCondition:
     report, work, failures = facts.report, facts.work, facts.failures
     run, wait = _visible_run_name(work, visible), waits.kind_of(report.waits_for)
     waiting_since_s = facts.site.waiting_since_s
-    if report.duplicate:  # not a condition of its own, because the clients of 0.2.0 reject an unknown one
+    if report.duplicate:
         host, since_s = report.duplicate
         description = f"runs on two machines since {clock(since_s, now_s)}; the second, at {host}, is refused"
         advice = f"stop the copy, and invite it as a new site; if it is unknown: fl server site revoke {facts.site.id}"
         return SiteCondition("failing", "bad", description, advice, run=run, since_s=since_s, label="duplicate")
+    if report.revision < handshake.REVISION:
+        return _outdated(report, "warn")
     if wait == "space":
         description = "waiting for disk space: its state directory is full"
         return SiteCondition("waiting", "bad", description, FREE_SPACE, since_s=waiting_since_s, label="disk full")
@@ -276,6 +279,11 @@ def _connected(facts: Facts, now_s: float, visible: Any) -> SiteCondition:
         advice = f"fl server site show {facts.site.id}, and ask its owner"
         return SiteCondition("refusing", "warn", description, advice, since_s=last.last_s, count=last.count)
     return _activity(report, work, run)
+
+
+def _outdated(report: SiteReport, level: Level) -> SiteCondition:
+    description = handshake.for_operator(report.revision, report.release)
+    return SiteCondition("waiting", level, description, handshake.SITE_STEP, label=NEEDS_UPGRADE)
 
 
 def _activity(report: SiteReport, work: Work | None, run: str) -> SiteCondition:
@@ -360,6 +368,8 @@ def _notes(facts: Facts, now_s: float) -> dict[str, str]:
     site, report, notes = facts.site, facts.report, dict[str, str]()
     if site.state not in ("active", "quarantined"):
         return notes
+    if upgrade := handshake.for_operator(report.revision, report.release):
+        notes[upgrade] = handshake.SITE_STEP
     if report.lost_policy_version:
         notes[f"lost its version {report.lost_policy_version} policy"] = "at the site: fl site policy check"
     if skew := describe_clock_skew(report.clock_ahead_s):
@@ -381,10 +391,6 @@ def _notes(facts: Facts, now_s: float) -> dict[str, str]:
     at_s = site.undelivered_s or site.seen_s or 0.0
     if (reasons := waits.undelivered(report.given_up)) and max(facts.succeeded_s, now_s - REFUSED_LATELY_S) < at_s:
         notes[f"could not deliver: {reasons[-1]}"] = advise(f"fl server site show {site.id}", "open")
-    elif site.waiting_since_s is None and site.disconnected_s is not None:
-        # An offline site whose last report was stored by release 0.1.0 keeps the note that it had there.
-        for reason in [reason for reason in report.given_up if not has_cause(reason, Cause.RUN_OVER)][-1:]:
-            notes[f"could not deliver: {reason}"] = advise(f"fl server site show {site.id}", "open")
     return notes
 
 

@@ -105,21 +105,6 @@ def _selected_sites(
     )
 
 
-def check_app_dataset(session: Session, dataset: str, project: str) -> None:
-    """Check that a Flower app, which samples from all sites, can use a dataset.
-
-    Raises:
-        ConfigError: If no site offers it, or a site's release would use its default dataset instead.
-    """
-    sites_offering(session, dataset, project)
-    if dataset != DEFAULT_DATASET and (old := [site for site, datasets in _reported(session) if datasets is None]):
-        raise ConfigError(
-            f"{join_names(old, NAMES_SHOWN)} cannot select a dataset, "
-            f"and would run the app on other data than {dataset}",
-            hint="upgrade those sites, or use a run file, which leaves them out",
-        )
-
-
 def _reported(session: Session) -> Iterator[tuple[str, tuple[OfferedDataset, ...] | None]]:
     query = select(Site.id, Site.report).where(Site.state.in_(("active", "quarantined"))).order_by(Site.id)
     for site, report in session.execute(query):

@@ -17,6 +17,7 @@ from sqlalchemy.orm import Session
 
 from fl.config.names import LABEL
 from fl.link.report import Refused, SiteReport
+from fl.protocol.handshake import REVISION
 from fl.system import disk
 from server.registry.presence import GATEWAY_DOWN_AFTER_S
 from server.scheduler.states import ACTIVE
@@ -94,7 +95,9 @@ class SiteRow:
     policy_version: int | None = None
     """The version of the owner's policy: 1 if it is missing or has no version, ``None`` before the first contact."""
     has_policy_file: bool | None = None
-    """Whether the site has a policy file; ``None`` if it has not reported that, as before 0.3.0."""
+    """Whether the site has a policy file; ``None`` until it has reported that."""
+    needs_upgrade: bool = False
+    """Whether the site gets no requests, or is refused, until it has the centre's release."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -481,7 +484,8 @@ def row_of(facts: condition.Facts, now_s: float, sums: tuple[int, int] = (0, 0),
         labels=labels_of(site),
         seen_s=site.seen_s,
         certificate_ends_s=facts.certificate[0] if facts.certificate else None,
-        release=str(found.get("fedfleet") or "")[:64],
+        release=facts.report.release,
+        needs_upgrade=facts.report.revision < REVISION,
         gpu=condition.describe_gpus(found.get("gpus")),
         up_bytes=sums[0],
         down_bytes=sums[1],

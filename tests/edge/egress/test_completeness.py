@@ -23,16 +23,15 @@ from tests.support.egress import entries, findings, make_home
 
 # Before the bar: can depend on records, so an entry has it or, for arrays, describes it. After the bar: cannot.
 FIELDS = {
-    Reply: "num_examples metrics sums arrays report payload vector failure warnings fingerprint"
-    " | site request capabilities release",
+    Reply: "num_examples metrics sums arrays report payload vector failure warnings fingerprint | site request release",
     Failure: "code reason | until_s",
     Column: "| name kind values since is_input",
     requirements.Report: "| unmet cannot_start unchecked",
     requirements.Unmet: "| index kind detail",
     SiteReport: "serving refused | version waits_for run_id outbox_bytes given_up bytes_left transfer_ends_s gpu_left_s"
-    " approval_ends_s has_policy_file duplicate lacks_task_isolation clock_ahead_s runs_projects lacks_room"
+    " approval_ends_s has_policy_file duplicate lacks_task_isolation clock_ahead_s revision lacks_room"
     " bytes_per_day gpu_s_per_day budgets_reset_s certificate_ends_s hours facts policy_version datasets has_approvals"
-    " project_format checks_requirements pending ledger_marks pending_studies policy_changed_s crashes disk_bytes"
+    " pending ledger_marks pending_studies policy_changed_s crashes disk_bytes"
     " lost_policy_version has_refused_image",
     Refused: "reason | count last_s run_id until_s",
     Crash: "| process reason at_s count since_s is_hang",
@@ -47,7 +46,7 @@ FIELDS = {
     messages.Refusal: "error reason | site signature hint",
 }
 LINK_FIELDS = {
-    "HelloRequest": "| version flower protocol clock_s instance reports_activity",
+    "HelloRequest": "| version flower protocol clock_s instance revision",
     "ActivityReport": "| requests kept",
     "RequestState": "| message_id state tenths waits_for",  # like a reply's arrival, they show the work's duration
     "KeptWork": "| run run_id is_running",
@@ -67,7 +66,7 @@ LINK_FIELDS = {
     "OpenExchange": "| signature held headers",
     "Envelope": "head objects object_file files | prefetch stage is_query",
     "JoinRequest": "| token_id version transport_csr node_public_key identity_public_key identity_proof report clock_s"
-    " node_proof",
+    " node_proof revision",
 }
 MODEL = ServedModel(
     project="icu", alias="risk", active=1, latest=1, state="active", requests=4, errors=0, p95_ms=5.0, drift=()

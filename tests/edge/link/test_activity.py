@@ -89,14 +89,10 @@ async def test_a_new_fraction_waits_for_the_interval_and_never_decreases(it, mon
     await reported(it, message, "working", heartbeat, tenths=7)
 
 
-@pytest.mark.parametrize("cause", ["young request", "older centre"])
 @scenario()
-async def test_nothing_is_sent_for_a_young_request_or_to_an_older_centre(it, monkeypatch, cause):
+async def test_nothing_is_sent_for_a_young_request(it, monkeypatch):
     await until(lambda: it.centre.stream is not None)
-    if cause == "young request":
-        monkeypatch.setattr(_activity, "FIRST_AFTER_S", 600.0)
-    else:
-        it.status.centre.channel.connection.hello.accepts_activity = False
+    monkeypatch.setattr(_activity, "FIRST_AFTER_S", 600.0)
     await started(it)
     await asyncio.sleep(0.2)
     assert not it.centre.activity

@@ -389,7 +389,6 @@ def test_a_wrong_clock_is_reported_to_the_centre_until_it_is_corrected(tmp_path)
         async with world(tmp_path, centre=centre) as it:
             await until(lambda: minutes_ahead() == 20)
             connection = channel(it).connection
-            channel(it).compare_clocks(0.0, time.time())  # the reply of an older centre
             channel(it).compare_clocks(time.time(), time.time() - 86_400)  # the clock was set during the call
             assert round(channel(it).clock_offset_s / 60) == -20
             centre.clock_offset_s = 0.0

@@ -35,7 +35,7 @@ async def connected(it):
 
 
 @contextlib.asynccontextmanager
-async def older_link(it):
+async def generated_stub(it):
     address = f"127.0.0.1:{it.centre_port}"
     async with grpc.aio.secure_channel(address, credentials(it.home), dial.options(it.home.site())) as channel:
         yield None, link_pb2_grpc.LinkStub(channel)
@@ -45,28 +45,23 @@ def request_for(message_id):
     return link.FileAsk(message_id=message_id, digest=DIGEST, size_bytes=len(CONTENT), piece_bytes=MIB)
 
 
-async def pieces(message_id, sent=None, pause=None):
+async def pieces(message_id, sent=None):
     yield link.FilePiece(ask=request_for(message_id))
-    if pause:
-        await pause.wait()
     for offset in range(0, len(CONTENT), MIB):
         if sent is not None:
             sent.append(offset)
         yield link.FilePiece(data=CONTENT[offset : offset + MIB])
 
 
-@pytest.mark.parametrize("older", ["neither", "link", "gateway"])
-def test_files_arrive_whichever_side_is_older(tmp_path, monkeypatch, older):
-    if older == "gateway":
-        monkeypatch.setattr(chunks, "HELLO", "")  # so that it announces no flow control
-
+@pytest.mark.parametrize("has_grants", [True, False])
+def test_files_arrive_with_and_without_grants(tmp_path, has_grants):
     async def scenario():
         centre = FileCentre(tmp_path / "files")
         message_id, _ = centre.post_model(CONTENT)
-        connect = older_link if older == "link" else connected
+        connect = connected if has_grants else generated_stub
         async with world(tmp_path, centre=centre, start=False) as it, connect(it) as (_, stub):
             call = stub.GetFile(request_for(message_id))
-            assert isinstance(call, flow_control.Download) == (older == "neither")
+            assert isinstance(call, flow_control.Download) == has_grants
             assert b"".join([piece.data async for piece in call]) == CONTENT
             assert (await stub.PutFile(pieces(message_id))).is_whole
             assert centre.came(message_id, CONTENT)
@@ -112,31 +107,6 @@ def test_an_upload_waits_while_the_gateway_does_not_read(tmp_path):
             assert len(sent) * MIB == windows.FIRST_UPLOAD_BYTES
             centre.resumed.set()
             assert (await upload).is_whole
-
-    asyncio.run(scenario())
-
-
-def test_too_many_uploads_of_older_links_are_deferred_without_delaying_current_links(tmp_path, monkeypatch):
-    monkeypatch.setattr(flow_control, "MAX_LEGACY_UPLOADS", 1)
-
-    async def scenario():
-        centre, pause = FileCentre(tmp_path / "files"), asyncio.Event()
-        for message_id in "abc":
-            centre.expect(message_id)
-        async with (
-            world(tmp_path, centre=centre, start=False) as it,
-            older_link(it) as (_, older),
-            connected(it) as (_, current),
-        ):
-            first = older.PutFile(pieces("a", pause=pause))
-            await until(lambda: list(centre.files.directory.glob("*/a.*")))
-            assert (await older.FindFile(request_for("b"))).status == 503
-            assert (await older.PutFile(iter([link.FilePiece(ask=request_for("b"))]))).status == 503
-            assert (await current.FindFile(request_for("c"))).status == 200
-            assert (await current.PutFile(pieces("c"))).is_whole
-            pause.set()
-            assert (await first).is_whole
-            assert (await older.PutFile(pieces("b"))).is_whole
 
     asyncio.run(scenario())
 

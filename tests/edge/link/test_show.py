@@ -12,7 +12,9 @@ from edge.link import show
 from edge.spool import datagrams
 from edge.status import _isolation, probe
 from fl import cli
+from fl.errors import RefusedError
 from fl.link import report
+from fl.protocol.handshake import REVISION
 from fl.system import ports
 from tests.support.link.world import SuperNode, make_home, read, until, world
 
@@ -33,6 +35,24 @@ def test_probes_are_answered(tmp_path):
             assert answer.status_code == 503
             assert "revoked" in answer.json()["waits_for"]
             assert (await probe_of.get(f"{url}/livez")).status_code == 200
+
+    asyncio.run(scenario())
+
+
+def test_a_site_reports_to_a_centre_with_a_lower_revision_and_makes_no_call_for_work(tmp_path):
+    async def scenario():
+        async with world(tmp_path) as it:
+            channel, step = it.status.centre.channel, "upgrade the centre first"
+            await until(lambda: channel.connection)
+            it.centre.revision = 0
+            await channel.reconnect()
+            await until(lambda: step in "".join(it.centre.reports))
+            assert step in it.status.as_dict()["waits_for"]
+            with pytest.raises(RefusedError, match=step):
+                await it.status.centre.call("send-node-heartbeat", b"")
+            it.centre.revision = REVISION
+            await channel.reconnect()
+            assert it.status.as_dict()["state"] == "connected"
 
     asyncio.run(scenario())
 

@@ -12,7 +12,7 @@ import pytest
 from edge.connection import _striping
 from edge.connection._striping import STRIPES, Striping
 from edge.connection.channel import LostError
-from fl.link import _stripes, chunks
+from fl.link import _stripes
 from fl.link import link_pb2 as link
 from tests.support.link.file_centre import FileCentre
 from tests.support.link.world import until, world
@@ -131,13 +131,9 @@ def test_the_owners_rate_limit_applies_to_all_connections_together(tmp_path, mon
 
 
 @both_directions
-@pytest.mark.parametrize("reason", ["budget", "older gateway"])
-def test_one_connection_is_used(tmp_path, monkeypatch, transfer, reason):
-    if reason == "older gateway":
-        monkeypatch.setattr(chunks, "STRIPES_KEY", "other")
-
+def test_one_connection_is_used_with_a_budget(tmp_path, transfer):
     async def scenario():
-        async with distant(tmp_path, "[limits]\nmib_per_day = 100\n" if reason == "budget" else "") as (it, files):
+        async with distant(tmp_path, "[limits]\nmib_per_day = 100\n") as (it, files):
             await transfer(it, files, CONTENT[: 3 * MIB])
             assert it.centre.peers == {it.centre.first_peer}
 

@@ -76,7 +76,7 @@ class Gateway:
             line = json.loads(stream.readline())
             if line != {"direct": RUN}:
                 files = {"directory": str(self.path.parent), "direct": self.direct, "most_bytes": MAX_BYTES}
-                files["nodes"] = dict.fromkeys(self.direct, True)
+                files["usable"] = list(self.direct)
                 client.sendall(json.dumps({"files": files, "approvals": {}}).encode() + b"\n")
                 return
             self.client = client

@@ -1,7 +1,6 @@
 """``GridSites`` with sites on the direct route, on the SuperLink route, and without file support, in one round."""
 
 import contextlib
-import dataclasses
 import json
 import re
 import socket
@@ -18,6 +17,7 @@ from fl.aggregation.deadlines import deadline_for
 from fl.arrays import FileArrays, Layout, write_arrays
 from fl.flower import files, records
 from fl.flower.direct import grid as direct
+from fl.flower.direct import routes
 from fl.flower.direct.object_files import ObjectFiles, open_objects
 from fl.flower.gateway_client import GatewayClient
 from fl.flower.grid import GridSites
@@ -25,7 +25,6 @@ from fl.flower.strategy_factory import create_aggregator
 from fl.flower.wire import messages, objects
 from fl.journal.event_log import Journal
 from fl.link import link_pb2 as link
-from fl.protocol.port import Failure, Reply
 from fl.secagg.messages import STAGES
 from fl.system._hashes import MIN_BLAKE3_BYTES, algorithm_of
 from fl.system.digests import is_intact
@@ -38,11 +37,16 @@ from tests.support.rounds.simulator import SiteSimulator, federation, run_config
 RUN = 1
 
 
+@pytest.fixture(autouse=True)
+def no_wait_for_plain_supernodes(monkeypatch):
+    monkeypatch.setattr(routes, "SETTLE_S", 0.0)
+
+
 class Peers:
     """Flower's Grid and the gateway's socket, in front of simulated sites. Node ``n + 10`` is ``site-n``.
 
     Args:
-        protocols: Each site's link protocol.
+        protocols: Each site's route: 3 is direct, 2 through SuperLink, and 1 a plain SuperNode without the gateway.
     """
 
     def __init__(self, directory, simulator, protocols):
@@ -51,9 +55,6 @@ class Peers:
         self.directory, self.path = directory / "files" / str(RUN), directory / "gateway.sock"
         self.directory.mkdir(parents=True)
         self.seen, self.prefetched, self.losses, self._replies = [], [], {}, {}
-        self.older_tasks = set()
-        self.downgraded = ()
-        """The sites whose tasks become older after the first round."""
         self._listener = socket.socket(socket.AF_UNIX)
         with socket_name(self.path) as name:
             self._listener.bind(name)
@@ -92,13 +93,6 @@ class Peers:
             self.simulator._payloads[name, job.request.round, job.request.attempt, job.request.stage] = payload
         reply = self.simulator._reply(name, self.simulator.sites[name], job.request, arrays)
         algorithm = algorithm_of(digest)
-        if name in self.older_tasks and job.request.stage == "advertise" and b'"digest"' in payload:
-            failure = Failure(code="refused", reason="unknown key secagg.digest")
-            reply = Reply(site=name, request=job.request, failure=failure)
-        if name in self.older_tasks:
-            reply = dataclasses.replace(reply, capabilities=reply.capabilities - {"blake3"})
-        if job.request.stage == "unmask" and name in self.downgraded:
-            self.older_tasks.add(name)
         upload, digest, kind = self.directory / f"{name}.part", "", ""
         if uses_files:
             with WRITING, files.use_blob_store(files.SiteBlobStore(upload, upload)):
@@ -120,9 +114,9 @@ class Peers:
             if topic != "direct":
                 support = {
                     "directory": str(self.directory.parent),
-                    "nodes": {node: protocol > 1 for node, protocol in self.protocols.items()},
-                    "direct": {node: protocol > 2 for node, protocol in self.protocols.items()},
-                    "blake3": {node: protocol > 3 for node, protocol in self.protocols.items()},
+                    "direct": {node: protocol > 2 for node, protocol in self.protocols.items() if protocol > 1},
+                    "usable": [node for node, protocol in self.protocols.items() if protocol > 1],
+                    "most_bytes": 1 << 40,
                 }
                 connection.sendall(json.dumps({topic: support if topic == "files" else {}}).encode() + b"\n")
                 return
@@ -149,9 +143,8 @@ WRITING = threading.Lock()
 """The current blob store is global, and sites answer in two threads."""
 
 
-def train(directory, simulator, protocols, config, credentials=None, losses=(), **attributes):
+def train(directory, simulator, protocols, config, credentials=None, losses=()):
     peers = Peers(directory, simulator, protocols)
-    vars(peers).update(attributes)
     peers.losses.update(losses)
     with (
         contextlib.closing(peers),
@@ -223,32 +216,20 @@ def algorithms(peers, site):
     return {algorithm_of(digest) for digest in digests if digest}
 
 
-def test_each_link_gets_a_large_model_under_the_digest_that_it_can_verify(tmp_path):
+def test_a_large_model_is_named_by_its_blake3_on_both_routes(tmp_path):
     config = run_config(run=large_run(tmp_path, 2), evaluation={"sites_every": 1})
     run_securely(tmp_path / "simulated", SiteSimulator(federation(3)), config)
-    peers, state = train(tmp_path, SiteSimulator(federation(3)), (4, 3, 2), config)
+    peers, _ = train(tmp_path, SiteSimulator(federation(3)), (3, 3, 2), config)
     assert model_after(tmp_path / "run", 2).tobytes() == model_after(tmp_path / "simulated", 2).tobytes()
-    assert [algorithms(peers, f"site-{number}") for number in (1, 2, 3)] == [{"blake3"}, {"sha256"}, {"sha256"}]
-    assert sorted(map(algorithm_of, peers.files_left)) == ["blake3", "sha256"]
-    assert state.model_digest in peers.files_left
+    assert [algorithms(peers, f"site-{number}") for number in (1, 2, 3)] == [{"blake3"}] * 3
+    assert sorted(map(algorithm_of, peers.files_left)) == ["blake3"]
 
 
-@pytest.mark.parametrize(
-    ("fleet", "versions", "attempts"),
-    [
-        ({}, ["v1", "v2", "v2"], [1, 1, 1]),
-        ({"older_tasks": {"site-2"}}, ["v1", "v1", "v1"], [1, 1, 1]),
-        ({"downgraded": {"site-2"}}, ["v1", "v1", "v1"], [1, 2, 1]),
-    ],
-    ids=["new", "mixed", "downgraded"],
-)
-def test_a_secure_session_uses_blake3_while_every_site_advertises_it(tmp_path, fleet, versions, attempts):
+def test_a_secure_session_of_a_large_model_uses_blake3(tmp_path):
     credentials, simulator = secure_simulator(tmp_path / "keys", secure_sites(3))
-    peers, state = train(
-        tmp_path, simulator, (4, 3, 1), secure_config(run=large_run(tmp_path, 3)), credentials, **fleet
-    )
+    peers, state = train(tmp_path, simulator, (3, 2, 1), secure_config(run=large_run(tmp_path, 3)), credentials)
     rounds = [state.rounds[number] for number in (1, 2, 3)]
-    assert [(len(entry.closed.survivors), len(entry.opened)) for entry in rounds] == [(3, count) for count in attempts]
+    assert [(len(entry.closed.survivors), len(entry.opened)) for entry in rounds] == [(3, 1)] * 3
     receipts = sorted((tmp_path / "run" / "rounds").glob("*/receipt.json"))
-    assert [re.search(r"receipt/(v\d)", path.read_text())[1] for path in receipts] == versions
-    assert {algorithm_of(digest) for digest, is_whole in peers.prefetched if is_whole} == {"blake3", "sha256"}
+    assert [re.search(r"receipt/(v\d)", path.read_text())[1] for path in receipts] == ["v2"] * 3
+    assert {algorithm_of(digest) for digest, is_whole in peers.prefetched if is_whole} == {"blake3"}

@@ -2,7 +2,6 @@
 
 import contextlib
 import hashlib
-import re
 
 import numpy as np
 import pytest
@@ -19,8 +18,6 @@ from fl.system._hashes import MIN_BLAKE3_BYTES
 from fl.system.digests import is_intact
 
 REQUEST = Request(phase="train", round=1, attempt=1, seed=0)
-RELEASED_PATTERN = re.compile(r"(?s)(.*) file ([0-9a-f]{64})")
-"""How the releases up to 0.4.0 read a ``group_id``."""
 
 
 def blake3_of(path):
@@ -31,13 +28,12 @@ def write_model(path, size=MIN_BLAKE3_BYTES // 4, **options):
     return write_arrays(path, Layout((("w", (size,)),)), [np.arange(size)], durable=False, **options)
 
 
-def test_an_older_task_finds_its_model_and_its_reply_is_read_as_a_sha256():
+def test_a_group_id_names_a_file_by_either_digest():
     model, update = "blake3:" + "a" * 64, "b" * 64
     group = with_file("3 bytes 5 5", model)
     assert file_named(group) == model
     assert with_file(group, "") == "3 bytes 5 5"
-    older_reply = f"{RELEASED_PATTERN.fullmatch(group)[1]} file {update}"
-    assert file_named(older_reply) == update
+    assert file_named(with_file(group, update)) == update
     assert file_named(with_file(group, "blake3:" + update)) == "blake3:" + update
 
 
@@ -59,13 +55,12 @@ def test_a_resumed_transfer_is_verified(tmp_path, is_damaged):
 
 @pytest.mark.parametrize("is_recorded", [False, True])
 @pytest.mark.parametrize(("size", "is_large"), [(MIN_BLAKE3_BYTES // 4, True), (MIN_BLAKE3_BYTES // 4 - 1, False)])
-def test_only_a_large_model_for_a_new_link_has_a_blake3(tmp_path, size, is_large, is_recorded):
+def test_only_a_large_model_has_a_blake3(tmp_path, size, is_large, is_recorded):
     path = tmp_path / "model"
     sha256 = write_model(path, size)
     names = ModelNames(lambda _: sha256 if is_recorded else "", lambda _: "")
     with ArrayFile(path) as model:
-        assert names.of(model, prefers_blake3=False) == sha256
-        assert names.of(model, prefers_blake3=True) == (blake3_of(path) if is_large else sha256)
+        assert names.of(model) == (blake3_of(path) if is_large else sha256)
 
 
 def test_a_damaged_model_keeps_the_digest_of_the_journal(tmp_path):
@@ -73,7 +68,7 @@ def test_a_damaged_model_keeps_the_digest_of_the_journal(tmp_path):
     sha256 = write_model(path)
     path.write_bytes(path.read_bytes()[:-1] + b"x")
     with ArrayFile(path) as model:
-        assert ModelNames(lambda _: sha256, lambda _: "").of(model, prefers_blake3=True) == sha256
+        assert ModelNames(lambda _: sha256, lambda _: "").of(model) == sha256
 
 
 @pytest.mark.parametrize("session", ["sha256", "blake3"])

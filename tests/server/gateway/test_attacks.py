@@ -25,7 +25,7 @@ from server.flower.certificates import private_pem
 from tests.support.centre import Authority, channel, ec
 from tests.support.gateway.bare import BareStub, bare_player
 from tests.support.gateway.direct import ScriptedLink
-from tests.support.gateway.player import Refused, make_reply, player, push_request
+from tests.support.gateway.player import Refused, hello, make_reply, player, push_request
 from tests.support.gateway.tls import context
 from tests.support.waiting import wait_until
 
@@ -84,7 +84,7 @@ def test_a_client_without_a_certificate_cannot_connect(running):
     options = [("grpc.ssl_target_name_override", GATEWAY_NAME)]
     with grpc.secure_channel(running.address, credentials, options) as opened:
         with pytest.raises(grpc.RpcError) as caught:
-            link_pb2_grpc.LinkStub(opened).Hello(link.HelloRequest(), timeout=10)
+            link_pb2_grpc.LinkStub(opened).Hello(hello(), timeout=10)
         assert caught.value.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
@@ -191,7 +191,7 @@ def test_a_cached_run_and_app_need_a_direct_message_and_a_valid_signature(runnin
     first, second = (running.sites[name] for name in running.pair)
     with contextlib.ExitStack() as stack:
         links = [stack.enter_context(ScriptedLink(running.address, site)) for site in (first, second)]
-        one, two = (stack.enter_context(player(running, name)) for name in running.pair)
+        one, two = (stack.enter_context(player(running, name, protocol=3)) for name in running.pair)
         one.activate(), two.activate()
         for each in links:
             while not isinstance(each.next(), link.Envelope):
@@ -221,7 +221,7 @@ def test_a_stolen_certificate_is_worth_nothing_without_its_key(running, tmp_path
     (tmp_path / "other.key").write_bytes(private_pem(ec.generate_private_key(ec.SECP256R1())))
     with channel(running.address, site.authorities_file, tmp_path / "other.key", site.chain_file) as opened:
         with pytest.raises(grpc.RpcError) as caught:
-            link_pb2_grpc.LinkStub(opened).Hello(link.HelloRequest(), timeout=10)
+            link_pb2_grpc.LinkStub(opened).Hello(hello(), timeout=10)
         assert caught.value.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
@@ -232,7 +232,7 @@ def test_a_certificate_of_another_ca_is_refused(running, tmp_path):
     (tmp_path / "chain").write_bytes(other.issue(key, uri=f"urn:fedfleet:site:{site.site}"))
     with channel(running.address, site.authorities_file, tmp_path / "key", tmp_path / "chain") as opened:
         with pytest.raises(grpc.RpcError) as caught:
-            link_pb2_grpc.LinkStub(opened).Hello(link.HelloRequest(), timeout=10)
+            link_pb2_grpc.LinkStub(opened).Hello(hello(), timeout=10)
         assert caught.value.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
 
 
@@ -243,7 +243,7 @@ def test_a_certificate_that_is_not_in_the_registry_is_refused_with_a_reason(runn
     (tmp_path / "chain").write_bytes(running.authority.issue(key, uri=f"urn:fedfleet:site:{site.site}"))
     with channel(running.address, site.authorities_file, tmp_path / "key", tmp_path / "chain") as opened:
         with pytest.raises(grpc.RpcError) as caught:
-            link_pb2_grpc.LinkStub(opened).Hello(link.HelloRequest(), timeout=10)
+            link_pb2_grpc.LinkStub(opened).Hello(hello(), timeout=10)
         assert caught.value.code() is grpc.StatusCode.PERMISSION_DENIED
         assert "no site has this certificate" in caught.value.details()
 

@@ -157,7 +157,7 @@ def test_messages_beyond_the_memory_limit_of_a_run_fail(app, site, monkeypatch):
     assert (failure.message_id, failure.code) == (id_of(message), messages.UNAVAILABLE)
 
 
-def test_a_message_waits_for_the_hello_of_its_node_and_is_returned_if_that_is_an_old_site(centre, app):
+def test_a_message_waits_for_the_hello_of_its_node_and_is_returned_if_that_selects_superlink(centre, app):
     new, old = centre.add_site(), centre.add_site()
     for_new, for_old = app.submit(new), app.submit(old)
     assert centre.link(new).next() == for_new

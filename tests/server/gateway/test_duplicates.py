@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import time
 
 import grpc
 import pytest
@@ -12,6 +11,7 @@ from fl.link import link_pb2_grpc, report
 from server.gateway import _duplicates, presence
 from tests.support.centre import channel
 from tests.support.gateway.direct import WAIT_S, DirectCentre
+from tests.support.gateway.player import hello
 from tests.support.waiting import wait_until
 
 RETRY, REFUSED = grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.PERMISSION_DENIED
@@ -40,7 +40,7 @@ class Link(contextlib.ExitStack):
         files = self.site.authorities_file, self.site.key_file, self.site.chain_file
         self.connection = self.enter_context(channel(self.centre.gateway.address, *files))
         self.stub = link_pb2_grpc.LinkStub(self.connection)
-        request = link.HelloRequest(protocol=self.protocol, clock_s=time.time(), instance=self.instance)
+        request = hello(self.protocol, instance=self.instance)
         try:
             self.stub.Hello(request, timeout=WAIT_S, metadata=metadata)
         except grpc.RpcError as err:

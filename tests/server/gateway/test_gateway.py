@@ -18,7 +18,7 @@ from fl.link import link_pb2 as link
 from server.flower.certificates import private_pem
 from tests.support.centre import ec
 from tests.support.gateway.bare import bare_player
-from tests.support.gateway.player import Refused, make_reply, player
+from tests.support.gateway.player import Refused, hello, make_reply, player
 from tests.support.waiting import wait_until
 
 NODES = 1
@@ -326,7 +326,7 @@ def test_a_quarantined_site_stays_connected_and_gets_no_work(running):
         assert site.heartbeat()
         wait_until(lambda: status_of(running, name) == "offline")
         assert site.pull(hold_s=1.0) is None
-        assert site.stub.Hello(link.HelloRequest()).state == "quarantined"
+        assert site.stub.Hello(hello()).state == "quarantined"
         assert site.activate() == site.node_id
         with pytest.raises(Refused, match="is quarantined"):
             site.fab(run_id=1)
@@ -363,7 +363,7 @@ def test_an_hour_of_clock_skew_is_reported(running):
     import datetime
 
     with player(running, running.pair[0]) as site:
-        reply = site.stub.Hello(link.HelloRequest(clock_s=time.time() + 3600))
+        reply = site.stub.Hello(hello(clock_s=time.time() + 3600))
         assert "clock is 3600 s ahead of" in reply.message
         assert reply.clock_s <= site.stub.Report(link.SiteReport(json="{}")).clock_s <= time.time()
         late = datetime.datetime.now(datetime.UTC) - datetime.timedelta(hours=1)
@@ -374,14 +374,14 @@ def test_an_hour_of_clock_skew_is_reported(running):
 def test_a_new_certificate_of_the_gateway_is_used_without_a_restart(running):
     home, name = running.home, running.pair[0]
     with player(running, name) as site:
-        assert site.stub.Hello(link.HelloRequest()).site == name
+        assert site.stub.Hello(hello()).site == name
     before = presented(running, name)
     key = ec.generate_private_key(ec.SECP256R1())
     (home / "gateway" / "server.key").write_bytes(private_pem(key))
     (home / "gateway" / "server.crt").write_bytes(running.authority.issue(key))
     wait_until(lambda: presented(running, name) != before, 20)
     with player(running, name) as site:
-        assert site.stub.Hello(link.HelloRequest()).site == name
+        assert site.stub.Hello(hello()).site == name
 
 
 def presented(running, name):

@@ -4,6 +4,8 @@ import types
 
 import pytest
 
+from fl.link.envelope import SUPERLINK_PROTOCOL
+from fl.protocol.handshake import REVISION
 from server.gateway.leases import Leases
 from server.gateway.nodes import Nodes
 from server.gateway.superlink.ledger import Ledger
@@ -20,6 +22,7 @@ def nodes(tmp_path):
 def add(nodes, number=1, state="active"):
     who = types.SimpleNamespace(site=f"site-{number}", node_id=number, node_public_key=b"k", state=state)
     node = nodes.of(who, b"")
+    node.greet(SUPERLINK_PROTOCOL, REVISION, "")
     node.contact_at = node.signed_at = time.monotonic()
     return node
 

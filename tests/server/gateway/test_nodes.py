@@ -39,7 +39,7 @@ def node(nodes):
 
 def reply(node, **changes):
     facts = {"message_id": "r1", "reply_to": "m1", "run_id": 7, "src_node_id": node.node_id}
-    return fleet.Reply(**(facts | changes))
+    return fleet.ReplyHead(**(facts | changes))
 
 
 def test_a_signature_of_another_key_is_refused(node):

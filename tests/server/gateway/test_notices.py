@@ -1,10 +1,9 @@
 """Both ends of the notification channel between ServerApps and the gateway, over a real Unix socket."""
 
 import asyncio
-import json
 import socket
 import threading
-import time
+from types import SimpleNamespace
 
 import pytest
 
@@ -18,8 +17,9 @@ class Gateway:
     """The gateway's end, in a thread."""
 
     def __init__(self, path):
-        self.path, self.notify_pending, self.changes = path, [], []
-        self.notices = Notices(lambda nodes: self.notify_pending.append(list(nodes)), lambda: self.changes.append(1))
+        self.path, self.announced, self.changes = path, [], []
+        router = SimpleNamespace(announce_run=self.announced.append)
+        self.notices = Notices(list, lambda: self.changes.append(1), router=router)
         ready = threading.Event()
 
         async def serve():
@@ -33,9 +33,6 @@ class Gateway:
         self.thread.start()
         assert ready.wait(10)
 
-    def landed(self, run_id, message_id):
-        self.loop.call_soon_threadsafe(self.notices.landed, run_id, message_id)
-
     def close(self):
         self.loop.call_soon_threadsafe(self.end.set)
         self.thread.join(10)
@@ -48,43 +45,29 @@ def gateway(tmp_path):
     made.close()
 
 
-def test_the_gateway_is_notified_of_pending_messages(gateway):
-    line = GatewayClient(gateway.path, 7)
-    line.notify_pending([1, 2**64 - 1])
-    wait_until(lambda: gateway.notify_pending == [[1, 2**64 - 1]])
-    assert gateway.notices.is_noticed(7)
-    assert not gateway.notices.is_noticed(8)
-    line.close()
-    wait_until(lambda: not gateway.notices.is_noticed(7))
-
-
 def test_a_run_can_request_the_training_windows(gateway):
     gateway.notices.set_training_windows("berlin", ((100.0, 200.0), (300.0, 400.0)))
     gateway.notices.set_training_windows("porto", ((100.0, 200.0),))
     gateway.notices.set_training_windows("porto", None)
-    assert GatewayClient(gateway.path, 7).hours() == {"berlin": ((100.0, 200.0), (300.0, 400.0))}
-    assert GatewayClient(None, 7).hours() == {}
-    assert GatewayClient(gateway.path.with_name("nobody"), 7).hours() == {}
+    assert GatewayClient(gateway.path).hours() == {"berlin": ((100.0, 200.0), (300.0, 400.0))}
+    assert GatewayClient(None).hours() == {}
+    assert GatewayClient(gateway.path.with_name("nobody")).hours() == {}
 
 
-def test_a_run_is_notified_of_its_own_replies_only(gateway):
-    mine, other = GatewayClient(gateway.path, 7), GatewayClient(gateway.path, 8)
-    mine.notify_pending([1])
-    other.notify_pending([1])
-    wait_until(lambda: len(gateway.notify_pending) == 2)
-    gateway.landed(7, "m1")
-    assert mine.wait(10) is True
-    assert other.wait(0.1) is False
-    mine.close()
-    other.close()
+def test_a_notice_for_many_sites_is_split_into_several_lines(gateway):
+    sites = [f"site-{number}" for number in range(25_000)]
+    GatewayClient(gateway.path).announce_run(sites)
+    wait_until(lambda: len(gateway.announced) == 3)
+    assert [site for line in gateway.announced for site in line] == sites
 
 
-def test_a_notice_for_many_nodes_is_split_into_several_lines(gateway):
-    line = GatewayClient(gateway.path, 7)
-    line.notify_pending(range(25_000))
-    wait_until(lambda: sum(map(len, gateway.notify_pending)) == 25_000)
-    assert len(gateway.notify_pending) == 3
-    line.close()
+def test_a_gateway_that_comes_later_is_found(tmp_path):
+    client = GatewayClient(tmp_path / "gateway.sock")
+    client.announce_run(["lost"])
+    made = Gateway(client.path)
+    client.announce_run(["berlin"])
+    wait_until(lambda: made.announced == [["berlin"]])
+    made.close()
 
 
 def test_a_command_can_report_a_registry_change(gateway):
@@ -97,8 +80,7 @@ def test_a_command_can_report_a_registry_change(gateway):
 
 @pytest.mark.parametrize("line", [b"nonsense\n", b"[]\n", b'{"changed": 1}\n', b'{"mail": "x"}\n', b"x" * 2_000_000])
 def test_an_invalid_line_ends_only_its_own_connection(gateway, line):
-    good = GatewayClient(gateway.path, 7)
-    good.notify_pending([1])
+    gateway.notices.set_has_approvals("berlin", True)
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as bad:
         with socket_name(gateway.path) as name:
             bad.connect(name)
@@ -108,31 +90,7 @@ def test_an_invalid_line_ends_only_its_own_connection(gateway, line):
             assert bad.recv(10) == b""
         except ConnectionError:
             pass
-    good.notify_pending([2])
-    wait_until(lambda: gateway.notify_pending == [[1], [2]])
-    good.close()
-
-
-def test_without_a_gateway_waiting_just_sleeps(tmp_path):
-    for line in (GatewayClient(None, 7), GatewayClient(tmp_path / "nobody.sock", 7)):
-        line.notify_pending([1])
-        began = time.monotonic()
-        assert line.wait(0.05) is False
-        assert time.monotonic() - began >= 0.045
-        assert not line.is_open
-
-
-def test_a_gateway_that_comes_later_is_found(tmp_path, monkeypatch):
-    line = GatewayClient(tmp_path / "gateway.sock", 7)
-    line.notify_pending([1])
-    assert not line.is_open
-    made = Gateway(tmp_path / "gateway.sock")
-    line._again_at = 0.0  # two seconds later
-    line.notify_pending([1])
-    assert line.is_open
-    wait_until(lambda: json.dumps(made.notify_pending) == "[[1]]")
-    line.close()
-    made.close()
+    assert GatewayClient(gateway.path).with_approvals() == ["berlin"]
 
 
 def test_the_socket_is_for_its_owner_only(gateway):

@@ -83,22 +83,19 @@ def test_only_tls_1_3_is_accepted(home, group):
 
 
 def test_a_killed_gateway_is_restarted_and_a_serverapp_reconnects(home, group):
-    line = GatewayClient(home.socket, 7)
-    line.notify_pending([1])
-    assert line.is_open
+    client = GatewayClient(home.socket)
+    assert client.file_support()
     child = group.children[GATEWAY]
     lives = child.lives
     os.kill(child.process.pid, signal.SIGKILL)
-    assert line.wait(5) is False
-    assert not line.is_open
+    wait_until(lambda: client.file_support() is None)
 
     def is_back():
         group.poll()
         return child.lives > lives and is_ready(home.path)
 
     wait_until(is_back)
-    wait_until(lambda: line.notify_pending([1]) or line.is_open, 10)
-    line.close()
+    wait_until(client.file_support, 10)
 
 
 def test_a_superlink_outage_fails_readiness_but_not_liveness(home, group):

@@ -21,7 +21,7 @@ def _writes_at_once(monkeypatch):
 
 @pytest.fixture
 def site(centre):
-    with centre.link(reports_activity=True) as made:
+    with centre.link() as made:
         yield made
 
 
@@ -77,17 +77,10 @@ def test_silence_extends_to_the_requests_that_are_queued_at_the_site(app, other,
     other.await_state(waiting, "silent")
 
 
-def test_a_site_of_an_earlier_release_is_not_silent_while_it_is_connected(centre, app, other, monkeypatch):
-    monkeypatch.setattr(_progress, "SILENT_AFTER_S", 0.0)
-    old = centre.link()
-    app.await_state(delivered(app, old), "delivered")
-    other.await_state(other.submit(old), "queued")
-
-
 def test_a_site_cannot_stop_its_clock_or_report_for_another_site(centre, app, other, site):
     message = delivered(app, site)
     site.report(message, "queued")
-    centre.link(reports_activity=True).report(message, "working")
+    centre.link().report(message, "working")
     other.await_state(other.submit(site), "queued")
     assert listed(centre, app)[0].state == "starting"
 
@@ -138,7 +131,7 @@ def test_training_does_not_wait_for_the_next_stage_of_a_run_that_has_stopped(cen
 
 
 def test_on_the_superlink_route_the_state_of_the_queue_is_given_for_the_node(centre, app, other):
-    site = centre.link(protocol=2, reports_activity=True)
+    site = centre.link(protocol=2)
     message = app.submit(site)
     assert app.outcome() == link.Undeliverable(message_id=id_of(message), use_superlink=True)
     node = centre.gateway.gateway.nodes.by_id(site.node_id)

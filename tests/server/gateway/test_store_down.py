@@ -12,6 +12,7 @@ import pytest
 
 from fl.link import link_pb2, link_pb2_grpc
 from fl.link.identity import GATEWAY_NAME
+from fl.protocol.handshake import REVISION
 from fl.system import ports
 from server.flower.certificates import private_pem
 from server.gateway import process, store_access
@@ -36,7 +37,7 @@ def stub_of(joined, port):
 def hello(joined, port):
     """The first call of a site's link."""
     with stub_of(joined, port) as stub:
-        return stub.Hello(link_pb2.HelloRequest(protocol=1, clock_s=time.time(), version="0", flower="1"), timeout=60)
+        return stub.Hello(link_pb2.HelloRequest(clock_s=time.time(), revision=REVISION), timeout=60)
 
 
 def code_of(joined, port):

@@ -9,6 +9,7 @@ from edge.enrolment.identity import request_of
 from fl.errors import ConfigError, RefusedError
 from fl.link import link_pb2
 from fl.link.identity import certificate_subject, sign_request
+from fl.protocol.handshake import REVISION
 from fl.secagg.roster import read_roster
 from server.registry import enrolment
 from server.registry.join_tokens import invite, reinvite
@@ -435,6 +436,16 @@ def test_a_status_report_in_the_request_is_stored_if_it_is_valid(centre):
     token = invite(centre.enrolment, "paris")
     members.ask(centre, token, members.make_keys(), report="{not json")
     assert centre.registry.show("paris").report == {}
+
+
+def test_a_site_that_is_too_old_is_refused_and_its_token_stays_valid_for_the_previous_release(centre):
+    token, keys = invite(centre.enrolment, "berlin"), members.make_keys()
+    with pytest.raises(RefusedError, match=r"fedfleet 0\.4\.0 is too old to connect") as refusal:
+        members.ask(centre, token, keys, revision=0, version="0.4.0")
+    assert centre.registry.events("berlin")[-1][1:] == ("refused", refusal.value.message)
+    reply = members.ask(centre, token, keys, revision=0, version="0.5.0")
+    assert (reply.state != "refused", reply.revision) == (True, REVISION)
+    assert "fedfleet 0.5.0 gets no requests" in reply.message
 
 
 def test_a_store_survives_the_process(centre, tmp_path):

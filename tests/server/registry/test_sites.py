@@ -34,7 +34,8 @@ def test_a_revocation_holds_for_the_next_message(centre):
 def test_a_revocation_by_another_process_takes_effect_without_a_notification(centre):
     joined = members.join(centre, "berlin")
     assert centre.site_of_certificate(joined.certificate).site == "berlin"
-    code = "import pathlib, sys; from server.sites import Registry; from server.store import Store\n"
+    code = "import pathlib, sys; from server.registry.sites import Registry\n"
+    code += "from server.store import Store\n"
     code += "Registry(Store(pathlib.Path(sys.argv[1]))).revoke('berlin', '')"
     subprocess.run([sys.executable, "-c", code, str(centre.home.store)], check=True, timeout=90)
     with pytest.raises(RefusedError, match="berlin was revoked"):

@@ -12,6 +12,7 @@ from fl.errors import BusyError, ConfigError, UnreachableError
 from fl.journal import app_sites, events
 from fl.journal.app_run import BUNDLE, FILES, REPLAY, AppRun
 from fl.journal.event_log import load_state
+from fl.link.report import OfferedDataset, SiteReport
 from fl.protocol.study import Study
 from server.scheduler import recover
 from server.scheduler.loop import MAX_CRASHES
@@ -271,7 +272,7 @@ def test_an_apps_journal_without_a_row_is_adopted_as_an_app_that_cannot_resume(p
 
 
 def add_site(play, name, labels=None, **datasets):
-    """Add a site whose datasets are given with their projects; without any, it runs an earlier release."""
+    """Add a site whose datasets are given with their projects; without any, it has not reported them yet."""
     offers = [{"name": dataset, "projects": projects} for dataset, projects in datasets.items()]
     report = json.dumps({"datasets": offers} if offers else {})
     with play.store.write() as session:
@@ -296,6 +297,17 @@ def test_labels_project_and_dataset_restrict_an_apps_sites(play, options, expect
     name = submit(play, **options)
     play.tick()
     assert app_sites.load(play.centre.home.runs / name) == expected
+
+
+def test_an_app_is_refused_only_if_it_is_meant_for_an_outdated_site(play):
+    add_site(play, "north", {"region": "eu"}, default=None, wards=None)
+    report = SiteReport(revision=1, facts={"fedfleet": "0.5.0"}, datasets=(OfferedDataset(name="default"),))
+    with play.store.write() as session:
+        session.add(control_planes.a_site("west", report=report.to_json()))
+    with pytest.raises(ConfigError, match=r"^west needs an upgrade"):
+        submit(play)
+    for options in ({"sites": {"region": "eu"}}, {"dataset": "wards"}):
+        assert play.run(submit(play, **options)).state == "queued"
 
 
 def test_sites_that_enrol_or_change_their_datasets_during_a_run_are_seen_only_if_they_admit_its_project(play):

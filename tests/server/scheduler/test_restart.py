@@ -90,7 +90,7 @@ class Centre(Fleet):
 @pytest.fixture
 def centre(tmp_path, monkeypatch):
     centre = Centre(tmp_path)
-    monkeypatch.setattr(GatewayClient, "files", lambda client: (None, centre.linked))
+    monkeypatch.setattr(GatewayClient, "file_support", lambda client: types.SimpleNamespace(usable=centre.linked))
     yield centre
     centre.centre.close()
 

@@ -6,12 +6,13 @@ import pytest
 from sqlalchemy import select, update
 
 from fl.aggregation.suspension import SuspendedError, Suspender
-from fl.errors import TooFewSitesError
+from fl.errors import ConfigError, TooFewSitesError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
 from fl.journal.event_log import Journal, load_config, load_state
 from fl.link.report import SiteReport
 from fl.protocol.approval import PENDING
+from fl.protocol.handshake import REVISION
 from fl.protocol.port import Failure
 from fl.report.facts.gather import gather
 from fl.runfile import RunConfig
@@ -21,6 +22,7 @@ from server.actions import Actions, recovery
 from server.home import Home
 from server.registry.registrar import Registrar
 from server.scheduler.states import ACTIVE
+from server.store import site_revisions
 from server.store.tables import Run, Site, Use
 from server.views.health import status
 from server.views.run import queue, runs
@@ -286,6 +288,27 @@ def test_a_run_waits_for_an_offline_site_without_a_slot(fleet):
     assert fleet.queue() == [(0, name, "waits for enough sites since 12:01 until 12:05")]
     fleet.sites["lyon"].online = True
     fleet.set_site("lyon", disconnected_s=None)
+    fleet.serve()
+    assert fleet.run(name).state == "completed"
+
+
+def test_an_outdated_site_is_named_by_a_new_run_and_awaited_by_an_accepted_one(fleet):
+    name = fleet.submit("lyon", "oslo")
+    fleet.sites["lyon"].online = False  # the gateway takes its node offline, while the site stays connected
+    fleet.set_site("lyon", report='{"version":1,"facts":{"fedfleet":"0.5.0"}}')
+    for round_ in ({"sites": ["lyon", "oslo"]}, {}):
+        with pytest.raises(ConfigError, match=r"^lyon needs an upgrade") as refusal:
+            fleet.actions.runs.submit(ADA, {"task": {"name": "digits"}, "round": round_})
+        assert "fl fleet apply" in refusal.value.hint
+    fleet.serve()
+    fleet.new_controller()
+    fleet.tick(10)
+    assert fleet.queue() == [(0, name, "waits for enough sites since 12:01 until 12:05; lyon needs an upgrade")]
+    assert fleet.active() == []
+
+    with fleet.store.write() as session:
+        site_revisions.state(session.scalars(select(Site).where(Site.id == "lyon")).one(), REVISION, "0.5.0")
+    fleet.sites["lyon"].online = True
     fleet.serve()
     assert fleet.run(name).state == "completed"
 

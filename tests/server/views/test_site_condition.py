@@ -50,6 +50,9 @@ def cases(now_s):
     def refused(reason, **more):
         return (Refused(reason=reason, count=2, last_s=now_s, run_id=7, **more),)
 
+    def release(version):
+        return {"revision": 1, "facts": {"fedfleet": version}}
+
     recently = {"waiting_since_s": now_s}
     return {
         "ready": Case("ready", "good", "idle"),
@@ -80,6 +83,8 @@ def cases(now_s):
         "skewed": Case("ready", "warn", "clock is 20 min ahead of", "", {"clock_ahead_s": 1200}),
         "full": Case("ready", "warn", "only 2.0 GiB of disk space", "", {"disk_bytes": (2 * GIB, 100 * GIB)}),
         "no-space": Case("waiting", "bad", "for disk space", "site.fails", {"waits_for": "disk space: "}, recently),
+        "outdated": Case("waiting", "warn", "needs an upgrade: fedfleet 0.5.0 gets no requests", "", release("0.5.0")),
+        "too-old": Case("waiting", "bad", "upgrade: fedfleet 0.4.0 is refused", "site.fails", release("0.4.0")),
         "cloned": Case("failing", "bad", "on two machines", "site.fails", {"duplicate": ("10.0.0.7", now_s - 900)}),
         "killed": Case("away", "bad", "offline since", "site.away", row={"disconnected_s": now_s}),
         "approved": Case("away", "idle", "has not connected yet", row={"seen_s": None, "changed_s": now_s}),
@@ -349,16 +354,6 @@ def test_a_site_that_does_not_return_after_a_restart_is_offline_and_stays_so_ove
     assert it.after(0, is_connected=False) == "bad"
 
 
-@pytest.mark.parametrize(("down_s", "label"), [(600, "unknown"), (7200, "offline")])
-def test_after_an_upgrade_only_the_sites_that_were_recently_online_are_unknown(it, down_s, label):
-    with it.store.write() as session:
-        session.add(control_planes.a_site("riga", seen_s=it.now_s - 900))
-        session.flush()
-        presence.record_heartbeat(session, it.now_s + down_s, is_first=True)
-    with it.store.read() as session:
-        assert [row.label for row in fleet.site_rows(session, it.now_s + down_s)] == [label, "offline"]
-
-
 def test_an_undelivered_reply_is_a_warning_until_a_later_one_succeeds(it):
     assert it.report(given_up=("too large",)) == "warn"
     it.succeed()
@@ -421,18 +416,6 @@ def test_a_crash_is_a_warning_for_five_minutes(it):
 def test_a_report_with_values_that_the_condition_cannot_use_is_rejected(fields):
     with pytest.raises(ValueError, match="invalid values"):
         from_json(json.dumps(fields))
-
-
-def test_an_offline_site_keeps_the_note_that_an_earlier_release_stored(it):
-    reason = "message 73d2 was not delivered to site riga, or is answered"
-    with it.store.write() as session:
-        report = SiteReport(given_up=(reason,)).to_json()
-        session.add(control_planes.a_site("riga", seen_s=it.now_s - 9000, report=report))
-        session.flush()
-        presence.record_heartbeat(session, it.now_s, is_first=True)
-    with it.store.read() as session:
-        (riga,) = (row for row in fleet.site_rows(session, it.now_s) if row.id == "riga")
-    assert (riga.label, riga.notes) == ("offline", (f"could not deliver: {reason}",))
 
 
 def test_a_hang_is_a_warning_for_an_hour(it):

@@ -17,6 +17,7 @@ from flwr.proto import message_pb2
 from fl.flower.wire.messages import with_file
 from fl.link import link_pb2 as link
 from fl.link import link_pb2_grpc
+from fl.protocol.handshake import REVISION
 from fl.system import ports
 from fl.system.portable import socket_name
 from server.flower import certificates
@@ -159,13 +160,14 @@ def reply_to(message, content=b"a reply", *, update=None, head=None, **fields):
 class ScriptedLink(contextlib.ExitStack):
     """A link's connection. It says Hello and, with protocol 3, opens the stream."""
 
-    def __init__(self, address, site, *, protocol=3, opens=True, reports_activity=False, **options):
+    def __init__(self, address, site, *, protocol=3, opens=True, revision=REVISION, version="", **options):
         super().__init__()
         self.site, self.node_id = site, site.node_id
         connection = self.enter_context(channel(address, site.authorities_file, site.key_file, site.chain_file))
         self.stub = link_pb2_grpc.LinkStub(connection)
-        hello = link.HelloRequest(protocol=protocol, clock_s=time.time(), reports_activity=reports_activity)
-        self.protocol = self.stub.Hello(hello, timeout=WAIT_S).protocol
+        hello = link.HelloRequest(protocol=protocol, clock_s=time.time(), revision=revision, version=version)
+        self.hello = self.stub.Hello(hello, timeout=WAIT_S)
+        self.protocol = self.hello.protocol
         if opens and self.protocol >= 3:
             self.open(**options)
 

@@ -22,12 +22,19 @@ from fl.flower.wire import fleet
 from fl.flower.wire.messages import ensure_identity
 from fl.link import link_pb2 as link
 from fl.link import link_pb2_grpc
+from fl.link.envelope import SUPERLINK_PROTOCOL
+from fl.protocol.handshake import REVISION
 
 PIECE = 512 * 1024
 
 
 class Refused(Exception):
     """The gateway refused a Fleet API call."""
+
+
+def hello(protocol=SUPERLINK_PROTOCOL, **fields):
+    """Return the handshake of a current link."""
+    return link.HelloRequest(**{"protocol": protocol, "revision": REVISION, "clock_s": time.time(), **fields})
 
 
 class Player:
@@ -37,12 +44,22 @@ class Player:
         ensure_identity()
         self.site, self.stub, self.node_id = site, stub or link_pb2_grpc.LinkStub(channel), site.node_id
         self.node = node_pb2.Node(node_id=site.node_id)
+        self.greeting = hello()
+
+    def greeted(self):
+        self.stub.Hello(self.greeting, timeout=60)
+        return self
 
     def call(self, method, request, *, hold_s=0.0, headers=None, signature=None, timeout=60):
         body = request if isinstance(request, bytes) else request.SerializeToString()
         signed = signature or self.site.signature()
         call = link.FleetCall(method=method, body=body, signature=signed, hold_s=hold_s, headers=headers or {})
-        return ok(self.stub.Call(call, timeout=timeout)).body
+        try:
+            return ok(self.stub.Call(call, timeout=timeout)).body
+        except grpc.RpcError as err:
+            if "no handshake" not in err.details():
+                raise
+        return ok(self.greeted().stub.Call(call, timeout=timeout)).body  # as a link does after the gateway's restart
 
     def activate(self, **options):
         request = fleet_pb2.ActivateNodeRequest(public_key=self.site.node_public_key, heartbeat_interval=30)
@@ -190,7 +207,10 @@ def beating(player):
 
 
 @contextlib.contextmanager
-def player(centre, name):
+def player(centre, name, protocol=SUPERLINK_PROTOCOL):
     """A site's node through the gateway."""
-    with centre.channel(name) as channel, beating(Player(centre.sites[name], channel)) as made:
-        yield made
+    with centre.channel(name) as channel:
+        made = Player(centre.sites[name], channel)
+        made.greeting = hello(protocol)
+        with beating(made.greeted()):
+            yield made

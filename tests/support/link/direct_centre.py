@@ -27,7 +27,7 @@ class DirectCentre(FleetCentre):
         self.frames, self.stream = [], None
         self.files, self.uploads, self.file_calls = {}, {}, []
         self.upload_refusal = ""
-        self.accepts_activity, self.activity, self.unwanted, self.study = True, [], [], ""
+        self.activity, self.unwanted, self.study = [], [], ""
         self.suspended = []
 
     @property
@@ -83,7 +83,6 @@ class DirectCentre(FleetCentre):
     async def Hello(self, request, context):
         reply = await super().Hello(request, context)
         reply.protocol, reply.ledger_marks = min(request.protocol, self.protocol), "{}"
-        reply.accepts_activity = self.accepts_activity
         return reply
 
     async def Call(self, request, context):

@@ -14,6 +14,7 @@ from flwr.proto import fab_pb2, fleet_pb2, heartbeat_pb2, message_pb2, node_pb2,
 
 from fl.link import link_pb2 as link
 from fl.link import link_pb2_grpc
+from fl.protocol.handshake import REVISION
 
 NODE_ID = 4711
 
@@ -26,6 +27,7 @@ class FleetCentre(link_pb2_grpc.LinkServicer):
     """A fake gateway for one site."""
 
     def __init__(self):
+        self.revision = REVISION
         self.hellos, self.reports, self.calls = [], [], []
         self.mail = []
         """The node's pending messages, as ``(message, tree)``."""
@@ -104,7 +106,8 @@ class FleetCentre(link_pb2_grpc.LinkServicer):
         return link.HelloReply(
             version="0.1.0",
             flower="1.41.0",
-            protocol=1,
+            protocol=2,
+            revision=self.revision,
             clock_s=time.time() + self.clock_offset_s,
             site="site-1",
             state=self.state,

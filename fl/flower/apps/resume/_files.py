@@ -159,7 +159,7 @@ def saving(run: Path, start: int, calls: int) -> Iterator[None]:
 
 
 def restore(run: Path, start: int, calls: int) -> None:
-    """Write a snapshot's files to the working directory. One without a copy, as from 0.2.0, gets the latest files."""
+    """Write a snapshot's files to the working directory. One whose copy failed gets the latest files."""
     copy = _copy_of(run, start, calls)
     if (copy := copy if copy.exists() else run / _EARLIER_FILES).exists():
         with writing(run / FILES), _opened(copy) as source, _opened(run / FILES) as target:

@@ -1,7 +1,5 @@
 """The centre's check of an app's requirements: which sites it asks, what it warns about, and when it stops the run."""
 
-import asyncio
-import threading
 from types import SimpleNamespace
 
 import pytest
@@ -12,22 +10,20 @@ from fl.errors import RunError
 from fl.flower.apps import requirements
 from fl.flower.apps.grid import AppGrid
 from fl.flower.apps.requirements import CENTRE_FIX, SITE_FIX
-from fl.flower.gateway_client import SOCKET_ENV_VAR
 from fl.flower.wire.messages import REFUSED, ensure_identity
 from fl.journal import events
 from fl.journal.app_run import AppRun
 from fl.protocol.requirements import REPORT_KEY, Report, Unmet
 from fl.system import processes
-from server.gateway.notices import Notices
 from tests.support.wheels import app_files, app_requiring
 
 BUNDLE = app_requiring(["numpy>=1", "pytest @ https://user:secret@example.invalid/pytest.whl"])
 BLOCKED = Report((Unmet(0, "version", "0.9 is installed"), Unmet(1, "missing")), cannot_start=True)
-OLD, SILENT = object(), object()
+SILENT = object()
 
 
 class Sites(AppGrid):
-    """Online sites, each with its report, the reason of its refusal, ``OLD`` or ``SILENT``."""
+    """Online sites, each with its report, the reason of its refusal, or ``SILENT``."""
 
     run = set_run = None
 
@@ -62,33 +58,22 @@ def journal(tmp_path):
 
 
 @pytest.fixture
-def check(journal, tmp_path, monkeypatch):
-    """Return a function that starts the run with some sites, next to the gateway's real socket."""
+def check(journal):
+    """Return a function that starts the run with some sites, and returns those that were asked."""
     ensure_identity()
-    notices, loop = Notices(list, list), asyncio.new_event_loop()
-    server = loop.run_until_complete(notices.serve(tmp_path / "gateway.sock"))
-    thread = threading.Thread(target=loop.run_forever)
-    thread.start()
-    monkeypatch.setenv(SOCKET_ENV_VAR, str(tmp_path / "gateway.sock"))
 
     def check(bundle=BUNDLE, **answers):
-        for site, answer in answers.items():
-            notices.set_checks_requirements(site, answer is not OLD)
         journal.append(events.RunStarted(pid=1, host="centre"))
         grid = Sites(answers)
-        return requirements.check(grid, journal, bundle), sorted(grid.pushed)
+        requirements.check(grid, journal, bundle)
+        return sorted(grid.pushed)
 
-    yield check
-    loop.call_soon_threadsafe(loop.stop)
-    thread.join()
-    server.close()
-    loop.run_until_complete(asyncio.sleep(0.01))
-    loop.close()
+    return check
 
 
 def test_met_requirements_give_no_warning_and_an_app_without_any_asks_no_site(check, journal):
-    assert check(a=Report(), b=Report()) == (frozenset(), ["a", "b"])
-    assert check(app_requiring([]), a=Report(), b=OLD) == ({"b"}, [])
+    assert check(a=Report(), b=Report()) == ["a", "b"]
+    assert check(app_requiring([]), a=Report()) == []
     assert journal.state.warnings == []
 
 
@@ -105,22 +90,21 @@ def test_the_run_continues_with_warnings_if_any_site_may_be_able_to_run_it(check
     monkeypatch.setattr(requirements, "STRAGGLER_TIMEOUT_S", 0.0)
     monkeypatch.setattr(requirements, "WAIT_SLICE_S", 0.0)
     unused = Report((Unmet(1, "missing"), Unmet(99, "missing")))
-    answers = {"a": BLOCKED, "b": unused, "c": unused, "d": OLD, "e": "not allowed\x1b", "f": SILENT, "g": Report()}
+    answers = {"a": BLOCKED, "b": unused, "c": unused, "e": "not allowed\x1b", "f": SILENT, "g": Report()}
     expected = [
         f"a lacks pytest, numpy>=1 (0.9 is installed), so the ClientApp will fail there: {SITE_FIX}",
         f"b, c lack pytest: if the ClientApp needs them, {SITE_FIX}",
-        "requirements not checked at d: the site's release is too old for the check",
         "requirements not checked at e: not allowed ",
         "requirements not checked at f: no reply in time; the site may be busy",
     ]
     for _ in range(2):
-        assert check(**answers) == ({"d"}, ["a", "b", "c", "e", "f", "g"])
+        assert check(**answers) == ["a", "b", "c", "e", "f", "g"]
         assert journal.state.warnings == expected
     assert f"warning: {expected[0]}" in capsys.readouterr().err
 
 
 def test_an_unchecked_site_or_a_restart_keeps_the_run_from_stopping(check, journal):
-    check(a=BLOCKED, b=OLD)
+    check(a=BLOCKED, b="not allowed")
     check(a=BLOCKED)
     check()
     assert journal.state.warnings[-1] == "requirements not checked at the sites: none is online yet"
@@ -129,7 +113,7 @@ def test_an_unchecked_site_or_a_restart_keeps_the_run_from_stopping(check, journ
 def test_a_run_that_has_begun_a_round_is_not_checked_again(check, journal):
     counts = dict.fromkeys(("round", "attempt", "seed", "online", "wanted", "quorum"), 1)
     journal.append(events.RoundOpened(**counts, cohort=("a",), deadline_s=0.0, model_digest=""))
-    assert check(a=BLOCKED) == (frozenset(), [])
+    assert check(a=BLOCKED) == []
 
 
 def test_the_centre_stops_the_run_only_for_a_package_that_the_server_app_imports(check, journal):

@@ -123,7 +123,7 @@ def test_a_result_survives_a_replay_that_catches_up_but_ends_before_it_has_saved
     assert contents(app.directory / "files.kept") == {"1/result": "final"}
 
 
-def test_a_snapshot_of_an_earlier_release_gets_the_latest_files_and_writes_through_no_link(tmp_path):
+def test_a_snapshot_without_a_copy_gets_the_latest_files_and_writes_through_no_link(tmp_path):
     files, outside = tmp_path / "run" / FILES, tmp_path / "outside"
     outside.write_text("kept")
 

@@ -9,8 +9,6 @@ from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 from flwr.clientapp import ClientApp
 from flwr.serverapp import Grid, ServerApp
 
-from fl.flower.gateway_client import GatewayClient
-
 client = ClientApp()
 
 
@@ -38,7 +36,6 @@ def push(grid: Grid, nodes: list[int], content: dict[str, ConfigRecord | ArrayRe
 def main(grid: Grid, context: Context) -> None:
     """Send one message per node and round. A round starts once enough nodes are online."""
     config = context.run_config
-    line = GatewayClient.from_environment(grid.run.run_id) if config["tell"] else None
     values = np.random.default_rng(0).standard_normal(int(float(config["size-mib"]) * 2**18), dtype=np.float32)
     for number in range(int(config["rounds"])):
         while len(nodes := sorted(grid.get_node_ids())) < int(config["nodes"]):
@@ -46,9 +43,7 @@ def main(grid: Grid, context: Context) -> None:
         began = time.monotonic()
         content = {"config": ConfigRecord({"round": number}), "arrays": ArrayRecord([values])}
         waiting = push(grid, nodes, content)
-        if line:
-            line.notify_pending(nodes)
-        told, answered, failed = 0, [], {}
+        answered, failed = [], {}
         while waiting and time.monotonic() - began < float(config["timeout-s"]):
             for reply in grid.pull_messages(list(waiting)):
                 waiting.discard(reply.metadata.reply_to_message_id)
@@ -57,7 +52,7 @@ def main(grid: Grid, context: Context) -> None:
                 else:
                     answered.append(reply.metadata.src_node_id)
             if waiting:
-                told += line.wait(0.5) if line else bool(time.sleep(0.2))
-        facts = {"s": time.monotonic() - began, "missing": len(waiting), "told": told}
+                time.sleep(0.2)
+        facts = {"s": time.monotonic() - began, "missing": len(waiting)}
         with Path(str(config["out"])).open("a") as out:
             out.write(json.dumps({**facts, "nodes": nodes, "answered": answered, "failed": failed}) + "\n")

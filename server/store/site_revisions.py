@@ -1,0 +1,52 @@
+"""Which sites are incompatible with this centre (``fl.protocol.handshake``), according to their stored reports.
+
+A report states its site's revision and release. The gateway also writes both there at each handshake, so they are known
+before the site's first report, for a site that is refused, and after a restart of the centre.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection
+
+from sqlalchemy import ColumnElement, select
+from sqlalchemy.orm import Session
+
+from fl.link.report import SiteReport, from_json
+from fl.protocol.handshake import REVISION
+from server.store.tables import Site
+
+
+def is_incompatible() -> ColumnElement[bool]:
+    """Select the sites with another revision than the centre's, which are offline for runs."""
+    is_current = Site.report.contains(f'"revision":{REVISION},') | Site.report.contains(f'"revision": {REVISION},')
+    return Site.report.contains('"fedfleet":') & ~is_current
+
+
+def outdated(session: Session, among: Collection[str] | None = None) -> list[str]:
+    """Return the sorted IDs of the active sites that need an upgrade, out of ``among`` or of all."""
+    wanted = None if among is None else set(among)
+    rows = session.execute(select(Site.id, Site.report).where(Site.state == "active", is_incompatible()))
+    return sorted(
+        site for site, report in rows if (wanted is None or site in wanted) and _parse(report).revision < REVISION
+    )
+
+
+def is_stated(site: Site, revision: int, release: str) -> bool:
+    """Return whether a site's report has this revision and release."""
+    return f'"revision":{revision},' in site.report and _parse(site.report).release == release
+
+
+def state(site: Site, revision: int, release: str) -> None:
+    """Write a revision and a release into a site's report."""
+    report = _parse(site.report)
+    facts = report.facts if isinstance(report.facts, dict) else {}
+    site.report = dataclasses.replace(report, revision=revision, facts=facts | {"fedfleet": release}).to_json()
+    site.holds_until_s = 0.0
+
+
+def _parse(text: str) -> SiteReport:
+    try:
+        return from_json(text)
+    except (ValueError, RecursionError):
+        return SiteReport()
