@@ -28,6 +28,7 @@ from fl.flower.direct.grid import DirectGrid
 from fl.flower.output_capture import OutputCapture
 from fl.flower.wire import moved
 from fl.flower.wire.serverapp import Run, intercept_output, run_process
+from fl.journal import upgrade
 from fl.journal.event_log import EVENTS
 from fl.system import state_directory
 
@@ -85,10 +86,9 @@ def _run(inner: Run, grid: Grid, context: Context, reference: str) -> Context:
 
 
 def _for_current_location(run_config: UserConfig) -> UserConfig:
-    """Expand ``$STATE_DIR``, and redirect the ``secagg`` path of an earlier release if the centre has moved since."""
+    """Return a run config whose paths are valid also if the centre's state directory has moved."""
     expanded = state_directory.expand(run_config)
-    secagg = Path(str(expanded.get("secagg", "")))
-    if secagg.is_absolute() and secagg.name == "secagg" and not os.path.exists(secagg):
+    if upgrade.is_moved_secagg_directory(str(expanded.get("secagg", ""))):
         return {**expanded, "secagg": str(Path(os.environ[RUN_FOLDERS_ENV_VAR]).parent.parent / "secagg")}
     return expanded
 

@@ -51,3 +51,8 @@ def site_state_directory(current: Path) -> Path:
 def pickled_module(stored: str) -> str:
     """Return the current path of a module that a Flower app's snapshot names."""
     return _MOVED_MODULES.get(stored, stored)
+
+
+def is_moved_secagg_directory(stored: str) -> bool:
+    """Return whether an app's run config has the absolute ``secagg`` path of an earlier release, and that has moved."""
+    return os.path.isabs(stored) and os.path.basename(stored) == "secagg" and not os.path.exists(stored)

@@ -23,8 +23,6 @@ class State(enum.StrEnum):
     """The site downloads the request's files, or starts its process or pod."""
     WORKING = "working"
     """The task is running, or its reply is being uploaded."""
-    DELIVERED = "delivered"
-    """A connected site has the request, but its release reports no states."""
     SILENT = "silent"
     """The site is disconnected or has stopped reporting, or nothing is known about the request."""
 

@@ -30,7 +30,7 @@ MAX_REPORTED = 64
 LISTED_AFTER_S = 1.0
 """The status lists a request from this age, so that fast rounds cause no writes."""
 WRITE_EVERY_S = 1.0
-ACTIVE = (State.STARTING, State.WORKING, State.DELIVERED)
+ACTIVE = (State.STARTING, State.WORKING)
 
 
 def note_report(node: Node, report: link.ActivityReport) -> None:

@@ -33,7 +33,7 @@ ESTIMATE_AFTER_S = 5.0
 OVERRUN_FACTOR = 1.2
 """After this multiple of a site's usual time, an estimate would be wrong."""
 
-IN_FLIGHT = (State.WORKING, State.STARTING, State.DELIVERED)
+IN_FLIGHT = (State.WORKING, State.STARTING)
 _PRECEDENCE = (*IN_FLIGHT, State.SILENT, State.BEHIND, State.QUEUED)
 
 
@@ -121,7 +121,7 @@ def describe(
     others = active_runs(session, {request.busy_with for request in requests} - {0}, visible)
     to_estimate: dict[str, list[str]] = defaultdict(list)
     for request in requests:
-        is_unreported = request.state in (State.WORKING, State.DELIVERED) and request.fraction is None
+        is_unreported = request.state is State.WORKING and request.fraction is None
         if is_unreported and _elapsed_s(request, now_s) >= ESTIMATE_AFTER_S and (phase := _phase(request, newest)):
             to_estimate[phase].append(request.site)
     usual_s: dict[str, float] = {}
@@ -183,8 +183,6 @@ def _doing(request: SiteRequest, newest: Round | None, busy_with: str, suffix: s
             return f"starting {work}"
         case State.WORKING:
             return f"{verb} {work}"
-        case State.DELIVERED:
-            return f"processing {work}"
         case State.SILENT:
             return f"no report on {work}"
 

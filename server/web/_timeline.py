@@ -19,7 +19,7 @@ Period = tuple[str, float, float]
 Bars = tuple[tuple[str, float, float], ...]
 """Each bar's colour key, position and width."""
 
-_KEYS = {"behind": "queued", "delivered": "waiting"}
+_KEYS = {"behind": "queued"}
 """The colour keys that differ from their state."""
 
 

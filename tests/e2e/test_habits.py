@@ -8,7 +8,7 @@ import tomli_w
 
 from fl import simulate
 from fl.journal.event_log import load_state
-from tests.support import habits, old_release
+from tests.support import habits
 from tests.support.real_centre import RealCentre
 from tests.support.up import fl
 
@@ -58,11 +58,3 @@ def test_a_gate_judges_the_sums_of_an_evaluate_method_under_secure_aggregation(c
         (tmp_path / "gate.toml").write_text(tomli_w.dumps({"sites": {"found": {"at_least": expected + margin}}}))
         done = fl("model", "gate", number, tmp_path / "gate.toml", home=centre.home.path)
         assert bool(done.returncode) == status, done.stdout + done.stderr
-
-
-def test_a_site_that_is_too_old_for_evaluate_is_named_before_the_first_round(centre, tmp_path):
-    (centre.folder / "old/data").mkdir(parents=True)
-    centre.start_site("old", python=old_release.install(tmp_path / "released", "aa465822"))
-    state = deployed(centre, tmp_path, "Evaluating", 1, round={"min_online": 4})
-    assert "evaluate method needs a newer release of fedfleet at old" in state.ended.reason
-    assert not state.initialised

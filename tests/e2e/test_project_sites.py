@@ -13,7 +13,6 @@ from fl.config import plugins
 from fl.flower.gateway_client import GatewayClient
 from fl.journal.event_log import load_state
 from fl.system.files import write_atomic
-from tests.support import old_release
 from tests.support.local_pods import LocalPods
 from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
@@ -89,7 +88,6 @@ def centre(tmp_path_factory, pods):
             "host": {"route": "superlink"},
             "kube": {"pods": config},
             "ranks": {"data_parallel": 2},
-            "old": {"python": old_release.install(tmp_path_factory.mktemp("released"), "aa465822")},
         }
         for site, keys in settings.items():
             keys["wheelhouse"] = str(wheels)
@@ -147,12 +145,6 @@ def await_studies(centre, journal):
     return {centre.folder / site: studies(centre, site, journal)[0] for site in SITES}
 
 
-def test_an_old_site_is_named_before_any_owner_is_asked(centre, start):
-    journal = start(round={})
-    assert "needs a newer release of fedfleet at old" in await_end(centre, journal).ended.reason
-    assert not any(studies(centre, site, journal) for site in (*SITES, "old"))
-
-
 def test_a_missing_wheel_is_reported_after_approval_and_the_run_resumes_with_it(centre, pods, start, tmp_path):
     journal = start(personalisation={"method": "finetune"})
     pending = await_studies(centre, journal)
@@ -196,7 +188,7 @@ def test_a_private_run_continues_with_a_warning_if_a_version_differs(centre, sta
     assert any("lack numpy<1 (" in warning for warning in state.warnings)
 
 
-def test_a_query_lists_an_old_site_and_uses_the_others(centre, start, tmp_path, monkeypatch):
+def test_a_query_runs_the_project_at_every_site(centre, start, tmp_path, monkeypatch):
     build_wheel(centre.folder / "wheels", "tool")
     for site in SITES:
         write_atomic(centre.folder / site / "policy.toml", "version = 1\n")
@@ -204,7 +196,5 @@ def test_a_query_lists_an_old_site_and_uses_the_others(centre, start, tmp_path, 
     run_file.write_text(tomli_w.dumps(RUN | {"round": {}}))
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "site-packages"))
     done = fl("data", "check", run_file, "--json", home=centre.home.path)
-    result, _ = json.JSONDecoder().raw_decode(done.stdout)  # the error follows
+    result, _ = json.JSONDecoder().raw_decode(done.stdout)
     assert tuple(result["ready"]) == SITES
-    assert "[code] needs a newer release of fedfleet at this site" in done.stdout
-    assert not store.entries(Home(centre.folder / "old"))

@@ -10,11 +10,8 @@ import tomli_w
 
 from edge.home import Home
 from edge.status import _work_directories
-from fl.flower.gateway_client import GatewayClient
-from fl.journal.event_log import load_state
 from tests.e2e.test_site_state import finish, kill, pods  # noqa: F401
 from tests.simulations.test_script import final_model
-from tests.support import old_release
 from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
 from tests.support.script_projects import SIZES, federated_average, old_python, script, table_of
@@ -37,13 +34,10 @@ def centre(tmp_path_factory, pods):
         stack.enter_context(pytest.MonkeyPatch.context()).setenv("KUBECONFIG", str(pods.kubeconfig))
         settings = {HOST: common | {"route": "superlink"}}
         settings |= {site: common | {"pods": pods.config_for(centre.folder / site)} for site in IN_PODS}
-        settings["old"] = {"python": old_release.install(tmp_path_factory.mktemp("released"), "4733e675")}
         centre.start_sites(settings)
         for site in SIZES:
             np.save(centre.folder / site / "data/table.npy", table_of(site))
         centre.wait(lambda: online_nodes(centre.home) == set(settings), "the sites")
-        gateway = GatewayClient(centre.home.socket)
-        centre.wait(lambda: gateway.runs_projects().keys() == settings.keys(), "the sites' reports")
         yield centre
 
 
@@ -73,13 +67,6 @@ if not (args.work / "done").exists():
     done = fl("run", "start", folder / "run.toml", "--detach", "--json", home=centre.home.path)
     assert done.returncode == 0, done.stderr
     return Path(json.loads(done.stdout)["journal"])
-
-
-def test_a_site_of_the_previous_release_is_named_before_any_script_starts(centre, tmp_path):
-    journal = start(centre, tmp_path)
-    ended = centre.wait(lambda: load_state(journal).ended, "the run")
-    assert "a script needs a newer release of fedfleet at old" in ended.reason
-    assert not (tmp_path / "preprocessed").exists()
 
 
 def test_kills_change_neither_the_model_nor_the_number_of_preprocessings(centre, pods, tmp_path):

@@ -20,7 +20,6 @@ from fl.system.files import write_atomic
 from fl.tasks.weights._sent_base import digest_of
 from tests.fl.tasks.builtin.test_chat import ROWS, base, write  # noqa: F401
 from tests.fl.tasks.builtin.test_images_base import save
-from tests.support import old_release
 from tests.support.local_pods import LocalPods
 from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
@@ -224,12 +223,3 @@ def test_an_image_model_is_checked_trained_and_exported_without_naming_its_base_
     bob("model", "export", max(run.models), "remote.onnx")
     fl("model", "export", centre.home.runs / run.row.name, tmp_path / "centre.onnx")
     assert {path.name for path in tmp_path.glob("*.onnx")} == {"remote.onnx", "centre.onnx"}
-
-
-def test_a_site_of_the_previous_release_is_named(centre, submit, probe, tmp_path):
-    set_policies(centre, ACCEPTING)
-    centre.start_site("old", python=old_release.install(tmp_path / "old", "aa465822"))
-    centre.wait(lambda: "old" in online_nodes(centre.home), "the old site")
-    name = submit(probe)
-    finish(centre, name, "failed")
-    assert "run.send_base needs a newer release of fedfleet at old" in load_state(centre.home.runs / name).ended.reason

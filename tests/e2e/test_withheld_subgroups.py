@@ -1,4 +1,4 @@
-"""A site with task pods withholds a small subgroup, in a real federation that has a site of release 0.3.0."""
+"""A site with task pods withholds a small subgroup, in a real federation."""
 
 import contextlib
 import json
@@ -10,7 +10,6 @@ import tomli_w
 from edge.home import Home
 from fl.journal.event_log import load_state
 from fl.workflows.analytics import RESULT
-from tests.support import old_release
 from tests.support.local_pods import LocalPods
 from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
@@ -22,11 +21,6 @@ MODEL = {"id": "model", "name": "glm", "formula": "y ~ drug", "treatment": "drug
 TABLE = {"id": "baseline", "name": "table_one", "columns": ["y"], "by": "old"}
 TASK = {"name": "study", "yes_no": ["old"], "analyses": [TABLE, MODEL]}
 POLICY = {"analyses": {"allow": ["glm", "table_one"], "max_terms_per_row": 0.1}}
-
-
-@pytest.fixture(scope="module")
-def released(tmp_path_factory):
-    return old_release.install(tmp_path_factory.mktemp("released"), "aa465822")
 
 
 def prepare(centre, site, *, old):
@@ -48,16 +42,16 @@ def run(centre, **tables):
     return journal, centre.wait(lambda: load_state(journal).ended, "the run")
 
 
-def test_a_released_site_takes_part_unless_its_own_subgroup_is_small(tmp_path, monkeypatch, released):
+def test_a_subgroup_that_is_small_at_one_site_is_withheld(tmp_path, monkeypatch):
     with contextlib.ExitStack() as stack:
         pods = stack.enter_context(contextlib.closing(LocalPods(tmp_path / "pods")))
         monkeypatch.setenv("KUBECONFIG", str(pods.kubeconfig))
         centre = RealCentre(tmp_path, sites=0)
         stack.callback(centre.end)
-        for site, old in (("small", 7), ("released", 32), ("large", 32)):
+        for site, old in (("small", 7), ("medium", 32), ("large", 32)):
             prepare(centre, site, old=old)
         centre.start_site("small", pods=pods.config_for(tmp_path / "small"))
-        centre.start_site("released", python=released)
+        centre.start_site("medium")
         centre.start_site("large")
         centre.wait(lambda: len(online_nodes(centre.home)) == 3, "the sites")
         centre.wait((centre.home.path / "secagg/roster.json").exists, "the roster")
@@ -67,7 +61,3 @@ def test_a_released_site_takes_part_unless_its_own_subgroup_is_small(tmp_path, m
         table, model = json.loads((journal / RESULT).read_text())["parts"]
         assert [line["rows"] for line in table["tables"]["group_sizes"]] == [240, 169, 71]
         assert [line["rows"] for line in model["tables"]["subgroups"]] == [240, None, None]
-
-        prepare(centre, "released", old=7)
-        _, ended = run(centre, secagg={})
-        assert "upgrade fedfleet at released to get the other results" in str(ended)

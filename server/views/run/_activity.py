@@ -19,7 +19,7 @@ from server.views.site.condition import clock
 
 MAX_SITES = 100
 
-_ORDER = (State.SILENT, State.BEHIND, State.QUEUED, State.STARTING, State.WORKING, State.DELIVERED)
+_ORDER = (State.SILENT, State.BEHIND, State.QUEUED, State.STARTING, State.WORKING)
 _STATE_OF_OUTCOME = {"landed": "answered", "failed": "failed", "waits": "postponed"}
 
 

@@ -139,20 +139,12 @@ def test_a_stored_or_submitted_run_remembers_whether_its_limit_was_written(table
 
 
 @both_modes
-@pytest.mark.parametrize("is_older", [False, True])
-def test_the_long_task_of_another_run_only_delays_a_run(fleet, config_of, is_older):
-    for site in fleet.sites.values():
-        site.is_older = is_older
+def test_the_long_task_of_another_run_only_delays_a_run(fleet, config_of):
     short = fleet.add(config_of(6), everywhere(15.0))
     long = alone(fleet, run_config(3), everywhere(420.0), starts_s=20.0)
     assert short.survivors() + long.survivors() == [ALL] * 9
     assert {opened.deadline_s for number in range(2, 7) for opened in short.state.rounds[number].opened} == {120}
     assert max(lengths_s(short)) < 420 + 15 + POLL_S  # not one long task for each stage
-
-
-def test_a_slow_site_that_reports_nothing_takes_part_once_it_has_replied_late(fleet):
-    fleet.sites["site-4"].is_older = True
-    assert alone(fleet, run_config(4), at_site_4(RAISES, 130.0)).survivors() == [OTHERS, OTHERS, ALL, ALL]
 
 
 def test_a_site_that_evaluates_for_longer_than_it_trains_is_in_every_evaluation(fleet):

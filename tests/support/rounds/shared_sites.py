@@ -53,7 +53,6 @@ class SharedSite:
     def __init__(self, name):
         self.name = name
         self.offline = []  # spans of time
-        self.is_older = False
         self.queue = []
         self.current = None
         self.turns = Turns()
@@ -84,7 +83,7 @@ class SharedSite:
         if self.current and self.current.fault == FREEZES:
             return State.SILENT
         if message is self.current:
-            return State.DELIVERED if self.is_older else State.WORKING
+            return State.WORKING
         return State.BEHIND if self.current and self.current.run is message.run else State.QUEUED
 
     def _start(self, message, now_s):
