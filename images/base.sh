@@ -12,11 +12,9 @@ root=$CACHE/images/debian$SUFFIX
 mkdir -p "$CACHE/images"
 exec 9>"$root.lock"
 flock 9
-# Earlier releases built this image without pip.
-has_pip() { [ -e "$root/usr/bin/pip3" ]; }
-has_pip && "${BUILDAH[@]}" inspect --type image "$OWN_BASE" >/dev/null 2>&1 && exit 0
+"${BUILDAH[@]}" inspect --type image "$OWN_BASE" >/dev/null 2>&1 && exit 0
 can_run
-if [ ! -e "$root/.whole" ] || ! has_pip; then
+if [ ! -e "$root/.whole" ]; then
     "${BUILDAH[@]}" rmi "$OWN_BASE" >/dev/null 2>&1 || true
     rm -rf "$root"
     mkdir -p "$root"

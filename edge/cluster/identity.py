@@ -245,7 +245,7 @@ def enrol(
 
 
 def apply_settings(home: Home, settings: Path | None) -> None:
-    """Write the chart's settings to ``site.toml``, replacing those from enrolment or an earlier chart release.
+    """Write the chart's settings to ``site.toml``, replacing those from enrolment or the previous Helm revision.
 
     Raises:
         ConfigError: If a setting is unknown or out of range, or would change the site's id.

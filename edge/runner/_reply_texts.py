@@ -1,6 +1,6 @@
 """Reads and redacts the errors and warnings in a task's output file, reads its figures, and adds its times.
 
-This works on the serialised reply, so that it covers run files, Flower apps and task images of earlier releases alike.
+This works on the serialised reply, so that it covers run files and Flower apps alike.
 """
 
 from __future__ import annotations

@@ -124,7 +124,7 @@ class Owner:
 def archives(tmp_path_factory):
     folder = tmp_path_factory.mktemp("images")
     built.make("site-torch")
-    old_release.install(folder / "old", "4733e675")
+    old_release.install(folder / "old", "f28274a1")
     built.with_sources("site-torch", next(folder.glob("old/lib/*/site-packages")), folder / "old.tar")
     yield {NEW: built.TESTED / "site-torch.tar", OLD: folder / "old.tar"}
     (folder / "old.tar").unlink()
@@ -269,17 +269,12 @@ def train_through_a_new_container(owner, centre):
 
 def go_back_and_upgrade(owner, centre):
     identity = owner.exec(f"cat {STATE}/identity.pub")
-    owner.exec(f"cat {STATE}/policy.toml > policy.toml")
-    owner.edit("policy.toml", r"(?m)^hold_small_changes.*", "")
-    owner.edit("site.toml", r"(?m)^work_mib.*", "")
-    for name in ("policy.toml", "site.toml"):
-        owner.exec(f"fl site write-file {name} < {name}")
     for before, after in ((NEW, OLD), (OLD, NEW)):
         owner.edit("compose.yaml", before, after)
         owner.run(f"{owner.compose} up -d")
-        assert ("write-file" in owner.exec("fl site --help")) == (after == NEW)
+        assert ("revision" in owner.exec("fl --version --json")) == (after == NEW)
         centre.wait(owner.is_healthy, "the health check", timeout_s=90)
-        finish(centre, start_run(centre, "digits"))
+    finish(centre, start_run(centre, "digits"))
     assert owner.exec(f"cat {STATE}/identity.pub") == identity
     owner.exec("fl site log verify")
 

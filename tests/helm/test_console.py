@@ -30,7 +30,7 @@ def site_pod(documents):
     return only(documents, "Deployment", "fl-site")["spec"]["template"]["spec"]
 
 
-def test_the_default_settings_have_no_table_that_an_older_image_would_refuse():
+def test_the_default_settings_start_neither_the_console_nor_notifications():
     assert not {"console", "notify"} & set(config_file(manifests("fl-site"), "site.toml"))
 
 

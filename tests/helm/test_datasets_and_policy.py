@@ -80,12 +80,9 @@ def test_an_invalid_dataset_is_refused(values, words):
 
 
 @pytest.mark.parametrize("preset", sorted(path.name for path in (HELM / "fl-site/presets").iterdir()))
-def test_a_preset_asks_for_the_strict_policy_until_the_site_has_enrolled(tmp_path, preset):
+def test_a_preset_asks_for_the_strict_policy(tmp_path, preset):
     documents = manifests("fl-site", "minimal", NEWEST, "--values", str(HELM / "fl-site/presets" / preset))
     assert enrol_arguments(documents, tmp_path).endswith(" --initial-policy strict\n")
-    (chain := tmp_path / "var/lib/fedfleet/site/certificates/chain.pem").parent.mkdir()
-    chain.touch()
-    assert "--initial-policy" not in enrol_arguments(documents, tmp_path)
 
 
 def test_the_initial_policy_allows_the_listed_analyses(tmp_path):

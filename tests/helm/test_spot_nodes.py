@@ -40,7 +40,7 @@ def test_auto_size_reaches_the_runner_from_the_fleet_file_and_needs_task_pods():
     fleet = Fleet.from_dict(made.fleet_values({"a": {"auto_size": True, "app_images": {"a/b": "c:1"}}}))
     pods = pods_file(f"--set-json=tasks={json.dumps(chart_values(fleet, fleet.sites[0], ())['tasks'])}")
     assert (pods["auto_size"], pods["app_images"]) == (True, {"a/b": "c:1"})
-    assert "auto_size" not in pods_file()  # a site image of an earlier release would refuse the key
+    assert "auto_size" not in pods_file()
     assert "autoSize needs runner.mode pod" in refusal("fl-site", "--set=tasks.autoSize=true,runner.mode=warm")
 
 

@@ -242,8 +242,7 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- with $groups }}{{ $_ := set $toml "groups" . }}{{ end -}}
 {{- $ids := include "fl.podIds" . | fromJson -}}
 {{- if not $ids }}{{ $_ := set $toml "assigned_ids" true }}{{ end -}}
-{{- /* Defaults are left out, so that a site image of an earlier release still accepts the file. */ -}}
-{{- if and $ids (ne (values $ids | uniq | toJson) "[10001]") -}}
+{{- if $ids -}}
 {{- $_ := set $toml "user" (int64 $ids.runAsUser) -}}
 {{- $_ := set $toml "group" (int64 $ids.runAsGroup) -}}
 {{- $_ := set $toml "fs_group" (int64 $ids.fsGroup) -}}

@@ -97,8 +97,7 @@ spec:
               set -- "$@" --datasets /etc/fedfleet/site/datasets.toml
               {{- end }}
               {{- if include "site.hasInitialPolicy" . }}
-              # An enrolled site does not need the option, and its image may be too old for it.
-              [ -e {{ $home }}/certificates/chain.pem ] || set -- "$@" --initial-policy {{ .Values.policy.initial }}{{ range .Values.policy.analyses }} --initial-analysis {{ . }}{{ end }}
+              set -- "$@" --initial-policy {{ .Values.policy.initial }}{{ range .Values.policy.analyses }} --initial-analysis {{ . }}{{ end }}
               {{- else if .Values.policy.analyses }}
               {{- fail "policy.analyses extends the initial policy: set policy.initial to strict or safe without policy.publicKey, or put [analyses] into the owner's policy.toml" }}
               {{- end }}
@@ -184,7 +183,6 @@ spec:
             - name: FEDFLEET_SITE_HOME
               value: {{ $home }}
             {{- if $isPod }}
-            # Not in pods.toml, because an image of an earlier release refuses unknown keys.
             - name: FEDFLEET_PROBE_PORT
               value: {{ include "site.probePort" . | quote }}
             {{- else if include "site.hasGpu" . }}

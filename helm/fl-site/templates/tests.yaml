@@ -155,9 +155,6 @@ spec:
           site.request("POST", "/conformance", headers={"Authorization": f"Bearer {token}"})
           response = site.getresponse()
           result = json.load(response)
-          if response.status == 404:
-              print("task: not checked: the site's image is too old for the conformance test")
-              sys.exit(0)
           if response.status != 200:
               sys.exit(result["status"])
           for check in result["checks"]:

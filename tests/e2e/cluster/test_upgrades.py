@@ -14,7 +14,7 @@ from tests.support.cluster.sites import helm
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900), pytest.mark.extended]
 
-RELEASED = "4733e675"
+RELEASED = "f28274a1"
 TOLERATIONS = {"tolerations": [{"key": "spot", "operator": "Exists", "effect": "NoSchedule"}]}
 SERVER = chart_values.merged(
     chart_values.of_cases("fl-server", "pipelines", "control", "api", "every-option"),

@@ -317,6 +317,8 @@ data:
     warm_apps = 3
   pods.toml: |
     allow_without_rbac = false
+    fs_group = 10001
+    group = 10001
     image = "localhost/fl-site-torch:0.5.0"
     image_pull_policy = "IfNotPresent"
     image_pull_secrets = []
@@ -331,6 +333,7 @@ data:
     service_account = "fl-fl-site-tasks"
     shared_memory_mib = 256
     start_within_s = 600.0
+    user = 10001
     
     [limits]
       memory = "4Gi"
@@ -518,7 +521,7 @@ spec:
         helm.sh/chart: fl-site-0.5.0
         fedfleet.dev/site: "clinic-1"
       annotations:
-        checksum/config: 6628e4ea086cb8451eb3f4d1b5c8cbc4a2488f164670c229b8710d03050b12fa
+        checksum/config: cfc538b78be5d47c831c8c1abc68bfec4c8f6ea7e71e0438a6c9380c6b71e3b5
         kubectl.kubernetes.io/default-container: site
     spec:
       serviceAccountName: fl-fl-site
@@ -581,8 +584,7 @@ spec:
               for file in policy.toml policy.toml.sig datasets.toml datasets.toml.sig; do
                 ln -sfn "/etc/fedfleet/policy/$file" "/var/lib/fedfleet/site/$file"
               done
-              # An enrolled site does not need the option, and its image may be too old for it.
-              [ -e /var/lib/fedfleet/site/certificates/chain.pem ] || set -- "$@" --initial-policy strict
+              set -- "$@" --initial-policy strict
               rm -f /var/lib/fedfleet/site/keys/policy.pub
               exec fl site enrol --secret fl-site-identity --home /var/lib/fedfleet/site \
                 --token @/etc/fedfleet/join/token --settings /etc/fedfleet/site/site.toml "$@"
@@ -656,7 +658,6 @@ spec:
                   fieldPath: status.podIP
             - name: FEDFLEET_SITE_HOME
               value: /var/lib/fedfleet/site
-            # Not in pods.toml, because an image of an earlier release refuses unknown keys.
             - name: FEDFLEET_PROBE_PORT
               value: "9444"
           ports:
@@ -933,9 +934,6 @@ spec:
           site.request("POST", "/conformance", headers={"Authorization": f"Bearer {token}"})
           response = site.getresponse()
           result = json.load(response)
-          if response.status == 404:
-              print("task: not checked: the site's image is too old for the conformance test")
-              sys.exit(0)
           if response.status != 200:
               sys.exit(result["status"])
           for check in result["checks"]:

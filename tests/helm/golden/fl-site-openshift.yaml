@@ -590,8 +590,7 @@ spec:
               for file in policy.toml policy.toml.sig datasets.toml datasets.toml.sig; do
                 ln -sfn "/etc/fedfleet/policy/$file" "/var/lib/fedfleet/site/$file"
               done
-              # An enrolled site does not need the option, and its image may be too old for it.
-              [ -e /var/lib/fedfleet/site/certificates/chain.pem ] || set -- "$@" --initial-policy strict
+              set -- "$@" --initial-policy strict
               rm -f /var/lib/fedfleet/site/keys/policy.pub
               exec fl site enrol --secret fl-site-identity --home /var/lib/fedfleet/site \
                 --token @/etc/fedfleet/join/token --settings /etc/fedfleet/site/site.toml "$@"
@@ -665,7 +664,6 @@ spec:
                   fieldPath: status.podIP
             - name: FEDFLEET_SITE_HOME
               value: /var/lib/fedfleet/site
-            # Not in pods.toml, because an image of an earlier release refuses unknown keys.
             - name: FEDFLEET_PROBE_PORT
               value: "9444"
           ports:
@@ -933,9 +931,6 @@ spec:
           site.request("POST", "/conformance", headers={"Authorization": f"Bearer {token}"})
           response = site.getresponse()
           result = json.load(response)
-          if response.status == 404:
-              print("task: not checked: the site's image is too old for the conformance test")
-              sys.exit(0)
           if response.status != 200:
               sys.exit(result["status"])
           for check in result["checks"]:
