@@ -121,7 +121,7 @@ class Parts:
     def _snap(
         self, file: Path | Download | Remote, assertion: Path | Download, channel: str = ""
     ) -> Iterator[FilePart]:
-        # The snap's own version is its revision, and earlier releases would refuse a new key in the manifest.
+        # The assertion's version has the channel, because the snap's own version is its revision.
         part = self._part("snap-assertion", assertion, channel)
         yield part
         content = (

@@ -60,8 +60,6 @@ def read_verdict(stdout: Sequence[str], stderr: Sequence[str]) -> Verdict:
         cause = _with_fix(document["error"], document.get("hint"))
     else:
         cause = " ".join([*stdout, *stderr][-2:])[:400] or "it printed nothing"
-    if "no such command 'conformance'" in cause.lower():
-        return Verdict(outcome="unavailable", summary="conformance test not run: the site's image is too old for it")
     if document is None and "forbidden" in cause.lower():
         return Verdict(outcome="unavailable", summary=f"conformance test not run: {cause}; fix: allow pods/exec")
     return Verdict(outcome="interrupted", summary=f"the conformance test did not finish: {cause}")

@@ -15,6 +15,7 @@ from typing import Any, Protocol
 from edge.fleet import _remembered, smoke
 from edge.fleet.config import CentreSection
 from fl.errors import UnreachableError
+from fl.protocol import handshake
 
 ONLINE_S = 150.0
 """A site seen within this time counts as online, because a link contacts the centre at least once a minute."""
@@ -34,6 +35,8 @@ class CentreSiteStatus:
     is_revoked: bool = False
     has_expired: bool = False
     """Whether the site is still a member, but its newest certificate has expired."""
+    needs_upgrade: bool = False
+    """Whether the site has a lower revision than the centre, and so gets no request."""
 
 
 class Centre(Protocol):
@@ -43,10 +46,10 @@ class Centre(Protocol):
     """
 
     def version(self) -> str:
-        """Return the centre's fedfleet version."""
+        """Return the centre's fedfleet version. A centre with another revision than this program's is refused."""
 
     def open_rounds(self) -> Mapping[str, int]:
-        """Return the open round of each run. Runs that are between rounds are omitted."""
+        """Return the open round of each run. Runs that are between rounds, or await no reply, are omitted."""
 
     def sites(self) -> Mapping[str, CentreSiteStatus]:
         """Return all registered sites."""
@@ -75,13 +78,13 @@ class CentreCommand:
     def version(self) -> str:
         """See ``Centre``."""
         # With a remembered centre, fl --version describes only this machine.
-        if _remembered.is_used(self._config) and (version := self._describe().get("version")):
-            return str(version)
-        return str(self._run(["--version", "--json"], home=False)["fedfleet"])
+        if _remembered.is_used(self._config):
+            return str(self._describe()["version"])
+        return str(_of_same_revision(self._run(["--version", "--json"], home=False))["fedfleet"])
 
     def authorities(self) -> str:
-        """Return the centre's CA certificates in PEM format. Centres of earlier releases report none."""
-        return "".join(entry.get("pem", "") for entry in self._describe()["authorities"])
+        """Return the centre's CA certificates in PEM format."""
+        return "".join(entry["pem"] for entry in self._describe()["authorities"])
 
     def open_rounds(self) -> Mapping[str, int]:
         """See ``Centre``."""
@@ -89,11 +92,22 @@ class CentreCommand:
         for run in self._run(["run", "list", "--json"]):
             if run["status"] != "running":
                 continue
-            rounds = self._run(["run", "show", run["id"], "--json"]).get("rounds") or []
+            shown = self._run(["run", "show", run["id"], "--json"])
+            if self._is_stalled(shown.get("row", {}).get("waits")):
+                continue
+            rounds = shown.get("rounds") or []
             # A user's Flower app reports no rounds, so assume that one is open for as long as it runs.
             if not rounds or rounds[-1]["state"] not in ("committed", "done"):
                 found[str(run["id"])] = int(rounds[-1]["round"]) if rounds else 0
         return found
+
+    def _is_stalled(self, waits: Mapping[str, Any] | None) -> bool:
+        """Return whether a run awaits no reply that can come. It may wait for this very rollout."""
+        if not waits or not waits["is_held_up"]:
+            return False
+        if not waits["asked"]:
+            return True
+        return set(waits["sites"]) <= {name for name, status in self.sites().items() if status.needs_upgrade}
 
     def sites(self) -> Mapping[str, CentreSiteStatus]:
         """See ``Centre``."""
@@ -117,7 +131,7 @@ class CentreCommand:
         return "" if result["status"] == "completed" else f"run {result['run']} {result['status']}"
 
     def _describe(self) -> Any:
-        return self._run(["server", "show", "--json"])
+        return _of_same_revision(self._run(["server", "show", "--json"]))
 
     def _run(self, args: Sequence[str], *, home: bool = True, timeout_s: float | None = None, stdin: str = "") -> Any:
         home_args = ["--home", self._config.home] if home and self._config.home else []
@@ -142,6 +156,15 @@ class CentreCommand:
         return reply
 
 
+def _of_same_revision(facts: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the centre's description of itself, unless the handshake refuses it."""
+    revision = facts.get("revision", handshake.UNSTATED_REVISION)
+    if revision != handshake.REVISION:
+        step = "upgrade the centre first" if revision < handshake.REVISION else "upgrade this fl"
+        raise UnreachableError(f"the centre has revision {revision}, but this fl has {handshake.REVISION}: {step}")
+    return facts
+
+
 def _failure(done: subprocess.CompletedProcess[str]) -> str:
     """Return the cause of a failed command. A failed run prints two JSON documents: its outcome, then the error."""
     with contextlib.suppress(ValueError, TypeError, KeyError):
@@ -164,6 +187,7 @@ def _site_status(entry: Mapping[str, Any], now: datetime.datetime) -> CentreSite
         fingerprint=str(entry.get("fingerprint") or ""),
         is_revoked=entry.get("state") == "revoked",
         has_expired=has_expired,
+        needs_upgrade=bool(entry.get("needs_upgrade")),
     )
 
 

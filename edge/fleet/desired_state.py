@@ -21,11 +21,13 @@ from fl.config import load, to_dict
 from fl.config.toml import read_text
 from fl.config.yaml import dump_yaml, parse_generated
 from fl.errors import ConfigError
+from fl.protocol import handshake
 from fl.system._file_errors import reading
 
 JOIN_SECRET = "fl-site-join"  # noqa: S105 - the name of a Secret
 IDENTITY_SECRET = "fl-site-identity"  # noqa: S105
 POLICY = "fl-site-policy"
+REVISION_ANNOTATION = "fedfleet.dev/revision"
 
 KUBECTL_TIMEOUT_S = 20
 """Request timeout for kubectl."""
@@ -57,8 +59,8 @@ class DesiredState:
     """Content of the manifest's signature; empty if the bundle is unsigned."""
     signers: str = ""
     """Content of the allowed signers file."""
-    supports_node_name: bool = False
-    """Whether the bundle's chart has the value ``nodeName``. Earlier charts reject it."""
+    revision: int
+    """The revision that the bundle's chart states; see ``fl.protocol.handshake``."""
     architectures: Mapping[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)
     """CPU architectures of its files and images, by name, where they are known."""
 
@@ -67,6 +69,11 @@ class DesiredState:
         """The chart's values."""
         values: dict[str, Any] = parse_generated(self.values)
         return values
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the bundle's sites get no request. An operator deploys such a bundle to go back."""
+        return self.revision < handshake.REVISION
 
     @property
     def has_versioned_policy(self) -> bool:
@@ -158,13 +165,11 @@ def wanted(fleet: Fleet) -> dict[str, DesiredState]:
     text = _read(bundle / MANIFEST)
     found = {}
     cuda = task_images.cuda_requirements(bundle, manifest.images)
-    chart_defaults = _chart_defaults(bundle, manifest.first("chart"))
+    revision = _chart_revision(bundle, manifest.first("chart"))
     architectures = _architectures.read(bundle, manifest)
     _task_gpus.warn_of_unused(fleet.sites)
     for site in fleet.sites:
         policy = _policy(site)
-        if chart_defaults:
-            _check_supported(site, policy, chart_defaults, manifest.version)
         files, images = _parts(manifest, site)
         images = task_images.select(site, images, cuda)
         parsed = chart_values(fleet, site, images)
@@ -178,7 +183,7 @@ def wanted(fleet: Fleet) -> dict[str, DesiredState]:
         task_image = task_images.reference(parsed, manifest.version)
         required = next((cuda.get(image.reference) for image in images if task_image.endswith(image.digest)), None)
         if required is None and re.search(r"(^|/)fl-site-jetson[:@]", task_image):
-            required = task_images.UNLABELLED["fl-site-jetson"]
+            required = task_images.JETSON
         names = [file.name for file in files] + [image.reference for image in images]
         chart = next((file.sha256 for file in files if file.kind == "chart"), "")
         desired = DesiredState(
@@ -193,7 +198,7 @@ def wanted(fleet: Fleet) -> dict[str, DesiredState]:
             manifest=text,
             signature=signature if signers else "",
             signers=signers,
-            supports_node_name="nodeName" in chart_defaults,
+            revision=revision,
             architectures={name: architectures[name] for name in names if name in architectures},
         )
         for kind in _needed(site):
@@ -268,17 +273,18 @@ def _parts(manifest: Manifest, site: Site) -> tuple[tuple[File, ...], tuple[Imag
     return tuple(file for file in manifest.files if file.kind in kinds), images
 
 
-def _chart_defaults(bundle: Path, chart: File | None) -> Mapping[str, Any]:
-    """Return the default values of the bundle's chart. A chart that cannot be read has none; Helm reports it later."""
+def _chart_revision(bundle: Path, chart: File | None) -> int:
+    """Return the revision of the bundle's chart. One that cannot be read counts as current; Helm reports it later."""
     if chart is None:
-        return {}
+        return handshake.REVISION
     try:
         with tarfile.open(bundle / BLOBS / chart.sha256) as archive:
-            member = next(entry for entry in archive if entry.name.partition("/")[2] == "values.yaml")
+            member = next(entry for entry in archive if entry.name.partition("/")[2] == "Chart.yaml")
             file = archive.extractfile(member)
-            return parse_generated(file.read() if file else "") or {}
-    except (OSError, tarfile.TarError, StopIteration):
-        return {}
+            annotations = parse_generated(file.read() if file else "").get("annotations") or {}
+        return int(annotations.get(REVISION_ANNOTATION, handshake.UNSTATED_REVISION))
+    except (OSError, tarfile.TarError, StopIteration, AttributeError, ValueError):
+        return handshake.REVISION
 
 
 def _needed(site: Site) -> list[str]:
@@ -297,43 +303,19 @@ def _policy(site: Site) -> str | None:
     text = _read(site.policy)
     if not text:
         raise ConfigError(f"no policy file {site.policy} for site {site.id}")
-    from fl.policy._tolerance import warn
     from fl.policy.loader import Policy
-    from fl.policy.templates import check_complete
 
     try:
         Policy.from_text(text, site.policy)
     except ConfigError as err:
-        if _has_version(text):
-            raise ConfigError(
-                f"the policy of site {site.id}: {err.message}", hint=err.hint, code=err.code, key=err.key
-            ) from err
-        check_complete(text, site.policy)  # earlier releases accepted any other file without a version
-        warn(f"{site.policy} is invalid, so a site that gets it refuses all work: {err.message}")
+        raise ConfigError(
+            f"the policy of site {site.id}: {err.message}", hint=err.hint, code=err.code, key=err.key
+        ) from err
     return text
 
 
 def _has_version(policy: str | None) -> bool:
     return policy is not None and re.search(r"^\ufeff?\s*version\s*=", policy, re.MULTILINE) is not None
-
-
-def _check_supported(site: Site, policy: str | None, chart_defaults: Mapping[str, Any], version: str) -> None:
-    """Refuse the settings for which the chart of an earlier release has no value."""
-    known = {*chart_defaults, *(f"tasks.{key}" for key in chart_defaults.get("tasks") or ())}
-    for setting, is_used, value in (
-        ("datasets", site.datasets is not None, "datasets"),
-        ("a policy with a version", _has_version(policy), "datasets"),
-        ("wheelhouse or app_images", bool(site.wheelhouse or site.app_images), "wheelhouse"),
-        ("auto_size", site.auto_size, "tasks.autoSize"),
-        ("a dataset's secret", any(dataset.secret for dataset in site.datasets or ()), "tasks.podPatch"),
-        ("serving.enabled", site.is_serving, "serving"),
-    ):
-        if is_used and value not in known:
-            bundle = f"the bundle of {version}" if value == "datasets" else "the bundle"
-            raise ConfigError(
-                f"site {site.id} has {setting}, which the chart in {bundle} does not support",
-                hint="build the bundle with the chart and images of this release",
-            )
 
 
 def _read(path: Path) -> str:

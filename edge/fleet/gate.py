@@ -106,6 +106,8 @@ def health_problem(
             return "the link is down: the site is offline at the centre"
         if seen.version != wanted.version:
             return f"the site reports {seen.version or 'no version'}, not {wanted.version}"
+        if seen.needs_upgrade and not wanted.is_outdated:  # two builds can have one version
+            return "the site still needs an upgrade: its image is not of the chart's release"
     return ""
 
 

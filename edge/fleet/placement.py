@@ -30,9 +30,7 @@ def node_name(desired: DesiredState, answers: Answers) -> tuple[str, str]:
     # Match on the boot id, because the node name can differ from the host name.
     local = [node for node in nodes if node["boot_id"] and node["boot_id"] == fact_value(answers, "BootId")]
     volume_node = (fact_value(answers, "Storage") or {}).get("claim_node")
-    if not desired.supports_node_name:
-        reason = "the bundle's chart has no value nodeName"
-    elif len(local) != 1:
+    if len(local) != 1:
         reason = "the host cannot be identified as one of the cluster's nodes"
     elif not local[0]["is_schedulable"] and len(nodes) > 1:
         reason = f"node {local[0]['name']} is tainted or cordoned"

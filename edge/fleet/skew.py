@@ -1,34 +1,35 @@
-"""The version skew policy that ``fl fleet`` enforces.
-
-Sites may be one minor version behind or ahead of the centre, and a centre up to 0.5 supports every earlier release.
-"""
+"""Which bundles ``fl fleet`` rolls out: none that is newer than the centre, and none that the centre would refuse."""
 
 from __future__ import annotations
 
 import re
 
-_SUPPORTS_ALL_EARLIER = (0, 5)
-"""The newest centre that is tested with sites of every earlier release."""
+from fl.protocol import handshake
 
 
-def problem(centre: str, site: str) -> str:
-    """Return why two versions are incompatible, or an empty string if they are compatible.
+def problem(centre: str, site: str, revision: int) -> str:
+    """Return why a bundle must not be rolled out and what to do, or an empty string.
+
+    Args:
+        centre: The centre's version; empty if it is not known. Its revision is this program's.
+        site: The bundle's version.
+        revision: The bundle's revision, which tells two builds with one version apart.
 
     Example:
-        >>> problem("0.5.0", "0.1.0"), problem("0.4.0", "0.5.1")
-        ('', '')
-        >>> problem("0.2.0", "0.4.0")
-        'the centre is 0.2.0 and the site 0.4.0: they may differ by at most one minor version'
+        >>> problem("1.2.0", "1.1.3", handshake.REVISION)
+        ''
+        >>> problem("1.2.0", "1.3.0", handshake.REVISION)
+        'the bundle is 1.3.0, but the centre only 1.2.0: upgrade the centre first'
     """
-    centre_parts, site_parts = _parts(centre), _parts(site)
-    if centre_parts is None or site_parts is None:
-        return f"{centre if centre_parts is None else site} is not a valid version"
-    if centre_parts[0] != site_parts[0]:
-        return f"the centre is {centre} and the site {site}: the major versions differ"
-    if (0, 1) <= site_parts <= centre_parts <= _SUPPORTS_ALL_EARLIER:
-        return ""
-    if abs(centre_parts[1] - site_parts[1]) > 1:
-        return f"the centre is {centre} and the site {site}: they may differ by at most one minor version"
+    if handshake.is_refused(handshake.UNSTATED_REVISION, site):
+        return f"the bundle is {site}, whose sites the centre would refuse: build it again with this fl"
+    if centre and _release(site) > _release(centre):
+        return f"the bundle is {site}, but the centre only {centre}: upgrade the centre first"
+    if revision > handshake.REVISION:
+        return (
+            f"the bundle has revision {revision}, but this fl only {handshake.REVISION}: "
+            "upgrade the centre and this fl first"
+        )
     return ""
 
 
@@ -42,6 +43,6 @@ def numbers(version: str) -> tuple[int, ...]:
     return tuple(int(number) for number in re.findall(r"\d+", version))
 
 
-def _parts(version: str) -> tuple[int, int] | None:
-    found = re.match(r"(\d+)\.(\d+)", version)
-    return (int(found[1]), int(found[2])) if found else None
+def _release(version: str) -> tuple[int, ...]:
+    """Return a version's major, minor and patch number, without a suffix such as ``rc1``."""
+    return numbers(version)[:3]

@@ -27,11 +27,8 @@ class CudaRequirements:
     min_compute_capability: str
 
 
-UNLABELLED = {
-    "fl-site-cuda": CudaRequirements("13.0", "580", "7.5"),
-    "fl-site-jetson": CudaRequirements("12", "540", ""),
-}
-"""Requirements of the images without CUDA labels, by name: earlier releases' CUDA image, and JetPack 6."""
+JETSON = CudaRequirements("12", "540", "")
+"""Requirements of JetPack 6, whose image has no CUDA labels."""
 
 
 def cuda_requirements(bundle: Path, images: Iterable[Image]) -> dict[str, CudaRequirements]:
@@ -49,10 +46,8 @@ def cuda_requirements(bundle: Path, images: Iterable[Image]) -> dict[str, CudaRe
             found[image.reference] = CudaRequirements(
                 cuda, labels.get("dev.fedfleet.min-driver", ""), labels.get("dev.fedfleet.min-compute-capability", "")
             )
-        elif labels.get("dev.fedfleet.torch") == "jetson":
-            found[image.reference] = UNLABELLED["fl-site-jetson"]
-        elif known := UNLABELLED.get(image.reference.rpartition(":")[0].rpartition("/")[2]):
-            found[image.reference] = known
+        elif labels.get("dev.fedfleet.torch") == "jetson" or "/fl-site-jetson:" in image.reference:
+            found[image.reference] = JETSON
     return found
 
 

@@ -15,12 +15,14 @@ from typing import Any
 from fl import __version__
 from fl.commands._options import AsJson
 from fl.commands._output import print_rows
+from fl.protocol.handshake import REVISION
 
 
 def version(as_json: AsJson = False) -> None:
     """Show the installed versions and the training device."""
-    facts = {
+    facts: dict[str, Any] = {
         "fedfleet": __version__,
+        "revision": REVISION,
         "python": platform.python_version(),
         "flwr": _installed("flwr"),
         "torch": _installed("torch"),
@@ -30,7 +32,7 @@ def version(as_json: AsJson = False) -> None:
     if facts["torch"]:
         build = _torch_build()
         facts["cuda"], facts["device"] = build.get("cuda"), _device(build)
-    rows = [(part, value or "not available") for part, value in facts.items()]
+    rows = [(part, str(value or "not available")) for part, value in facts.items()]
     print_rows(facts, ["component", "version"], rows, as_json=as_json)
 
 

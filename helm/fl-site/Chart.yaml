@@ -6,3 +6,6 @@ version: 0.5.0
 appVersion: 0.5.0
 kubeVersion: ">=1.20.0-0"
 keywords: [federated learning, Flower, edge, GPU]
+annotations:
+  # REVISION of fl/protocol/handshake.py, from which fl fleet learns whether the sites of a bundle get requests.
+  fedfleet.dev/revision: "2"

@@ -13,6 +13,7 @@ from typing import Any
 from sqlalchemy import select
 
 from fl import __version__
+from fl.protocol.handshake import REVISION
 from fl.secagg.roster import iso
 from server.flower import certificates
 from server.registry.registrar import Registrar
@@ -81,6 +82,7 @@ def settings(centre: Registrar) -> dict[str, Any]:
     current = centre.rosters.current()
     return {
         "version": __version__,
+        "revision": REVISION,
         "addresses": list(centre.config.addresses),
         "listen": list(centre.config.gateway.listen),
         "approval": centre.config.enrolment.approval,

@@ -65,7 +65,7 @@ def test_verbose_adds_the_traceback_in_any_position(capfd: pytest.CaptureFixture
 def test_version_names_flower_torch_and_cuda(capfd: pytest.CaptureFixture[str]) -> None:
     assert cli.run(["--version", "--json"]) == 0
     facts = json.loads(capfd.readouterr().out)
-    assert {"fedfleet", "python", "flwr", "torch", "cuda", "device"} == facts.keys()
+    assert {"fedfleet", "revision", "python", "flwr", "torch", "cuda", "device"} == facts.keys()
     assert facts["flwr"] == importlib.metadata.version("flwr")
     from fl.tasks.runtime._hardware import torch_build
 

@@ -1,12 +1,15 @@
 """What the site's chart provides for the conformance test and for the probe of the NetworkPolicy."""
 
 import pytest
+import yaml
 
 from edge.cluster.identity import FILES
+from edge.fleet.desired_state import REVISION_ANNOTATION
 from edge.runner.pods.config import PodConfig
 from fl.config import load
 from fl.config.toml import parse_toml
-from tests.support.charts import NEWEST, manifests, only, refusal
+from fl.protocol.handshake import REVISION
+from tests.support.charts import HELM, NEWEST, manifests, only, refusal
 
 
 def site_pod(documents):
@@ -31,7 +34,7 @@ def test_isolation_is_required_only_on_request_and_only_of_task_pods():
     def pods_file(case):
         return parse_toml(only(manifests("fl-site", case), "ConfigMap")["data"]["pods.toml"], "")
 
-    assert not {"require_network_policy", "probe_port"} & pods_file("minimal").keys()  # older images refuse them
+    assert not load(PodConfig, pods_file("minimal")).require_network_policy
     assert load(PodConfig, pods_file("every-option")).require_network_policy
     assert "networkPolicy.required" in refusal("fl-site", "--set=runner.mode=warm,networkPolicy.required=true")
 
@@ -47,3 +50,8 @@ def test_a_warm_site_gets_the_gpus_groups_and_expects_the_gpu():
     pod = site_pod(manifests("fl-site", "warm"))
     assert pod["securityContext"]["supplementalGroups"] == [44]
     assert environment(pod)["FEDFLEET_HAS_GPU"] == "1"
+
+
+def test_the_chart_states_the_revision_of_its_images():
+    chart = yaml.safe_load((HELM / "fl-site/Chart.yaml").read_text())
+    assert chart["annotations"][REVISION_ANNOTATION] == str(REVISION)

@@ -290,8 +290,11 @@ def _run_rollout(
 
     session.check_proxy_credentials()
     centre = None if without_centre else CentreCommand(session.fleet.centre)
-    if centre is not None and (problem := skew.problem(centre.version(), session.fleet.release.version)):
-        raise InputError(problem, hint="upgrade the centre first, or set release.version to the centre's version")
+    version = "" if centre is None else centre.version()
+    revision = max(desired.revision for desired in session.wanted.values())
+    if problem := skew.problem(version, session.fleet.release.version, revision):
+        hint = f"to end this rollout: fl fleet rollback {_quoted(file)}" if what == "resume" else None
+        raise InputError(problem, hint=hint)
     with (
         session.connect(executes=True, hold=[session.store.lock.fileno()]) as connections,
         live_progress(state) as (say, changed),

@@ -1,4 +1,4 @@
-"""Runs the GPU test pod where there is no conformance test: with an older site image, and under plain pyinfra."""
+"""Runs the GPU test pod where there is no conformance test: under plain pyinfra, and without the right to exec."""
 
 from __future__ import annotations
 

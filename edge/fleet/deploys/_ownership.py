@@ -107,7 +107,7 @@ def _owners_k3s(desired: DesiredState) -> str:
     state = read_fact(K3sState)
     if state is None:
         return f"the K3s in {k3s.SERVER_FILES}" if read_fact(FileOf, path=k3s.CREDENTIALS) else ""
-    # Earlier releases took over a K3s of the bundle's version, whose configuration is now the fleet's.
+    # A K3s of the bundle's version that runs with the fleet's configuration has no settings of the owner to lose.
     is_configured = read_fact(FileOf, path=APPLIED) is not None
     is_wanted = state.version == desired.need("k3s").version and state.role == desired.site.kubernetes.role
     return "" if is_configured and is_wanted else f"k3s {state.version}"

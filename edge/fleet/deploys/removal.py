@@ -5,7 +5,7 @@ from __future__ import annotations
 from pyinfra.api.deploy import deploy
 from pyinfra.api.operation import operation
 
-from edge.fleet import tools
+from edge.fleet import tools, upgrade
 from edge.fleet.deploys import _ownership, _renewal, k3s_files, tcp
 from edge.fleet.deploys.site import PLUGIN, PLUGIN_PART, host_desired_state
 from edge.fleet.desired_state import DesiredState
@@ -44,7 +44,7 @@ def remove(*, keeps_host: bool = False) -> None:
     k3s.kernel_restored(name="host: restore kernel parameters", path=k3s_files.SYSCTL)
     tcp.restore()
     gpu.toolkit_removed(name="host: remove the toolkit")
-    helm.program_removed(name="host: remove helm")
+    upgrade.system_helm_removed(name="host: remove helm")
     _home.removed(name=f"host: remove {tools.HOME}")
 
 

@@ -106,9 +106,6 @@ class Reaches(FactBase[Reach]):
     def process(self, output: list[str]) -> Reach:
         """Parse the issuer, the proxy's HTTP status and curl's exit statuses."""
         text = "\n".join(output)
-        if bare := re.fullmatch(r"curl (\d+)", text.strip()):  # output recorded by 0.1.0 has only the exit status
-            reason = "the proxy refused" if bare[1] in ("56", "97") else REASONS.get(int(bare[1]), "")
-            return Reach(not reason, reason)
         attempts = re.findall(r"^curl (\d+) (\d+)$", text, re.MULTILINE)
         if not attempts:
             return Reach(None, "the host has no curl")

@@ -29,7 +29,7 @@ def keep(paths: Sequence[str], *, only: Sequence[str] = ()) -> str:
         paths: Files, or directories to search. They need not exist.
         only: Arguments for ``find`` that select among the files.
     """
-    # Earlier releases kept no list, but their large files are equal to blobs.
+    # A file that equals one of the bundle's blobs is not the owner's work, even if it is not listed.
     is_ours = f'{_IS_LISTED} || [ -e "{tools.BLOBS}/$sum" ]'
     copy = 'umask 077 && mkdir -p "${copy%/*}" && cp -aT "$file" "$copy" && sync -f "${copy%/*}"'
     return _for_each_file(paths, only, f'{is_ours} || {{ {copy} && echo "{ANNOUNCEMENT}$file as $copy"; }}')

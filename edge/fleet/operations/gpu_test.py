@@ -20,8 +20,7 @@ MARKER = f"{tools.HOME}/gpu-tested"
 
 POD = "fl-gpu-test"
 
-# Plain PyTorch instead of `fl site selftest`, because the images of earlier releases lack that command. The error is
-# printed as one line, because only the last line of the log is reported.
+# The error is printed as one line, because only the last line of the log is reported.
 PROGRAM = """\
 import sys
 try:

@@ -11,9 +11,10 @@ from pyinfra.api.operation import operation
 from pyinfra.context import host
 
 from edge.fleet import tools
-from edge.fleet.facts.release import HelmRelease, HelmVersion, InstalledParts, Release
+from edge.fleet.facts.release import HelmRelease, HelmVersion, Release, Revision
 from edge.fleet.operations import _owner_files
 from edge.fleet.operations.command import Commands, FactError, blob, command, read_fact
+from fl.protocol import handshake
 
 TIMEOUT_S = 300
 HISTORY = 5
@@ -123,7 +124,7 @@ def rolled_back(
         host.noop(f"{release_name} is at revision {revision} or an identical one")
         return
     yield _locked(
-        f"{helm} rollback {names} {revision} --wait --timeout {timeout_s}s --history-max {HISTORY}",
+        f"{helm} rollback {names} {revision} {_wait_for(target)}--timeout {timeout_s}s --history-max {HISTORY}",
         timeout_s=timeout_s + 60,
     )
 
@@ -138,22 +139,18 @@ def uninstalled(helm: str, release_name: str, namespace: str, timeout_s: int = T
     yield _locked(f"{helm} uninstall {names} --wait --timeout {timeout_s}s", timeout_s=timeout_s + 60)
 
 
-@operation()
-def program_removed() -> Commands:
-    """Remove a Helm binary that an earlier fedfleet release installed in ``/usr/local/bin``."""
-    if "helm" not in read_fact(InstalledParts):
-        host.noop("helm is not ours")
-        return
-    path = "/usr/local/bin/helm"
-    yield command(f"{_owner_files.keep([path])} && rm -f {path} {tools.INSTALLED}/helm", timeout_s=30)
-
-
 def _recovery(helm: str, names: str, state: Release) -> PyinfraCommand:
     """Recover from a ``pending-…`` status: roll back, or uninstall an unfinished first installation."""
     good = state.last_good
     if good is None:
         return _locked(f"{helm} uninstall {names} --wait --timeout 120s", timeout_s=180)
-    return _locked(f"{helm} rollback {names} {good.revision} --wait --timeout 120s", timeout_s=180)
+    return _locked(f"{helm} rollback {names} {good.revision} {_wait_for(good)}--timeout 120s", timeout_s=180)
+
+
+def _wait_for(target: Revision) -> str:
+    """Return the option to wait for the pods after a rollback. A site that the centre refuses never becomes ready."""
+    is_site = target.chart.startswith("fl-site-")
+    return "" if is_site and handshake.is_refused(handshake.UNSTATED_REVISION, target.app_version) else "--wait "
 
 
 def _locked(line: str, *, timeout_s: int) -> PyinfraCommand:

@@ -121,7 +121,7 @@ class Rollout:
         self._check_reachable(wave)
         staged = [name for name in sites if self._status(name) in ("staged", "releasing", "released")]
         if staged:
-            self._wait_for_rounds(wave)
+            self._wait_for_rounds(wave, staged)
             self._release(wave, staged)
         self._check_failed(wave)
         released = [name for name in wave.sites if self._status(name) == "released"]
@@ -248,12 +248,14 @@ class Rollout:
         if failed and len(failed) >= share_or_count(self.fleet.rollout.abort.failed, len(wave.sites)):
             raise Stopped(f"{join_names(failed, 3)} failed: {self.state.sites[failed[0]].reason}", wave, failed)
 
-    def _wait_for_rounds(self, wave: WaveState) -> None:
+    def _wait_for_rounds(self, wave: WaveState, sites: Sequence[str]) -> None:
         """Wait until every round that is open now has closed. The next round may have just started."""
         if self._centre is None or self.state.force or not self.fleet.rollout.freeze_rounds:
             return
         began = time.monotonic()
         first = self._open_rounds()
+        if first and self._all_need_upgrade(sites):  # they take part in no round, and a run may be waiting for them
+            return
         open_now, is_announced = first, False
         # A query starts two programs at the centre, so a slow centre is asked less often.
         pause_s = min(POLL_S, max(1.0, time.monotonic() - began))
@@ -267,6 +269,10 @@ class Rollout:
             self._pause_if_asked()
             time.sleep(pause_s)
             open_now = self._open_rounds()
+
+    def _all_need_upgrade(self, sites: Sequence[str]) -> bool:
+        seen = self._sites_at_centre()
+        return all(name in seen and seen[name].needs_upgrade for name in sites)
 
     def _open_rounds(self) -> Mapping[str, int]:
         assert self._centre is not None
@@ -384,10 +390,10 @@ class Rollout:
     def _show_waits(self, reasons: Mapping[str, str]) -> None:
         """Put what the gate waits for into the progress display and ``fl fleet status``."""
         sites = self.state.sites
-        outdated = [name for name in reasons if sites[name].status == "released" and sites[name].step != reasons[name]]
-        for name in outdated:
+        changed = [name for name in reasons if sites[name].status == "released" and sites[name].step != reasons[name]]
+        for name in changed:
             sites[name].step = reasons[name]
-        if outdated:
+        if changed:
             self._save()
             self._changed()
 
@@ -429,6 +435,9 @@ class Rollout:
         if self._centre is None:
             raise Paused("rollout.smoke needs a centre")
         assert rollout.smoke is not None
+        if any(self.wanted[name].is_outdated for name in sites):
+            self._say(f"wave {wave.name}: no smoke run, because the centre sends this bundle's sites no request")
+            return
         self._say(f"wave {wave.name}: smoke run {rollout.smoke.name} with {join_names(sites, 3)}")
         failed = self._centre.smoke(rollout.smoke, sites, rollout.smoke_s)
         self.state.smoke = failed or "completed"

@@ -111,8 +111,10 @@ def _warnings(
     found = []
     if release is not None and release["status"].startswith("pending"):
         found.append(f"the release is {release['status']}: helm was interrupted; apply rolls it back first")
-    if centre and (warning := skew.problem(centre, desired.version)):
+    if warning := skew.problem(centre, desired.version, desired.revision):
         found.append(warning)
+    elif desired.is_outdated:
+        found.append("the bundle has a lower revision than the centre: its sites connect, but get no request")
     system_images = _system_images(answers, desired) if desired.first("snap") else ()
     plugin_images = (f"{nvidia.PLUGIN_IMAGE}:",) if desired.first("gpu-chart") else ()
     for title, names in (("MicroK8s", system_images), ("NVIDIA's device plugin", plugin_images)):

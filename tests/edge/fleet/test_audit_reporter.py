@@ -90,7 +90,7 @@ def test_a_rollout_and_its_rollback_are_audited_with_the_user_and_each_wave(
         ("fleet.end", None, "completed", {"done": 3}),
         ("fleet.rollback", None, "rolled back", {"rolled back": 3}),
     ]
-    assert {after["version"] for *_, after in told} == {"0.3.1"}
+    assert {after["version"] for *_, after in told} == {"0.7.1"}
 
 
 def test_a_rollout_finds_the_open_rounds_of_a_control_plane(control_plane, capsys, tmp_path, monkeypatch):

@@ -235,8 +235,8 @@ def test_each_site_gets_only_the_files_that_it_needs(tmp_path):
     ("changes", "words"),
     [
         ({"release": {"version": "0.4.0", "bundle": "bundle"}}, "release.version is 0.4.0, the bundle"),
-        ({"release": {"version": "0.3.1", "bundle": "nowhere"}}, "no bundle at"),
-        ({"release": {"version": "0.3.1", "bundle": "bundle", "signers": "s"}}, "requires a signed bundle"),
+        ({"release": {"version": "0.7.1", "bundle": "nowhere"}}, "no bundle at"),
+        ({"release": {"version": "0.7.1", "bundle": "bundle", "signers": "s"}}, "requires a signed bundle"),
     ],
 )
 def test_a_bundle_that_does_not_fit_the_fleet_is_refused(tmp_path, changes, words):

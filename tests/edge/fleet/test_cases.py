@@ -9,7 +9,7 @@ import pytest
 from pyinfra.api.exceptions import OperationError
 from pyinfra.api.facts import FactBase
 
-from edge.fleet import facts, operations
+from edge.fleet import facts, operations, upgrade
 from edge.fleet.facts.survey import Survey
 from edge.fleet.facts.system import CgroupVersion, MainMemory, TextOf
 from edge.fleet.operations.command import FactError
@@ -29,7 +29,7 @@ FACTS = [
 ]
 OPERATIONS = [
     f"{name}.{key}"
-    for name, module in modules(operations)
+    for name, module in (*modules(operations), ("upgrade", upgrade))
     for key, value in vars(module).items()
     if hasattr(value, "_inner") and value._inner.__module__ == module.__name__
 ]

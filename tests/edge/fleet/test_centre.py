@@ -1,5 +1,7 @@
 """The rollout's client for the centre's ``fl`` command, against a real centre and against failing ones."""
 
+import dataclasses
+import json
 import subprocess
 import sys
 from pathlib import Path
@@ -10,6 +12,7 @@ from edge.fleet.centre import CentreCommand
 from edge.fleet.config import CentreSection
 from fl import __version__
 from fl.errors import UnreachableError
+from server.views.run.waits import Waits
 
 FL = str(Path(sys.executable).parent / "fl")
 
@@ -24,6 +27,7 @@ def test_a_real_centre_reports_its_version_and_sites_and_creates_tokens(tmp_path
     )
     centre = CentreCommand(CentreSection(command=(FL,), home=str(home)))
     assert centre.version() == __version__
+    assert "BEGIN CERTIFICATE" in centre.authorities()
     assert centre.sites() == {}
     assert centre.join_token("berlin").startswith("fl1.")
     assert not centre.sites()["berlin"].is_online
@@ -46,6 +50,27 @@ a) echo '{{"rounds": [{{"round": 1, "state": "done"}}, {{"round": 2, "state": "t
 b) echo '{{"rounds": [{{"round": 7, "state": "committed"}}]}}';;
 esac"""
     assert script(tmp_path, body).open_rounds() == {"a": 2}
+
+
+@pytest.mark.parametrize(
+    ("waits", "is_open"),
+    [
+        ({"is_held_up": True, "asked": 0, "sites": []}, False),
+        ({"is_held_up": True, "asked": 3, "sites": ["outdated"]}, False),
+        ({"is_held_up": True, "asked": 3, "sites": ["outdated", "current"]}, True),
+        ({"is_held_up": False, "asked": 0, "sites": ["current"]}, True),
+    ],
+)
+def test_a_run_that_waits_only_for_outdated_sites_has_no_open_round(tmp_path, waits, is_open):
+    assert waits.keys() <= {field.name for field in dataclasses.fields(Waits)}
+    shown = {"row": {"waits": waits}, "rounds": [{"round": 2, "state": "training"}]}
+    sites = [{"site": "outdated", "needs_upgrade": True}, {"site": "current", "needs_upgrade": False}]
+    body = f"""case "$2" in
+list) echo '[{{"id": "a", "status": "running"}}]';;
+show) echo '{json.dumps(shown)}';;
+site) echo '{json.dumps(sites)}';;
+esac"""
+    assert script(tmp_path, body).open_rounds() == ({"a": 2} if is_open else {})
 
 
 def test_a_running_flower_app_counts_as_an_open_round(tmp_path):

@@ -20,6 +20,7 @@ from edge.fleet.trust import HostKey, pin, pinned
 from fl import console
 from fl.cli import run
 from fl.errors import ConfigError
+from fl.protocol.handshake import REVISION
 from tests.support.fleet import made
 
 
@@ -71,11 +72,30 @@ def test_a_refusal_is_one_line_with_a_hint(fleet, capsys, words, status, error, 
         assert f"fl: hint: {hint}" in said
 
 
+@pytest.mark.parametrize(
+    ("bundled", "centre", "words"),
+    [
+        ("0.7.1", {"fedfleet": "0.7.1"}, "upgrade the centre first"),
+        ("0.7.1", {"fedfleet": "0.7.1", "revision": REVISION + 1}, "upgrade this fl"),
+        ("0.7.1", {"fedfleet": "0.7.0", "revision": REVISION}, "upgrade the centre first"),
+        ("0.4.0", {"fedfleet": "0.7.1", "revision": REVISION}, "the centre would refuse"),
+    ],
+)
+def test_a_rollout_that_does_not_fit_the_centre_is_refused_before_it_begins(fleet, capsys, bundled, centre, words):
+    bundle.build(made.bundle_source(fleet / "source", version=bundled), fleet / "bundle")
+    command = ["sh", "-c", f"echo '{json.dumps(centre)}'"]
+    values = made.fleet_values({"a": {}}, release={"version": bundled, "bundle": "bundle"}, centre={"command": command})
+    (fleet / "fleet.yaml").write_text(yaml.safe_dump(values))
+    assert run(["fleet", "apply", "fleet.yaml"]) != 0
+    assert words in " ".join(capsys.readouterr().err.split())
+    assert open_fleet(fleet / "fleet.yaml").store.load() is None
+
+
 def test_an_interrupted_rollout_must_be_resumed_before_a_new_one_starts(fleet, capsys):
     found = state(fleet, "running", a="releasing")
     assert run(["fleet", "apply", "fleet.yaml", "--without-centre"]) == 2
     said = capsys.readouterr().err
-    assert f"rollout {found.id} of 0.3.1 is interrupted" in said
+    assert f"rollout {found.id} of 0.7.1 is interrupted" in said
     assert "fl fleet resume fleet.yaml" in said
 
 
@@ -136,8 +156,8 @@ def test_each_sites_ssh_config_matches_the_combined_one(fleet):
 
 
 def test_only_a_fleet_that_is_known_to_be_up_to_date_has_status_0(fleet, capsys, monkeypatch):
-    current = SitePlan("a", "", "", "0.3.1", {}, (), "")
-    drifted = SitePlan("a", "", "", "0.3.1", {"helm": ["upgrade"]}, (), "")
+    current = SitePlan("a", "", "", "0.7.1", {}, (), "")
+    drifted = SitePlan("a", "", "", "0.7.1", {"helm": ["upgrade"]}, (), "")
     offline = failed("b", "unreachable", "Could not connect")
     broken = failed("b", "failed", "the disk is full")
     cases = [([current], 0), ([drifted, offline], 2), ([current, offline], 3), ([current, broken], 3), ([offline], 4)]
@@ -213,9 +233,6 @@ def test_the_gate_understands_the_errors_of_the_real_fl(fleet, capsys):
     verdict = _conformance.read_verdict(capsys.readouterr().out.splitlines(), [])
     assert verdict.outcome == "interrupted"
     assert "no-site" in verdict.summary
-
-    run(["fleet", *words[1:]])  # a group without that command, like fl site in an older image
-    assert _conformance.read_verdict(capsys.readouterr().out.splitlines(), []).outcome == "unavailable"
 
 
 def test_rebuilding_a_bundle_deletes_only_blobs(fleet):

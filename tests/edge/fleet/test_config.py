@@ -11,6 +11,7 @@ from edge.fleet.rollout.waves import select_sites, waves_of
 from fl import __version__
 from fl.config.yaml import read_yaml
 from fl.errors import ConfigError
+from fl.protocol.handshake import REVISION
 from tests.support.fleet import made
 
 
@@ -129,28 +130,24 @@ def test_sites_are_selected_by_id_or_label():
 
 
 @pytest.mark.parametrize(
-    ("centre", "site", "fits"),
+    ("centre", "site", "revision", "words"),
     [
-        ("0.2.0", "0.1.0", True),
-        ("0.1.0", "0.2.0", True),
-        (__version__, "0.1.0", True),
-        (__version__, "0.2.0", True),
-        (__version__, "0.3.0", True),
-        (__version__, "0.4.0", True),
-        ("0.3.0", "0.5.0", False),
-        ("0.3.0", "0.1.0", True),
-        ("0.3.0", "0.4.0", True),
-        ("0.1.0", "0.3.0", False),
-        ("0.4.0", "0.3.9", True),
-        ("0.4.0", "0.5.0", True),
-        ("0.2.0", "0.4.0", False),
-        ("0.9.0", "0.7.0", False),
-        ("1.0.0", "0.9.0", False),
-        ("x", "0.1.0", False),
+        (__version__, __version__, REVISION, ""),
+        (__version__, "0.5.0", 1, ""),
+        ("1.0.0", "0.9.0", REVISION, ""),
+        ("0.10.0", "0.9.0", REVISION, ""),
+        ("", "9.0.0", REVISION, ""),
+        (__version__, "0.4.0", 1, "the centre would refuse"),
+        ("", "0.1.0", 1, "the centre would refuse"),
+        ("0.6.0", "0.7.0", REVISION, "upgrade the centre first"),
+        ("0.6.0", "0.6.1", REVISION, "upgrade the centre first"),
+        (__version__, __version__, REVISION + 1, "upgrade the centre and this fl first"),
     ],
 )
-def test_released_sites_and_versions_one_minor_apart_are_compatible(centre, site, fits):
-    assert (skew.problem(centre, site) == "") is fits
+def test_no_bundle_is_newer_than_the_centre_or_would_be_refused_by_it(centre, site, revision, words):
+    problem = skew.problem(centre, site, revision)
+    assert words in problem
+    assert bool(problem) == bool(words)
 
 
 def test_the_example_fleet_file_is_valid(tmp_path):

@@ -25,7 +25,7 @@ LUNG = {"name": "lung", "volume": "records"}
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory):
-    return build(tmp_path_factory.mktemp("bundle"), chart_values=b"datasets: null")
+    return build(tmp_path_factory.mktemp("bundle"))
 
 
 def test_a_site_has_the_default_datasets_or_its_own(folder):
@@ -70,21 +70,17 @@ def test_an_invalid_dataset_is_refused_when_the_file_is_read(site, words):
 
 @pytest.mark.parametrize(
     ("text", "words"),
-    [("version = 2\n[data]\nmin_row = 5\n", "the policy of site a: unknown key"), (SAFE_POLICY[:600], "truncated")],
-    ids=["misspelt", "truncated"],
+    [
+        ("version = 2\n[data]\nmin_row = 5\n", "the policy of site a: unknown key"),
+        ("[data]\nmin_row = 5\n", "the policy of site a: unknown key"),
+        (SAFE_POLICY[:600], "truncated"),
+    ],
+    ids=["misspelt", "without a version", "truncated"],
 )
-def test_an_invalid_version_2_policy_is_refused_before_a_host_is_contacted(folder, tmp_path, text, words):
+def test_an_invalid_policy_is_refused_before_a_host_is_contacted(folder, tmp_path, text, words):
     (tmp_path / "policy.toml").write_text(text[: text.rindex("\n") + 1])
     with pytest.raises(ConfigError, match=words):
         desired(folder, {"policy": str(tmp_path / "policy.toml")})
-
-
-def test_an_earlier_bundle_is_refused_for_datasets_and_for_a_version_2_policy(tmp_path):
-    old = build(tmp_path)
-    (tmp_path / "safe.toml").write_text(SAFE_POLICY)
-    for site in (DATA | {"datasets": [HEART]}, {"policy": "safe.toml"}):
-        with pytest.raises(ConfigError, match=r"which the chart in the bundle of 0\.3\.1 does not support"):
-            desired(old, site)
 
 
 @pytest.mark.parametrize(

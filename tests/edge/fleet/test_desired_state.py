@@ -1,8 +1,6 @@
 """Each site's proxy, task image and GPU requirements, and the values that depend on its cluster."""
 
-import io
 import json
-import tarfile
 
 import pytest
 
@@ -19,13 +17,9 @@ DATA = {"data": [{"name": "records", "path": "/srv/data"}]}
 CUDA = {"fl-site-cuda": ("13.0", "580", "7.5"), "fl-site-cuda12": ("12.6", "525", "5.0")}
 
 
-def build(folder, names=("fl-site-cuda", "fl-site-cuda12", "fl-site-torch"), chart_values=b'nodeName: ""', cuda=CUDA):
+def build(folder, names=("fl-site-cuda", "fl-site-cuda12", "fl-site-torch"), cuda=CUDA):
     source, images = folder / "source", made.bundle_images()
     source.mkdir()
-    with tarfile.open(source / "chart.tgz", "w:gz") as archive:
-        member = tarfile.TarInfo("fl-site/values.yaml")
-        member.size = len(chart_values)
-        archive.addfile(member, io.BytesIO(chart_values))
     for name in names:
         keys = (f"dev.fedfleet.{key}" for key in ("cuda", "min-driver", "min-compute-capability"))
         config = json.dumps({"config": {"Labels": dict(zip(keys, cuda.get(name, ()), strict=False))}}).encode()
@@ -78,10 +72,6 @@ def test_a_site_gets_one_task_image_and_its_requirements(folder, gpu, name, driv
     assert (state.site.gpu.required_driver, state.site.gpu.min_compute_capability) == (driver, capability)
 
 
-def test_the_unlabelled_cuda_image_of_earlier_releases_needs_driver_580(tmp_path):
-    assert desired(build(tmp_path, ["fl-site-cuda"], cuda={}), {"gpu": {"count": 1}}).site.gpu.required_driver == "580"
-
-
 def test_a_cuda_version_that_the_bundle_lacks_is_refused(folder):
     with pytest.raises(ConfigError, match=r"CUDA versions are: 13\.0, 12\.6"):
         desired(folder, {"gpu": {"count": 1, "cuda": 11}})
@@ -103,7 +93,7 @@ def test_idle_s_dedicates_a_gpu_and_does_not_affect_a_site_without_one(folder, g
     ("names", "site", "on_host", "words"),
     [
         ([], {}, [], "no image for its task pods"),
-        ([], {}, ["localhost/fl-site-torch:0.3.1"], ""),
+        ([], {}, ["localhost/fl-site-torch:0.7.1"], ""),
         ([], {"values": {"runner": {"mode": "warm"}}}, [], ""),
         (["fl-site-torch"], {}, [], ""),
         (["fl-site-torch"], {"gpu": {"count": 1}}, [], "supports only CPUs"),
@@ -141,10 +131,6 @@ def test_pods_are_pinned_to_the_host_unless_they_could_not_run_there(folder, sit
     found = placement.node_name(desired(folder, site), answers)
     assert (found[0], bool(found[1])) == (node, bool(warning))
     assert warning in found[1]
-
-
-def test_an_earlier_chart_gets_no_value_that_it_would_reject(tmp_path):
-    assert placement.node_name(desired(build(tmp_path, chart_values=b"site: {}"), DATA), facts())[0] == ""
 
 
 @pytest.mark.parametrize(

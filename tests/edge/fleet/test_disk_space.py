@@ -46,7 +46,7 @@ def disk(free_mib=0, mount="/"):
         ({STORE: disk(mount="/images")}, {"/": 2.9, "/images": 9.2}),
         ({"Blobs()": {f"{LAYER}.part": 10**9}}, {"/": 11.1}),
         (INSTALLED | {"Blobs()": {LAYER: COMPRESSED}, "Images()": {"pause:3": "x"}}, {"/": 9.2}),
-        (INSTALLED | {"Blobs()": {LAYER: COMPRESSED}, "Images()": {"registry.test/fl-site:0.3.0": "x"}}, {"/": 1.0}),
+        (INSTALLED | {"Blobs()": {LAYER: COMPRESSED}, "Images()": {"registry.test/fl-site:0.7.0": "x"}}, {"/": 1.0}),
     ],
     ids=["bare", "fits", "two disks", "partly uploaded", "not imported", "upgrade"],
 )

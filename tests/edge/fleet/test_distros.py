@@ -47,7 +47,7 @@ NATURES = {
     "moved-channel-online": {"provisioner": "next", "internet": True},
     "stopped": {"start_fails": True},
     "k3s": {"programs": {"usr/local/bin/helm": "v3.19.0"}},
-    "k3s-gpu": {"gpus": 2, "old_image": True},
+    "k3s-gpu": {"gpus": 2, "forbids_exec": True},
     "k3s-agent": {"gpus": 1},
     "microk8s-gpu": {"gpus": 2},
     "asking": {"approval": "operator"},
@@ -56,7 +56,7 @@ NATURES = {
     "old-driver": {"gpus": 1, "driver": "470.256.02"},
     "no-kernels": {
         "gpus": 1,
-        "old_image": True,
+        "forbids_exec": True,
         "cuda_error": "RuntimeError: CUDA error: no kernel image is available",
     },
 }
@@ -267,11 +267,11 @@ def test_the_commands_that_collect_logs_are_accepted(fleet):
     assert set(answer.result.values()) == {"NAME", "", "-- No entries --"}
 
 
-def test_with_an_older_site_image_the_task_image_is_tested_once_on_one_gpu(fleet):
+def test_without_the_right_to_exec_the_task_image_is_tested_once_on_one_gpu(fleet):
     assert fleet.tests["k3s-gpu"].result["outcome"] == "unavailable"
     (pod,) = fleet.hosts["k3s-gpu"].state["gpu_tests"]
     (container,) = pod["spec"]["containers"]
-    assert (container["image"], pod["spec"]["runtimeClassName"]) == ("registry.test/tasks:0.3.1", "nvidia")
+    assert (container["image"], pod["spec"]["runtimeClassName"]) == ("registry.test/tasks:0.7.1", "nvidia")
     assert container["resources"]["limits"]["nvidia.com/gpu"] == "1"
 
 

@@ -2,6 +2,7 @@
 
 import datetime
 import json
+import tarfile
 import types
 
 import pytest
@@ -32,10 +33,10 @@ class Centre:
         self.smokes, self.tokens, self.asked = [], [], 0
 
     def version(self):
-        return "0.3.1"
+        return "0.7.1"
 
     def sites(self):
-        return {name: CentreSiteStatus(True, "0.3.1") for name in SITES} | (self.seen or {})
+        return {name: CentreSiteStatus(True, "0.7.1") for name in SITES} | (self.seen or {})
 
     def open_rounds(self):
         self.asked += 1
@@ -162,8 +163,9 @@ def test_a_site_whose_pods_are_offered_no_gpu_is_found_before_a_round_waits_for_
 @pytest.mark.parametrize(
     ("seen", "words"),
     [
-        (CentreSiteStatus(False, "0.3.1"), "the link is down"),
-        (CentreSiteStatus(True, "0.3.0"), "the site reports 0.3.0, not 0.3.1"),
+        (CentreSiteStatus(False, "0.7.1"), "the link is down"),
+        (CentreSiteStatus(True, "0.7.0"), "the site reports 0.7.0, not 0.7.1"),
+        (CentreSiteStatus(True, "0.7.1", needs_upgrade=True), "still needs an upgrade"),
         (CentreSiteStatus(True, ""), "reports no version"),
     ],
 )
@@ -253,6 +255,55 @@ def test_a_round_that_never_closes_pauses_the_rollout(fleet):
     state = roll(session, hosts, Centre(rounds=[{"run": 4}]))
     assert (state.status, order(hosts, "release")) == ("paused", [])
     assert "round 4 of run is still open" in state.reason
+
+
+class UpgradedCentre(Centre):
+    """A centre for which a site needs an upgrade as long as it runs the old release."""
+
+    def __init__(self, hosts, before, **options):
+        super().__init__(**options)
+        self.hosts, self.before = hosts, before
+
+    def sites(self):
+        return super().sites() | {name: self.before for name in SITES if self.hosts.running[name] == "old"}
+
+
+OUTDATED = CentreSiteStatus(True, "0.7.1", needs_upgrade=True)
+REFUSED = CentreSiteStatus(False, "0.4.0", needs_upgrade=True)
+
+
+@pytest.mark.parametrize("before", [OUTDATED, REFUSED], ids=["outdated", "refused"])
+def test_sites_that_need_an_upgrade_get_it_while_a_run_waits_for_them(fleet, tmp_path, before):
+    (tmp_path / "smoke.toml").touch()
+    session = fleet(round_wait_s=0, smoke="smoke.toml")
+    hosts = FakeHosts(session, {name: {"runs": "old"} for name in SITES})
+    centre = UpgradedCentre(hosts, before, rounds=[{"run": 4}])
+    assert roll(session, hosts, centre).counts() == {"done": 8}
+    assert centre.smokes == [["s0", "s1"]]
+
+
+def test_a_wave_with_a_working_site_still_waits_for_its_round(fleet):
+    session = fleet(round_wait_s=0)
+    state = roll(session, FakeHosts(session), Centre(seen={"s0": OUTDATED}, rounds=[{"run": 4}]))
+    assert state.status == "paused"
+
+
+def test_a_wave_that_is_outdated_again_counts_as_rolled_back(fleet):
+    session = fleet()
+    hosts = FakeHosts(session, {name: {"runs": "old"} for name in SITES} | {"s1": {"runs": "old", "sick": "Error"}})
+    state = roll(session, hosts, UpgradedCentre(hosts, OUTDATED))
+    assert (state.status, state.counts()) == ("rolled back", {"rolled back": 2, "waiting": 6})
+
+
+def test_an_outdated_bundle_is_rolled_out_without_a_smoke_run(fleet, tmp_path):
+    (tmp_path / "smoke.toml").touch()
+    with tarfile.open(tmp_path / "source/chart.tgz", "w:gz") as chart:
+        (tmp_path / "Chart.yaml").write_text("name: fl-site\n")
+        chart.add(tmp_path / "Chart.yaml", "fl-site/Chart.yaml")
+    bundle.build(tmp_path / "source/bundle.yaml", tmp_path / "bundle")
+    session, centre = fleet(smoke="smoke.toml"), Centre(seen=dict.fromkeys(SITES, OUTDATED), smoke="no site")
+    assert roll(session, FakeHosts(session), centre).counts() == {"done": 8}
+    assert centre.smokes == []
 
 
 def test_force_waits_for_no_round(fleet):
@@ -435,7 +486,7 @@ class Renewing(Centre):
 
 def test_a_site_whose_certificate_has_expired_gets_a_token_and_rejoins(fleet):
     session = fleet()
-    hosts, centre = FakeHosts(session), Renewing(seen={"s3": CentreSiteStatus(False, "0.3.1", has_expired=True)})
+    hosts, centre = FakeHosts(session), Renewing(seen={"s3": CentreSiteStatus(False, "0.7.1", has_expired=True)})
     assert roll(session, hosts, centre).counts() == {"done": 8}
     assert (centre.tokens, hosts.rejoined, order(hosts, "enrolled")) == (["s3"], ["s3"], ["s3"])
 
@@ -444,7 +495,7 @@ def test_a_site_whose_certificate_has_expired_gets_a_token_and_rejoins(fleet):
 def test_a_revoked_site_gets_no_token_and_does_not_stop_the_others(fleet, is_enrolled):
     session = fleet()
     hosts = FakeHosts(session, {"s0": {"enrolled": is_enrolled}})
-    centre = Renewing(seen={"s0": CentreSiteStatus(False, "0.3.1", is_revoked=True)})
+    centre = Renewing(seen={"s0": CentreSiteStatus(False, "0.7.1", is_revoked=True)})
     state = roll(session, hosts, centre)
     assert (state.counts(), centre.tokens) == ({"failed": 1, "done": 7}, [])
     assert "s0" not in order(hosts, "release")
@@ -453,7 +504,7 @@ def test_a_revoked_site_gets_no_token_and_does_not_stop_the_others(fleet, is_enr
 
 def test_a_revoked_site_is_readmitted_on_explicit_request(fleet):
     session = fleet()
-    hosts, centre = FakeHosts(session), Renewing(seen={"s0": CentreSiteStatus(False, "0.3.1", is_revoked=True)})
+    hosts, centre = FakeHosts(session), Renewing(seen={"s0": CentreSiteStatus(False, "0.7.1", is_revoked=True)})
     state = begin(session.fleet, session.wanted, force=False)
     state.sites["s0"].must_rejoin = True
     assert roll(session, hosts, centre, state).counts() == {"done": 8}

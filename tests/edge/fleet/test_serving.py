@@ -22,8 +22,8 @@ IMAGE = {"reference": "r.test/fl-serving:1", "archive": "serving.tar", "value": 
 KEDA = {"values": {"serving": {"keda": {"enabled": True}}}}
 
 
-def with_serving_image(folder, chart_values=b"{datasets: null, serving: {}}"):
-    source = build(folder, names=(), chart_values=chart_values) / "source"
+def with_serving_image(folder):
+    source = build(folder, names=()) / "source"
     made.image_archive(source / "serving.tar", layers=[b"onnxruntime"])
     bundle.build(made.bundle_source(source, images=[*made.bundle_images(), IMAGE]), folder / "bundle")
     return folder
@@ -65,15 +65,11 @@ def test_the_chart_accepts_the_values_and_mounts_the_token_that_the_fleet_create
     assert (secret["secretName"], secret["items"][0]["key"]) == token_secret(values)
 
 
-def test_a_bundle_without_the_image_or_with_an_earlier_chart_is_refused_only_for_a_serving_site(tmp_path):
-    for name in ("old", "no-image"):
-        (tmp_path / name).mkdir()
-    old = with_serving_image(tmp_path / "old", chart_values=b"datasets: null")
-    no_image = build(tmp_path / "no-image", chart_values=b"{datasets: null, serving: {}}")
-    for folder, words in ((old, "the chart in the bundle does not support"), (no_image, "no image for its model")):
-        assert "serving" not in desired(folder, {}).parsed_values
-        with pytest.raises(ConfigError, match=words):
-            desired(folder, SERVING)
+def test_a_bundle_without_the_image_is_refused_only_for_a_serving_site(tmp_path):
+    no_image = build(tmp_path)
+    assert "serving" not in desired(no_image, {}).parsed_values
+    with pytest.raises(ConfigError, match="no image for its model"):
+        desired(no_image, SERVING)
     assert desired(no_image, SERVING | {"values": {"serving": {"image": {"repository": "r.test/own"}}}})
 
 

@@ -15,6 +15,7 @@ import yaml
 from edge.fleet import bundle
 from edge.fleet.commands.session import open_fleet
 from edge.fleet.tools import BLOBS
+from fl.protocol.handshake import REVISION
 from fl.system.files import Lock
 from tests.support import proxies
 from tests.support.fleet import hosts, made
@@ -45,7 +46,7 @@ class Fleet:
         (folder / "known_hosts").write_text("".join(host.known_hosts_line for host in self.hosts))
         self.centre = folder / "centre"
         self.write_centre()
-        self.build("0.3.1")
+        self.build("0.7.1")
         self.write()
 
     def build(self, version, **more):
@@ -58,7 +59,7 @@ class Fleet:
         path = made.bundle_source(source, version=version, **more)
         bundle.build(path, self.folder / "bundle", key=more.pop("key", None))
 
-    def write(self, *, version="0.3.1", release=None, sites=None, **rollout):
+    def write(self, *, version="0.7.1", release=None, sites=None, **rollout):
         """The fleet file."""
         ssh = {"user": "fleet", "key_file": str(self.net.key), "known_hosts": "known_hosts", "connect_timeout_s": 5}
         keys = {
@@ -73,13 +74,13 @@ class Fleet:
         )
         (self.folder / "fleet.yaml").write_text(yaml.safe_dump(values))
 
-    def write_centre(self, version="0.3.1"):
+    def write_centre(self, version="0.7.1"):
         """An ``fl`` that sees every host, with this version, and makes tokens."""
         now = "2099-01-01T00:00:00Z"
         seen = [{"site": h.name, "state": "active", "seen": now, "release": version} for h in self.hosts]
         script = f"""#!/bin/sh
 case "$*" in
-"--version --json") echo '{{"fedfleet": "0.3.1"}}';;
+"--version --json") echo '{{"fedfleet": "{version}", "revision": {REVISION}}}';;
 "server site list "*) echo '{json.dumps(seen)}';;
 "server site rejoin "*|"server site invite "*) echo '{{"token": "fl1.token-for-'$4'"}}';;
 "run list "*) echo '[]';;
@@ -192,9 +193,9 @@ def test_a_bad_release_stops_at_the_canary_and_is_rolled_back(fleet):
         sites={canary.name: {"labels": {"ring": "canary"}}}, waves=[{"name": "canary", "select": {"ring": "canary"}}]
     )
     assert it.fl("apply", "fleet.yaml").returncode == 0
-    it.build("0.3.2")
-    it.write_centre("0.3.2")
-    it.write(version="0.3.2", sites={canary.name: {"labels": {"ring": "canary"}}}, gate_s=3,
+    it.build("0.7.2")
+    it.write_centre("0.7.2")
+    it.write(version="0.7.2", sites={canary.name: {"labels": {"ring": "canary"}}}, gate_s=3,
              waves=[{"name": "canary", "select": {"ring": "canary"}}])  # fmt: skip
     session = open_fleet(it.folder / "fleet.yaml", home=it.folder / "home")
     canary.nature(sick=session.wanted[canary.name].digest)
@@ -225,9 +226,9 @@ def test_a_killed_operator_resumes_and_a_half_done_release_is_recovered(fleet):
     it = fleet(1)
     host = it.hosts[0]
     assert it.fl("apply", "fleet.yaml").returncode == 0
-    it.build("0.3.2")
-    it.write_centre("0.3.2")
-    it.write(version="0.3.2")
+    it.build("0.7.2")
+    it.write_centre("0.7.2")
+    it.write(version="0.7.2")
     host.nature(helm_s=300)
     process = it.start("apply", "fleet.yaml")
     it.wait(lambda: host.state["revisions"]["fl-site"][-1]["status"] == "pending-upgrade")
@@ -306,7 +307,7 @@ def test_an_interrupted_transfer_resumes_and_nothing_is_sent_twice(fleet):
     it = fleet(1)
     host = it.hosts[0]
     big = os.urandom(2 << 20)
-    it.build("0.3.1", layers=(big,))
+    it.build("0.7.1", layers=(big,))
     digest = __import__("hashlib").sha256(big).hexdigest()
     blobs = host.file(BLOBS)
     blobs.mkdir(parents=True)
@@ -337,10 +338,10 @@ def test_a_host_checks_the_bundles_signature_itself(fleet):
     # A signature by another key is accepted locally, but rejected by the host.
     other = it.folder / "other"
     hosts.run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", other)
-    it.build("0.3.2")
+    it.build("0.7.2")
     bundle.build(it.folder / "source/bundle.yaml", it.folder / "bundle", key=other)
     (it.folder / "signers").write_text(f"fleet {other.with_suffix('.pub').read_text()}")
-    it.write(version="0.3.2", release={"signers": "signers"})
+    it.write(version="0.7.2", release={"signers": "signers"})
     refused = it.fl("apply", "fleet.yaml")
     assert refused.returncode == 1
     assert "verify the bundle" in refused.stderr

@@ -30,7 +30,7 @@ def test_a_plan_queries_the_host_once_and_changes_nothing(tmp_path):
     session = made.fake_fleet(tmp_path, {"a": {}})
     with session.connect(executes=False) as connections:
         (answer,) = connections.each(["a"], "plan", parallel=1)
-    plan = planned(session.wanted["a"], answer.result, "0.3.1")
+    plan = planned(session.wanted["a"], answer.result, "0.7.1")
     assert set(plan.changes) == {"host", "cluster", "image", "helm", "identity"}
     assert "upload the bundle's files" in plan.changes["host"]
     assert any("upgrade --install" in command for command in plan.commands)
@@ -79,7 +79,7 @@ def test_sites_with_failures_are_upgraded_rolled_back_and_resumed(tmp_path):
     assert roll(session, state=state).counts() == {"done": 25}
 
     # A release whose pods do not become ready at one canary: nobody else is touched.
-    newer = {"release": {"version": "0.3.2", "bundle": "bundle"}, "rollout": rollout | {"gate_s": 1}}
+    newer = {"release": {"version": "0.7.2", "bundle": "bundle"}, "rollout": rollout | {"gate_s": 1}}
     session = made.fake_fleet(tmp_path, sites, **newer)
     made.FakeSession.natures = {"s003": {"sick": session.wanted["s003"].digest}}
     state = roll(session)

@@ -52,7 +52,8 @@ def fact_class(name):
 
 def operation(name):
     module, _, attribute = name.partition(".")
-    return getattr(importlib.import_module(f"edge.fleet.operations.{module}"), attribute)
+    package = "edge.fleet" if module == "upgrade" else "edge.fleet.operations"
+    return getattr(importlib.import_module(f"{package}.{module}"), attribute)
 
 
 def plain(value):

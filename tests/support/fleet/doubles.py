@@ -15,8 +15,8 @@ discard errors. If the directory ``DOUBLES_PARSERS`` has the real ctr, kubectl o
 
 A host is configured in ``nature.json``: ``internet``, ``gpus``, ``driver``, ``knows_nvidia`` (a containerd that
 is not the fleet's), ``approval``, ``sick``, ``helm_s``, ``helm_fails``, ``capability``, ``cuda_error``,
-``storage_class`` (the default one of an existing cluster), ``checks`` (the conformance test's results), ``old_image``
-(one without that test), ``start_fails``, ``first_boot``, ``provisioner`` (the tag in MicroK8s' add-on).
+``storage_class`` (the default one of an existing cluster), ``checks`` (the conformance test's results),
+``forbids_exec`` (so that it cannot run), ``start_fails``, ``first_boot``, ``provisioner`` (MicroK8s' add-on's tag).
 All calls are recorded in ``log``.
 ``DOUBLES_ROOT`` is the host's root, if that is a folder.
 """
@@ -533,9 +533,8 @@ def conformance(state, target, flags):
     if (target, flags.get("-c"), program) != ("deployment.apps/fl-site", "site", "fl"):
         raise UsageError("unknown pod, container or program")
     parse("fl", words)
-    if nature("old_image"):
-        print(json.dumps({"class": "InputError", "error": "no such command 'conformance'", "hint": None}, indent=2))
-        return fail("command terminated with exit code 2", 2)
+    if nature("forbids_exec"):
+        return fail('Error from server (Forbidden): pods "fl-site-0" is forbidden: cannot create resource "pods/exec"')
     state["conformance"] = words
     checks = nature("checks", [{"name": "task", "status": "ok", "detail": "", "fix": "", "values": {}}])
     has_passed = all(check["status"] != "failed" for check in checks)
@@ -722,7 +721,7 @@ def upgrade(state, name, flags):
 def revise(state, name, status, description):
     revisions = state["revisions"][name]
     entry = {"revision": len(revisions) + 1, "status": status, "description": description}
-    revisions.append({**entry, "updated": "", "chart": "fl-site-1.0.0", "app_version": "0.3.1"})
+    revisions.append({**entry, "updated": "", "chart": "fl-site-1.0.0", "app_version": "0.7.1"})
     save(state)
 
 

@@ -10,7 +10,7 @@ from edge.fleet.rollout.state import begin
 class FakeCentre:
     """See ``edge.fleet.centre.Centre``. ``rounds`` are returned in order, and the last one repeats."""
 
-    def __init__(self, session, *, rounds=({},), smoke="", version="0.3.1"):
+    def __init__(self, session, *, rounds=({},), smoke="", version="0.7.1"):
         self.session, self.rounds, self.smoke_result, self._version = session, list(rounds), smoke, version
         self.tokens, self.smokes, self.asked_rounds = [], [], 0
         self.offline = set()

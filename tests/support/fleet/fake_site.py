@@ -173,7 +173,7 @@ class FakeSite:
         for entry in self.state["revisions"]:
             entry["status"] = "superseded" if entry["status"] == "deployed" else entry["status"]
         number = len(self.state["revisions"]) + 1
-        entry = {"revision": number, "status": "deployed", "app_version": "0.3.1", "description": description}
+        entry = {"revision": number, "status": "deployed", "app_version": "0.7.1", "description": description}
         self.state["revisions"].append(entry)
 
     def put(self, name, size):

@@ -49,12 +49,12 @@ def image_archive(path, *, layers, reference="fl-site", config=b"{}"):
     return top["digest"]
 
 
-def bundle_images(version="0.3.1"):
+def bundle_images(version="0.7.1"):
     """The site's own image, as a bundle's file names it."""
     return [{"reference": f"registry.test/fl-site:{version}", "archive": "fl-site.tar", "value": "image"}]
 
 
-def bundle_source(folder, *, version="0.3.1", layers=(b"base layer", b"top layer"), **more):
+def bundle_source(folder, *, version="0.7.1", layers=(b"base layer", b"top layer"), **more):
     """The file from which a bundle is built, with what it names."""
     folder.mkdir(parents=True, exist_ok=True)
     for name in ("chart.tgz", "helm", "k3s", "install.sh"):
@@ -80,7 +80,7 @@ def fleet_values(some, /, **changes):
     values = {
         "fleet": {"name": "test"},
         "gateway": {"addresses": ["fl.test:443"]},
-        "release": {"version": "0.3.1", "bundle": "bundle"},
+        "release": {"version": "0.7.1", "bundle": "bundle"},
         "defaults": {"values": {"tasks": {"image": {"repository": "registry.test/tasks"}}}},
         "rollout": {"soak_s": 0, "gate_s": 2, "waves": [{"name": "canary", "select": {"ring": "canary"}}]},
     }
@@ -106,7 +106,7 @@ class FakeSession(Session):
 
 def fake_fleet(folder, sites, *, natures=None, **changes):
     """Create a fleet of fake sites with its bundle. A second call with another version upgrades it."""
-    version = changes.get("release", {}).get("version", "0.3.1")
+    version = changes.get("release", {}).get("version", "0.7.1")
     bundle.build(bundle_source(folder / "source", version=version), folder / "bundle")
     return fake_session(folder, sites, natures=natures, **changes)
 
