@@ -23,7 +23,7 @@ from server.store.tables import Event, Failure, Request, Site, Token
 from server.store.tables.sites import GatewayHeartbeat
 from server.views.site import condition, fleet, site_status
 from server.web._text import sentence
-from tests.support import control_planes, members
+from tests.support import backfills, control_planes, members
 
 GIB = 2**30
 UPLOAD = "0 KiB of replies to reach the centre"
@@ -352,6 +352,17 @@ def test_a_site_that_does_not_return_after_a_restart_is_offline_and_stays_so_ove
     assert it.after(7200, is_gateway_up=False) == "bad"
     it.restart()
     assert it.after(0, is_connected=False) == "bad"
+
+
+@pytest.mark.parametrize("down_s", [600, 7200])
+def test_after_an_upgrade_only_the_sites_that_were_recently_online_are_unknown(it, down_s):
+    with it.store.write() as session:
+        session.add(control_planes.a_site("riga", seen_s=it.now_s - 900))
+    backfills.migrate_rows(it.store)
+    with it.store.write() as session:
+        presence.record_heartbeat(session, it.now_s + down_s, is_first=True)
+    with it.store.read() as session:
+        assert [row.label for row in fleet.site_rows(session, it.now_s + down_s)] == ["unknown", "offline"]
 
 
 def test_an_undelivered_reply_is_a_warning_until_a_later_one_succeeds(it):
