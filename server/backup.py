@@ -219,7 +219,7 @@ def read(file: Path) -> Mapping[str, Any]:
             ) from err
     if int(str(facts["format"])) > FORMAT or str(facts["step"]) > REVISION:
         raise ConfigError(f"{file} was written by fedfleet {facts['fedfleet']}", hint="install that version or later")
-    return facts
+    return backups.completed(facts)
 
 
 @contextlib.contextmanager

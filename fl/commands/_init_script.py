@@ -35,7 +35,7 @@ _NEXT_STEPS = (
 
 
 def copy_module(directory: Path) -> Path:
-    """Write the module that a script imports, in place of any earlier release's copy."""
+    """Write the module that a script imports, replacing any existing copy."""
     source = resources.HERE / "tasks/_script/supplied" / MODULE_FILE
     write_atomic(directory / MODULE_FILE, source.read_bytes(), mode=0o644)
     return directory / MODULE_FILE

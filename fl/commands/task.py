@@ -41,7 +41,7 @@ MAX_CHECKED_SITES = 100
 """How many sites of a scenario ``fl data inspect`` reads."""
 
 SIMULATION_TABLES = _tables.SIMULATION_TABLES
-"""The tables that a scenario adds to a run file. ``check`` reads natural sites from them; the rest is ignored."""
+"""The tables that a scenario adds to a run file. ``fl data inspect`` reads only the natural sites from them."""
 _Data = Annotated[Path | None, typer.Option(help="A site's data directory, or its only file.")]
 
 

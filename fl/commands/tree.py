@@ -70,9 +70,6 @@ SOURCES: Mapping[str, str] = {
 INTERNAL = ("server gateway", "server prepare", "site check-cluster", "site enrol")
 """Commands that only the supervisor and the Helm charts call. The help does not list them."""
 
-CHART_OPTIONS: Mapping[str, Mapping[str, str]] = {"server api": {"beside": "control-plane"}}
-"""By command, the names under which installed charts pass an option. A pod's image can change without its chart."""
-
 _CONTEXT: Mapping[str, Any] = {
     "help_option_names": ["-h", "--help"],
     "token_normalize_func": british,
@@ -137,7 +134,7 @@ def _assemble(paths: tuple[str, ...], load: Callable[[str], Any]) -> click.Group
         if isinstance(source, typer.Typer):
             _add_group(groups, path, source)
         else:
-            _add_command(groups, path, source)
+            _parent(groups, path).command(path.split()[-1], hidden=path in INTERNAL)(source)
     _use_help_layout(app)
     root = typer.main.get_command(app)
     assert isinstance(root, click.Group)
@@ -156,12 +153,6 @@ def _add_group(groups: dict[str, typer.Typer], path: str, source: typer.Typer) -
     group.registered_groups = [*source.registered_groups]
     _parent(groups, path).add_typer(group, name=path.split()[-1])
     groups[path] = group
-
-
-def _add_command(groups: dict[str, typer.Typer], path: str, function: Callable[..., Any]) -> None:
-    names = CHART_OPTIONS.get(path, {})
-    settings = {"token_normalize_func": lambda name: names.get(name) or british(name)}
-    _parent(groups, path).command(path.split()[-1], hidden=path in INTERNAL, context_settings=settings)(function)
 
 
 def _parent(groups: dict[str, typer.Typer], path: str) -> typer.Typer:

@@ -66,8 +66,6 @@ class Cause(enum.StrEnum):
     REVOKED = enum.auto()
 
     # The API of an older centre
-    UNKNOWN_ROUTE = enum.auto()
-    UNKNOWN_PRECONDITION = enum.auto()
 
     # Warnings, and the notes of a result
     CLIPPED = enum.auto()
@@ -109,8 +107,6 @@ _WORDING = {
     Cause.NO_ARTIFACT: r"the centre has no release with the file|^no artifact ",
     Cause.MAINTENANCE_WINDOW: r"^outside its window",
     Cause.REVOKED: r"^the site is revoked",
-    Cause.UNKNOWN_ROUTE: r"^not found$",
-    Cause.UNKNOWN_PRECONDITION: r"^body\.expected: extra",
     Cause.CLIPPED: r"clipped updates:",
     Cause.UNDECIDED_VALUE: r"^task\.value_map does not say what ",
     Cause.NO_ACCURACY: r"^the model's outputs have no accuracy",

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import re
 
+from fl.errors import ConfigError
+
 REVISION = 2
 """Raise this with each change to a request, to a reply, or to what a site computes for a request."""
 UNSTATED_REVISION = 1
@@ -80,3 +82,43 @@ def task_pod_refusal(*, pod: int, runner: int) -> str:
             "its owner must upgrade the site (image in the Helm chart), or take tasks.image back"
         )
     return ""
+
+
+API_HEADER = "Fedfleet-Revision"
+"""The HTTP header in which a client and its centre state their revisions."""
+
+
+def check_client(stated: str | None, user_agent: str) -> None:
+    """Refuse a client of the REST API that has another revision.
+
+    Plain HTTP callers state none, and are served. So are ``fl`` and ``fl.connect`` up to 0.5.0, whose requests are
+    those of any program that uses httpx. Only the audit reporter of their ``fl fleet`` names itself.
+
+    Raises:
+        ConfigError: With the upgrade step in its message, because that reporter prints no hint.
+    """
+    if stated is None and not user_agent.startswith("fl/"):
+        return
+    if stated is not None and not (stated.isdecimal() and len(stated) < 10):
+        raise ConfigError(f"the header {API_HEADER} is {stated[:20]!r}, must be a number", hint="leave it out")
+    revision = UNSTATED_REVISION if stated is None else int(stated)
+    if revision < REVISION:
+        raise ConfigError(
+            f"this client is outdated (revision {revision}, but the centre has {REVISION}); "
+            "upgrade fedfleet on this computer to the centre's release",
+            code="outdated_client",
+        )
+    if revision > REVISION:
+        raise ConfigError(
+            f"the centre is outdated (revision {REVISION}, but this client has {revision}); upgrade the centre first",
+            code="outdated_centre",
+        )
+
+
+def outdated_centre(url: str, revision: int) -> ConfigError:
+    """Return the error with which a client refuses a centre of a lower revision."""
+    return ConfigError(
+        f"the centre at {url} is outdated (revision {revision}, but this client has {REVISION})",
+        hint="upgrade the centre first, and restart it; until then, use the fl of the centre's release",
+        code="outdated_centre",
+    )

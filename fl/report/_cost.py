@@ -48,15 +48,13 @@ class Usage:
         return cost, f"{note}; omits {_listed(unknown)}" if unknown else note
 
 
-def describe(cost: float | None, currency: str, note: str, *, has_time: bool) -> str:
+def describe(cost: float | None, currency: str, note: str) -> str:
     """Format a cost with its note; empty without prices.
 
     Example:
-        >>> describe(None, "EUR", "no figures for GPU time", has_time=False)
+        >>> describe(None, "EUR", "no figures for GPU time")
         'unknown: no figures for GPU time'
     """
-    if cost is not None and not note and not has_time:  # an earlier centre counts unknown amounts as zero
-        return f"{cost:.2f} {currency}, for traffic only" if cost else "unknown: the sites have reported no usage"
     if cost is None:
         return f"unknown: {note}" if note else ""
     return f"{cost:.2f} {currency}, {note}" if note else f"{cost:.2f} {currency}"

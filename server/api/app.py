@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import functools
-import json
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from fastapi import FastAPI, Request
 from fastapi.responses import PlainTextResponse
 
 from fl import __version__
 from fl.report.prices import NO_PRICES, Prices
-from server.api import errors, flower_control, metrics, oidc, run_output
+from server.api import errors, flower_control, metrics, oidc, revision, run_output
 from server.api.context import Context, context_of
 from server.api.limits import Limit
 from server.api.routes import (
@@ -54,13 +53,6 @@ Errors are `application/problem+json` with
 """
 
 
-class _Application(FastAPI):
-    def openapi(self) -> dict[str, Any]:
-        """Keep the released schema names. Pydantic prefixes the module if two classes have the same name."""
-        text = json.dumps(super().openapi())
-        return dict(json.loads(text.replace("server__views__site__", "server__views__")))
-
-
 def create_app(
     *,
     home: Home,
@@ -96,7 +88,7 @@ def create_app(
         ConfigError: If a secret's file cannot be used.
     """
     access = access or AccessConfig()
-    app = _Application(
+    app = FastAPI(
         title="fedfleet",
         version=__version__,
         description=DESCRIPTION,
@@ -154,7 +146,9 @@ def create_app(
         oidc.install(app, oidc_config)
     app.add_api_route("/healthz", _health, include_in_schema=False)
     app.add_api_route("/livez", _liveness, include_in_schema=False)
+    app.add_middleware(revision.CheckRevision)
     app.add_middleware(Security, is_secure=is_secure)
+    app.add_middleware(revision.StateRevision)
     return app
 
 

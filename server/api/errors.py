@@ -19,6 +19,7 @@ from fl.errors import (
     StorageError,
     UnreachableError,
 )
+from fl.protocol import handshake
 from server.actions.authorisation import MissingPermissionError
 from server.store._outages import is_outage
 from server.views.page import NotFoundError
@@ -137,7 +138,8 @@ def install(app: FastAPI) -> None:
         log.error("unhandled exception in %s %s", request.method, request.url.path, exc_info=error)
         message = "internal error (a bug in fedfleet); the control plane's log has the traceback"
         bug = FLError(message, code="bug")
-        return _page(request, bug, 500) or _problem_response(request, 500, bug, {}, kind="Bug")
+        headers = {handshake.API_HEADER: str(handshake.REVISION)}  # this response passes no middleware
+        return _page(request, bug, 500) or _problem_response(request, 500, bug, headers, kind="Bug")
 
 
 def _problem_response(

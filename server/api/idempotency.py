@@ -1,7 +1,6 @@
 """The ``Idempotency-Key`` header of the routes that submit a run.
 
-The body field ``idempotency_key`` is equivalent. ``server.client`` uses the field, because a centre of an earlier
-release refuses an unknown field, whereas it would ignore the header and start a second run.
+The body field ``idempotency_key`` is equivalent.
 """
 
 from __future__ import annotations

@@ -2,11 +2,20 @@
 
 from typing import TYPE_CHECKING
 
-from server.client.client import Client, Log, Me, RunState, T, Verified, server_url
+from server import views
+from server.client._admin import Verified
+from server.client._connection import Me
+from server.client._runs import Log, RunState
+from server.client.client import Client, server_url
+
+__all__ = ["Client", "Log", "Me", "NewToken", "RunState", "Verified", "server_url"]
 
 if TYPE_CHECKING:
     from server.views.model.models import NewToken
 else:
-    from server.client.client import __getattr__ as __getattr__
 
-__all__ = ["Client", "Log", "Me", "NewToken", "RunState", "T", "Verified", "server_url"]
+    def __getattr__(name: str) -> object:
+        """Import ``NewToken`` on first use; see ``server.views``."""
+        if name != "NewToken":
+            raise AttributeError(name)
+        return views.models.NewToken

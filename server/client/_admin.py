@@ -87,8 +87,7 @@ class AdminMethods(Connection):
     def retention(self, **wanted: Unpack[RetentionQuery]) -> views.retention.RetentionPreview:
         """Return what the retention policy would delete now. Arguments such as ``keep_last`` override its keys."""
         given = {key: value for key, value in wanted.items() if value is not None}
-        with self._needs_route("have a retention policy"):
-            return self._get(views.retention.RetentionPreview, "/retention", **given)
+        return self._get(views.retention.RetentionPreview, "/retention", **given)
 
     def delete_run(self, name: str, *, dry_run: bool = False) -> views.retention.Deletion:
         """Delete a finished run, or only check that it can be deleted. Its registered models remain."""
@@ -100,6 +99,5 @@ class AdminMethods(Connection):
 
     def _delete(self, path: str, *, dry_run: bool) -> views.retention.Deletion:
         if dry_run:
-            with self._needs_route("delete runs and models"):
-                return self._get(views.retention.Deletion, f"{path}/deletion")
+            return self._get(views.retention.Deletion, f"{path}/deletion")
         return self._request(views.retention.Deletion, "DELETE", path)

@@ -16,10 +16,10 @@ import httpx
 from pydantic import TypeAdapter
 
 from fl.errors import ConfigError, FLError, InputError, RefusedError, UnreachableError
-from fl.protocol._causes import Cause, has_cause
+from fl.protocol.api_handshake import Handshake
 from fl.system import _proxies
 from server import views
-from server.client.errors import CentreTooOldError, error_from_response, translated_errors
+from server.client.errors import error_from_response, translated_errors
 
 T = TypeVar("T")
 
@@ -72,6 +72,7 @@ class Connection:
             timeout=TIMEOUT_S,
             transport=transport,
             headers={"Authorization": f"Bearer {token}"},
+            auth=Handshake(self.url),
             event_hooks={"request": [lambda request: request.extensions.update(sni_hostname=name)] if name else []},
             trust_env=False,
         )
@@ -96,10 +97,9 @@ class Connection:
     def _get(self, kind: type[T], path: str, **params: Any) -> T:
         return self._request(kind, "GET", path, params=params)
 
-    def _request(self, kind: type[T], method: str, path: str, purpose: str = "", **options: Any) -> T:
-        """Send a request with httpx options, and parse the response. ``purpose`` is for the too-old-centre error."""
-        route_errors = self._needs_route(purpose) if purpose else contextlib.nullcontext()
-        with route_errors, self._errors():
+    def _request(self, kind: type[T], method: str, path: str, **options: Any) -> T:
+        """Send a request with httpx options, and parse the response."""
+        with self._errors():
             response = self._check(self._http.request(method, path, **options))
             return cast(T, _adapter(cast(Hashable, kind)).validate_json(response.content or b"null"))
 
@@ -119,18 +119,7 @@ class Connection:
         return found
 
     def _change(self, method: str, path: str, body: Mapping[str, Any] | None = None) -> dict[str, Any]:
-        with self._errors():
-            response = self._check(self._http.request(method, path, json=body))
-            return dict(response.json()) if response.content and response.content != b"null" else {}
-
-    @contextlib.contextmanager
-    def _needs_route(self, purpose: str = "release models") -> Iterator[None]:
-        try:
-            yield
-        except InputError as err:
-            if not has_cause(err.message, Cause.UNKNOWN_ROUTE):
-                raise
-            raise CentreTooOldError(f"the centre at {self.url} is too old to {purpose}", hint="upgrade it") from err
+        return self._request(dict[str, Any] | None, method, path, json=body) or {}  # type: ignore[arg-type]
 
     def _check(self, response: httpx.Response) -> httpx.Response:
         """Return a successful response; otherwise raise the server's error."""
@@ -177,27 +166,6 @@ class Connection:
                 return False
             self.url, self._http, current._http = current.url, current._http, self._http
         return True
-
-
-class OptionalConnection(Connection):
-    """The base of the mixins that were abstract in 0.2.0: a subclass without a URL sends the requests itself.
-
-    ``ForecastMethods`` may therefore use only ``_get``, ``_change`` and ``_needs_route``, and ``PipelineMethods`` only
-    ``_request``.
-    """
-
-    def __init__(
-        self,
-        url: str | None = None,
-        token: str = "",
-        *,
-        ca: Path | str | None = None,
-        name: str | None = None,
-        transport: httpx.BaseTransport | None = None,
-        proxy: str | None = None,
-    ):
-        if url is not None:
-            super().__init__(url, token, ca=ca, name=name, transport=transport, proxy=proxy)
 
 
 @functools.cache

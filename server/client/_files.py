@@ -12,12 +12,9 @@ from fl.system._file_errors import reading
 from fl.system.digests import file_digest
 from server.client._connection import Connection
 from server.client._upload import Upload
-from server.client.errors import CentreTooOldError
 
 TIMEOUT_S = 900.0
 """The centre verifies and syncs the whole file before it responds to the last part."""
-
-_PURPOSE = "accept uploaded weights"
 
 
 class FileMethods(Connection):
@@ -35,7 +32,7 @@ class FileMethods(Connection):
             label: The name to show in the progress; by default the file's.
 
         Raises:
-            InputError: If the file is empty or a pickle, exceeds the project's limit, or the centre is too old.
+            InputError: If the file is empty or a pickle, or exceeds the project's limit.
             UnreachableError: If six attempts in a row fail. Another call continues after the last part received.
         """
         file = Path(file)
@@ -44,7 +41,7 @@ class FileMethods(Connection):
         with console.busy(f"hashing {subject}"):
             route = f"/uploads/{file_digest(file)}"
         scope = {"project": project or ""}
-        state = self._request(dict[str, Any], "GET", route, _PURPOSE, params={**scope, "size_bytes": size_bytes})
+        state = self._request(dict[str, Any], "GET", route, params={**scope, "size_bytes": size_bytes})
         if state["is_stored"]:
             console.say(f"the project already has {subject}")
         elif dry_run:
@@ -60,13 +57,9 @@ class FileMethods(Connection):
         return str(state["path"])
 
     def _centre_has(self, path: Path | str, project: str | None, *, is_model: bool = False) -> bool:
-        """Return whether a path names something at the centre. At a centre without uploads, every path does."""
+        """Return whether a path names something at the centre."""
         params = {"path": str(path), "project": project or "", "is_model": is_model}
-        try:
-            return self._request(dict[str, bool], "GET", "/path-check", _PURPOSE, params=params)["is_usable"]
-        except CentreTooOldError as err:
-            console.say(f"note: {err.message}")
-            return True
+        return self._request(dict[str, bool], "GET", "/path-check", params=params)["is_usable"]
 
 
 def _checked_size(file: Path) -> int:

@@ -7,9 +7,8 @@ from typing import Any
 
 from fl.errors import FLError
 from fl.link.token import JoinToken, decode
-from server.client._connection import T, segment
+from server.client._connection import segment
 from server.client.client import Client
-from server.client.errors import CentreTooOldError
 from server.registry.enrolment import WaitingSite
 from server.views._membership import RegisteredSite, RosterState
 
@@ -59,7 +58,7 @@ class RemoteSiteAdmin(Client):
 
     def waiting(self) -> list[WaitingSite]:
         """Return the pending sites."""
-        return self._call(list[WaitingSite], "GET", "/registry/requests", "list pending sites")
+        return self._get(list[WaitingSite], "/registry/requests")
 
     def site_ids(self) -> list[str]:
         """Return the IDs of all sites."""
@@ -67,33 +66,27 @@ class RemoteSiteAdmin(Client):
 
     def registered_sites(self) -> list[RegisteredSite]:
         """Return all sites."""
-        return self._call(list[RegisteredSite], "GET", "/registry/sites", "list its sites")
+        return self._get(list[RegisteredSite], "/registry/sites")
 
     def registered_site(self, site: str) -> RegisteredSite:
         """Return one site with its history."""
-        return self._call(RegisteredSite, "GET", f"/registry/sites/{segment(site)}", "show a site")
+        return self._get(RegisteredSite, f"/registry/sites/{segment(site)}")
 
     def settings(self) -> dict[str, Any]:
         """Return the centre's settings."""
-        return self._call(dict[str, Any], "GET", "/centre", "show its settings")
+        return self._get(dict[str, Any], "/centre")
 
     def roster_state(self) -> RosterState:
         """Return the roster and its draft."""
-        return self._call(RosterState, "GET", "/roster", "send its roster")
+        return self._get(RosterState, "/roster")
 
     def install_roster(self, data: bytes) -> list[str]:
         """Install a signed roster."""
-        self._call(type(None), "PUT", "/roster", "install a roster", json={"signed": data.decode(errors="replace")})
+        self._change("PUT", "/roster", {"signed": data.decode(errors="replace")})
         return self._roster_notes()
 
     def _post(self, site: str, change: str, **body: object) -> dict[str, Any]:
         return self._change("POST", f"/sites/{segment(site)}/{change}", body)
-
-    def _call(self, kind: type[T], method: str, path: str, purpose: str, **options: Any) -> T:
-        try:
-            return self._request(kind, method, path, f"{purpose} remotely", **options)
-        except CentreTooOldError as err:
-            raise CentreTooOldError(err.message, hint="upgrade it, or use fl on the centre's own machine") from err
 
     def _roster_notes(self) -> list[str]:
         try:

@@ -7,7 +7,7 @@ import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Unpack
 
-from fl.errors import AliasMovedError, ConfigError, InputError
+from fl.errors import ConfigError
 from fl.protocol._causes import Cause, has_cause
 from server import views
 from server.client._connection import Connection, segment
@@ -45,18 +45,16 @@ class ModelMethods(Connection):
         """Return the ``models`` and ``runs`` that used a site, a dataset or both, and their descendants."""
         from server.views.model._derived import Derived
 
-        with self._needs_route("search by site or dataset"):
-            return self._get(Derived, "/derived", site=site, dataset=dataset)
+        return self._get(Derived, "/derived", site=site, dataset=dataset)
 
     def erase_model(self, number: int, *, reason: str = "", dry_run: bool = False) -> Erasure:
         """As an admin, erase a model's weights, delete its run and withdraw its releases. Its card remains."""
         from server.views.model._erasure import Erasure
 
         path = f"/models/{number}/erasure"
-        with self._needs_route("erase models"):
-            if dry_run:
-                return self._get(Erasure, path)
-            return self._request(Erasure, "POST", path, json={"reason": reason})
+        if dry_run:
+            return self._get(Erasure, path)
+        return self._request(Erasure, "POST", path, json={"reason": reason})
 
     def aliases(self) -> tuple[views.models.AliasRow, ...]:
         """Return the model aliases."""
@@ -65,25 +63,13 @@ class ModelMethods(Connection):
     def set_alias(self, name: str, model: int, *, expected: int | None = None) -> None:
         """Point an alias of the model's project at the model.
 
-        With ``expected``, the alias must be at that model, or not exist if it is 0. A centre of an earlier release
-        cannot compare and swap atomically, so the alias is then checked just before the change.
+        With ``expected``, the alias must be at that model, or not exist if it is 0.
 
         Raises:
             AliasMovedError: If the alias is at another model.
         """
-        path = f"/aliases/{segment(name)}"
-        if expected is not None:
-            try:
-                self._change("PUT", path, {"model": model, "expected": expected})
-            except InputError as err:
-                if not has_cause(err.message, Cause.UNKNOWN_PRECONDITION):
-                    raise
-            else:
-                return
-            current = next((row.model for row in self.aliases() if row.name == name), 0)
-            if current not in (expected, model):
-                raise AliasMovedError.of(name, expected, current)
-        self._change("PUT", path, {"model": model})
+        precondition = {} if expected is None else {"expected": expected}
+        self._change("PUT", f"/aliases/{segment(name)}", {"model": model, **precondition})
 
     def roll_back_alias(self, name: str, *, project: str | None = None) -> None:
         """Point an alias at its previous model, and withdraw the release of the model that it leaves."""
@@ -91,13 +77,11 @@ class ModelMethods(Connection):
 
     def releases(self, alias: str = "", *, project: str | None = None) -> tuple[views.releases.Serving, ...]:
         """Return the released aliases, with their rollouts and the version at each site."""
-        with self._needs_route():
-            return self._get(tuple[views.releases.Serving, ...], "/releases", alias=alias, **_scope(project))
+        return self._get(tuple[views.releases.Serving, ...], "/releases", alias=alias, **_scope(project))
 
     def serving(self, alias: str, *, project: str | None = None) -> views.releases.Serving:
         """Return one alias's releases and the version at each site, even if it has no release yet."""
-        with self._needs_route():
-            return self._get(views.releases.Serving, f"/releases/{segment(alias)}", **_scope(project))
+        return self._get(views.releases.Serving, f"/releases/{segment(alias)}", **_scope(project))
 
     def has_artifact(self, alias: str, digest: str, *, project: str | None = None) -> bool:
         """Return whether the centre has the ONNX file with this SHA-256 for the alias's project."""

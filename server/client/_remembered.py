@@ -61,4 +61,4 @@ class LoginClient(Client):
 
     def authorities(self) -> str:
         """Return the centre's current CA certificates as PEM."""
-        return self._request(dict[str, str], "GET", "/authorities", "send its CA certificates").get("pem", "")
+        return self._get(dict[str, str], "/authorities")["pem"]

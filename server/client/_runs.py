@@ -10,13 +10,10 @@ from typing import TYPE_CHECKING, Any, Unpack
 
 import httpx
 
-from fl.errors import ConfigError, InputError
-from fl.protocol._causes import Cause, has_cause
 from server import views
 from server.client._connection import Connection, segment
 from server.client._parameters import AppFields, FacetQuery, RunFields, RunQuery, TimelineQuery, UsageQuery
-from server.client._submission import explaining_old_centre, portable, size_query
-from server.client.errors import CentreTooOldError
+from server.client._submission import as_written, size_query
 
 if TYPE_CHECKING:
     from fl.report.analysis import AnalysisResult
@@ -39,8 +36,7 @@ class RunState:
 
     state: str
     words: str
-    condition: str = ""
-    """Empty if the centre is of an earlier release."""
+    condition: str
 
 
 class RunMethods(Connection):
@@ -51,14 +47,7 @@ class RunMethods(Connection):
 
         Keyword arguments are the query parameters of ``/runs``, such as ``tag="baseline"`` and ``sort="accuracy"``.
         """
-        found = self._pages(views.runs.RunRow, "/runs", limit, **wanted)
-        # An earlier release ignores the parameters that it does not know.
-        if found and not found[0].category and any(wanted.get(key) for key in ("category", "tag", "sort", "order")):
-            raise CentreTooOldError(
-                f"the centre at {self.url} is too old to sort runs, or to filter them by tag or category",
-                hint="upgrade it",
-            )
-        return found
+        return self._pages(views.runs.RunRow, "/runs", limit, **wanted)
 
     def run_facets(self, **wanted: Unpack[FacetQuery]) -> views.run_list.Facets:
         """Count runs by category and tag, and list their metrics; keyword arguments are the filters of ``/runs``."""
@@ -71,7 +60,7 @@ class RunMethods(Connection):
     def run_state(self, name: str) -> RunState:
         """Return a run's state, without the half second that ``run`` needs to import its result types."""
         row = self._get(dict[str, Any], f"/runs/{segment(name)}")["row"]
-        return RunState(row["state"], row["words"], row.get("condition", ""))
+        return RunState(row["state"], row["words"], row["condition"])
 
     def rounds(self, name: str, *, limit: int | None = None) -> list[views.rounds.RoundRow]:
         """Return the rounds of a run, newest first."""
@@ -127,13 +116,12 @@ class RunMethods(Connection):
         """Return the files that a Flower app's ServerApp wrote, sorted by path."""
         from server.views.run._files import RunFile
 
-        with self._needs_route("return a run's files"):
-            return self._pages(RunFile, f"/runs/{segment(name)}/files", limit)
+        return self._pages(RunFile, f"/runs/{segment(name)}/files", limit)
 
     def download_run_file(self, name: str, path: str) -> Iterator[bytes]:
         """Yield one of a run's files in chunks. The centre audits the download."""
         url = f"/runs/{segment(name)}/files/{'/'.join(map(segment, path.split('/')))}"
-        with self._needs_route("return a run's files"), self._errors(), self._http.stream("GET", url) as response:
+        with self._errors(), self._http.stream("GET", url) as response:
             yield from self._check(response).iter_bytes(1 << 20)
 
     def start_run(self, **wanted: Unpack[RunFields]) -> str:
@@ -142,8 +130,7 @@ class RunMethods(Connection):
         With ``idempotency_key``, repeating the call returns the same run.
         """
         path = str(httpx.URL("/runs", params=size_query(wanted.get("upload"))))
-        with explaining_old_centre():
-            return str(self._change("POST", path, portable(wanted))["name"])
+        return str(self._change("POST", path, as_written(wanted))["name"])
 
     def start_app(
         self,
@@ -172,13 +159,7 @@ class RunMethods(Connection):
         from server.flower import fab
 
         bundle, _, _ = fab.uploaded(fab.from_directory(directory), body["app_config"])
-        try:
-            return str(self._change("POST", "/apps", {"bundle": base64.b64encode(bundle).decode(), **body})["name"])
-        except InputError as err:
-            if not has_cause(err.message, Cause.UNKNOWN_ROUTE):
-                raise
-            hint = "upgrade it, or start the app on its host"
-            raise ConfigError(f"the centre at {self.url} is too old to accept an uploaded app", hint=hint) from err
+        return str(self._change("POST", "/apps", {"bundle": base64.b64encode(bundle).decode(), **body})["name"])
 
     def change_run(self, name: str, what: str) -> str:
         """``pause``, ``stop`` or ``resume`` a run. Returns its name."""

@@ -19,7 +19,7 @@ import shlex
 import time
 from collections.abc import Callable, Generator
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Self, Unpack
+from typing import Any, Self, Unpack
 from urllib.parse import urlsplit
 
 import httpx
@@ -28,16 +28,11 @@ from fl.errors import ConfigError, StorageError, UnreachableError
 from fl.system.files import read_secret
 from server import views
 from server.client._admin import AdminMethods
-from server.client._admin import Verified as Verified
 from server.client._connection import TIMEOUT_S, segment
-from server.client._connection import Me as Me
-from server.client._connection import T as T
 from server.client._files import FileMethods
 from server.client._models import ModelMethods, _artifact_path, _scope
 from server.client._parameters import EventQuery, SiteQuery
-from server.client._runs import Log as Log
 from server.client._runs import RunMethods
-from server.client._runs import RunState as RunState
 from server.client._upload import Upload
 from server.client.events import Event, parse_events
 from server.client.forecasts import ForecastMethods
@@ -66,19 +61,6 @@ class Client(RunMethods, ModelMethods, FileMethods, AdminMethods, ForecastMethod
         name: The host name in the server certificate, if it differs from the URL's.
         proxy: An HTTP proxy's URL, or ``environment`` for ``HTTPS_PROXY``, ``NO_PROXY`` and ``SSL_CERT_FILE``.
     """
-
-    def __init__(
-        self,
-        url: str,
-        token: str,
-        *,
-        ca: Path | str | None = None,
-        name: str | None = None,
-        transport: httpx.BaseTransport | None = None,
-        proxy: str | None = None,
-    ):
-        # Unlike two of its mixins, a client needs a URL and a token.
-        super().__init__(url, token, ca=ca, name=name, transport=transport, proxy=proxy)
 
     @classmethod
     def of_home(cls, home: Path | str, *, at: str | None = None) -> Self:
@@ -126,8 +108,7 @@ class Client(RunMethods, ModelMethods, FileMethods, AdminMethods, ForecastMethod
         """
         if not url.startswith(("https://", "http://")):
             raise ConfigError(f"{url[:100]!r} is not a valid control plane URL", hint="https://HOST:8444")
-        options: dict[str, Any] = {"proxy": proxy} if proxy else {}  # an older subclass does not take it
-        return cls(url, read_secret(Path(token_file)), ca=ca, name=name, **options)
+        return cls(url, read_secret(Path(token_file)), ca=ca, name=name, proxy=proxy)
 
     def status(self) -> views.health.Status:
         """Return the health summary and the problems in order of severity."""
@@ -222,12 +203,3 @@ def _time_range(last: str, from_s: float | None, to_s: float | None) -> dict[str
 def server_url() -> str | None:
     """Return the control plane's URL from ``FEDFLEET_SERVER``, if set."""
     return os.environ.get("FEDFLEET_SERVER") or None
-
-
-if not TYPE_CHECKING:
-
-    def __getattr__(name: str) -> object:
-        """Import ``NewToken`` lazily for programs that import it from here; see ``server.views``."""
-        if name != "NewToken":
-            raise AttributeError(name)
-        return views.models.NewToken

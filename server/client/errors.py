@@ -28,10 +28,6 @@ BY_STATUS: dict[int, type[FLError]] = {
 """Fallback by HTTP status, if the response does not name a class of ``fl.errors``."""
 
 
-class CentreTooOldError(ConfigError):
-    """The centre does not have the route."""
-
-
 @contextlib.contextmanager
 def translated_errors(url: str) -> Iterator[None]:
     """Convert transport and validation errors to ``UnreachableError``.

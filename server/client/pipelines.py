@@ -7,7 +7,7 @@ from typing import Any
 
 from fl.config import names
 from server import views
-from server.client._connection import OptionalConnection, T
+from server.client._connection import Connection, T
 from server.client._submission import size_query
 from server.settings._submission import check_idempotency_key
 
@@ -15,7 +15,7 @@ APPLY_TIMEOUT_S = 300.0
 """The centre validates the run file of each of up to 500 pipelines."""
 
 
-class PipelineMethods(OptionalConnection):
+class PipelineMethods(Connection):
     """Pipelines and their executions. ``project`` is needed only if several of the user's projects have the name."""
 
     def pipelines(self, *, project: str | None = None) -> tuple[views.pipelines.PipelineRow, ...]:
@@ -120,7 +120,7 @@ class PipelineMethods(OptionalConnection):
     ) -> T:
         params = {key: value for key, value in query.items() if value is not None}
         upload = {"json": body, "timeout": APPLY_TIMEOUT_S} if body else {}
-        return self._request(kind, method, path, "run pipelines", params=params, headers=headers, **upload)
+        return self._request(kind, method, path, params=params, headers=headers, **upload)
 
 
 def _path(name: str) -> str:

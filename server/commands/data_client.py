@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import datetime
 import math
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -139,9 +138,6 @@ def scale(client: Client, file: Path, config: RunConfig, *, project: str | None 
         if column["name"] == config.task["target"] or not column.get("deviation"):
             continue
         mean, deviation = column.get("days", column)["mean"], column["deviation"]
-        if isinstance(mean, str):  # from a centre of an earlier release
-            since = datetime.date.fromisoformat(str(config.task["dates"][column["name"]]))
-            mean = float((datetime.date.fromisoformat(mean) - since).days)
         if is_constant(mean, deviation):
             continue
         key = tomli_w.dumps({column["name"]: 0}).removesuffix(" = 0\n")

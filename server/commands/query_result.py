@@ -11,7 +11,6 @@ from fl.errors import JournalError
 from fl.report import data, result
 from fl.report._kinds import RESULT_FORMATS
 from fl.report.analysis import AnalysisResult
-from server.client.errors import CentreTooOldError
 
 if TYPE_CHECKING:
     from server.client import Client
@@ -32,16 +31,9 @@ def has_rounds(run: RunDetail) -> bool:
 
 def fetch(client: Client | JournalRuns, run: RunDetail) -> QueryResult | None:
     """Return the result of a completed query or analysis; ``None`` for any other run."""
-    from server.views.run.run_results import QueryModel, QueryResult
-
     if not run.run_kind.has_result or run.row.state != "completed":
         return None
-    try:
-        return client.query_result(run.row.name)
-    except CentreTooOldError:
-        found, measure = client.measured(run.row.name), run.config["measure"]
-        models = tuple(QueryModel(label=path, number=None) for path in measure.get("models", ()))
-        return QueryResult(question=measure["question"], models=models, result=found)
+    return client.query_result(run.row.name)
 
 
 def _figures(client: Client | JournalRuns, run: RunDetail) -> dict[str, float]:

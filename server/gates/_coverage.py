@@ -26,7 +26,7 @@ class Coverage:
     def of(cls, found: Mapping[str, Any], unusable: Mapping[str, str]) -> Coverage:
         """Read a query's result. The ``unusable`` sites have answered, but without a value."""
         present, reasons = set(found.get("sites", ())) - unusable.keys(), {**found.get("without", {}), **unusable}
-        selected = {*found.get("selected", reasons), *unusable}  # a centre before 0.3.0 names only those that it asked
+        selected = {*found.get("selected", reasons), *unusable}  # without a selection, all sites that were asked
         return cls(len(present), {site: reasons.get(site, OFFLINE) for site in sorted(selected - present)})
 
     @property

@@ -32,7 +32,7 @@ def warnings(gate: Gate, config: RunConfig, *, sites: int, examples: int | None,
         compares: Whether the gate has, or will have, a baseline.
     """
     if "loss" in gate.centre and not (gate.sites or gate.worst_site) and _units.may_be_computed(config):
-        yield "outliers in the training data can shrink centre.loss of a model trained before 0.3.0; prefer centre.mae"
+        yield "outliers in the training data can shrink centre.loss, unless the run has corrected it; prefer centre.mae"
     if config.privacy and gate.worst_site:
         yield "worst_site cannot pass, because an evaluation with [privacy] has only pooled metrics; use [sites]"
     if config.privacy:

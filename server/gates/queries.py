@@ -138,7 +138,7 @@ def model_query(
     from server.store import _erased  # the store is slow to import, and other queries do not need it
 
     for model in models:
-        _erased.refuse(model.row.number, getattr(model.row, "erased", None))  # a caller's own row may lack it
+        _erased.refuse(model.row.number, model.row.erased)
     if of_app := next((model for model in models if model.row.app), None):
         raise has_no_task(f"{of_app.label} comes from")
     first, *others = models

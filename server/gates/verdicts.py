@@ -70,7 +70,7 @@ def judge(gate: Gate, model: ModelRow, results: Mapping[str, Mapping[str, Any]])
     if len(found["models"]) > 1:
         _check_same_examples(found)
     models, verdicts = found["models"], []
-    # A centre before 0.3.0 warns of different units, but does not report them.
+    # Losses in different units are never compared unless the stored result states those units.
     has_own_units = any(has_cause(warning, Cause.OWN_UNITS) for warning in found.get("warnings", ()))
     has_units = not has_own_units or any("loss_unit" in entry for entry in models)
     warnings = [warning for warning in found.get("warnings", ()) if not has_cause(warning, Cause.OWN_UNITS)]
@@ -128,7 +128,7 @@ def _with_interval(verdict: Verdict, bound: Bound, intervals: Intervals | None) 
     verdict = dataclasses.replace(verdict, wanted=f"{verdict.wanted} over its {tables.INTERVAL}")
     if verdict.found is None:
         return verdict
-    estimate = MetricEstimate(cause=intervals.cause if intervals else "the centre runs a release before 0.5.0")
+    estimate = MetricEstimate(cause=intervals.cause if intervals else "it was not computed")
     if intervals and intervals.units:
         estimates = intervals.differences if verdict.where == "against" else intervals.models[0]
         estimate = estimates.get(verdict.metric, MetricEstimate(cause="it was not computed"))

@@ -43,21 +43,19 @@ class Amount:
     cost: float | None
     """In ``currency``; ``None`` without prices, or if no amount that has a price is known."""
     currency: str
-    cost_note: str = ""
+    cost_note: str
     """What ``cost`` covers, or why it is unknown; empty without prices."""
-    time_coverage: str = ""
+    time_coverage: str
     """Whether ``all``, ``some`` or ``none`` of the sites and runs have reported their training time."""
 
     @property
     def _cost_text(self) -> str:
-        return _cost.describe(self.cost, self.currency, self.cost_note, has_time=self._has_time)
+        return _cost.describe(self.cost, self.currency, self.cost_note)
 
     @property
     def _has_time(self) -> bool:
         """Whether ``wall_s`` is known. Sites report no time for a Flower app, or under secure aggregation."""
-        if self.time_coverage:  # an earlier centre omits it
-            return self.time_coverage != "none"
-        return bool(self.wall_s or not (self.trainings or self.up_bytes))
+        return self.time_coverage != "none"
 
 
 NOT_SUMMED = Amount(
@@ -71,6 +69,8 @@ NOT_SUMMED = Amount(
     down_bytes=None,
     cost=None,
     currency="",
+    cost_note="",
+    time_coverage="none",
 )
 """Placeholder for usage that was not requested."""
 

@@ -2,12 +2,11 @@
 
 import ast
 import re
-import subprocess
 
 import click
 import pytest
 
-from tests.support import old_release, pages, walkthrough
+from tests.support import pages, walkthrough
 
 COMMANDS = pages.commands()
 PLACES = ("fl", "server", "edge", "simulations", "helm", "images", "examples", "notebooks", "docs", "benchmarks")
@@ -88,16 +87,6 @@ def test_the_parser_accepts_each_command_in_a_text(pattern):
                 wrong.append(f"{file.relative_to(pages.ROOT)}: fl {mention}: {message}")
     assert files
     assert not wrong, "\n".join(wrong)
-
-
-def test_the_charts_of_the_previous_release_can_run_this_image():
-    argv = ["git", "grep", "-h", "", "f28274a1", "--", "helm/*/templates/*"]
-    templates = subprocess.run(argv, cwd=old_release.ROOT, capture_output=True, text=True, check=False)
-    if templates.returncode:
-        pytest.skip("the repository does not have commit f28274a1")
-    mentions = text_mentions(templates.stdout)
-    assert any(mention.startswith("server api") and "--beside" in mention for mention in mentions)
-    assert [mention for mention in mentions if fault(mention)] == []
 
 
 def test_the_cluster_test_expects_the_spellings_of_the_helm_tutorial():

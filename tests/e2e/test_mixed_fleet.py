@@ -64,7 +64,7 @@ def test_sites_of_both_routes_share_rounds_and_a_revoked_site_drops_out(tmp_path
         config = {**RUN, "round": {"min_online": 2, "quorum": 2, "deadline_s": 3600.0, "rejoin_s": 0.0}}
         journal = gates.start(centre.home.path, tmp_path, config)
         centre.wait(lambda: gate.reach(journal, 2), "the second round")
-        assert fl("site", "revoke", "site-1", home=centre.home.path).returncode == 0
+        assert fl("server", "site", "revoke", "site-1", home=centre.home.path).returncode == 0
         centre.wait(lambda: load_state(journal).ended, "the run")
         state = load_state(journal)
         assert state.status == "completed"
@@ -112,7 +112,7 @@ def test_sites_of_the_previous_release_stay_connected_without_requests(tmp_path)
                 assert status["state"] == "connected"
                 assert status["message"].startswith("this site needs an upgrade")
             centre.wait(lambda: "this site needs an upgrade" in link_log(centre, "site-2"), "its log")
-            for command in (["site", "list"], ["site", "show", "site-2"], ["status"]):
+            for command in (["server", "site", "list"], ["server", "site", "show", "site-2"], ["server", "status"]):
                 assert "an upgrade" in " ".join(fl("server", *command, home=centre.home.path).stdout.split()), command
 
             with pytest.raises(ConfigError, match=r"site-2(,| and) site-3 need an upgrade"):

@@ -12,6 +12,8 @@ from edge.fleet import _remembered
 from edge.fleet.config import CentreSection
 from edge.fleet.rollout.state import RolloutState
 from fl import __version__
+from fl.errors import ConfigError
+from fl.protocol.api_handshake import Handshake
 from fl.system import _login, _proxies
 from fl.system._file_errors import reading
 from fl.system.files import read_secret
@@ -55,6 +57,7 @@ class AuditReporter:
         self._http = httpx.Client(
             base_url=f"{config.control_plane.rstrip('/')}/api/v1/",
             headers={"Authorization": f"Bearer {read_secret(config.token_file)}", "User-Agent": f"fl/{__version__}"},
+            auth=Handshake(config.control_plane),
             timeout=config.timeout_s,
             transport=transport or _proxies.Transport(context),
         )
@@ -76,6 +79,9 @@ class AuditReporter:
             answer = self._http.post(f"fleets/{state.fleet}/rollouts", json=payload)
         except httpx.HTTPError as err:
             self._warn_once(str(err) or type(err).__name__)
+            return
+        except ConfigError as err:
+            self._warn_once(err.message_with_hint)
             return
         if answer.is_error:
             self._warn_once(_error_detail(answer))
@@ -101,6 +107,7 @@ def _client_for(login: _login.Login, timeout_s: float) -> httpx.Client:
         base_url=f"{login.url.rstrip('/')}/api/v1/",
         transport=_proxies.Transport(context, login.proxy),
         headers={"Authorization": f"Bearer {login.token}", "User-Agent": f"fl/{__version__}"},
+        auth=Handshake(login.url),
         timeout=timeout_s,
         event_hooks={"request": [name_certificate]},
     )

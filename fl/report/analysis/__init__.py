@@ -93,7 +93,7 @@ class AnalysisResult:
 
     @property
     def methods(self) -> str:
-        """A draft of a paper's methods paragraph; empty for a result of a release before 0.3.0."""
+        """A draft of a paper's methods paragraph; empty if the result was stored without its settings."""
         return _methods.methods(self.data)
 
     @property

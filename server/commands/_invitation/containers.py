@@ -60,7 +60,7 @@ def describe(site: str, version: str, operator_values: Mapping[str, Any], chart:
     """Return a site's container. It runs tasks itself, so it has the chart's task image."""
     merged = values.merge(read_yaml(chart / "values.yaml"), operator_values)
     image = merged["tasks"]["image"]
-    # A digest would override a tag, so that an owner who changed only the tag would keep the old release.
+    # A digest would override a tag, so that an owner who changed only the tag would keep the image.
     suffix = f"@{image['digest']}" if image["digest"] else f":{image['tag'] or version}"
     return Container(
         project=_project(site),

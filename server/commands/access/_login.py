@@ -229,15 +229,11 @@ def _authenticate(candidate: Login) -> Me:
 def _with_current_authorities(verified: Login) -> Login:
     """Adopt the centre's current CAs, which include any successor, if they are the ones that certify this address."""
     from server.client._remembered import LoginClient, open_client
-    from server.client.errors import CentreTooOldError
 
     if not verified.ca:
         return verified
-    try:
-        with open_client(LoginClient, verified) as client:
-            updated = dataclasses.replace(verified, ca=client.authorities())
-    except CentreTooOldError:
-        return verified
+    with open_client(LoginClient, verified) as client:
+        updated = dataclasses.replace(verified, ca=client.authorities())
     if not updated.ca or not updated.ca.isascii() or updated == verified:
         return verified
     return _verify_any([updated, verified])[0]

@@ -121,7 +121,7 @@ def site_admin(
 ) -> Iterator[LocalSiteAdmin | RemoteSiteAdmin]:
     """Yield the backend that the options select.
 
-    A state directory takes precedence over ``FEDFLEET_SERVER``, because scripts of earlier releases rely on that.
+    A state directory takes precedence over ``FEDFLEET_SERVER``, so that it also works while the centre is down.
     """
     has_variable = bool(os.environ.get(connect.SERVER_VARIABLE))
     is_local = home is not None or bool(_login.local_selector())

@@ -87,7 +87,7 @@ def prepare(
 
 
 def _last_release(home: Home) -> str:
-    """Return the release that last prepared the state directory; empty for one up to 0.2.0."""
+    """Return the release that last prepared the state directory; empty if none is recorded."""
     return read_text(file) if (file := home.path / _RELEASE).exists() else ""
 
 

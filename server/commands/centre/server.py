@@ -225,9 +225,7 @@ def restore(
     if suspend and is_confirmed:
         raise ConfigError("--suspend and --confirm exclude each other")
     where, metadata = choose(home), backups.read(file)
-    # Scripts of earlier releases restore format 1 without a terminal, and expect a working centre.
-    has_journals = metadata.get("includes_journals", metadata["format"] > 1)
-    suspend = suspend or (not is_confirmed and (sys.stdin.isatty() or has_journals))
+    suspend = suspend or (not is_confirmed and (sys.stdin.isatty() or metadata["includes_journals"]))
     listed = recovery.restore(file, where, Actor(who=operator(), via="cli"), suspend=suspend)
     included = [journal.name for journal in listed if journal.is_included]
     with open_actions(home) as (actions, _):

@@ -10,7 +10,6 @@ from fl.commands._output import print_rows
 from fl.config.names import printable
 from fl.report import formatting, result
 from fl.secagg.roster import iso
-from server.client.errors import CentreTooOldError
 from server.commands.model.model_client import app_rows
 from server.commands.run.run_client import as_plain
 from server.views.model.serving_status import name_of
@@ -18,7 +17,6 @@ from server.views.model.serving_status import name_of
 if TYPE_CHECKING:
     from server.client import Client
     from server.views.model.model_card import Assessment, FitSummary, ModelCard, Relative, TrainingData
-    from server.views.model.models import ModelRow
 
 MAX_NAMES = 20
 """Maximum number of sites, columns or classes in a row; ``--json`` has all of them."""
@@ -27,19 +25,15 @@ Row = tuple[str, str]
 
 
 def show(client: Client, reference: str, *, project: str | None, as_json: bool) -> None:
-    """Print a model's card; from a centre of an earlier release, only its lineage and metrics."""
-    card: ModelCard | None
-    try:
-        card = client.model_card(reference, project=project)
-        model = card.model
-    except CentreTooOldError:
-        card, model = None, client.model(reference, project=project)
-    details = {key: value for key, value in as_plain(card).items() if key != "model"} if card else {}
-    rows = [(printable(key), printable(text)) for key, text in _rows(model, card)]
-    print_rows(as_plain(model) | details, ["", ""], rows, as_json=as_json)
+    """Print a model's card."""
+    card = client.model_card(reference, project=project)
+    details = {key: value for key, value in as_plain(card).items() if key != "model"}
+    rows = [(printable(key), printable(text)) for key, text in _rows(card)]
+    print_rows(as_plain(card.model) | details, ["", ""], rows, as_json=as_json)
 
 
-def _rows(model: ModelRow, card: ModelCard | None) -> Iterator[Row]:
+def _rows(card: ModelCard) -> Iterator[Row]:
+    model = card.model
     deleted = " (deleted)" if model.is_run_deleted else ""
     yield "model", str(model.number)
     if model.erased:
@@ -56,20 +50,18 @@ def _rows(model: ModelRow, card: ModelCard | None) -> Iterator[Row]:
         lacks = formatting.plural(model.local_tensors, "local tensor")
         yield "incomplete", f"lacks {lacks}; the metrics are those of the sites' personalised models"
     if model.app:
-        yield from (row for row in app_rows(model.app) if not card or row[0] not in ("sites", "aggregation", "privacy"))
+        yield from (row for row in app_rows(model.app) if row[0] not in ("sites", "aggregation", "privacy"))
     else:
         yield "data schema", model.schema_digest
     yield "app", model.app_digest or "built-in"
     yield "created", iso(model.created_s)
-    if card:
-        yield from _data_rows(card.data, "in the last round" if model.round else "in the fit")
-        yield from _fit_rows(card.fit) if card.fit else ()
-        yield "aggregation", card.describe_aggregation()
-        yield "privacy", card.describe_privacy()
+    yield from _data_rows(card.data, "in the last round" if model.round else "in the fit")
+    yield from _fit_rows(card.fit) if card.fit else ()
+    yield "aggregation", card.describe_aggregation()
+    yield "privacy", card.describe_privacy()
     for place, values in model.metrics.items():
         yield from ((f"{name}, {place}", formatting.reported(name, values)) for name in sorted(values))
-    if card:
-        yield from _history_rows(card)
+    yield from _history_rows(card)
 
 
 def _data_rows(data: TrainingData, counted_in: str) -> Iterator[Row]:

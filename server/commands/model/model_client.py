@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import re
 from collections.abc import Mapping, Sequence
@@ -18,7 +17,6 @@ from fl.report.result import worst_site as worst_site
 from fl.report.result import worst_tenth as worst_tenth
 from fl.runfile import RunConfig
 from fl.workflows.export import NO_MODEL_HINT
-from server.client.errors import CentreTooOldError
 from server.commands import data_client, query_result
 from server.gates import queries
 from server.gates.queries import DEFAULT_SCOPE as DEFAULT_SCOPE
@@ -133,8 +131,7 @@ def check_has_model(run: RunDetail) -> None:
 def run_file(client: Client, model: ModelRow) -> Mapping[str, Any]:
     """Return the run file that trained a model. The model's card has it even if the run was deleted."""
     if model.number:
-        with contextlib.suppress(CentreTooOldError):
-            return client.model_card(str(model.number)).config
+        return client.model_card(str(model.number)).config
     return client.run(model.run).config
 
 

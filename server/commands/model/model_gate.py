@@ -15,7 +15,6 @@ from fl import console
 from fl.commands._output import print_rows
 from fl.errors import AliasMovedError, ConfigError, RefusedError
 from fl.runfile import RunConfig, SecAggSection
-from server.client.errors import CentreTooOldError
 from server.commands import data_client
 from server.commands.model import model_client
 from server.gates import _preflight
@@ -75,9 +74,8 @@ def _warn_before_queries(client: Client, gate: Gate, model: TrainedModel, *, sec
     config, sites, examples = RunConfig.from_dict(model.run_file), 0, None
     if config.privacy:
         config = dataclasses.replace(config, secagg=config.secagg or (SecAggSection() if secagg else None))
-        with contextlib.suppress(CentreTooOldError):
-            data = client.model_card(str(model.row.number)).data
-            sites, examples = len(data.sites), data.examples
+        data = client.model_card(str(model.row.number)).data
+        sites, examples = len(data.sites), data.examples
     for warning in _preflight.warnings(gate, config, sites=sites, examples=examples, compares=compares):
         console.warn(warning)
 

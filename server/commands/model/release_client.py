@@ -194,13 +194,8 @@ def newest(serving: Serving) -> ReleaseRow:
 
 
 def live_releases(client: Client, alias: str, project: str | None) -> list[ReleaseRow]:
-    """Return an alias's releases that have not ended; none if the centre is too old to have any."""
-    from server.client.errors import CentreTooOldError
-
-    try:
-        found = client.releases(alias[:63], project=project)
-    except CentreTooOldError:
-        return []
+    """Return an alias's releases that have not ended."""
+    found = client.releases(alias[:63], project=project)
     return [row for serving in found for row in serving.releases if row.state not in ENDED]
 
 

@@ -25,7 +25,7 @@ from fl.report import formatting
 from fl.report.analysis import analysis_tables
 from fl.report.condition import headline
 from fl.report.scaling import scaling_warning
-from fl.report.summary import NewWarnings, RunSummary, summarise
+from fl.report.summary import NewWarnings, RunSummary
 from fl.tasks.registry._naming import check_module
 from server.commands import _weights, progress, query_result
 from server.commands.run import _activity, first_round, run_tables
@@ -38,7 +38,7 @@ if TYPE_CHECKING:
     from server.client._parameters import AppFields
     from server.commands._journal_runs import JournalRuns
     from server.views.run.rounds import RoundRow
-    from server.views.run.runs import RunDetail, RunRow
+    from server.views.run.runs import RunRow
     from server.views.usage import Amount
 
 ENDED = FINISHED | {"paused"}
@@ -110,7 +110,7 @@ def task_code(client: Client, config: RunConfig, directory: Path) -> dict[str, A
 
 
 def given(**fields: object) -> dict[str, Any]:
-    """Return the fields that are set, so that the centre applies its defaults and an older one accepts the request."""
+    """Return the fields that are set, so that the centre applies its defaults."""
     return {name: value for name, value in fields.items() if value}
 
 
@@ -155,7 +155,7 @@ def _follow(
     client: Client, name: str, journals: Path | None, *, follow: bool, as_json: bool, printed: Sequence[str]
 ) -> None:
     run = _retrying(lambda: client.run(name))
-    row, summary, result = run.row, _summary(run, None), {}
+    row, summary, result = run.row, run.summary or RunSummary(), {}
     if follow:
         shown = _Progress(client, name, printed)
         if row.is_app:
@@ -174,7 +174,7 @@ def _follow(
             for row in _watch(client, name, shown.fetch, "run", "round", "metric"):
                 shown.print_new(row)
         run = _retrying(lambda: client.run(name))
-        row, summary = run.row, _summary(run, None)
+        row, summary = run.row, run.summary or RunSummary()
         for label, text in summary.rows(journals and journals / name):
             console.say(f"{label}: {text}")
         if kept := run_tables._kept_model(run):
@@ -222,13 +222,6 @@ def _check_metrics(run: RunRow, summary: RunSummary, rounds: Iterable[RoundRow],
     """Apply ``RunSummary.check_metrics`` to a completed run; ``rounds`` are ordered newest first."""
     if run.state == "completed":
         summary.check_metrics(run.name, last_not_finite(entry.metrics for entry in rounds), as_json=as_json)
-
-
-def _summary(run: RunDetail, journals: Path | None) -> RunSummary:
-    """The stored summary; for a run of an earlier release, that of its journal if it is on this machine."""
-    if run.summary or not (journals and not run.row.is_app and (journals / run.row.name).is_dir()):
-        return run.summary or RunSummary()
-    return summarise(load_state(journals / run.row.name), run.config, journals / run.row.name)
 
 
 def resume(client: Client, reference: str) -> str:
@@ -279,7 +272,7 @@ def show(
         of_up: The directory of journals of an ``fl up`` federation; the JSON then takes its rounds from the journal.
     """
     run, found = client.run(reference), client.rounds(reference)[::-1]
-    files, summary = _files(run.row, journals), _summary(run, journals)
+    files, summary = _files(run.row, journals), run.summary or RunSummary()
     answer = query_result.fetch(client, run)
     if as_json:
         rounds: Any = [{"round": entry.number, **as_plain(entry)} for entry in found]
@@ -330,11 +323,8 @@ def compare(client: Client | JournalRuns, references: list[str], *, as_json: boo
     rows: list[tuple[str, ...]] = [("state", *(headline(run.label, run.words) for run in found.runs))]
     if any(run.tags for run in found.runs):
         rows.append(("tags", *(printable(" ".join(run.tags)) for run in found.runs)))
-    if found.differences is None:  # a centre of an earlier release
-        rows += [(key, *values) for key, values in found.settings.items() if len(set(values)) > 1]
-    else:
-        rows += [(key, *found.all_settings[key]) for key in found.differences]
-    summaries = found.summaries or (None,) * len(found.runs)  # an older centre sends none
+    rows += [(key, *found.all_settings[key]) for key in found.differences]
+    summaries = found.summaries
     for key, last in found.newest.items():
         place, _, name = key.partition("/")
         have = found.curves.get(key, {})
@@ -460,7 +450,7 @@ class _Progress:
     def fetch(self) -> RunRow:
         """Return the run's current row, and update its summary."""
         run = self._client.run(self._name)
-        self._summary = _summary(run, None)
+        self._summary = run.summary or RunSummary()
         self._activity.update(run.activity, time.monotonic())
         return run.row
 
@@ -516,7 +506,7 @@ def _state_line(run: RunRow) -> str:
         case "interrupted":
             return f"the run was {run.words}"
         case "completed":
-            return f"run {run.label or run.state}: {run.words}"  # a centre of an earlier release sends no label
+            return f"run {run.label}: {run.words}"
         case _:
             return ""
 
@@ -574,7 +564,7 @@ def _files(run: RunRow, journals: Path | None) -> Path | None:
 
 def _download_command(client: Client, run: RunRow, journals: Path | None) -> str:
     """Return the command that fetches a run's files from a remote centre; empty if there are none."""
-    with contextlib.suppress(FLError):  # only a hint, and an older centre lacks the route
+    with contextlib.suppress(FLError):  # only a hint
         if journals is None and run.is_app and client.run_files(run.name, limit=1):
             return f"fl run download {run.name}"
     return ""

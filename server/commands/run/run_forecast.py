@@ -105,7 +105,7 @@ def _energy(estimate: Estimate, num_sites: int) -> str:
 
 
 def _cost(estimate: Estimate) -> str:
-    text = describe_cost(estimate.cost, estimate.currency, estimate.cost_note, has_time=estimate.gpu_s is not None)
+    text = describe_cost(estimate.cost, estimate.currency, estimate.cost_note)
     return text or "unknown: server.toml has no [prices]"
 
 

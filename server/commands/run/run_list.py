@@ -73,7 +73,7 @@ def list_runs(
     columns = {
         "run": [run.name for run in found],
         "project": [run.project for run in found],
-        "state": [run.label or run.state for run in found],  # a centre of an earlier release sends no label
+        "state": [run.label for run in found],
         "rounds": [_rounds(run) for run in found],
         **{f"{value} {key}": [_metric(run, key, value) for run in found] for key in keys},
         "": [run.words for run in found],

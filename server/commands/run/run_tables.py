@@ -135,7 +135,7 @@ def _app_rows(run: RunDetail) -> list[tuple[str, str]]:
     rows = [("app", f"{printable(run.row.title)}, sha256 {run.app_digest[:16]}")]
     if run.epsilon is not None:
         rows.append(("privacy", f"ε {run.epsilon:.2f} so far"))
-    if run.row.state != "completed" and (run.row.has_journal or run.row.resume_disabled):  # older centres send neither
+    if run.row.state != "completed":
         rows.append(("resumable", f"no: {printable(run.row.resume_disabled)}" if run.row.resume_disabled else "yes"))
     return rows
 

@@ -121,20 +121,16 @@ def _weekly(hours: Spans, seen_s: float) -> Spans:
 class Budgets:
     """The sites' daily budgets during one trial. Arrays of shape ``(2, S)`` hold bytes and GPU seconds.
 
-    As in ``edge.status.usage``, a site refuses a round whose transfers do not fit, or when its GPU time is spent. A
-    site of an earlier release reports only the rest of today's budget, which is then used as its daily budget.
+    As in ``edge.status.usage``, a site refuses a round whose transfers do not fit, or when its GPU time is spent.
     """
 
     def __init__(self, sites: Sequence[Candidate]) -> None:
         reports = [site.report for site in sites]
         left = [[_amount(it.bytes_left) for it in reports], [_amount(it.gpu_left_s) for it in reports]]
         daily = [[_amount(it.bytes_per_day) for it in reports], [_amount(it.gpu_s_per_day) for it in reports]]
-        self._initial, daily_2S = np.array(left), np.array(daily)
-        is_unknown = np.isinf(daily_2S) & np.isfinite(self._initial)
-        self.has_any, self.num_unknown = bool(np.isfinite(self._initial).any()), int(is_unknown.any(axis=0).sum())
+        self._initial, self._daily = np.array(left), np.array(daily)
+        self.has_any = bool(np.isfinite(self._initial).any())
         self.limits_gpu = bool(np.isfinite(self._initial[1]).any())
-        self._daily = np.where(is_unknown, self._initial, daily_2S)
-        self._is_unknown = is_unknown
         resets_s = np.array([_amount(it.budgets_reset_s) for it in reports])
         midnights_s = np.array([(site.seen_s // DAY_S + 1) * DAY_S for site in sites])
         self._first_reset_S = np.where(np.isfinite(resets_s), resets_s, midnights_s)
@@ -147,12 +143,10 @@ class Budgets:
     def opens(self, at_s: float, size_bytes: float) -> Floats:
         """Return when each site's budgets next allow a round that transfers ``size_bytes``; infinite for never."""
         needed = np.array([[size_bytes], [1e-9]])
-        # What is left of a budget that is nearly spent says nothing about the next day.
-        daily = np.where(self._is_unknown & (self._daily < needed), math.inf, self._daily)
         if (is_reset := self._reset_S <= at_s).any():
-            self._left[:, is_reset] = daily[:, is_reset]
+            self._left[:, is_reset] = self._daily[:, is_reset]
             self._reset_S[is_reset] += ((at_s - self._reset_S[is_reset]) // DAY_S + 1) * DAY_S
-        later_S = np.where((daily >= needed).all(axis=0), self._reset_S, math.inf)
+        later_S = np.where((self._daily >= needed).all(axis=0), self._reset_S, math.inf)
         return np.where((self._left >= needed).all(axis=0), at_s, later_S)
 
     def rounds_left(self, sites: NDArray[np.intp], size_bytes: float, gpu_s: Floats) -> float:

@@ -215,8 +215,6 @@ def _assumptions(
         yield f"{cause}, so {unknown} are unknown"
     if past.work_uncertainty:
         yield "earlier secure runs had another training.epochs, and training's share of a round is unknown"
-    if num_unknown := simulated.budgets.num_unknown:
-        yield f"the rest of today's budget is taken as the daily budget of {counted(num_unknown, 'older site')}"
     if num_borrowed := simulated.windows.num_borrowed:
         yield f"{counted(num_borrowed, 'site')} simulated with the training windows of other sites"
 

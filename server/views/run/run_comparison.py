@@ -44,14 +44,14 @@ class Compared:
     newest: Mapping[str, tuple[float | None, ...]]
     """By ``place/metric``: the last value of each run. The best values are in each run's ``metrics``."""
     usage: tuple[Amount, ...]
-    summaries: tuple[RunSummary | None, ...] = ()
+    summaries: tuple[RunSummary | None, ...]
     """One for each run, as in ``RunDetail``."""
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[str, ...]
     """Why the runs' metrics cannot be compared directly."""
-    all_settings: Mapping[str, tuple[str, ...]] = dataclasses.field(default_factory=dict)
+    all_settings: Mapping[str, tuple[str, ...]]
     """Every setting, in the form of ``settings``. Model files are named by their run, without the directories above."""
-    differences: tuple[str, ...] | None = None
-    """The keys of ``all_settings`` that explain how the runs differ; ``None`` from a centre of an earlier release.
+    differences: tuple[str, ...]
+    """The keys of ``all_settings`` that explain how the runs differ.
 
     It omits the runs' names, and a setting that is at its default in every run that has it.
     """
@@ -75,13 +75,13 @@ def compare(
     run_files = iter(with_defaults([run.run_file for run in found if not run.is_app]))
     flat = [_settings(run, None if run.is_app else next(run_files)) for run in found]
     shared = set.intersection(*(set(flatten(config)) for config in stored))
-    # As in earlier releases, this includes a key that one run omits and another sets to its default.
+    # This includes a key that one run omits and another sets to its default.
     differing = {key for config in stored for key, _ in set(flatten(config)) - shared}
     readable = _by_key([_readable(run, settings) for run, settings in zip(found, flat, strict=True)])
     by_run = {run.name: curves(session, run.name) for run in found}
     names_of_curves = sorted({key for per_run in by_run.values() for key in per_run})
     summaries = tuple(run_condition.summary_of(run) for run in found)
-    # A run that has rounds and no summary ended before summaries were stored, and so before the split method changed.
+    # Only a summary records the split method. Where none does, the method is ``position``, as in the journal.
     methods = {
         run.name: summary.split_method if summary else POSITION
         for run, summary in zip(found, summaries, strict=True)

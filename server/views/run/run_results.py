@@ -70,7 +70,7 @@ def query_result(session: Session, home: Home, run: Run, visible: Visible = None
 def breakdown(home: Home, run: Run, *, timeout_s: float | None = None) -> Breakdown | None:
     """Return a run's breakdown by site, which is empty if the run has no readable journal.
 
-    The run controller saves it as it ingests the journal. For a run of an earlier release or from a backup, it is
+    The run controller saves it as it ingests the journal. If it is missing, as after a restore, it is
     rebuilt once in the background; the result is ``None`` if that takes longer than ``timeout_s``.
     """
     directory = home.runs / run.name

@@ -74,17 +74,17 @@ class RunRow:
     purpose: str = ""
     """The submitter's statement of why the data is needed."""
     has_journal: bool = False
-    """Whether its rounds are recorded; false only for Flower apps of earlier releases."""
+    """Whether its rounds are recorded; false for a Flower app that ran without the launcher."""
     resume_disabled: str = ""
     """Why a Flower app's run cannot continue from where it ended; empty if it can."""
-    condition: str = ""
+    condition: str
     """The state refined by the run's health, such as ``completed_without_sites``; ``level`` follows from it."""
-    label: str = ""
+    label: str
     """The condition as short text for a badge, such as ``completed without oslo``."""
     missing_sites: tuple[str, ...] = ()
     """The sites that the run expected but has lost or never had."""
-    category: str = ""
-    """``training``, ``analysis``, ``evaluation`` or ``query``; empty from a centre of an earlier release."""
+    category: str
+    """``training``, ``analysis``, ``evaluation`` or ``query``."""
     tags: tuple[str, ...] = ()
     note: str = ""
     metrics: Mapping[str, MetricValues] = dataclasses.field(default_factory=dict, hash=False)
@@ -94,7 +94,7 @@ class RunRow:
 
     @property
     def run_kind(self) -> RunKind:
-        """The run's kind. Prefer ``RunDetail.run_kind``, which is also known from a centre that sends no category."""
+        """The run's kind."""
         return kind_of(stored_kind=self.kind, category=self.category)
 
     @property
@@ -132,7 +132,7 @@ class RunDetail:
     epsilon: float | None = None
     """The privacy loss so far of a Flower app whose secure rounds are private."""
     activity: Activity | None = None
-    """What its sites are doing; ``None`` if it has no unanswered request, and from a centre of an earlier release."""
+    """What its sites are doing; ``None`` if it has no unanswered request."""
 
     @property
     def run_kind(self) -> RunKind:

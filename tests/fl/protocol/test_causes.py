@@ -62,8 +62,6 @@ no_artifact: the centre has no release with the file 0a1b for this site
 no_artifact: no artifact 0a1b
 maintenance_window: outside its window, Sat 02:00-04:00
 revoked: the site is revoked: remove it from the fleet file
-unknown_route: not found
-unknown_precondition: body.expected: extra inputs are not permitted
 clipped: secure aggregation clipped updates: 3 values in round 1
 undecided_value: task.value_map does not say what 1 means in column ill
 no_accuracy: the model's outputs have no accuracy; set privacy.metric_limits = { loss = 5.0 }

@@ -21,6 +21,7 @@ from fl._notify import webhook
 from fl.cli import run
 from fl.commands._wheels import download as wheels
 from fl.errors import UnreachableError
+from fl.protocol import handshake
 from fl.system import _login, _proxies
 from server.api import oidc
 from tests.support.proxies import Squid, missing_squid
@@ -36,9 +37,10 @@ class Handler(http.server.BaseHTTPRequestHandler):
         self.server.routes.append(self.server.route)
         body = json.dumps({"name": "ada", "role": "viewer", "projects": [], "csrf": ""}).encode()
         if "authorities" in self.path:
-            body = b"{}"
+            body = b'{"pem": ""}'
         self.send_response(200)
         self.send_header("Content-Length", str(len(body)))
+        self.send_header(handshake.API_HEADER, str(handshake.REVISION))
         self.end_headers()
         self.wfile.write(body)
 

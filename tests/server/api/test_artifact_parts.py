@@ -51,9 +51,9 @@ def upload(fleet, proxy=lambda request, forward: forward(), content=CONTENT):
     def handle(request):
         def forward():
             response = backend.request(request.method, str(request.url), content=request.read())
-            return httpx.Response(response.status_code, content=response.content)
+            return httpx.Response(response.status_code, headers=response.headers, content=response.content)
 
-        return proxy(request, forward)
+        return forward() if request.method == "GET" else proxy(request, forward)
 
     file = fleet.control_plane.folder / "model.onnx"
     file.write_bytes(content)
@@ -113,11 +113,6 @@ def test_an_upload_starts_again_if_the_centre_has_lost_its_parts(fleet):
         return forward()
 
     assert upload(fleet, deletes_before_the_third_part) == [MIB, 2 * MIB, 0, MIB, 2 * MIB, 3 * MIB, SIZE]
-    assert_stored_once(fleet)
-
-
-def test_a_centre_without_the_route_gets_one_request(fleet):
-    upload(fleet, lambda request, forward: httpx.Response(405) if request.method == "PATCH" else forward())
     assert_stored_once(fleet)
 
 

@@ -1,10 +1,7 @@
 """An error's code and key on their way through the API to the client."""
 
-import httpx
-
 from fl.errors import ConfigError, RefusedError
 from server.client import Client
-from server.client.errors import error_from_response
 from tests.support.control_planes import LOCAL_TOKEN
 from tests.support.errors import raises_error
 
@@ -20,8 +17,3 @@ def test_the_client_raises_the_code_and_key_of_the_centres_error(shared_control_
             client.run("missing")
     with Client(URL, "fl_wrong", transport=transport) as client, raises_error(RefusedError, "invalid_token"):
         client.runs()
-
-
-def test_the_error_of_an_older_centre_has_the_code_of_its_class():
-    error = error_from_response(URL, httpx.Response(409, json={"title": "RefusedError", "detail": "no", "hint": None}))
-    assert (type(error), error.code, error.key) == (RefusedError, "refused", None)

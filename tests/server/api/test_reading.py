@@ -17,13 +17,6 @@ def test_the_openapi_document_describes_every_route(shared_control_plane):
     assert all(operation["summary"] for path in document["paths"].values() for operation in path.values())
 
 
-def test_schemas_that_are_named_after_their_module_keep_their_released_names(shared_control_plane):
-    schemas = shared_control_plane.client().get("/api/v1/openapi.json").json()["components"]["schemas"]
-    qualified = {name for name in schemas if "__" in name}
-    assert qualified == {"fl__report__breakdown__SiteRow", "server__views__fleet__SiteRow"}
-    assert schemas["SiteDetail"]["properties"]["row"]["$ref"].endswith("/server__views__fleet__SiteRow")
-
-
 def test_every_site_has_a_status_text_and_a_suggested_command(shared_control_plane):
     found = shared_control_plane.client().get("/api/v1/sites").json()
     north, south = found["sites"]["items"]

@@ -16,6 +16,7 @@ from fl import cli
 from fl.link.token import decode
 from fl.system import _login
 from fl.system.ports import free_port
+from server.api.revision import StateRevision
 from server.commands import _completion
 from server.registry import ca
 from server.views import _membership
@@ -64,7 +65,8 @@ class Centre:
             request = f"{scope.get('method')} {scope.get('path', '').removeprefix('/api/v1')}"
             if scope["type"] == "http":
                 self.requests.append(request)
-            await self.replies.get(request, self.control_plane.app)(scope, receive, send)
+            handler = StateRevision(self.replies[request]) if request in self.replies else self.control_plane.app
+            await handler(scope, receive, send)
 
         authority.refresh_gateway(directory, [], days=7)
         return self._stack.enter_context(control_planes.served(types.SimpleNamespace(app=app), directory))
@@ -240,17 +242,6 @@ def test_a_login_waits_for_the_centre_and_adopts_the_successor_of_its_ca(run, ce
     centre.registrar.ca.rotate(overlap_days=7)
     assert "trying again" in run("server login").err
     assert _login.load().ca.count("BEGIN CERTIFICATE") == 2
-
-
-@pytest.mark.extended
-def test_a_centre_without_the_routes_is_reported_as_too_old(run, centre):
-    for path in ("authorities", "roster", "centre", "registry/sites"):
-        centre.replies[f"GET /{path}"] = JSONResponse({"title": "InputError", "detail": "not found"}, 404)
-    run(f"server login {centre.url}", centre.login)
-    run("server site invite berlin")
-    run("server site revoke berlin")
-    for command in ("server roster sign-file", "server site list"):
-        assert "too old" in run(f"server {command}", status=2).err
 
 
 @pytest.mark.extended

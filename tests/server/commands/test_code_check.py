@@ -2,11 +2,9 @@
 
 import pytest
 
-from fl.config import load, plugins
+from fl.config import plugins
 from fl.config._project.section import CodeSection
 from fl.errors import ConfigError
-from fl.runfile import RunConfig
-from server.client._submission import explaining_old_centre
 from server.commands._code import report
 from tests.support.task_projects import write
 
@@ -83,13 +81,6 @@ def test_what_a_function_may_need_is_a_warning(tmp_path, capsys):
     printed = capsys.readouterr().err
     for part in ("net.py:2 imports pandas", "net.py:3 names c/norm.json", "c/model.yaml:1 names nets/deep.py"):
         assert part in printed
-
-
-def test_only_an_unknown_code_table_is_blamed_on_the_centres_release():
-    with pytest.raises(ConfigError, match="too old"), explaining_old_centre():
-        load(CodeSection, {"code": {}})  # any table without that key
-    with pytest.raises(ConfigError, match=r"code\.file"), explaining_old_centre():
-        RunConfig.from_dict({"task": {"name": "t:T"}, "code": {"file": []}})
 
 
 @pytest.mark.extended

@@ -172,17 +172,6 @@ def test_after_a_rollback_the_previous_model_needs_no_new_release(operator):
     assert operator.assigned("lyon") == (3, (2,))
 
 
-def test_rollback_works_with_a_centre_that_has_no_release_routes(operator):
-    from server.api.routes import releases
-
-    routes = operator.control_plane.app.router.routes
-    routes[:] = [route for route in routes if getattr(route, "original_router", None) is not releases.router]
-    operator.promote(2)
-    assert "production is model 1 again" in operator.fl("rollback production").stderr
-    with pytest.raises(ConfigError, match="too old to release models"):
-        operator.fl(RELEASE)
-
-
 @pytest.mark.parametrize(
     ("options", "message"),
     [

@@ -65,7 +65,9 @@ class Centre:
                 session.add(
                     control_planes.a_site(site, report=json.dumps({"datasets": [*map(dataclasses.asdict, datasets)]}))
                 )
-        monkeypatch.setattr(data_client, "last_state", lambda client, name: RunState("stopped", "no scheduler"))
+        monkeypatch.setattr(
+            data_client, "last_state", lambda client, name: RunState("stopped", "no scheduler", "stopped")
+        )
 
     def client(self, name):
         return Client("https://fl.example.org", self.tokens[name], transport=self.control_plane.client()._transport)

@@ -9,7 +9,6 @@ import fl
 from fl import cli
 from fl.errors import ConfigError
 from server import web
-from server.client._submission import explaining_old_centre
 from server.commands.pipeline import pipeline_files
 from server.settings.pipeline import PipelineConfig
 from tests.server.web.test_pages import csrf_of, sign_in
@@ -114,12 +113,6 @@ def test_a_task_object_is_sent_with_its_modules_only_under_version_2(
 def test_a_loaded_configuration_cannot_take_a_version(federation):
     with raises_error(ConfigError, "conflict", key="version"):
         federation.submit(fl.RunConfig.from_dict({"task": {"name": "digits"}}), version=2)
-
-
-def test_an_older_centres_refusal_of_a_selected_key_names_the_version():
-    with pytest.raises(ConfigError, match="too old") as caught, explaining_old_centre():
-        raise ConfigError("unknown key secagg.count_rows", code="unknown_key", key="secagg.count_rows")
-    assert "version = 2" in caught.value.hint
 
 
 def test_two_sites_are_refused_for_a_secure_run_only_if_they_are_listed(control_plane, federation, capsys):

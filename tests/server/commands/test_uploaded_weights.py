@@ -250,21 +250,6 @@ def test_a_large_upload_needs_little_memory_and_counts_as_one_change(centre, mon
     assert peak_bytes < 16 * MIB
 
 
-def test_a_centre_without_the_routes_gets_the_path_as_before(centre, capsys):
-    def hide_routes(request):
-        if request.url.path.split("/")[3] in ("uploads", "path-check"):
-            request.url = request.url.copy_with(path="/api/v1/unknown")
-
-    centre.intercept = hide_routes
-    with pytest.raises(ConfigError, match="too old to accept uploaded weights"):
-        centre.client.submit(tables("w.pt"))
-    with raises_error(ConfigError, "outside_state_directory", key="run.initial_model"):
-        centre.client.submit(tables("w.safetensors"))
-    assert "too old" in capsys.readouterr().err
-    centre.configure({"xray": {"paths": [str(Path.cwd())]}})
-    assert centre.client.submit(tables("w.safetensors")).status == "queued"
-
-
 def test_a_run_keeps_its_upload_until_it_is_deleted(centre):
     run = centre.client.submit(tables("w.pt"))
     run.stop()

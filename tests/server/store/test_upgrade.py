@@ -131,7 +131,9 @@ def test_the_real_older_release_opens_the_backup_and_the_copy(new_database, tmp_
     )
     fl(old, "site", "add", "north")
     with running(old):
-        assert "while an older centre is running" in fl(new, "site", "add", "south", status=BusyError.exit_status)
+        assert "while an older centre is running" in fl(
+            new, "server", "site", "invite", "south", status=BusyError.exit_status
+        )
         fl(new, "server", "backup", "before.backup", "--journals", "all")
         fl(old, "audit", "verify")
     with running(new) as log:
@@ -147,4 +149,4 @@ def test_the_real_older_release_opens_the_backup_and_the_copy(new_database, tmp_
     new_database()
     fl(old, "server", "restore", "before.backup", home="restored")
     assert "north" in fl(old, "site", "list", home="restored")
-    assert "store-0005.db is a copy" in fl(new, "site", "list", home="restored")
+    assert "store-0005.db is a copy" in fl(new, "server", "site", "list", home="restored")

@@ -8,7 +8,6 @@ import re
 import time
 
 import pytest
-from pydantic import TypeAdapter
 from sqlalchemy import select, update
 
 from fl.journal import _live, events
@@ -24,7 +23,6 @@ from server.events.hub import EventHub
 from server.notifications.conditions import current_conditions
 from server.scheduler.ingest import ingest_all
 from server.store.tables import Run, Site
-from server.views.run.runs import RunDetail
 from server.views.site import site_status
 from server.views.site.condition import clock
 from tests.support import control_planes
@@ -316,15 +314,12 @@ def test_a_query_to_a_thousand_sites_lists_a_hundred_and_counts_all(make):
     assert centre.web.get("/runs/own").text.count('class="lane"') == 100
 
 
-def test_without_a_current_file_or_from_an_older_centre_the_journal_is_shown(make):
+def test_without_a_current_file_the_journal_is_shown(make):
     centre = make()
     centre.record(10, opened(1))
     _activity.save(centre.home, [centre.request("oslo", "working", 10)], centre.now_s - 60)
     assert centre.run().activity is None
     assert centre.client.site("oslo").row.words == "training round 1 of own"
-    older = centre.web.get("/api/v1/runs/own").json()
-    del older["activity"], older["row"]["waits"]["queued"], older["row"]["waits"]["delay"]
-    assert TypeAdapter(RunDetail).validate_python(older) == centre.run()
 
 
 def test_a_follower_is_quiet_about_short_requests(make):

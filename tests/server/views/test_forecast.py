@@ -225,7 +225,6 @@ def test_a_run_waits_for_training_windows_which_repeat_every_week(centre):
     [
         ({"bytes_left": 2 * MIB, "bytes_per_day": 9 * MIB}, 3, 1),  # 1 + 4 + 4 + 1
         ({"gpu_left_s": 0.0, "gpu_s_per_day": 300.0}, 2, 4),  # 0 + 6 + 4, at the slowest site
-        ({"bytes_left": 12 * MIB}, 1, 4),  # a site of an earlier release
     ],
 )
 def test_a_run_waits_until_daily_budgets_are_reset(centre, report, days, rounds_on_last_day):
@@ -235,7 +234,6 @@ def test_a_run_waits_until_daily_budgets_are_reset(centre, report, days, rounds_
     expected_s = 5 * HOUR_S + (days - 1) * DAY_S + rounds_on_last_day * ROUND_S
     assert found.estimate.duration_s == pytest.approx(expected_s, abs=1)
     assert causes(found) == {"west": "budget"}
-    assert any("1 older site" in note for note in found.notes) == (len(report) == 1)
     centre.change_sites("west", report={"bytes_left": MIB, "bytes_per_day": MIB, "gpu_left_s": "x"})
     assert "never let 3 sites work" in centre.forecast(config_of(round={"min_online": 3})).reason
 

@@ -11,7 +11,7 @@ from fl.report.render.view import tiles
 from server import web
 from server.commands.run.run_tables import usage_rows
 from server.store.tables import RoundReply
-from server.views.usage import NOT_SUMMED, Amount
+from server.views.usage import Amount
 from tests.support import control_planes
 from tests.support.rounds.secure_simulator import run_securely, secure_simulator, secure_sites
 
@@ -70,8 +70,3 @@ def test_the_api_the_terminal_and_the_page_say_what_a_cost_covers(tmp_path, unre
     assert of_run["cost_note"] in page
     assert "0.00 EUR" not in page
     assert ">0 ms" not in page
-
-
-def test_the_zero_of_an_earlier_centre_is_shown_as_unknown():
-    amount = dataclasses.replace(NOT_SUMMED, up_bytes=100, cost=0.0, currency="EUR")
-    assert dict(usage_rows(amount))["cost"].startswith("unknown")
