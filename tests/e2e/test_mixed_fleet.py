@@ -112,7 +112,7 @@ def test_sites_of_the_previous_release_stay_connected_without_requests(tmp_path)
                 assert status["state"] == "connected"
                 assert status["message"].startswith("this site needs an upgrade")
             centre.wait(lambda: "this site needs an upgrade" in link_log(centre, "site-2"), "its log")
-            for command in (["server", "site", "list"], ["server", "site", "show", "site-2"], ["server", "status"]):
+            for command in (["site", "list"], ["site", "show", "site-2"], ["status"]):
                 assert "an upgrade" in " ".join(fl("server", *command, home=centre.home.path).stdout.split()), command
 
             with pytest.raises(ConfigError, match=r"site-2(,| and) site-3 need an upgrade"):
