@@ -38,19 +38,20 @@ class Handshake(httpx.Auth):
             response = yield httpx.Request(
                 "GET", f"{self._url}/api/v1/me", headers=headers, extensions=request.extensions
             )
-            self._check(response)
-            if not (self._is_checked and response.is_success):
+            if not (self._check(response) and response.is_success):
                 return
         self._check((yield request))
 
-    def _check(self, response: httpx.Response) -> None:
+    def _check(self, response: httpx.Response) -> bool:
+        """Refuse an outdated centre. Return whether the response comes from a centre at all."""
         stated = response.headers.get(handshake.API_HEADER, "")
         if not stated.isdecimal() and not _is_from_centre(response):
-            return  # the caller explains a proxy's error, or a wrong address
+            return False  # the caller explains a proxy's error, or a wrong address
         revision = int(stated) if stated.isdecimal() else handshake.UNSTATED_REVISION
         self._is_checked = revision >= handshake.REVISION
         if not self._is_checked:
             raise handshake.outdated_centre(self._url, revision)
+        return True
 
 
 def _is_from_centre(response: httpx.Response) -> bool:

@@ -7,12 +7,8 @@ import re
 from starlette.types import Scope
 
 from fl._web import security
-from fl._web.security import CSP as CSP
-from fl._web.security import HEADERS as HEADERS
 from fl._web.security import MAX_BODY_BYTES as MAX_BODY_BYTES
 from fl._web.security import MIB as MIB
-from fl._web.security import PRIVATE as PRIVATE
-from fl._web.security import SECURE as SECURE
 from fl.serving.release import MAX_MODEL_BYTES
 
 UPLOAD_BODY_BYTES = {"/api/v1/apps": 16 * MIB, "/v1/control/start-run": 11 * MIB}

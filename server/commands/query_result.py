@@ -19,11 +19,6 @@ if TYPE_CHECKING:
     from server.views.run.runs import RunDetail
 
 
-def is_analysis_run(run: RunDetail) -> bool:
-    """Return whether a run fits an analysis."""
-    return run.run_kind.has_estimates
-
-
 def has_rounds(run: RunDetail) -> bool:
     """Return whether a run has rounds, unlike a query or an analysis."""
     return run.run_kind.has_rounds

@@ -21,7 +21,6 @@ from fl.errors import FLError, InputError
 from fl.report import formatting
 from fl.report.render.page import environment as report_environment
 from server.api.auth import SAFE_METHODS, CurrentUser, check_csrf, current_user
-from server.api.context import context_of
 from server.api.errors import SignInError
 from server.settings.access import Role
 from server.views._advice import action_of
@@ -156,8 +155,3 @@ def authenticate_view(request: Request, *, role: Role = "viewer") -> CurrentUser
     current = current_user(request)
     current.check(role)
     return current
-
-
-def store_of(request: Request) -> Any:
-    """The store."""
-    return context_of(request).store

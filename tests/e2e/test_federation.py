@@ -234,7 +234,7 @@ def test_a_run_file_is_run_and_recorded(running, tmp_path):
     assert 0 < shown["rounds"][0]["accuracy"] <= 1
     assert (Path(result["journal"]) / "rounds" / "0001").is_dir()
     again = fl("run", "resume", result["journal"], home=running.home)
-    assert again.returncode == 2
+    assert again.returncode == 1  # BusyError, as at a centre
     assert "is complete" in again.stderr
 
 

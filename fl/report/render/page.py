@@ -19,7 +19,6 @@ from fl.report.analysis import _labels, _methods, analysis_charts, analysis_tabl
 from fl.report.facts import Facts
 from fl.report.render import templates, timeline, view
 from fl.report.render.templates import asset as asset
-from fl.report.render.templates import policy as policy
 
 MAX_REASONS = 100
 """Maximum number of rows in the table of missing replies."""

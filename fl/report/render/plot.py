@@ -9,8 +9,6 @@ from typing import TYPE_CHECKING, Any
 
 from fl import __version__
 from fl.report import formatting, trackers
-from fl.report.analysis import _labels
-from fl.report.analysis.analysis_tables import Row
 from fl.report.facts import Facts, Round
 from fl.report.render import _figures, view
 
@@ -36,9 +34,6 @@ COLOURS = {
 
 SETTINGS: Any = {"text.parse_math": False, "axes.spines.top": False, "axes.spines.right": False, "font.size": 9}
 """Labels come from run data, so a dollar sign must not start math mode."""
-
-MAX_PLOT_ROWS = _figures.MAX_ROWS
-"""Maximum number of terms in a forest plot, which bounds the image's size."""
 
 Part = tuple[str, str, Callable[[Round], float | None]]
 """A bar segment: colour key, label, and a function that returns its value for a round."""
@@ -95,18 +90,6 @@ def draw(facts: Facts) -> bytes:
                     borderaxespad=0, handlelength=1, columnspacing=1,
                 )  # fmt: skip
         return _png(figure)
-
-
-def has_figure(found: Row) -> bool:
-    """Return whether the result of an analysis has a table that can be plotted."""
-    return bool(_figures.names(_labels.labelled(found)))
-
-
-def draw_analysis(facts: Facts) -> bytes:
-    """Plot the forest plot, the importance of columns or the survival curves of a result that ``has_figure``."""
-    assert facts.result
-    found = _labels.labelled(facts.result)
-    return _figures.draw(found, _figures.names(found)[0], "png")
 
 
 def _draw_figures(facts: Facts, figures: Mapping[str, float], limit: int = 40) -> bytes:

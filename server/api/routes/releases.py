@@ -20,7 +20,6 @@ from server.actions.releases import MAX_SOAK_S
 from server.api.auth import CurrentUser, Operator, Viewer
 from server.api.context import context_of
 from server.api.routes._requests import BINARY_BODY, body_of
-from server.api.routes._requests import STALLED_AFTER_S as STALLED_AFTER_S
 from server.api.routes.models import AliasName, Project
 from server.views.model import releases as views
 from server.views.page import NotFoundError

@@ -12,14 +12,12 @@ from fl.config.names import printable
 from fl.errors import ConfigError
 from fl.journal.checkpoint import model_path
 from fl.report import formatting, result
-from fl.report.result import MIN_SITES_FOR_WORST_TENTH as MIN_SITES_FOR_WORST_TENTH
-from fl.report.result import worst_site as worst_site
-from fl.report.result import worst_tenth as worst_tenth
+from fl.report.result import worst_tenth
 from fl.runfile import RunConfig
 from fl.workflows.export import NO_MODEL_HINT
 from server.commands import data_client, query_result
 from server.gates import queries
-from server.gates.queries import DEFAULT_SCOPE as DEFAULT_SCOPE
+from server.gates.queries import DEFAULT_SCOPE
 from server.gates.queries import Scope as Scope
 from server.gates.verdicts import check_has_examples
 from server.views.model.models import AppLineage, ModelRow

@@ -21,9 +21,8 @@ from server.gates import _preflight
 from server.gates import verdicts as gate_verdicts
 from server.gates.plan import plan
 from server.gates.queries import DEFAULT_SCOPE, Scope, TrainedModel
-from server.gates.verdicts import Verdict as Verdict
+from server.gates.verdicts import Verdict
 from server.settings.gate import Gate as Gate
-from server.settings.gate import Votes as Votes
 
 if TYPE_CHECKING:
     from server.client import Client

@@ -165,7 +165,7 @@ def resume(
     from server.commands.run import run_client
 
     offline._refuse_simulation(reference, centre.journals)
-    with centre.client() as client, _compatible_exit_status(centre):
+    with centre.client() as client:
         name = run_client.resume(client, Path(reference).name)
         run_client.follow(client, name, centre.journals, follow=follow, as_json=as_json)
 
@@ -189,7 +189,7 @@ def stop(reference: Reference, centre: Centre = Centre(), as_json: AsJson = Fals
     from server.commands.run import run_client
 
     offline._refuse_simulation(reference, centre.journals)
-    with centre.client() as client, _compatible_exit_status(centre):
+    with centre.client() as client:
         run_client.change(client, Path(reference).name, "stop", as_json=as_json)
 
 
@@ -453,13 +453,6 @@ def _reader(references: list[str], centre: Centre) -> Iterator[tuple[Client | Jo
     else:
         with centre.client() as client:
             yield client, references
-
-
-def _compatible_exit_status(centre: Centre) -> contextlib.AbstractContextManager[None]:
-    """Preserve the exit status of a rejected change, which differs between ``fl up`` and ``fl server up``."""
-    from server.commands.run.run_client import refused_as_input
-
-    return refused_as_input() if centre.is_local_federation else contextlib.nullcontext()
 
 
 app.command()(run_forecast.forecast)

@@ -250,15 +250,6 @@ def change(client: Client, reference: str, what: str, *, as_json: bool) -> None:
     print_result({"run": name, "status": state}, f"run {name} is {state}", as_json=as_json)
 
 
-@contextlib.contextmanager
-def refused_as_input() -> Iterator[None]:
-    """Convert ``BusyError`` to ``ConfigError``, whose exit status ``fl run`` uses with an ``fl up`` federation."""
-    try:
-        yield
-    except BusyError as err:
-        raise ConfigError(err.message, hint=err.hint, code=err.code, key=err.key) from err
-
-
 def show(
     client: Client, reference: str, *, as_json: bool, journals: Path | None = None, of_up: Path | None = None
 ) -> None:

@@ -349,12 +349,6 @@ def is_global(session: Session, alias: AliasRow) -> bool:
     return bool(session.scalar(query.where(Alias.name == alias.name, Run.project == alias.project)))
 
 
-def model_before(session: Session, name: str) -> int | None:
-    """Return an alias's previous model; errors as for ``find_alias``."""
-    found = find_alias(session, name)
-    return found.before if found else None
-
-
 def _previous_model(session: Session, history: Select[Alias, str, str]) -> int | None:
     """Earlier rollbacks are skipped, so that repeated rollbacks go further back."""
     trail: list[int] = []
