@@ -14,8 +14,8 @@ SUFFIXES = {".py", ".html", ".js", ".jinja", ".json", ".yaml", ".yml", ".tpl", "
 MENTION = re.compile(r"(?<![\w./-])fl ((?:[a-z]|--[a-z])(?:(?! fl )[^`\"\n,;|<&)])*)")
 VALUE = "X"
 """Stands for whatever a template or a program inserts."""
-PROSE = {"and", "or", "of", "on", "in", "is", "with", "to", "only", "command", "commands"}
-PROSE |= {"has", "needs", "reads", "builds", "supports", "import"}
+PROSE = {"and", "or", "of", "on", "in", "is", "with", "to", "only", "first", "command", "commands"}
+PROSE |= {"has", "needs", "reads", "builds", "supports", "learns", "import"}
 """Words of a sentence that may follow ``fl`` or the name of a group."""
 
 

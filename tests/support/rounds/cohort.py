@@ -97,5 +97,5 @@ class Cohort:
         journal = self.fit(task, **tables)
         metrics = {"sites": answer(journal).get("evaluation", {}).get("metrics", {})}
         path = str(model_path(journal, 0))
-        row = SimpleNamespace(number=next(self._numbers), round=0, path=path, app=None, metrics=metrics)
+        row = SimpleNamespace(number=next(self._numbers), round=0, path=path, app=None, erased=None, metrics=metrics)
         return TrainedModel(row, RunConfig.from_dict({"task": task, **tables}).to_dict())
