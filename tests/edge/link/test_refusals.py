@@ -180,7 +180,7 @@ def test_transferred_bytes_are_counted(tmp_path):
     asyncio.run(scenario())
 
 
-def test_a_report_is_read_by_an_older_and_a_newer_centre():
+def test_a_report_with_missing_or_unknown_keys_is_read():
     made = report.SiteReport(
         waits_for="nothing",
         refused=(report.Refused(reason="no", count=2, last_s=1.0, run_id=3),),

@@ -47,7 +47,7 @@ def failure_of(code, reason):
             messages.with_retry_time(WORDS, UNTIL_S),
             Failure(code="refused", reason=WORDS, until_s=UNTIL_S),
         ),
-        # A site of the previous release, an invalid date, and a task whose exception looks like a retry time.
+        # No retry time, an invalid date, and a task whose exception looks like a retry time.
         (messages.REFUSED, messages.with_retry_time(WORDS, None), Failure(code="refused", reason=WORDS)),
         (messages.REFUSED, "at [again from 2026-02-31T00:00:00Z]", None),
         (messages.RAISED, messages.with_retry_time(WORDS, UNTIL_S), None),
@@ -63,5 +63,5 @@ def test_truncating_a_long_reason_keeps_the_retry_time():
     assert found == Failure(code="refused", reason="x" * 256, until_s=UNTIL_S)
 
 
-def test_an_older_centre_sees_the_retry_time_as_text():
+def test_the_retry_time_is_readable_text():
     assert messages.with_retry_time(WORDS, UNTIL_S) == f"{WORDS} [again from 2026-01-05T21:00:00Z]"
