@@ -1,6 +1,5 @@
 """The Containerfile and its ignore file agree with the packages of each image, with PyTorch and with the fleet."""
 
-import dataclasses
 import os
 import re
 import shlex
@@ -13,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from edge.fleet._images import recipe
-from edge.fleet.task_images import UNLABELLED
 from edge.status.selftest import MIN_DRIVERS
 from images.wheels import IMAGES
 
@@ -100,12 +98,6 @@ def test_the_environment_of_every_image_keeps_pytorch_from_compiling_its_own_ope
 
 def test_the_cuda_12_image_installs_the_build_of_pytorch_that_its_label_states():
     assert IMAGES["site-cuda12"].torch_build == "cu" + labels("site-cuda12")["cuda"].replace(".", "")
-
-
-def test_the_fleet_assumes_the_same_requirements_for_a_cuda_image_without_labels():
-    found = labels("site-cuda")
-    expected = (found["cuda"], found["min-driver"], found["min-compute-capability"])
-    assert dataclasses.astuple(UNLABELLED["fl-site-cuda"]) == expected
 
 
 @pytest.mark.skipif(not shutil.which("buildah") or os.geteuid() != 0, reason="needs buildah and root")

@@ -341,6 +341,7 @@ def test_a_host_checks_the_bundles_signature_itself(fleet):
     it.build("0.7.2")
     bundle.build(it.folder / "source/bundle.yaml", it.folder / "bundle", key=other)
     (it.folder / "signers").write_text(f"fleet {other.with_suffix('.pub').read_text()}")
+    it.write_centre("0.7.2")
     it.write(version="0.7.2", release={"signers": "signers"})
     refused = it.fl("apply", "fleet.yaml")
     assert refused.returncode == 1
