@@ -1,4 +1,4 @@
-"""``fl roster`` and ``fl secagg``, through the command line, and receipts checked offline."""
+"""``fl server roster``, ``fl site key`` and ``fl run verify``, and receipts checked offline."""
 
 from __future__ import annotations
 

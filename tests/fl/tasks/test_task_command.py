@@ -1,4 +1,4 @@
-"""``fl task``."""
+"""The commands that list, train and inspect a task."""
 
 import dataclasses
 import json

@@ -54,7 +54,7 @@ def test_the_table_shows_each_sites_version_metrics_and_drift(fleet):
             "oslo v1 v2 in shadow mode; metrics not shared",
         ],
     )
-    assert fleet.fl("status")[1][0] == "Model production has drift at berlin."
+    assert fleet.fl("server status")[1][0] == "Model production has drift at berlin."
 
 
 def test_an_alias_without_a_release_is_not_an_error_but_an_unknown_alias_is(fleet):
@@ -77,7 +77,7 @@ def test_a_halted_rollout_exits_with_3_and_is_a_problem_until_the_next_release_o
     (found,) = json.loads(fleet.stdout)
     assert [(problem["kind"], problem["cause"]) for problem in found["problems"]] == [("release_halted", cause)]
     assert [site["active"] for site in found["sites"]] == [1, 1, 1]
-    lines = fleet.fl("status")[1]
+    lines = fleet.fl("server status")[1]
     assert (lines[0], lines[3]) == ("Model production v2 is halted.", f"production {cause} fl model status production")
     assert not any(problem.is_of_release for problem in list_problems(fleet.store, time.time() + 8 * 86_400))
     fleet.release(3)
@@ -135,7 +135,7 @@ def test_a_sites_text_is_neither_markup_nor_an_escape_sequence(fleet):
     fleet.release(canary=NORTH)
     fleet.report("berlin", 1, "refused", reason="[/bold] \x1b[2J\nlyon  v9 :smile:")
     fleet.advance()
-    for command in ("model status", "status"):
+    for command in ("model status", "server status"):
         fleet.fl(command)
         assert "[/bold]  [2J lyon  v9 :smile:" in fleet.stdout
         assert "\x1b" not in fleet.stdout
@@ -148,4 +148,4 @@ def test_a_user_of_another_project_sees_no_release(fleet):
     fleet.http = fleet.control_plane.user("eve", projects=["xray"])
     assert fleet.fl("model status --json") == (0, ["[]"])
     assert fleet.fl("model status production")[0] == 2
-    assert fleet.fl("status")[1] == ["Healthy: 3 sites.", "no versioned policy at berlin, lyon, oslo"]
+    assert fleet.fl("server status")[1] == ["Healthy: 3 sites.", "no versioned policy at berlin, lyon, oslo"]
