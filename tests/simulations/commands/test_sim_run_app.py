@@ -42,7 +42,7 @@ def test_an_app_gets_a_journal_that_the_report_commands_read(capsys):
         simulated(capsys, LEGACY, "--num-sites", "3", "-c", "rounds=2", "--seed", "1", "--out", "b")["journal"] == "b"
     )
     simulated(capsys, LEGACY, "--num-sites", "5", "-c", "rounds=2", "--out", "c")
-    for command in (["report", "b"], ["sim", "report", "b"], ["run", "show", "b"]):
+    for command in (["run", "report", "b"], ["sim", "report", "b"], ["run", "show", "b"]):
         assert cli.run(command) == 0, command
         assert capsys.readouterr().out
     assert cli.run(["sim", "compare", first["journal"], "b", "c", "--csv"]) == 0
