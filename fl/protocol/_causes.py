@@ -65,8 +65,6 @@ class Cause(enum.StrEnum):
     MAINTENANCE_WINDOW = enum.auto()
     REVOKED = enum.auto()
 
-    # The API of an older centre
-
     # Warnings, and the notes of a result
     CLIPPED = enum.auto()
     UNDECIDED_VALUE = enum.auto()

@@ -1,4 +1,4 @@
-"""Typed details for the handler of an error in the same process. The error keeps its released class and code."""
+"""Typed details for the handler of an error in the same process. The error keeps its class and code."""
 
 from __future__ import annotations
 
