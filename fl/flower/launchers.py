@@ -30,7 +30,7 @@ log = logging.getLogger(__name__)
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LaunchFailure:
-    """A ServerApp that ended before Flower could report on it. Its run is unknown, because only Flower is told that."""
+    """A ServerApp that ended before Flower could report on it. Its run is unknown, because only Flower has its id."""
 
     id: str
     """Differs for each failure."""

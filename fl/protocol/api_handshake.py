@@ -26,7 +26,7 @@ class Handshake(httpx.Auth):
         self._is_checked = False
 
     def auth_flow(self, request: httpx.Request) -> Generator[httpx.Request, httpx.Response, None]:
-        """Send a request. If the check before a change fails, its response stands in for that of the change.
+        """Send a request. If the check before a change fails, its response is returned instead.
 
         Raises:
             ConfigError: If the centre is outdated.

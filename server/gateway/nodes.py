@@ -80,7 +80,7 @@ class Node:
     revision: int = 0
     """The link's revision; 0 until this gateway process has accepted its ``Hello``."""
     upgrade_notice: str = ""
-    """What the site's owner is told if the site needs an upgrade."""
+    """The message for the owner if the site needs an upgrade."""
     has_logged_notice: bool = False
     """Whether the link has been sent that notice in a form that it logs; see ``direct.exchange``."""
     deliveries: dict[str, Delivery] = dataclasses.field(default_factory=dict)

@@ -1,6 +1,5 @@
 """A kind of analysis that the policy does not list waits for the owner, whose approval covers that kind."""
 
-
 import pytest
 
 from edge.admission import admit
