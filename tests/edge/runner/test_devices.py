@@ -101,7 +101,7 @@ def test_available_and_missing_devices_are_reported_to_the_centre(site):
     look(site, {"nvidia.com/gpu": "1"})
     home = Home(site[0])
     limits = SimpleNamespace(policy=SimpleNamespace(now=lambda: None, error=""), closed=lambda: "")
-    centre = SimpleNamespace(channel=SimpleNamespace(refused="", wait_reason=""), limits=limits)
+    centre = SimpleNamespace(channel=SimpleNamespace(refused="", wait_reason="", centre_problem=""), limits=limits)
     status = Status(home, home.site(), centre, SimpleNamespace(waiting=(), delayed=0), facts={"cores": 4, "gpus": []})
     status.node_seen_s = time.time()
     assert status.facts["gpus"] == [{"name": "nvidia.com/mig-1g.10gb", "count": 7}]

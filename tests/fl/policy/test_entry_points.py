@@ -122,14 +122,14 @@ def test_every_entry_point_refuses_a_truncated_file(verdicts, name):
         (V2 + "limits.mib_per_day = -1", IN_TASK),
         (V2 + "vote.accuracy = 'high'", IN_TASK),
         (V2 + "secagg.privacy_required = true\nprivacy.allow_unprotected = true", [*AT_SITE, "fleet"]),
-        ("data.min_cell = 9", ["fleet"]),
-        ("privacy.allow_unprotected = true", [*IN_TASK, "fleet"]),
-        ("data.model_dirs = []", [*IN_TASK, "fleet"]),
-        ("apps.builtin = false", [*IN_TASK, "fleet"]),
+        ("data.min_cell = 9", []),
+        ("privacy.allow_unprotected = true", IN_TASK),
+        ("data.model_dirs = []", IN_TASK),
+        ("apps.builtin = false", IN_TASK),
         ("[apps]\nversion = 2", IN_TASK),
     ],
 )
-def test_another_fault_is_a_warning_where_it_used_to_be_accepted(verdicts, text, lenient):
+def test_another_fault_is_a_warning_only_where_the_work_is_safe_despite_it(verdicts, text, lenient):
     assert verdicts(text) == dict.fromkeys(ALL, "refuses") | dict.fromkeys([*lenient, "up"], "warns")
 
 

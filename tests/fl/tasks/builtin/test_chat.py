@@ -536,7 +536,7 @@ def test_messages_in_a_pair_that_stay_text_are_reported(base, tmp_path, column, 
     assert decoded_with_warnings(task.with_options(intended)) == (text, [])
 
 
-@pytest.mark.parametrize("name", ["truncate", "keep_head", "tools_column", "_encode", "_prompt_values"])
+@pytest.mark.parametrize("name", ["_encode", "_prompt_values"])
 def test_a_subclass_keeps_its_own_method_or_field(base, tmp_path, name):
     options = {"base": base, "path": write_rows(tmp_path / "t.csv", [{"text": "Doe", "id": 1}])}
     for decorate in (lambda cls: cls, dataclasses.dataclass(frozen=True)):
@@ -545,6 +545,12 @@ def test_a_subclass_keeps_its_own_method_or_field(base, tmp_path, name):
         assert to_dict(task) == to_dict(Text(**options))
     task = dataclasses.make_dataclass("Custom", [(name, str, "")], bases=(Text,), frozen=True)("middle", **options)
     assert (getattr(task, name), decoded(task)) == ("middle", "[Doe</s>]")
+
+
+@pytest.mark.parametrize("name", ["truncate", "keep_head", "tools_column"])
+def test_a_subclass_that_hides_an_option_is_refused(name):
+    with pytest.raises(ConfigError, match=f"Custom.{name} redefines the built-in option task.{name}"):
+        type("Custom", (Text,), {name: lambda _, text: text[:2]})
 
 
 def test_the_options_in_stored_digests_are_those_of_0_2_0_in_their_order():
