@@ -30,10 +30,11 @@ from server.gates.queries import TrainedModel
 from server.settings.gate import Gate
 from server.settings.pipeline import MAX_DEFINITION_BYTES, PipelineConfig, to_json
 from server.settings.schedule import Schedule
+from server.store import site_revisions
 from server.store.audit import Actor
 from server.store.tables import Model
 from server.views.model.models import find_alias
-from server.views.site.datasets import _selected_sites
+from server.views.site.datasets import _selected_sites, outdated_sites
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -94,6 +95,7 @@ def check(
     if config.model and gate:
         run = _monitored_run(models.get(config.model), config.model, gate, warnings)
     if run is not None:
+        warnings += _upgrade_warnings(context, project, run)
         warnings += _warm_start_warnings(config, run, models.get(config.warm_start or ""))
         warnings += _gate_warnings(gate, run, models.get(config.baseline or "")) if gate else ()
         warnings += _site_warnings(context, project, gate, run, next(iter(models.values()), None)) if gate else ()
@@ -170,6 +172,13 @@ def _monitored_run(model: TrainedModel | None, alias: str, gate: Gate, warnings:
     except ConfigError as err:
         warnings.append(f"model: {err.message}, so an execution would fail now")
         return None
+
+
+def _upgrade_warnings(context: ActionContext, project: str, run: RunConfig) -> Iterator[str]:
+    with context.store.read() as session:
+        sites = outdated_sites(session, run.run.dataset, project, run.round.sites)
+    if sites:
+        yield f"{site_revisions.describe(sites)}, so an execution would fail now"
 
 
 def _warm_start_warnings(config: PipelineConfig, run: RunConfig, parent: TrainedModel | None) -> Iterator[str]:

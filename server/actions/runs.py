@@ -35,7 +35,6 @@ from fl.runfile._effects import check_methods, with_resolved_overlap, with_task_
 from fl.runfile._site_minimum import check_listed
 from fl.system import state_directory
 from fl.system._file_errors import writing
-from fl.system._formatting import join_names
 from fl.system.files import write_atomic
 from fl.tasks._user_code._outline import of_source
 from fl.tasks.builtin import _filter
@@ -67,7 +66,7 @@ from server.store import audit, site_revisions
 from server.store.audit import Actor
 from server.store.tables import Run, Site
 from server.views.page import Visible, check_not_deleted
-from server.views.site.datasets import NAMES_SHOWN, _selected_sites, sites_offering
+from server.views.site.datasets import _selected_sites, outdated_sites, sites_offering
 
 
 class RunActions:
@@ -85,6 +84,7 @@ class RunActions:
         upload: Mapping[str, bytes] | None = None,
         modules: Mapping[str, bytes] | None = None,
         idempotency: Idempotency | None = None,
+        is_continuation: bool = False,
         **submission: Unpack[Submission],
     ) -> str:
         """Queue a run. Its journal is created immediately, which assigns the run's name.
@@ -96,6 +96,7 @@ class RunActions:
             upload: The custom task's module by relative path, instead of ``beside``. The centre does not trust it.
             modules: As ``upload``, but from the local operator, and so trusted like the module in ``beside``.
             idempotency: The request's key. If the user has used it, ``Idempotency.check_unused`` raises its errors.
+            is_continuation: Whether it continues accepted work, for which a site that needs an upgrade is offline.
             submission: The run's project, priority, sites, start, tags and note.
 
         Returns:
@@ -113,7 +114,8 @@ class RunActions:
         check_base(self._context.home, row.project, config)
         config = self.select_sites(config, row.project, labels)
         check_listed(config)
-        self._refuse_outdated_sites(config.run.dataset, row.project, config.round.sites)
+        if not is_continuation:
+            self._refuse_outdated_sites(config.run.dataset, row.project, config.round.sites)
         task = str(config.task["name"])
         code = config.code
         if config.measure and config.measure.models and not beside and not upload:
@@ -370,13 +372,11 @@ class RunActions:
     def _refuse_outdated_sites(self, dataset: str | None, project: str, candidates: Collection[str]) -> None:
         """Refuse a new run that is meant for a site that would get none of its requests."""
         with self._context.store.read() as session:
-            sites = site_revisions.outdated(session, candidates or None)
-            if sites and not candidates:
-                sites = list(_selected_sites(session, dataset, project, sites))
+            sites = outdated_sites(session, dataset, project, candidates)
         if sites:
-            verb, them = ("needs", "it") if len(sites) == 1 else ("need", "them")
+            them = "it" if len(sites) == 1 else "them"
             raise ConfigError(
-                f"{join_names(sites, NAMES_SHOWN)} {verb} an upgrade, and would get no request of this run",
+                f"{site_revisions.describe(sites)}, and would get no request of this run",
                 hint=f"upgrade {them} ({handshake.SITE_STEP}), or select the other sites with round.sites or --label",
             )
 

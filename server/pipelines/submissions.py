@@ -88,10 +88,12 @@ class Submitter:
             FLError: If ``POST /runs`` would refuse the run.
         """
         pipeline = session.get_one(Pipeline, execution.pipeline)
+        earlier_run = session.scalar(select(StageRun.run).where(StageRun.execution == execution.id).limit(1))
         name = self.actions.runs.submit(
             author_of(session, execution, pipeline.project),
             config.to_dict(),
             project=pipeline.project,
+            is_continuation=earlier_run is not None,
             tags=(TAG,),
             note=f"Stage {execution.stage} of execution {execution.number} of pipeline {pipeline.name}",
             **options,

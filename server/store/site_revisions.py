@@ -7,13 +7,15 @@ before the site's first report, for a site that is refused, and after a restart 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from sqlalchemy import ColumnElement, select
 from sqlalchemy.orm import Session
 
 from fl.link.report import SiteReport, from_json
+from fl.protocol._causes import Cause, with_cause
 from fl.protocol.handshake import REVISION
+from fl.system._formatting import join_names
 from server.store.tables import Site
 
 
@@ -30,6 +32,12 @@ def outdated(session: Session, among: Collection[str] | None = None) -> list[str
     return sorted(
         site for site, report in rows if (wanted is None or site in wanted) and _parse(report).revision < REVISION
     )
+
+
+def describe(sites: Sequence[str]) -> str:
+    """Return the clause that names sites which need an upgrade."""
+    verb = "needs" if len(sites) == 1 else "need"
+    return with_cause(f"{join_names(sites)} {verb} an upgrade", Cause.NEEDS_UPGRADE)
 
 
 def is_stated(site: Site, revision: int, release: str) -> bool:

@@ -12,6 +12,7 @@ from fl.errors import ConfigError
 from fl.link.report import OfferedDataset
 from fl.protocol.study import DEFAULT_DATASET
 from fl.system._formatting import join_names
+from server.store import site_revisions
 from server.store.tables import Site
 from server.views._rows import from_row
 from server.views.page import Visible
@@ -109,3 +110,9 @@ def _reported(session: Session) -> Iterator[tuple[str, tuple[OfferedDataset, ...
     query = select(Site.id, Site.report).where(Site.state.in_(("active", "quarantined"))).order_by(Site.id)
     for site, report in session.execute(query):
         yield site, report_of(report).datasets
+
+
+def outdated_sites(session: Session, dataset: str | None, project: str, candidates: Collection[str]) -> list[str]:
+    """Return the sites that need an upgrade, out of those that a run is meant for."""
+    sites = site_revisions.outdated(session, candidates or None)
+    return list(_selected_sites(session, dataset, project, sites)) if sites and not candidates else sites

@@ -85,6 +85,25 @@ def test_worst_site_needs_an_enrolled_site_that_is_offline_unless_min_sites_allo
     assert centre.execute().reason == "model 2 was promoted to production; the verdict lacks cork"
 
 
+def test_an_outdated_site_is_offline_for_a_running_execution_and_refuses_the_next(centre):
+    for site in (*centre.sites, "cork"):
+        members.join(centre.centre, site)
+    definition = {"run": RUN | {"round": {"rejoin_s": 0}}, "gate": PASSES, "promote": "production"}
+    centre.apply(**definition)
+    centre.trigger()
+    centre.reconcile()
+    with centre.store.write() as session:
+        session.query(Site).filter_by(id="cork").one().report = '{"facts":{"fedfleet":"0.5.0"}}'
+    centre.settle()
+    assert centre.last().reason == "model 1 was promoted to production; the verdict lacks cork"
+
+    (change,) = centre.actions.pipelines.apply(ADA, PROJECT, {"p": definition}).changes
+    assert "cork needs an upgrade, so an execution would fail now" in change.warnings
+    refused = centre.execute()
+    assert refused.state == "failed"
+    assert refused.reason.startswith("cork needs an upgrade, and would get no request")
+
+
 def test_worst_site_needs_a_site_that_reported_no_dataset_when_the_training_started(centre):
     for site in (*centre.sites, "cork"):
         members.join(centre.centre, site)
