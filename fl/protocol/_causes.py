@@ -45,6 +45,7 @@ class Cause(enum.StrEnum):
     # The failure of a run
     UNAVAILABLE = enum.auto()
     """Sites or the centre were unavailable, so resuming can help."""
+    NEEDS_UPGRADE = enum.auto()
     UNWRITABLE = enum.auto()
     NOT_FINITE = enum.auto()
 
@@ -89,6 +90,7 @@ _WORDING = {
     Cause.ALL_SETTLED: r"^every site replied$",
     Cause.BUDGET_SPENT: r"^the privacy budget is spent$",
     Cause.UNAVAILABLE: r"online|training window|approval|needed sites|too few sites|crashed \d+ times",
+    Cause.NEEDS_UPGRADE: r" needs? an upgrade$",
     Cause.UNWRITABLE: r"cannot write",
     Cause.NOT_FINITE: r"has non-finite values",
     Cause.AWAITS_LIMITS: r"^the owner's limits: ",

@@ -14,10 +14,11 @@ from sqlalchemy.orm import Session
 from fl.aggregation import cohort
 from fl.config import load
 from fl.config.names import printable
+from fl.protocol._causes import Cause, has_cause
 from fl.runfile import RoundConfig
 from server.events.hub import EventHub
 from server.scheduler.states import ACTIVE, FINISHED, TRANSITIONS, State, Trigger
-from server.store import Store, audit
+from server.store import Store, audit, site_revisions
 from server.store._totals import count_run_failure
 from server.store._values import storable_text
 from server.store.audit import Actor
@@ -88,6 +89,8 @@ class Transitions:
             to = TRANSITIONS.get(before, {}).get(trigger)  # a deleted run has no transitions
             if to is None:
                 return False
+            if to == "failed" and has_cause(reason, Cause.UNAVAILABLE):
+                reason = _with_outdated_sites(session, row, reason)
             row.state, row.reason, row.changed_s = to, reason, self.now()
             row.finished_s = self.now() if to in FINISHED else None
             for key, value in changes.items():
@@ -164,3 +167,9 @@ def expected(session: Session, run: Run) -> int:
     config = load(RoundConfig, json.loads(run.config).get("round", {}))
     eligible = [site for site in active if not config.sites or site in config.sites]
     return max(1, len(cohort.plan(config, eligible, (), seed=0).cohort))
+
+
+def _with_outdated_sites(session: Session, run: Run, reason: str) -> str:
+    """Name a run's sites that need an upgrade, because its ServerApp took them for offline."""
+    sites = site_revisions.outdated(session, run.run_file.get("round", {}).get("sites") or None)
+    return f"{reason}; {site_revisions.describe(sites)}" if sites else reason

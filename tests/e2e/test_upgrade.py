@@ -108,9 +108,9 @@ def test_a_centre_and_three_sites_are_upgraded_one_by_one_during_a_secure_run(tm
                 assert row.state not in ("failed", "completed"), row.reason
                 return row.waits is not None and row.waits.words.endswith(f"; {cause}")
 
-            centre.wait(lambda: waits_for("site-1, site-2 and site-3 need an upgrade"), "the cause")
+            centre.wait(lambda: waits_for("site-1, site-2, site-3 need an upgrade"), "the cause")
             centre.replace_site("site-1", sys.executable)
-            centre.wait(lambda: waits_for("site-2 and site-3 need an upgrade"), "the first upgrade")
+            centre.wait(lambda: waits_for("site-2, site-3 need an upgrade"), "the first upgrade")
             centre.replace_site("site-2", sys.executable)
             centre.wait(lambda: load_state(journal).suspended, "the suspension")
             centre.wait(

@@ -111,7 +111,7 @@ def _with_outdated_sites(session: Session, run: Run, wait: Waits) -> Waits:
         selected = app_sites.load(journal)
     if not (sites := site_revisions.outdated(session, selected)):
         return wait
-    cause = f"{format_site_names(sites)} {'needs' if len(sites) == 1 else 'need'} an upgrade"
+    cause = site_revisions.describe(sites)
     return dataclasses.replace(wait, words=f"{wait.words}; {cause}", sites=wait.sites or tuple(sites[:100]))
 
 

@@ -44,6 +44,7 @@ budget_spent: the privacy budget is spent
 unavailable: round 30: 0 of 2 needed sites answered in 3 attempts
 unavailable: round 1: 1 site online, 2 needed, after 300 s
 unavailable: crashed 6 times in round 2, last cause: its ServerApp exited unexpectedly
+needs_upgrade: round 1: 1 site online, 2 needed, after 300 s; lyon needs an upgrade
 unwritable: cannot write for 300 s: the centre's disk is full
 not_finite: the model has non-finite values
 awaits_limits: the owner's limits: outside hours.work

@@ -14,7 +14,9 @@ from fl.link.report import SiteReport
 from fl.protocol.approval import PENDING
 from fl.protocol.handshake import REVISION
 from fl.protocol.port import Failure
+from fl.report.condition import remedy
 from fl.report.facts.gather import gather
+from fl.report.summary import RunSummary
 from fl.runfile import RunConfig
 from fl.workflows._kinds import engine_for
 from server import backup
@@ -309,6 +311,27 @@ def test_an_outdated_site_is_named_by_a_new_run_and_awaited_by_an_accepted_one(f
     with fleet.store.write() as session:
         site_revisions.state(session.scalars(select(Site).where(Site.id == "lyon")).one(), REVISION, "0.5.0")
     fleet.sites["lyon"].online = True
+    fleet.serve()
+    assert fleet.run(name).state == "completed"
+
+
+def test_a_run_that_gives_up_on_an_outdated_site_names_it_and_resumes_after_its_upgrade(fleet):
+    name = fleet.submit("lyon", "oslo")
+    fleet.sites["lyon"].online = False
+    fleet.set_site("lyon", report='{"version":1,"facts":{"fedfleet":"0.5.0"}}')
+    fleet.serve()
+    fleet.tick(400)
+    fleet.serve()
+    run = fleet.run(name)
+    assert run.state == "failed"
+    assert run.reason.endswith("; lyon needs an upgrade")
+    awaited_approval = RunSummary(failure_codes=("refused",))
+    assert remedy(run.reason, 0, awaited_approval, is_app=False).first_step == "upgrade those sites"
+
+    with fleet.store.write() as session:
+        site_revisions.state(session.scalars(select(Site).where(Site.id == "lyon")).one(), REVISION, "0.5.0")
+    fleet.sites["lyon"].online = True
+    fleet.actions.runs.resume(ADA, name)
     fleet.serve()
     assert fleet.run(name).state == "completed"
 
