@@ -9,7 +9,6 @@ state              due
 queued             when the queue's limit has passed; the site's other times begin when it leaves the queue
 starting, working  after ``deadline_factor`` times its own longest recent time. Without a valid history, or while the
                    quorum needs it, after ``deadline_max_s``
-delivered          likewise if it has ever replied, because its report of the task may be late or lost
 behind, silent     at the common deadline
 ================== ================================================================================================
 
@@ -85,7 +84,7 @@ def due_s(rules: Rules, progress: Progress, history: History, *, is_needed: bool
     elif progress.state is State.BEHIND:
         own_s = progress.queued_s + rules.limit_s if is_needed else 0.0
     else:
-        allowed_s = _allowance_s(rules, history, is_active=progress.state in _ACTIVE, is_needed=is_needed)
+        allowed_s = _allowance_s(rules, history, is_needed=is_needed)
         own_s = progress.started_s + min(rules.limit_s, allowed_s)
     believed_s = progress.reported_s + min(GRACE_S, rules.common_s)
     earliest_s = min(common_s, MAX_QUEUE_S + rules.common_s)
@@ -93,9 +92,9 @@ def due_s(rules: Rules, progress: Progress, history: History, *, is_needed: bool
     return max(earliest_s, extended_s)
 
 
-def _allowance_s(rules: Rules, history: History, *, is_active: bool, is_needed: bool) -> float:
+def _allowance_s(rules: Rules, history: History, *, is_needed: bool) -> float:
     is_new = not history.times_s and not history.was_overdue
-    if history.was_late or (is_active and (is_needed or is_new)):
+    if history.was_late or is_needed or is_new:
         return math.inf
     usual_s = rules.factor * max(history.times_s, default=0.0)
     return max(rules.common_s, usual_s, SLOW_QUORUM_FACTOR * rules.slow_quorum_s)

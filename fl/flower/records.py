@@ -308,7 +308,10 @@ def decode_reply(
 
 
 def read_data(fields: Mapping[str, Any]) -> tuple[Any, Any]:
-    """Return the unvalidated fingerprint of a site's data and its warnings, which end the list in a reply's record."""
+    """Return the unvalidated fingerprint of a site's data and its warnings.
+
+    They end the list in a reply's record. Whatever precedes them in a stored reply is ignored.
+    """
     *_, fingerprint, warnings = json.loads(str(fields.get(DATA, '["", []]')))
     return fingerprint, warnings
 

@@ -12,6 +12,7 @@ from sqlalchemy import select
 from fl.errors import UnreachableError
 from fl.link import link_pb2
 from fl.link.identity import sign_request
+from fl.protocol import handshake
 from fl.secagg.roster import iso, parse_roster, sign_roster
 from fl.secagg.storage import read_identity
 from server.client import Client
@@ -137,7 +138,10 @@ def test_a_long_lived_client_reads_a_replaced_ca_file(tmp_path):
     certificate = post.Certificate(tmp_path, "127.0.0.1")
     copy = tmp_path / "copy.pem"
     copy.write_bytes(old)
-    with post.Webhook(certificate=certificate) as server, Client(server.url, "token", ca=copy) as client:
+    revision = f"{handshake.API_HEADER}: {handshake.REVISION}"
+    answer = f"HTTP/1.1 204 No Content\r\n{revision}\r\nConnection: close\r\n\r\n".encode()
+    webhook = post.Webhook(answer, certificate=certificate, answer_to_get=answer)
+    with webhook as server, Client(server.url, "token", ca=copy) as client:
         copy.write_bytes(certificate.ca_file.read_bytes())
         with pytest.raises(UnreachableError, match="CERTIFICATE_VERIFY_FAILED"):
             client.add_project("xray")

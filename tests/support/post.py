@@ -45,7 +45,7 @@ class Certificate:
 class Webhook:
     """Answers each request with the next of ``answers``; the last one repeats."""
 
-    def __init__(self, *answers, certificate=None, host="127.0.0.1"):
+    def __init__(self, *answers, certificate=None, host="127.0.0.1", answer_to_get=None):
         self.heard, self.answers = [], list(answers) or [TAKEN]
         outer = self
 
@@ -61,6 +61,8 @@ class Webhook:
             def log_message(self, *_):
                 pass
 
+        if answer_to_get:
+            Handler.do_GET = lambda handler: handler.wfile.write(answer_to_get)
         self._server = http.server.ThreadingHTTPServer((host, 0), Handler)
         self._server.daemon_threads = True
         self.url = f"http://{host}:{self._server.server_port}/fedfleet"

@@ -65,7 +65,7 @@ def test_the_card_keeps_the_summary_and_the_test_metrics_after_the_run_is_delete
     assert not (centre.home.runs / name / EVENTS).exists()
     card = centre.card("1")
     assert (card.fit.summary, card.model.metrics) == (found["summary"], {"sites": found["evaluation"]["metrics"]})
-    rows = dict(model_card._rows(card.model, card))
+    rows = dict(model_card._rows(card))
     assert (rows["analysis"], rows["sites"]) == (found["title"], "site-1, site-2")
     assert (rows["examples"], rows["test set"]) == (f"{found['rows']} in the fit", f"{card.fit.test_rows} rows")
     centre.apply("monitor", model="production", gate={"sites": {"auroc": {"at_least": 0.55}}})
