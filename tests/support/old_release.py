@@ -14,9 +14,9 @@ import pytest
 from tests.support import pages
 
 ROOT = Path(__file__).parents[2]
-COMMIT = "47a502a"
+COMMIT = "f28274a1"
 STORE_PAGE = "docs/reference/server-file.md#store-migrations"
-PAGES = ("docs/how-to/upgrade.md", "docs/reference/compatibility.md#going-back", STORE_PAGE)
+PAGES = ("docs/how-to/upgrade.md", STORE_PAGE)
 FOR_CONDA = """\
 import ctypes, os; vars(os).setdefault("pidfd_open", lambda pid, call=ctypes.CDLL(None).syscall: call(434, pid, 0))
 import os; vars(os).setdefault("RWF_NOWAIT", 0)

@@ -138,7 +138,7 @@ def test_the_real_older_release_opens_the_backup_and_the_copy(new_database, tmp_
         fl(old, "audit", "verify")
     with running(new) as log:
         fl(old, "site", "list", status=ConfigError.exit_status)
-    assert "store-0005.db is a copy" in "".join(log)
+    assert "store-0012.db is a copy" in "".join(log)
 
     new_database()
     sqlite, (postgres,) = old_release.documented_step("sqlite"), pages.fences(old_release.STORE_PAGE, "python")
@@ -149,4 +149,4 @@ def test_the_real_older_release_opens_the_backup_and_the_copy(new_database, tmp_
     new_database()
     fl(old, "server", "restore", "before.backup", home="restored")
     assert "north" in fl(old, "site", "list", home="restored")
-    assert "store-0005.db is a copy" in fl(new, "server", "site", "list", home="restored")
+    assert "store-0012.db is a copy" in fl(new, "server", "site", "list", home="restored")
