@@ -228,7 +228,7 @@ def _unavailable(facts: Facts, now_s: float) -> SiteCondition | None:
             since_s=facts.certificate[0],
         )
     if handshake.is_refused(facts.report.revision, facts.report.release):
-        return _outdated(facts.report, "bad")
+        return _outdated(facts.report, "bad", since_s=site.seen_s or site.changed_s)
     if site.seen_s is None:
         description = "approved, but has not connected yet"
         if now_s - site.changed_s < FIRST_CONTACT_S:
@@ -281,9 +281,9 @@ def _connected(facts: Facts, now_s: float, visible: Any) -> SiteCondition:
     return _activity(report, work, run)
 
 
-def _outdated(report: SiteReport, level: Level) -> SiteCondition:
+def _outdated(report: SiteReport, level: Level, *, since_s: float | None = None) -> SiteCondition:
     description = handshake.for_operator(report.revision, report.release)
-    return SiteCondition("waiting", level, description, handshake.SITE_STEP, label=NEEDS_UPGRADE)
+    return SiteCondition("waiting", level, description, handshake.SITE_STEP, since_s=since_s, label=NEEDS_UPGRADE)
 
 
 def _activity(report: SiteReport, work: Work | None, run: str) -> SiteCondition:

@@ -284,7 +284,7 @@ def test_a_site_refuses_a_query_that_leaves_out_too_little(create, asked, declar
 def test_a_centre_that_ignores_the_data_check_gets_a_refusal(create, monkeypatch, secure):
     monkeypatch.setattr(_withheld, "agree", lambda *_, **__: Omission())
     study = create(GLM, secure=secure)
-    with pytest.raises(TooFewSitesError, match=r"a subgroup by old .* a centre of fedfleet 0\.4\.0"):
+    with pytest.raises(TooFewSitesError, match=r"a subgroup by old has too few data .* remove these subgroups"):
         study.serve()
     assert not load_state(study.directory).sums
 

@@ -175,7 +175,7 @@ def test_the_other_site_commands_work_as_they_do_locally(run, centre, monkeypatc
     run("server site reject bonn --reason unknown")
     monkeypatch.setattr("time.time", lambda: token.expires_s)
     for command in ("server site list", "server site show bonn"):
-        assert run(f"server {command} --json").out == run(f"server {command} --json --home {centre.home.path}").out
+        assert run(f"{command} --json").out == run(f"{command} --json --home {centre.home.path}").out
     assert json.loads(run("server show --json").out)["authorities"][0]["pem"] == centre.registrar.ca.bundle().decode()
     assert list(_completion.sites(types.SimpleNamespace(params={}))) == ["bonn"]
     monkeypatch.setenv("FEDFLEET_SERVER", centre.url)
