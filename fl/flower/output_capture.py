@@ -49,6 +49,12 @@ class OutputCapture:
             self._upload_bytes_left -= len(copy)
             return copy
 
+    def begin(self, find_journal: Callable[[], Path | None]) -> None:
+        """Start the run's log at once, so that it also shows an attempt that is killed before its next line."""
+        with self._mutex:
+            self.find_journal = find_journal
+            self._open()
+
     def flush(self) -> str:
         """End an incomplete line, and write the lines that waited for the run's directory. Returns as ``write``."""
         with self._mutex:

@@ -54,7 +54,7 @@ def main() -> None:
     capture = OutputCapture()
 
     def on_run(*run: Any) -> None:
-        capture.find_journal = functools.partial(_journal_of, *run)
+        capture.begin(functools.partial(_journal_of, *run))
 
     # The scheduler starts a new series for each submission, so nothing reads the context of a run with a journal.
     intercept_output(capture.write, capture.flush, on_run, is_context_needed=lambda: capture.find_journal() is None)
