@@ -24,3 +24,5 @@ class DeviceLogin(Base):
     """``pending``, ``approved`` or ``denied``."""
     user: Mapped[int | None] = mapped_column(ForeignKey("users.number"))
     """The user who approved or denied it."""
+    token: Mapped[str | None] = mapped_column(String(64))
+    """Hash of the token that opened that user's session; ``None`` after single sign-on."""

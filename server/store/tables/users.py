@@ -37,6 +37,14 @@ class AccessToken(Base):
     expires_s: Mapped[float]
     used_s: Mapped[float | None]
     revoked_s: Mapped[float | None]
+    parent: Mapped[str | None] = mapped_column(String(64))
+    """Hash of the token that created this one, directly or in a session. That token may have been deleted since."""
+    created_by: Mapped[str | None] = mapped_column(String(64))
+    """The user who created it, and therefore saw its secret; ``None`` for the local operator."""
+
+    def is_valid(self, now_s: float) -> bool:
+        """Return whether the token is neither revoked nor expired."""
+        return self.revoked_s is None and self.expires_s >= now_s
 
 
 class WebSession(Base):
@@ -48,3 +56,5 @@ class WebSession(Base):
     csrf: Mapped[str] = mapped_column(String(64))
     created_s: Mapped[float]
     expires_s: Mapped[float]
+    token: Mapped[str | None] = mapped_column(String(64))
+    """Hash of the token that opened it, and with which it ends; ``None`` after single sign-on."""
