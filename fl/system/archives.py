@@ -1,0 +1,107 @@
+"""Writes and unpacks the compressed tar archives in which the centre and a site store their backups."""
+
+from __future__ import annotations
+
+import contextlib
+import gzip
+import io
+import os
+import shutil
+import tarfile
+import time
+import zlib
+from collections.abc import Container, Iterator
+from pathlib import Path
+from typing import BinaryIO
+
+from fl.errors import ConfigError
+from fl.system._handles import open_descriptor
+
+_COMPRESSION_LEVEL = 3
+_CHUNK_BYTES = 1 << 20
+
+
+@contextlib.contextmanager
+def packing(stream: BinaryIO) -> Iterator[tarfile.TarFile]:
+    """Yield an archive that is written to a stream, which may be a pipe."""
+    with (
+        gzip.GzipFile("", "wb", _COMPRESSION_LEVEL, stream) as compressed,
+        tarfile.open(fileobj=compressed, mode="w|", bufsize=_CHUNK_BYTES) as tar,
+    ):
+        yield tar
+
+
+@contextlib.contextmanager
+def unpacking(stream: BinaryIO, problem: str, *, hint: str | None = None) -> Iterator[tarfile.TarFile]:
+    """Yield an archive whose members can be read once, in order. Its checksum is verified when the block ends.
+
+    Raises:
+        ConfigError: Starting with ``problem``, if the stream is not such an archive, or is damaged or incomplete.
+    """
+    try:
+        with gzip.GzipFile(fileobj=stream, mode="rb") as content, tarfile.open(fileobj=content, mode="r|") as tar:
+            yield tar
+            while content.read(_CHUNK_BYTES):  # tarfile stops before gzip's checksum
+                pass
+    except (tarfile.TarError, gzip.BadGzipFile, EOFError, zlib.error) as err:
+        raise ConfigError(f"{problem}: {err}", hint=hint) from err
+
+
+def add_bytes(tar: tarfile.TarFile, name: str, data: bytes) -> None:
+    """Add a private file with this content."""
+    member = tarfile.TarInfo(name)
+    member.size, member.mode, member.mtime = len(data), 0o600, int(time.time())
+    tar.addfile(member, io.BytesIO(data))
+
+
+def add_file(tar: tarfile.TarFile, name: str, file: BinaryIO, size_bytes: int) -> None:
+    """Add the next bytes of an open file, with its mode and modification time."""
+    status = os.fstat(file.fileno())
+    member = tarfile.TarInfo(name)
+    member.size, member.mode, member.mtime = size_bytes, status.st_mode & 0o777, int(status.st_mtime)
+    tar.addfile(member, file)
+
+
+def extract(tar: tarfile.TarFile, directory: Path, source: object, *, hint: str, only: Container[str] = ()) -> None:
+    """Unpack files, directories and internal links. Debian 12's Python 3.11.2 lacks tarfile's extraction filters.
+
+    Args:
+        tar: The archive.
+        directory: The destination, as a resolved path.
+        source: The archive's name in an error.
+        hint: That error's hint.
+        only: The top-level entries to unpack; all if empty.
+
+    Raises:
+        ConfigError: If a member is a device, or leads out of the directory.
+    """
+
+    def inside(path: Path) -> Path:
+        if not path.resolve().is_relative_to(directory) or member.isdev():
+            raise ConfigError(
+                f"{source} contains {member.name!r}, which is not a file inside the state directory", hint=hint
+            )
+        return path
+
+    for member in tar:
+        if only and member.name.partition("/")[0] not in only:
+            continue
+        target = inside(directory / member.name)
+        (target if member.isdir() else target.parent).mkdir(mode=0o700, parents=True, exist_ok=True)
+        if member.issym():
+            inside(target.parent / member.linkname)
+            target.symlink_to(member.linkname)
+        elif member.islnk():
+            target.hardlink_to(inside(directory / member.linkname))
+        elif content := tar.extractfile(member):
+            with content, target.open("wb") as out:
+                shutil.copyfileobj(content, out)
+            target.chmod(member.mode & 0o755 | 0o600)
+            os.utime(target, (member.mtime, member.mtime))
+
+
+def sync_tree(directory: Path) -> None:
+    """Sync all files to disk, so that a power failure cannot leave a complete-looking directory of empty files."""
+    for path in (*directory.rglob("*"), directory):
+        with open_descriptor(path, os.O_RDONLY) as descriptor:
+            os.fsync(descriptor)
