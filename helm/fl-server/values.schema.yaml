@@ -182,13 +182,13 @@ properties:
     type: object
     description: Online backups by a CronJob, into a separate volume. Backups contain private keys.
     properties:
-      enabled: {type: boolean, default: false, description: "Create the CronJob, and write a first backup when the centre starts."}
-      journals: {type: string, enum: [none, unfinished, all], default: none, description: "The journals and checkpoints to include. With `unfinished` or `all`, runs resume after a restore."}
+      enabled: {type: boolean, default: true, description: "Create the CronJob and its volume, and write a backup at the first start and before each upgrade."}
+      journals: {type: string, enum: [none, unfinished, all], default: all, description: "The runs whose journals and checkpoints are included. Only `all` restores every run and model."}
       restore: {type: string, default: "", pattern: "^[A-Za-z0-9._-]*$", description: "What to do if the centre's volume is empty: `latest` or a file name restores that backup, `none` creates a new centre, and empty creates one only if there are no backups. Existing state is never overwritten."}
       schedule: {type: string, default: "17 3 * * *", description: "Cron schedule, in the cluster's time zone."}
-      keep: {type: integer, minimum: 1, default: 7, description: "Number of backups to keep."}
-      size: {type: string, default: 20Gi, description: "Size of the PersistentVolumeClaim."}
-      storageClassName: {type: string, default: "", description: "StorageClass; empty uses the cluster's default."}
+      keep: {type: integer, minimum: 1, default: 7, description: "Number of scheduled backups to keep, or fewer if the volume is full. The last complete one is never removed."}
+      size: {type: string, default: 20Gi, description: "Size of the PersistentVolumeClaim. It needs room for at least two backups, each about as large as the data in the centre's volume."}
+      storageClassName: {type: [string, "null"], default: null, description: "StorageClass; unset uses `storage.storageClassName`, and empty the cluster's default."}
       existingClaim: {type: string, default: "", description: "An existing PersistentVolumeClaim."}
   pdb:
     type: object

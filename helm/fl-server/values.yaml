@@ -260,21 +260,22 @@ monitoring:
 
 # Online backups by a CronJob, into a separate volume. Backups contain private keys.
 backup:
-  # Create the CronJob, and write a first backup when the centre starts.
-  enabled: false
-  # The journals and checkpoints to include. With `unfinished` or `all`, runs resume after a restore.
-  journals: "none"
+  # Create the CronJob and its volume, and write a backup at the first start and before each upgrade.
+  enabled: true
+  # The runs whose journals and checkpoints are included. Only `all` restores every run and model.
+  journals: "all"
   # What to do if the centre's volume is empty: `latest` or a file name restores that backup, `none` creates a new
   # centre, and empty creates one only if there are no backups. Existing state is never overwritten.
   restore: ""
   # Cron schedule, in the cluster's time zone.
   schedule: "17 3 * * *"
-  # Number of backups to keep.
+  # Number of scheduled backups to keep, or fewer if the volume is full. The last complete one is never removed.
   keep: 7
-  # Size of the PersistentVolumeClaim.
+  # Size of the PersistentVolumeClaim. It needs room for at least two backups, each about as large as the data in the
+  # centre's volume.
   size: "20Gi"
-  # StorageClass; empty uses the cluster's default.
-  storageClassName: ""
+  # StorageClass; unset uses `storage.storageClassName`, and empty the cluster's default.
+  storageClassName: null
   # An existing PersistentVolumeClaim.
   existingClaim: ""
 

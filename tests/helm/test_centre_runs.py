@@ -35,6 +35,7 @@ class Pod:
     def __init__(self, directory):
         self.directory = directory
         self.ports = {name: ports.free_port() for name in ("8443", "8081", "8444")}
+        (directory / "backup").mkdir()
         self.env = processes.environment(home=directory / "flower")
 
     def deployment(self, *options):
@@ -46,6 +47,7 @@ class Pod:
     def argv(self, container):
         words = [word.replace(HOME, str(self.directory / "home")) for word in container["command"]]
         words = [word.replace("/etc/fedfleet/server", str(self.directory)) for word in words]
+        words = [word.replace("=/backup", f"={self.directory / 'backup'}") for word in words]
         return [processes.program("fl"), *words[1:]]
 
     def prepare(self, *options):

@@ -224,7 +224,7 @@ def test_separate_api_pods_autoscale_and_receive_the_routes():
     (path,) = only(made, "Ingress")["spec"]["rules"][0]["http"]["paths"]
     (backend,) = only(made, "HTTPRoute")["spec"]["rules"][0]["backendRefs"]
     assert path["backend"]["service"]["name"] == backend["name"] == "fl-fl-server-api"
-    assert only(made, "PersistentVolumeClaim")["spec"]["accessModes"] == ["ReadWriteMany"]
+    assert only(made, "PersistentVolumeClaim", "-home")["spec"]["accessModes"] == ["ReadWriteMany"]
     # Sites still reach the gateway in the centre's pod, and nothing else.
     assert only(made, "Service", "-gateway")["spec"]["selector"]["app.kubernetes.io/component"] == "server"
     policy = only(made, "NetworkPolicy", "fl-server")["spec"]["ingress"]

@@ -6,3 +6,4 @@ settings:
     - {name: slack, webhook: {format: slack, url_file: /run/fedfleet/notify-slack}}
     - {name: teams, webhook: {format: teams, url_file: /run/fedfleet/notify-teams}}
 notify: {existingSecret: chat, keys: [slack, teams], urlFilePorts: [443, 8065]}
+backup: {enabled: false}

@@ -6,6 +6,28 @@
 {{- default (printf "%s-backup" (include "fl.fullname" .)) .Values.backup.existingClaim -}}
 {{- end }}
 
+{{/* The class of the backups' claim. A cluster that needs storage.storageClassName may have no default class. */}}
+{{- define "server.backupClass" -}}
+{{- $class := .Values.backup.storageClassName -}}
+{{- ternary $class .Values.storage.storageClassName (kindIs "string" $class) -}}
+{{- end }}
+
+{{/*
+Refuse a claim for backups that would keep a working centre's new pod pending, and an inherited class that differs from
+the claim's. Argument: dict root, name, home (the centre's claim), class.
+*/}}
+{{- define "fl.checkBackupClaim" -}}
+{{- $claim := (lookup "v1" "PersistentVolumeClaim" .root.Release.Namespace .name).spec -}}
+{{- $home := (lookup "v1" "PersistentVolumeClaim" .root.Release.Namespace .home).spec -}}
+{{- if not (kindIs "string" .root.Values.backup.storageClassName) -}}
+{{- if and $claim .class (ne .class (dig "storageClassName" "" ($claim | default dict))) -}}
+{{- fail (printf "backup.storageClassName is unset and so means %s, but the claim %s has another class, which cannot change: set backup.storageClassName: %q" .class .name ($claim.storageClassName | default "")) -}}
+{{- else if and $home (not $claim) (not .class) (not (get ($home | default dict) "storageClassName")) -}}
+{{- fail (printf "backups need a second volume, but the claim %s has no StorageClass, so the cluster may provide none: set backup.storageClassName (empty for the cluster's default) or backup.existingClaim, or backup.enabled: false" .home) -}}
+{{- end -}}
+{{- end -}}
+{{- end }}
+
 {{/* server.toml. Helm renders integers as floats, so they are converted back. */}}
 {{- define "server.settings" -}}
 {{- $v := .Values -}}

@@ -1,7 +1,9 @@
 {{- if .Values.backup.enabled }}
 {{- $name := include "fl.fullname" . }}
 {{- if not .Values.backup.existingClaim }}
-{{- include "fl.checkClaim" (dict "root" . "name" (printf "%s-backup" $name) "key" "backup" "class" .Values.backup.storageClassName) }}
+{{- $class := include "server.backupClass" . }}
+{{- include "fl.checkBackupClaim" (dict "root" . "name" (printf "%s-backup" $name) "home" (default (printf "%s-home" $name) .Values.storage.existingClaim) "class" $class) }}
+{{- include "fl.checkClaim" (dict "root" . "name" (printf "%s-backup" $name) "key" "backup" "class" $class) }}
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:
@@ -13,7 +15,7 @@ metadata:
     {{- include "fl.keep" . | nindent 4 }}
 spec:
   accessModes: [ReadWriteOnce]
-  {{- with .Values.backup.storageClassName }}
+  {{- with $class }}
   storageClassName: {{ . }}
   {{- end }}
   resources:
@@ -37,7 +39,7 @@ spec:
   jobTemplate:
     spec:
       backoffLimit: 2
-      activeDeadlineSeconds: 7200
+      activeDeadlineSeconds: 43200
       template:
         metadata:
           labels:
@@ -79,7 +81,7 @@ spec:
                 - -euc
                 - |
                   umask 077
-                  fl server backup "/backup/fedfleet-$(date -u +%Y%m%dT%H%M%SZ).backup" --home {{ include "server.home" . }} --journals {{ .Values.backup.journals | default "none" }}
+                  fl server backup "/backup/fedfleet-$(date -u +%Y%m%dT%H%M%SZ).backup" --home {{ include "server.home" . }} --journals {{ .Values.backup.journals | default "all" }}
                   ls -1 /backup/fedfleet-*.backup | sort -r | tail -n +{{ add .Values.backup.keep 1 }} | xargs -r rm --
               env:
                 {{- include "fl.environment" . | nindent 16 }}

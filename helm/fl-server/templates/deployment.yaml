@@ -72,7 +72,7 @@ spec:
             {{- end }}
             {{- if .Values.backup.enabled }}
             - --backups=/backup
-            - --journals={{ .Values.backup.journals | default "none" }}
+            - --journals={{ .Values.backup.journals | default "all" }}
             {{- with .Values.backup.restore }}
             - --restore={{ . }}
             {{- end }}
@@ -155,10 +155,9 @@ spec:
             - name: home
               mountPath: /var/lib/fedfleet
             {{- if .Values.backup.enabled }}
-            # For fl server revocations, which compares the store with a backup.
+            # Writable, because an erasure replaces the backups that hold the model.
             - name: backup
               mountPath: /backup
-              readOnly: true
             {{- end }}
             - name: tmp
               mountPath: /tmp

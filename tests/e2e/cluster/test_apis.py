@@ -58,6 +58,7 @@ stringData: {{url: "{postgres.database()}"}}
             "addresses": ["fl.example.org:8443"], "image": by_digest(self.image), "rosterAuthority": {"keyHere": True},
             "resources": {"requests": {"cpu": "100m", "memory": "256Mi"}, "limits": {"memory": "2Gi"}},
             "storage": {"accessMode": "ReadWriteMany"}, "store": {"existingSecret": "postgres"},
+            "backup": {"enabled": False},  # this cluster provisions no volumes
             "control": {"api": {"enabled": True, "autoscaling": {"minReplicas": pods}, "resources": SMALL}},
         }))  # fmt: skip
         chart = ROOT / "helm/fl-server"

@@ -106,6 +106,34 @@ spec:
         - port: 8081
           protocol: TCP
 ---
+# Source: fl-server/templates/networkpolicy.yaml
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: fl-fl-server-backup
+  namespace: fl-system
+  labels:
+    app.kubernetes.io/name: fl-server
+    app.kubernetes.io/instance: fl
+    app.kubernetes.io/component: backup
+    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: fl-server-0.5.0
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: fl-server
+      app.kubernetes.io/instance: fl
+      app.kubernetes.io/component: backup
+  policyTypes: [Ingress, Egress]
+  egress:
+    # any pod --> DNS
+    - ports:
+        - port: 53
+          protocol: UDP
+        - port: 53
+          protocol: TCP
+---
 # Source: fl-server/templates/pdb.yaml
 apiVersion: policy/v1beta1
 kind: PodDisruptionBudget
@@ -170,6 +198,28 @@ data:
     [gateway]
       health = "0.0.0.0:8081"
       listen = ["0.0.0.0:8443"]
+---
+# Source: fl-server/templates/backup.yaml
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: fl-fl-server-backup
+  namespace: fl-system
+  labels:
+    app.kubernetes.io/name: fl-server
+    app.kubernetes.io/instance: fl
+    app.kubernetes.io/component: backup
+    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: fl-server-0.5.0
+  annotations:
+    helm.sh/resource-policy: keep
+    argocd.argoproj.io/sync-options: Prune=false,Delete=false
+spec:
+  accessModes: [ReadWriteOnce]
+  resources:
+    requests:
+      storage: 20Gi
 ---
 # Source: fl-server/templates/pvc.yaml
 # The centre's state: CA, database, journals and models. It is kept when the release is uninstalled.
@@ -315,6 +365,8 @@ spec:
             - --home=/var/lib/fedfleet/server
             - --settings=/etc/fedfleet/server/server.toml
             - --roster-key-here
+            - --backups=/backup
+            - --journals=all
           env:
             - name: HOME
               value: /tmp
@@ -341,6 +393,8 @@ spec:
             - name: settings
               mountPath: /etc/fedfleet/server
               readOnly: true
+            - name: backup
+              mountPath: /backup
             - name: tmp
               mountPath: /tmp
       containers:
@@ -406,18 +460,127 @@ spec:
           volumeMounts:
             - name: home
               mountPath: /var/lib/fedfleet
+            # Writable, because an erasure replaces the backups that hold the model.
+            - name: backup
+              mountPath: /backup
             - name: tmp
               mountPath: /tmp
       volumes:
         - name: home
           persistentVolumeClaim:
             claimName: fl-fl-server-home
+        # Mounting the claim here binds it at installation, which helm --wait and Argo CD wait for.
+        - name: backup
+          persistentVolumeClaim:
+            claimName: fl-fl-server-backup
         - name: settings
           configMap:
             name: fl-fl-server
         - name: tmp
           emptyDir:
             sizeLimit: 4096Mi
+---
+# Source: fl-server/templates/backup.yaml
+apiVersion: batch/v1beta1
+kind: CronJob
+metadata:
+  name: fl-fl-server-backup
+  namespace: fl-system
+  labels:
+    app.kubernetes.io/name: fl-server
+    app.kubernetes.io/instance: fl
+    app.kubernetes.io/component: backup
+    app.kubernetes.io/version: "0.5.0"
+    app.kubernetes.io/managed-by: Helm
+    helm.sh/chart: fl-server-0.5.0
+spec:
+  schedule: "17 3 * * *"
+  concurrencyPolicy: Forbid
+  startingDeadlineSeconds: 3600
+  successfulJobsHistoryLimit: 1
+  failedJobsHistoryLimit: 3
+  jobTemplate:
+    spec:
+      backoffLimit: 2
+      activeDeadlineSeconds: 43200
+      template:
+        metadata:
+          labels:
+            app.kubernetes.io/name: fl-server
+            app.kubernetes.io/instance: fl
+            app.kubernetes.io/component: backup
+            app.kubernetes.io/version: "0.5.0"
+            app.kubernetes.io/managed-by: Helm
+            helm.sh/chart: fl-server-0.5.0
+        spec:
+          restartPolicy: Never
+          serviceAccountName: fl-fl-server
+          automountServiceAccountToken: false
+          enableServiceLinks: false
+          securityContext:
+            runAsNonRoot: true
+            runAsUser: 10001
+            runAsGroup: 10001
+            fsGroup: 10001
+            # Preserve file modes: keys are 0600 and are rejected if others can read them.
+            fsGroupChangePolicy: OnRootMismatch
+            seccompProfile:
+              type: RuntimeDefault
+          # Run on the centre's node, because its volume can be mounted on only one node at a time.
+          affinity:
+            podAffinity:
+              requiredDuringSchedulingIgnoredDuringExecution:
+                - topologyKey: kubernetes.io/hostname
+                  labelSelector:
+                    matchLabels:
+                      app.kubernetes.io/name: fl-server
+                      app.kubernetes.io/instance: fl
+                      app.kubernetes.io/component: server
+          containers:
+            - name: backup
+              image: localhost/fl-server:0.5.0
+              imagePullPolicy: IfNotPresent
+              command:
+                - sh
+                - -euc
+                - |
+                  umask 077
+                  fl server backup "/backup/fedfleet-$(date -u +%Y%m%dT%H%M%SZ).backup" --home /var/lib/fedfleet/server --journals all
+                  ls -1 /backup/fedfleet-*.backup | sort -r | tail -n +8 | xargs -r rm --
+              env:
+                - name: HOME
+                  value: /tmp
+                - name: FLWR_TELEMETRY_ENABLED
+                  value: "0"
+                - name: FLWR_DISABLE_UPDATE_CHECK
+                  value: "1"
+              resources:
+                requests: {cpu: 100m, memory: 128Mi}
+                limits: {memory: 1Gi}
+              securityContext:
+                allowPrivilegeEscalation: false
+                privileged: false
+                readOnlyRootFilesystem: true
+                runAsNonRoot: true
+                capabilities:
+                  drop: [ALL]
+              volumeMounts:
+                - name: home
+                  mountPath: /var/lib/fedfleet
+                - name: backup
+                  mountPath: /backup
+                - name: tmp
+                  mountPath: /tmp
+          volumes:
+            - name: home
+              persistentVolumeClaim:
+                claimName: fl-fl-server-home
+            - name: backup
+              persistentVolumeClaim:
+                claimName: fl-fl-server-backup
+            - name: tmp
+              emptyDir:
+                sizeLimit: 4096Mi
 ---
 # Source: fl-server/templates/tests.yaml
 # helm test: check that the gateway and SuperLink respond.

@@ -56,6 +56,7 @@ class Centre:
                 "oidc": {**oidc, "roles": {"fl-admins": "admin"}},
             },
             "control": {"oidc": {"existingSecret": "oidc", "caKey": "ca.crt", "cidrs": [f"{OUTER}/32"]}},
+            "backup": {"enabled": False},  # this cluster provisions no volumes
             **more,
         }
 
