@@ -7,7 +7,8 @@
     kept-replies/*/permit.json      as long as that reply
     work/*/permit.json              as long as that work directory
 
-A permit is written before its reply. A reply without one is an error of the site itself.
+A permit is synced before its reply is written, and a reply without one never leaves. A result's permit is its request's
+admission. That of an error of the site itself only names that reply, because a refusal must reach its run.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ from fl.policy.loader import Policy
 from fl.protocol.port import Request
 from fl.protocol.study import Study
 from fl.system._file_errors import writing
-from fl.system.files import write_atomic
+from fl.system.files import sync_directory, write_atomic
 
 if TYPE_CHECKING:
     from edge._permits.permit import Permit
@@ -52,11 +53,11 @@ def path_of(home: Home, message_id: str) -> Path:
 
 
 def write(home: Home, path: Path, permit: Permit) -> None:
-    """Store a permit; raises ``StorageError``."""
+    """Durably store a permit; raises ``StorageError``."""
     request = permit.request
-    with writing(path):
-        home.permits.mkdir(mode=0o700, exist_ok=True)
-        if not request.is_builtin:
+    _create_directory(home)
+    if not request.is_builtin:
+        with writing(path):
             _keep_code(_code_path(home, request), request.bundle)
     described = field_values(request) | {
         "study": request.study.to_json(),
@@ -74,11 +75,26 @@ def write(home: Home, path: Path, permit: Permit) -> None:
         "last_pause_ns": permit.last_pause_ns,
         "rows": permit.rows,
     }
-    write_atomic(path, json.dumps(fields), mode=0o600, sync=False)
+    write_atomic(path, json.dumps(fields), mode=0o600)
+
+
+def write_for_error(home: Home, message_id: str, reply_id: str) -> None:
+    """Durably permit one error reply that the site itself has written; raises ``StorageError``."""
+    _create_directory(home)
+    write_atomic(path_of(home, message_id), json.dumps({"format": FORMAT, "error_reply": reply_id}), mode=0o600)
+
+
+def permitted_error(home: Home, message_id: str) -> str | None:
+    """Return the id of the error reply that a message's permit names; ``None`` for any other permit, or without one."""
+    try:
+        fields = json.loads(path_of(home, message_id).read_bytes())
+        return str(fields["error_reply"]) if fields["format"] == FORMAT else None
+    except (OSError, ValueError, TypeError, LookupError):
+        return None
 
 
 def read(home: Home, path: Path) -> Permit | None:
-    """Return a permit, or ``None`` if it is damaged, as after a power failure, or has a later format."""
+    """Return the permit of an admitted request; ``None`` if it is missing or damaged, or has a later format."""
     from edge._permits.permit import Permit  # a link that never has a reply does not need admission
 
     try:
@@ -119,6 +135,13 @@ def sweep(home: Home, waiting: Collection[str]) -> None:
         with contextlib.suppress(OSError):
             if not is_needed and path.stat().st_mtime < time.time() - ORPHAN_S:
                 path.unlink()
+
+
+def _create_directory(home: Home) -> None:
+    with writing(home.permits):
+        if not home.permits.is_dir():
+            home.permits.mkdir(mode=0o700, exist_ok=True)
+            sync_directory(home.path)
 
 
 def _code_path(home: Home, request: SiteRequest) -> Path:

@@ -8,16 +8,18 @@ import time
 from collections.abc import Callable, Collection, Coroutine
 from typing import TYPE_CHECKING, Any
 
-from edge import egress
 from edge._permits import store
+from edge._permits.withholding import Withheld
 from edge.connection._tasks import cancel_all
-from edge.egress import _pause, _withheld
+from edge.egress import _pause
 from edge.egress.entries import _record_withheld
 from edge.home import Home, SiteFile
 from edge.spool import _kept_replies
 from edge.status import _work_directories
 from fl import disclosure
 from fl.errors import InputError, NotNowError, StorageError
+from fl.flower.wire import heads, messages
+from fl.flower.wire.task import ids_of
 from fl.protocol._causes import with_retry_time
 
 if TYPE_CHECKING:
@@ -28,33 +30,54 @@ log = logging.getLogger(__name__)
 POLL_S = 1.0
 KEPT_POLL_S = 3.0
 UNPERMITTED_S = 60.0
-DAMAGED = "the site has lost the record of this request's admission"
+UNPERMITTED = "the site has lost the record of this request's admission"
 UNLOGGED = "the site has held back its reply; see the site's log"
 
 
 class Clearance:
-    """Supervises the upload of one reply.
+    """Supervises the upload of one reply. A reply without a valid permit is replaced by a refusal.
 
     Args:
-        home: The state directory; ``None`` for a reply that needs no permit.
+        home: The state directory.
         site: The site's configuration.
-        message_id: The message that the reply answers.
+        head: The reply's header.
     """
 
-    def __init__(self, home: Home | None = None, site: SiteFile | None = None, message_id: str = "") -> None:
+    def __init__(self, home: Home, site: SiteFile, head: bytes) -> None:
         self._home = home
         self._site = site
-        self._message_id = message_id
-        self._has_permit = home is not None and store.path_of(home, message_id).exists()
+        self._head = head
+        self._reply_id, self._message_id = heads.reply_ids(head)
+        self._path = store.path_of(home, self._message_id)
+        self._error_id = store.permitted_error(home, self._message_id)
+        self._is_closed = False
         self._permit: Permit | None = None
         self._cleared_at = 0.0
         self._upload: asyncio.Task[None] | None = None
         self.has_begun = False
         """Whether a part of the reply may have left."""
 
+    @property
+    def has_admission(self) -> bool:
+        """Whether the runner has stored a permit for a result."""
+        return self._error_id is None and self._path.exists()
+
+    @property
+    def _is_own_error(self) -> bool:
+        return self._error_id == self._reply_id
+
+    def permit_error(self) -> None:
+        """Permit the reply, which is an error that contains nothing of an app. Call this before it is stored.
+
+        Raises:
+            StorageError: If the permit is only in memory. The reply must then not be stored either.
+        """
+        self._error_id = self._reply_id
+        store.write_for_error(self._home, self._message_id, self._reply_id)
+
     async def before_sending(self) -> None:
         """Return once the reply may leave. Call this after any wait for a connection or a transfer window."""
-        while self._has_permit and not (await self._verdict()).is_allowed:
+        while not self._is_own_error and not (await self._verdict()).is_allowed:
             await asyncio.sleep(POLL_S)  # until ``supervise`` cancels the upload
         self.has_begun = True
         self._cleared_at = time.monotonic()
@@ -69,7 +92,7 @@ class Clearance:
 
         While an owner's file is invalid, the upload is cancelled. It is started again afterwards.
         """
-        if not self._has_permit:
+        if self._is_own_error:
             await upload()
             return ""
         while verdict := await self._while_allowed(asyncio.create_task(upload())):
@@ -83,12 +106,12 @@ class Clearance:
         return ""
 
     def close(self) -> None:
-        """End the upload and delete the permit. Delete the reply first, because a reply without a permit is sent."""
+        """End the upload and delete the permit. Delete the reply first, or a crash would log it as withheld."""
         # Cancelling ``supervise`` would reach the upload only after it has taken another step.
         if self._upload and self._upload is not asyncio.current_task():
             self._upload.cancel()
-        if self._home and self._has_permit:
-            self._has_permit = False
+        if not self._is_closed:
+            self._is_closed = True
             store.delete(self._home, self._message_id)
 
     async def _while_allowed(self, upload: asyncio.Task[None]) -> Verdict | None:
@@ -96,7 +119,7 @@ class Clearance:
         try:
             while True:
                 await asyncio.wait([upload], timeout=POLL_S)
-                verdict = await self._verdict() if self._has_permit and not upload.done() else None
+                verdict = None if self._is_closed or upload.done() else await self._verdict()
                 if upload.done():
                     upload.result()
                     return None
@@ -112,33 +135,22 @@ class Clearance:
     def _check(self) -> Verdict:
         from edge._permits.permit import Verdict
 
-        assert self._home
-        assert self._site
-        self._permit = self._permit or store.read(self._home, store.path_of(self._home, self._message_id))
+        self._permit = self._permit or store.read(self._home, self._path)
         if self._permit is None:
-            return Verdict(refusal=NotNowError(DAMAGED, until_s=time.time() + POLL_S))
+            return Verdict(refusal=NotNowError(UNPERMITTED, until_s=time.time() + POLL_S))
         return self._permit.check(self._home, self._site)
 
     def _log_refusal(self, refusal: InputError) -> str:
-        assert self._home
         reason = disclosure.public(refusal)
         log.warning("a reply is held back: %s", reason)
-        if permit := self._permit:
-            outcome: _withheld.Outcome = "interrupted" if self.has_begun else "unsent"
-            try:
-                _record_withheld(self._home, permit.request, outcome, reason, study_id=permit.study_id)
-                egress.record(
-                    self._home,
-                    permit.request,
-                    dataset=permit.dataset.name,
-                    release=None,
-                    bytes_sent=len(reason.encode()),
-                    refusal=reason,
-                    study_id=permit.study_id,
-                )
-            except StorageError as err:
-                log.warning("%s", err.message)
-                return UNLOGGED
+        _, run_id = ids_of(self._head)
+        withheld = Withheld(self._home, self._permit, run_id, messages.type_of(self._head))
+        try:
+            withheld.log("interrupted" if self.has_begun else "unsent", reason)
+            withheld.log_refusal(reason)
+        except StorageError as err:
+            log.warning("%s", err.message)
+            return UNLOGGED
         return with_retry_time(reason, refusal.until_s if isinstance(refusal, NotNowError) else None)
 
 

@@ -12,7 +12,7 @@ Receiving and uploading a reply run concurrently, each at its own speed::
   those are sent, each as soon as it is available. A lost connection therefore repeats no completed object.
 * A reply is either sent or abandoned, because its run has finished or 30 consecutive attempts made no progress. While
   the centre is unreachable or refuses this site, the reply waits.
-* A reply that the owner no longer allows is replaced by a refusal (``edge.link._clearance``).
+* A reply that has no permit, or that the owner no longer allows, is replaced by a refusal (``edge.link._clearance``).
 * After a restart, the link resumes the replies that ``load`` finds. When the SuperNode restarts, the replies that it
   had not fully pushed are dropped.
 
@@ -43,7 +43,7 @@ from edge.connection.channel import JITTER, LostError
 from edge.connection.files import Files
 from edge.link._clearance import Clearance
 from fl.errors import FLError, RefusedError, StorageError
-from fl.flower.wire import fleet, heads, messages
+from fl.flower.wire import fleet, heads, messages, metadata
 from fl.link.report import RUN_OVER
 from fl.system._backoff import backoff_s
 from fl.system._file_errors import writing
@@ -73,6 +73,7 @@ class OutgoingReply:
     announcement: bytes
     """The SuperNode's ``push-messages`` request, forwarded to SuperLink unchanged."""
     directory: Path
+    clearance: Clearance
     file: Path | None = None
     """The attachment, until it has been uploaded."""
     file_bytes: int = 0
@@ -84,7 +85,6 @@ class OutgoingReply:
     missing: int | None = None
     """Number of objects that SuperLink is missing; ``None`` before the announcement."""
     task: asyncio.Task[None] | None = None
-    clearance: Clearance = field(default_factory=Clearance, kw_only=True)
 
     @property
     def is_whole(self) -> bool:
@@ -110,7 +110,7 @@ class Outbox:
         files: Uploads the attachments.
         limit_bytes: Size above which new replies are rejected.
         on_message: Callback for log messages.
-        clearance_for: Returns what supervises the reply to a message, on either route.
+        clearance_for: Returns what supervises a reply on either route, given its header.
     """
 
     def __init__(
@@ -121,7 +121,7 @@ class Outbox:
         *,
         limit_bytes: int,
         on_message: Callable[[str], None],
-        clearance_for: Callable[[str], Clearance] = lambda message_id: Clearance(),
+        clearance_for: Callable[[bytes], Clearance],
     ) -> None:
         self.clearance_for = clearance_for
         self.directory, self._files = directory, files
@@ -167,7 +167,7 @@ class Outbox:
         for directory in sorted(directories, key=lambda path: path.stat().st_mtime):
             try:
                 body = (directory / ANNOUNCEMENT).read_bytes()
-                reply = OutgoingReply(_head(body), body, directory)
+                reply = OutgoingReply(_head(body), body, directory, self.clearance_for(fleet._announced_head(body)))
             except (OSError, FLError) as err:
                 log.warning("dropped a reply with an incomplete announcement: %s", err)
                 shutil.rmtree(directory, ignore_errors=True)
@@ -210,8 +210,12 @@ class Outbox:
         if direct_reply_ids is not None:
             self._files.forget_others({*self.waiting, *direct_reply_ids})
 
-    def announce(self, body: bytes) -> bytes:
+    def announce(self, body: bytes, *, is_own_error: bool = False) -> bytes:
         """Accept the SuperNode's ``push-messages`` request, and return a response that lists the objects to push.
+
+        Args:
+            body: The request.
+            is_own_error: Whether the link has written the reply, and so permits it.
 
         Raises:
             RefusedError: If the request is malformed.
@@ -223,7 +227,12 @@ class Outbox:
             if self.is_full:
                 raise StorageError(f"the outbox holds {self.size_bytes >> 20} MiB already")
             directory = self.directory / head.message_id
-            reply = OutgoingReply(head, body, directory)
+            header = fleet._announced_head(body)
+            clearance = self.clearance_for(header)
+            is_from_supernode = len(head.objects) == 1 and messages.failure_in(header) == metadata.TASK_EXPIRED_REASON
+            if is_own_error or (is_from_supernode and not clearance.has_admission):
+                clearance.permit_error()
+            reply = OutgoingReply(head, body, directory, clearance)
             self._write(directory / ANNOUNCEMENT, body)
             self._find_file(reply)
             self._start(reply)
@@ -251,7 +260,7 @@ class Outbox:
 
     async def answer(self, body: bytes, message_id: str, content: bytes) -> None:
         """Queue an error reply from the link itself, which consists of a single object."""
-        self.announce(body)
+        self.announce(body, is_own_error=True)
         await self.store_object(message_id, message_id, content)
 
     def stop(self) -> None:
@@ -274,7 +283,6 @@ class Outbox:
     def _start(self, reply: OutgoingReply) -> None:
         self.waiting[reply.head.message_id] = reply
         self._empty.clear()
-        reply.clearance = self.clearance_for(reply.head.reply_to)
         reply.task = asyncio.create_task(self._upload(reply))
 
     async def _upload(self, reply: OutgoingReply) -> None:

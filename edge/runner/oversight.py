@@ -37,7 +37,7 @@ from fl import disclosure
 from fl.errors import FLError, InputError, NotNowError, RefusedError, StorageError
 from fl.flower.node import _INTERPRETER
 from fl.flower.records import Job, _read_keep_loaded, _read_min_cell, _read_sent_base, read_split, request_content
-from fl.flower.wire import messages
+from fl.flower.wire import heads, messages
 from fl.flower.wire._work import work_of
 from fl.flower.wire.task import Task
 from fl.policy import reloading, site_checks
@@ -122,15 +122,22 @@ class Oversight:
         reason = disclosure.public(withdrawal.refusal)
         _record_withheld(self._home, self._request, withdrawal.outcome, reason, study_id=self._permit.study_id)
 
-    def pass_permit(self, kept: Path | None = None) -> None:
-        """Let the link repeat the admission for the app's reply, or for a ``kept`` one; raises ``StorageError``."""
-        if self._permit is None:
-            return
-        if kept:
+    def permit_reply(self, answered: Path) -> None:
+        """Store the permit without which the link sends no reply; raises ``StorageError``."""
+        reply = clientapp.read_reply(answered)
+        message_id = self._task.message_id
+        if reply.failure and not self.is_from_app:
+            reply_id, _ = heads.reply_ids(reply.head)
+            permits.write_for_error(self._home, message_id, reply_id)
+        else:
+            assert self._permit
+            permits.write(self._home, permits.path_of(self._home, message_id), self._permit)
+
+    def pass_permit(self, kept: Path) -> None:
+        """Let the link repeat the admission for the reply or the update in a directory."""
+        if self._permit:
             with contextlib.suppress(StorageError):  # nothing was kept, or the link has just deleted it
                 permits.write(self._home, kept / permits.OF_KEPT_REPLY, self._permit)
-        elif self.is_from_app:
-            permits.write(self._home, permits.path_of(self._home, self._task.message_id), self._permit)
 
     @property
     def shares_progress(self) -> bool:

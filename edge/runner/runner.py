@@ -11,13 +11,13 @@ The loop is single-threaded, and the task's state is recorded in ``task.json``::
   message is cancelled, the task is killed, and nothing is stored or logged. If the owner withdraws access, the task is
   killed too, and the reply is a refusal (``edge._permits``).
 * *replied*: a resumable Flower app's state and reply are also committed to disk (``edge.runner.app_state``).
-* *logged*: the egress log has the reply. If it cannot be written, the task is abandoned. A run file's slow reply is
-  then kept for a resumed run (``edge.runner._kept_reply``).
+* *logged*: the reply has its permit and its entry in the egress log, or else the task is abandoned. A run file's slow
+  reply is then kept for a resumed run (``edge.runner._kept_reply``).
 * *delivered*: the source has the reply and the context.
 
 After a crash, the restarted runner first reads ``task.json``. It delivers the reply of a *logged* task, and an error
 reply for any other. Invariants: at most one task at a time; a message's app runs at most once; a reply is never sent
-without its files or its log entry; apps unpacked before a restart are never reused.
+without its files, its permit or its log entry; apps unpacked before a restart are never reused.
 """
 
 from __future__ import annotations
@@ -184,7 +184,6 @@ class Runner:
             oversight = Oversight(self._home, self._site, task)
             summary = self._answerer.answer(source, task, oversight)
             source.beat()  # the reply to a cancelled message never leaves, so it is not logged
-            oversight.pass_permit()
             claimed = self._log_reply(ClaimedTask(task), oversight)
             self._answerer.keep_reply(task, oversight)
             self._deliver(source, claimed)
@@ -220,6 +219,7 @@ class Runner:
         self._answered.with_name(f"{self._answered.name}.part").unlink(missing_ok=True)  # a killed task leaves it
 
     def _log_reply(self, claimed: ClaimedTask, oversight: Oversight) -> ClaimedTask:
+        oversight.permit_reply(self._answered)
         oversight.log(self._answered)
         claimed = dataclasses.replace(claimed, is_logged=True)
         self._record.write(claimed)

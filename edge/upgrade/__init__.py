@@ -6,8 +6,10 @@ module               stored by    change
 ``approvals``        up to 0.4.0  derives what each approval covers, and stores that beside the decision
 ``pending_studies``  up to 0.4.0  records what the review of each undecided study showed
 ``run_state``        0.1.0        renames rounding errors and private answers into ``site-state/``
-``replies``          up to 0.4.0  withholds the unsent results that have no permit; their runs ask again
 ===================  ===========  ========================================================================
+
+Unsent replies need no step. The link withholds each that has no permit: the results of releases up to 0.4.0, and the
+errors of those up to 0.5.0. It sends a refusal, after which the run asks again.
 
 The directory has no version number. Each step recognises its work from the files, and each file operation is atomic.
 So a killed upgrade continues, and so does one after the site has gone back to an earlier release in between.
@@ -42,14 +44,7 @@ def run(home: Home, say: Say) -> None:
     """Perform all steps. The caller holds the site's lock.
 
     An invalid file of the owner or a full disk postpones a step, because the site must still report that fault.
-
-    Raises:
-        StorageError: If a reply cannot be withheld.
     """
-    if remains.has_unpermitted_replies(home):
-        from edge.upgrade import replies
-
-        replies.upgrade(home, say)
     if remains.has_run_state(home):
         from edge.upgrade import run_state
 
@@ -89,7 +84,7 @@ def _turn(home: Home) -> Iterator[None]:
 
 def _run_in_child(home: Home, lock: Lock, say: Say) -> None:
     """Call ``run`` in a child process, so that the supervisor does not keep its imports."""
-    if not (remains.has_unpermitted_replies(home) or remains.has_run_state(home) or remains.has_studies(home)):
+    if not (remains.has_run_state(home) or remains.has_studies(home)):
         return
     # The child shares the lock, so that no site starts while it outlives a killed supervisor.
     argv = python("edge.upgrade", str(home.path))

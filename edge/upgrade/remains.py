@@ -24,11 +24,6 @@ def has_run_state(home: Home) -> bool:
     return rounding_errors(home).is_dir() or private_answers(home).is_dir()
 
 
-def has_unpermitted_replies(home: Home) -> bool:
-    """Whether the outbox may have a result without a permit."""
-    return any(not (home.permits / f"{path.stem}.json").exists() for path in home.outbox.glob("[!.]*"))
-
-
 def has_studies(home: Home) -> bool:
     """Whether ``approvals/`` may need an upgrade."""
     return _has_bare_approvals(home) or bool(unshown_studies(home))

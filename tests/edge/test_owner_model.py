@@ -19,6 +19,7 @@ from fl.errors import InputError
 from fl.policy import reloading
 from tests.support.approvals import a_request
 from tests.support.egress import findings
+from tests.support.link.fleet_centre import reply_to
 from tests.support.owner import Owner
 from tests.support.permits import TRAINING, declare, permit_for
 
@@ -106,7 +107,8 @@ class World:
         if not self.outbox:
             return
         study, origin, message_id = self.outbox.pop(0)
-        clearance = _clearance.Clearance(self.home, self.home.site(), message_id)
+        head = reply_to(message_id, [])[0].messages_list[0].SerializeToString()
+        clearance = _clearance.Clearance(self.home, self.home.site(), head)
         refusal = asyncio.run(clearance.supervise(clearance.before_sending))
         assert clearance.has_begun == (not refusal) == self.model.releases(study, origin), (study, self.model)
         self.counts["held back" if refusal else "sent"] += 1

@@ -18,22 +18,22 @@ from pathlib import Path
 import pytest
 
 from edge import upgrade
-from edge._permits import store as permits
 from edge.approvals import store
 from edge.home import Home
-from edge.link._clearance import DAMAGED, Clearance
+from edge.link._clearance import UNPERMITTED, Clearance
 from edge.runner import site_state
 from edge.spool.inbox import Inbox
-from edge.upgrade import approvals, pending_studies, remains, replies, run_state  # noqa: F401  # once, for all forks
+from edge.upgrade import approvals, pending_studies, remains, run_state  # noqa: F401  # once, for all forks
 from fl import cli
 from fl.errors import ProcessError
-from fl.flower.wire import heads
+from fl.flower.wire import fleet
 from fl.privacy.ledger import Charge, Ledger, ledger_path
 from fl.system.files import Lock
 from fl.worker.state_store import DirectoryStore, StoredAnswers
 from tests.support import old_release, stored_states
 from tests.support.approvals import a_request
 from tests.support.cohort_site import GLM, TRAINING, CohortSite
+from tests.support.egress import entries
 
 pytestmark = [
     pytest.mark.guarantee,
@@ -42,7 +42,7 @@ pytestmark = [
 
 CHANGES = ("os.rename", "os.mkdir", "os.remove", "os.rmdir", "os.utime")
 MAY_CHANGE = re.compile(
-    r"approvals/(coverage/|datasets\.json|studies/.*\.shown)|permits/|site-state/|runs/rounding/|secagg/privacy-answers/"
+    r"approvals/(coverage/|datasets\.json|studies/.*\.shown)|site-state/|runs/rounding/|secagg/privacy-answers/"
 )
 
 
@@ -357,32 +357,24 @@ def test_rounding_errors_move_from_another_volume(tmp_path):
 def test_an_unsent_result_without_a_permit_does_not_leave(release, tmp_path):
     home = stored(release, tmp_path, "porto")
     run(home)
-    (permit,) = home.permits.iterdir()
-    clearance = Clearance(home, home.site(), permit.stem)
-    assert DAMAGED in asyncio.run(clearance.supervise(clearance.before_sending))
+    announced = [fleet._announced_head(path.read_bytes()) for path in home.outbox.glob("*/announcement")]
+    (head,) = [*announced, *(reply.head for reply in Inbox(home).replies())]
+    clearance = Clearance(home, home.site(), head)
+    assert UNPERMITTED in asyncio.run(clearance.supervise(clearance.before_sending))
     assert not clearance.has_begun
-
-
-def test_an_unsent_error_needs_no_permit(tmp_path):
-    home = stored("aa465822", tmp_path, "porto")
-    inbox = Inbox(home)
-    (result,) = inbox.replies()
-    message_id = heads.reply_ids(result.head)[1]
-    inbox.answer(message_id, heads.error_envelope(heads.message_answered_by(result.head), 0, "the task failed"))
-    run(home)
-    assert not permits.path_of(home, message_id).exists()
+    assert [entry["outcome"] for entry in entries(home, "withheld")] == ["unsent"]
 
 
 def test_a_starting_site_upgrades_in_a_child_process_and_reports_its_failure(tmp_path):
     home = stored("aa465822", tmp_path, "porto")
     said = []
-    home.permits.write_text("")
-    with pytest.raises(ProcessError, match=r"cannot upgrade .*permits"), upgrade.lock_upgraded(home, said.append):
-        pass
-    home.permits.unlink()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(upgrade, "python", lambda *_: [sys.executable, "-c", "raise SystemExit('no memory')"])
+        with pytest.raises(ProcessError, match=r"cannot upgrade .*no memory"), upgrade.lock_upgraded(home, said.append):
+            pass
     with upgrade.lock_upgraded(home, said.append):
         assert Lock(home.lock).is_held()
-    assert ["withheld" in said[0], "upgraded the approvals" in said[1]] == [True, True]
+    assert "upgraded the approvals" in said[0]
     assert all(entry.decision.coverage for entry in store.entries(home) if entry.decision and not entry.is_blocked)
 
 

@@ -4,6 +4,7 @@ import contextlib
 
 import tomli_w
 
+from edge._permits import store as permits
 from edge._permits.permit import Permit
 from edge.admission import admit
 from edge.approvals import decisions, store
@@ -37,6 +38,12 @@ def permit_for(home, request):
         study_id=study_id,
         last_pause_ns=_pause.last_ns(home),
     )
+
+
+def permit_reply(home, message_id, reply_id):
+    """Let a reply leave whatever the policy, as the runner does for its own errors, unless it has a permit."""
+    if not permits.path_of(home, message_id).exists():
+        permits.write_for_error(home, message_id, reply_id)
 
 
 def decide(home, verdict, request=None):

@@ -5,7 +5,7 @@ the open ``Exchange`` stream. It repeats both on every new stream and after a ``
 the settlement, so that they can be uploaded again to a centre that has lost them.
 
 A reply that cannot be delivered is replaced by an error reply, so that the round does not wait for its deadline. So is
-one that the owner no longer allows (``edge.link._clearance``).
+one that has no permit, or that the owner no longer allows (``edge.link._clearance``).
 """
 
 from __future__ import annotations
@@ -53,13 +53,13 @@ class _Reply:
     paths: dict[str, Path]
     """Its attachment and object file by digest."""
     entry: DirectEntry
+    clearance: Clearance
     is_loaded: bool = False
     """Whether it was written before the link started, so that the centre may have parts of its files."""
     resend: asyncio.Event = dataclasses.field(default_factory=asyncio.Event)
     failure: str = ""
     """Why the runner's reply was replaced by an error reply."""
     task: asyncio.Task[None] | None = None
-    clearance: Clearance = dataclasses.field(default_factory=Clearance)
 
 
 class DirectOutbox:
@@ -97,7 +97,7 @@ class DirectOutbox:
     async def load(self) -> None:
         """Resume the replies of an earlier process. One with a damaged file is dropped, so its message is resent."""
         for envelope in self._inbox.replies():
-            reply = self._describe(envelope, is_loaded=True)
+            reply = self._describe(envelope, self._outbox.clearance_for(envelope.head), is_loaded=True)
             if all([await asyncio.to_thread(_is_intact, path, digest) for digest, path in reply.paths.items()]):
                 self._start(reply)
             else:
@@ -107,11 +107,12 @@ class DirectOutbox:
     def collect(self, message_id: str) -> None:
         """Start sending the reply to a message, if the spool has one."""
         if message_id not in self._replies and (envelope := self._inbox.reply_to(message_id)) is not None:
-            self._start(self._describe(envelope))
+            self._start(self._describe(envelope, self._outbox.clearance_for(envelope.head)))
 
     def answer_with_error(self, message_id: str, head: bytes, code: int, reason: str) -> None:
         """Send an error reply from the link itself. If the disk is full, it is kept only in memory."""
-        self._start(self._describe(self._store_error(message_id, head, code, reason)))
+        envelope, clearance = self._store_error(message_id, head, code, reason)
+        self._start(self._describe(envelope, clearance))
 
     def use(self, stream: Stream | None) -> None:
         """Send all replies on a new stream, or wait for one."""
@@ -152,7 +153,7 @@ class DirectOutbox:
             if reply.task:
                 reply.task.cancel()
 
-    def _describe(self, envelope: link.Envelope, *, is_loaded: bool = False) -> _Reply:
+    def _describe(self, envelope: link.Envelope, clearance: Clearance, *, is_loaded: bool = False) -> _Reply:
         reply_id, message_id = heads.reply_ids(envelope.head)
         attachment = messages.attachment_digest(envelope.head)
         directory = self._files.directory / "up"
@@ -164,22 +165,24 @@ class DirectOutbox:
         digests = filter(None, (attachment, envelope.object_file.digest))
         paths = {digest: directory / f"{reply_id}.{digest}" for digest in digests}
         size_bytes = envelope.ByteSize() + sum(map(_size, paths.values()))
-        return _Reply(message_id, envelope, paths, DirectEntry(size_bytes, time.monotonic() + UNSENT_S), is_loaded)
+        entry = DirectEntry(size_bytes, time.monotonic() + UNSENT_S)
+        return _Reply(message_id, envelope, paths, entry, clearance, is_loaded)
 
-    def _store_error(self, message_id: str, head: bytes, code: int, reason: str) -> link.Envelope:
+    def _store_error(self, message_id: str, head: bytes, code: int, reason: str) -> tuple[link.Envelope, Clearance]:
         envelope = heads.error_envelope(head, code, reason)
+        clearance = self._outbox.clearance_for(envelope.head)
         try:
+            clearance.permit_error()
             self._inbox.answer(message_id, envelope)
         except StorageError as err:
             log.warning("an error reply is kept only in memory: %s", err.message)
             self._inbox.cancel(message_id)
-        return envelope
+        return envelope, clearance
 
     def _start(self, reply: _Reply) -> None:
         if reply.message_id not in self._replies:
             self._replies[reply.message_id] = reply
             self._outbox.direct[reply.message_id] = reply.entry
-            reply.clearance = self._outbox.clearance_for(reply.message_id)
             reply.clearance.has_begun = reply.is_loaded
             reply.task = asyncio.create_task(self._deliver_while_allowed(reply))
 
@@ -274,7 +277,7 @@ class DirectOutbox:
     def _replace(self, reply: _Reply, code: int, reason: str) -> None:
         self._discard(reply)
         head = heads.message_answered_by(reply.envelope.head)
-        reply.envelope = self._store_error(reply.message_id, head, code, reason)
+        reply.envelope, reply.clearance = self._store_error(reply.message_id, head, code, reason)
         reply.paths = {}
         reply.entry.size_bytes = reply.envelope.ByteSize()
 

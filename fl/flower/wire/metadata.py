@@ -14,6 +14,8 @@ NODE_UNAVAILABLE_REASON = (
     "Error: Node Unavailable — The destination node failed to report a heartbeat within 2 × its expected interval."
 )
 """Flower's reason in an error reply with the code ``NODE_UNAVAILABLE``."""
+TASK_EXPIRED_REASON = "ClientApp stopped responding."
+"""The reason in the SuperNode's own reply for a task that has ended without one."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

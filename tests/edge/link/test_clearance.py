@@ -8,6 +8,7 @@ import random
 import pytest
 from flwr.proto.fleet_pb2 import PushMessagesRequest
 from flwr.proto.message_pb2 import Message
+from flwr.supernode.nodestate.in_memory_nodestate import CLIENT_APP_CRASHED_ERROR
 
 from edge._permits import permit, store
 from edge.egress import _pause
@@ -15,7 +16,8 @@ from edge.link import _clearance
 from edge.link.direct.direct_outbox import DirectOutbox
 from edge.link.outbox import AbandonedError
 from edge.spool.inbox import Inbox
-from fl.flower.wire import messages
+from fl.flower.wire import fleet, messages
+from fl.flower.wire.heads import error_envelope, pending_message
 from fl.link import link_pb2 as wire
 from tests.support.approvals import a_request
 from tests.support.egress import entries
@@ -46,7 +48,7 @@ async def admitted(it, route):
     path = store.path_of(it.home, id_of(message))
     store.write(it.home, path, permit_for(it.home, a_request(task=TRAINING)))
     if route == "direct":
-        return path, lambda: answer(it.home, message, UPDATE)
+        return path, lambda: answer(it.home, message, UPDATE, is_permitted=False)
     request, contents = reply_to(id_of(message), [UPDATE])
 
     async def push():
@@ -86,7 +88,7 @@ async def test_a_rejected_reply_is_replaced_by_a_refusal(it, route):
     decide(it.home, "reject")
     await deliver()
     assert "the owner rejected study" in await refusal(it)
-    assert (len(heads(it)), withheld(it), path.exists()) == (1, ["unsent"], False)
+    assert (len(heads(it)), withheld(it), store.read(it.home, path)) == (1, ["unsent"], None)
 
 
 @on_both_routes
@@ -116,12 +118,86 @@ async def test_a_reply_waits_while_an_owners_file_is_invalid(it, route, caplog):
     assert withheld(it) == []
 
 
+@on_both_routes
+@pytest.mark.parametrize("content", [None, b"", b"[]", b'{"format": 2}', b'{"format": 1, "error_reply": "another"}'])
 @scenario()
-async def test_a_reply_whose_permit_is_damaged_does_not_leave(it):
-    path, deliver = await admitted(it, "direct")
-    path.write_bytes(b"")
+async def test_a_reply_without_a_valid_permit_is_withheld_and_logged(it, route, content):
+    path, deliver = await admitted(it, route)
+    path.unlink()
+    if content is not None:
+        path.write_bytes(content)
     await deliver()
-    assert _clearance.DAMAGED in await refusal(it)
+    assert f"{_clearance.UNPERMITTED} [again from" in await refusal(it)
+    (entry,) = entries(it.home, "withheld")
+    assert (entry["outcome"], entry["run_id"], entry["reason"]) == ("unsent", "7", _clearance.UNPERMITTED)
+    assert entries(it.home, "reply")[-1]["refusal"] == _clearance.UNPERMITTED
+
+
+@on_both_routes
+@scenario()
+async def test_an_error_without_a_permit_is_withheld_too(it, route):
+    message = await it.centre.deliver()
+    await arrived(it.home, message)
+    head = pending_message(message.head).head
+    if route == "direct":
+        Inbox(it.home).answer(id_of(message), error_envelope(head, messages.RAISED, "patient 17"))
+    else:
+        await push_error(it, head, messages.RAISED, "patient 17")
+    assert _clearance.UNPERMITTED in await refusal(it)
+    assert len(heads(it)) == 1
+
+
+async def push_error(it, head, code, reason):
+    body, reply_id, content = fleet.error_reply(head, code, reason)
+    it.status.outbox.announce(body)
+    await it.status.outbox.store_object(reply_id, reply_id, content)
+
+
+@scenario()
+async def test_the_supernodes_reply_for_an_expired_task_leaves(it):
+    message = await it.centre.deliver()
+    error = CLIENT_APP_CRASHED_ERROR
+    await push_error(it, pending_message(message.head).head, error.code, error.reason)
+    await until(lambda: heads(it))
+    assert (heads(it)[0].error.reason, withheld(it)) == (error.reason, [])
+
+
+@scenario(start=False)
+async def test_the_links_own_refusal_has_a_permit_that_outlasts_a_restart(it):
+    _pause.pause(it.home)
+    async with link(it):
+        message = await it.centre.deliver()
+        await refusal(it)
+    assert store.path_of(it.home, id_of(message)).exists()
+    async with link(it):
+        await until(lambda: len(heads(it)) == 2)
+    assert (heads(it)[1], withheld(it)) == (heads(it)[0], [])
+
+
+@scenario()
+async def test_an_error_whose_permit_cannot_be_written_leaves_from_memory_and_is_not_stored(it):
+    it.home.permits.write_text("")
+    _pause.pause(it.home)
+    await it.centre.deliver()
+    assert _pause.REASON in await refusal(it)
+    assert not Inbox(it.home).replies()
+
+
+@pytest.mark.parametrize("is_error", [False, True])
+@scenario(start=False)
+async def test_a_permit_survives_a_power_failure(it, monkeypatch, is_error):
+    it.home.policy.write_text(POLICY)
+    declare(it.home)
+    admission = permit_for(it.home, a_request(task=TRAINING))
+    path = store.path_of(it.home, "a" * 64)
+    synced = set()
+    fsync = os.fsync
+    monkeypatch.setattr(os, "fsync", lambda fd: (synced.add(os.fstat(fd).st_ino), fsync(fd)))
+    if is_error:
+        store.write_for_error(it.home, path.stem, "b" * 64)
+    else:
+        store.write(it.home, path, admission)
+    assert {each.stat().st_ino for each in (path, it.home.permits, it.home.path)} <= synced
 
 
 @on_both_routes

@@ -21,6 +21,7 @@ from fl.protocol.study import Study
 from tests.support.link.direct_centre import RUN, answer, arrived, id_of, scenario
 from tests.support.link.fleet_centre import object_id
 from tests.support.link.world import SuperNode, link, until
+from tests.support.permits import permit_reply
 
 RETRY, RECEIVED, CANCELLED, REFUSED = wire.Settlement.Outcome.values()
 LARGE = b"u" * (INLINE_FILE_BYTES + 1)
@@ -266,6 +267,7 @@ async def test_a_reply_that_only_repeats_the_name_of_the_model_is_sent_without_a
     await arrived(it.home, message)
     reply = messages.split_message(messages.empty_reply(heads.pending_message(message.head).head)).head
     assert messages.file_named(reply.metadata.group_id) == object_id(b"a model")
+    permit_reply(it.home, id_of(message), reply.metadata.message_id)
     Inbox(it.home).answer(id_of(message), wire.Envelope(head=reply.SerializeToString()))
     assert not (await it.centre.error()).reason
 

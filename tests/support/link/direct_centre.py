@@ -14,6 +14,7 @@ from fl.flower.wire.messages import with_file, with_sizes
 from fl.link import link_pb2 as link
 from tests.support.link.fleet_centre import NODE_ID, FleetCentre, object_id
 from tests.support.link.world import until, world
+from tests.support.permits import permit_reply
 
 RUN = 7
 
@@ -159,7 +160,7 @@ async def arrived(home, message):
     await until(lambda: Inbox(home).has_message(id_of(message)))
 
 
-async def answer(home, message, update=b"", *, notify=True):
+async def answer(home, message, update=b"", *, notify=True, is_permitted=True):
     """Answer a message as the runner does, and return the path of the reply's attachment."""
     await arrived(home, message)
     head = message_pb2.Message.FromString(message.head)
@@ -169,6 +170,8 @@ async def answer(home, message, update=b"", *, notify=True):
     path = home.files / "up" / f"{head.metadata.message_id}.{object_id(update)}"
     if update:
         path.write_bytes(update)
+    if is_permitted:
+        permit_reply(home, id_of(message), head.metadata.message_id)
     Inbox(home).answer(id_of(message), link.Envelope(head=head.SerializeToString()))
     if notify:
         datagrams.send(home.link_socket, {"reply": id_of(message)})

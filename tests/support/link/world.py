@@ -23,6 +23,7 @@ from fl.link.chunks import PieceInterceptor
 from fl.system import ports
 from tests.support import centre as real
 from tests.support.link.fleet_centre import NODE_ID, FleetCentre, object_id
+from tests.support.permits import permit_reply
 
 NODE = node_pb2.Node(node_id=NODE_ID)
 SOON_S = 30
@@ -193,6 +194,8 @@ class SuperNode:
         return await self._do(self.http.GetFab, fab_pb2.GetFabRequest(node=NODE, hash_str=name, run_id=run_id))
 
     async def announce(self, request):
+        for head in request.messages_list:
+            permit_reply(self.made.home, head.metadata.reply_to_message_id, head.metadata.message_id)
         return await self._do(self.http.PushMessages, request)
 
     async def push_object(self, session, content, run_id=7):
