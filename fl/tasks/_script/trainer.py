@@ -14,7 +14,7 @@ from fl.arrays import F32, Arrays, Layout
 from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.system._file_errors import writing
-from fl.tasks._script import command, evaluation, kept
+from fl.tasks._script import command, evaluation, gpu, kept
 from fl.tasks._script.messages import Array, Message, malformed
 from fl.tasks._script.process import Description, ScriptProcess
 from fl.tasks.interface._results import EvaluationResult, LoopReport, TrainResult
@@ -125,6 +125,7 @@ class ScriptTrainer(Trainer):
                 "kind": "train",
                 "settings": command.settings_of(work.training, site, number=site.round, seed=work.seed),
                 "earlier_epochs": max(0, site.round - 1) * work.training.epochs,
+                "asks_gpu": gpu.is_expected(work.training),
             }
             order = _order(header, work.arrays, description.shapes, site.state.get(STATE) if has_state else None)
             for directory in self._directories(site):
@@ -134,6 +135,7 @@ class ScriptTrainer(Trainer):
             result = script.ask(order)
             trained = _weights(result, description.shapes)
             metrics = evaluation.metrics_of(result)
+        gpu.check(work.training, result)
         if not all(type(value) is float for value in metrics.values()):
             raise malformed()
         if has_state:
@@ -170,8 +172,13 @@ class ScriptTrainer(Trainer):
                 data_warnings.warn(NO_EVALUATION, public=NO_EVALUATION)
                 return EvaluationResult(0, {})
             state = None if isinstance(site.state, UnavailableState) else site.state.get(STATE)
-            header = {"kind": "evaluate", "settings": command.settings_of(training, site, number=site.round)}
+            header = {
+                "kind": "evaluate",
+                "settings": command.settings_of(training, site, number=site.round),
+                "asks_gpu": gpu.is_expected(training),
+            }
             result = script.ask(_order(header, arrays, script.description.shapes, state))
+        gpu.check(training, result)
         return evaluation.result_of(result, training.metrics or ())
 
     @contextlib.contextmanager

@@ -598,6 +598,22 @@ def _restore(blocks: Mapping[str, _Block], device: str) -> Any:
     return decode(json.loads(blocks["structure"].data))
 
 
+def _has_gpu() -> bool | None:
+    """Return whether a framework that the script has imported can use a GPU; ``None`` if it has imported none."""
+    probes: dict[str, Callable[[Any], object]] = {
+        "torch": lambda torch: torch.cuda.is_available() or (hasattr(torch, "xpu") and torch.xpu.is_available()),
+        "tensorflow": lambda tensorflow: tensorflow.config.list_physical_devices("GPU"),
+        "jax": lambda jax: jax.default_backend() != "cpu",
+    }
+    imported = [name for name in probes if sys.modules.get(name)]
+    if not imported:
+        return None
+    try:
+        return any(probes[name](sys.modules[name]) for name in imported)
+    except RuntimeError:  # JAX's, if the driver does not start
+        return False
+
+
 def _has_optimiser_state() -> bool:
     """Return whether this process has a scheduler of torch, or an optimiser that remembers earlier steps."""
     optim = sys.modules.get("torch.optim")
@@ -701,6 +717,8 @@ class _Loop:
                 result, blocks = self._evaluation()
             elif self._rank == 0:
                 blocks.update(_prefixed("model", self._weights.read()))
+            if order.get("asks_gpu"):
+                result["has_gpu"] = _has_gpu()
             _send(connection, {"kind": "result", **result}, blocks if self._rank == 0 else {})
             blocks.clear()
 

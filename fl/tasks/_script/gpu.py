@@ -1,0 +1,40 @@
+"""Notices that a script has run without the GPU that its site gives to tasks, and reacts as a task does.
+
+The script's process is asked, because its environment may have another framework than the site's. The device of its
+weights proves nothing: Lightning moves them to the CPU after each training.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+
+from fl.data import data_warnings
+from fl.errors import ConfigError
+from fl.system import _assigned_gpu
+from fl.tasks._script.messages import Message
+from fl.tasks.interface.training import TrainingConfig
+from fl.tasks.runtime import device
+
+
+def is_expected(training: TrainingConfig) -> bool:
+    """Return whether the script should be able to use a GPU."""
+    return training.device != "cpu" and _assigned_gpu.is_assigned()
+
+
+def check(training: TrainingConfig, result: Message) -> None:
+    """Warn if the script could not use the expected GPU.
+
+    Raises:
+        ConfigError: Instead, if ``training.device`` names a GPU.
+    """
+    if not is_expected(training):
+        return
+    has_gpu = result.header.get("has_gpu")
+    if has_gpu is None and importlib.util.find_spec("torch"):  # the script has no framework that it can ask
+        has_gpu = device.available() != ["cpu"]
+    if has_gpu is not False:
+        return
+    if training.device != "auto":
+        problem = f"training.device is {training.device}, but the script cannot use the site's GPU"
+        raise ConfigError(problem, hint="at the site: fl site conformance", public=True)
+    data_warnings.warn(_assigned_gpu.UNUSABLE, public=_assigned_gpu.UNUSABLE)
