@@ -65,8 +65,13 @@ class Invitations:
         if self._engine and namespace is not None:
             raise ConfigError(f"--namespace does not apply to --cluster {kind}", hint="leave it out")
         self._operator_values = values.read(value_files, _charts.directory(_CHART))
+        self._version = importlib.metadata.version("fedfleet")
+        self._containers: dict[str, containers.Container] = {}
         for site in sites:
             self._check_site(site)
+            if self._engine:
+                chart = _charts.directory(_CHART)
+                self._containers[site] = containers.describe(site, self._version, self._operator_values, chart)
 
     @property
     def unset_images(self) -> list[str]:
@@ -158,14 +163,13 @@ class Invitations:
             reinvite += f" --namespace {namespace}"
         if self._operator_values:
             reinvite += " --values FILE"
-        version = importlib.metadata.version("fedfleet")
         context = {
             "token": token,
             "expires": iso(token.expires_s),
             "roster_key": fingerprint(token.roster_authority),
             "reinvite": reinvite,
             "is_rejoining": self.is_rejoining,
-            "version": version,
+            "version": self._version,
             "cluster": self._cluster,
             "engine": self._engine,
             "namespace": namespace,
@@ -178,10 +182,11 @@ class Invitations:
             files += ["install.sh", "fl-site.yaml"]
         if self._engine:
             files += ["compose.yaml", "site.toml"]
-            context["container"] = containers.describe(
-                token.site, version, self._operator_values, _charts.directory(_CHART)
-            )
+            context["container"] = self._containers[token.site]
         texts = {file: templates.get_template(f"{file}.jinja").render(context) for file in files}
+        if self._kind == "podman":
+            unit = f"{self._containers[token.site].project}.service"
+            texts[unit] = templates.get_template("podman.service.jinja").render(context)
         if self._cluster:
             header = "# From the centre's operator; see README.txt. Put your own values into fl-site.yaml.\n"
             texts["values.yaml"] = header + dump_yaml(self._chart_values(token))
