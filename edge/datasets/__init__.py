@@ -13,6 +13,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from edge.datasets import data_mounts
 from edge.datasets.dataset_paths import path_problem
 from edge.home import Home, SiteFile
 from fl import config
@@ -207,11 +208,21 @@ def resolve(home: Home, site: SiteFile, name: str, *, project: str | None = None
         raise RefusedError(UNUSABLE) from err
     if dataset is None or (project is not None and not dataset.allows(project)):
         raise RefusedError(not_offered(name))
+    if mount_problem := data_mounts.of_dataset(home, site, dataset.path):
+        log.error("dataset %s: %s", name or DEFAULT_DATASET, mount_problem)
+        raise data_mounts.refusal(is_missing=mount_problem.is_missing)
     # A task pod mounts the data itself, so the runner may not see it.
     if dataset.name and (problem := path_problem(dataset.path, home, must_exist=site.pods is None)):
         log.error("dataset %s: %s", dataset.name, problem)
         raise RefusedError(f"the dataset {dataset.name} cannot be used: fl site dataset check shows its owner why")
     return dataset
+
+
+def check_for_custom_code(home: Home, site: SiteFile) -> None:
+    """Raise ``RefusedError`` if code that looks beyond its dataset could change other data in the site's container."""
+    if problem := data_mounts.of_custom_code(site, (dataset.path for dataset in offered(home, site).values())):
+        log.error("custom code is refused: %s", problem)
+        raise data_mounts.refusal(is_missing=False)
 
 
 def not_offered(name: str) -> str:

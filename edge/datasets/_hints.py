@@ -15,3 +15,10 @@ def how_to_reach(otherwise: str) -> str:
     if os.environ.get("FEDFLEET_COMPOSE"):
         return "use the path in the container, such as /data, and check volumes, group_add and selinux in compose.yaml"
     return otherwise
+
+
+def how_to_protect() -> str:
+    """Return the hint for a writable mount below a dataset."""
+    if os.environ.get("FEDFLEET_COMPOSE"):
+        return "give it a read-only entry of its own under volumes in compose.yaml, or mount it read-only on the host"
+    return "give it an entry of its own in the chart's data, with this mountPath, or mount it read-only on the node"

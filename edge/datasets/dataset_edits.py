@@ -19,7 +19,7 @@ import tomli_w
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from edge import datasets, owner_files
-from edge.datasets import Dataset, _removals
+from edge.datasets import Dataset, _removals, data_mounts
 from edge.datasets._hints import how_to_reach
 from edge.datasets.dataset_paths import overlap, path_problem, real_path
 from edge.home import Home, SiteFile
@@ -76,6 +76,8 @@ def add(
         if os.path.exists(path) and not os.access(path, os.R_OK):
             hint = how_to_reach("let the site's user or one of its groups read it")
             raise ConfigError(f"user {os.getuid()} may not read {printable(str(path))}", hint=hint)
+        if mount_problem := data_mounts.of_dataset(home, site, path):
+            raise ConfigError(mount_problem.cause, hint=mount_problem.fix)
         table = dict(table)
         if not has_other_people and (population := _population(home, site, name, path, table.get("population"))):
             table["population"] = population

@@ -8,6 +8,7 @@ import json
 from collections.abc import Awaitable, Callable, MutableMapping
 from typing import Any
 
+from edge.datasets import mount_record
 from edge.link.status import Status
 from fl.errors import FLError
 from fl.system import _liveness, disk
@@ -18,7 +19,7 @@ _CONFORMANCE_S = 270.0
 
 
 class Health:
-    """An ASGI application: ``/livez`` (it is supervised), ``/readyz`` (connected, and has disk space), ``/status``.
+    """An ASGI application: ``/livez`` (it is supervised), ``/readyz`` (connected, with disk and data), ``/status``.
 
     ``POST /conformance`` runs the conformance test for the bearer of its token.
 
@@ -39,7 +40,9 @@ class Health:
         code = 200
         channel = self._status.centre.channel
         if scope["path"] == "/readyz":
-            if channel.connection is None or channel.refused or disk._is_full(self._status.home.path):
+            home = self._status.home
+            is_connected = channel.connection is not None and not channel.refused
+            if not is_connected or disk._is_full(home.path) or mount_record.read(home).problem:
                 payload, code = {"status": "waiting", "waits_for": self._status.waits_for()}, 503
         elif scope["path"] == "/status":
             payload = self._status.as_dict()

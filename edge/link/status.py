@@ -20,6 +20,7 @@ from edge.connection import certificate
 from edge.connection.centre import CentreClient
 from edge.connection.channel import LostError
 from edge.connection.schedule import midnight_s
+from edge.datasets import mount_record
 from edge.egress import _pause, ledger_guard
 from edge.egress._serving import ServingLog
 from edge.home import Home, SiteFile
@@ -214,6 +215,8 @@ class Status:
             return with_cause(f"the centre: {channel.wait_reason}", Cause.AWAITS_CENTRE)
         if disk._is_full(self.home.path):
             return _NO_SPACE
+        if data := mount_record.read(self.home).waits_for(private=private):
+            return data
         policy = self.centre.limits.policy
         policy.now()
         if policy.error:

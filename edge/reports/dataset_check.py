@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from edge.datasets import Dataset
+from edge.datasets import Dataset, data_mounts
 from edge.datasets._hints import how_to_declare
 from edge.datasets.dataset_paths import overlap, path_problem
 from edge.home import Home
@@ -98,6 +98,9 @@ def _check_one(
             "skipped",
             f"{path} is mounted only in task pods; run fl site conformance, or fl data check at the centre",
         )
+        return
+    if home.site_file.exists() and (mount_problem := data_mounts.of_dataset(home, home.site(), path)):
+        yield "mount", "failed", str(mount_problem)
         return
     if dataset.name and (problem := path_problem(path, home)):
         yield "path", "failed", problem

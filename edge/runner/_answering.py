@@ -291,6 +291,8 @@ class Answerer:
 
     def _check(self, outcome: Outcome, oversight: Oversight, changes: ChangeCheck, watch: Watch) -> Outcome:
         """Check that the app's reply is valid and may leave; raises ``InputError`` if the site must refuse instead."""
+        if outcome.refusal:
+            raise outcome.refusal
         if outcome.failure:
             return outcome
         try:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Mapping
 
+from fl.errors import RefusedError
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Outcome:
@@ -29,6 +31,8 @@ class Outcome:
     """Whether the process cannot stay unless the owner sets ``idle_s``."""
     data_version: str | None = dataclasses.field(default=None, kw_only=True)
     """In a pod, the ``metadata_digest`` of the data before an unmasked task; ``None`` if it is unknown."""
+    refusal: RefusedError | None = dataclasses.field(default=None, kw_only=True, compare=False)
+    """Set with ``failure`` if a task pod did not start the task, because of how its data is mounted."""
     cancel_reservation: Callable[[], None] | None = dataclasses.field(default=None, kw_only=True, compare=False)
     """Set if the task was postponed for lack of room. Call it when the run no longer needs the pending pod."""
 

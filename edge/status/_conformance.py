@@ -51,12 +51,16 @@ def work_directory(home: Home) -> Path:
     return home.path / "conformance"
 
 
+def has_task(home: Home) -> bool:
+    """Return whether the runner has a task."""
+    return (home.path / "runner" / "task.json").exists()
+
+
 def is_busy(home: Home) -> bool:
     """Return whether the runner has a task, or is between two tasks of a run."""
     from edge.spool.inbox import Inbox  # it imports Flower, which a client of the runner does not need
 
-    has_task = (home.path / "runner" / "task.json").exists()
-    return has_task or Inbox(home).has_active_run(BETWEEN_TASKS_S)
+    return has_task(home) or Inbox(home).has_active_run(BETWEEN_TASKS_S)
 
 
 def is_short_of_memory(home: Home) -> bool:

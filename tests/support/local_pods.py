@@ -1,6 +1,7 @@
 """A Kubernetes API server on loopback whose pods are local processes that run the real agent.
 
 Each pod has a mount namespace in which the site's keys and state are hidden, so it has only what the runner sends it.
+Its data is at the same path as outside, and read-only.
 """
 
 import base64
@@ -16,7 +17,17 @@ import threading
 
 import tomli_w
 
+from edge.home import Home
 from fl.system import ports
+
+
+def read_only_mounts(manifest, *others):
+    """Return the commands that mount a pod's data as containerd 1 does, which ignores ``recursiveReadOnly``."""
+    volumes = {volume["name"] for volume in manifest["spec"]["volumes"] if "secret" not in volume}
+    mounts = manifest["spec"]["containers"][0]["volumeMounts"]
+    paths = [mount["mountPath"] for mount in mounts if mount["name"] in volumes and mount.get("readOnly")]
+    existing = sorted(shlex.quote(str(path)) for path in (*paths, *others) if path and os.path.exists(path))
+    return [f"mount --rbind {path} {path} && mount -o remount,bind,ro {path}" for path in existing]
 
 
 class LocalPods(http.server.ThreadingHTTPServer):
@@ -57,7 +68,9 @@ class LocalPods(http.server.ThreadingHTTPServer):
         agent = [sys.executable, "-m", "edge.runner.pod_agent", "--address", address]
         agent += ["--secrets", str(folder), "--work", str(folder / "work")]
         hide = [f"mount -t tmpfs none {shlex.quote(str(home / hidden))}" for hidden in ("secagg", "site-state")]
-        argv = ["unshare", "-rm", "sh", "-c", " && ".join([*hide, f"exec {shlex.join(agent)}"])]
+        data_dir = Home(home).site().data_dir if Home(home).site_file.exists() else None  # as if it were in the image
+        mounts = [*hide, *read_only_mounts(self.pods[name], data_dir)]
+        argv = ["unshare", "-rm", "sh", "-c", " && ".join([*mounts, f"exec {shlex.join(agent)}"])]
         with (folder / "log").open("wb") as log:
             env = {**os.environ, "FLWR_HOME": str(folder)}
             self.processes[name] = subprocess.Popen(

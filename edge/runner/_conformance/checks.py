@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Literal, Protocol
 
 from edge import datasets
+from edge.datasets import data_mounts
 from edge.datasets._hints import how_to_reach
 from edge.home import Home
 from edge.runner._conformance import task
@@ -129,6 +130,9 @@ class Conformance:
         for name, dataset in offered.items():
             if dataset.path is None:
                 continue
+            if problem := data_mounts.of_dataset(self._home, site, dataset.path):
+                refusals.append(Check(f"dataset {name}", "failed", problem.cause, problem.fix))
+                continue
             try:
                 datasets.resolve(self._home, site, name)
             except FLError:
@@ -137,6 +141,8 @@ class Conformance:
             else:
                 mount = dataset.path if dataset.name else None
                 questions[f"dataset {name}"] = Question(path=dataset.path, mount=mount)
+        if not refusals and (problem := data_mounts.of_custom_code(site, ())):
+            refusals.append(Check("mounts", "failed", f"custom code is refused, because {problem.cause}", problem.fix))
         return questions, refusals
 
     def _check_gpu(self, question: Question) -> Check:

@@ -179,6 +179,8 @@ def sample_pod(config: PodConfig, home: str = "/var/lib/fedfleet/site") -> dict[
     parameters = PodParameters(name="fl-task", site="", digest="", address="", home=home, life_s=1, dataset=dataset)
     manifest = spec.pod(config, parameters, Owner("", "", ""))
     del manifest["metadata"]["ownerReferences"]
+    for mount in manifest["spec"]["containers"][0]["volumeMounts"]:
+        mount.pop(spec.RECURSIVE_READ_ONLY, None)  # a strict validation before Kubernetes 1.30 would blame the patch
     return manifest
 
 

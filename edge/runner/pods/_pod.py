@@ -17,6 +17,7 @@ from edge.runner.run_step import RunStep
 from edge.runner.task_state import TaskState
 from edge.runner.warm import _progress
 from fl.data.access import DataAccess
+from fl.errors import RefusedError
 from fl.protocol import _room
 
 
@@ -38,6 +39,14 @@ class SilentError(LostError):
 
 class FailedError(PodError):
     """The task failed, and a retry in another pod would fail too."""
+
+
+class MountError(PodError):
+    """The pod's data is missing or writable. Only a new pod can have other mounts."""
+
+    def __init__(self, refusal: RefusedError, detail: str) -> None:
+        super().__init__(refusal.message, detail)
+        self.refusal = refusal
 
 
 class NoRoomError(PodError):

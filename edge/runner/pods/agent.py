@@ -28,7 +28,7 @@ from edge.runner import clientapp  # noqa: E402
 from edge.runner.clientapp import App, AppError  # noqa: E402
 from edge.runner.config import PRELOAD, Limits  # noqa: E402
 from edge.runner.outcome import Outcome  # noqa: E402
-from edge.runner.pods import _base_files, _work_files, datasets, secagg_files, state_files  # noqa: E402
+from edge.runner.pods import _base_files, _work_files, datasets, mount_check, secagg_files, state_files  # noqa: E402
 from edge.runner.pods.agent_log import AgentLog  # noqa: E402
 from edge.runner.pods.client import OrphanedError, RunnerClient, TaskCancelledError  # noqa: E402
 from edge.runner.pods.meter import Meter  # noqa: E402
@@ -134,6 +134,9 @@ class Agent:
                 self._runner.fetch(number, "bundle", bundle)
             for name, path in (("secagg", secagg_input), ("received", message_file)):
                 self._runner.fetch(number, name, path)
+            if problem := mount_check.check(order.get(mount_check.NAME), _data_directory(message_file)):
+                self._runner.post_status(number, "outcome", mount_check.report(problem))
+                return
             data_version = _data_version(message_file) if order.get("data_version") else None
             self._receive_work_files(order, message_file, executor)
             before = secagg_files.unpack(secagg_input, secagg)

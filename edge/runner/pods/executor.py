@@ -23,13 +23,14 @@ from edge.home import Home
 from edge.runner.clientapp import App, embed_objects
 from edge.runner.config import Limits
 from edge.runner.outcome import MessageCancelledError, Outcome
-from edge.runner.pods import _jobs, _network_probe, _timing, datasets, spec
+from edge.runner.pods import _jobs, _network_probe, _timing, datasets, mount_check, spec
 from edge.runner.pods._launcher import Launcher, find_owner
 from edge.runner.pods._monitor import Monitor
 from edge.runner.pods._pod import (
     FailedError,
     Kind,
     LostError,
+    MountError,
     NeedsGpuError,
     NoRoomError,
     Pod,
@@ -345,6 +346,9 @@ class PodExecutor:
         except NoRoomError as err:
             cancel = functools.partial(self._reservation.cancel, task.run)
             return dataclasses.replace(_without_answer(str(err), err.detail, task.began), cancel_reservation=cancel)
+        except MountError as err:
+            self._say(f"{err}: in the task's pod, {err.detail}")
+            return dataclasses.replace(_without_answer(str(err), err.detail, task.began), refusal=err.refusal)
         except FailedError as err:
             return _without_answer(str(err), err.detail, task.began)
         except FLError as err:
@@ -409,6 +413,7 @@ class PodExecutor:
         job.needs_isolation = self._config.require_network_policy
         if kind is Kind.FULL and not self._config.idle_timeout_s:  # keeping data would only cost memory
             job.order["reuse_key"] = ""
+        job.order[mount_check.NAME] = mount_check.order_for(self._config, task)
         warm_pod = self._pool.warm_pod(task, kind)
         try:
             pod = warm_pod or self._monitor.start_pod(task, kind)
@@ -448,6 +453,7 @@ class PodExecutor:
         outcome = None
         try:
             outcome = self._monitor.wait_for_outcome(pod, job, task)
+            mount_check.raise_reported(job.outcome or {})
             self._monitor.record_usage(pod, job, task, outcome)
             # The app may use CUDA at import. Nothing has been stored yet, so a retry is as safe as after a lost pod.
             is_tentative = task.only_masks or (pod.kind is not Kind.FULL and task.kind is Kind.SMALL)

@@ -25,6 +25,7 @@ SECRET_DIRECTORY = "/run/fedfleet"  # noqa: S105
 WORK_DIRECTORY = "/work"
 TASK = "task"
 STOP_WITHIN_S = 5
+RECURSIVE_READ_ONLY = "recursiveReadOnly"
 _DATASET_SECRET_MOUNT = {"name": "dataset-secret", "mountPath": "/run/secrets/dataset", "readOnly": True}
 _IMAGE_HOME = Path("/var/lib/fedfleet")
 """A directory of the images that only ``_IMAGE_USER`` and group 0 may enter."""
@@ -201,7 +202,9 @@ def _container(config: PodConfig, parameters: PodParameters, mounts: tuple[Mount
 
 def _data_mount(mount: Mount) -> dict[str, Any]:
     sub_path = {"subPath": mount.sub_path} if mount.sub_path else {}
-    return {"name": mount.volume, "mountPath": mount.path, "readOnly": True} | sub_path
+    # Kubernetes before 1.30 drops the field, and "Enabled" would keep every pod from starting before containerd 2.0.
+    read_only = {"readOnly": True, RECURSIVE_READ_ONLY: "IfPossible"}
+    return {"name": mount.volume, "mountPath": mount.path} | read_only | sub_path
 
 
 def _volumes(config: PodConfig, parameters: PodParameters, mounts: tuple[Mount, ...]) -> list[dict[str, Any]]:

@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import shlex
 import shutil
 import subprocess
 import sys
@@ -19,12 +20,13 @@ from edge.runner.pods.executor import PodExecutor
 from edge.runner.pods.spec import Owner, PodParameters
 from fl.config import load
 from fl.data.access import DataAccess
-from fl.errors import RefusedError, StorageError
+from fl.errors import NotNowError, RefusedError, StorageError
 from fl.flower.wire import messages
 from fl.link import task_file
 from fl.privacy.ledger import Charge, Ledger, ledger_path
 from fl.system import ports
 from tests.edge.runner.test_pods import IMAGE, OWNER, write_message
+from tests.support.local_pods import read_only_mounts
 from tests.support.supernode import app_of
 
 MOUNTS = {"tables": "/data/tables", "scans": "/data/scans", "archive": "/data/scans/mri/archive"}
@@ -42,7 +44,7 @@ def train(message, context):
 def data_of(pod):
     """Return the pod's data volumes, and each data mount as (volume, path, sub-path)."""
     mounts = [mount for mount in pod["spec"]["containers"][0]["volumeMounts"] if mount["name"] in MOUNTS]
-    assert all(mount["readOnly"] for mount in mounts)
+    assert all(mount["readOnly"] and mount["recursiveReadOnly"] == "IfPossible" for mount in mounts)
     volumes = {volume["name"] for volume in pod["spec"]["volumes"]} & set(MOUNTS)
     assert volumes == {mount["name"] for mount in mounts}
     return [(mount["name"], mount["mountPath"], mount.get("subPath")) for mount in mounts]
@@ -99,6 +101,8 @@ class LocalCluster:
 
     def __init__(self, folder):
         self.folder, self.created, self.processes = folder, [], {}
+        self.host_mounts = []
+        """Commands that mount shares on the node."""
 
     def may(self, verb, resource, namespace=None):
         return namespace is None
@@ -124,6 +128,8 @@ class LocalCluster:
             (folder / key).write_bytes(b64decode(content))
         argv = [sys.executable, "-m", "edge.runner.pod_agent", "--address", address]
         argv += ["--secrets", str(folder), "--work", str(folder / "work")]
+        commands = [*self.host_mounts, *read_only_mounts(self.created[-1]), f"exec {shlex.join(argv)}"]
+        argv = ["unshare", "-rm", "sh", "-c", " && ".join(commands)]
         env = {**os.environ, "FLWR_HOME": str(folder)}
         self.processes[name] = subprocess.Popen(argv, env=env, stdout=subprocess.DEVNULL)
 
@@ -133,6 +139,8 @@ class LocalCluster:
 
 @pytest.fixture
 def cluster(tmp_path):
+    if subprocess.run(["unshare", "-rm", "true"], capture_output=True).returncode:
+        pytest.skip("this machine has no mount namespaces")
     made = LocalCluster(tmp_path)
     yield made
     for process in made.processes.values():
@@ -151,9 +159,18 @@ def move_objects_to_object_file(received):
 
 
 @pytest.fixture
-def run(cluster, tmp_path):
+def tables(tmp_path):
+    for name in ("heart", "lung"):
+        (tmp_path / "tables" / name / "share").mkdir(parents=True)
+        (tmp_path / "tables" / name / "table.csv").touch()
+    return tmp_path / "tables"
+
+
+@pytest.fixture
+def run(cluster, tables, tmp_path):
     """Return a function that runs a task on a dataset, and returns its outcome and the state that it left."""
-    keys = {"image": IMAGE, "volumes": VOLUMES, "mounts": MOUNTS, "owner": "tasks", "host": "127.0.0.1"}
+    mounts = MOUNTS | {"tables": str(tables)}
+    keys = {"image": IMAGE, "volumes": VOLUMES, "mounts": mounts, "owner": "tasks", "host": "127.0.0.1"}
     config, home = load(PodConfig, keys | {"port": ports.free_port()}), tmp_path / "home"
     (home / "secagg").mkdir(parents=True)
     executor = PodExecutor(
@@ -180,14 +197,33 @@ def run(cluster, tmp_path):
     executor.close()
 
 
-def test_an_idle_pod_is_reused_only_for_the_same_dataset_and_keeps_no_rows_in_memory(cluster, run):
+def test_an_idle_pod_is_reused_only_for_the_same_dataset_and_keeps_no_rows_in_memory(cluster, run, tables):
     heart, lung = DataAccess(dataset="heart", columns=("age",)), DataAccess(dataset="lung")
-    for path, access, pods in (("/data/tables/heart", heart, 1),) * 2 + (("/data/tables/lung", lung, 2),):
+    for path, access, pods in ((f"{tables}/heart", heart, 1),) * 2 + ((f"{tables}/lung", lung, 2),):
         outcome, state = run(path, access)
         assert (outcome.failure, outcome.raised) == ("", "")
         assert state["rows"] == [path]
         assert len(cluster.created) == pods
         assert data_of(cluster.created[-1]) == [("tables", path, access.dataset)]
+
+
+def test_a_pod_with_a_writable_share_below_its_data_starts_no_task(cluster, run, tables):
+    share = tables / "heart/share"
+    cluster.host_mounts = [f"mount -t tmpfs none {share}"]
+    for path, access in ((f"{tables}/heart", DataAccess(dataset="heart")), (None, DataAccess())):
+        outcome, _ = run(path, access)
+        assert type(outcome.refusal) is RefusedError
+        assert str(share) in outcome.detail
+        assert str(tables) not in outcome.failure + outcome.refusal.message
+    assert run(f"{tables}/lung", DataAccess(dataset="lung"))[0].failure == ""
+
+
+def test_a_task_waits_for_missing_data_and_then_gets_a_new_pod(cluster, run, tables):
+    heart = f"{tables}/heart", DataAccess(dataset="heart")
+    cluster.host_mounts = [f"mount -t tmpfs none {tables}/heart"]  # the directory under a share that is not mounted yet
+    assert isinstance(run(*heart)[0].refusal, NotNowError)
+    cluster.host_mounts = []
+    assert run(*heart)[0].failure == ""
 
 
 def test_a_pod_that_was_starting_for_a_cancelled_message_takes_the_next_one(cluster, run):

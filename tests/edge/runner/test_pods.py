@@ -128,7 +128,8 @@ def test_optional_settings_appear_in_the_manifest_only_when_set():
     assert spec["imagePullSecrets"] == [{"name": "registry"}]
     assert spec["resourceClaims"] == [{"name": "gpu", "resourceClaimTemplateName": "one-gpu"}]
     assert spec["containers"][0]["resources"]["claims"] == [{"name": "gpu"}]
-    assert {"name": "data", "mountPath": "/data", "readOnly": True} in spec["containers"][0]["volumeMounts"]
+    data = {"name": "data", "mountPath": "/data", "readOnly": True, "recursiveReadOnly": "IfPossible"}
+    assert data in spec["containers"][0]["volumeMounts"]
     plain = made()["spec"]
     absent = {
         "runtimeClassName",
