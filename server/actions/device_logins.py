@@ -88,6 +88,7 @@ class DeviceLogins:
         with self._store.write() as session:
             row = self._pending(session, user_code)
             row.state, row.user = "approved" if is_approved else "denied", find_user(session, actor.who).number
+            row.token = actor.token_sha256
             action = "login.approve" if is_approved else "login.deny"
             audit.append(session, actor, action, actor.who, after={"code": user_code, "requested_from": row.address})
 
@@ -96,7 +97,7 @@ class DeviceLogins:
 
         Raises:
             NotFoundError: If the code is unknown, has expired or was already redeemed.
-            RefusedError: If the request was denied.
+            RefusedError: If the request was denied, or the token of the session that approved it has ended.
             ConfigError: If the user was disabled after approving it.
         """
         with self._store.read() as session:  # most polls find no decision, and need not take the write lock
@@ -108,7 +109,7 @@ class DeviceLogins:
                 return None
             name = session.get_one(User, row.user).name
             session.delete(row)
-            actor = Actor(who=name, via="api", address=address)
+            actor = Actor(who=name, via="api", address=address, token_sha256=row.token)
             return self._users.add_token(actor, name, TOKEN_NAME, days=TOKEN_DAYS, prefix=TOKEN_PREFIX).secret
 
     def _is_approved(self, row: DeviceLogin | None) -> bool:

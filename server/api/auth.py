@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import hmac
+import math
 import re
 import urllib.parse
 from collections.abc import Callable
@@ -45,11 +46,15 @@ class CurrentUser:
     """The session's CSRF token, for forms; empty without a session."""
     number: int = 0
     is_anonymous: bool = False
+    token_sha256: str | None = None
+    """The access token of the request, or the one that opened its session."""
+    expires_s: float = math.inf
+    """When that token or the session expires."""
 
     @property
     def actor(self) -> Actor:
         """The user as recorded in the audit log."""
-        return Actor(who=self.name, via=self.via, address=self.address)
+        return Actor(who=self.name, via=self.via, address=self.address, token_sha256=self.token_sha256)
 
     def may(self, role: Role) -> bool:
         """Return whether the user has this role or a higher one."""
@@ -247,6 +252,8 @@ def of_person(person: Person, *, via: Via, address: str, csrf: str = "") -> Curr
         address=address,
         csrf=csrf,
         number=person.number,
+        token_sha256=person.token_sha256,
+        expires_s=person.expires_s,
     )
 
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from fastapi import Request
 
 from fl.report.prices import NO_PRICES, Prices
+from server.api.audit_length import AuditLength
 from server.api.limits import Limit
 from server.api.run_output import Reader
 from server.events.hub import EventHub
@@ -45,6 +46,7 @@ class Context:
     writes: Limit
     log_streams: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
     """The number of open ``flwr log`` streams, by user."""
+    audit_length: AuditLength = dataclasses.field(default_factory=AuditLength)
 
 
 def context_of(request: Request) -> Context:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterator, Sequence
-from typing import Unpack
+from typing import Any, Unpack
 
 from server import views
 from server.client._connection import Connection, segment
@@ -21,6 +21,11 @@ class Verified:
     problem: str = ""
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Created:
+    created: tuple[views.models.TokenRow, ...]
+
+
 class AdminMethods(Connection):
     """Users, projects, the audit log and retention."""
 
@@ -32,27 +37,32 @@ class AdminMethods(Connection):
         """Create a user."""
         self._change("POST", "/users", {"name": name, "role": role, "projects": list(projects)})
 
-    def set_role(self, name: str, role: str, projects: Sequence[str] | None) -> None:
-        """Change a user's role and, optionally, projects."""
+    def set_role(self, name: str, role: str, projects: Sequence[str] | None) -> tuple[views.models.TokenRow, ...]:
+        """Change a user's role and, optionally, projects. Return the valid tokens that a demoted admin created."""
         body = {"role": role, **({"projects": list(projects)} if projects is not None else {})}
-        self._change("PUT", f"/users/{segment(name)}/role", body)
+        return self._end_access("PUT", f"/users/{segment(name)}/role", json=body)
 
     def set_permission(self, name: str, permission: str, *, is_granted: bool) -> None:
         """Grant or revoke a user's permission, such as ``submit-code``."""
         self._change("PUT" if is_granted else "DELETE", f"/users/{segment(name)}/permissions/{segment(permission)}")
 
-    def change_user(self, name: str, what: str) -> None:
-        """``disable`` or ``enable`` a user."""
-        self._change("POST", f"/users/{segment(name)}/{what}")
+    def change_user(self, name: str, what: str) -> tuple[views.models.TokenRow, ...]:
+        """``disable`` or ``enable`` a user. Return the valid tokens that a disabled user created for others."""
+        return self._end_access("POST", f"/users/{segment(name)}/{what}")
 
     def add_token(self, user: str, name: str, days: float) -> views.models.NewToken:
         """Create an access token."""
         token = self._change("POST", f"/users/{segment(user)}/tokens", {"name": name, "days": days})
         return views.models.NewToken(token["token"], token["user"], token["name"], token["expires_s"])
 
-    def revoke_token(self, user: str, id: str) -> None:
-        """Revoke an access token."""
-        self._change("DELETE", f"/users/{segment(user)}/tokens/{segment(id)}")
+    def revoke_token(self, user: str, id: str, *, with_created: bool = False) -> tuple[views.models.TokenRow, ...]:
+        """Revoke an access token and its sessions. Return the tokens that they created, and optionally revoke those."""
+        params = {"with_created": True} if with_created else {}
+        return self._end_access("DELETE", f"/users/{segment(user)}/tokens/{segment(id)}", params=params)
+
+    def _end_access(self, method: str, path: str, **options: Any) -> tuple[views.models.TokenRow, ...]:
+        answer: _Created | None = self._request(_Created | None, method, path, **options)  # type: ignore[arg-type]
+        return answer.created if answer else ()
 
     def projects(self) -> tuple[views.projects.ProjectRow, ...]:
         """Return the projects with their members, weights and grants."""

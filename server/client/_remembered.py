@@ -8,8 +8,10 @@ from typing import TypeVar
 import httpx
 
 from fl.errors import ConfigError, RefusedError, UnreachableError
+from fl.protocol import handshake
 from fl.system import _proxies
 from fl.system._login import Login
+from server import views
 from server.client.client import Client
 
 C = TypeVar("C", bound=Client)
@@ -57,8 +59,13 @@ def open_client(kind: type[C], login: Login) -> C:
 
 
 class LoginClient(Client):
-    """The client that verifies a login."""
+    """The client that verifies and ends a login."""
 
     def authorities(self) -> str:
         """Return the centre's current CA certificates as PEM."""
         return self._get(dict[str, str], "/authorities")["pem"]
+
+    def log_out(self) -> tuple[views.models.TokenRow, ...]:
+        """Revoke the login's token, and return the user's valid tokens that it created."""
+        # Without the handshake's first request, which the centre refuses while a restore has suspended the user.
+        return self._end_access("DELETE", "/token", auth=None, headers={handshake.API_HEADER: str(handshake.REVISION)})

@@ -9,7 +9,8 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 
-from sqlalchemy import delete, select
+from sqlalchemy import delete, exists, select
+from sqlalchemy.orm import aliased
 
 from fl.errors import BusyError, FLError
 from fl.system import _partial_files
@@ -141,8 +142,14 @@ class RetentionWorker:
             _uploaded_files.delete_unused(self._store, self._home, POLICY_ACTOR, self._now())
 
     def _delete_tokens(self) -> None:
-        """Delete long-expired access tokens. A revoked one stays as long, because a backup may have it as valid."""
-        is_old = AccessToken.expires_s < self._now() - _EXPIRED_TOKEN_KEPT_S
+        """Delete long-expired access tokens. A revoked one stays as long, because a backup may have it as valid.
+
+        A token also stays while it links a stored token to those that it created, which a revocation must find.
+        """
+        other = aliased(AccessToken)
+        has_parent = exists().where(other.sha256 == AccessToken.parent)
+        has_child = exists().where(other.parent == AccessToken.sha256)
+        is_old = (AccessToken.expires_s < self._now() - _EXPIRED_TOKEN_KEPT_S) & ~(has_parent & has_child)
         with self._store.read() as session:
             has_old = session.scalar(select(AccessToken.sha256).where(is_old).limit(1)) is not None
         if has_old:

@@ -46,6 +46,8 @@ class Actor:
     """A user name, or ``fl`` for automatic changes."""
     via: Via
     address: str = ""
+    token_sha256: str | None = dataclasses.field(default=None, compare=False)
+    """The access token of the request, or the one that opened its session."""
 
 
 def append(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 import urllib.parse
+from collections.abc import Sequence
 from typing import Annotated, Any, Literal
 
 from fastapi import APIRouter, Form, Query, Request
@@ -18,13 +19,14 @@ from fl.link.token import JoinToken
 from fl.secagg.identity import fingerprint
 from server.actions.authorisation import server_config
 from server.actions.projects import MAX_DESCRIPTION
-from server.actions.users import MAX_TOKEN_DAYS, SUBMIT_CODE, TOKEN_DAYS
+from server.actions.users import MAX_TOKEN_DAYS, SUBMIT_CODE, TOKEN_DAYS, find_user
 from server.api.auth import CurrentUser
 from server.api.context import context_of
 from server.settings.access import ROLES
 from server.settings.projects import ALL_PROJECTS
+from server.store import token_origins
 from server.views import projects as views
-from server.views.model.models import users
+from server.views.model.models import TokenRow, token_rows, users
 from server.views.page import NotFoundError
 from server.views.site.invitations import invitations
 from server.web.page import authenticate_form, authenticate_view, number, redirect_with_message, render
@@ -35,6 +37,7 @@ Text = Annotated[str, Form(max_length=128)]
 Description = Annotated[str, Form(max_length=MAX_DESCRIPTION)]
 Projects = Annotated[list[str] | None, Form(max_length=100)]
 MAX_INVITATION_HOURS = 720
+MAX_NAMED_TOKENS = 20
 INVALID = 422
 
 
@@ -89,34 +92,48 @@ def change_user(
     purpose: Text = "",
     days: Text = f"{TOKEN_DAYS:.0f}",
     token: Text = "",
+    with_created: Text = "",
 ) -> Response:
     """Change a user's access, disable or enable them, or create or revoke one of their tokens."""
     current, actions = _admin(request, csrf), context_of(request).actions.users
+    others: Sequence[TokenRow] = ()
     try:
         match change:
             case "access":
                 with actions.store.write():
                     if role:  # the form has none if the identity provider decides it
-                        actions.set_role(current.actor, name, role, _chosen(role, project))
+                        others = actions.set_role(current.actor, name, role, _chosen(role, project))
                     actions.set_permission(current.actor, name, SUBMIT_CODE, is_granted=bool(submit_code))
                 message = "The access is saved."
             case "disable":
-                actions.disable_user(current.actor, name)
+                others = actions.disable_user(current.actor, name)
                 message = "The user is disabled, and their tokens are revoked."
             case "enable":
                 actions.enable_user(current.actor, name)
                 message = "The user is enabled, and needs a new token."
             case "revoke":
-                actions.revoke_token(current.actor, name, token)
-                message = "The token is revoked."
+                others = actions.revoke_token(current.actor, name, token, with_created=bool(with_created))
+                message = "The token is revoked. Its sessions have ended."
             case "token":
                 valid_days = number(days, "the validity in days", least=1, most=int(MAX_TOKEN_DAYS))
                 created = actions.add_token(current.actor, name, purpose, days=valid_days)
                 return render(request, "admin_token.html", current, access=created)
     except InputError as err:
         return _user_page(request, current, name, status=INVALID, error=err)
+    message += _describe_created(others)
     is_demoted = name == current.name and change == "access" and role not in ("", "admin")
     return redirect_with_message("/" if is_demoted else f"/admin/users/{urllib.parse.quote(name)}", message)
+
+
+def _describe_created(tokens: Sequence[TokenRow]) -> str:
+    """Name the tokens that were created with an access that has ended. The message must fit into a URL."""
+    if not tokens:
+        return ""
+    names = [f"{token.id} of {token.user}" for token in tokens[:MAX_NAMED_TOKENS]]
+    if len(tokens) > MAX_NAMED_TOKENS:
+        names.append(f"and {len(tokens) - MAX_NAMED_TOKENS} more")
+    state = "stay valid" if tokens[0].revoked_s is None else "are revoked too"
+    return f" These tokens were created with that access, and {state}: {', '.join(names)}."
 
 
 def _users_page(request: Request, current: CurrentUser, **facts: Any) -> Response:
@@ -129,9 +146,11 @@ def _users_page(request: Request, current: CurrentUser, **facts: Any) -> Respons
 def _user_page(request: Request, current: CurrentUser, name: str, **facts: Any) -> Response:
     with context_of(request).store.read() as session:
         user = next((user for user in users(session) if user.name == name), None)
-    if user is None:
-        raise NotFoundError(f"no user {name[:64]}", hint="fl server user list")
-    facts = {"error": None, "days": TOKEN_DAYS, "max_days": MAX_TOKEN_DAYS} | facts
+        if user is None:
+            raise NotFoundError(f"no user {name[:64]}", hint="fl server user list")
+        now_s = time.time()
+        created = token_rows(session, token_origins.created_by(session, find_user(session, name), now_s), now_s)
+    facts = {"error": None, "created": created, "days": TOKEN_DAYS, "max_days": MAX_TOKEN_DAYS} | facts
     return render(request, "admin_user.html", current, user=user, roles=ROLES, projects=_projects(request), **facts)
 
 

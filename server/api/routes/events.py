@@ -2,20 +2,19 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import AsyncIterator
 from typing import Annotated
 
 from fastapi import APIRouter, Header, Query, Request
 from fastapi.responses import StreamingResponse
 from starlette.concurrency import run_in_threadpool
 
-from fl.errors import InputError, StorageError
-from server.api.auth import CurrentUser, current_user, signed_in
+from fl.errors import InputError
+from server.api.auth import CurrentUser, current_user
 from server.api.context import context_of
 from server.api.errors import RateLimitError
 from server.api.routes.runs import _visible_run
-from server.events.hub import Batch, Change, as_event
+from server.api.stream_access import while_allowed
+from server.events.hub import Change, as_event
 
 router = APIRouter(tags=["events"])
 
@@ -23,8 +22,6 @@ TOPICS = ("run", "round", "reply", "metric", "site", "model", "release", "pipeli
 RUN_TOPICS = frozenset({"run", "round", "reply", "metric", "model", "release"})
 PROJECT_TOPICS = RUN_TOPICS | {"pipeline"}
 ADMIN_TOPICS = frozenset({"audit", "user"})
-CHECK_EVERY_S = 60.0
-"""Interval between permission checks of an open stream."""
 
 
 class EventStream(StreamingResponse):
@@ -43,7 +40,8 @@ async def events(
     """Stream changes from now on, or since `Last-Event-ID`.
 
     An event's name is its topic. Its data is JSON: `topic`, `name`, `at_s` and the changed values. An `again` event
-    means that changes were missed, so reload everything. A keep-alive comment is sent every 15 s.
+    means that changes were missed, so reload everything. A keep-alive comment is sent every 15 s. The stream ends
+    when its token or session does, or when the user's role or projects change.
     """
     context = context_of(request)
     current = await run_in_threadpool(current_user, request)
@@ -59,9 +57,8 @@ async def events(
             return False
         return may_see(current, change)
 
-    return EventStream(
-        _stream(request, current, context.live.watch(wants, since=last_event_id)), headers={"X-Accel-Buffering": "no"}
-    )
+    batches = while_allowed(request, current, context.live.watch(wants, since=last_event_id))
+    return EventStream((as_event(batch) async for batch in batches), headers={"X-Accel-Buffering": "no"})
 
 
 def may_see(current: CurrentUser, change: Change) -> bool:
@@ -69,18 +66,3 @@ def may_see(current: CurrentUser, change: Change) -> bool:
     if change.topic in ADMIN_TOPICS:
         return current.may("admin")
     return current.visible is None or change.topic not in PROJECT_TOPICS or change.project in current.visible
-
-
-async def _stream(request: Request, current: CurrentUser, batches: AsyncIterator[Batch]) -> AsyncIterator[bytes]:
-    """Encode the batches. The stream ends within about a minute after the user's role or projects change."""
-    checked = time.monotonic()
-    async for batch in batches:
-        if time.monotonic() - checked > CHECK_EVERY_S:
-            checked = time.monotonic()
-            try:
-                now = await run_in_threadpool(signed_in, request)
-            except StorageError:  # the permissions cannot be checked, so the client must reconnect
-                return
-            if now is None or (now.role, now.visible) != (current.role, current.visible):
-                return
-        yield as_event(batch)

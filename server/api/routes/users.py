@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from typing import Annotated, Literal
+from collections.abc import Iterator, Sequence
+from typing import Annotated, Any, Literal
 
 from fastapi import APIRouter, Query, Request, Response
 from fastapi import Path as InPath
-from fastapi.responses import StreamingResponse
+from fastapi.responses import JSONResponse, StreamingResponse
 from pydantic import BaseModel, ConfigDict, Field
 
 from fl.errors import FLError
@@ -17,6 +17,7 @@ from server.api.auth import (
     Admin,
     Viewer,
     address_of,
+    bearer_of,
     check_origin,
     cookie_name,
     find_token,
@@ -88,6 +89,15 @@ class Token(BaseModel):
     expires_s: float
 
 
+class Created(BaseModel):
+    """The tokens that were created with the access that has ended, also through other tokens."""
+
+    created: Sequence[views.TokenRow]
+
+
+_CREATED: dict[int | str, dict[str, Any]] = {200: {"model": Created, "description": "Sent if there are any."}}
+
+
 class Verified(BaseModel):
     """The result of verifying the audit log."""
 
@@ -130,6 +140,20 @@ def close_session(request: Request, response: Response, current: Viewer) -> None
     response.delete_cookie(cookie_name(context), secure=context.is_secure, httponly=True, samesite="lax")
 
 
+@router.delete("/token", status_code=204, responses=_CREATED)
+def log_out(request: Request) -> Response:
+    """Revoke the request's own access token and its sessions, and list your valid tokens that they created."""
+    context, address = context_of(request), address_of(request)
+    context.sign_ins.check_only(address, what=f"invalid tokens from {address}")
+    secret = bearer_of(request) or ""
+    created = context.actions.users.log_out(secret, address)
+    if created is not None:
+        return _list_created(created)
+    if find_token(context, secret, address) is not None:
+        raise ForbiddenError("the local operator's token cannot be revoked", hint="restart the centre to replace it")
+    raise SignInError("the access token is unknown, expired or revoked", code="invalid_token")
+
+
 @router.get("/users")
 def list_users(request: Request, current: Admin) -> tuple[views.UserRow, ...]:
     """List users and their tokens; the token secrets are not stored."""
@@ -143,10 +167,10 @@ def add_user(request: Request, current: Admin, wanted: NewUser) -> None:
     context_of(request).actions.users.add_user(current.actor, wanted.name, wanted.role, wanted.projects)
 
 
-@router.put("/users/{name}/role", status_code=204)
-def set_role(request: Request, current: Admin, name: Name, wanted: NewRole) -> None:
-    """Change a user's role and projects, effective from their next request."""
-    context_of(request).actions.users.set_role(current.actor, name, wanted.role, wanted.projects)
+@router.put("/users/{name}/role", status_code=204, responses=_CREATED)
+def set_role(request: Request, current: Admin, name: Name, wanted: NewRole) -> Response:
+    """Change a user's role and projects at once. For a demoted admin, list the valid tokens that they created."""
+    return _list_created(context_of(request).actions.users.set_role(current.actor, name, wanted.role, wanted.projects))
 
 
 @router.put("/users/{name}/permissions/{permission}", status_code=204)
@@ -161,10 +185,10 @@ def revoke_permission(request: Request, current: Admin, name: Name, permission: 
     context_of(request).actions.users.set_permission(current.actor, name, permission, is_granted=False)
 
 
-@router.post("/users/{name}/disable", status_code=204)
-def disable_user(request: Request, current: Admin, name: Name) -> None:
-    """Disable a user and revoke their tokens and sessions."""
-    context_of(request).actions.users.disable_user(current.actor, name)
+@router.post("/users/{name}/disable", status_code=204, responses=_CREATED)
+def disable_user(request: Request, current: Admin, name: Name) -> Response:
+    """Disable a user, revoke their tokens and sessions, and list the valid tokens that they created for others."""
+    return _list_created(context_of(request).actions.users.disable_user(current.actor, name))
 
 
 @router.post("/users/{name}/enable", status_code=204)
@@ -184,17 +208,19 @@ def add_token(request: Request, current: Viewer, name: Name, wanted: WantedToken
     return Token(token=token.secret, user=token.user, name=token.name, expires_s=token.expires_s)
 
 
-@router.delete("/users/{name}/tokens/{id}", status_code=204)
+@router.delete("/users/{name}/tokens/{id}", status_code=204, responses=_CREATED)
 def revoke_token(
     request: Request,
     current: Viewer,
     name: Name,
     id: Annotated[str, InPath(min_length=8, max_length=64, pattern="^[0-9a-f]+$")],
-) -> None:
-    """Revoke one of your access tokens or, as an admin, any user's."""
-    if name != current.name or current.is_anonymous:
+    with_created: Annotated[bool, Query(description="Also revoke the tokens that it created; needs an admin.")] = False,
+) -> Response:
+    """Revoke one of your access tokens or, as an admin, any user's. End its sessions, and list the tokens created."""
+    if name != current.name or current.is_anonymous or with_created:
         current.check("admin")
-    context_of(request).actions.users.revoke_token(current.actor, name, id)
+    created = context_of(request).actions.users.revoke_token(current.actor, name, id, with_created=with_created)
+    return _list_created([token for token in created if current.may("admin") or token.user == current.name])
 
 
 @router.get("/audit")
@@ -245,7 +271,7 @@ def sign_in(context: Context, token: str, address: str) -> tuple[Person, NewSess
     if found is None or found.name == LOCAL:
         raise SignInError("the access token is unknown, expired or revoked", hint="fl server user token NAME")
     visible = None if found.visible is None else tuple(found.visible)
-    person = Person(found.number, found.name, found.role, visible)
+    person = Person(found.number, found.name, found.role, visible, found.token_sha256, found.expires_s)
     actor = Actor(who=person.name, via="web", address=address)
     return person, context.actions.users.open_session(actor, person, hours=context.access.session_hours)
 
@@ -267,6 +293,10 @@ def set_cookie(context: Context, response: Response, session: NewSession) -> Non
         httponly=True,
         samesite="lax",
     )
+
+
+def _list_created(tokens: Sequence[views.TokenRow]) -> Response:
+    return JSONResponse(Created(created=tokens).model_dump(mode="json")) if tokens else Response(status_code=204)
 
 
 def _lines(context: Context, after: int) -> Iterator[str]:

@@ -19,14 +19,15 @@ from fl import console
 from fl.commands._options import AsJson
 from fl.commands._output import print_rows
 from fl.config.names import printable
-from fl.errors import ConfigError, FLError, UnreachableError
+from fl.errors import ConfigError, FLError, RefusedError, UnreachableError
 from fl.link.identity import GATEWAY_NAME
 from fl.system import _login
-from fl.system._file_errors import reading
+from fl.system._file_errors import reading, writing
 from fl.system._login import Login
 from fl.system.files import read_secret
 from server.commands import connect
 from server.commands._options import Centre
+from server.commands.access.user import show_created
 from server.home import Home, choose
 
 if TYPE_CHECKING:
@@ -77,22 +78,65 @@ def login(
         raise
     with contextlib.suppress(ConfigError):
         if (previous := _login.load()).url != verified.url:
-            console.say(f"this replaces the login to {previous.url}")
+            console.say(f"this replaces the login to {previous.url}, whose token is not revoked")
     _login.save(verified)
     console.say(f"logged in to {verified.url} as {verified.user} ({printable(user.role)}); saved in {_login.path()}")
     _warn_if_overridden()
 
 
-def logout() -> None:
-    """Forget the remembered centre.
+def logout(
+    *,
+    keep_token: Annotated[
+        bool, typer.Option("--keep-token", help="Only delete the login file, without contacting the centre.")
+    ] = False,
+) -> None:
+    """Revoke your token at the remembered centre, and forget that centre.
 
-    The token stays valid until it expires; revoke it with fl server user revoke-token NAME ID.
+    Also ends the dashboard sessions that the token opened. If the centre does not confirm, the login is kept.
     """
     if not _login.exists():
         console.say("no centre is remembered")
         return
-    _login.path().unlink()
-    console.say(f"deleted {_login.path()}; its token stays valid until it expires or is revoked")
+    if not keep_token:
+        _revoke_remembered()
+    with writing(_login.path()):
+        _login.path().unlink()
+    validity = "; its token stays valid until it expires or is revoked" if keep_token else ""
+    console.say(f"deleted {_login.path()}{validity}")
+
+
+def _revoke_remembered() -> None:
+    from server.actions.users import digest
+    from server.client._remembered import LoginClient, open_client
+
+    file = _login.path()
+    try:
+        # Unlike ``load``, this accepts a file that others can read, whose token needs revoking all the more.
+        remembered = _login.decode(file.read_text(encoding="utf-8", errors="replace"), str(file))
+        _login.check_url(remembered.url)
+    except (OSError, ConfigError) as err:
+        raise ConfigError(
+            f"{file} is not a readable login, so no token was revoked",
+            hint="fl server logout --keep-token deletes it; an admin finds the token with fl server user list",
+            code="invalid_login",
+        ) from err
+    token_id = digest(remembered.token)[:12]
+    try:
+        with open_client(LoginClient, remembered) as client:
+            created = client.log_out()
+    except FLError as err:
+        if err.code == "invalid_token":
+            console.say(f"token {token_id} was already expired, revoked or unknown at {remembered.url}")
+            return
+        kind = UnreachableError if isinstance(err, UnreachableError) else RefusedError
+        raise kind(
+            f"token {token_id} is not revoked, and you are still logged in: {err.message}",
+            hint="try again later; or run fl server logout --keep-token, and ask an admin to run "
+            f"fl server user revoke-token {remembered.user or 'NAME'} {token_id}",
+            code=err.code,
+        ) from err
+    console.say(f"token {token_id} is revoked at {remembered.url}, and its sessions have ended")
+    show_created(created, "these tokens of yours were created with it, and stay valid")
 
 
 def whoami(as_json: AsJson = False) -> None:

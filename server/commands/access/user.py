@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -13,6 +14,7 @@ from fl import console
 from fl.commands._options import AsJson
 from fl.commands._output import print_rows
 from fl.config import unknown
+from fl.config.names import printable
 from fl.errors import StorageError
 from fl.system.files import write_atomic
 from server.commands._options import Centre, ConnectedGroup, TokenOut
@@ -20,6 +22,7 @@ from server.commands._options import Centre, ConnectedGroup, TokenOut
 if TYPE_CHECKING:
     from fl.system._login import Login
     from server.commands.access.user_admin import UserAdmin
+    from server.views.model.models import TokenRow
 
 app = ConnectedGroup(help="Manage users, roles and access tokens.", no_args_is_help=True)
 
@@ -87,11 +90,12 @@ def list_users(centre: Centre = Centre(), as_json: AsJson = False) -> None:
             (access_token.name or "no name") if access_token else "",
             ("revoked" if access_token.revoked_s else f"until {_date(access_token.expires_s)}") if access_token else "",
             age(access_token.used_s) if access_token else "",
+            access_token.origin if access_token else "",
         )
         for user in found
         for access_token in (user.tokens or (None,))
     ]
-    columns = ["user", "role", "projects", "token", "purpose", "valid", "last used"]
+    columns = ["user", "role", "projects", "token", "purpose", "valid", "last used", "created by"]
     print_rows(as_plain(found), columns, rows, as_json=as_json)
 
 
@@ -122,11 +126,23 @@ def revoke_token(
     name: Name,
     token_id: Annotated[str, typer.Argument(metavar="ID", help="The token's id, from fl server user list.")],
     centre: Centre = Centre(),
+    *,
+    with_created: Annotated[
+        bool, typer.Option("--with-created", help="Also revoke the tokens that it created. Needs an admin.")
+    ] = False,
 ) -> None:
-    """Revoke one of a user's access tokens."""
+    """Revoke one of a user's access tokens.
+
+    Ends the sessions that it opened, and lists the tokens that it or they created, also through other tokens.
+    """
     with _admin(centre) as admin:
-        admin.revoke_token(name, token_id)
-    console.say(f"token {token_id} of {name} is revoked")
+        created = admin.revoke_token(name, token_id, with_created=with_created)
+    console.say(f"token {token_id} of {name} is revoked, and its sessions have ended")
+    if with_created:
+        show_created(created, "these tokens were created with it, and are revoked too")
+    elif created:
+        show_created(created, "these tokens were created with it, and stay valid")
+        console.say(f"if it was misused, an admin runs: fl server user revoke-token {name} {token_id} --with-created")
 
 
 @app.command()
@@ -141,8 +157,9 @@ def role(
     Takes effect with their next request. Projects are unchanged unless --project is given.
     """
     with _admin(centre) as admin:
-        admin.set_role(name, wanted, projects)
+        created = admin.set_role(name, wanted, projects)
     console.say(f"{name} is {wanted} now")
+    _show_created_by(name, created)
 
 
 @app.command()
@@ -171,8 +188,9 @@ def revoke(name: Name, permission: Permission, centre: Centre = Centre()) -> Non
 def disable(name: Name, centre: Centre = Centre()) -> None:
     """Disable a user and revoke their tokens and sessions."""
     with _admin(centre) as admin:
-        admin.change_user(name, "disable")
+        created = admin.change_user(name, "disable")
     console.say(f"{name} is disabled")
+    _show_created_by(name, created)
 
 
 @app.command()
@@ -184,6 +202,22 @@ def enable(name: Name, centre: Centre = Centre()) -> None:
     with _admin(centre) as admin:
         admin.change_user(name, "enable")
     console.say(f"{name} is enabled; next: fl server user token {name}")
+
+
+def show_created(tokens: Sequence[TokenRow], heading: str) -> None:
+    """Print the tokens that were created with an access that has ended, if there are any."""
+    if not tokens:
+        return
+    console.say(f"{heading}:")
+    rows = [(token.user, token.id, token.name or "no name", _date(token.created_s), token.origin) for token in tokens]
+    printable_rows = [tuple(map(printable, row)) for row in rows]
+    print_rows(None, ["user", "token", "purpose", "created", "created by"], printable_rows, as_json=False)
+
+
+def _show_created_by(name: str, tokens: Sequence[TokenRow]) -> None:
+    show_created(tokens, f"{name} may know these tokens of other users, which stay valid")
+    if tokens:
+        console.say("to revoke one: fl server user revoke-token NAME ID --with-created")
 
 
 def _admin(centre: Centre) -> AbstractContextManager[UserAdmin]:

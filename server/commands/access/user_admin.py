@@ -12,7 +12,7 @@ from server.commands.connect import optional_client
 from server.commands.local_actions import operator
 from server.home import choose
 from server.store.audit import Actor
-from server.views.model.models import NewToken, UserRow, users
+from server.views.model.models import NewToken, TokenRow, UserRow, users
 
 
 class UserAdmin(Protocol):
@@ -24,19 +24,19 @@ class UserAdmin(Protocol):
     def add_user(self, name: str, role: str, projects: Sequence[str]) -> None:
         """Create a user."""
 
-    def set_role(self, name: str, role: str, projects: Sequence[str] | None) -> None:
+    def set_role(self, name: str, role: str, projects: Sequence[str] | None) -> Sequence[TokenRow]:
         """Change a user's role and, optionally, projects."""
 
     def set_permission(self, name: str, permission: str, *, is_granted: bool) -> None:
         """Grant or revoke a permission."""
 
-    def change_user(self, name: str, what: str) -> None:
+    def change_user(self, name: str, what: str) -> Sequence[TokenRow]:
         """``disable`` or ``enable`` a user."""
 
     def add_token(self, user: str, name: str, days: float) -> NewToken:
         """Create an access token."""
 
-    def revoke_token(self, user: str, id: str) -> None:
+    def revoke_token(self, user: str, id: str, *, with_created: bool = False) -> Sequence[TokenRow]:
         """Revoke an access token."""
 
 
@@ -55,26 +55,28 @@ class StoreUserAdmin:
         """Create a user."""
         self._actions.add_user(self._actor, name, role, projects)
 
-    def set_role(self, name: str, role: str, projects: Sequence[str] | None) -> None:
+    def set_role(self, name: str, role: str, projects: Sequence[str] | None) -> Sequence[TokenRow]:
         """Change a user's role and, optionally, projects."""
-        self._actions.set_role(self._actor, name, role, projects)
+        return self._actions.set_role(self._actor, name, role, projects)
 
     def set_permission(self, name: str, permission: str, *, is_granted: bool) -> None:
         """Grant or revoke a permission."""
         self._actions.set_permission(self._actor, name, permission, is_granted=is_granted)
 
-    def change_user(self, name: str, what: str) -> None:
+    def change_user(self, name: str, what: str) -> Sequence[TokenRow]:
         """``disable`` or ``enable`` a user."""
-        change = self._actions.disable_user if what == "disable" else self._actions.enable_user
-        change(self._actor, name)
+        if what == "disable":
+            return self._actions.disable_user(self._actor, name)
+        self._actions.enable_user(self._actor, name)
+        return ()
 
     def add_token(self, user: str, name: str, days: float) -> NewToken:
         """Create an access token."""
         return self._actions.add_token(self._actor, user, name, days=days)
 
-    def revoke_token(self, user: str, id: str) -> None:
+    def revoke_token(self, user: str, id: str, *, with_created: bool = False) -> Sequence[TokenRow]:
         """Revoke an access token."""
-        self._actions.revoke_token(self._actor, user, id)
+        return self._actions.revoke_token(self._actor, user, id, with_created=with_created)
 
 
 @contextlib.contextmanager

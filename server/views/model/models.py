@@ -5,8 +5,9 @@ from __future__ import annotations
 import dataclasses
 import functools
 import json
+import time
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -183,6 +184,20 @@ class TokenRow:
     expires_s: float
     used_s: float | None
     revoked_s: float | None
+    user: str = ""
+    created_by: str | None = None
+    """The user who created it; ``None`` for the local operator."""
+    parent: str | None = None
+    """The ID of the token that created it, directly or in a session; ``None`` if none did, or it is unknown."""
+    has_outlived_parent: bool = False
+    """Whether it is still valid, although that token is revoked or expired."""
+
+    @property
+    def origin(self) -> str:
+        """Who created the token and with which other one, in words."""
+        if self.parent is None:
+            return self.created_by or "local"
+        return f"{self.created_by} with {self.parent}{' (ended)' if self.has_outlived_parent else ''}"
 
 
 def model_file(home: Home, model: Model, run: str) -> Path:
@@ -325,18 +340,35 @@ def _listed_audit_row(stored: Any) -> AuditRow:
     return audit_row(stored)
 
 
+def token_rows(session: Session, tokens: Iterable[AccessToken], now_s: float) -> tuple[TokenRow, ...]:
+    """Describe access tokens, with their origins."""
+    names = dict(session.execute(select(User.number, User.name)).all())
+    valid = {token.sha256 for token in session.scalars(select(AccessToken)) if token.is_valid(now_s)}
+    return tuple(
+        from_row(
+            TokenRow,
+            token,
+            id=token.sha256[:12],
+            user=names[token.user],
+            parent=token.parent and token.parent[:12],
+            has_outlived_parent=token.sha256 in valid and token.parent is not None and token.parent not in valid,
+        )
+        for token in tokens
+    )
+
+
 def users(session: Session) -> tuple[UserRow, ...]:
     """Return all users, ordered by name."""
-    tokens: dict[int, list[TokenRow]] = defaultdict(list)
-    for token in session.scalars(select(AccessToken).order_by(AccessToken.created_s)):
-        tokens[token.user].append(from_row(TokenRow, token, id=token.sha256[:12]))
+    tokens: dict[str, list[TokenRow]] = defaultdict(list)
+    for token in token_rows(session, session.scalars(select(AccessToken).order_by(AccessToken.created_s)), time.time()):
+        tokens[token.user].append(token)
     return tuple(
         from_row(
             UserRow,
             user,
             projects=tuple(json.loads(user.projects)),
             has_provider=user.subject is not None,
-            tokens=tuple(tokens[user.number]),
+            tokens=tuple(tokens[user.name]),
             permissions=("submit-code",) if user.may_submit_code else (),
         )
         for user in session.scalars(select(User).order_by(User.name))

@@ -194,6 +194,7 @@ API = "/api/v1"
 PUBLIC = {
     f"GET {API}/openapi.json",
     f"POST {API}/session",
+    f"DELETE {API}/token",
     f"GET {API}/oidc/start",
     f"GET {API}/oidc/callback",
     "GET /healthz",
@@ -456,7 +457,6 @@ def test_an_alias_cannot_be_taken_from_or_rolled_back_to_a_foreign_model(centre)
 
 def test_an_event_stream_ends_when_its_user_loses_a_project(centre, monkeypatch):
     client, replay = centre.user("leaving", "viewer", ["sepsis", "xray"]), centre.live.watch
-    monkeypatch.setattr("server.api.routes.events.CHECK_EVERY_S", -1.0)
     assert "xray" in client.get(f"{API}/events").text
 
     def after_the_change(wants, since):

@@ -9,16 +9,18 @@ import types
 from pathlib import Path
 
 import pytest
+from sqlalchemy import update
 from starlette.responses import JSONResponse, RedirectResponse
 
 import fl
 from fl import cli
 from fl.link.token import decode
-from fl.system import _login
+from fl.system import _login, ports
 from fl.system.ports import free_port
 from server.api.revision import StateRevision
 from server.commands import _completion
 from server.registry import ca
+from server.store.tables import User
 from server.views import _membership
 from tests.support import control_planes, members
 
@@ -163,6 +165,31 @@ def test_the_remembered_token_goes_only_to_its_address_and_only_as_the_last_choi
     assert "chmod 600" in run("server user list", status=2).err
     run("server logout")
     assert not _login.exists()
+
+
+def test_a_logout_revokes_the_token_also_of_a_user_whom_a_restore_has_suspended(run, centre):
+    login = _login.path().read_text()
+    with centre.control_plane.store.write() as session:
+        session.execute(update(User).values(disabled_s=1.0))
+    assert "is revoked" in run("server logout").err
+    assert not _login.exists()
+    with centre.control_plane.store.write() as session:
+        session.execute(update(User).values(disabled_s=None))
+    _login.save(_login.decode(login, "the copy"))
+    assert "revoked" in run("server whoami", status=2).err
+    assert "already" in run("server logout").err
+    assert not _login.exists()
+
+
+def test_a_logout_that_revokes_nothing_says_so_and_keeps_the_login(run, centre):
+    login = _login.load()
+    _login.save(dataclasses.replace(login, url=f"https://127.0.0.1:{ports.free_port()}"))
+    assert "is not revoked, and you are still logged in" in run("server logout", status=4).err
+    _login.path().write_text("{")
+    assert "no token was revoked" in run("server logout", status=2).err
+    assert "stays valid" in run("server logout --keep-token").err
+    assert not _login.exists()
+    assert centre.control_plane.users.find_token(login.token)
 
 
 @pytest.mark.extended

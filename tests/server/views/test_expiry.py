@@ -192,3 +192,12 @@ def test_scheduled_backups_that_stop_are_reported_until_the_next_backup(centre, 
     assert [condition.kind for condition in conditions(centre, "backup")] == ["centre.backup_overdue"]
     assert cli.run(["server", "backup", str(tmp_path / "new.backup"), "--home", str(centre.home.path)]) == 0
     assert problems(centre) == []
+
+
+def test_an_expired_token_stays_while_it_links_a_stored_token_to_a_later_one(centre):
+    first, link, last = (digest(old_token(centre, age_days)) for age_days in (1, 181, 2))
+    with centre.store.write() as session:
+        session.get_one(AccessToken, link).parent = first
+        session.get_one(AccessToken, last).parent = link
+    worker.RetentionWorker(centre.store, centre.home, centre.live)._delete_tokens()
+    assert [token.id for token in centre.users.revoke_token(OPERATOR, "releaser", first)] == [last[:12]]
