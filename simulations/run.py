@@ -24,7 +24,7 @@ from fl.journal import events
 from fl.journal.checkpoint import BlockAggregator
 from fl.journal.event_log import EVENTS, Journal, load_config, load_state, read
 from fl.journal.state import Record, RunState
-from fl.policy.owner_policy import SIMULATED
+from fl.policy.owner_policy import OPEN
 from fl.queries.evaluation import SelfEvaluating
 from fl.report.summary import sums_done
 from fl.runfile import RunConfig, _version
@@ -424,7 +424,7 @@ def _sequential_executor(
         if home:
             home.mkdir(exist_ok=True)
         secure = secure_sites.get(site.id)
-        return worker_type(site_task.task, config.training, site, secure, home=home, policy=SIMULATED)
+        return worker_type(site_task.task, config.training, site, secure, home=home, policy=OPEN)
 
     if not config.secagg:
         return Sequential(worker_of)

@@ -13,6 +13,7 @@ SUFFIXES = (".py", ".pyi", ".proto", ".html", ".js", ".jinja", ".tpl", ".yaml", 
 ALLOWED = (
     "fl/protocol/handshake.py",
     "fl/journal/upgrade",
+    "fl/policy/upgrade.py",
     "server/store/migrations/",
     "edge/upgrade",
     "edge/fleet/upgrade.py",

@@ -23,7 +23,7 @@ from edge.egress import head_position
 from edge.home import Home, SiteFile, override
 from fl.config import load, read_toml
 from fl.errors import ConfigError
-from fl.policy import _history
+from fl.policy import loss
 from fl.privacy.ledger import FILE, HEAD, is_ledger_file, ledger_paths
 from fl.system._modes import restore_modes
 from fl.system.files import write_atomic
@@ -33,7 +33,7 @@ EGRESS_HEAD = "egress-head.json"
 FILES: Mapping[str, str] = {
     "site.toml": "site.toml",
     INITIAL_POLICY: INITIAL_POLICY,
-    **{name.lstrip("."): name for name in _history.MARKERS.values()},
+    **{name.lstrip("."): name for name in loss.MARKERS},
     "transport.key": "keys/transport.key",
     "node.key": "keys/node.key",
     "conformance.token": "keys/conformance.token",
@@ -131,7 +131,7 @@ def save(home: Home, store: Store) -> bool:
     """Save the identity files to the store if they changed, and return whether they did."""
     found = {name: path.read_bytes() for name, path in _paths(home).items() if _is_saved(path)}
     if "chain.pem" not in found:  # the fleet takes any key other than joining.* as a completed enrolment
-        for name in (INITIAL_POLICY, "conformance.token", *_history.MARKERS.values()):
+        for name in (INITIAL_POLICY, "conformance.token", *loss.MARKERS):
             found.pop(name.lstrip("."), None)
     ledgers = sorted((name for name in found if name.endswith(".jsonl")), key=lambda name: len(found[name]))
     while sum(len(found[name]) for name in ledgers) > MAX_LEDGER_BYTES:

@@ -15,7 +15,7 @@ from typing import Any
 from edge.home import Home
 from fl.config.toml import parse_toml, read_toml
 from fl.errors import ConfigError
-from fl.policy import _history
+from fl.policy import loss
 from fl.system._file_errors import writing
 
 MOUNTED_POLICY = Path("/etc/fedfleet/policy/policy.toml")
@@ -31,12 +31,12 @@ def safe_policy_with_serving(path: Path, *, preset: str = "safe") -> str:
     Raises:
         ConfigError: If the file is invalid or has other tables.
     """
-    from fl.policy.templates import _PRESETS
+    from fl.policy.templates import PRESETS
 
     tables = read_toml(path)
     if set(tables) != {"serving"}:
         raise ConfigError(f"{path} must have the table [serving] and nothing else")
-    return _extend(_PRESETS[preset], tables)
+    return _extend(PRESETS[preset], tables)
 
 
 def with_analyses(policy: str, kinds: Sequence[str]) -> str:
@@ -75,7 +75,7 @@ def link_policy(home: Home) -> None:
     initial = home.path.resolve() / INITIAL_POLICY
     if MOUNTED_POLICY.exists():
         link(home.policy, MOUNTED_POLICY)
-        if _history.is_required(home.policy):
+        if loss.is_required(home.policy):
             with writing(initial):  # it may allow more than the owner's, so it must not replace a lost ConfigMap
                 initial.unlink(missing_ok=True)
     elif initial.exists():

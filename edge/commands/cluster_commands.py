@@ -45,14 +45,14 @@ def enrol(
     from edge.commands.join_command import read_token
     from edge.reports import policy_report
     from fl.policy.loader import Policy
-    from fl.policy.templates import _PRESETS
+    from fl.policy.templates import PRESETS
 
     is_missing = token is not None and token.startswith("@") and not Path(token[1:]).exists()
     text = "" if token is None or is_missing else read_token(token)
     state = home_of(home)
     if datasets is not None:
         declared.parse(read_text(datasets), datasets)  # so that an invalid file fails the release, and not each run
-    policy = _PRESETS[initial_policy] if initial_policy else None
+    policy = PRESETS[initial_policy] if initial_policy else None
     if initial_serving is not None:
         extended = owner_files.safe_policy_with_serving(initial_serving, preset=initial_policy or "safe")
         policy = extended if initial_policy else None

@@ -188,9 +188,9 @@ def template(
     preset: Annotated[Literal["strict", "safe"], typer.Argument(help="strict is version 3, safe version 2.")] = "safe",
 ) -> None:
     """Print a preset, as fl site join --policy installs it."""
-    from fl.policy.templates import _PRESETS
+    from fl.policy.templates import PRESETS
 
-    sys.stdout.write(_PRESETS[preset])
+    sys.stdout.write(PRESETS[preset])
 
 
 @policy.command("open")

@@ -17,7 +17,7 @@ from fl.errors import ConfigError, FLError
 from fl.policy.loader import Policy
 from fl.policy.reloading import current
 from fl.policy.signatures import check_signature, pinned_key, signature_path
-from fl.policy.templates import _PRESETS
+from fl.policy.templates import PRESETS
 from fl.system.files import write_atomic
 
 SAFE = "safe"
@@ -63,13 +63,13 @@ def read(choice: str | None, home: Home) -> FirstPolicy | None:
     if choice is None or is_enrolled(home) or _has_policy(home):
         return None
     pinned = pinned_key(home.policy)
-    if choice in _PRESETS:
+    if choice in PRESETS:
         if pinned:
             raise ConfigError(
                 f"this site requires a signed policy, and the {choice} policy is not signed",
                 hint=f"save it with fl site policy template {choice}, sign it with fl site policy sign, and pass that",
             )
-        return FirstPolicy(_PRESETS[choice].encode())
+        return FirstPolicy(PRESETS[choice].encode())
     path = Path(choice)
     if not path.exists():
         raise ConfigError(f"no such file: {path}", hint=f"--policy takes strict, {SAFE} or the path of a policy file")

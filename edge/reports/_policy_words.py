@@ -94,7 +94,7 @@ def _small_groups(policy: Policy) -> list[str]:
 
 
 def _small_changes(policy: Policy) -> str:
-    if not policy._holds_small_changes:
+    if not policy.holds_small_changes:
         return (
             "The site keeps answering after a few people were added, removed or corrected, which can reveal them. "
             "To be asked first, have approvals.hold_small_changes set to true, with data.min_cell above 1."

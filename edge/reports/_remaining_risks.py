@@ -34,7 +34,7 @@ def remaining_risks(policy: Policy) -> dict[str, str]:
         return dict.fromkeys((MEMBER, OPERATOR, CENTRE), _NOISED)
     is_controlled = policy.controls_selections and policy.data.holdouts != "any"
     operator = _ALLOWED_SELECTIONS if is_controlled else _ANY_SELECTION
-    member = _HELD_RESULTS if policy._holds_small_changes else _RESULTS
+    member = _HELD_RESULTS if policy.holds_small_changes else _RESULTS
     return {MEMBER: member, OPERATOR: operator, CENTRE: _CRAFTED, BOUND: _UNBOUNDED}
 
 

@@ -166,7 +166,7 @@ def _small_changes(policy: Policy) -> str:
     key = "approvals.hold_small_changes"
     if policy.needs_noise:
         return f"no exact result leaves, so {key} has no effect"
-    if not policy._holds_small_changes:
+    if not policy.holds_small_changes:
         return f"not held; that needs {key} = true" + ("" if policy.data.min_cell > 1 else " and data.min_cell above 1")
     outcome = "wait for you" if policy.approvals.enabled else "are refused"
     people = counted(policy.data.min_cell, "person", "people")

@@ -54,8 +54,8 @@ class ChangeCheck:
         self._history: History | None = None
         self._report: Report | None = None
         self._error: RefusedError | None = None
-        self._is_covered = policy._holds_small_changes and self._covers(request)
-        if not policy._holds_small_changes:
+        self._is_covered = policy.holds_small_changes and self._covers(request)
+        if not policy.holds_small_changes:
             self._clear_holds()
 
     @contextlib.contextmanager

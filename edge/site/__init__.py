@@ -28,9 +28,9 @@ from edge.site._standby import Standby
 from edge.status.crashes import CrashLog
 from fl.errors import ConfigError
 from fl.flower.wire._versions import require_supported_flower
-from fl.policy import _history
+from fl.policy import loss
 from fl.policy.signatures import PINNED
-from fl.policy.templates import FIRST_POLICY
+from fl.policy.templates import PRESETS
 from fl.system import fork_server, ports
 from fl.system._modes import restore_modes
 from fl.system.files import write_atomic
@@ -180,8 +180,8 @@ def prepare(home: Home) -> None:
     for directory in (home.path, home.keys, home.certificates, home.secagg):
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     home.keys.chmod(0o700)
-    if not (home.policy.exists() or (home.path / PINNED).exists() or _history.is_required(home.policy)):
-        write_atomic(home.policy, FIRST_POLICY, mode=0o600)
+    if not (home.policy.exists() or (home.path / PINNED).exists() or loss.is_required(home.policy)):
+        write_atomic(home.policy, PRESETS["strict"], mode=0o600)
     secagg_policy = home.secagg / "policy.toml"
     if not secagg_policy.exists() and not secagg_policy.is_symlink():
         secagg_policy.symlink_to(os.path.relpath(home.policy, home.secagg))

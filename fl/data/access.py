@@ -45,10 +45,10 @@ class DataAccess:
     """The kind of analysis that the owner has approved for this study, whatever ``analyses.allow`` lists."""
 
     declarations: Declarations | None = None
-    """The selections that need no approval; set only under a version 3 policy."""
+    """The selections that need no approval."""
 
     approved_selections: bool | None = None
-    """Whether the owner has approved this request's selections; before version 3, set only for filters and formulas."""
+    """Whether the owner has approved this request's selections."""
 
     row_rule: Literal["terms", "columns"] | None = None
     """Whether a formula drops a row for a missing term or column, if the request's model decides that."""
@@ -56,8 +56,14 @@ class DataAccess:
     approved_intervals: bool | None = dataclasses.field(default=None, kw_only=True)
     """Whether the owner has approved the sums for intervals for this study."""
 
-    # ``fl.policy.data.DataPolicy.restrict`` sets the following fields under a version 2 policy.
-    is_strict: bool = False
+    # ``fl.policy.owner_policy.OwnerPolicy.restrict`` sets the following fields.
+    confines_bases: bool = False
+    """Whether every base model must be in ``data_dir`` or ``model_dirs``, and not only one that leaves the site."""
+
+    is_private: bool = False
+    """Whether differential privacy applies to the current answer."""
+
+    owner_defines_people: bool = False
     """Whether only the owner may identify people, and a private task must declare the source row of each example."""
 
     min_cell: int = 1
@@ -139,7 +145,7 @@ class DataAccess:
                 hint=f'set task.group = "{self.id_column}"',
                 public=True,
             )
-        if self.is_lenient:
+        if self.is_private and self.owner_defines_people:
             raise TaskError(
                 f"task.group is {group}, but under differential privacy only the site's owner may identify people",
                 hint="ask the owner to set id_column",

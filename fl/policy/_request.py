@@ -9,8 +9,7 @@ from typing import Protocol
 
 from fl.analyses import Analysis
 from fl.arrays import Arrays
-from fl.policy._tolerance import outside
-from fl.policy.loader import FILE, Policy
+from fl.policy.loader import FILE
 from fl.policy.owner_policy import OwnerPolicy
 from fl.privacy.ledger import Charge, Ledger
 from fl.privacy.terms import Terms
@@ -92,7 +91,9 @@ class DecodedRequest:
         if self.private:
             return self.private.query(self.operation)
         query, path = query_of(self.operation.query), self.directory / FILE if self.directory else None
-        return with_owners_bounds(query, path) if type(query) is Vote else query.with_policy(path)
+        if type(query) is Vote:
+            return Vote(model=query.model, bounds=self.policy.vote)  # never the thresholds that the server sent
+        return query.with_policy(path)
 
     @functools.cached_property
     def privacy_charge(self) -> Charge:
@@ -114,8 +115,3 @@ def is_fit_request(request: Request, *, operation: Operation | None = None) -> b
     """
     operation = operation or operation_of(request)
     return isinstance(operation, RunQuery) and computes(request) and operation.query.get(KIND) not in GENERAL_QUERIES
-
-
-def with_owners_bounds(vote: Vote, policy: Path | None) -> Vote:
-    """Return the vote with the thresholds of a policy file, replacing any that the server sent."""
-    return Vote(model=vote.model, bounds=Policy.from_file(policy, tolerates=outside("vote")).vote if policy else {})

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import operator
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 
 from fl.policy import analysis_checks, request_checks
@@ -22,8 +22,20 @@ def _is_higher(old: float, new: float) -> bool:
     return new > old
 
 
-def _is_lower(old: float | None, new: float | None) -> bool:
-    return new is not None and new < (math.inf if old is None else old)
+def _is_lower(old: float | str | None, new: float | str | None) -> bool:
+    return _limit(new) < _limit(old)
+
+
+def _limit(value: float | str | None) -> float:
+    return math.inf if value is None or isinstance(value, str) else value
+
+
+def _is_closed(old: str | bool, new: str | bool) -> bool:
+    return old in ("any", True) and new != old
+
+
+def _has_fewer_sums(old: Mapping[str, int], new: Mapping[str, int]) -> bool:
+    return any(_is_lower(old.get(kind), sums) for kind, sums in new.items())
 
 
 def is_narrower(old: Collection[str] | None, new: Collection[str] | None) -> bool:
@@ -38,13 +50,21 @@ def _is_replaced(old: object, new: object) -> bool:
 _Limits = dict[str, Callable[[Any, Any], bool]]
 """For each key, whether a new value is stricter than an old one."""
 
-_OF_RESULTS: _Limits = {"version": _is_higher, "data.min_people": _is_higher, "data.min_cell": _is_higher}
+_WRITTEN_KEYS = {"needs_noise": "privacy", "analyses.sums": "analyses.max_sums"}
+
+_OF_RESULTS: _Limits = {
+    "data.min_people": _is_higher,
+    "data.min_cell": _is_higher,
+    "data.groups": _is_closed,
+    "data.paths": _is_closed,
+    "data.row_numbers": _is_closed,
+}
 _OF_QUERIES: _Limits = {"data.min_rows": _is_higher}
 _OF_COUNTS: _Limits = {"data.secagg_only": _is_higher, "secagg.required": _is_higher, "needs_noise": _is_higher}
 _OF_FITS: _Limits = {
     "analyses.min_cell": _is_higher,
     "analyses.max_terms_per_row": _is_lower,
-    "analyses.max_sums": _is_lower,
+    "analyses.sums": _has_fewer_sums,
 }
 _OF_PRIVATE_RESULTS: _Limits = {"privacy.epsilon": _is_lower, "privacy.delta": _is_lower, "privacy.group": _is_replaced}
 _OF_PROPOSALS: _Limits = {
@@ -84,7 +104,7 @@ def recheck(job: DecodedRequest, before: Policy, *, rows: int | None, has_base: 
         InputError: If the policy refuses the request.
     """
     rule = request_checks.authorise(job, checks_budget=False)  # the task may have charged the ledger already
-    if rule.releases and job.policy.is_strict and rows and not job.private:
+    if rule.releases and rows and not job.private:
         job.policy.data.check_rows(rows)
     limits = dict(_OF_BASES) if has_base else {}
     for group in _limits_of(job, rule):
@@ -105,8 +125,7 @@ def _limits_of(job: DecodedRequest, rule: request_checks.Rule) -> Iterator[_Limi
     is_query = rule.is_query or isinstance(job.operation, CheckData)
     if not (computes(job.request) and (rule.releases or is_query)):
         return
-    if is_query or job.policy.is_strict:
-        yield _OF_RESULTS
+    yield _OF_RESULTS
     if is_query or job.private:
         yield _OF_QUERIES
     if not (job.is_masked or job.private or rule.is_update):  # these keys also remove counts from an allowed reply
@@ -123,5 +142,5 @@ def _first_stricter(limits: _Limits, before: Policy, after: Policy) -> str:
     for key, is_stricter in limits.items():
         value_in = operator.attrgetter(key)
         if is_stricter(value_in(before), value_in(after)):
-            return "privacy" if key == "needs_noise" else key
+            return _WRITTEN_KEYS.get(key, key)
     return ""

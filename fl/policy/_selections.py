@@ -30,7 +30,7 @@ from fl.tasks.builtin._filter import built_in_option
 MAX_NAMED, MAX_SHOWN_CHARS = 6, 300
 HOLDOUT, COMPLETE_CASES = "holdout", "task.columns"
 EXPRESSIONS = ("task.filter", "task.formula")
-"""Each criterion and derived term is a selection. A restrictive policy before version 3 checks them too."""
+"""Each criterion and derived term is a selection."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -195,7 +195,7 @@ def selections_of(table: Mapping[str, Any], split: str = "hash") -> tuple[Select
     options = dict(table)
     if (name := str(options.pop("name", ""))) not in registry.BUILT_IN:
         columns = [str(column) for key in ("columns", "target") for column in as_values(options.get(key, ()))]
-        return (*_of_options(options, columns), *_of_split(split, uses_all_rows=True))
+        return (*_of_options(options, columns), *of_split(split, uses_all_rows=True))
     try:
         task = registry.create(name, options)
     except (FLError, TypeError, ValueError):
@@ -207,7 +207,7 @@ def of_task(task: Task, split: str) -> tuple[Selection, ...]:
     """Return the selections of a task. Options count only if it is an analysis, is built in, or extends such a task."""
     if isinstance(task, Analysis) and "" not in task._parts():
         return tuple(dict.fromkeys(it for part in task._parts().values() for it in of_task(part, split)))
-    found = list(_of_split(split, uses_all_rows=isinstance(task, Analysis)))
+    found = list(of_split(split, uses_all_rows=isinstance(task, Analysis)))
     bases = {f"{base.__module__}:{base.__name__}" for base in type(task).__mro__}
     if isinstance(task, Analysis) or any(spec.path in bases for spec in TASKS.values()):
         options = to_dict(task) | {key: built_in_option(task, key) for key in ("filter", "formula")}
@@ -219,10 +219,9 @@ def of_task(task: Task, split: str) -> tuple[Selection, ...]:
     return tuple(found)
 
 
-def is_checked(policy: Policy, access: DataAccess) -> bool:
-    """Whether the owner restricts the data, so that at least filters and derived terms need permission."""
-    has_limits = policy.data.has_limits or policy.data.questions_per_day is not None or policy.analyses.min_cell > 1
-    return policy.is_strict or has_limits or bool(policy.protection_key) or access.restricts_columns
+def allows_any(policy: Policy) -> bool:
+    """Whether no selection needs an approval."""
+    return policy.data.selections == policy.data.expressions == policy.data.holdouts == "any"
 
 
 def undeclared(
@@ -232,10 +231,11 @@ def undeclared(
     is_bounded = is_private and policy.privacy.epsilon is not None
 
     def is_covered(it: Selection) -> bool:
-        if not policy.controls_selections:
-            return it.key not in EXPRESSIONS or not is_checked(policy, access)
         if it.key == HOLDOUT:
-            return is_bounded or policy.data._lists(Holdout(**it.value))
+            return is_bounded or policy.data.lists(Holdout(**it.value))
+        permitted = policy.data.expressions if it.key in EXPRESSIONS else policy.data.selections
+        if permitted != "declared":
+            return permitted == "any"
         if it.key == "task.group" and access.is_id(str(it.value), mapping):
             return True
         rule = SELECTING[it.key.removeprefix("task.")]
@@ -276,7 +276,8 @@ def _of_options(options: Mapping[str, Any], columns: Iterable[str]) -> Iterator[
         yield from (Selection(key, column, own) for table in tables for column, own in table.items() if own != [])
 
 
-def _of_split(split: str, *, uses_all_rows: bool) -> Iterator[Selection]:
+def of_split(split: str, *, uses_all_rows: bool) -> Iterator[Selection]:
+    """Yield a split's holdout, unless it is the default one."""
     holdout = holdout_of(split)
     if not (holdout.is_default or (uses_all_rows and holdout.is_empty)):
         yield Selection(HOLDOUT, holdout.column or "", {k: v for k, v in holdout.to_dict().items() if k != "fold"})

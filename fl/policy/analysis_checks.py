@@ -58,10 +58,10 @@ def check_options(job: DecodedRequest) -> None:
 
 
 def _check_options(job: DecodedRequest, *, is_approved: bool) -> None:
-    task, policy, limits = _analysis(job), job.policy.analyses, job.policy.analysis_limits
+    task, policy = _analysis(job), job.policy.analyses
     for kind in kinds_of(task):
-        if not is_approved and kind not in (*limits.allowed, job.site.access.approved_analysis):
-            raise PolicyError(limits.refusal(kind))
+        if not is_approved and kind not in (*policy.allow, job.site.access.approved_analysis):
+            raise PolicyError(policy.refusal(kind))
     if task._reveals_site() and not (policy.site_estimates or job.site.access.approved_analysis):
         raise PolicyError(f"{_BY_SITE}; its owner can set site_estimates = true under [analyses]")
     scope = task.scope()
@@ -85,7 +85,7 @@ def _check_options(job: DecodedRequest, *, is_approved: bool) -> None:
 
 def max_sums(job: DecodedRequest) -> int | None:
     """Return the owner's limit on the sums of the job's fit."""
-    limits = (job.policy.analysis_limits.sums.get(kinds_of(part)[0]) for part in _analysis(job)._parts().values())
+    limits = (job.policy.analyses.sums.get(kinds_of(part)[0]) for part in _analysis(job)._parts().values())
     return min(filter(None, limits), default=None)
 
 
@@ -128,7 +128,7 @@ def check_rows(job: DecodedRequest, rows: int, people: int | None, *, is_subgrou
             raise PolicyError(f"the site has fewer rows or people than data.min_cell = {data.min_cell} in its policy")
     except PolicyError as err:
         raise PolicyError(f"among the complete cases that the fit uses, {err.message}") from err
-    limit, terms = job.policy.analysis_limits.terms_per_row, task.scope().terms
+    limit, terms = job.policy.analyses.terms_per_row, task.scope().terms
     if limit and terms > limit * rows:
         raise PolicyError(
             f"the site has too few complete cases for {terms} terms (analyses.max_terms_per_row = {limit:g} in its "
@@ -139,7 +139,7 @@ def check_rows(job: DecodedRequest, rows: int, people: int | None, *, is_subgrou
             f"a value of column {column} is rarer than the site's policy allows (analyses.min_cell = {min_cell}); "
             "merge categories with task.value_map, or leave the column out"
         )
-    is_unchecked = job.policy.controls_selections and is_fit(job) and not getattr(job.query, "cells", None)
+    is_unchecked = is_fit(job) and not getattr(job.query, "cells", None)
     if is_unchecked and data.min_cell > 1 and (problem := next(_unprotected_cells(job, data.min_cell), None)):
         raise PolicyError(
             f"{problem} than the site's policy allows (data.min_cell = {data.min_cell}) "
@@ -191,11 +191,9 @@ def _unprotected_cells(job: DecodedRequest, min_cell: int) -> Iterator[str]:
 
 def _output_control(job: DecodedRequest) -> int | None:
     """Return the smallest cell that the centre may publish, or ``None`` if it need not count people for this site."""
-    if not (isinstance(job.task, Analysis) and job.policy.is_strict):
-        return None
-    if job.policy.controls_selections:
-        return job.policy.data.min_cell
-    return 1 if job.site.access.id_column else None
+    min_cell = job.policy.data.min_cell
+    counts_people = min_cell > 1 or job.site.access.id_column
+    return min_cell if isinstance(job.task, Analysis) and counts_people else None
 
 
 def obstacle(job: DecodedRequest, *, may_read: bool) -> str:
@@ -257,7 +255,7 @@ def _small_cells(job: DecodedRequest, min_cell: int) -> Iterator[str]:
         values, cells_N = np.unique(values_N, return_inverse=True)
         if name not in listed and np.count_nonzero(~np.isnan(values)) > 2:
             numbers = [*_cells.recoded(source.value_map, name), *_cells.recoded(job.site.task.value_map, name)]
-            if not (numbers and job.policy.controls_selections):
+            if not numbers:
                 continue
             cells_N = np.where(np.isin(values_N, numbers), cells_N, len(values))  # other numbers are one cell
         if any(0 < people < min_cell for people in _people.count(cells_N, people_N)):

@@ -7,13 +7,11 @@ from fl.secagg.errors import PolicyError
 
 
 def check_minimums(policy: OwnerPolicy, rows: int | None, people: int | None = None) -> None:
-    """Apply a version 2 policy's minimum counts to the numbers that an app reports; ``None`` if it reports none.
+    """Apply the policy's minimum counts to the numbers that an app reports; ``None`` if it reports none.
 
     Raises:
         PolicyError: Naming the key.
     """
-    if not policy.is_strict:
-        return
     if policy.data.min_people and people is None:
         raise PolicyError(f"the site's policy has data.min_people = {policy.data.min_people}, but the app counts none")
     if policy.data.min_rows > 1:
@@ -27,7 +25,7 @@ def _check_unmasked(policy: OwnerPolicy, kind: str) -> None:
     """Refuse an unmasked reply to a message of this type, before the app runs."""
     policy.secagg.check_unmasked(kind)
     policy.check_non_private()
-    if policy.is_strict and kind.partition(".")[0] != "evaluate":
+    if kind.partition(".")[0] != "evaluate":
         policy.data.check_unmasked()
         if policy.data.questions_per_day is not None:
             raise PolicyError("the site's policy sets data.queries_per_day, and cannot count an app's own queries")

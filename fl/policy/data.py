@@ -37,13 +37,12 @@ AFTER_CHECK = CREDIT + "after a data check"
 class DataPolicy:
     """The ``[data]`` table: minimum counts, usable columns, and limits on queries."""
 
-    min_rows: PositiveInt = 1
-    """Minimum number of rows. With fewer, the site refuses queries (version 2: also training and evaluation) and
-    reports only that it has too few."""
+    min_rows: PositiveInt = 10
+    """Minimum number of rows. With fewer, the site refuses training, evaluation and queries, and reports only that it
+    has too few."""
 
     min_people: NonNegativeInt = 0
-    """Minimum number of distinct people in these rows; 0 disables the check. People are identified by the run file's
-    `task.group`, or in version 2 by `id_column`."""
+    """Minimum number of distinct people in these rows; 0 disables the check. `id_column` identifies people."""
 
     secagg_only: bool = False
     """Whether queries are only answered with secure aggregation. The site may still send unmasked updates."""
@@ -52,28 +51,45 @@ class DataPolicy:
     """Maximum number of distinct queries per UTC day. Repeating a query on unchanged data counts once. No limit if
     unset."""
 
-    min_cell: PositiveInt = dataclasses.field(default=5, metadata={"since": 2})
-    """Version 2: counts below this are suppressed in statistics, data checks, class counts and evaluation results; 1
+    min_cell: PositiveInt = 5
+    """Counts below this are suppressed in statistics, data checks, class counts and evaluation results; 1
     turns suppression off."""
 
-    columns: tuple[str, ...] | None = dataclasses.field(default=None, metadata={"since": 2})
-    """Version 2: the columns that a run may use, for a dataset that lists none. Unset allows all."""
+    columns: tuple[str, ...] | None = None
+    """The columns that a run may use, for a dataset that lists none. Unset allows all."""
 
-    id_column: str | None = dataclasses.field(default=None, metadata={"since": 2})
-    """Version 2: the column that identifies a person, for a dataset that names none. It defines people and the
+    id_column: str | None = None
+    """The column that identifies a person, for a dataset that names none. It defines people and the
     train/evaluation split, and can never be a feature or a target."""
 
-    model_dirs: tuple[str, ...] = dataclasses.field(default=(), metadata={"since": 2})
-    """Version 2: absolute paths of directories from which a built-in task may load `task.base`, besides the dataset.
+    model_dirs: tuple[str, ...] = ()
+    """Absolute paths of directories from which a built-in task may load `task.base`, besides the dataset.
     The centre can fetch the weights of any model in them."""
 
-    holdouts: tuple[Holdout, ...] | Literal["any"] | None = None
-    """The `[holdout]` tables that a run without differential privacy may use, such as `[{ folds = 5 }]`, or `"any"`.
-    Unset: none in version 2, or with a minimum count or required secure aggregation; otherwise any."""
+    holdouts: tuple[Holdout, ...] | Literal["any"] = ()
+    """The `[holdout]` tables that need no approval, such as `[{ folds = 5 }]`, or `"any"`."""
+
+    selections: Literal["declared", "any"] = "declared"
+    """Which codes, categories and other settings that select or recode rows need no approval: those in the dataset's
+    `allow` table, or any. Two results that differ in one person reveal that person."""
+
+    expressions: Literal["declared", "approved", "any"] = "declared"
+    """As `selections`, for filters and a formula's derived terms. With `"approved"`, declared ones need it too."""
+
+    groups: Literal["declared", "any"] = "declared"
+    """Who says which records are one person's. With `"any"`, a run's `task.group` may where there is no `id_column`,
+    and a private custom task need not declare its examples' rows, so minimum counts and ε rely on the run file."""
+
+    paths: Literal["declared", "any"] = "declared"
+    """With `"any"`, a run's `task.base` may be any directory, and a site without data reads the run's `task.path`."""
+
+    row_numbers: bool = False
+    """Whether errors that leave the site name the row of an invalid value. A private run then fails on such a row,
+    which reveals it. It has no effect where the policy demands noise."""
 
     intervals: bool | None = None
     """Whether the site sends the sums behind confidence intervals, paired tests and the comparison with its local
-    baseline. Unset: only with the owner's approval, unless the policy has no version and no limit on results."""
+    baseline. Unset: only with the owner's approval."""
 
     def __post_init__(self) -> None:
         check_bounds(self, "data.")
@@ -86,36 +102,13 @@ class DataPolicy:
                 raise ConfigError(f"data.model_dirs lists {directory!r}, which is not an absolute path")
 
     @property
-    def has_limits(self) -> bool:
-        """Whether the table sets a minimum count or requires secure aggregation."""
-        return bool(self.min_rows > 1 or self.min_people or self.secagg_only)
+    def has_minimums(self) -> bool:
+        """Whether the table sets any minimum count."""
+        return bool(self.min_rows > 1 or self.min_people or self.min_cell > 1)
 
-    def _lists(self, holdout: Holdout) -> bool:
-        return self.holdouts == "any" or any(listed.covers(holdout) for listed in self.holdouts or ())
-
-    def restrict(
-        self, site: Site, *, protects: str | None = None, id_column: str | None = None, is_masked: bool = False
-    ) -> Site:
-        """Return the site with the restrictions of a version 2 policy, which tasks and queries then apply.
-
-        Args:
-            site: The site, with what its owner has declared about the dataset.
-            protects: The privacy unit, if differential privacy applies.
-            id_column: The policy's ``privacy.group``, used if neither the dataset nor this table names an ID column.
-            is_masked: Whether the answer leaves the site only as part of a secure sum.
-        """
-        invalid_rows: Literal["refuse", "blank", "skip"] = "skip" if protects == "site" else "blank"
-        access = dataclasses.replace(
-            site.access,
-            columns=self.columns if site.access.columns is None else site.access.columns,
-            id_column=site.access.id_column or self.id_column or id_column,
-            is_strict=True,
-            min_cell=self.min_cell,
-            is_masked=is_masked,
-            invalid_rows=invalid_rows if protects else "refuse",
-            model_dirs=self.model_dirs,
-        )
-        return dataclasses.replace(site, access=access)
+    def lists(self, holdout: Holdout) -> bool:
+        """Return whether a holdout needs no approval."""
+        return self.holdouts == "any" or any(listed.covers(holdout) for listed in self.holdouts)
 
     def check_rows(self, rows: int) -> None:
         """Refuse to answer about too few rows.
@@ -136,7 +129,7 @@ class DataPolicy:
             PolicyError: With the policy key, but not the actual number.
         """
         if self.min_people and (people is None or people < self.min_people):
-            unknown = "the run file sets no task.group, or the owner of a version 2 policy no id_column"
+            unknown = "the dataset has no id_column"
             cause = unknown if people is None else "the site has fewer people"
             raise PolicyError(
                 f"data.min_people = {self.min_people} in the site's policy, but {cause}", key="data.min_people"
@@ -230,23 +223,33 @@ class DataPolicy:
             if self.count_in(state, answer, covers, leaves, now_s):
                 save_ledger(ledger, state)
 
-    def describe(self, *, is_strict: bool) -> list[tuple[str, str]]:
+    def describe(self) -> list[tuple[str, str]]:
         """Return the table's rows of ``fl site policy check``."""
         minimums = [f"{self.min_rows} rows"] * (self.min_rows > 1)
         minimums += [counted(self.min_people, "person", "people")] if self.min_people else []
-        scope = "for training, evaluation and queries" if is_strict else "for queries only, not for training"
-        is_suppressed = is_strict and self.min_cell > 1
         queries = ["no daily limit" if self.questions_per_day is None else f"at most {self.questions_per_day} per day"]
         queries += ["only with secure aggregation"] * self.secagg_only
-        holdouts = ["any"] if self.holdouts == "any" else self.holdouts or ()
+        holdouts = ["any"] if self.holdouts == "any" else self.holdouts
         return [
-            ("minimum data", f"{' and '.join(minimums)}, {scope}" if minimums else "none"),
-            ("small counts", f"suppressed below {self.min_cell}" if is_suppressed else "not suppressed"),
+            ("minimum data", f"{' and '.join(minimums)}, for training, evaluation and queries" if minimums else "none"),
+            ("small counts", f"suppressed below {self.min_cell}" if self.min_cell > 1 else "not suppressed"),
             ("queries", ", ".join(queries)),
+            *self._opened_rows(),
             *self._intervals_rows(),
             *(("holdouts", holdout if isinstance(holdout, str) else holdout.describe()) for holdout in holdouts),
             *(("base models", f"{directory}") for directory in self.model_dirs),
         ]
+
+    def _opened_rows(self) -> list[tuple[str, str]]:
+        rows = [
+            (self.selections == "any", "selections", "a run may select and recode rows in any way"),
+            (self.expressions == "any", "expressions", "a run may use any filter and formula"),
+            (self.expressions == "approved", "expressions", "declared filters and formulas need approval too"),
+            (self.groups == "any", "people", "a run may say which records are one person's"),
+            (self.paths == "any", "paths", "a run may name files outside the datasets"),
+            (self.row_numbers, "errors", "they name the row of an invalid value"),
+        ]
+        return [(label, text) for applies, label, text in rows if applies]
 
     def _intervals_rows(self) -> list[tuple[str, str]]:
         if self.intervals is None:

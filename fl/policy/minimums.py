@@ -1,4 +1,4 @@
-"""Applies a version 2 policy's minimum numbers of rows and people to training, evaluation and class counts.
+"""Applies the policy's minimum numbers of rows and people to training, evaluation and class counts.
 
 The minimums apply to the examples behind one result, not to the size of the dataset, because the centre chooses the
 split, the batch size and the number of batches.
@@ -33,9 +33,9 @@ def check(job: DecodedRequest, part: Part, num_examples: int, num_used: int | No
     Raises:
         PolicyError: With the policy key, but not the actual number.
     """
-    if not job.policy.is_strict:
-        return
     data = job.policy.data
+    if not data.has_minimums:
+        return
     data.check_rows(num_examples)
     if num_examples < data.min_cell:  # the reply contains this count
         raise PolicyError(
@@ -56,7 +56,10 @@ def check(job: DecodedRequest, part: Part, num_examples: int, num_used: int | No
 
 def _check_min_cell(job: DecodedRequest, part: Part) -> bool:
     """Refuse a part with fewer people than ``data.min_cell``; return whether its people are known."""
-    people_N, min_cell = _protected_people(job.task, job.site, part), job.policy.data.min_cell
+    min_cell = job.policy.data.min_cell
+    if min_cell == 1:
+        return False
+    people_N = _protected_people(job.task, job.site, part)
     if people_N is not None and len(np.unique(people_N)) < min_cell:
         raise PolicyError(
             f"the site has fewer people than its policy requires (data.min_cell = {min_cell})", key="data.min_cell"

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
+import tomllib
 from pathlib import Path
+from typing import Literal
 
 from fl.errors import RefusedError
-from fl.policy import _history
-from fl.policy._tolerance import in_task
-from fl.policy.analyses import KINDS, AnalysisPolicy
+from fl.policy import loss
 from fl.policy.loader import FILE, Policy
+from fl.policy.templates import PRESETS
 from fl.secagg.errors import PolicyError
 from fl.tasks.base import Site
 
@@ -21,32 +22,39 @@ class OwnerPolicy(Policy):
 
     @classmethod
     def read(cls, directory: Path | None) -> OwnerPolicy:
-        """Load the policy file in a directory, if there is one.
-
-        Raises:
-            ConfigError: If the file is truncated, has an unknown table or version, or a fault in a table that a task
-                enforces.
-        """
+        """Load the policy file in a directory; without one, return the defaults. Raises as ``Policy.from_file``."""
         if not directory:
             return cls()
-        policy = cls.from_file(path := directory / FILE, tolerates=in_task)
-        if policy.controls_selections and not _history.is_required(path):  # a plain SuperNode has no runner for this
-            _history.remember(path, policy.version)
-        return policy.with_aliases()
+        loss.remember(directory / FILE)  # a plain SuperNode has no runner for this
+        return cls.from_file(directory / FILE).with_aliases()
 
     def restrict(self, site: Site, protects: str | None, *, is_masked: bool) -> Site:
-        """Return the site with this policy's restrictions on its data.
+        """Return the site with this policy's restrictions on its data, which tasks and queries then apply.
 
         Args:
             site: The site, with what its owner has declared about the dataset.
             protects: The privacy unit of the request's terms, if it has any.
-            is_masked: Whether the result is masked.
+            is_masked: Whether the result leaves the site only as part of a secure sum.
         """
-        if not self.is_strict:
-            return site
-        site = dataclasses.replace(site, access=dataclasses.replace(site.access, is_confined=True))
-        protects = protects or ("record" if self.needs_noise else None)
-        return self.data.restrict(site, protects=protects, id_column=self.privacy.group, is_masked=is_masked)
+        data, declared = self.data, site.access
+        is_private = bool(protects) or self.needs_noise
+        invalid_rows: Literal["refuse", "blank", "skip"] = "refuse"
+        if is_private and not self.shows_row_numbers:
+            invalid_rows = "skip" if protects == "site" else "blank"
+        access = dataclasses.replace(
+            declared,
+            columns=data.columns if declared.columns is None else declared.columns,
+            id_column=declared.id_column or data.id_column or self.privacy.group,
+            is_confined=declared.is_confined or data.paths == "declared",
+            confines_bases=data.paths == "declared",
+            owner_defines_people=data.groups == "declared",
+            is_private=is_private,
+            min_cell=data.min_cell,
+            is_masked=is_masked,
+            invalid_rows=invalid_rows,
+            model_dirs=data.model_dirs,
+        )
+        return dataclasses.replace(site, access=access)
 
     def check_non_private(self) -> None:
         """Refuse work without noise, if the owner forbids it.
@@ -55,10 +63,10 @@ class OwnerPolicy(Policy):
             PolicyError: Naming the key.
         """
         try:
-            self.privacy.check_non_private(self.version)
+            self.privacy.check_non_private()
         except RefusedError as err:
             raise PolicyError(err.message, hint=err.hint, code=err.code, key=err.key) from err
 
 
-SIMULATED = OwnerPolicy(analyses=AnalysisPolicy(allow=KINDS, site_estimates=True))
-"""The policy of a simulated site, which has no owner to opt in."""
+OPEN = OwnerPolicy.from_tables(tomllib.loads(PRESETS["open"]))
+"""The preset ``open``. It is also the policy of a simulated site, which has no owner to ask."""

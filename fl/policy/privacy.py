@@ -27,8 +27,8 @@ class PrivacyPolicy:
     """The total privacy budget over all runs. The site refuses requests that would exceed it. If unset, spending is
     recorded but not limited."""
 
-    allow_unprotected: bool = dataclasses.field(default=False, metadata={"since": 2})
-    """With ``version = 2``: whether a site that sets ``epsilon`` or ``epsilon_per_run`` accepts work without noise.
+    allow_unprotected: bool = False
+    """Whether a site that sets ``epsilon`` or ``epsilon_per_run`` accepts work without noise.
     After such work, no privacy bound holds for the dataset."""
 
     epsilon_per_run: Positive | None = None
@@ -69,12 +69,13 @@ class PrivacyPolicy:
         """Whether the owner limits ε, in total or per run."""
         return self.epsilon is not None or self.epsilon_per_run is not None
 
-    def needs_noise(self, version: int) -> bool:
-        """Whether the site refuses work without differential privacy under this policy version."""
-        return self.required or (version >= 2 and self.has_budget and not self.allow_unprotected)
+    @property
+    def needs_noise(self) -> bool:
+        """Whether the site refuses work without differential privacy."""
+        return self.required or (self.has_budget and not self.allow_unprotected)
 
-    def check_non_private(self, version: int = 1) -> None:
-        """Refuse work without differential privacy, if the owner requires it or, from version 2, has set a budget.
+    def check_non_private(self) -> None:
+        """Refuse work without differential privacy, if the owner requires it or has set a budget.
 
         Raises:
             RefusedError: Naming the key.
@@ -83,7 +84,7 @@ class PrivacyPolicy:
         self._require(not self.required, "required = true", "the run has no [privacy]", fix)
         key = "epsilon_per_run" if self.epsilon is None else "epsilon"
         self._require(
-            not self.needs_noise(version),
+            not self.needs_noise,
             f"{key} = {getattr(self, key)} without privacy.allow_unprotected",
             "the run has no [privacy]",
             fix,

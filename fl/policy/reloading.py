@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from fl.config.toml import MAX_BYTES
 from fl.errors import FLError, RefusedError
-from fl.policy import _history
+from fl.policy import loss
 from fl.policy.loader import UNUSABLE, Policy
 from fl.policy.signatures import PINNED, SIGNATURE, signature_path
 
@@ -18,19 +18,10 @@ T = TypeVar("T")
 
 def current(path: Path) -> Policy:
     """Return the policy in a file as ``Policy.from_file`` does, but parse and verify it only after a change."""
-    policy = load_cached(path, Policy.from_file)
-    if not policy.is_strict and not path.exists():
-        return Policy.from_file(path)  # another process may have seen a policy since this result was cached
-    _history.remember(path, policy.version)
-    return policy
-
-
-def _lost_version(path: Path) -> int:
-    """Return the version that a site has had if its policy is now missing or has no version; otherwise 0."""
-    try:
-        return 0 if path.exists() and current(path).is_strict else _history.highest_version(path)
-    except FLError:
-        return 0
+    if not path.exists():
+        return Policy.from_file(path)  # not cached, because another process may have seen a file meanwhile
+    loss.remember(path)
+    return load_cached(path, Policy.from_file)
 
 
 _loaded: dict[Path, tuple[object, Any]] = {}
@@ -82,12 +73,12 @@ class PolicyFile:
         """Return the current policy. If the file is invalid, the previous rate limits stay in force; see ``check``."""
         seen = tuple(map(_stamp, self._watched))
         if seen[0] is None:
-            seen += (_history.is_required(self.path),)
+            seen += (loss.is_required(self.path),)
         if seen != self._seen:
             self._seen = seen
             try:
+                loss.remember(self.path)
                 self._policy, self.error = Policy.from_file(self.path), ""
-                _history.remember(self.path, self._policy.version)
             except FLError as err:
                 self.error = err.message
         return self._policy

@@ -11,7 +11,7 @@ import dataclasses
 from collections.abc import Mapping
 
 from fl.analyses import Analysis
-from fl.data.holdout import Holdout, holdout_of, parse_split
+from fl.data.holdout import holdout_of, parse_split
 from fl.errors import ConfigError, TaskError
 from fl.policy import _selections, analysis_checks, minimums
 from fl.policy._request import Counts, DecodedRequest
@@ -21,7 +21,6 @@ from fl.protocol.operations import Operation
 from fl.queries import Moments
 from fl.secagg.errors import PolicyError
 from fl.tasks.builtin._filter import built_in_option
-from fl.tasks.builtin.tabular_data import TableOptions
 from fl.tasks.data.units import Part, count_people
 from fl.tasks.registry._unloaded import UnloadedTask
 
@@ -43,10 +42,10 @@ class Rule:
     """Whether ``secagg.min_cohort`` applies."""
 
     is_query: bool = False
-    """Whether the whole ``[data]`` table applies, in every policy version."""
+    """Whether the whole ``[data]`` table applies."""
 
     is_counts: bool = False
-    """Whether the result consists of counts, which ``data.secagg_only`` covers from version 2."""
+    """Whether the result consists of counts, which ``data.secagg_only`` covers."""
 
 
 RULES: Mapping[type[Operation], Rule] = {
@@ -89,8 +88,7 @@ def authorise(job: DecodedRequest, *, checks_budget: bool = True) -> Rule:
     if not isinstance(job.operation, operations.Ping):
         check_access(job.task, job.site)
         _check_holdout(job)
-        if not isinstance(job.task, UnloadedTask):
-            _check_selections(job)
+        _check_selections(job)
     if analysis_checks.is_fit(job):
         analysis_checks.check_options(job)
         if job.private:
@@ -103,7 +101,7 @@ def authorise(job: DecodedRequest, *, checks_budget: bool = True) -> Rule:
         return rule
     if not job.is_masked:
         _authorise_unmasked(job, rule)
-    elif job.policy.is_strict and not job.private:  # the protocol refuses too, but could not name the budget
+    elif not job.private:  # the protocol refuses too, but could not name the budget
         job.policy.check_non_private()
     if checks_budget and job.private and (job.request.stage == "advertise" or not (job.is_masked or job.stored_answer)):
         job.private.ledger.check(job.privacy_charge)
@@ -131,22 +129,19 @@ def check_result(job: DecodedRequest, rule: Rule, result: Counts) -> None:
         _check_both_parts(job, result)
     if job.operation.uses_split and not job.private:
         minimums._check_min_cell(job, "evaluation")
-    needs_people = job.policy.is_strict and data.min_people
-    if needs_people and isinstance(job.task, Analysis) and job.operation.uses_split and not job.private:
+    if data.min_people and isinstance(job.task, Analysis) and job.operation.uses_split and not job.private:
         data.check_people(job.task.read(job.site, "evaluation").people)  # only complete cases are evaluated
-    elif needs_people:
+    elif data.min_people:
         part: Part | None = "evaluation" if job.operation.uses_split else None
         if part is None and not (job.private or (holdout := holdout_of(job.site.split)).is_default):
             part = "evaluation" if holdout.fraction == 1 else "training"  # statistics leave the test set out
         data.check_people(count_people(job.task, job.site, part))
-    elif job.query.counts_people:
-        data.check_people(result.people)
 
 
 def _check_both_parts(job: DecodedRequest, training: Counts) -> None:
     """Apply the minimum counts to the evaluation rows too, because the statistics of all rows would reveal theirs."""
     data = job.policy.data
-    if not (data.has_limits or job.policy.is_strict):
+    if not data.has_minimums:
         return
     whole = job.task.survey(job.site)
     num_held_out = whole.rows - training.rows
@@ -177,7 +172,7 @@ def _intervals_refusal(job: DecodedRequest) -> str:
         return "the sums for intervals have no form with differential privacy"
     if job.policy.data.intervals is False:
         return "the site's policy sets data.intervals = false"
-    if job.policy._allows_intervals or job.site.access.approved_intervals:
+    if job.policy.data.intervals or job.site.access.approved_intervals:
         return ""
     return "the site's policy does not allow the sums for intervals; its owner can set data.intervals = true"
 
@@ -194,7 +189,7 @@ def allows_counts(job: DecodedRequest) -> bool:
 
 def allows_sums(job: DecodedRequest) -> bool:
     """Whether class counts, confusion matrices and score histograms may be part of the result."""
-    return job.is_masked or not (job.policy.is_strict and job.policy.data.secagg_only)
+    return job.is_masked or not job.policy.data.secagg_only
 
 
 def _authorise_unmasked(job: DecodedRequest, rule: Rule) -> None:
@@ -224,32 +219,26 @@ def _check_selections(job: DecodedRequest) -> None:
     site, reads_rows = job.site, not isinstance(job.operation, operations.Initialise | operations.FetchBase)
     if job.private and built_in_option(job.task, "filter"):
         raise ConfigError("task.filter does not support differential privacy", public=True)
-    is_checked = job.policy.controls_selections or isinstance(job.task, TableOptions)
-    if (
-        not (is_checked and _selections.is_checked(job.policy, site.access) and reads_rows)
-        or site.access.approved_selections
-    ):
+    if not reads_rows or site.access.approved_selections or _selections.allows_any(job.policy):
         return
-    found = _selections.of_task(job.task, site.split)
+    if isinstance(job.task, UnloadedTask):  # its options are checked once it is loaded
+        found = tuple(_selections.of_split(site.split, uses_all_rows=True))
+    else:
+        found = _selections.of_task(job.task, site.split)
     if found := _selections.undeclared(found, job.policy, site.access, site.task, is_private=bool(job.private)):
         raise PolicyError(
             _selections.explain(found),
             hint="the owner can declare it in the dataset's allow table (a holdout in data.holdouts), "
-            "or enable approvals and approve the study"
-            if job.policy.controls_selections
-            else "the owner can enable approvals (policy version 2) and approve the study, or declare it (version 3)",
+            "or enable approvals and approve the study",
         )
 
 
 def _check_holdout(job: DecodedRequest) -> None:
-    """Refuse a split that the site does not know or its owner does not allow. No data is read.
-
-    Two results whose example sets differ in one record reveal that record, however large each set is. Minimum counts
-    cannot prevent this if the centre may choose any fraction, date or value, so the owner lists the permitted holdouts.
+    """Refuse a split that the site does not know, or whose column is not allowed. No data is read.
 
     Raises:
         ConfigError: If the split is unknown, or does not support differential privacy.
-        PolicyError: Naming the column, or the entry of ``data.holdouts`` that would allow it.
+        PolicyError: Naming the column.
     """
     method, holdout = parse_split(job.site.split)
     if method != "hash" and job.site.split != "position":
@@ -262,19 +251,3 @@ def _check_holdout(job: DecodedRequest) -> None:
         job.site.access.check_columns(filter(None, [holdout.column]), (), job.site.task)
     except TaskError as err:
         raise PolicyError(f"holdout.column: {err.message}", hint="use another column, or ask the owner") from err
-    if not (job.policy.controls_selections or _allows_holdout(job, holdout)):
-        raise PolicyError(
-            f"the site's policy does not list this [holdout]; its owner can add {holdout.describe()} to data.holdouts",
-            code="holdout_not_allowed",
-        )
-
-
-def _allows_holdout(job: DecodedRequest, holdout: Holdout) -> bool:
-    policy, data = job.policy, job.policy.data
-    if job.private:
-        return True  # the noise protects each record
-    if isinstance(job.task, Analysis | UnloadedTask) and holdout == Holdout(fraction=0):
-        return True  # all rows, which statistics cover too
-    if data.holdouts is None:
-        return not (policy.is_strict or data.has_limits or policy.secagg.required)
-    return data._lists(holdout)

@@ -15,21 +15,17 @@ from fl.serving.release import DEFAULT_PROJECT, Release, SignedRelease
 
 def app_gap(policy: Policy, digest: str, *, is_builtin: bool = False, is_signed: bool = False) -> str:
     """Return why the policy does not cover an app, or an empty string. The text may leave the site."""
-    if digest in (policy.apps.allow or ()):
+    apps = policy.apps
+    if digest in apps.digests:
         return ""
     gap = f"the app {digest or 'without a digest'} is not in apps.allow of this site's policy"
-    if policy.is_strict:
-        if is_builtin:
-            return "" if policy.apps.builtin else f"apps.builtin is false, and {gap}"
-        if is_signed:
-            return ""
-        if policy.apps.allow is None and policy.protection_key:
-            return f"custom code could bypass {policy.protection_key}, and {gap}"
-    return "" if policy.apps.allow is None else gap
+    if is_builtin:
+        return "" if apps.builtin else f"apps.builtin is false, and {gap}"
+    return "" if is_signed or apps.allows_any_code else gap
 
 
 def check_app(policy: Policy, digest: str) -> None:
-    """Refuse an app that the owner has not allowed. Under version 2 it counts as unsigned custom code.
+    """Refuse an app that the policy does not allow as unsigned custom code.
 
     Args:
         policy: The owner's policy.

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import datetime
 import re
-from dataclasses import dataclass, field
-from typing import Annotated
+from dataclasses import dataclass
+from typing import Annotated, Literal
 
 from fl.config import names, time_windows
 from fl.config._bounds import NonNegative, Range, check_bounds
@@ -21,39 +21,46 @@ _DIGEST = re.compile(r"[0-9a-f]{64}")
 class AppsPolicy:
     """The ``[apps]`` table: which code may run here."""
 
-    allow: tuple[str, ...] | None = None
-    """SHA-256 of each app that may run, 64 hexadecimal digits; unset allows any, an empty list none. In version 2,
-    built-in tasks need no entry, and a policy that requires differential privacy or secure aggregation, or has a
-    privacy budget, allows only listed, signed or approved custom code."""
+    allow: tuple[str, ...] | Literal["any"] = ()
+    """SHA-256 of each app that may run without an approval, 64 hexadecimal digits, or `"any"`. Custom code has the
+    records, so it can bypass every rule about data and privacy."""
 
-    builtin: bool = field(default=True, metadata={"since": 2})
-    """Version 2: whether the built-in tasks may run, whatever the digest of their app."""
+    builtin: bool = True
+    """Whether the built-in tasks may run, whatever the digest of their app."""
 
-    trusted_keys: tuple[str, ...] = field(default=(), metadata={"since": 2})
-    """Version 2: Ed25519 public keys, 64 hexadecimal digits each. An app that one of them has signed may run."""
+    trusted_keys: tuple[str, ...] = ()
+    """Ed25519 public keys, 64 hexadecimal digits each. An app that one of them has signed may run."""
 
     sent_bases: bool = False
     """Whether a run may send any base model (`run.send_base`) without an approval. Its chat template is code."""
 
     def __post_init__(self) -> None:
         hint = "the error for a refused app shows its digest"
-        _check_digests("apps.allow", self.allow or (), "{!r}, must be a SHA-256 in lower-case hexadecimal", hint)
+        _check_digests("apps.allow", self.digests, "{!r}, must be a SHA-256 in lower-case hexadecimal", hint)
         _check_public_keys("apps.trusted_keys", self.trusted_keys, "developer")
 
-    def describe(self, *, approvals: ApprovalsPolicy, allows_any_code: bool, is_strict: bool) -> list[tuple[str, str]]:
+    @property
+    def allows_any_code(self) -> bool:
+        """Whether custom code runs without being listed, signed or approved."""
+        return self.allow == "any"
+
+    @property
+    def digests(self) -> tuple[str, ...]:
+        """The apps that are listed by name."""
+        return () if self.allow == "any" else self.allow
+
+    def describe(self, *, approvals: ApprovalsPolicy) -> list[tuple[str, str]]:
         """Return the rows of ``fl site policy check`` about code and approvals."""
-        listed = [("", digest) for digest in self.allow or ()]
+        listed = [("", digest) for digest in self.digests]
         count = f"{len(listed)} allowed" if listed else "none"
-        if allows_any_code:
+        if self.allows_any_code:
             count = "any; custom code can bypass all rules about data and privacy below"
         elif listed:
             count += "; the rules about data and privacy below hold only if that code follows them"
         bases = []
         if self.sent_bases:
             bases.append(("sent base models", "any; a chat template is code that runs on the records"))
-        if not is_strict:
-            return [("apps", count), *listed, *bases]
-        if not listed and not allows_any_code and (self.trusted_keys or approvals.enabled):
+        if not listed and not self.allows_any_code and (self.trusted_keys or approvals.enabled):
             ways = " or ".join(["signed"] * bool(self.trusted_keys) + ["approved"] * approvals.enabled)
             count = f"only if {ways}; the rules about data and privacy below hold only if that code follows them"
         pending = "every study" if approvals.every_study else "code, projects, columns and analyses outside the policy"
@@ -82,16 +89,16 @@ class AppsPolicy:
 class ApprovalsPolicy:
     """The ``[approvals]`` table: which studies wait for the owner's decision."""
 
-    enabled: bool = field(default=False, metadata={"since": 2})
-    """Version 2: whether code, a project, columns or a kind of analysis that the policy does not cover become pending
-    instead of being refused."""
+    enabled: bool = True
+    """Whether code, a project, columns, a selection or a kind of analysis that the policy does not cover become
+    pending. With `false` they are refused, and no stored approval counts."""
 
-    every_study: bool = field(default=False, metadata={"since": 2})
-    """Version 2: whether a study that the policy covers needs approval too. Requires `enabled`."""
+    every_study: bool = False
+    """Whether a study that the policy covers needs approval too. Requires `enabled`."""
 
-    hold_small_changes: bool = field(default=False, metadata={"since": 2})
-    """Version 2: whether exact built-in analyses and statistics become pending if a table differs for fewer than
-    `data.min_cell` people from a version that the site has answered from. Without `enabled`, they are refused."""
+    hold_small_changes: bool = True
+    """Whether exact built-in analyses and statistics become pending if a table differs for fewer than `data.min_cell`
+    people from a version that the site has answered from. Without `enabled`, they are refused."""
 
     def __post_init__(self) -> None:
         if self.every_study and not self.enabled:

@@ -5,69 +5,22 @@ from __future__ import annotations
 from pathlib import Path
 
 from fl.errors import ConfigError
+from fl.policy import upgrade
 
-FIRST_POLICY = """\
-# What this site's owner allows. Everything that is not named here is allowed. Every key: docs/reference/site.md
-# Check it with: fl site policy check
+START_LINE = (
+    "# Site policy. Keep the last line: without it, the file counts as truncated and the site refuses all work."
+)
+END_LINE = "# End of policy"
+"""A file that begins with ``START_LINE`` counts as truncated unless it has this line, also after an edit."""
 
-[apps]
-# allow = ["<SHA-256 of an app>"]                # unset: any app; a refusal names the digest
-
-[hours]
-# time_zone = "Europe/Berlin"
-# work = ["Mon-Fri 18:00-07:00", "Sat,Sun 00:00-24:00"]
-# transfer = ["daily 22:00-06:00"]
-
-[limits]
-# upload_mbit_per_s = 10
-# download_mbit_per_s = 50
-# mib_per_day = 4096
-# gpu_minutes_per_day = 240
-
-[data]
-# min_rows = 50                                  # questions about fewer are not answered
-# secagg_only = true                             # nor any in clear
-
-[vote]
-# accuracy = { at_least = 0.85 }                 # what a model must reach here for this site's yes
-
-[privacy]
-# epsilon = 8.0                                  # what all runs together may tell about one record
-
-[secagg]
-# required = true                                # nothing leaves in clear
-# min_sites = 5                                  # smallest cohort of a sum
-"""
-"""The initial policy file. ``check_complete`` compares existing files with this exact text to detect truncation."""
-
-SAFE_POLICY = """\
-# Site policy. Keep the last line: without it, the file counts as truncated and the site refuses all work.
+_FILE = f"""\
+{START_LINE}
 # Only the site's owner edits this file. Changes apply without a restart.
 # Check it with: fl site policy check            All keys: docs/reference/site.md
 
-version = 2                                      # tasks read only what the owner has declared: fl site dataset add
+version = {upgrade.FORMAT}
 
-[apps]
-builtin = true                                   # allow fedfleet's built-in tasks
-allow = []                                       # allow no custom code; list the SHA-256 of each app that you reviewed
-trusted_keys = []                                # public keys of developers whose signed apps may run
-
-[approvals]
-enabled = false                                  # true: what this policy does not cover waits for your decision
-every_study = false                              # true: every study waits for your decision
-
-[data]
-min_rows = 10                                    # no training, evaluation or query on fewer rows
-min_cell = 5                                     # smaller counts are suppressed
-# min_people = 10                                # needs the dataset's id_column
-# secagg_only = true                             # send counts and statistics only with secure aggregation
-# queries_per_day = 20
-# intervals = true                               # send the sums for confidence intervals without an approval
-# model_dirs = ["/models"]                       # base models that the text task may load
-
-# [analyses]                                     # none is allowed; what each reveals: docs/analyses-disclosure.md
-# allow = ["glm", "cox", "kaplan_meier"]         # also "table_one", "gbdt" and "custom"
-
+{{tables}}
 [privacy]
 # required = true                                # refuse all work without differential privacy
 # epsilon = 8.0                                  # privacy budget over all runs
@@ -88,28 +41,66 @@ min_cell = 5                                     # smaller counts are suppressed
 # gpu_minutes_per_day = 240
 
 [vote]
-# accuracy = { at_least = 0.85 }                 # what a model must reach here for this site to vote yes
+# accuracy = {{{{ at_least = 0.85 }}}}                 # what a model must reach here for this site to vote yes
 
-# End of policy
+{END_LINE}
 """
-"""The policy of ``fl site join --policy safe``. Its first and last line reveal truncation, also of an edited copy."""
 
-_STRICT_POLICY = SAFE_POLICY.replace("version = 2", "version = 3").replace(
-    "[approvals]\nenabled = false",
-    "# Built-in training and statistics on declared data need no approval, unless you set every_study to true.\n"
-    "[approvals]\n"
-    "hold_small_changes = true                        # exact results wait for you after a change of a few people\n"
-    "enabled = true ",
-)
+_STRICT = """\
+[apps]
+builtin = true                                   # allow fedfleet's built-in tasks
+allow = []                                       # allow no custom code; list the SHA-256 of each app that you reviewed
+trusted_keys = []                                # public keys of developers whose signed apps may run
 
-_PRESETS = {"strict": _STRICT_POLICY, "safe": SAFE_POLICY}
-"""The policies that ``--policy`` installs, by name."""
+# Built-in training and statistics on declared data need no approval, unless you set every_study to true.
+[approvals]
+hold_small_changes = true                        # exact results wait for you after a change of a few people
+enabled = true                                   # true: what this policy does not cover waits for your decision
+every_study = false                              # true: every study waits for your decision
 
-START_LINE, *_, END_LINE = SAFE_POLICY.splitlines()
-"""A file that begins with the first of these comments counts as truncated unless it contains the second."""
+[data]
+min_rows = 10                                    # no training, evaluation or query on fewer rows
+min_cell = 5                                     # smaller counts are suppressed
+# min_people = 10                                # needs the dataset's id_column
+# secagg_only = true                             # send counts and statistics only with secure aggregation
+# queries_per_day = 20
+# intervals = true                               # send the sums for confidence intervals without an approval
+# model_dirs = ["/models"]                       # base models that the text task may load
 
-TRUNCATED_HINT = "restore the file; fl site policy template strict prints a new one"
-"""The hint for a truncated policy file."""
+# [analyses]                                     # none is allowed; what each reveals: docs/analyses-disclosure.md
+# allow = ["glm", "cox", "kaplan_meier"]         # also "table_one", "gbdt" and "custom"
+"""
+
+_OPEN = """\
+# This policy protects nothing: whoever can start a run can read the records. Delete a line to close what it opens.
+[apps]
+allow = "any"                                    # run any uploaded code
+sent_bases = true                                # load any base model that a run sends
+
+[approvals]
+enabled = false                                  # refuse what is not allowed, instead of asking you
+hold_small_changes = false                       # answer also after a change of a few people
+
+[data]
+min_rows = 1                                     # answer about a single row
+min_cell = 1                                     # suppress no count
+selections = "any"                               # a run selects and recodes rows as it likes
+expressions = "any"                              # a run uses any filter and formula
+holdouts = "any"                                 # a run chooses its test set
+groups = "any"                                   # a run says who is a person
+paths = "any"                                    # a run names files outside the datasets
+row_numbers = true                               # errors name the row of an invalid value
+intervals = true                                 # send the sums for confidence intervals
+
+[analyses]
+allow = ["glm", "cox", "kaplan_meier", "table_one", "gbdt", "custom"]
+site_estimates = true                            # the centre may read this site's own estimates
+max_terms_per_row = "unlimited"
+max_sums = "unlimited"
+"""
+
+PRESETS = {"strict": _FILE.format(tables=_STRICT), "open": _FILE.format(tables=_OPEN)}
+"""The policies that ``--policy`` installs, by name. ``strict`` writes out the defaults."""
 
 
 def is_blank(text: str) -> bool:
@@ -120,7 +111,7 @@ def is_blank(text: str) -> bool:
 def check_complete(text: str, path: Path) -> None:
     """Reject a policy file that is blank, or a truncated copy of a file that fedfleet wrote.
 
-    This happens after a full disk or an interrupted copy. A file of other comments is valid and allows everything.
+    This happens after a full disk or an interrupted copy. A file of other comments is valid, and has the defaults.
 
     Raises:
         ConfigError: If the file is incomplete.
@@ -133,9 +124,9 @@ def check_complete(text: str, path: Path) -> None:
             hint=f'restore the file; if it is complete, add the last line "{END_LINE}"',
             code="policy_truncated",
         )
-    if is_blank(text) or any(whole.startswith(kept) and kept != whole.strip() for whole in (FIRST_POLICY, SAFE_POLICY)):
+    if is_blank(text) or START_LINE.startswith(kept) or upgrade.is_truncated(kept):
         raise ConfigError(
             f"{path} is {'truncated' if kept else 'empty'}, so the site's restrictions are unknown",
-            hint=TRUNCATED_HINT,
+            hint="restore the file; fl site policy template prints a new one",
             code="policy_truncated" if kept else "policy_empty",
         )

@@ -21,7 +21,7 @@ def texts_of(reply: Reply) -> list[str]:
 
 
 def redacted(reply: Reply) -> Reply:
-    """Return the reply that a version 2 policy allows: its texts have no row numbers."""
+    """Return the reply without row numbers in its texts."""
     return dataclasses.replace(
         reply,
         failure=reply.failure and dataclasses.replace(reply.failure, reason=_without_row_numbers(reply.failure.reason)),

@@ -152,17 +152,16 @@ def name_of(folder: Path) -> str | None:
 def _check_declared(base: Path, site: Site, *, is_uploaded: bool = False) -> None:
     """Refuse a base model outside the directories that a confined site's owner has declared.
 
-    Only a version 2 policy has ``data.model_dirs``, so version 1 restricts only a base whose weights leave the site.
+    ``data.paths = "any"`` restricts only a base whose weights leave the site.
     """
     if _sent_base.is_admitted(base):
         return
     roots = [*map(Path, site.access.model_dirs), *filter(None, [site.data_dir])]
-    is_confined = site.access.is_confined and (site.access.is_strict or is_uploaded)
+    is_confined = site.access.is_confined and (site.access.confines_bases or is_uploaded)
     if is_confined and not any(is_inside(root, base) for root in roots):
-        policy = "the site's policy" if site.access.is_strict else "a version 2 policy"
         raise TaskError(
             f"task.base is {base}, which is not in a directory that the site's owner has declared",
-            hint=f"ask the owner to add its directory to data.model_dirs in {policy}",
+            hint="ask the owner to add its directory to data.model_dirs in the site's policy",
             public=True,
         )
 

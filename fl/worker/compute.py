@@ -331,7 +331,7 @@ def _sum_gradients(job: Job) -> Result:
     terms, rows = job.private.terms, summed.num_examples
     if terms.protects == "site":  # the noise hides the whole site, and a refusal would reveal its size
         rows = 0
-    elif job.policy.is_strict:
+    elif job.policy.data.has_minimums:
         is_all_rows = terms.protects == "record" and not terms.turns
         total = rows if is_all_rows else len(loaders.read(job.task, job.site))
         minimums.check(job, "training", total)

@@ -25,7 +25,6 @@ from fl.arrays import F64, Arrays, Layout, vector_of
 from fl.config import load, to_dict
 from fl.data.holdout import holdout_of
 from fl.errors import ConfigError, RefusedError, TaskError
-from fl.policy._tolerance import outside
 from fl.policy.loader import FILE, Policy
 from fl.policy.privacy import PrivacyPolicy
 from fl.privacy import noise
@@ -203,7 +202,7 @@ def accept(
 
 
 def _privacy_table(path: Path) -> PrivacyPolicy:
-    return Policy.from_file(path, tolerates=outside("version", "privacy")).with_aliases().privacy
+    return Policy.from_file(path).with_aliases().privacy
 
 
 def charge_for(terms: Terms, run: str, request: Request, question: bytes, division: str = "") -> Charge:

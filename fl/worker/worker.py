@@ -138,7 +138,7 @@ class Worker:
         if job and job.state_warning:
             data_warnings.log_once(f"site {self.site.id}: {job.state_warning}")
             reply = dataclasses.replace(reply, warnings=(*reply.warnings, job.state_warning))
-        if job and job.policy.is_strict:  # a plain SuperNode has no runner that would do this
+        if job and not job.policy.shows_row_numbers:  # a plain SuperNode has no runner that would do this
             reply = redacted(reply)
         return releases.attach(reply, job.release if job else releases.of_request(request))
 
@@ -336,7 +336,7 @@ def _count_query(job: Job, rule: Rule, exact: Result) -> None:
         # A private answer is never the same twice, and whether the exact one is must stay hidden.
         answer_P = np.array([*job.site.access.dataset.encode()], np.int64) if job.private else exact.vector_P
         data.count(job.query, answer_P, job.directory / LEDGER)
-    elif job.policy.is_strict and isinstance(job.operation, CheckData):
+    elif isinstance(job.operation, CheckData):
         options = {"task": type(job.task).__name__, "dataset": job.site.access.dataset, "options": to_dict(job.task)}
         # A check that is repeated after the owner has allowed its analysis is the same check.
         report = {**exact.report, "refused": [text for text in exact.report["refused"] if text != exact.withheld]}

@@ -16,7 +16,7 @@ from edge.home import Home
 from fl import cli
 from fl.journal import events
 from fl.journal.event_log import load_state, read
-from fl.policy.templates import _PRESETS
+from fl.policy.templates import PRESETS
 from fl.privacy.ledger import Ledger, ledger_path
 from fl.runfile import RunConfig
 from fl.workflows.analytics import RESULT
@@ -188,7 +188,7 @@ def test_under_the_strict_preset_runs_that_aim_at_a_patient_wait_and_others_comp
     rows.loc[1:6, ["id", "dx"]] = [1, "wilson"]
     (data := tmp_path / "icu").mkdir()
     rows.to_csv(data / "table.csv", index=False)
-    home.policy.write_text(_PRESETS["strict"] + '[analyses]\nallow = ["glm"]\n')
+    home.policy.write_text(PRESETS["strict"] + '[analyses]\nallow = ["glm"]\n')
     options = ["--columns", "age,dose,ill,dx", "--id-column", "id", "--accept", "--home", str(home.path)]
     assert cli.run(["site", "dataset", "add", "default", str(data), *options]) == 0
 

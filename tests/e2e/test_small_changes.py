@@ -13,7 +13,7 @@ from edge.approvals import store
 from edge.home import Home
 from fl import cli
 from fl.journal.event_log import load_state
-from fl.policy.templates import _PRESETS
+from fl.policy.templates import PRESETS
 from fl.workflows.analytics import RESULT
 from tests.support import egress, old_release
 from tests.support.local_pods import LocalPods
@@ -37,7 +37,7 @@ def federation(folder, monkeypatch, sites, route="direct", **pod_keys):
         stack.callback(centre.end)
         for site in sites:
             (folder / site).mkdir(mode=0o700)
-            Home(folder / site).policy.write_text(_PRESETS["strict"].replace("[data]", '[data]\nid_column = "pid"'))
+            Home(folder / site).policy.write_text(PRESETS["strict"].replace("[data]", '[data]\nid_column = "pid"'))
             centre.start_site(site, **{"pods": pods.config_for(folder / site, **pod_keys)} if site == "oslo" else {})
             write_patients(folder / site, 80)
         centre.wait(lambda: len(online_nodes(centre.home)) == len(sites), "the sites")

@@ -10,7 +10,7 @@ from fl.config import to_dict
 from fl.errors import NotNowError, RefusedError
 from fl.policy import _restrictions
 from fl.policy.loader import Policy
-from fl.policy.templates import _PRESETS
+from fl.policy.templates import PRESETS
 from fl.privacy.section import PrivacySection
 from fl.protocol.operations import ANALYSIS, CheckData, RunQuery, Train
 from tests.support.approvals import a_home, a_request, an_app_request, task_bundle
@@ -169,7 +169,7 @@ vote.accuracy.at_least = 0.8
 """
 
 
-@pytest.mark.parametrize("policy", [*_PRESETS.values(), RICH_POLICY], ids=[*_PRESETS, "rich"])
+@pytest.mark.parametrize("policy", [*PRESETS.values(), RICH_POLICY], ids=[*PRESETS, "rich"])
 def test_a_stored_permit_equals_the_original(tmp_path, policy):
     home = a_home(tmp_path / "site", policy)
     declare(home, task={"rename": {"age": "Alter"}, "value_map": {"hiv": {"ja": 1, "nein": 0}}})

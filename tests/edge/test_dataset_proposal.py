@@ -10,14 +10,14 @@ from fl.data._declarations import Declarations
 from fl.data.access import DataAccess
 from fl.errors import ConfigError
 from fl.policy.loader import Policy
-from fl.policy.templates import _PRESETS
+from fl.policy.templates import PRESETS
 from tests.support.owner import Owner
 
 
 @pytest.fixture
 def owner(tmp_path, capsys):
     owner = Owner(tmp_path, capsys)
-    owner.home.policy.write_text(_PRESETS["strict"])
+    owner.home.policy.write_text(PRESETS["strict"])
     return owner
 
 
@@ -81,7 +81,7 @@ def test_a_terminal_asks(owner, monkeypatch, answer):
 
 
 def test_an_older_policy_gets_no_proposal(owner):
-    owner.home.policy.write_text(_PRESETS["safe"])
+    owner.home.policy.write_text(PRESETS["safe"])
     assert add(owner, ill=lambda n: n % 2) == "added the dataset icu; check it with fl site dataset check icu"
 
 

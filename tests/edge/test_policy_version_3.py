@@ -17,14 +17,14 @@ from fl.errors import ConfigError
 from fl.policy import reloading
 from fl.policy.loader import Policy
 from fl.policy.owner_policy import OwnerPolicy
-from fl.policy.templates import _PRESETS, END_LINE, SAFE_POLICY
+from fl.policy.templates import END_LINE, PRESETS, SAFE_POLICY
 from tests.edge.cluster.test_identity_in_a_secret import Kept, joined
 from tests.support.errors import raises_error
 from tests.support.owner import Owner
 
 pytestmark = pytest.mark.guarantee
 
-STRICT = _PRESETS["strict"]
+STRICT = PRESETS["strict"]
 
 
 @pytest.fixture

@@ -4,13 +4,13 @@ from pathlib import Path
 
 import pytest
 
-from fl.policy.templates import _PRESETS, FIRST_POLICY
+from fl.policy.templates import FIRST_POLICY, PRESETS
 from tests.support.owner import Owner
 
 PAGE = Path(__file__).parents[2] / "docs" / "remaining-risks.md"
-POLICIES = {f"The {name} preset": text for name, text in _PRESETS.items()} | {
+POLICIES = {f"The {name} preset": text for name, text in PRESETS.items()} | {
     "No policy": FIRST_POLICY,
-    "A required privacy budget": _PRESETS["strict"].replace("[privacy]", "[privacy]\nrequired = true\nepsilon = 3"),
+    "A required privacy budget": PRESETS["strict"].replace("[privacy]", "[privacy]\nrequired = true\nepsilon = 3"),
 }
 
 

@@ -8,11 +8,11 @@ import pytest
 from edge._shell import owner_command
 from edge.home import Home
 from fl import cli
-from fl.policy.templates import _PRESETS
+from fl.policy.templates import PRESETS
 from tests.support.up import fl
 
 SETTINGS = b'id = "oslo"\ngateways = ["fl.example.org"]\n'
-POLICY = _PRESETS["strict"].encode()
+POLICY = PRESETS["strict"].encode()
 
 
 @pytest.fixture

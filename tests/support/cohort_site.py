@@ -12,7 +12,7 @@ from edge.approvals import store
 from fl import cli
 from fl.errors import NotNowError
 from fl.policy.loader import Policy, sign
-from fl.policy.templates import _PRESETS
+from fl.policy.templates import PRESETS
 from fl.protocol.approval import pending_study
 from fl.protocol.operations import CheckData
 from fl.secagg.identity import Identity
@@ -54,7 +54,7 @@ def write_cohort(directory, size=200):
 
 class CohortSite:
     def __init__(self, directory, capsys):
-        self.home = a_home(directory / "site", _PRESETS["strict"])
+        self.home = a_home(directory / "site", PRESETS["strict"])
         self.data = write_cohort(self.home.path / "data" / "cohort")
         self.capsys = capsys
         self.owner = None

@@ -17,7 +17,7 @@ from edge.home import Home, _ConsoleSettings
 from edge.spool import studies
 from fl.errors import NotNowError
 from fl.policy.loader import Policy
-from fl.policy.templates import _PRESETS
+from fl.policy.templates import PRESETS
 from fl.protocol.operations import Ping
 from fl.protocol.release import Release
 from fl.protocol.study import Study
@@ -34,7 +34,7 @@ RECORD = "Erika Mustermann"
 
 def hospital(folder: Path) -> Home:
     """A strict site with Berlin's patients of the study tutorial."""
-    home = make_home(folder / "site", _PRESETS["strict"])
+    home = make_home(folder / "site", PRESETS["strict"])
     header, *rows = (EXAMPLE / "patients.csv").read_text().splitlines()
     table = folder.resolve() / "patients.csv"
     table.write_text("\n".join([header, *(row for row in rows if row.startswith("berlin,"))]))

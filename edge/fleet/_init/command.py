@@ -26,7 +26,7 @@ from fl.commands._output import print_result
 from fl.config import located, unknown
 from fl.config.toml import read_text
 from fl.errors import ConfigError, InputError, ProcessError, UnreachableError
-from fl.policy.templates import _PRESETS
+from fl.policy.templates import PRESETS
 from fl.protocol.study import check_dataset_name
 from fl.system import installing, processes
 from fl.system._formatting import join_names
@@ -68,7 +68,7 @@ def write_fleet(directory: Path, options: Options, *, as_json: bool) -> None:
     settings = _settings(directory, options)
     sites = texts.by_site_id(_examine(entries, options, settings, public_key))
 
-    files["policy.toml"] = _PRESETS["strict"]
+    files["policy.toml"] = PRESETS["strict"]
     files["smoke.toml"] = _smoke_data.RUN_FILE
     files["known_hosts"] = survey.known_hosts(host.contact for host in sites.values())
     files["allowed_signers"] = f"fleet {public_key}\n"

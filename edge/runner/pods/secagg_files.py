@@ -21,7 +21,7 @@ from pathlib import Path
 
 from fl.errors import RefusedError, StorageError
 from fl.link import task_file
-from fl.policy import _history, loader
+from fl.policy import loader, loss
 from fl.privacy._excerpts import UNREADABLE, PodLedger, check_budget_stays_spent
 from fl.privacy.ledger import FILE, HEAD, LOCK, Ledger, is_ledger_file, ledger_paths
 from fl.system._file_errors import writing
@@ -56,9 +56,9 @@ def pack(directory: Path, path: Path) -> None:
         if is_set_aside or is_ledger_file(file.name):
             continue
         if file.is_file() and not file.name.startswith("."):
-            writer.add(file.name, loader._copy_for_pod(file) if file.name == loader.FILE else file.read_bytes())
-    if _history.is_required(directory / loader.FILE):  # the policy may have been lost since the task's admission
-        writer.add(_history.MARKERS[3], b"\n")
+            writer.add(file.name, loader.copy_for_pod(file) if file.name == loader.FILE else file.read_bytes())
+    if loss.is_required(directory / loader.FILE):  # the policy may have been lost since the task's admission
+        writer.add(loss.MARKER, b"\n")
     writer.finish()
 
 

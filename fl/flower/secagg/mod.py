@@ -64,7 +64,7 @@ def secagg_mod(message: Message, context: Context, call_next: ClientAppCallable)
 
     try:
         policy = OwnerPolicy.read(secure.directory)
-        if policy.is_strict and request.stage == "advertise":
+        if request.stage == "advertise":
             policy.check_non_private()
         reply = answer_securely(site.id, secure, request, payload, arrays, train, policy=policy.secagg)
         if request.stage == "forget":  # the one stage that every release answers outside a session

@@ -42,7 +42,7 @@ def owners(task: _Declaring, site: Site, part: Part, protects: str, num_examples
     Raises:
         TaskError: If the policy demands a declaration that the task lacks, or the declaration does not fit the dataset.
     """
-    if not site.access.is_strict:
+    if not site.access.owner_defines_people:
         return None
     hook = "patients" if protects == "patient" else "source_rows"
     _check_declared(type(task), hook)

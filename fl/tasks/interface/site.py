@@ -84,8 +84,8 @@ class Site:
         return group if self.split == "position" else self.id_column(group)
 
     def people_column(self, group: str | None) -> str | None:
-        """As ``id_column``, but under a version 2 policy the run file alone cannot define who is a person."""
-        return None if self.access.is_strict and self.access.id_column is None else self.id_column(group)
+        """As ``id_column``, but the policy may forbid that the run file alone defines who is a person."""
+        return None if self.access.owner_defines_people and self.access.id_column is None else self.id_column(group)
 
     def check_source(self) -> None:
         """Refuse to read ``task.path`` at a confined site.

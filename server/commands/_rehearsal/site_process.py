@@ -20,7 +20,7 @@ from fl.config._project.script import is_script
 from fl.data import data_warnings
 from fl.data.column_mapping import SiteTask
 from fl.errors import TaskError
-from fl.policy.owner_policy import SIMULATED
+from fl.policy.owner_policy import OPEN
 from fl.protocol.operations import Evaluate, Initialise, Operation, Train
 from fl.protocol.port import Reply, Request
 from fl.protocol.site_state import StateRef
@@ -136,7 +136,7 @@ class _Session:
             state = StateRef(run="rehearsal", round=aggregated, attempt=min(1, aggregated))
         kept = for_request("rehearsal", self._create_task)
         store = DirectoryStore(self._order.state, durable=False)
-        worker = _RaisingWorker(kept.task, training, self._site(), policy=SIMULATED, store=store)
+        worker = _RaisingWorker(kept.task, training, self._site(), policy=OPEN, store=store)
         request = operation.request(round=number, attempt=1, seed=seeding.derive(self._config.run.seed, seed))
         with _kept.using(kept):
             return worker.answer(request, arrays, state=state)

@@ -12,7 +12,7 @@ from edge.admission import admit
 from edge.approvals import decisions, store
 from fl.errors import NotNowError
 from fl.policy.loader import Policy
-from fl.policy.templates import _PRESETS
+from fl.policy.templates import PRESETS
 from fl.protocol.operations import CheckData
 from fl.runfile import RunConfig
 from fl.tasks.registry.comparison import with_overrides
@@ -77,7 +77,7 @@ class ReviewedSites(WorkingSites):
 @pytest.mark.parametrize("name", RUN_FILES)
 def test_a_run_file_needs_at_most_one_approval(name, tmp_path, capsys):
     owner, tables = Owner(tmp_path, capsys), RUN_FILES[name]
-    owner.home.policy.write_text(_PRESETS["strict"])
+    owner.home.policy.write_text(PRESETS["strict"])
     task, data, options = tables["task"], tmp_path / "data", []
     data.mkdir()
     source = ROOT / "examples/study" if name.startswith("multi-site") else (ROOT / name).parent

@@ -14,7 +14,7 @@ from edge.approvals._review import counts
 from fl import cli
 from fl.errors import ConfigError, NotNowError
 from fl.policy.loader import Policy
-from fl.policy.templates import _PRESETS
+from fl.policy.templates import PRESETS
 from fl.protocol.operations import CheckData
 from tests.support.approvals import a_home, a_request, task_bundle
 
@@ -30,7 +30,7 @@ MODEL = {"id": "model", "name": "glm", "family": "gaussian", "formula": "months 
 
 
 def a_site(path, rows):
-    home = a_home(path / "site", _PRESETS["strict"])
+    home = a_home(path / "site", PRESETS["strict"])
     with (path / "table.csv").open("w", newline="") as file:
         writer = csv.DictWriter(file, rows[0])
         writer.writeheader()

@@ -23,7 +23,7 @@ from fl import cli
 from fl.errors import ConfigError, FLError, NotNowError
 from fl.policy._selections import HOLDOUT, SELECTING
 from fl.policy.loader import Policy
-from fl.policy.templates import _PRESETS
+from fl.policy.templates import PRESETS
 from fl.runfile import RunConfig, options
 from fl.tasks import registry
 from tests.support.approvals import a_home, a_request
@@ -167,7 +167,7 @@ def plant(path, preset, patient, *, is_exchanged=False):
         table.loc[[0, TWIN], ["crp", "days"]] = table.loc[[TWIN, 0], ["crp", "days"]].to_numpy()
     (path / "data").mkdir()
     table.to_csv(path / "data" / "t.csv", index=False)
-    home = a_home(path / "home", _PRESETS[preset] + f"[analyses]\nallow = {list(ANALYSES)}\n")
+    home = a_home(path / "home", PRESETS[preset] + f"[analyses]\nallow = {list(ANALYSES)}\n")
     words = ["site", "dataset", "add", "default", str(path / "data"), "--id-column", "id", "--home", str(home.path)]
     assert cli.run([*words, "--columns", ",".join(COLUMNS[1:]), *["--accept"] * (preset == "strict")]) == 0
     if preset == "strict":
@@ -223,7 +223,7 @@ def sites(tmp_path_factory):
     variants = [(PATIENT, False), (PATIENT, True), (OTHER, False)]
     return {
         preset: [plant(tmp_path_factory.mktemp(preset), preset, who, is_exchanged=flag) for who, flag in variants]
-        for preset in _PRESETS
+        for preset in PRESETS
     }
 
 

@@ -12,7 +12,7 @@ from fastapi.testclient import TestClient
 from edge._console import egress, users, worker
 from edge.egress import acceptance
 from edge.reports._privacy_budget import budget_summary
-from fl.policy.templates import _PRESETS
+from fl.policy.templates import PRESETS
 from fl.privacy.ledger import ledger_path
 from fl.protocol.study import Study
 from tests.support import console_seeds as seeds
@@ -97,11 +97,11 @@ def test_the_datasets_page_does_not_depend_on_the_records(read, tmp_path):
 
 
 def test_the_policy_is_described_as_it_is_now(home, read):
-    every_study = _PRESETS["strict"].replace("every_study = false", "every_study = true")
+    every_study = PRESETS["strict"].replace("every_study = false", "every_study = true")
     for policy, sentences in {
-        _PRESETS["strict"]: ["approvals.every_study set", "fewer than 10 records", "can therefore forge approvals"],
+        PRESETS["strict"]: ["approvals.every_study set", "fewer than 10 records", "can therefore forge approvals"],
         every_study: ["Every study waits", "Custom code runs only if you approve it"],
-        _PRESETS["safe"]: ["You are never asked", "Custom code is refused", "can also read one patient's record"],
+        PRESETS["safe"]: ["You are never asked", "Custom code is refused", "can also read one patient's record"],
         PRIVATE + "[secagg]\nrequired = true\n": ["may spend ε = 4 ", "Secure aggregation is required"],
         "[data]\nmin_rows = 20\n": ["Any code that the centre sends", "Training has no minimum"],
     }.items():

@@ -11,7 +11,7 @@ from edge.home import Home
 from edge.runner import _data_versions
 from edge.spool import studies
 from fl.flower import records
-from fl.policy.templates import _PRESETS
+from fl.policy.templates import PRESETS
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import CheckData, Ping, RunQuery
 from fl.protocol.study import Study
@@ -21,7 +21,7 @@ from tests.support.approvals import BUILTIN_BUNDLE
 from tests.support.owner import Owner
 from tests.support.runner import on_both_routes
 
-STRICT = _PRESETS["strict"]
+STRICT = PRESETS["strict"]
 TASK = {"name": "tabular", "columns": ["age"], "target": "crp"}
 COUNTS = CheckData(with_counts=True)
 QUERY = RunQuery(query=RowCount().to_options())

@@ -12,7 +12,7 @@ from fl.data.access import DataAccess
 from fl.errors import ConfigError, NotNowError, RunError
 from fl.journal.event_log import load_state
 from fl.policy.loader import Policy
-from fl.policy.templates import _PRESETS
+from fl.policy.templates import PRESETS
 from fl.protocol.operations import CheckData, RunQuery
 from fl.runfile import RunConfig, options
 from fl.tasks import registry
@@ -157,7 +157,7 @@ def test_a_site_applies_its_policy_to_each_analysis(tmp_path, data, policy, refu
 
 
 def test_one_approval_covers_all_analyses_and_its_review_compares_them(tmp_path, data):
-    home = a_home(tmp_path / "home", _PRESETS["strict"])
+    home = a_home(tmp_path / "home", PRESETS["strict"])
     home.datasets.write_text(f'[datasets.default]\npath = "{data["site-0"]}"\n')
     oldest = float(r_references.cohort()["age"][:310].max())
     halves = COX | {"treatment": "treated", "subgroups": ["marker > 3"]}
@@ -172,7 +172,7 @@ def test_one_approval_covers_all_analyses_and_its_review_compares_them(tmp_path,
     assert any("analysis risk ->" in it and "than an earlier analysis: 1" in it for it in warnings)
     assert any("excluded for a missing value: 1," in it for it in warnings)
     decisions.approve(home, policy, entry, "2099-12-31", accept_risk=True)
-    (tmp_path / "policy.toml").write_text(_PRESETS["strict"])
+    (tmp_path / "policy.toml").write_text(PRESETS["strict"])
     reply = ask(task, tmp_path, CheckData(), access=admit(home, home.site(), policy, request).access)
     assert (reply.failure, reply.report["refused"]) == (None, [])
     with pytest.raises(NotNowError):

@@ -10,7 +10,7 @@ from torch.utils.data import DataLoader, Subset
 
 import fl
 from edge.egress.export import TABLE_COLUMNS, table_row
-from fl.policy.owner_policy import SIMULATED
+from fl.policy.owner_policy import OPEN
 from fl.protocol.operations import Evaluate, Train
 from fl.tasks import Site
 from fl.tasks.data._loading import class_names, uncounted
@@ -35,7 +35,7 @@ def warnings_of(task, rounds=3, **overrides):
 
 
 def answer(task, operation=Train):
-    worker = Worker(task, TrainingConfig(), Site("a", Path()), policy=SIMULATED)
+    worker = Worker(task, TrainingConfig(), Site("a", Path()), policy=OPEN)
     return worker.answer(operation().request(round=1, attempt=1, seed=1), initial_arrays(task, 0))
 
 

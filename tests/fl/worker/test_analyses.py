@@ -20,7 +20,7 @@ from fl.errors import ConfigError, TooFewSitesError
 from fl.policy import fits
 from fl.policy._request import GENERAL_QUERIES
 from fl.policy.analyses import DISCLOSES
-from fl.policy.owner_policy import SIMULATED, OwnerPolicy
+from fl.policy.owner_policy import OPEN, OwnerPolicy
 from fl.privacy.section import PrivacySection
 from fl.protocol.operations import CheckData, RunQuery
 from fl.queries import Evaluation, Statistics
@@ -164,7 +164,7 @@ def test_only_the_allowed_kinds_are_answered(tmp_path, policy, allowed, kind):
 
 
 def test_every_kind_is_described_and_every_general_query_exists():
-    assert set(DISCLOSES) == {*registry.ANALYSES, "custom"} - {"study"} == set(SIMULATED.analysis_limits.allowed)
+    assert set(DISCLOSES) == {*registry.ANALYSES, "custom"} - {"study"} == set(OPEN.analysis_limits.allowed)
     general = {kind for (kind, _), cls in QUERIES.items() if cls.__module__.startswith("fl.queries.")}
     assert general - {"noised"} == set(GENERAL_QUERIES)
 

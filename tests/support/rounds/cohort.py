@@ -8,7 +8,7 @@ import numpy as np
 import pandas as pd
 
 from fl.journal.checkpoint import model_path
-from fl.policy.owner_policy import SIMULATED
+from fl.policy.owner_policy import OPEN
 from fl.runfile import RunConfig
 from server.gates.queries import TrainedModel
 from simulations.engine.secure import secure_federation
@@ -60,7 +60,7 @@ def table(rows, seed):
 def sites_for(config, directories, secure=None):
     """Return sites whose owners allow every analysis."""
     sites = WorkingSites(config, directories, secure)
-    sites.workers = {name: dataclasses.replace(worker, policy=SIMULATED) for name, worker in sites.workers.items()}
+    sites.workers = {name: dataclasses.replace(worker, policy=OPEN) for name, worker in sites.workers.items()}
     return sites
 
 

@@ -14,7 +14,7 @@ import pytest
 from sklearn import metrics
 
 from fl import disclosure
-from fl.policy.owner_policy import SIMULATED
+from fl.policy.owner_policy import OPEN
 from fl.protocol.operations import Evaluate, Initialise, Train
 from fl.protocol.site_state import StateRef
 from fl.system._bundle_source import write_manifest
@@ -42,7 +42,7 @@ class ScriptSite:
         self.data = script_projects.write_sites(directory) / "north"
         task = create(table.pop("name"), table, search_path=directory)
         site = Site("north", self.data, num_rounds=3)
-        self.worker = Worker(task, training or TrainingConfig(), site, policy=SIMULATED, store=MemoryStore())
+        self.worker = Worker(task, training or TrainingConfig(), site, policy=OPEN, store=MemoryStore())
 
     def ask(self, operation, arrays=None, *, number=0, attempt=1):
         state = StateRef(run="run", round=number - 1, attempt=min(1, number - 1)) if number else None
@@ -148,7 +148,7 @@ def test_the_initial_model_is_a_plain_statistic_of_the_stated_examples(make_site
     site = make_site(script(before="model['slopes'] = train[:, :3].mean(0)"))
     release = site.succeed(Initialise()).release
     assert (release.protection, release.rows) == ("plain", 40)
-    policy = dataclasses.replace(SIMULATED, version=2, data=dataclasses.replace(SIMULATED.data, min_rows=41))
+    policy = dataclasses.replace(OPEN, version=2, data=dataclasses.replace(OPEN.data, min_rows=41))
     site.worker = dataclasses.replace(site.worker, policy=policy)
     reply = site.ask(Initialise())
     assert (reply.arrays, reply.failure.code) == (None, "refused")

@@ -1,0 +1,18 @@
+"""Policies for test sites. The product's defaults are closed, so a test that is about something else opens its site."""
+
+import tomllib
+
+import tomli_w
+
+from fl.policy.templates import PRESETS
+
+OPEN = PRESETS["open"]
+STRICT = PRESETS["strict"]
+
+
+def opened(text=""):
+    """Return the text of the open preset, with the keys of ``text`` in place of its own."""
+    tables = tomllib.loads(OPEN)
+    for name, table in tomllib.loads(text).items():
+        tables[name] = tables.get(name, {}) | table if isinstance(table, dict) else table
+    return tomli_w.dumps(tables)
