@@ -21,6 +21,7 @@ from fl.errors import ConfigError, FLError, RunError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal.event_log import Journal
 from fl.journal.state import RunState
+from fl.policy.owner_policy import OPEN
 from fl.runfile import RunConfig
 from fl.system import _nvml_check
 from fl.system.text import counted
@@ -149,7 +150,8 @@ def prove(
     task = create_task(config, search_path)
 
     def worker_of(site: Site) -> Worker:
-        return Worker(task, deployed.config.training, dataclasses.replace(site, num_rounds=deployed.config.run.rounds))
+        site = dataclasses.replace(site, num_rounds=deployed.config.run.rounds)
+        return Worker(task, deployed.config.training, site, policy=OPEN)
 
     def amend(agreed: Mapping[str, Any]) -> None:
         nonlocal task

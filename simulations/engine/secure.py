@@ -16,6 +16,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from fl.aggregation.secure import Credentials
 from fl.errors import ProcessError
+from fl.policy.loader import FILE
+from fl.policy.templates import PRESETS
 from fl.protocol.operations import asks_for_update
 from fl.protocol.port import Reply
 from fl.secagg.identity import Identity
@@ -36,7 +38,8 @@ MIN_SITES_TO_FORK = 64
 def secure_federation(directory: Path, names: list[str]) -> tuple[Credentials, dict[str, SecureSite]]:
     """Create the server's credentials and each site's secure aggregation state, with keys stored in ``directory``.
 
-    A resumed run gets new keys, so an attempt that was in progress is restarted.
+    A resumed run gets new keys, so an attempt that was in progress is restarted. Each site has the open policy, which
+    the mods of a Flower app read from its directory.
     """
     authority = Identity("authority", Ed25519PrivateKey.generate())
     sites, entries = {}, {}
@@ -46,6 +49,7 @@ def secure_federation(directory: Path, names: list[str]) -> tuple[Credentials, d
         key = Ed25519PrivateKey.generate()
         write_private_key(home / IDENTITY, key)
         (home / AUTHORITY).write_text(authority.public.hex())
+        (home / FILE).write_text(PRESETS["open"])
         entries[name] = Entry(key.public_key().public_bytes_raw(), 1)
         sites[name] = SecureSite(home, {})
     now_s = int(time.time())

@@ -14,6 +14,7 @@ from fl.protocol import operations
 from fl.protocol.site_state import StateRef
 from fl.system._task_process import TaskProcess, described_as
 from fl.tasks._keep_loaded import run
+from tests.support.policies import OPEN
 
 
 class KeptSite:
@@ -22,6 +23,8 @@ class KeptSite:
     def __init__(self, home, task, *, stays, data=None, modules=(), split="hash", **training):
         ensure_identity()
         home.mkdir(exist_ok=True)
+        if not (home / "policy.toml").exists():
+            (home / "policy.toml").write_text(OPEN)
         self.home, self.task, self.stays, self.modules, self.split = home, task, stays, modules, split
         self.training = {"batch_size": 8, "learning_rate": 0.01, **training}
         self.config = {"site": "site-2", "secagg-dir": str(home)} | ({"data-dir": str(data)} if data else {})

@@ -13,6 +13,7 @@ from torch import nn
 from torch.utils.data import TensorDataset
 
 from fl.arrays import F32, Layout, vector_of
+from fl.policy.owner_policy import OPEN
 from fl.protocol.port import Reply, Request
 from fl.tasks import Site, Task, TrainingConfig
 from fl.tasks.trainer.loop import initial_arrays
@@ -69,7 +70,7 @@ class OneIsHuge(MadeUp):
 
 
 def alone(task: Task, training: TrainingConfig) -> Sequential:
-    return Sequential(lambda site: Worker(task, training, site))
+    return Sequential(lambda site: Worker(task, training, site, policy=OPEN))
 
 
 def jobs_of(task: MadeUp, **options: float) -> list[Job]:

@@ -13,6 +13,7 @@ from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer.loop import initial_arrays
 from fl.worker.secagg import SecureSite
 from fl.worker.worker import Worker
+from tests.support.policies import OPEN
 
 V2 = "version = 2\n"
 TASK = {
@@ -48,14 +49,14 @@ def privacy(run="study", epsilon=1.0, **settings):
 
 
 class PolicySite:
-    """The site; ``state`` holds its policy and ledgers."""
+    """The site; ``state`` holds its ledgers and its policy, by default the open one."""
 
     def __init__(self, directory, policy="", rows=300, state=None, **table):
         self.state = state or directory / "secagg"
         self.state.mkdir(parents=True, exist_ok=True)
         self.data = write_table(directory / "data", rows, **table)
-        if policy:
-            (self.state / "policy.toml").write_text(policy)
+        if policy or not (self.state / "policy.toml").exists():
+            (self.state / "policy.toml").write_text(policy or OPEN)
 
     def ask(self, operation, *, private=None, task=None, access=None, split="hash", **training):
         table = TASK | (task or {})

@@ -14,6 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.errors import FLError
+from fl.policy.owner_policy import OPEN
 from fl.protocol.port import Reply
 from fl.worker.worker import Worker
 from simulations.engine import _isolation
@@ -147,7 +148,7 @@ class SiteActor(ActorBase):
             search_path = self.search_path or spec.search_path
             self._isolation.enter_context(_isolation.of_run(spec.config, search_path))  # for the actor's life
             task, training = dataclasses.replace(spec, search_path=search_path).create_task(), spec.config.training
-            sequential = Sequential(partial(Worker, task, training))
+            sequential = Sequential(partial(Worker, task, training, policy=OPEN))
             self._executors = _ActorExecutors(task, training, sequential, broadcast.model.layout)
         return self._executors
 

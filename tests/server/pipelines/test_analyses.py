@@ -16,7 +16,7 @@ from tests.support import pipelines
 from tests.support.rounds import cohort
 from tests.support.rounds.cohort import TASKS
 from tests.support.rounds.hospitals import answer
-from tests.support.rounds.working import serve
+from tests.support.rounds.working import WorkingSites, serve
 
 FIFTH = {"holdout": {"fraction": 0.2}}
 CURVE = {"name": "kaplan_meier", "time": "days", "event": "died", "step": 30, "until": 300}
@@ -30,7 +30,7 @@ class Centre(pipelines.Centre):
             cohort.table(400, seed)[:rows].to_csv(directory / "table.csv", index=False)
 
     def transport(self, config):
-        return cohort.sites_for(config, self.sites)
+        return WorkingSites(config, self.sites)
 
     def card(self, reference):
         with self.store.read() as session:

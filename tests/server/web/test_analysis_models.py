@@ -9,9 +9,9 @@ from server.client import Client
 from server.commands.model import model_client
 from server.scheduler import recover
 from tests.support import control_planes
-from tests.support.rounds.cohort import MARKED, TASKS, Cohort, sites_for
+from tests.support.rounds.cohort import MARKED, TASKS, Cohort
 from tests.support.rounds.hospitals import answer
-from tests.support.rounds.working import serve
+from tests.support.rounds.working import WorkingSites, serve
 
 
 def test_the_card_shows_the_fit_and_a_run_without_a_model_says_why(tmp_path):
@@ -24,7 +24,7 @@ def test_the_card_shows_the_fit_and_a_run_without_a_model_says_why(tmp_path):
     tasks = {"cox": TASKS["cox"] | {"time": "<b>days"}, "effects": TASKS["binomial"] | {"site_effects": True}}
     for name, task in tasks.items():
         config = RunConfig.from_dict({"task": task, **(MARKED if name == "cox" else {})})
-        serve(runs / name, config, sites_for(config, cohort.directories))
+        serve(runs / name, config, WorkingSites(config, cohort.directories))
     recover.adopt(control_plane.store, runs)
     http, found = control_plane.client(), answer(runs / "cox")
     card, listing = (http.get(path, headers={"accept": "text/html"}).text for path in ("/models/1", "/models"))

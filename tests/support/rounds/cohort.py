@@ -1,6 +1,5 @@
 """In-process sites with a generated cohort that has an outcome for every analysis that predicts."""
 
-import dataclasses
 import itertools
 from types import SimpleNamespace
 
@@ -8,7 +7,6 @@ import numpy as np
 import pandas as pd
 
 from fl.journal.checkpoint import model_path
-from fl.policy.owner_policy import OPEN
 from fl.runfile import RunConfig
 from server.gates.queries import TrainedModel
 from simulations.engine.secure import secure_federation
@@ -57,13 +55,6 @@ def table(rows, seed):
     )
 
 
-def sites_for(config, directories, secure=None):
-    """Return sites whose owners allow every analysis."""
-    sites = WorkingSites(config, directories, secure)
-    sites.workers = {name: dataclasses.replace(worker, policy=OPEN) for name, worker in sites.workers.items()}
-    return sites
-
-
 class Cohort:
     """Three sites; ``table`` has the rows of all of them."""
 
@@ -84,7 +75,7 @@ class Cohort:
             (self.root / "keys").mkdir()
             self._keys = secure_federation(self.root / "keys", list(self.directories))
         credentials, secure = self._keys if config.secagg else (None, None)
-        journal, sites = self.root / f"run-{next(self._numbers)}", sites_for(config, self.directories, secure)
+        journal, sites = self.root / f"run-{next(self._numbers)}", WorkingSites(config, self.directories, secure)
         prepare(sites)
         serve(journal, config, sites, credentials)
         return journal

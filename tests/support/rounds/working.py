@@ -5,6 +5,7 @@ from collections import deque
 
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal.event_log import Journal
+from fl.policy.owner_policy import OPEN
 from fl.runfile import RunConfig, options
 from fl.tasks import registry
 from fl.tasks.base import Site
@@ -15,7 +16,7 @@ from simulations.engine.secure import secure_federation
 
 
 class WorkingSites:
-    """A transport to those sites.
+    """A transport to those sites. A site with keys has the policy in their directory, and any other the open one.
 
     Attributes:
         seen: Every reply that reached the server.
@@ -23,16 +24,22 @@ class WorkingSites:
 
     def __init__(self, config, directories, secure=None):
         task = registry.create(config.task["name"], options(config.task))
-        self.workers = {
-            name: Worker(task, config.training, Site(name, path), (secure or {}).get(name))
-            for name, path in directories.items()
-        }
+        self.workers = {}
+        for name, path in directories.items():
+            keys = (secure or {}).get(name)
+            self.workers[name] = Worker(task, config.training, Site(name, path), keys, policy=None if keys else OPEN)
         self.seen, self._due = [], deque()
         self._table = config.task
 
     def amend(self, agreed):
         task = registry.create(self._table["name"], with_overrides(options(self._table), agreed))
         self.workers = {name: dataclasses.replace(worker, task=task) for name, worker in self.workers.items()}
+
+    def set_policy(self, name, home, text):
+        """Give a site a directory with this policy file."""
+        home.mkdir(parents=True, exist_ok=True)
+        (home / "policy.toml").write_text(text)
+        self.workers[name] = dataclasses.replace(self.workers[name], home=home, policy=None)
 
     def use_split(self, method):
         for name, worker in self.workers.items():
