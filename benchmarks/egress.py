@@ -31,7 +31,7 @@ from edge.reports import egress_report as report
 from edge.request import SiteRequest
 from fl.flower.records import Job
 from fl.policy import reloading
-from fl.policy.templates import SAFE_POLICY
+from fl.policy.templates import PRESETS
 from fl.privacy.ledger import Charge, Ledger, ledger_path
 from fl.protocol.port import Request
 from fl.protocol.release import Release
@@ -129,7 +129,7 @@ def _site(entries: int) -> Iterator[Home]:
             directory.mkdir(parents=True)
         (data / "heart.csv").write_text(",".join(COLUMNS) + "\n")
         home.site_file.write_text('id = "berlin"\ngateways = ["127.0.0.1:8443"]\n')
-        home.policy.write_text(SAFE_POLICY)
+        home.policy.write_text(PRESETS["strict"])
         home.datasets.write_text(
             f'[datasets.heart]\npath = "{data}"\ncolumns = {json.dumps(COLUMNS)}\nprojects = ["cardio"]\n'
         )

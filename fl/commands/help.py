@@ -78,7 +78,7 @@ _EXAMPLES = (
     "fl server init --address fl.example.org:8443 --roster-authority roster.pub",
     "fl server up --home /var/lib/fedfleet",
     "fl server site invite berlin --out berlin.token",
-    "fl site join @berlin.token --policy strict",
+    "fl site join @berlin.token",
     "fl site log --since 7d --refused",
     "fl fleet apply fleet.yaml --label region=north",
 )

@@ -131,6 +131,13 @@ def is_truncated(text: str) -> bool:
     return _FIRST_POLICY.startswith(text) and text != _FIRST_POLICY.strip()
 
 
+def is_placeholder(text: str) -> bool:
+    """Return whether a text is an unedited file that a site without a policy, or ``fl up``, wrote."""
+    lines = [line.strip() for line in text.splitlines()]
+    has_keys = any(line and not line.startswith(("#", "[")) for line in lines)
+    return text.startswith(("# What this site's owner allows.", "# This site's policy.")) and not has_keys
+
+
 def _former_defaults(tables: Tables) -> Iterator[_Key]:
     """Yield what each key meant in this file if it was missing, where that was more open than today's default."""
     version = format_of(tables)

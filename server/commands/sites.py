@@ -313,9 +313,7 @@ def show(site: Site, centre: Centre = Centre(), as_json: AsJson = False) -> None
 
 
 def _policy(row: SiteRow) -> str:
-    if row.policy_version == 1:
-        return {True: "unversioned", False: "missing", None: "missing or unversioned"}[row.has_policy_file]
-    return "unknown" if row.policy_version is None else f"version {row.policy_version}"
+    return {True: "any code", False: "allowed code", None: "unknown"}[row.runs_any_code]
 
 
 def _error_row(error: SiteError) -> tuple[str, ...]:
@@ -410,10 +408,10 @@ def _output_token(token: JoinToken, out: Path | None, as_json: bool) -> None:
     console.say(f"CA fingerprint {token.fingerprint}")
     console.say(f"roster signing key {fingerprint(token.roster_authority)}")
     if out is None:
-        console.say("send it as you would a password; at the site: fl site join - --policy strict")
+        console.say("send it as you would a password; at the site: fl site join -")
         console.out.print(line, markup=False, soft_wrap=True)
     else:
-        command = f"fl site join @{shlex.quote(out.name)} --policy strict"
+        command = f"fl site join @{shlex.quote(out.name)}"
         console.say(f"wrote {out}; send it as you would a password; at the site: {command}")
 
 
@@ -435,6 +433,6 @@ def _facts(record: SiteRecord, row: SiteRow) -> dict[str, object]:
     for key in ("created_s", "seen_s", "certificate_expires_s"):
         value = facts.pop(key)
         facts[key.removesuffix("_s")] = None if value is None else iso(value)
-    facts |= {"policy_version": row.policy_version, "has_policy_file": row.has_policy_file}
+    facts["runs_any_code"] = row.runs_any_code
     facts["needs_upgrade"] = row.needs_upgrade
     return facts | {key: getattr(row, key) for key in ("condition", "level", "label", "words", "notes", "advice")}

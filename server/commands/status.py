@@ -83,9 +83,9 @@ def _show(found: Status, *, as_json: bool, clears: bool) -> None:
         console.print_table(["place", "queued run", "project", "reason"], queued[:MAX_ROWS], prose=True)
         if (more := found.queued - MAX_ROWS) > 0:
             console.out.print(f"and {more} more: fl run list --state queued", markup=False)
-    if sites := found.without_policy:
+    if sites := found.with_any_code:
         rest = f" and {len(sites) - MAX_ROWS} more: fl server site list" if len(sites) > MAX_ROWS else ""
-        console.say(f"no versioned policy at {', '.join(sites[:MAX_ROWS])}{rest}")
+        console.say(f"any uploaded code runs at {', '.join(sites[:MAX_ROWS])}{rest}")
 
 
 def _reason(entry: Queued) -> str:

@@ -346,6 +346,7 @@ class LocalFederation:
         identity = ("keys", "secagg", "egress", "certificates", "joining")
         for earlier in (*identity, "studies", "outbox", "data", "serving", "models"):
             shutil.rmtree(home / earlier, ignore_errors=True)
+        opt_ins.open_site(home / "policy.toml")
         opt_ins.allow_serving(home / "policy.toml", self.config.serve_keys, self.config.serve_models)
         opt_ins.allow_analyses(home / "policy.toml", self.config.analyses)
         for secret in ("keys", "certificates", "joining", "secagg/identity.key", "join.token"):

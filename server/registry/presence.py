@@ -101,7 +101,7 @@ def _has_new_failure(before: SiteReport, report: SiteReport) -> bool:
 def _condition_fields(report: SiteReport) -> tuple[object, ...]:
     """Return the fields of a report that a site's condition depends on."""
     activity = report.waits_for, bool(report.run_id), report.transfer_ends_s, report.duplicate, report.revision
-    policy = report.policy_version, report.lost_policy_version, report.has_policy_file
+    policy = report.runs_any_code, report.has_lost_policy, report.has_closed_policy
     pods = report.lacks_task_isolation, report.has_refused_image
     skew = describe_clock_skew(report.clock_ahead_s)
     return activity, policy, pods, skew, report.refused, report.given_up, report.crashes, is_disk_low(report)

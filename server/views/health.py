@@ -135,8 +135,8 @@ class Status:
     """Number of queued runs."""
     queue: tuple[Queued, ...] = ()
     """The first queued runs in start order, each with its reason."""
-    without_policy: tuple[str, ...] = ()
-    """The active sites whose policy is missing or has no version. They do not affect the level; empty for ``fl up``."""
+    with_any_code: tuple[str, ...] = ()
+    """The active sites whose policy allows any code. They do not affect the level; empty for ``fl up``."""
     grouped: tuple[Problem, ...] = ()
     """All problems, worst first, with one row for the sites that share a cause."""
 
@@ -230,7 +230,7 @@ def status(
         runs=active,
         queued=queued,
         queue=queue(session, now_s, visible=visible, weights=weights, limit=most) if queued else (),
-        without_policy=fleet._without_policy(session, now_s) if is_deployed else (),
+        with_any_code=fleet.with_any_code(session, now_s) if is_deployed else (),
         grouped=tuple(grouped),
     )
 

@@ -370,8 +370,10 @@ def _notes(facts: Facts, now_s: float) -> dict[str, str]:
         return notes
     if upgrade := handshake.for_operator(report.revision, report.release):
         notes[upgrade] = handshake.SITE_STEP
-    if report.lost_policy_version:
-        notes[f"lost its version {report.lost_policy_version} policy"] = "at the site: fl site policy check"
+    if report.has_lost_policy:
+        notes["has lost its policy, and refuses all work"] = "at the site: fl site policy check"
+    if report.has_closed_policy:
+        notes["its policy allows less since its upgrade"] = "at the site: fl site policy check"
     if skew := describe_clock_skew(report.clock_ahead_s):
         notes[skew] = "at the site and at the centre: timedatectl"
     if report.has_refused_image:

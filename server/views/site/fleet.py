@@ -51,8 +51,8 @@ HISTORY = 50
 BATCH_SIZE = 500
 """Batch size for loading sites."""
 
-_NO_POLICY = "policy:none"
-"""The search text that finds the sites without a versioned policy."""
+_ANY_CODE = "code:any"
+"""The search text that finds the sites that run any code."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -92,10 +92,8 @@ class SiteRow:
     """Start and end of the training windows in the next days; ``None`` if unrestricted."""
     label: str = ""
     """Short text for a badge, such as ``offline`` or ``starting``."""
-    policy_version: int | None = None
-    """The version of the owner's policy: 1 if it is missing or has no version, ``None`` before the first contact."""
-    has_policy_file: bool | None = None
-    """Whether the site has a policy file; ``None`` until it has reported that."""
+    runs_any_code: bool | None = None
+    """Whether the site's policy runs uploaded code without asking its owner; ``None`` until it has reported that."""
     needs_upgrade: bool = False
     """Whether the site gets no requests, or is refused, until it has the centre's release."""
 
@@ -319,17 +317,17 @@ def status_key(row: SiteRow) -> str:
 def search_text(row: SiteRow) -> str:
     """Return the value of ``Site.said``: the text that searches match."""
     labels = (f"{key}={value}" for key, value in row.labels.items())
-    policy = [_NO_POLICY] if row.policy_version == 1 and row.state == "active" else []
+    policy = [_ANY_CODE] if row.runs_any_code and row.state == "active" else []
     return storable_text(" ".join((row.id, row.words, *row.notes, *labels, *policy))).casefold()
 
 
-def _without_policy(session: Session, now_s: float) -> tuple[str, ...]:
-    """Return the ids of the active sites whose policy is missing or has no version."""
+def with_any_code(session: Session, now_s: float) -> tuple[str, ...]:
+    """Return the ids of the active sites whose policy allows any code."""
     stale = rows_of(session, now_s, session.scalars(select(Site).where(Site.holds_until_s <= now_s)).all())
     # Nearly all sites match the first condition. The sum keeps SQLite from reading them one by one through its index.
-    query = select(Site.id).where(Site.holds_until_s + 0 > now_s, Site.said.endswith(f" {_NO_POLICY}"))
+    query = select(Site.id).where(Site.holds_until_s + 0 > now_s, Site.said.endswith(f" {_ANY_CODE}"))
     cached = session.connection().scalars(query).all()
-    return tuple(sorted([*cached, *(row.id for row in stale if search_text(row).endswith(f" {_NO_POLICY}"))]))
+    return tuple(sorted([*cached, *(row.id for row in stale if search_text(row).endswith(f" {_ANY_CODE}"))]))
 
 
 def _where(session: Session, text: str, labels: Mapping[str, str]) -> Iterator[ColumnElement[bool]]:
@@ -475,7 +473,6 @@ def row_of(facts: condition.Facts, now_s: float, sums: tuple[int, int] = (0, 0),
     """Convert a site's facts to a row."""
     site = facts.site
     found: Mapping[str, Any] = facts.report.facts if isinstance(facts.report.facts, Mapping) else {}
-    version = 1 if facts.report.lost_policy_version else facts.report.policy_version
     return from_row(
         SiteRow,
         condition.of(facts, now_s, visible=visible),
@@ -490,8 +487,7 @@ def row_of(facts: condition.Facts, now_s: float, sums: tuple[int, int] = (0, 0),
         up_bytes=sums[0],
         down_bytes=sums[1],
         hours=facts.report.hours,
-        policy_version=None if site.seen_s is None else version,
-        has_policy_file=facts.report.has_policy_file,
+        runs_any_code=facts.report.runs_any_code,
     )
 
 

@@ -56,10 +56,10 @@ def cases(now_s):
     recently = {"waiting_since_s": now_s}
     return {
         "ready": Case("ready", "good", "idle"),
-        "open": Case("ready", "good", "idle", "", {"has_policy_file": False}),
-        "early": Case("ready", "good", "idle", "", {"has_policy_file": True}),
-        "strict": Case("ready", "good", "idle", "", {"policy_version": 3}),
-        "lost": Case("ready", "warn", "lost its version 2 policy", "", {"policy_version": 2, "lost_policy_version": 2}),
+        "open": Case("ready", "good", "idle", "", {"runs_any_code": True}),
+        "strict": Case("ready", "good", "idle", "", {"runs_any_code": False}),
+        "lost": Case("ready", "warn", "has lost its policy", "", {"has_lost_policy": True}),
+        "upgraded": Case("ready", "warn", "its policy allows less", "", {"has_closed_policy": True}),
         "training": Case("training", "good", "training round 5 of digits"),
         "uploading": Case("training", "good", "uploading a reply", "", {"waits_for": UPLOAD}, recently),
         "overdue": Case("waiting", "warn", f"waiting for {UPLOAD}", "", {"waits_for": UPLOAD}),
@@ -175,16 +175,15 @@ def test_no_page_or_status_offers_the_fingerprint_that_the_owner_must_give(contr
         assert "site release" not in text
 
 
-def test_the_centre_shows_policy_versions_and_names_the_sites_without_one(control_plane):
-    client, expected = control_plane.client(), {"strict": 3, "ready": 1, "lost": 1, "approved": None}
-    assert {name: client.get(f"/api/v1/sites/{name}").json()["row"]["policy_version"] for name in expected} == expected
-    assert expected.keys() & client.get("/api/v1/status").json()["without_policy"] == {"ready", "lost"}
-    assert "No versioned policy at" in text_of(client, "/")
-    assert "version 3" in command(control_plane, "server", "site", "show", "strict")
-    for name, words in {"open": ["missing"], "early": ["unversioned"], "ready": ["missing", "unversioned"]}.items():
-        shown = command(control_plane, "server", "site", "show", name)
-        assert [word for word in ("missing", "unversioned") if word in shown] == words
-        assert ("no policy file" in text_of(client, f"/sites/{name}")) == (name == "open")
+def test_the_centre_names_the_sites_that_run_any_code(control_plane):
+    client, expected = control_plane.client(), {"strict": False, "open": True, "approved": None}
+    assert {name: client.get(f"/api/v1/sites/{name}").json()["row"]["runs_any_code"] for name in expected} == expected
+    assert client.get("/api/v1/status").json()["with_any_code"] == ["open"]
+    assert "Any uploaded code runs at" in text_of(client, "/")
+    assert "any uploaded code runs at open" in command(control_plane, "server", "status")
+    for name in ("strict", "open"):
+        assert ("any code" in command(control_plane, "server", "site", "show", name)) == (name == "open")
+        assert ("as its owner allows" in text_of(client, f"/sites/{name}")) == (name == "strict")
 
 
 def test_every_condition_has_a_case():

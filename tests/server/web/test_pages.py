@@ -185,13 +185,13 @@ def test_signing_out_ends_the_session(control_plane):
 
 
 def test_the_page_of_an_invited_site_shows_how_to_join_with_the_safe_policy(control_plane, tmp_path):
-    assert "--policy strict" not in control_plane.client().get("/sites/clinic-0001", headers=HTML).text
+    assert "fl site join" not in control_plane.client().get("/sites/clinic-0001", headers=HTML).text
     made = control_planes.create(tmp_path)
     web.install(made.app)
     made.actions.sites.invite(control_planes.OPERATOR, "berlin")
     page = made.client().get("/sites/berlin", headers=HTML).text
     made.store.close()
-    assert "<code>fl site join @TOKEN_FILE --policy strict</code>" in page
+    assert "<code>fl site join @TOKEN_FILE</code>" in page
 
 
 def test_text_from_a_site_is_escaped(control_plane):
