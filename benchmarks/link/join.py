@@ -12,6 +12,7 @@ from pathlib import Path
 from benchmarks.link.centre import running
 from benchmarks.support.report import Row
 from fl.journal.events import RoundCommitted
+from fl.policy.templates import PRESETS
 from fl.runfile import RunConfig
 from fl.system.files import write_atomic
 from fl.system.processes import Group, program
@@ -52,6 +53,8 @@ def _join() -> float:
             (folder / "runs").mkdir()
             journal = create_journal(folder / "runs", RunConfig.from_dict(CONFIG))
             submitted = direct.submit(centre.control, journal)
+            (folder / "site").mkdir(mode=0o700)
+            write_atomic(folder / "site" / "policy.toml", PRESETS["open"])
             started = time.monotonic()
             argv = [program("fl"), "site", "run", "--home", str(folder / "site"), "--token", f"@{folder / 'token'}"]
             centre.group.start("site", argv, env=os.environ, log=folder / "site.log")

@@ -22,6 +22,7 @@ from typing import TYPE_CHECKING
 from benchmarks.support.report import Row
 from edge.runner.config import command
 from fl.journal.event_log import EVENTS
+from fl.policy.templates import PRESETS
 from fl.system.ports import accepts_connections, free_port
 from fl.system.processes import Group, environment, program
 
@@ -162,6 +163,7 @@ def _tasks(start: Callable[[Node, Path], list[str]], times: int) -> list[float]:
 
 def _runner(node: Node, home: Path) -> list[str]:
     (home / "site.toml").write_text('id = "probe"\ngateways = ["gateway.invalid:443"]\n')
+    (home / "policy.toml").write_text(PRESETS["open"])
     return command(home, node.address, preload=())
 
 

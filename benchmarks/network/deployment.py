@@ -24,6 +24,7 @@ from fl.flower.wire.control import Control
 from fl.journal import events
 from fl.journal.event_log import EVENTS, read
 from fl.journal.state import Record
+from fl.policy.templates import PRESETS
 from fl.secagg.messages import STAGES
 from fl.system.ports import free_port
 from fl.system.processes import Group, python
@@ -100,6 +101,7 @@ class Deployment:
             settings |= {"partition_id": number, "num_partitions": sites}
             settings |= settings_of(home)
             (home / "site.toml").write_text(tomli_w.dumps(settings))
+            (home / "policy.toml").write_text(PRESETS["open"])
             # Joining replaces the file's addresses with the token's.
             token = dataclasses.replace(token, gateways=tuple(settings["gateways"]))
             (home / "join.token").touch(mode=0o600)

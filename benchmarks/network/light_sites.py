@@ -38,6 +38,7 @@ from fl.link import envelope, keepalive, link_pb2_grpc
 from fl.link import link_pb2 as link
 from fl.link.identity import GATEWAY_NAME
 from fl.link.report import SiteReport
+from fl.policy.templates import PRESETS
 from fl.protocol.handshake import REVISION
 from fl.protocol.port import EVALUATION, Reply, Request
 from fl.secagg.storage import AUTHORITY, IDENTITY, write_private_key
@@ -79,6 +80,7 @@ class LightSite:
         key = load_pem_private_key(node_key, None)
         assert isinstance(key, ec.EllipticCurvePrivateKey)
         self._site = site = Site(home.name, key, pems[0], pems[1], pems[2], pems[3])
+        (home / "policy.toml").write_text(PRESETS["open"])
         self._home, self._pool, self._secure = home, pool, SecureSite(home, {})
         credentials = grpc.ssl_channel_credentials(site.authorities, site.key, site.chain)
         options = [("grpc.ssl_target_name_override", GATEWAY_NAME), ("grpc.use_local_subchannel_pool", 1)]

@@ -20,6 +20,7 @@ import tomli_w
 
 from fl.journal import events
 from fl.journal.event_log import EVENTS, read
+from fl.policy.templates import PRESETS
 from fl.system.ports import free_port
 from fl.system.processes import Group, python
 from server.client import Client
@@ -72,6 +73,7 @@ def create(directory: Path) -> None:
             "longest_backoff_s": 0.5,  # so that the jitter of reconnecting does not hide a slow restart
         }
         (site / "site.toml").write_text(tomli_w.dumps(settings))
+        (site / "policy.toml").write_text(PRESETS["open"])
         (site / "join.token").touch(mode=0o600)
         (site / "join.token").write_text(token.encode())
 

@@ -14,6 +14,7 @@ import pytest
 from fl.journal.event_log import load_state
 from fl.runfile import RunConfig
 from simulations import simulate
+from tests.support.policies import opened
 from tests.support.up import Up, fl, processes_of
 from tests.support.waiting import wait_until
 
@@ -67,7 +68,9 @@ def test_each_process_is_killed_in_the_middle_of_a_file(tmp_path):
     federation = Up(home, "--num-sites", "1", "--task", "digits")
     try:
         rate = 8 * SIZE / 10**6 / 4  # four seconds for a file
-        (site / "policy.toml").write_text(f"[limits]\ndownload_mbit_per_s = {rate}\nupload_mbit_per_s = {rate / 2}\n")
+        (site / "policy.toml").write_text(
+            opened(f"[limits]\ndownload_mbit_per_s = {rate}\nupload_mbit_per_s = {rate / 2}\n")
+        )
         journal = Path(json.loads(fl("run", "start", file, "--detach", "--json", home=home).stdout)["journal"])
         for way in (down, up):
             kill("edge.link", way, 1)

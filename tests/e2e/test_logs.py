@@ -27,6 +27,7 @@ import logging
 from pathlib import Path
 
 from flwr.clientapp import ClientApp
+from tests.support.policies import OPEN
 
 app = ClientApp()
 
@@ -79,6 +80,7 @@ def centre(tmp_path_factory: pytest.TempPathFactory):
         (home / "site.toml").write_text(
             f'id = "lyon"\ngateways = {gateways}\nthreads = 1\ndata_dir = "{home}/data"\nlongest_backoff_s = 2.0\n'
         )
+        (home / "policy.toml").write_text(OPEN)
         with Registrar(centre.home) as registrar:
             (home / "token").touch(0o600)
             (home / "token").write_text(join_tokens.invite(registrar.enrolment, "lyon").encode())

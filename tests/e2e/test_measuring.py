@@ -10,6 +10,7 @@ from safetensors import safe_open
 from fl.journal.event_log import load_state
 from simulations.parity import prove
 from tests.support.pages import ROOT
+from tests.support.policies import opened
 from tests.support.up import Up, fl
 
 pytestmark = [pytest.mark.federation, pytest.mark.extended]
@@ -81,7 +82,7 @@ def test_a_checkpoint_is_evaluated_as_its_run_did(running, trained):
 
 def test_owners_vote_and_the_audit_has_the_receipt(running, trained, tmp_path):
     (policy,) = (running.home / "sites" / "site-2").glob("policy.toml")
-    policy.write_text("[vote]\nloss = { at_most = 0.0 }\n")
+    policy.write_text(opened("[vote]\nloss = { at_most = 0.0 }\n"))
     (tmp_path / "gate.toml").write_text("[votes]\nat_least = 1.0\n")
     done = fl(
         "model", "promote", trained["number"], "liked", "--gate", tmp_path / "gate.toml", "--secagg", home=running.home

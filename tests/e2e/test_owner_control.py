@@ -11,7 +11,6 @@ import pytest
 import tomli_w
 
 from fl import Client, cli
-from fl.policy.templates import SAFE_POLICY
 from tests.support.real_centre import RealCentre
 
 pytestmark = pytest.mark.federation
@@ -26,6 +25,8 @@ TASK = {
     "scale": {"age": [65, 10], "crp": [20, 5]},
     "hidden": [],
 }
+POLICY = 'version = 3\napprovals.enabled = false\ndata.selections = "any"\n'
+"""Refuses what it does not allow, and needs no declaration of the task's classes."""
 ROUND = {"min_online": 4, "quorum": 1.0, "attempts": 1}
 
 
@@ -96,7 +97,7 @@ def centre(tmp_path_factory):
 def federation(centre, capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "400")
     found = Federation(centre, capsys)
-    found.policy(SAFE_POLICY)
+    found.policy(POLICY)
     return found
 
 
@@ -143,7 +144,7 @@ def test_a_site_refuses_other_columns_other_files_and_too_few_rows(federation):
 
 
 def test_a_data_check_cannot_locate_a_patient_and_the_log_has_its_text(federation):
-    federation.policy("version = 2\n[secagg]\nrequired = true\n[data]\nsecagg_only = true\n")
+    federation.policy(POLICY + "secagg.required = true\ndata.secagg_only = true\n")
     federation.declare("icu", "--columns", "age,crp,ill", "--id-column", "pid")
     rows = table(400, 0)
     rows.loc[140, ["age", "crp"]] = 117, 187.3
@@ -160,7 +161,7 @@ def test_a_data_check_cannot_locate_a_patient_and_the_log_has_its_text(federatio
 
 
 def test_an_owners_reason_reaches_only_the_project_of_the_study(federation):
-    federation.policy("version = 2\n[approvals]\nenabled = true\nevery_study = true\n", SITES[:1])
+    federation.policy("version = 3\n[approvals]\nevery_study = true\n", SITES[:1])
     federation.declare("ward")
     config = {"task": TASK, "run": {"rounds": 1, "dataset": "ward"}, "round": ROUND}
     with federation.centre.client() as client:
@@ -183,7 +184,7 @@ def test_an_owners_reason_reaches_only_the_project_of_the_study(federation):
 
 
 def test_a_flower_app_cannot_bypass_required_protection(federation):
-    federation.policy("version = 2\n[privacy]\nrequired = true\n[secagg]\nrequired = true\n")
+    federation.policy(POLICY + "privacy.required = true\nsecagg.required = true\n")
     federation.declare("default")
     with federation.centre.client() as client:
         name = client.start_run(
@@ -193,12 +194,14 @@ def test_a_flower_app_cannot_bypass_required_protection(federation):
     entries = [entry for site in SITES for entry in federation.log(site, "--project", "bypass")]
     assert entries
     assert {entry["outcome"] for entry in entries} == {"refused"}
-    assert all("custom code could bypass" in entry["refusal"] for entry in entries)
-    federation.centre.wait(lambda: "could bypass" in federation.fl("site", "status", site="site-1"), "the status")
+    assert all("is not in apps.allow" in entry["refusal"] for entry in entries)
+    federation.centre.wait(
+        lambda: "is not in apps.allow" in federation.fl("site", "status", site="site-1"), "the status"
+    )
 
 
 def test_a_secure_run_waits_for_the_owners_and_uses_what_they_approved(federation):
-    federation.policy(SAFE_POLICY.replace("enabled = false", "enabled = true"), SITES[:2])
+    federation.policy(POLICY.replace("enabled = false", "enabled = true"), SITES[:2])
     federation.declare("guarded", "--columns", "age,ill", sites=SITES[:2])
     for site in SITES[2:]:
         folder = federation.centre.folder / "datasets" / site / "guarded"
@@ -224,7 +227,7 @@ def test_a_secure_run_waits_for_the_owners_and_uses_what_they_approved(federatio
 
 
 def test_a_restored_copy_of_the_ledger_stops_the_site_until_its_owner_decides(federation):
-    federation.policy("version = 2\n[privacy]\nrequired = true\nepsilon = 5.0\n")
+    federation.policy(POLICY + "[privacy]\nrequired = true\nepsilon = 5.0\n")
     federation.declare("cohort", "--population", "cohort")
     run = ("run", "start", federation.file(privacy={"epsilon": 4.0, "mode": "local", "spare_rounds": 0}))
     secagg, copy = federation.home("site-1") / "secagg", federation.centre.folder / "copy"

@@ -22,6 +22,7 @@ from server.notifications.conditions import current_conditions
 from server.views.site.condition import clock
 from tests.e2e.test_control_plane import model_of, undisturbed
 from tests.e2e.test_private_run import get
+from tests.support.policies import opened
 from tests.support.post import SECRET, Webhook, secret_file
 from tests.support.real_centre import RealCentre
 
@@ -67,7 +68,7 @@ def set_windows(centre: RealCentre, opens: dict[str, datetime.datetime]) -> None
     for site in SITES:
         start = opens.get(site)
         window = start and f'"daily {start:%H:%M}-{start + datetime.timedelta(hours=6):%H:%M} UTC"'
-        write_atomic(centre.folder / site / "policy.toml", f"[hours]\nwork = [{window}]\n" if window else "version = 1")
+        write_atomic(centre.folder / site / "policy.toml", opened(f"[hours]\nwork = [{window}]\n" if window else ""))
     gateway = GatewayClient(centre.home.socket)
     centre.wait(lambda: gateway.hours().keys() == opens.keys(), "the sites' reports")
 

@@ -22,12 +22,12 @@ from tests.support.wheels import build_wheel, install
 pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 SITES = ("host", "kube", "ranks")
-POLICY = "version = 2\n[apps]\nallow = []\n[approvals]\nenabled = true\n"
 TASK = b"""
 import dataclasses, pathlib
 import torch, tool
 from torch.utils.data import DataLoader, Dataset
 import fl
+from tests.support.policies import STRICT, opened
 
 WIDTH = int(open("width.txt").read())
 
@@ -92,7 +92,7 @@ def centre(tmp_path_factory, pods):
         for site, keys in settings.items():
             keys["wheelhouse"] = str(wheels)
             (centre.folder / site).mkdir()
-            write_atomic(centre.folder / site / "policy.toml", POLICY)
+            write_atomic(centre.folder / site / "policy.toml", STRICT)
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("KUBECONFIG", str(pods.kubeconfig))
             centre.start_sites(settings)
@@ -191,7 +191,7 @@ def test_a_private_run_continues_with_a_warning_if_a_version_differs(centre, sta
 def test_a_query_runs_the_project_at_every_site(centre, start, tmp_path, monkeypatch):
     build_wheel(centre.folder / "wheels", "tool")
     for site in SITES:
-        write_atomic(centre.folder / site / "policy.toml", "version = 1\n")
+        write_atomic(centre.folder / site / "policy.toml", opened())
     run_file = tmp_path / "project/run.toml"
     run_file.write_text(tomli_w.dumps(RUN | {"round": {}}))
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "site-packages"))

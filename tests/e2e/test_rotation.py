@@ -17,6 +17,7 @@ from server.registry.registrar import Registrar, init_home
 from server.settings.gateway import GatewayConfig
 from server.settings.server import EnrolmentConfig, ServerConfig
 from tests.support.link.sites import Echo, wait
+from tests.support.policies import opened
 
 pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
@@ -38,6 +39,8 @@ def test_no_message_is_dropped_while_certificates_are_renewed_and_the_ca_rotates
     init_home(home, config, roster_authority=None)
     registry, site = Registrar(home), tmp_path / "site"
     write_atomic(tmp_path / "token", join_tokens.invite(registry.enrolment, "berlin").encode(), mode=0o600)
+    site.mkdir(mode=0o700)
+    write_atomic(site / "policy.toml", opened())
     with Group() as group, supervisor.start(group, home, say=print) as control:
         argv = [program("fl"), "site", "run", "--home", str(site), "--token", f"@{tmp_path / 'token'}"]
         group.start("site", argv, env=os.environ, log=tmp_path / "site.log")
@@ -45,7 +48,7 @@ def test_no_message_is_dropped_while_certificates_are_renewed_and_the_ca_rotates
         run = Echo(centre, tmp_path, rounds=1_000_000, nodes=1, **{"size-mib": 0.5, "timeout-s": 60.0})
         run.until(2)
         # With these limits a transfer is almost always in progress, and the run needs little CPU time.
-        write_atomic(site / "policy.toml", "[limits]\ndownload_mbit_per_s = 8\nupload_mbit_per_s = 8\n")
+        write_atomic(site / "policy.toml", opened("[limits]\ndownload_mbit_per_s = 8\nupload_mbit_per_s = 8\n"))
 
         def renewed() -> int:
             return (site / "link.log").read_text().count("the certificate was renewed")

@@ -27,7 +27,7 @@ from tests.support.recovery import online_nodes
 pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 SITES = ("site-1", "site-2", "site-3")
-ACCEPTING = "version = 2\n[apps]\nsent_bases = true\n"
+ACCEPTING = 'version = 3\n[apps]\nallow = "any"\nsent_bases = true\n'
 TASK = """
 from dataclasses import dataclass
 from pathlib import Path
@@ -143,7 +143,7 @@ def final_model(journal):
 def test_a_chat_model_is_reviewed_then_downloaded_once_for_a_secure_run_and_its_evaluation(
     centre, bob, submit, request, tmp_path
 ):
-    set_policies(centre, "version = 2\n[approvals]\nenabled = true\n")
+    set_policies(centre, "version = 3\n")
     for site in SITES:
         rows = [[{"role": "user", "content": f"Bed {number}?"}, ROWS[0][2]] for number in range(100)]
         write(centre.folder / site / "data" / "chats.jsonl", rows)
@@ -168,7 +168,7 @@ def test_a_chat_model_is_reviewed_then_downloaded_once_for_a_secure_run_and_its_
 def test_a_custom_task_resumes_once_the_policies_accept_its_base_and_equals_its_simulation(
     centre, bob, submit, probe, tmp_path
 ):
-    set_policies(centre, "version = 2\n")
+    set_policies(centre, 'version = 3\n[apps]\nallow = "any"\n[approvals]\nenabled = false\n')
     name = submit(probe, training={"batch_size": 64}, evaluation={"centre_every": 2}, code={})
     finish(centre, name, "failed")
     journal = centre.home.runs / name

@@ -120,7 +120,7 @@ class Federation:
     def slow_downloads(self):
         policy = self.home / "sites/site-1/policy.toml"
         before = policy.read_text()
-        policy.write_text(before.replace("[serving]", "[limits]\ndownload_mbit_per_s = 0.5\n\n[serving]", 1))
+        policy.write_text(before.replace("[limits]", "[limits]\ndownload_mbit_per_s = 0.5", 1))
         yield
         policy.write_text(before)
 

@@ -23,7 +23,7 @@ pytestmark = pytest.mark.federation
 
 ROOT = Path(__file__).parents[2]
 SITES = ("site-1", "site-2", "site-3")
-POLICY = "version = 2\n[apps]\nallow = []\n{apps}\n[approvals]\nenabled = true\nevery_study = {every}\n"
+POLICY = "version = 3\n[apps]\nallow = []\n{apps}\n[approvals]\nenabled = true\nevery_study = {every}\n"
 RUN = """
 [run]
 name = "digits"

@@ -128,7 +128,7 @@ def test_a_centre_and_three_sites_are_upgraded_one_by_one_during_a_secure_run(tm
 
 
 def test_a_federation_is_upgraded_during_a_private_run_and_goes_back(tmp_path, monkeypatch):
-    """The owner of site-1 upgrades the policy, that of site-2 approves the study, and that of site-3 lists the app."""
+    """The owner of site-1 keeps the policy, that of site-2 approves the study, and that of site-3 lists the app."""
     old = old_release.install(tmp_path / "old", PREVIOUS)
     new = sys.executable
     monkeypatch.chdir(tmp_path)  # in the repository, the old interpreter would import the current source
@@ -202,7 +202,6 @@ def test_a_federation_is_upgraded_during_a_private_run_and_goes_back(tmp_path, m
         centre.pythons = (new, old)
         centre.start()
         replace_sites(new)
-        shell(new, f"fl site policy upgrade --policy-version 3 --home {state / 'site-1'}")
         continues()
         assert centre.store_revision() == REVISION
         before = assert_extended(before)

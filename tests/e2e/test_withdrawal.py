@@ -16,6 +16,7 @@ from tests.support import owner_console
 from tests.support.browser import launched
 from tests.support.egress import entries, findings
 from tests.support.permits import decide
+from tests.support.policies import STRICT, opened
 from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
 
@@ -24,7 +25,6 @@ from tests.support.recovery import online_nodes
 pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 SITES = DIRECT, ON_SUPERLINK, OTHER, IN_POD = ("site-1", "site-2", "site-3", "site-4")
-POLICY = "version = 2\napprovals.enabled = true\n"
 
 
 @pytest.fixture(scope="module")
@@ -50,7 +50,7 @@ def start_held(centre, folder, held, **tables):
 @pytest.mark.browser
 def test_an_owner_revokes_a_training_in_a_pod_and_the_others_complete_the_secure_round(centre, pods, tmp_path):
     home = Home(centre.folder / IN_POD)
-    home.policy.write_text(POLICY + "apps.allow = []\n")
+    home.policy.write_text(STRICT)
     rule = {"quorum": 3, "min_online": 4, "linger_s": 600}
     run = start_held(centre, tmp_path, [IN_POD], secagg={"clip": 1.0, "weight_cap": 600}, round=rule)
     (study,) = centre.wait(lambda: store.pending(home), "the study")
@@ -82,14 +82,14 @@ def test_a_pause_takes_replies_out_of_the_outbox_on_both_routes_and_the_run_wait
     another_day = datetime.date.today() + datetime.timedelta(days=3)
     for site, home in zip(sites, homes, strict=True):
         centre.wait((tmp_path / f"calls-{site}").exists, "the training")
-        home.policy.write_text(f'hours.transfer = ["{another_day:%a} 01:00-02:00"]\n')
+        home.policy.write_text(opened(f'hours.transfer = ["{another_day:%a} 01:00-02:00"]\n'))
         (tmp_path / f"hold-{site}-1").unlink()
     centre.wait(lambda: all(any(home.outbox.iterdir()) for home in homes), "the replies")
     for home in homes:
         _pause.pause(home)
     centre.wait(lambda: all(entries(home, "withheld") for home in homes), "the withdrawals")
     for home in homes:
-        home.policy.unlink()
+        home.policy.write_text(opened())
         _pause.resume(home)
     finish(centre, run)
     assert [entries(home, "withheld")[0]["outcome"] for home in homes] == ["unsent"] * 2

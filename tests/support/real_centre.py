@@ -25,6 +25,7 @@ from server.registry import join_tokens
 from server.registry.registrar import Registrar, init_home
 from server.settings.gateway import GatewayConfig
 from server.settings.server import ControlConfig, EnrolmentConfig, ServerConfig
+from tests.support.policies import OPEN
 
 READY_S = 400.0
 
@@ -40,6 +41,9 @@ class RealCentre:
         route: ``gateway.route``.
         longest_backoff_s: The sites' longest delay between attempts to reconnect.
     """
+
+    policy: str | None = OPEN
+    """The policy of a site for which the test has written none."""
 
     def __init__(
         self,
@@ -178,6 +182,8 @@ class RealCentre:
         }
         write_atomic(site / "site.toml", tomli_w.dumps(facts))
         write_atomic(site / "token", token, mode=0o600)
+        if self.policy and not (site / "policy.toml").exists():
+            write_atomic(site / "policy.toml", self.policy)
         argv = [python or self.pythons[1], "-P", "-m", "fl.cli", "site", "run", "--home", str(site)]
         argv += ["--token", f"@{site}/token"]
         self.sites.start(name, argv, env=os.environ, log=site / "site.log", restart=Restart())

@@ -20,6 +20,8 @@ def output_of(python, *arguments):
 class ReleasedCentre(RealCentre):
     """A centre that its own release sets up, because the current code would migrate its store."""
 
+    policy = None  # an earlier release cannot read the open preset
+
     def fl(self, *arguments):
         return output_of(self.pythons[0], "-m", "fl.cli", *arguments, "--home", self.home.path)
 

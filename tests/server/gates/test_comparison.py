@@ -28,6 +28,7 @@ from server.gates.queries import TrainedModel
 from server.settings.gate import Gate
 from simulations.engine.secure import secure_federation
 from tests.support.errors import raises_error
+from tests.support.policies import opened
 from tests.support.rounds.hospitals import answer, table, write_tables
 from tests.support.rounds.working import WorkingSites, serve
 
@@ -237,7 +238,7 @@ def test_outliers_that_inflate_the_unit_of_the_loss_pass_no_threshold_and_no_vot
     federation.write(lambda seed: stays(seed, in_hours=10))
     bad = federation.train(STAYS, **tables)
     for site in federation.secure.values():
-        (site.directory / "policy.toml").write_text("[vote]\nloss = { at_most = 0.5 }\n")
+        (site.directory / "policy.toml").write_text(opened("[vote]\nloss = { at_most = 0.5 }\n"))
     test = pd.concat(stays(seed + 10) for seed in range(3))
 
     def squared_error(model):

@@ -11,6 +11,7 @@ from fl.protocol.port import Failure, Reply
 from fl.runfile import RunConfig
 from server.pipelines import data_check
 from simulations.engine.secure import secure_federation
+from tests.support.policies import opened
 from tests.support.rounds.hospitals import TASK, answer, table, write_tables
 from tests.support.rounds.working import WorkingSites, serve
 
@@ -30,7 +31,7 @@ class Federation:
         table(rows, site).to_csv(self.directories[f"site-{site}"] / "patients.csv", index=False)
 
     def set_policy(self, site, text):
-        (self.secure[f"site-{site}"].directory / "policy.toml").write_text(text)
+        (self.secure[f"site-{site}"].directory / "policy.toml").write_text(opened(text))
 
     def check(self, min_new_data, previous=None, *, secure=False, at="1234"):
         config = RunConfig.from_dict(RUN | ({"secagg": {}} if secure else {}))
@@ -111,7 +112,7 @@ def test_the_owners_policy_applies_to_the_count(federation, policy, words):
 
 
 def test_the_check_and_its_count_are_one_query_of_the_daily_limit(federation):
-    federation.set_policy(4, "version = 2\n[data]\nquestions_per_day = 1")
+    federation.set_policy(4, "[data]\nquestions_per_day = 1")
     first = federation.check(10)
     assert first.counts["rows"] == 650
     federation.resize(4, 80)

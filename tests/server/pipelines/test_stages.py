@@ -22,6 +22,7 @@ from server.store.backends import VARIABLE
 from server.store.tables import Rollout, Site
 from tests.support import members
 from tests.support.pipelines import ADA, COMPARES, PASSES, PROJECT, ROOT, RUN, Centre
+from tests.support.policies import opened
 from tests.support.rounds.working import WorkingSites
 
 UNTRAINED = RUN | {"training": {"learning_rate": 1e-9}}
@@ -318,7 +319,9 @@ def test_an_exhausted_privacy_budget_suspends_the_pipeline_and_promotes_nothing(
         def ask(names, request, *arguments, ask=sites.ask):
             for home in homes.values():  # the owners lower their budgets
                 home.mkdir(exist_ok=True)
-                (home / "policy.toml").write_text(f"[privacy]\nepsilon = {0.1 if is_spent(config, request) else 9.0}\n")
+                (home / "policy.toml").write_text(
+                    opened(f"[privacy]\nepsilon = {0.1 if is_spent(config, request) else 9.0}\n")
+                )
             ask(names, request, *arguments)
 
         sites.ask = ask

@@ -9,6 +9,7 @@ import time
 from fl.errors import UnreachableError
 from fl.system.processes import Restart
 from tests.support.gateway.runs import submit
+from tests.support.policies import OPEN
 from tests.support.up import processes_of_site
 
 
@@ -25,6 +26,8 @@ class RunningSite:
     def __init__(self, group, home, gateways, prefix=(), **keys):
         lines = {"id": home.name, "gateways": gateways, "num_partitions": 1, "longest_backoff_s": 2.0, **keys}
         (home / "site.toml").write_text("".join(f"{key} = {json.dumps(value)}\n" for key, value in lines.items()))
+        if not (home / "policy.toml").exists():
+            (home / "policy.toml").write_text(OPEN)
         self.home = home
         argv = [*prefix, sys.executable, "-m", "fl.cli", "site", "run", "--home", str(home)]
         self.child = group.start(home.name, argv, env=os.environ, log=home / "site.log", restart=Restart())

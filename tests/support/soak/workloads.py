@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 
 from fl.errors import StorageError, UnreachableError
+from tests.support.policies import OPEN
 from tests.support.soak.schedule import BURST_SIZE, SITES
 
 APP = Path(__file__).parents[2] / "e2e" / "apps" / "retrying"
@@ -42,7 +43,7 @@ def prepare_site(home):
     (home / "data").mkdir()
     rows = np.column_stack([features, is_ill])
     np.savetxt(home / "data" / "table.csv", rows, ["%.5f", "%.5f", "%d"], ",", header="a,b,ill", comments="")
-    (home / "policy.toml").write_text('[analyses]\nallow = ["glm"]\n')
+    (home / "policy.toml").write_text(OPEN)
 
 
 def read_lines(path):

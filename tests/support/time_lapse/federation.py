@@ -85,7 +85,7 @@ class Federation:
         token = f"{site}-{self.steps}.token"
         self.fl(f"{invite_command} --out {token}")
         log = self.folder / f"{token}.log"
-        with log.open("w") as output, self._start(f"fl site join @{token}", site, output) as joining:
+        with log.open("w") as output, self._start(f"fl site join @{token} --policy open", site, output) as joining:
             try:
                 approval = self.wait(lambda: re.search("fl server site approve .*", log.read_text()), "the request")
                 self.fl(approval[0])
