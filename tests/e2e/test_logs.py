@@ -14,6 +14,7 @@ import pytest
 from server.registry import join_tokens
 from server.registry.registrar import Registrar
 from tests.support.marked_records import MARKER, OWN_TASK
+from tests.support.policies import OPEN
 from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
 from tests.support.up import fl
@@ -27,7 +28,6 @@ import logging
 from pathlib import Path
 
 from flwr.clientapp import ClientApp
-from tests.support.policies import OPEN
 
 app = ClientApp()
 

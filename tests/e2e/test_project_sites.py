@@ -14,6 +14,7 @@ from fl.flower.gateway_client import GatewayClient
 from fl.journal.event_log import load_state
 from fl.system.files import write_atomic
 from tests.support.local_pods import LocalPods
+from tests.support.policies import STRICT, opened
 from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
 from tests.support.up import fl
@@ -27,7 +28,6 @@ import dataclasses, pathlib
 import torch, tool
 from torch.utils.data import DataLoader, Dataset
 import fl
-from tests.support.policies import STRICT, opened
 
 WIDTH = int(open("width.txt").read())
 
