@@ -136,13 +136,12 @@ def _approved_access(access: DataAccess, approval: Approval, policy: Policy, req
     columns = access.columns
     if columns is not None and approval.columns:
         columns = (*columns, *approval.columns)
-    has_selections = policy.controls_selections or _gaps.has_expressions(request)
     return dataclasses.replace(
         access,
         columns=columns,
         approved_analysis=_gaps.analysis_kind(request),
         approved_intervals=bool(_gaps.of_intervals(policy, request)) or None,
-        approved_selections=has_selections or None,
+        approved_selections=True,
     )
 
 

@@ -52,7 +52,7 @@ def render(home: Home, digest: str) -> RenderedReview:
         summary=review.summary,
         removed_datasets=review.people.removed_datasets,
         reviewed=review.coverage.token,
-        risks=_risks(review, policy),
+        risks=_risks(review),
     )
 
 
@@ -78,7 +78,7 @@ def approve(home: Home, digest: str, approval: Approval) -> None:
         raise _binding.ChangedError(
             f"study {entry.id}, its gaps or its risks have changed since it was shown", hint="read the review again"
         )
-    risks = _risks(review, policy)
+    risks = _risks(review)
     if any(f"risk-{index}" not in approval.accepted_fields for index in range(len(risks))):
         raise ConfigError("a risk of this study was not accepted", hint="accept each risk, or reject the study")
     decisions.approve(
@@ -116,5 +116,5 @@ def _build(home: Home, policy: Policy, entry: store.Entry) -> Review:
     return _review.build(home, policy, entry, requirements=_requirements_review.review(home, entry), hides_values=True)
 
 
-def _risks(review: Review, policy: Policy) -> list[str]:
-    return [risk.sentence for risk in review.people.risks] if policy.controls_selections else []
+def _risks(review: Review) -> list[str]:
+    return [risk.sentence for risk in review.people.risks]

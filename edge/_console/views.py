@@ -97,10 +97,10 @@ def datasets(home: Home) -> dict[str, Any]:
         dataset["is_missing"] = not has_task_pods and not os.path.exists(dataset["path"])
     return {
         "datasets": offered,
-        "is_strict": rules.is_strict,
-        "allows_any_code": rules.allows_any_code,
+        "allows_any_path": rules.data.paths == "any",
+        "allows_any_code": rules.apps.allows_any_code,
         "has_approvals": rules.approvals.enabled,
-        "controls_selections": rules.controls_selections,
+        "needs_declared_selections": rules.data.selections == "declared",
     }
 
 

@@ -67,7 +67,7 @@ def code(home: Home, entry: Entry, policy: Policy) -> dict[str, Any]:
         ConfigError: If the stored bundle is missing or was changed.
     """
     contents = read_code(home, entry.scope.app)
-    files, baseline = _sources(contents), _last_approved(home, entry, policy.apps.allow or ())
+    files, baseline = _sources(contents), _last_approved(home, entry, policy.apps.digests)
     task = None if entry.scope.kind == "Flower app" else entry.name
     return {
         "files": [dataclasses.asdict(file) for file in files.values()],

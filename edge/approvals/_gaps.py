@@ -171,7 +171,7 @@ def _of_offer(policy: Policy, request: SiteRequest, dataset: Dataset) -> list[st
 def of_intervals(policy: Policy, request: SiteRequest) -> list[str]:
     """The centre announces these sums with the run, so that the owner decides once. Without that, the task refuses."""
     can_be_approved = policy.data.intervals is None and not policy.needs_noise
-    if not (request.study.intervals and request.job and can_be_approved) or policy._allows_intervals:
+    if not (request.study.intervals and request.job and can_be_approved):
         return []
     return [Gap.of("the run asks for confidence intervals, and data.intervals is not set", "intervals")]
 
@@ -179,7 +179,7 @@ def of_intervals(policy: Policy, request: SiteRequest) -> list[str]:
 def _of_analyses(policy: Policy, request: SiteRequest) -> list[str]:
     if not (request.job and analysis_kind(request)):
         return []
-    unlisted = [kind for kind in kinds_in(request.job.task) if kind not in policy.analysis_limits.allowed]
+    unlisted = [kind for kind in kinds_in(request.job.task) if kind not in policy.analyses.allow]
     gaps: list[str] = [
         Gap.of(f"{kind} is not in analyses.allow; the centre would receive {DISCLOSES[kind]}", f"analysis:{kind}")
         for kind in unlisted
@@ -190,15 +190,9 @@ def _of_analyses(policy: Policy, request: SiteRequest) -> list[str]:
     return gaps
 
 
-def has_expressions(request: SiteRequest) -> bool:
-    """Whether a request may have a filter or derived terms. A study's subgroups have both."""
-    task = request.job.task if request.job and isinstance(request.job.task, dict) else {}
-    return any(table.get(key) for table in tables_of(task) for key in ("filter", "formula", "subgroups"))
-
-
 def _undeclared(policy: Policy, request: SiteRequest, dataset: Dataset) -> tuple[_selections.Selection, ...]:
     """Return the selections that wait for the owner. The gate refuses a request without the declared protection."""
-    if not (request.job and (policy.controls_selections or (request.is_builtin and has_expressions(request)))):
+    if not request.job or _selections.allows_any(policy):
         return ()
     try:
         is_private = MinimumProtection.decode(request.study.protection).epsilon is not None

@@ -43,7 +43,7 @@ _INTERVALS = (
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Risk:
-    """A reason for a closer look, which the owner must accept under a version 3 policy."""
+    """A reason for a closer look, which the owner must accept."""
 
     kind: Literal["small_group", "custom_code", "not_counted", "small_change"]
     sentence: str
@@ -272,7 +272,7 @@ def _count_itself(people: People, source: _Source) -> list[Reading]:
         task = part.task
         suffix = ", if all incomplete rows are dropped" if rule == _row_rule.BY_COLUMN else ""
         what = _label(part.analysis, part.subgroup) + suffix
-        people.add(what, itself(task, rule), part, is_required=source.policy.controls_selections, is_total=True)
+        people.add(what, itself(task, rule), part, is_total=True)
         if people.counts[-1].not_counted:
             return []
         site = source.site(rule)

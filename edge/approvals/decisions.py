@@ -51,7 +51,7 @@ def approve(
         entry: The study.
         until: The last valid day, or a date and time, in ISO 8601; by default in the policy's time zone.
         key: The private key of the policy, if the site has pinned one.
-        accept_risk: Approve despite a warning of the review, which a version 3 policy otherwise refuses.
+        accept_risk: Approve despite a warning of the review.
         by: Who decides; by default the operating system's user.
         shown: The study's stamp when it was shown. The decision is refused if its state has changed since.
         people: The study's counts, if the caller has just made them.
@@ -74,7 +74,7 @@ def approve(
             hint="pass the private key that signs the policy: --key FILE",
         )
     coverage = _reviewed_coverage(home, policy, entry, reviewed)
-    if policy.controls_selections and not accept_risk:
+    if not accept_risk:
         from edge.approvals import _people  # imports the tasks
 
         people = people or _people.count(home, policy, entry)
@@ -164,7 +164,7 @@ def _check_enabled(policy: Policy, entry: Entry) -> None:
         allow = f", or add {entry.scope.app} to apps.allow" if entry.scope.app else ""
         raise ConfigError(
             "approvals are off in this site's policy, so the decision would have no effect",
-            hint=f"set approvals.enabled = true in a policy of version 2 or 3{allow}",
+            hint=f"set approvals.enabled = true in the policy{allow}",
         )
 
 

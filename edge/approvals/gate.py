@@ -82,7 +82,7 @@ def decide(
     """
     now_s = time.time() if now_s is None else now_s
     scope = scope_of(request, dataset.name)
-    if policy.controls_selections and request.job:
+    if request.job:
         scope = _bound(scope, request, dataset)
     gaps = [*gaps, *_gaps.of_selections(undeclared, dataset)]
     history = _identity.peek(home) if is_repeat else _identity.current(home)

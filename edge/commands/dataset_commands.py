@@ -68,8 +68,8 @@ def add(
     """Declare a dataset.
 
     Applies without a restart. Once a site declares a dataset, it no longer offers data_dir. The path is stored with its
-    symbolic links resolved, and is never sent to the centre. Under a version 3 policy, it also proposes the codes and
-    categories that runs may use without an approval.
+    symbolic links resolved, and is never sent to the centre. It also proposes the codes and categories
+    that runs may use without an approval.
     """
     from edge import owner_files
     from edge.approvals import _identity
@@ -96,7 +96,7 @@ def add(
     }
     state, signer, proposes = upgraded_home_of(home), owner_files.read_key(key, password_file), accept
     with contextlib.nullcontext() if accept else contextlib.suppress(FLError):  # only a proposal needs a valid policy
-        proposes |= reloading.current(state.policy).controls_selections
+        proposes |= reloading.current(state.policy).data.selections == "declared"
     _identity.notice(state)
     of_data_dir = [] if state.datasets.exists() else _approvals_on(state, "")
     dataset, notes = dataset_edits.add(
@@ -160,8 +160,8 @@ def _propose(
 
     policy = reloading.current(home.policy)
     found = _proposal.propose(dataset, policy)
-    if not policy.controls_selections:
-        console.warn("allow applies only under a version 3 policy: fl site policy upgrade --policy-version 3")
+    if policy.data.selections == "any":
+        console.warn('the policy has data.selections = "any", so runs are not limited to the allowed selections')
     if not as_json:
         console.say(f"proposed, with numbers of {found.unit}:" if found.proposed else "nothing new to propose")
         for line in [*(f"  {it}" for it in found.proposed), *(f"withheld {it}" for it in found.withheld)]:

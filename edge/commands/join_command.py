@@ -30,9 +30,8 @@ def join(
 
     Generates the site's keys and stores the certificates that the centre issues. The private keys never leave the site.
     Other users of this machine can see command-line arguments, so prefer @FILE or -. Without --policy, a new site
-    allows everything; on a terminal, the command first offers the strict policy.
+    gets the strict policy, which runs no custom code without your approval.
     """
-    from edge.enrolment import first_policy
     from edge.enrolment.identity import join as join_with
     from edge.reports import policy_report
     from fl.link.token import decode
@@ -47,7 +46,7 @@ def join(
         proxy_credentials_file=proxy_credentials_file,
         new_keys=new_keys,
         wait=wait,
-        policy=first_policy._offer(home_of(home), console.say) if policy is None else policy,
+        policy=policy,
     )
     if not is_approved:
         console.say("run the same command again after the operator has approved the site")

@@ -127,13 +127,13 @@ def show(
     for name in review.people.removed_datasets:
         console.say(f"to stop the warnings about the removed dataset: fl site dataset settle {name}")
     if facts.needs_decision:
-        option = " --accept-risk" if review.people.warning and policy.controls_selections else ""
+        option = " --accept-risk" if review.people.warning else ""
         if store.pinned_key(site):  # the record of what was shown is not signed
             option += f" --reviewed {review.coverage.token}"
         console.say(f"to approve: fl site study approve {entry.id} --until DATE{option}")
         for other in facts.held_by:
             console.say(f"to stop holding the studies that are related to {other}: fl site study lift {other}")
-    elif facts.state == "refused" and entry.scope.app not in ("", *(policy.apps.allow or ())):
+    elif facts.state == "refused" and entry.scope.app not in ("", *policy.apps.digests):
         console.say(f'to allow this code, add "{entry.scope.app}" to apps.allow in {site.policy}')
 
 

@@ -72,7 +72,7 @@ class Dataset:
     """The dataset's column mapping, with the keys of `[task]` in `site.toml`."""
 
     allow: Declarations = dataclasses.field(default_factory=Declarations)
-    """The codes and categories that runs may use without an approval under a version 3 policy."""
+    """The codes and categories that runs may use without an approval."""
 
     def __post_init__(self) -> None:
         if not self.name:
@@ -97,15 +97,23 @@ class Dataset:
         return self.projects is None or project in self.projects
 
     def access(self, policy: Policy | None = None) -> DataAccess:
-        """Return the restrictions for a task. With ``policy``, its ``[data]`` defaults and its version apply too."""
-        data = policy.data if policy is not None and policy.is_strict else None
-        return DataAccess(
+        """Return the restrictions for a task. With ``policy``, its ``[data]`` table applies too."""
+        own = DataAccess(
             dataset=self.name,
-            columns=data.columns if data and self.columns is None else self.columns,
-            id_column=self.id_column or (data.id_column if data else None),
+            columns=self.columns,
+            id_column=self.id_column,
             budget=self.population,
-            is_confined=bool(self.name) or data is not None,
-            declarations=self.allow if policy is not None and policy.controls_selections else None,
+            is_confined=bool(self.name),
+        )
+        if policy is None:
+            return own
+        data = policy.data
+        return dataclasses.replace(
+            own,
+            columns=data.columns if self.columns is None else self.columns,
+            id_column=self.id_column or data.id_column,
+            is_confined=own.is_confined or data.paths == "declared",
+            declarations=self.allow if "declared" in (data.selections, data.expressions) else None,
         )
 
 

@@ -16,7 +16,6 @@ from fl.errors import NotNowError, RefusedError
 from fl.flower.wire import fleet
 from fl.flower.wire.messages import type_of, with_retry_time
 from fl.link import link_pb2 as link
-from fl.policy import site_checks
 from fl.protocol.study import Study
 
 log = logging.getLogger(__name__)
@@ -42,15 +41,10 @@ class PolicyCheck:
 
         Raises:
             RefusedError: If the owner's policy or the free disk space does not allow it.
-            LostError: If the check needs the run, and the centre is unreachable.
         """
         _pause.check(self._status.home)
         limits = self._centre.limits
         limits.check_new_work()
-        policy = limits.policy.now()
-        # Under version 2 the runner decides, because it takes the app's files to recognise built-in or signed code.
-        if policy.apps.allow is not None and not policy.is_strict:
-            site_checks.check_app(policy, (await self._request_of(pending)).app_digest)
         object_file = object_file or link.FileRef()
         self._files.admit(pending.head, object_file.size_bytes, object_file.digest)
 

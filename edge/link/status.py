@@ -34,7 +34,7 @@ from fl.link.envelope import DIRECT_PROTOCOL
 from fl.link.identity import describe_clock_skew
 from fl.link.report import MAX_CRASHES, Crash, OfferedDataset, Refused, SiteReport, within_limit
 from fl.link.serving_report import ServedModel
-from fl.policy.reloading import _lost_version
+from fl.policy import loss
 from fl.policy.site_tables import MIB
 from fl.protocol._causes import Cause, has_cause, with_cause
 from fl.protocol._room import AWAITED
@@ -302,9 +302,8 @@ class Status:
             certificate_ends_s=certificate.ends_s(self.home),
             hours=self._hours(),
             facts=self.facts,
-            policy_version=policy.version,
-            has_policy_file=self.home.policy.exists(),
-            lost_policy_version=_lost_version(self.home.policy),
+            runs_any_code=policy.apps.allows_any_code and not self.centre.limits.policy.error,
+            has_lost_policy=not self.home.policy.exists() and loss.is_required(self.home.policy),
             datasets=self._datasets(),
             has_approvals=policy.approvals.enabled,
             pending=tuple(sorted({entry.study.run for entry in pending}))[:PENDING_REPORTED],

@@ -22,7 +22,7 @@ def _approvals(policy: Policy) -> list[str]:
         return ["Every study waits for your decision."]
     if policy.approvals.enabled:
         sentences = ["A study waits for you if it needs code, columns, a project or an analysis outside the policy."]
-        if policy.controls_selections:
+        if policy.data.selections == "declared":
             sentences.append("It also waits if it selects or recodes records in a way that the dataset does not list.")
         if policy.apps.builtin:
             sentences.append(
@@ -34,7 +34,7 @@ def _approvals(policy: Policy) -> list[str]:
             "You are never asked: the site runs what the policy allows, and refuses the rest. "
             "To be asked, have approvals.enabled set to true."
         ]
-    if allowed := policy.analysis_limits.allowed:
+    if allowed := policy.analyses.allow:
         names = ", ".join(analysis_spec(kind).title for kind in allowed)
         sentences.append(f"The policy allows these analyses: {names}.")
     else:
@@ -44,16 +44,16 @@ def _approvals(policy: Policy) -> list[str]:
 
 
 def _code(policy: Policy) -> list[str]:
-    if policy.allows_any_code:
+    if policy.apps.allows_any_code:
         return ["Any code that the centre sends may run. It can bypass every rule on this page, and copy every record."]
     conditions = []
-    if policy.apps.allow:
+    if policy.apps.digests:
         conditions.append("the policy lists it")
     if policy.apps.trusted_keys:
         conditions.append("a trusted developer has signed it")
     if policy.approvals.enabled:
         conditions.append("you approve it")
-    if policy.is_strict and policy.apps.builtin:
+    if policy.apps.builtin:
         sentences = ["The tasks that are built into fedfleet may run."]
     else:
         sentences = ["The tasks that are built into fedfleet have no general permission to run."]
@@ -75,11 +75,9 @@ def _small_groups(policy: Policy) -> list[str]:
         minimums.append(counted(data.min_people, "person", "people"))
     if not minimums:
         sentences = ["A result may come from a single record."]
-    elif policy.is_strict:
-        sentences = [f"The site refuses work on fewer than {' or '.join(minimums)}."]
     else:
-        sentences = [f"The site refuses queries on fewer than {' or '.join(minimums)}. Training has no minimum."]
-    if policy.is_strict and data.min_cell > 1:
+        sentences = [f"The site refuses work on fewer than {' or '.join(minimums)}."]
+    if data.min_cell > 1:
         sentences.append(f"Counts below {data.min_cell} are suppressed in statistics, data checks and evaluations.")
     else:
         sentences.append("Small counts are not suppressed.")

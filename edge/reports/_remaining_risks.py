@@ -28,11 +28,11 @@ _NOISED = "learns what the privacy budget allows, and what is outside its guaran
 
 def remaining_risks(policy: Policy) -> dict[str, str]:
     """Return what each party can still learn. Each can also do what those before it can."""
-    if policy.allows_any_code:
+    if policy.apps.allows_any_code:
         return {MEMBER: _RESULTS, OPERATOR: _ANY_CODE, CENTRE: _ANY_CODE}
-    if policy.is_strict and policy.privacy.required and policy.privacy.epsilon is not None:
+    if policy.privacy.required and policy.privacy.epsilon is not None:
         return dict.fromkeys((MEMBER, OPERATOR, CENTRE), _NOISED)
-    is_controlled = policy.controls_selections and policy.data.holdouts != "any"
+    is_controlled = "any" not in (policy.data.selections, policy.data.expressions, policy.data.holdouts)
     operator = _ALLOWED_SELECTIONS if is_controlled else _ANY_SELECTION
     member = _HELD_RESULTS if policy.holds_small_changes else _RESULTS
     return {MEMBER: member, OPERATOR: operator, CENTRE: _CRAFTED, BOUND: _UNBOUNDED}

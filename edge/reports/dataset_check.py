@@ -109,7 +109,7 @@ def _check_one(
         yield "path", "failed", f"no such file or directory: {path}"
         return
     yield "path", "ok", str(path)
-    if policy.controls_selections and dataset.name:
+    if policy.data.selections == "declared":
         listed = "; ".join(f"{key}: {', '.join(value)}" for key, value in _allowed(dataset).items())
         advice = f"every selection needs an approval; see fl site dataset propose {name}"
         yield "allow", "ok" if listed else "warning", listed or advice
@@ -128,7 +128,7 @@ def _check_content(
     from fl.data.images import label_table
 
     access = dataset.access(policy)
-    id_column = access.id_column or (policy.privacy.group if policy.is_strict else None)
+    id_column = access.id_column or policy.privacy.group
     declared = list(dict.fromkeys([*(access.columns or ()), *([id_column] if id_column else []), *dataset.task.rename]))
     try:
         file = tables.find(path, "the dataset")
@@ -158,7 +158,7 @@ def _check_content(
         ids = _ids(table, id_column)
         people[name] = frozenset(identities.of_keys(ids).hashes_N.tolist())
         yield _minimum("people", len(ids), policy.data.min_people, "data.min_people")
-    elif policy.data.min_people and policy.is_strict:
+    elif policy.data.min_people and policy.data.groups == "declared":
         yield "people", "failed", f"data.min_people = {policy.data.min_people} needs the dataset's id_column"
 
 

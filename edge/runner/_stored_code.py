@@ -29,7 +29,7 @@ def unpacked(home: Home, study: str, task: str) -> Iterator[Path]:
     hint = "fl site study list shows each study's code and state"
     if entry.scope.kind != "custom task" or entry.name != task:
         raise RefusedError(f"study {entry.id} does not have the code of the model's task", hint=hint)
-    is_listed = entry.scope.app in (reloading.current(home.policy).apps.allow or ())
+    is_listed = entry.scope.app in reloading.current(home.policy).apps.digests
     is_admitted = entry.decision.verdict == "approved" if entry.decision else entry.standing == "allowed" or is_listed
     if not is_admitted:
         raise RefusedError(f"study {entry.id} is not approved, so its code may not run", hint=hint)

@@ -151,8 +151,6 @@ class Oversight:
             InputError: If the task is refused, or the policy is invalid.
         """
         policy = reloading.current(self._home.policy)
-        if not policy.is_strict:
-            site_checks.check_app(policy, self._task.digest)
         site_checks.check_work_hours(policy, datetime.datetime.now(datetime.UTC))
         usage = Usage(self._home.usage, policy)
         usage.check()
@@ -201,7 +199,7 @@ class Oversight:
             last_pause_ns=last_pause_ns,
         )
         self.reuse = _reuse.decide(self._site, policy, self._request, self._task.message_id, configs or {})
-        self._hides_rows = policy.is_strict
+        self._hides_rows = not policy.shows_row_numbers
         node_config = self._admission.node_config(current)
         if self._request.study.run:
             node_config["run-name"] = self._request.study.run
@@ -317,7 +315,7 @@ class Oversight:
         return messages.with_retry_time(self._refusal, until_s)
 
     def check_reply(self, answered: Path) -> None:
-        """Check the reply in the app's output file, and remove its row numbers under a version 2 policy.
+        """Check the reply in the app's output file, and remove its row numbers unless the policy shows them.
 
         Raises:
             ValueError: If the file does not hold a reply to the task's message. The text may leave the site.

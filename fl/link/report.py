@@ -126,8 +126,6 @@ class SiteReport:
     always allowed."""
     facts: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     """The machine's properties, from ``edge.status.probe``."""
-    policy_version: int = 1
-    """The version of the owner's policy."""
     datasets: tuple[OfferedDataset, ...] | None = None
     """The site's named datasets; ``None`` until it has reported them."""
     has_approvals: bool = False
@@ -146,10 +144,12 @@ class SiteReport:
     """The latest crash of each process since ``fl site run`` started."""
     disk_bytes: tuple[int, int] | None = None
     """Free and total space of the state directory's file system; ``None`` if unknown."""
-    lost_policy_version: int = dataclasses.field(default=0, kw_only=True)
-    """The version that the policy has had, if the file is now missing or has no version; otherwise 0."""
-    has_policy_file: bool | None = dataclasses.field(default=None, kw_only=True)
-    """Whether ``policy.toml`` exists; ``None`` if unknown."""
+    runs_any_code: bool | None = dataclasses.field(default=None, kw_only=True)
+    """Whether the owner's policy allows any custom code; ``None`` if unknown."""
+    has_lost_policy: bool = dataclasses.field(default=False, kw_only=True)
+    """Whether the site refuses all work because its policy file is missing."""
+    has_closed_policy: bool = dataclasses.field(default=False, kw_only=True)
+    """Whether the policy allows less since an upgrade, and the owner has not edited it since."""
     lacks_task_isolation: bool = dataclasses.field(default=False, kw_only=True)
     """Whether the site's latest task pod found that the cluster does not enforce its NetworkPolicy."""
     has_refused_image: bool = dataclasses.field(default=False, kw_only=True)
@@ -227,10 +227,10 @@ def from_json(text: str) -> SiteReport:
         if abs(values["clock_ahead_s"]) >= MAX_UNIX_TIME_S:
             raise ValueError("clock_ahead_s is out of range")
         values["lacks_room"] = bool(values.get("lacks_room"))
-        if values.get("has_policy_file") is not None:
-            values["has_policy_file"] = bool(values["has_policy_file"])
-        values["lost_policy_version"] = int(values.get("lost_policy_version", 0))
-        values["policy_version"] = int(values.get("policy_version", 1))
+        if values.get("runs_any_code") is not None:
+            values["runs_any_code"] = bool(values["runs_any_code"])
+        values["has_lost_policy"] = bool(values.get("has_lost_policy"))
+        values["has_closed_policy"] = bool(values.get("has_closed_policy"))
         if values.get("transfer_ends_s") is not None:
             values["transfer_ends_s"] = float(values["transfer_ends_s"])
             if not 0 <= values["transfer_ends_s"] < MAX_UNIX_TIME_S:

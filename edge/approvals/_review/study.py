@@ -163,7 +163,7 @@ def _protections(summary: StudySummary, declared: MinimumProtection) -> Iterator
         )
     yield Statement(noise, "Differential privacy")
     if summary.discloses and declared.epsilon is None:
-        control = "The centre chooses which to hide in its report; only a version 3 policy binds analysis.min_cell."
+        control = "The centre chooses which to hide in its report."
         if summary.min_cell == 1:
             control = "The request does not promise to hide any in the report (analysis.min_cell)."
         elif summary.min_cell:
