@@ -19,9 +19,9 @@ HomeOption = Annotated[
 PolicyOption = Annotated[
     str | None,
     typer.Option(
-        metavar="strict|safe|FILE",
-        help="Policy for a new site. Both presets allow only built-in tasks on declared datasets; with strict, the "
-        "owner also decides how rows are selected. Never replaces a policy.",
+        metavar="strict|open|FILE",
+        help="Policy for a new site. The default, strict, allows only built-in tasks on declared datasets and asks you "
+        "about the rest; open protects nothing. Never replaces a policy.",
     ),
 ]
 KeyOption = Annotated[Path | None, typer.Option(help="The owner's private key, if the site requires signatures.")]

@@ -9,11 +9,12 @@ from edge.request import SiteRequest
 from fl.privacy.ledger import Charge, Ledger, ledger_path
 from fl.protocol.release import Release
 from fl.protocol.study import Study
+from tests.support.policies import OPEN
 
 APP = "ab" * 32
 
 
-def make_home(path, policy="version = 2\n"):
+def make_home(path, policy=OPEN):
     home = Home(path)
     home.secagg.mkdir(parents=True)
     home.site_file.write_text('id = "berlin"\ngateways = ["127.0.0.1:8443"]\n')

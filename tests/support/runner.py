@@ -15,6 +15,7 @@ from edge.runner.warm.threads import SINGLE_THREAD_ENV
 from edge.spool.datagrams import send
 from fl.system import processes
 from tests.support.inbox import DirectNode
+from tests.support.policies import OPEN
 from tests.support.supernode import Node
 from tests.support.waiting import wait_until
 
@@ -33,6 +34,8 @@ class Site:
         self.preload = preload
         known = {"id": "probe", "gateways": ["gateway.invalid:443"]}
         (home / "site.toml").write_text(tomli_w.dumps(known | options))
+        if not self.policy.exists():
+            self.policy.write_text(OPEN)
         self.process = None
         if start:
             self.start()

@@ -24,6 +24,7 @@ from fl.system import ports
 from tests.support import centre as real
 from tests.support.link.fleet_centre import NODE_ID, FleetCentre, object_id
 from tests.support.permits import permit_reply
+from tests.support.policies import OPEN
 
 NODE = node_pb2.Node(node_id=NODE_ID)
 SOON_S = 30
@@ -101,6 +102,8 @@ def make_home(path, gateways, **keys):
     site = real.make_site(path, "site-1", authority, real.Registry())
     lines = [f"{key} = {json.dumps(value)}" for key, value in {"id": "site-1", "gateways": gateways, **keys}.items()]
     (path / "site.toml").write_text("\n".join(lines) + "\n")
+    if not (path / "policy.toml").exists():
+        (path / "policy.toml").write_text(OPEN)
     return Home(path), authority, site
 
 
