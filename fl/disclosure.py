@@ -13,7 +13,7 @@ library or a custom task, the centre receives the class name and an error code t
 Unless differential privacy applies, callers add the file and line in the researcher's own code (``_with_location``).
 The names of classes, files and modules are checked against source code; see ``fl.system._bundle_source``.
 
-Under a version 2 policy, ``_without_row_numbers`` is applied to every error and warning in a reply.
+Unless the policy sets ``data.row_numbers``, ``_without_row_numbers`` is applied to every error and warning in a reply.
 """
 
 from __future__ import annotations

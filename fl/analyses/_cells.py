@@ -38,7 +38,7 @@ class Cell:
     fix: str
     select: Callable[[Rows], npt.NDArray[np.bool_]]
     is_recoded: bool = False
-    """Whether it is a value of a recoded column, which only a version 3 policy protects."""
+    """Whether it is a value of a recoded column, which only a site's ``data.min_cell`` protects."""
     is_derived: bool = False
     """Whether a formula forms it, so that the table's columns do not show it."""
 

@@ -451,7 +451,7 @@ class NoisedSurvival(Noised):
 
 
 def _as_lenient(site: Site, group: str | None) -> Site:
-    """Return a site that reads invalid values as missing ones, as it already does under a version 2 policy."""
+    """Return a site that reads invalid values as missing ones, as it does by default in a private run."""
     if site.access.is_lenient:
         return site
     access = dataclasses.replace(site.access, invalid_rows="blank", id_column=site.access.id_column or group)

@@ -110,6 +110,11 @@ def _server() -> Schema:
     return _table("server.settings.server:ServerConfig", tables)
 
 
+def _policy() -> Schema:
+    version = {"type": "integer", "minimum": 1, "maximum": resolve_name("fl.policy.upgrade:FORMAT")}
+    return _table("fl.policy.loader:Policy", {"version": version, "vote": mapping_schema(_table(_BOUND))})
+
+
 def _datasets() -> Schema:
     dataset = _table("edge.datasets:Dataset", {"name": None}) | {"required": ["path"]}
     return object_schema({"datasets": mapping_schema(dataset)})
@@ -134,7 +139,7 @@ KINDS: Mapping[str, tuple[str, Callable[[], Schema]]] = {
         "site.toml",
         lambda: _table("edge.home:SiteFile", {"notify": _table("fl._notify.site_settings:NotifySettings")}),
     ),
-    "policy": ("policy.toml", lambda: _table("fl.policy.loader:Policy", {"vote": mapping_schema(_table(_BOUND))})),
+    "policy": ("policy.toml", _policy),
     "datasets": ("datasets.toml", _datasets),
     "pods": ("pods.toml", lambda: _table("edge.runner.pods.config:PodConfig")),
     "fleet": ("fleet file", lambda: resolve_name("edge.fleet.schema:schema")()),

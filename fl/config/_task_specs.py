@@ -69,7 +69,7 @@ class AnalysisSpec(TaskSpec):
         discloses: What the centre receives; see ``docs/analyses-disclosure.md``.
         sends: ``discloses`` in sentences, for a reader who is no statistician.
         title: Its name for that reader.
-        needs_opt_in: No policy allows it by default, and ``fl site policy check`` reports one that lists it.
+        needs_opt_in: It discloses so much that ``fl site policy check`` reports a policy that lists it.
         max_sums: The default of ``analyses.max_sums``.
         why_not_private: Why it refuses ``[privacy]``; empty if it implements ``Analysis.private_query``.
         private_hint: The hint of that error.

@@ -157,9 +157,12 @@ class DataAccess:
         return base64.urlsafe_b64encode(json.dumps(to_dict(self)).encode()).decode()
 
     @classmethod
-    def decode(cls, text: str) -> DataAccess:
-        """Decode the result of ``encode``."""
-        return load(cls, json.loads(base64.urlsafe_b64decode(text)))
+    def decode(cls, text: str, *, ignores_unknown: bool = False) -> DataAccess:
+        """Decode the result of ``encode``. A reader that enforces the restrictions must not ignore an unknown one."""
+        values = dict(json.loads(base64.urlsafe_b64decode(text)))
+        if ignores_unknown:
+            values = {field.name: values[field.name] for field in dataclasses.fields(cls) if field.name in values}
+        return load(cls, values)
 
 
 def is_inside(root: Path, path: Path) -> bool:

@@ -9,7 +9,6 @@ from typing import Protocol
 
 from fl.analyses import Analysis
 from fl.arrays import Arrays
-from fl.policy.loader import FILE
 from fl.policy.owner_policy import OwnerPolicy
 from fl.privacy.ledger import Charge, Ledger
 from fl.privacy.terms import Terms
@@ -90,10 +89,10 @@ class DecodedRequest:
         assert isinstance(self.operation, RunQuery)
         if self.private:
             return self.private.query(self.operation)
-        query, path = query_of(self.operation.query), self.directory / FILE if self.directory else None
+        query = query_of(self.operation.query)
         if type(query) is Vote:
             return Vote(model=query.model, bounds=self.policy.vote)  # never the thresholds that the server sent
-        return query.with_policy(path)
+        return query
 
     @functools.cached_property
     def privacy_charge(self) -> Charge:

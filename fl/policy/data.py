@@ -123,13 +123,15 @@ class DataPolicy:
             )
 
     def check_people(self, people: int | None) -> None:
-        """Refuse to answer about too few people; ``people`` is ``None`` if the run file does not identify them.
+        """Refuse to answer about too few people; ``people`` is ``None`` if nothing identifies them.
 
         Raises:
             PolicyError: With the policy key, but not the actual number.
         """
         if self.min_people and (people is None or people < self.min_people):
             unknown = "the dataset has no id_column"
+            if self.groups == "any":
+                unknown += ", and the run file sets no task.group"
             cause = unknown if people is None else "the site has fewer people"
             raise PolicyError(
                 f"data.min_people = {self.min_people} in the site's policy, but {cause}", key="data.min_people"

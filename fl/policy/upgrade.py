@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from fl.config._spelling import british
 from fl.config._task_specs import ANALYSIS_KINDS
 from fl.errors import ConfigError
 
@@ -98,12 +99,19 @@ def translated(tables: Tables) -> dict[str, Any]:
     return _with_defaults(tables, implied)
 
 
-def allowed_by_silence(tables: Tables) -> dict[str, Any]:
+def allowed_by_silence(tables: Tables, *, restricts_columns: bool = False) -> dict[str, Any]:
     """Return the keys, by table, with which a valid file would allow what it did in 0.5.0; empty if it still does.
 
-    For an earlier format they include ``version``, and the restrictions that this format implied.
+    For an earlier format they include ``version``, and the restrictions that this format implied. Nothing opens what
+    only format 1 could express: a limit on queries that does not hold for training, for example.
+
+    Args:
+        tables: The parsed file.
+        restricts_columns: Whether a dataset of the site has ``columns`` or an ``id_column``, which closed filters.
     """
-    keys = [(table, key, value) for table, key, value in _former_defaults(tables) if _value(tables, table, key) is None]
+    tables = _respelled(tables)
+    defaults = _former_defaults(tables, restricts_columns=restricts_columns)
+    keys = [(table, key, value) for table, key, value in defaults if _value(tables, table, key) is None]
     if not keys:
         return {}
     lines: dict[str, Any] = {}
@@ -118,9 +126,11 @@ def allowed_by_silence(tables: Tables) -> dict[str, Any]:
     return lines
 
 
-def as_in_0_5(tables: Tables) -> dict[str, Any]:
+def as_in_0_5(tables: Tables, *, restricts_columns: bool = False) -> dict[str, Any]:
     """Return a file of today's format that means what this valid one did in 0.5.0, as for a logged policy."""
-    written = _with_defaults(tables, [*_former_defaults(tables), ("approvals", "enabled", False)])
+    tables = _respelled(tables)
+    defaults = _former_defaults(tables, restricts_columns=restricts_columns)
+    written = _with_defaults(tables, [*defaults, ("approvals", "enabled", False)])
     today = translated(tables)
     implied = [(table, key, value) for table in ("apps", "data") for key, value in today.get(table, {}).items()]
     return {"version": FORMAT, **_with_defaults(written, implied)}
@@ -138,7 +148,7 @@ def is_placeholder(text: str) -> bool:
     return text.startswith(("# What this site's owner allows.", "# This site's policy.")) and not has_keys
 
 
-def _former_defaults(tables: Tables) -> Iterator[_Key]:
+def _former_defaults(tables: Tables, *, restricts_columns: bool) -> Iterator[_Key]:
     """Yield what each key meant in this file if it was missing, where that was more open than today's default."""
     version = format_of(tables)
     has_budget = any(_value(tables, "privacy", key) for key in ("epsilon", "epsilon_per_run"))
@@ -153,14 +163,16 @@ def _former_defaults(tables: Tables) -> Iterator[_Key]:
     if version == 1:
         if has_budget and not requires_noise:
             yield "privacy", "allow_unprotected", True
-        yield from _former_defaults_of_format_1(tables, is_protected=bool(is_protected))
+        yield from _former_defaults_of_format_1(
+            tables, is_protected=bool(is_protected), restricts_columns=restricts_columns
+        )
 
 
-def _former_defaults_of_format_1(tables: Tables, *, is_protected: bool) -> Iterator[_Key]:
+def _former_defaults_of_format_1(tables: Tables, *, is_protected: bool, restricts_columns: bool) -> Iterator[_Key]:
     """In format 1, any limit on results also closed some other things."""
     has_minimum = (_value(tables, "data", "min_rows") or 1) > 1 or _value(tables, "data", "min_people")
     has_limits = has_minimum or _value(tables, "data", "secagg_only")
-    counts_queries = _value(tables, "data", "queries_per_day") is not None
+    counts_queries = any(_value(tables, "data", key) is not None for key in ("queries_per_day", "questions_per_day"))
     requires_masks = _value(tables, "secagg", "required")
     yield "data", "min_cell", 1
     yield "data", "groups", "any"
@@ -175,7 +187,7 @@ def _former_defaults_of_format_1(tables: Tables, *, is_protected: bool) -> Itera
         yield "analyses", "allow", [kind for kind, spec in ANALYSIS_KINDS.items() if not spec.needs_opt_in]
     if not (has_limits or counts_queries or is_protected):
         yield "data", "intervals", True
-        if (_value(tables, "analyses", "min_cell") or 1) == 1:
+        if (_value(tables, "analyses", "min_cell") or 1) == 1 and not restricts_columns:
             yield "data", "expressions", "any"
 
 
@@ -190,6 +202,11 @@ def _check_format_1(tables: Tables) -> None:
                     code="needs_version",
                     key=f"{table}.{key}",
                 )
+
+
+def _respelled(tables: Tables) -> Tables:
+    """The loader also accepts ``[analyzes]``."""
+    return {british(name): table for name, table in tables.items()}
 
 
 def _value(tables: Tables, table: str, key: str) -> Any:

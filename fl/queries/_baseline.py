@@ -88,7 +88,6 @@ class SiteDifferences(Query):
     """Those of ``metrics`` for which it also sends w times the federated model's value."""
 
     kind: ClassVar[str] = _DIFFERENCES
-    counts_people: ClassVar[bool] = False
     is_short: ClassVar[bool] = True
 
     def __post_init__(self) -> None:

@@ -78,7 +78,6 @@ class SquaredInfluences(Query):
     """The model whose kept influences are subtracted."""
 
     kind: ClassVar[str] = _INTERVALS
-    counts_people: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
         are_counts = all(value >= 0 for name, value in self.totals.items() if suppression._HISTOGRAM.fullmatch(name))
@@ -176,7 +175,6 @@ class ReportingSites(Query):
     asked: tuple[str, ...]
 
     kind: ClassVar[str] = _REPORTING
-    counts_people: ClassVar[bool] = False
 
     @property
     def size(self) -> int:

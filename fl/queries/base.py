@@ -5,7 +5,6 @@ from __future__ import annotations
 import abc
 import dataclasses
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any, ClassVar
 
 from fl.arrays import F32, I64, Arrays, Layout
@@ -33,9 +32,6 @@ class Query(abc.ABC):
 
     kind: ClassVar[str]
     """The query's name in the wire format."""
-
-    counts_people: ClassVar[bool] = True
-    """Whether an answer includes the number of people, if the run file identifies them."""
 
     tells_rows: ClassVar[bool] = True
     """Whether the numbers of rows and people leave the site, or are only checked against the owner's thresholds."""
@@ -80,10 +76,6 @@ class Query(abc.ABC):
     @abc.abstractmethod
     def read(self, sum_P: I64) -> dict[str, Any]:
         """Decode the sum of the sites' answers into plain data."""
-
-    def with_policy(self, policy: Path | None) -> Query:
-        """Return the query with the settings of a site's policy file applied."""
-        return self
 
     def is_plausible(self, sum_P: I64, sites: int) -> bool:
         """Return whether this many honest sites could have produced the sum."""

@@ -52,7 +52,6 @@ class Evaluation(Query):
     version: int = 2
 
     kind: ClassVar[str] = "evaluation"
-    counts_people: ClassVar[bool] = False
     is_short: ClassVar[bool] = True
 
     @property

@@ -86,7 +86,6 @@ class NoisedEvaluation(Noised):
     """The bins per class of a score histogram that follows the metrics, for the AUROC; unset: there is none."""
 
     kind: ClassVar[str] = "noised evaluation"
-    counts_people: ClassVar[bool] = False
 
     def __post_init__(self) -> None:
         if not 0 < len(self.metrics) == len(set(self.metrics)) == len(self.limits):

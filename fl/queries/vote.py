@@ -36,7 +36,6 @@ class Vote(Query):
     """At a site, ``fl.policy`` replaces these with its ``[vote]`` table. A site without one accepts every model."""
 
     kind: ClassVar[str] = "vote"
-    counts_people: ClassVar[bool] = False
     tells_rows: ClassVar[bool] = False
     is_short: ClassVar[bool] = True
 

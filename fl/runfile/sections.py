@@ -328,7 +328,7 @@ class AnalysisSection:
 
     min_cell: PositiveInt = 5
     """The centre publishes no result that rests on a non-zero total count below this. The largest `data.min_cell`
-    of the sites with a version 3 policy applies if it is larger; otherwise 1 disables the check."""
+    of the sites' policies applies if it is larger; otherwise 1 disables the check."""
 
     quorum: ShareOrCount = 1.0
     """The sites that must take part: a fraction of those that are asked, or a count. By default all, so that a site's

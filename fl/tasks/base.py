@@ -355,7 +355,7 @@ class Task(abc.ABC):
         """Return the record, such as a row of the site's table, from which each example was derived.
 
         Under record-level differential privacy, all examples of one record share one clipped contribution, so that
-        oversampling and augmentation do not weaken the guarantee. A site with a version 2 policy refuses a private run
+        oversampling and augmentation do not weaken the guarantee. By default, a site refuses a private run
         unless the class that overrides ``train_data`` or ``evaluation_data``, or a subclass, also overrides this
         method (``patients`` for patient-level privacy). If each example is a record of its own, return the
         indices that ``fl.tasks.shards.divide`` selected.

@@ -25,7 +25,6 @@ from fl.arrays import F64, Arrays, Layout, vector_of
 from fl.config import load, to_dict
 from fl.data.holdout import holdout_of
 from fl.errors import ConfigError, RefusedError, TaskError
-from fl.policy.loader import FILE, Policy
 from fl.policy.privacy import PrivacyPolicy
 from fl.privacy import noise
 from fl.privacy.ledger import BudgetSpentError, Charge, Ledger, ledger_path
@@ -81,9 +80,9 @@ class PrivateSite:
         site: Site,
         request: Request,
         home: Path | None,
-        policy: PrivacyPolicy | None = None,
+        policy: PrivacyPolicy,
     ) -> Self:
-        """Accept the terms of a request under the owner's policy, which by default is read from ``home``.
+        """Accept the terms of a request under the owner's policy.
 
         Raises:
             ConfigError: If the terms are invalid, or the site has no directory for a ledger.
@@ -93,7 +92,7 @@ class PrivateSite:
         if home is None:
             raise ConfigError("this site has no state directory for a privacy ledger", public=True)
         group = getattr(task, "group", None)
-        if policy and isinstance(task, UnloadedTask):
+        if isinstance(task, UnloadedTask):
             group = policy.group  # the stage ``mask`` checks the task's
         terms, run, ledger = accept(privacy_terms(request) or {}, home, group, policy=policy, budget=site.access.budget)
         return cls(task, training, dataclasses.replace(site, secret=cls._secret(home)), terms, run, ledger)
@@ -186,7 +185,7 @@ def accept(
     home: Path,
     group: str | None = None,
     *,
-    policy: PrivacyPolicy | None = None,
+    policy: PrivacyPolicy,
     budget: str = "",
 ) -> tuple[Terms, str, Ledger]:
     """Check a request's terms against the owner's policy; return the terms, the run's id and the budget's ledger.
@@ -196,13 +195,8 @@ def accept(
         RefusedError: If they violate the owner's policy.
     """
     terms = load(Terms, asked["terms"], table="privacy")
-    policy = policy or _privacy_table(home / FILE)
     policy.check(terms.cost, terms.mode, terms.protects, group)
     return terms, str(asked["run"]), policy.ledger(ledger_path(home, budget))
-
-
-def _privacy_table(path: Path) -> PrivacyPolicy:
-    return Policy.from_file(path).with_aliases().privacy
 
 
 def charge_for(terms: Terms, run: str, request: Request, question: bytes, division: str = "") -> Charge:

@@ -71,17 +71,6 @@ class SecureSite:
         """
         return OwnerPolicy.read(self.directory).secagg
 
-    def check_unmasked(self, phase: str, *, is_private: bool = False) -> None:
-        """Refuse to ``train``, ``evaluate`` or ``answer queries`` unmasked or without noise, if the owner forbids it.
-
-        Raises:
-            PolicyError: Naming the key.
-        """
-        policy = OwnerPolicy.read(self.directory)
-        policy.secagg.check_unmasked(phase)
-        if not is_private:
-            policy.check_non_private()
-
 
 def answer_securely(
     site: str,

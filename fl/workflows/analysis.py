@@ -337,7 +337,7 @@ def _fit_with_output_control(
         if min_cell > asked.min_cell:
             sites = join_names([site for site, value in minimums.items() if value == min_cell])
             exchange.warn(f"analysis.min_cell is raised from {asked.min_cell} to {min_cell} by the policy of {sites}")
-        checks_recoded = any(value > 1 for value in minimums.values())  # a version 2 policy reports 1
+        checks_recoded = any(value > 1 for value in minimums.values())
         stored: dict[str, Any] = {
             "min_cell": min_cell,
             "counts_people": bool(minimums),

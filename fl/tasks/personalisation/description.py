@@ -72,7 +72,7 @@ def read_description(state: SiteState) -> Description | None:
             data_dir=Path(fields["data_dir"]) if fields["data_dir"] else None,
             examples=arrays.get("examples"),
             task=SiteTask.decode(fields["columns"]),
-            access=DataAccess.decode(fields["access"]),
+            access=DataAccess.decode(fields["access"], ignores_unknown=True),
         )
         task = {**fields["task"], "name": str(fields["task"]["name"])}
         training = load(TrainingConfig, fields["training"], table="training")
