@@ -8,7 +8,7 @@ import os
 def join_command() -> str:
     """Return the command that enrols a site outside Kubernetes."""
     if compose := os.environ.get("FEDFLEET_COMPOSE"):
-        return f"{compose} run --rm -T fedfleet site join - --policy strict < token"
+        return f"{compose} run --rm -T fedfleet site join - < token"
     return "fl site join TOKEN"
 
 

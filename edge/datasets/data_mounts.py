@@ -90,7 +90,7 @@ def find_writable(paths: Iterable[Path]) -> MountProblem | None:
 
 def find_missing(path: Path) -> MountProblem | None:
     """Return a problem if a path has no file, like the directory that stands in for a share until it is mounted."""
-    if _has_file(path):
+    if _has_file(path, if_unreadable=True):
         return None
     cause = f"{path} has no files" if os.path.exists(path) else f"no such file or directory: {path}"
     return MountProblem(cause=printable(cause), fix=how_to_reach("mount the data on the node"), is_missing=True)
@@ -121,8 +121,8 @@ def _points_below(path: Path, table: Mapping[Path, bool]) -> list[Path]:
     return sorted(point for point in table if path in point.parents)
 
 
-def _has_file(root: Path, excluded: Collection[Path] = ()) -> bool:
-    """Search for one file that is not hidden. A directory that may not be listed can have one."""
+def _has_file(root: Path, excluded: Collection[Path] = (), *, if_unreadable: bool = False) -> bool:
+    """Search for one file that is not hidden. ``if_unreadable`` is the answer for a directory that is locked."""
     pending = [root]
     while pending:
         try:
@@ -136,7 +136,8 @@ def _has_file(root: Path, excluded: Collection[Path] = ()) -> bool:
         except NotADirectoryError:
             return os.path.exists(root)
         except PermissionError:
-            return True
+            if if_unreadable:
+                return True
         except OSError:  # it does not exist, or is a share that has gone stale
             continue
     return False

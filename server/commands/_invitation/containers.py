@@ -52,7 +52,7 @@ class Engine:
     needs: str
     """The prerequisites, for the README."""
     restart: str
-    """The restart policy that also applies after a reboot."""
+    """The restart policy of the container."""
 
 
 ENGINES = {
@@ -62,7 +62,6 @@ ENGINES = {
         needs="Linux, and Docker Engine with its Compose plugin. Add sudo unless your user may use Docker",
         restart="unless-stopped",
     ),
-    # In Podman 4.3, podman-restart.service starts only the containers whose policy is "always".
     "podman": Engine(
         program="podman",
         compose="podman-compose",
