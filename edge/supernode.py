@@ -1,8 +1,8 @@
 """Configures and starts Flower's unmodified SuperNode for ``fl site run``.
 
 The SuperNode connects to the link as if it were SuperLink, authenticates with the node key, and leaves task execution
-to the runner (``process`` isolation). It talks to the runner over plain HTTP on 127.0.0.1. A shared secret prevents
-other local users from claiming a task and its data.
+to the runner (``process`` isolation). It talks to the runner on 127.0.0.1. A shared secret prevents other local users
+from claiming a task and its data. TLS prevents them from handing out tasks on its port while the SuperNode is stopped.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import functools
 import http.client
 import json
 import secrets
+import ssl
 
 from edge.home import Home, SiteFile
 from fl.data.column_mapping import SiteTask
@@ -21,6 +22,8 @@ from fl.system.processes import Group, Restart
 
 SUPERNODE = "supernode"
 HOST = "127.0.0.1"
+LOCAL = ("local.pem", "local.key")
+"""The certificate and the key of the link's endpoint and of the SuperNode's Runtime API."""
 AUTH_FAILED = "Exit Code: 305"
 AUTH_FAILED_MESSAGE = "not authenticated yet: the node is not registered, or the centre is unreachable; trying again"
 # A SuperNode exits with code 305 if authentication fails, and a node is registered only shortly after enrolment.
@@ -75,18 +78,22 @@ def start(group: Group, home: Home, site: SiteFile, *, link_port: int, port: int
         *("--auth-supernode-private-key", str(home.node_key)),
         *("--isolation", "process"),
         *("--host", HOST, "--port", str(port)),
+        *("--ssl-ca-certfile", str(home.local_ca)),
+        *("--ssl-certfile", str(home.certificates / LOCAL[0])),
+        *("--ssl-keyfile", str(home.keys / LOCAL[1])),
         *("--superexec-auth-secret-file", str(home.executor_secret)),
         *("--node-config", node_config(home, site)),
     ]
     log = home.path / "supernode.log"
     argv = fork_server.forked_command(argv)
-    probe = functools.partial(_answers, port)
+    probe = functools.partial(_answers, port, ssl.create_default_context(cafile=home.local_ca))
     group.start(SUPERNODE, argv, env=environment(home, site), log=log, restart=RESTART, probe=probe)
 
 
-def _answers(port: int, timeout_s: float) -> bool:
+def _answers(port: int, trust: ssl.SSLContext, timeout_s: float) -> bool:
+    connection = http.client.HTTPSConnection(HOST, port, timeout=timeout_s, context=trust)
     try:
-        with contextlib.closing(http.client.HTTPConnection(HOST, port, timeout=timeout_s)) as connection:
+        with contextlib.closing(connection):
             connection.request("GET", "/health")
             connection.getresponse().read()
     except (OSError, http.client.HTTPException):

@@ -168,7 +168,7 @@ def _runner(node: Node, home: Path) -> list[str]:
 
 
 def _superexec(node: Node, home: Path) -> list[str]:
-    argv = [program("flower-superexec"), "--insecure", "--runtime-api-address", node.address]
+    argv = [program("flower-superexec"), "--root-certificates", str(node.ca), "--runtime-api-address", node.address]
     return [*argv, "--superexec-auth-secret-file", str(node.secret)]
 
 

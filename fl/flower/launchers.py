@@ -47,8 +47,10 @@ def superlink() -> None:
 def serverapp() -> None:
     """Run ``flwr-serverapp``."""
     try:
+        from fl.flower.wire import task_token
         from fl.flower.wire.lease import keep_alive
 
+        task_token.restore()
         gc.disable()
         with keep_alive():
             from fl.flower.serverapp_process import main

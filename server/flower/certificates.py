@@ -11,6 +11,7 @@ import dataclasses
 import secrets
 from pathlib import Path
 
+from fl.flower.wire import access
 from fl.link.certificates import authority, for_loopback, issue, pem, private_pem, server_names
 from fl.system.files import write_atomic
 
@@ -47,7 +48,7 @@ class Files:
 
 
 def create(directory: Path) -> Files:
-    """Create a CA, a server certificate for loopback, and an executor secret.
+    """Create a CA, a server certificate for loopback, the executor's secret, and the secret of all other callers.
 
     Args:
         directory: Created if needed, with mode 0700. Existing files are replaced.
@@ -63,4 +64,5 @@ def create(directory: Path) -> Files:
     write_atomic(files.certificate, certificate)
     write_atomic(files.key, key, mode=0o600)
     write_atomic(files.executor_secret, secrets.token_bytes(SECRET_BYTES), mode=0o600)
+    write_atomic(access.secret_file(files.ca), secrets.token_bytes(SECRET_BYTES), mode=0o600)
     return files

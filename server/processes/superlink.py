@@ -2,8 +2,8 @@
 
 SuperLink runs with TLS and process isolation, so ServerApps are children of the executor, not of SuperLink. If
 SuperLink is killed and restarts, its runs are still alive and their state is in its SQLite file.
-Its Control API has no authentication: anyone who can reach the port and has ``ca.crt`` can start runs. SuperLink
-therefore listens on 127.0.0.1 only, and sites connect through the gateway.
+It listens on 127.0.0.1 only, and admits only callers that can read its keys (``fl.flower.wire.access``). Sites connect
+through the gateway.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from pathlib import Path
 
 from fl.errors import ConfigError
 from fl.flower import launchers
+from fl.flower.wire import task_token
 from fl.system import fork_server, ports, processes
 from fl.system.files import write_atomic
 from fl.system.processes import Group, Restart
@@ -58,7 +59,7 @@ def start(group: Group, *, home: Path, port: int, files: Files, env: Mapping[str
         group: The process group.
         home: Directory for the database and the logs; created if needed. The gateway's ledger is in ``../gateway``.
         port: A free port on 127.0.0.1.
-        files: Certificate, key and executor secret.
+        files: Certificate, key and secrets.
         env: SuperLink's environment (see ``fl.system.processes.environment``).
 
     Raises:
@@ -79,8 +80,8 @@ def start(group: Group, *, home: Path, port: int, files: Files, env: Mapping[str
         *("--superexec-auth-secret-file", str(files.executor_secret)),
         "--disable-runtime-dependency-installation",
     ]
-    if not launcher:  # which migrates the database itself, so that Flower is imported only once
-        argv = processes.python("fl.flower.wire._migration", *argv)
+    if not launcher:
+        argv = processes.python("fl.flower.wire.superlink", *argv)
     argv = requeue.argv(home / DATABASE, home.parent / "gateway" / LEDGER, argv)
 
     def probe(timeout_s: float) -> bool:
@@ -110,7 +111,7 @@ def start_executor(group: Group, *, home: Path, port: int, files: Files, env: Ma
     """
     env = {**env, **FIXED_HASHES, **_serverapp_launcher_env(home, env)}
     argv = [
-        *processes.python("fl.flower.wire._retries", processes.program("flower-superexec")),
+        *processes.python("fl.flower.wire.executor", processes.program("flower-superexec")),
         *("--runtime-api-address", f"{HOST}:{port}"),
         *("--root-certificates", str(files.ca)),
         *("--superexec-auth-secret-file", str(files.executor_secret)),
@@ -128,6 +129,7 @@ def _serverapp_launcher_env(home: Path, env: Mapping[str, str]) -> Mapping[str, 
         return {}
     return {
         "PATH": f"{Path(program).parent}{os.pathsep}{env['PATH']}",
+        task_token.LAUNCHER_ENV_VAR: Path(program).name,
         "FEDFLEET_RUN_FOLDERS": str(folders.resolve()),
         "FLWR_SUPEREXEC_TASK_POLL_INTERVAL": "0.05" if _is_patched(env) else "1",  # patched, each poll is a long poll
     }

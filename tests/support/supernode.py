@@ -22,6 +22,8 @@ from flwr.supernode import start_client_internal as steps
 from flwr.supernode.main import create_app
 from flwr.supernode.nodestate import NodeStateFactory
 
+from edge.home import Home
+from edge.link.superlink.local import LOCAL, local_certificate
 from fl.flower.wire import bundles
 from fl.flower.wire.messages import ensure_identity
 from fl.system import ports
@@ -80,7 +82,7 @@ class Node:
     """A SuperNode without a SuperLink.
 
     Args:
-        home: The site's state directory, in which the runner's secret is created.
+        home: The site's state directory, in which the runner's secret and the loopback certificate are created.
     """
 
     def __init__(self, home: Path, **node_config):
@@ -89,6 +91,12 @@ class Node:
         self.secret = home / "keys" / "executor.secret"
         self.secret.parent.mkdir(parents=True, exist_ok=True)
         write_atomic(self.secret, os.urandom(32), mode=0o600)
+        site = Home(home)
+        site.certificates.mkdir(exist_ok=True)
+        if not site.local_ca.exists():
+            local_certificate(site)
+        self.ca = site.local_ca
+        self._tls = {"ssl_certfile": site.certificates / LOCAL[0], "ssl_keyfile": site.keys / LOCAL[1]}
         self.port = ports.free_port()
         self._node_config = node_config
         self._bundles: dict[int, bytes] = {}
@@ -105,7 +113,7 @@ class Node:
         self.state, self.store = factory.state(), factory.objectstore_factory.store()
         self.state.set_node_id(7)
         app = create_app(factory, self.secret.read_bytes())
-        self._server = uvicorn.Server(uvicorn.Config(app, port=self.port, log_level="warning", ws="none"))
+        self._server = uvicorn.Server(uvicorn.Config(app, port=self.port, log_level="warning", ws="none", **self._tls))
         self._thread = threading.Thread(target=self._server.run, daemon=True)
         self._thread.start()
         while not self._server.started:

@@ -52,7 +52,7 @@ class SuperNodeSource:
         self, home: Home, address: str, notifications: Notifications, record: Record, say: Callable[[str], None]
     ) -> None:
         self._home, self._notifications, self._record, self._say = home, notifications, record, say
-        self._api = RuntimeApi(address, home.executor_secret.read_bytes())
+        self._api = RuntimeApi(address, home.executor_secret.read_bytes(), home.local_ca.read_bytes())
         self._polled_at: float | None = None
         """When a poll last found no task; ``None`` if the last poll found one."""
         self._last_error = ""

@@ -28,6 +28,7 @@ module          wraps                                                    used by
 =============== ======================================================== =======================================
 
 ``runtime`` and ``grid`` are in the subpackage ``superlink_route``.
+``access`` and ``task_token`` close SuperLink to other accounts, and ``executor`` starts its patched executor.
 ``control_server`` is the server side of the Control API, through which the control plane answers the ``flwr`` command.
 
 ``names.PRIVATE`` lists every private name with the arguments that fedfleet passes, and ``names.TABLES`` the database

@@ -3,14 +3,11 @@
 Flower's own migration commits each change of the schema separately on SQLite (flwr 1.41 and 1.42), so after a kill in
 between, every later start fails. A database in that state, or a damaged one, is set aside. As after a restore, the
 centre then registers its nodes again, and resumes its runs from their journals.
-
-``python -m fl.flower.wire._migration SUPERLINK ARGUMENT…`` migrates, and then executes an unpatched SuperLink.
 """
 
 from __future__ import annotations
 
 import contextlib
-import os
 import sqlite3
 import sys
 from collections.abc import Sequence
@@ -84,8 +81,3 @@ def _set_aside(database: Path) -> Path:
         with contextlib.suppress(FileNotFoundError):
             Path(f"{database}{suffix}").replace(target)
     return kept
-
-
-if __name__ == "__main__":
-    migrate_for(sys.argv)
-    os.execv(sys.argv[1], sys.argv[1:])  # noqa: S606, the supervisor's own command

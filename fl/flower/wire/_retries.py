@@ -9,15 +9,11 @@ ends the thread of the heartbeats, and the run a minute later. Other calls are n
 
 The executor signs each poll with the time, so SuperLink refuses the poll with status 401 if the clock steps meanwhile.
 Flower then ends the executor. A retry has a new signature, so only a wrong secret is refused repeatedly.
-
-``python -m fl.flower.wire._retries SCRIPT ARGUMENT…`` runs one of Flower's programs with this patch.
 """
 
 from __future__ import annotations
 
 import importlib
-import runpy
-import sys
 from collections.abc import Callable
 from typing import Any
 
@@ -82,9 +78,3 @@ def _is_refused_poll(err: Exception) -> bool:
     if not isinstance(err, httpx.HTTPStatusError):
         return False
     return err.response.status_code == httpx.codes.UNAUTHORIZED and err.request.url.path == ACQUIRE_TASK
-
-
-if __name__ == "__main__":
-    retry_cut_connections()
-    del sys.argv[0]
-    runpy.run_path(sys.argv[0], run_name="__main__")

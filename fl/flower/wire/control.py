@@ -27,6 +27,7 @@ from flwr.supercore.error import FlowerError
 from flwr.supercore.protobuf.client import ProtobufCall, ProtobufRequestContext
 
 from fl.errors import FLError, InputError, UnreachableError
+from fl.flower.wire import access
 from fl.system._file_errors import reading
 from fl.system._handles import Closing
 from fl.system.processes import without_proxy
@@ -86,7 +87,7 @@ class Control(Closing):
 
     Args:
         address: ``host:port``.
-        ca: The CA certificate with which SuperLink's certificate is verified.
+        ca: The CA certificate with which SuperLink's certificate is verified. The centre's secret lies beside it.
 
     Raises (every method):
         UnreachableError: If the SuperLink does not answer.
@@ -101,8 +102,9 @@ class Control(Closing):
         with reading(ca, UnreachableError, hint="fl up"):
             context = ssl.create_default_context(cafile=str(ca))
         self._stream_timeout = _StreamTimeout()
+        interceptors: list[Any] = [_Headers(access.headers(ca)), self._stream_timeout]
         self._client = ControlHttpClient(
-            f"https://{address}", interceptors=[self._stream_timeout], verify=context, timeout=TIMEOUT_S
+            f"https://{address}", interceptors=interceptors, verify=context, timeout=TIMEOUT_S
         )
 
     def register_node(self, public_key: bytes, *, name: str, location: str | None = None) -> int:
@@ -211,6 +213,18 @@ class Control(Closing):
         except (httpx.RequestError, ValueError) as err:
             hint = "start it with fl up, or see its log in the centre's state directory"
             raise UnreachableError(f"{action}: no SuperLink answers at {self.address}", hint=hint) from err
+
+
+class _Headers:
+    """An interceptor that adds headers to each request."""
+
+    def __init__(self, headers: Mapping[str, str]) -> None:
+        self._headers = headers
+
+    def intercept(self, context: ProtobufRequestContext, call_next: ProtobufCall) -> httpx.Response:
+        """Make the call."""
+        context.request.headers.update(self._headers)
+        return call_next(context)
 
 
 class _StreamTimeout:

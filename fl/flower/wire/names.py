@@ -168,6 +168,7 @@ PRIVATE: Mapping[str, str] = {
     "flwr.superlink.cli.flwr_serverapp:flwr_serverapp": "()",
     "flwr.superlink.cli.flwr_serverapp:mirror_output_to_queue": "(log_queue)",
     "flwr.superlink.grid.http_grid:HttpGrid._runtime_client": "",
+    "flwr.supercore.superexec.executor.subprocess_executor:subprocess": "",
     "flwr.superlink.main:_get_middleware": "()",
     "flwr.superlink.runtime.run_serverapp:PushTaskOutputRequest": "context sub_status details",
     "flwr.superlink.runtime.run_serverapp:flush_logs": "(log_queue)",
@@ -185,7 +186,7 @@ PROGRAMS: Mapping[str, str] = {
     ),
     "flwr.supernode.cli.flower_supernode": (
         "--superlink --root-certificates --auth-supernode-private-key --isolation --host --port "
-        "--superexec-auth-secret-file --node-config"
+        "--ssl-ca-certfile --ssl-certfile --ssl-keyfile --superexec-auth-secret-file --node-config"
     ),
     "flwr.supercore.cli.flower_superexec": (
         "--runtime-api-address --root-certificates --insecure --superexec-auth-secret-file"

@@ -1,7 +1,9 @@
-"""Start Flower's SuperLink with two patches: runs start sooner, and it can be started on demand.
+"""Start Flower's SuperLink, closed to other accounts, and with two patches: runs start sooner, and it starts on demand.
 
-They change neither authentication nor the content of a response, and fedfleet works without them. The reasons are in
-``docs/design/flower.md``; ``python -m benchmarks.link superlink_patches`` measures the gain.
+These two change neither authentication nor the content of a response. The reasons are in ``docs/design/flower.md``;
+``python -m benchmarks.link superlink_patches`` measures the gain.
+
+``python -m fl.flower.wire.superlink SCRIPT ARGUMENT…`` runs Flower's own script without those two.
 """
 
 from __future__ import annotations
@@ -9,9 +11,11 @@ from __future__ import annotations
 import asyncio
 import importlib
 import os
+import runpy
 import socket
 import stat
 import sys
+from pathlib import Path
 from typing import Any
 
 import uvicorn
@@ -19,7 +23,7 @@ from flwr.superlink.cli.flower_superlink import flower_superlink
 from starlette.middleware import Middleware
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from fl.flower.wire import _migration
+from fl.flower.wire import _migration, access
 from fl.flower.wire._retries import ACQUIRE_TASK
 
 LONG_POLL_S = 5.0
@@ -29,11 +33,17 @@ START_RUN = "/v1/control/start-run"
 
 def main() -> None:
     """Run ``flower-superlink`` with the arguments of this process."""
-    _migration.migrate_for(sys.argv)
     add_long_polling()
+    _prepare()
     if stat.S_ISSOCK(os.fstat(0).st_mode):
         _serve_on(socket.socket(fileno=os.dup(0)))
     flower_superlink()
+
+
+def _prepare() -> None:
+    """Do what every start needs. Call this after adding other middleware, so that the guard is the outermost."""
+    _migration.migrate_for(sys.argv)
+    access.require_secret(Path(sys.argv[sys.argv.index("--ssl-ca-certfile") + 1]))
 
 
 def _serve_on(listening: socket.socket) -> None:
@@ -75,3 +85,9 @@ def _long_poll(app: ASGIApp) -> ASGIApp:
 async def _wait_for_disconnect(receive: Receive) -> None:
     while (await receive())["type"] != "http.disconnect":
         pass
+
+
+if __name__ == "__main__":
+    del sys.argv[0]
+    _prepare()
+    runpy.run_path(sys.argv[0], run_name="__main__")

@@ -13,7 +13,7 @@ from pathlib import Path
 import httpx
 
 from fl.errors import RefusedError
-from fl.flower.wire import fleet
+from fl.flower.wire import access, fleet
 from fl.link import link_pb2 as link
 from fl.system._backoff import backoff_s
 
@@ -32,7 +32,7 @@ class FleetClient:
 
     Args:
         address: ``host:port``.
-        ca: The CA certificate that SuperLink's certificate is verified against.
+        ca: The CA certificate that SuperLink's certificate is verified against. The centre's secret lies beside it.
     """
 
     def __init__(self, address: str, ca: Path) -> None:
@@ -45,6 +45,7 @@ class FleetClient:
         self._client, self._objects = (
             httpx.AsyncClient(
                 base_url=f"https://{address}/v1/fleet/",
+                headers=access.headers(ca),
                 verify=ssl.create_default_context(cafile=str(ca)),
                 timeout=httpx.Timeout(TIMEOUT_S, pool=None),
                 limits=httpx.Limits(max_connections=connections, keepalive_expiry=KEEP_ALIVE_S),

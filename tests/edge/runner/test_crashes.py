@@ -173,7 +173,7 @@ def test_the_app_is_killed_when_the_supernode_loses_the_task(site, tmp_path):
 def test_a_restarted_runner_replies_for_a_task_whose_message_it_had_not_pulled(make_site, has_begun):
     site = make_site(start=False)
     site.node.deliver(app_of(FINE))
-    api = RuntimeApi(site.node.address, site.node.secret.read_bytes())
+    api = RuntimeApi(site.node.address, site.node.secret.read_bytes(), site.node.ca.read_bytes())
     task = api.acquire()
     site.work.mkdir(exist_ok=True)
     Record(site.work / "task.json").write(ClaimedTask(task))
@@ -192,7 +192,7 @@ def test_a_restarted_runner_finishes_pushing_an_announced_reply(make_site, pushe
     site = make_site(start=False)
     site.node.deliver(app_of(FINE))
     # Act as a runner that is killed between two objects of the reply.
-    api = RuntimeApi(site.node.address, site.node.secret.read_bytes())
+    api = RuntimeApi(site.node.address, site.node.secret.read_bytes(), site.node.ca.read_bytes())
     task, _, _ = api.begin(api.acquire())
     task = api.head(task)
     site.work.mkdir(exist_ok=True)

@@ -1,8 +1,8 @@
 """Attacks that succeed against SuperLink's own port, each refused by the gateway.
 
-The same attacker code runs against both: ``bare`` connects to SuperLink's port with the CA file, and ``gateway``
-connects to the gateway with the certificate of a compromised site. ``test_direct_attacks`` covers the direct route's
-frames, which need no SuperLink.
+The same attacker code runs against both: ``bare`` connects to SuperLink's port with the centre's secret, and
+``gateway`` connects to the gateway with the certificate of a compromised site. ``test_direct_attacks`` covers the
+direct route's frames, which need no SuperLink.
 """
 
 import contextlib
@@ -57,7 +57,7 @@ def attackers(centre, door):
 
 
 @BOTH
-def test_starting_a_run_with_the_ca_file_only(running, door):
+def test_starting_a_run(running, door):
     body = control_pb2.ListNodesRequest().SerializeToString()
     if door == "bare":
         stub = BareStub(running.superlink, running.superlink_ca, 0)

@@ -6,17 +6,20 @@ import ssl
 import httpx
 from flwr.proto import message_pb2, node_pb2
 
+from fl.flower.wire import access
 from fl.link import link_pb2 as link
 from server.gateway.superlink import fleet_client
 from tests.support.gateway.player import Player, beating
 
 
 class BareStub:
-    """A ``LinkStub`` that calls SuperLink over HTTPS with only the CA file."""
+    """A ``LinkStub`` that calls SuperLink over HTTPS with the centre's secret, as a gateway without checks would."""
 
     def __init__(self, address, ca, node_id):
         verify = ssl.create_default_context(cafile=str(ca))
-        self._client = httpx.Client(base_url=f"https://{address}/v1/", verify=verify, timeout=60, trust_env=False)
+        self._client = httpx.Client(
+            base_url=f"https://{address}/v1/", headers=access.headers(ca), verify=verify, timeout=60, trust_env=False
+        )
         self._node = node_pb2.Node(node_id=node_id)
 
     def post(self, path, body, signature=None):

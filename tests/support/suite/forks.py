@@ -58,7 +58,7 @@ PROGRAMS = {
     r"server\.control_plane": _CONTROL_PLANE,
     r"server\.flower\.superlink\.requeue": f"fl.flower.wire.superlink {_SUPERLINK} {_UVICORN}",
     r"flower-supernode|flwr-clientapp": f"flwr.supernode.cli flwr.supercore.routers.runtime {_UVICORN}",
-    r"flower-superexec|fl\.flower\.wire\._retries": "flwr.supercore.cli httpcore",
+    r"flower-superexec|fl\.flower\.wire\.executor": "flwr.supercore.cli httpcore",
     r"flwr ": "flwr.cli.app",
     r"fork_server\.py serve$": (
         f"{_RUNNER} {_TORCH} {_SUPERLINK} {_GATEWAY} {_CONTROL_PLANE} edge.commands.* edge.link.process"

@@ -54,14 +54,15 @@ class RuntimeApi:
     Args:
         address: ``host:port``.
         secret: The shared secret that the SuperNode requires for claiming tasks.
+        ca: The CA certificate, as PEM, with which the SuperNode's certificate is verified.
     """
 
-    def __init__(self, address: str, secret: bytes) -> None:
+    def __init__(self, address: str, secret: bytes, ca: bytes) -> None:
         self._token = _Token()
         self._client = RuntimeHttpClient.from_server_address(
             address,
-            insecure=True,
-            root_certificates=None,
+            insecure=False,
+            root_certificates=ca,
             interceptors=[
                 RuntimeVersionHttpInterceptor(component_name="fedfleet-runner"),
                 SuperExecAuthHttpInterceptor(
