@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
-import tomllib
 from pathlib import Path
 from typing import Literal
 
+from fl.config.toml import parse_toml
 from fl.errors import RefusedError
 from fl.policy import loss
 from fl.policy.loader import FILE, Policy
@@ -68,5 +68,5 @@ class OwnerPolicy(Policy):
             raise PolicyError(err.message, hint=err.hint, code=err.code, key=err.key) from err
 
 
-OPEN = OwnerPolicy.from_tables(tomllib.loads(PRESETS["open"]))
+OPEN = OwnerPolicy.from_tables(parse_toml(PRESETS["open"], FILE))
 """The preset ``open``. It is also the policy of a simulated site, which has no owner to ask."""

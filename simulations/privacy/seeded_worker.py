@@ -27,5 +27,6 @@ class SeededWorker(Worker):
     """A simulated site of a private run."""
 
     def _private(self, request: Request, operation: Operation) -> PrivateSite:
+        assert self.policy
         training = training_config_for(request, self.training, operation=operation)
-        return _SeededSite.of(self.task, training, self.site, request, self.home)
+        return _SeededSite.of(self.task, training, self.site, request, self.home, self.policy.privacy)
