@@ -92,10 +92,13 @@ class ServingSettings:
     only. Unset generates `keys/serving.token`."""
 
     tls_cert: Path | None = None
-    """The model server's certificate chain, as PEM; unset serves plain HTTP."""
+    """The model server's certificate chain, as PEM. Beyond loopback, `address` needs it or `behind_tls_proxy`."""
 
     tls_key: Path | None = None
     """The private key of `tls_cert`."""
+
+    behind_tls_proxy: bool = False
+    """Serve plain HTTP beyond loopback, because a proxy provides TLS."""
 
     idle_unload_s: NonNegative | None = None
     """Time without requests after which a model is unloaded; 0 never unloads, and unset uses the server's default."""

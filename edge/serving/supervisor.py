@@ -18,12 +18,13 @@ from edge.home import Home, SiteFile, split_address
 from edge.serving import storage
 from edge.serving.servers import HOST, SERVER_FILE, STATUS_TOKEN_FILE, ServerFile, url_of
 from fl.config import to_dict
-from fl.errors import FLError, ProcessError, StorageError
+from fl.errors import ConfigError, FLError, ProcessError, StorageError
 from fl.policy.reloading import PolicyFile
 from fl.serving.directory import STATE_FILE
 from fl.system import extras, ports, state_directory
 from fl.system._backoff import backoff_s
 from fl.system._hangs import Hang
+from fl.system._loopback import is_loopback
 from fl.system.files import read_secret, write_atomic
 from fl.system.processes import Group, describe_status, last_lines, python
 
@@ -155,6 +156,14 @@ class Supervisor:
 def _arguments(home: Home, site: SiteFile, status_port: int) -> list[str]:
     settings = site.serving
     host, port = split_address(settings.address)
+    if not (is_loopback(host) or settings.tls_cert or settings.behind_tls_proxy):
+        raise ConfigError(
+            f"serving.address {settings.address} would receive tokens and inputs unencrypted",
+            hint=f"in {home.site_file}, set serving.tls_cert and serving.tls_key, "
+            "or serving.behind_tls_proxy if a proxy provides TLS",
+            code="needs_tls",
+            key="serving.tls_cert",
+        )
     token = home.serving_token(site)
     if settings.token_file is None:
         _generate_token(token)
@@ -174,7 +183,10 @@ def _arguments(home: Home, site: SiteFile, status_port: int) -> list[str]:
         "--access-log": home.path / _ACCESS_LOG,
         "--idle-unload-s": settings.idle_unload_s,
     }
-    return [f"{option}={value}" for option, value in options.items() if value is not None]
+    arguments = [f"{option}={value}" for option, value in options.items() if value is not None]
+    if settings.behind_tls_proxy:
+        arguments.append("--behind-tls-proxy")
+    return arguments
 
 
 def _generate_token(path: Path) -> None:

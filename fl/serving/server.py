@@ -39,7 +39,7 @@ class ModelServer:
     """A server whose ports are open, and whose model file, if it has one, is loaded.
 
     Raises:
-        FLError: If a file is invalid, a port is in use, or a network address has no token.
+        FLError: If a file is invalid, a port is in use, or a network address has no token or no TLS.
     """
 
     def __init__(self, settings: Settings) -> None:
@@ -220,18 +220,34 @@ def _resolve(host: str) -> tuple[socket.AddressFamily, str]:
     return family, str(address[0])
 
 
+def _is_loopback(host: str) -> bool:
+    return ipaddress.ip_address(_resolve(host)[1]).is_loopback
+
+
 def _check_exposure(settings: Settings) -> None:
-    if ipaddress.ip_address(_resolve(settings.host)[1]).is_loopback:
+    status_host = settings.status_host or settings.host
+    has_status_token = settings.status_port is not None and settings.status_token_file is not None
+    if has_status_token and not settings.behind_tls_proxy and not _is_loopback(status_host):
+        raise ConfigError(
+            f"the status port has no TLS, so its token would reach {status_host} unencrypted",
+            hint="add --status-host 127.0.0.1, or --behind-tls-proxy if a proxy provides TLS",
+            code="needs_tls",
+        )
+    if _is_loopback(settings.host):
         return
     if settings.token_file is None and not settings.allow_unauthenticated:
         raise ConfigError(
             f"--host {settings.host} would let anyone on the network query the model",
             hint="add --client-tokens FILE, or --allow-unauthenticated if a firewall or proxy restricts access",
         )
+    if settings.tls_cert is None and not settings.behind_tls_proxy:
+        raise ConfigError(
+            f"--host {settings.host} would receive tokens and inputs unencrypted",
+            hint="add --tls-cert and --tls-key, or --behind-tls-proxy if a proxy provides TLS",
+            code="needs_tls",
+        )
     if settings.token_file is None:
         log.warning("no token: anyone who can reach %s can query the models; add --client-tokens", settings.host)
-    if settings.tls_cert is None:
-        log.warning("no TLS: requests cross the network unencrypted; add --tls-cert and --tls-key")
 
 
 def _listen(host: str, port: int) -> socket.socket:

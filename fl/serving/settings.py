@@ -37,6 +37,8 @@ class Settings:
     """The certificate chain, in PEM format."""
     tls_key: Path | None = None
     """Its private key, in PEM format."""
+    behind_tls_proxy: bool = False
+    """Listen on a network address without TLS, because a proxy provides it."""
     access_log: Path | None = None
     """A file that receives one JSON line per request, without its inputs; ``-`` for stdout."""
     allow_unauthenticated: bool = False

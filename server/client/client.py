@@ -25,6 +25,7 @@ from urllib.parse import urlsplit
 import httpx
 
 from fl.errors import ConfigError, StorageError, UnreachableError
+from fl.system._loopback import is_loopback
 from fl.system.files import read_secret
 from server import views
 from server.client._admin import AdminMethods
@@ -108,6 +109,12 @@ class Client(RunMethods, ModelMethods, FileMethods, AdminMethods, ForecastMethod
         """
         if not url.startswith(("https://", "http://")):
             raise ConfigError(f"{url[:100]!r} is not a valid control plane URL", hint="https://HOST:8444")
+        if url.startswith("http://") and not is_loopback(urlsplit(url).hostname or ""):
+            raise ConfigError(
+                f"{url[:100]!r} would send the token over a network unencrypted",
+                hint="https://HOST:8444",
+                code="needs_tls",
+            )
         return cls(url, read_secret(Path(token_file)), ca=ca, name=name, proxy=proxy)
 
     def status(self) -> views.health.Status:

@@ -31,6 +31,9 @@ def serve(
     max_connections: Annotated[int, typer.Option(help="Maximum number of open connections.")] = 256,
     read_timeout_s: Annotated[float, typer.Option(help="Time in which a client must send its request.")] = 30,
     *,
+    behind_tls_proxy: Annotated[
+        bool, typer.Option("--behind-tls-proxy", help="Listen on a network address without TLS; a proxy provides it.")
+    ] = False,
     access_log: Annotated[
         Path | None, typer.Option(metavar="FILE", help="Log each request, without its inputs; - for stdout.")
     ] = None,
@@ -51,6 +54,7 @@ def serve(
         token_file=token_file,
         tls_cert=tls_cert,
         tls_key=tls_key,
+        behind_tls_proxy=behind_tls_proxy,
         access_log=access_log,
         allow_unauthenticated=allow_unauthenticated,
         threads=threads,

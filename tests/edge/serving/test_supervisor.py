@@ -72,6 +72,18 @@ def site(tmp_path):
     site.supervisor.close()
 
 
+def test_a_network_address_needs_tls_or_a_stated_proxy(site):
+    site.home.site_file.write_text(
+        site.home.site_file.read_text().replace('address = "127.0.0.1', 'address = "0.0.0.0')
+    )
+    site.supervisor.poll()
+    (warning,) = site.warnings
+    assert "serving.behind_tls_proxy" in warning
+    assert not read_server_file(site.home).pid
+    site.home.site_file.write_text(site.home.site_file.read_text() + "behind_tls_proxy = true\n")
+    assert "--behind-tls-proxy" in supervisor._arguments(site.home, site.home.site(), 0)
+
+
 def test_the_server_follows_the_policy_needs_tokens_and_is_restarted_after_a_kill(site):
     site.home.policy.write_text("# no serving\n")
     site.supervisor.poll()

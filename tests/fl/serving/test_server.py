@@ -28,6 +28,7 @@ from fl.serving._credentials import read_tokens
 from fl.serving.settings import Settings
 from server.commands.model import model_serve
 from tests.support.artifacts import INPUTS, tabular_artifact
+from tests.support.errors import raises_error
 from tests.support.model_server import request, running, until
 
 INFER = "/v2/models/ward/infer"
@@ -163,9 +164,24 @@ def test_a_bad_command_line_is_refused_before_a_port_is_opened(model, tmp_path, 
     assert message in capsys.readouterr().err
 
 
-def test_a_network_address_without_token_or_tls_is_warned_about(model, caplog):
-    server_module._check_exposure(Settings(file=model, host="0.0.0.0", allow_unauthenticated=True))
-    assert [record.message.partition(":")[0] for record in caplog.records] == ["no token", "no TLS"]
+def test_a_network_address_without_a_token_is_warned_about(model, caplog):
+    settings = Settings(file=model, host="0.0.0.0", allow_unauthenticated=True, behind_tls_proxy=True)
+    server_module._check_exposure(settings)
+    assert [record.message.partition(":")[0] for record in caplog.records] == ["no token"]
+
+
+@pytest.mark.parametrize(
+    "exposed",
+    [
+        {"host": "0.0.0.0", "token_file": Path("token")},
+        {"host": "0.0.0.0", "allow_unauthenticated": True},
+        {"status_host": "0.0.0.0", "status_port": 0, "status_token_file": Path("token")},
+    ],
+)
+def test_a_network_address_needs_tls_or_a_stated_proxy(model, exposed):
+    with raises_error(ConfigError, "needs_tls"):
+        server_module._check_exposure(Settings(file=model, **exposed))
+    server_module._check_exposure(Settings(file=model, **exposed, behind_tls_proxy=True))
 
 
 def test_both_command_lines_have_the_defaults_of_the_settings(model):
