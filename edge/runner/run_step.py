@@ -39,6 +39,8 @@ class RunStep:
     """Whether it is a ping, which reads no data."""
     asks_requirements: bool = False
     """Whether it is a ping that the runner answers, with the bundle's unmet requirements."""
+    is_builtin: bool = False
+    """Whether only installed fedfleet code runs."""
     is_cpu_only: bool = False
     """Whether it runs built-in code that never uses a GPU, such as a data check or a query without a model."""
     awaits_room: bool = False
@@ -65,6 +67,7 @@ class RunStep:
             is_secure=bool(stage),
             is_ping=isinstance(operation, operations.Ping),
             asks_requirements=isinstance(operation, operations.Ping) and operation.with_requirements,
+            is_builtin=request.is_builtin,
             is_cpu_only=request.is_builtin and _runs_no_model(operation),
             needs_data=stage not in _KEY_STAGES or bool(request.job and operations.computes(request.job.request)),
         )

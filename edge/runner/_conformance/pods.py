@@ -216,4 +216,5 @@ class PodTarget:
         if self._is_isolated is None:
             return [Check(name, "failed" if is_required else "skipped", _isolation.UNKNOWN, _isolation.UNKNOWN_FIX)]
         _isolation.record(self._home, is_isolated=False)  # a later pod may have withdrawn the warning
-        return [Check(name, "failed" if is_required else "warning", _isolation.UNENFORCED, _isolation.FIX)]
+        consequence = "; custom code is refused, and built-in tasks still run" if is_required else ""
+        return [Check(name, "warning", _isolation.UNENFORCED + consequence, _isolation.FIX)]

@@ -111,6 +111,11 @@ class PodTask:
         return self.step.run if self.step else ""
 
     @property
+    def runs_custom_code(self) -> bool:
+        """Whether it imports the app's own code, which a check does not."""
+        return not (self.is_check or (self.step and self.step.is_builtin))
+
+    @property
     def kind(self) -> Kind:
         """The least that it needs at a site with a GPU."""
         if self.is_check:

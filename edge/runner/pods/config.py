@@ -51,7 +51,7 @@ class PodConfig:
     tries it. Unset uses the environment variable `FEDFLEET_PROBE_PORT`; without that, isolation is not tested."""
 
     require_network_policy: bool = False
-    """Refuse a task unless its pod has found `probe_port` blocked. Otherwise an unenforced policy is a warning."""
+    """Refuse custom code unless its pod has found `probe_port` blocked. Built-in tasks run, with a warning."""
 
     idle_s: NonNegative | None = None
     """How long a pod waits for the next task of the same app and dataset. With a GPU it defaults to 0, which

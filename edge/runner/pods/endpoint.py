@@ -225,7 +225,7 @@ class _Server(http.server.ThreadingHTTPServer):
 
 def _describe_missing_isolation(session: PodSession) -> str:
     cause = _isolation.UNKNOWN if session.is_isolated is None else _isolation.UNENFORCED
-    return f"the site's owner requires an enforced NetworkPolicy, but {cause}; at the site: fl site conformance"
+    return f"custom code requires an enforced NetworkPolicy, but {cause}; at the site: fl site conformance"
 
 
 class _Handler(http.server.BaseHTTPRequestHandler):

@@ -410,7 +410,7 @@ class PodExecutor:
     def _attempt(self, task: PodTask, kind: Kind) -> Outcome:
         self._reservation.check(task, kind)
         job = self._jobs.create(task)
-        job.needs_isolation = self._config.require_network_policy
+        job.needs_isolation = self._config.require_network_policy and task.runs_custom_code
         if kind is Kind.FULL and not self._config.idle_timeout_s:  # keeping data would only cost memory
             job.order["reuse_key"] = ""
         job.order[mount_check.NAME] = mount_check.order_for(self._config, task)

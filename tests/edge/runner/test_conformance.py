@@ -215,14 +215,16 @@ def test_an_unenforced_policy_is_a_warning_until_a_pod_is_isolated(pod_site, pod
     assert not is_warned()
 
 
-def test_an_owner_can_refuse_tasks_in_pods_that_are_not_isolated(pod_site, pods, conformance, tmp_path):
+def test_custom_code_is_refused_in_pods_that_are_not_isolated(pod_site, pods, conformance, tmp_path):
     site = pod_site(require_network_policy=True)
     imported = tmp_path / "imported"
     bundle = app_of(f"open({str(imported)!r}, 'w').close()\n{QUICK}")
     pods.is_enforcing = False
     assert "requires an enforced NetworkPolicy" in site.ask(bundle).error.reason
     assert not imported.exists()
-    assert statuses(conformance(site)) == {"task": "ok", "network policy": "failed"}
+    checks = conformance(site)
+    assert statuses(checks) == {"task": "ok", "network policy": "warning"}
+    assert "custom code is refused" in checks["network policy"]["detail"]
     pods.is_enforcing = True
     assert site.ask(bundle).content["answer"]["done"]
 

@@ -9,6 +9,7 @@ from edge.request import SiteRequest
 from edge.runner import clientapp
 from edge.runner.outcome import Outcome
 from edge.runner.pods import _jobs, _pool, _timing
+from edge.runner.pods._pod import PodTask
 from edge.runner.run_step import RunStep
 from fl.errors import BusyError, RefusedError
 from fl.flower.records import Job, encode_reply
@@ -35,6 +36,20 @@ def step_of(operation, stage="", run="a", is_builtin=False):
 
 PING = step_of(operations.Ping())
 SECURE_ROUND = [PING, *(step_of(operations.Train(), stage) for stage in STAGES)]
+
+
+@pytest.mark.parametrize(
+    ("keys", "is_custom"),
+    [
+        ({"step": step_of(operations.Train(), is_builtin=True)}, False),
+        ({"step": step_of(operations.Train())}, True),
+        ({"is_check": True}, False),
+        ({}, True),
+    ],
+)
+def test_only_custom_code_needs_an_isolated_pod(keys, is_custom):
+    task = PodTask(workload=None, received=None, answered=None, beat=None, began=0.0, **keys)
+    assert task.runs_custom_code == is_custom
 
 
 def kinds(cluster, names):
