@@ -92,7 +92,7 @@ properties:
           host: {type: string, default: "", description: "Host name of the dashboard."}
           tlsSecret: {type: string, default: "", description: "Secret with the certificate for that name; empty: the controller's own."}
           caSecret: {type: string, default: "", description: "For Traefik: Secret with the centre's CA certificate (key `ca.crt`), which you create after the installation. Empty: the Deployment's name with `-ca`, if `className` or the cluster's APIs show Traefik."}
-          annotations: {type: object, additionalProperties: {type: string}, default: {nginx.ingress.kubernetes.io/backend-protocol: HTTPS, nginx.ingress.kubernetes.io/proxy-body-size: 16m}, description: "Annotations of the Ingress. The defaults make ingress-nginx use HTTPS to the backend, and accept uploaded Flower apps of up to 16 MiB."}
+          annotations: {type: object, additionalProperties: {type: string}, default: {nginx.ingress.kubernetes.io/backend-protocol: HTTPS, nginx.ingress.kubernetes.io/proxy-body-size: 16m}, description: "Annotations of the Ingress. The defaults make ingress-nginx use HTTPS to the backend, which it verifies with the same Secret as Traefik, and accept uploaded Flower apps of up to 16 MiB."}
       gatewayApi:
         type: object
         description: Expose the dashboard through the Gateway API (HTTPRoute).
@@ -100,7 +100,7 @@ properties:
           enabled: {type: boolean, default: false, description: "Create the HTTPRoute."}
           parentRefs: {type: array, items: {type: object, additionalProperties: true}, default: [], description: "Gateways and their HTTPS listeners to attach to."}
           host: {type: string, default: "", description: "Host name of the dashboard."}
-          caConfigMap: {type: string, default: "", description: "ConfigMap with the centre's CA certificate (key `ca.crt`), for a BackendTLSPolicy that makes the Gateway use HTTPS to the control plane."}
+          caConfigMap: {type: string, default: "", description: "ConfigMap with the centre's CA certificate (key `ca.crt`), for a BackendTLSPolicy that makes the Gateway use HTTPS to the control plane. Required."}
           logStreamTimeout: {type: string, default: "", description: "Request timeout for `flwr log`, such as `0s` for none; needs a Gateway that supports HTTPRoute timeouts. Empty: the Gateway's default, which is 15 s for Envoy."}
       api:
         type: object
@@ -165,7 +165,8 @@ properties:
           enabled: {type: boolean, default: false, description: "Create the ServiceMonitor."}
           interval: {type: string, default: 30s, description: "Scrape interval."}
           labels: {type: object, additionalProperties: {type: string}, default: {}, description: "Labels by which your Prometheus finds it."}
-          caConfigMap: {type: string, default: "", description: "ConfigMap with the centre's CA certificate (key `ca.crt`); empty: TLS verification is skipped."}
+          caConfigMap: {type: string, default: "", description: "ConfigMap with the centre's CA certificate (key `ca.crt`). Required, because Prometheus sends a token."}
+          serverName: {type: string, default: localhost, description: "A name in the control plane's certificate. Change it with `settings.control.certificate_file`."}
       prometheusRule:
         type: object
         description: PrometheusRule with the alerts.

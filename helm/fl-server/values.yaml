@@ -146,8 +146,8 @@ control:
     # For Traefik: Secret with the centre's CA certificate (key `ca.crt`), which you create after the installation.
     # Empty: the Deployment's name with `-ca`, if `className` or the cluster's APIs show Traefik.
     caSecret: ""
-    # Annotations of the Ingress. The defaults make ingress-nginx use HTTPS to the backend, and accept uploaded Flower
-    # apps of up to 16 MiB.
+    # Annotations of the Ingress. The defaults make ingress-nginx use HTTPS to the backend, which it verifies with the
+    # same Secret as Traefik, and accept uploaded Flower apps of up to 16 MiB.
     annotations: {"nginx.ingress.kubernetes.io/backend-protocol": "HTTPS", "nginx.ingress.kubernetes.io/proxy-body-size": "16m"}
   # Expose the dashboard through the Gateway API (HTTPRoute).
   gatewayApi:
@@ -158,7 +158,7 @@ control:
     # Host name of the dashboard.
     host: ""
     # ConfigMap with the centre's CA certificate (key `ca.crt`), for a BackendTLSPolicy that makes the Gateway use
-    # HTTPS to the control plane.
+    # HTTPS to the control plane. Required.
     caConfigMap: ""
     # Request timeout for `flwr log`, such as `0s` for none; needs a Gateway that supports HTTPRoute timeouts. Empty:
     # the Gateway's default, which is 15 s for Envoy.
@@ -243,8 +243,10 @@ monitoring:
     interval: "30s"
     # Labels by which your Prometheus finds it.
     labels: {}
-    # ConfigMap with the centre's CA certificate (key `ca.crt`); empty: TLS verification is skipped.
+    # ConfigMap with the centre's CA certificate (key `ca.crt`). Required, because Prometheus sends a token.
     caConfigMap: ""
+    # A name in the control plane's certificate. Change it with `settings.control.certificate_file`.
+    serverName: "localhost"
   # PrometheusRule with the alerts.
   prometheusRule:
     # Create the PrometheusRule.

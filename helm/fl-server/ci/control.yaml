@@ -15,7 +15,7 @@ settings:
 notify: {existingSecret: outside, keys: [smtp, webhook], cidrs: [198.51.100.0/24]}
 monitoring:
   tokenSecret: {existingSecret: metrics, key: bearer}
-  serviceMonitor: {enabled: true, interval: 15s, labels: {release: prometheus}, caConfigMap: fl-authority}
+  serviceMonitor: {enabled: true, interval: 15s, labels: {release: prometheus}, caConfigMap: fl-authority, serverName: control.example.org}
   prometheusRule: {enabled: true, labels: {release: prometheus}}
   grafanaDashboard: {enabled: true, labels: {grafana: "yes"}}
 backup: {enabled: true, schedule: "0 1 * * *", keep: 3, journals: unfinished, restore: latest, size: 5Gi, storageClassName: slow}

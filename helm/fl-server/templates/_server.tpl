@@ -178,6 +178,25 @@ release may work with Traefik's own settings, and is left alone unless caSecret 
 {{- .Values.control.ingress.caSecret | default (ternary (printf "%s-ca" (include "fl.fullname" .)) "" $isOwn) -}}
 {{- end }}
 
+{{/*
+The annotations that make ingress-nginx verify the control plane, as JSON. By default it accepts any certificate, and it
+has no public CAs. Until the Secret exists, it denies the location.
+*/}}
+{{- define "server.nginxVerification" -}}
+{{- $ingress := .Values.control.ingress -}}
+{{- $prefix := "nginx.ingress.kubernetes.io/" -}}
+{{- $annotations := dict -}}
+{{- $usesHttps := eq (get ($ingress.annotations | default dict) (print $prefix "backend-protocol") | upper) "HTTPS" -}}
+{{- if and $ingress.enabled $usesHttps (not (contains "traefik" $ingress.className)) -}}
+{{- $name := ternary "localhost" $ingress.host (not (.Values.settings.control | default dict).certificate_file) -}}
+{{- $secret := $ingress.caSecret | default (printf "%s-ca" (include "fl.fullname" .)) -}}
+{{- range $key, $value := dict "secret" (printf "%s/%s" .Release.Namespace $secret) "verify" "on" "verify-depth" "3" "name" $name -}}
+{{- $_ := set $annotations (print $prefix "proxy-ssl-" $key) $value -}}
+{{- end -}}
+{{- end -}}
+{{- toJson $annotations -}}
+{{- end }}
+
 {{/* Annotations of the Service behind the dashboard's Ingress. Traefik reads its backend settings only there. */}}
 {{- define "server.backendAnnotations" -}}
 annotations:
@@ -243,6 +262,9 @@ token=$($centre fl server user add gitops --role operator --project {{ $pipeline
 {{- fail "control.enabled is false: a route to the control plane or a ServiceMonitor needs it" -}}
 {{- end -}}
 {{- end -}}
+{{- if and $monitoring.serviceMonitor.enabled (not $monitoring.serviceMonitor.caConfigMap) -}}
+{{- fail "monitoring.serviceMonitor.caConfigMap is empty, so Prometheus could not verify who gets its token: name a ConfigMap with the centre's CA certificate, which you can create after the installation" -}}
+{{- end -}}
 {{- if ($control.loadBalancer | default dict).sourceRanges -}}
 {{- if not $control.enabled }}{{ fail "control.enabled is false: control.loadBalancer needs the control plane" }}{{ end -}}
 {{- if (.Values.settings.control | default dict).insecure_http -}}
@@ -270,6 +292,9 @@ token=$($centre fl server user add gitops --role operator --project {{ $pipeline
 {{- if $control.gatewayApi.enabled -}}
 {{- if not $control.gatewayApi.host }}{{ fail "control.gatewayApi.host is empty: set the dashboard's host name" }}{{ end -}}
 {{- if not $control.gatewayApi.parentRefs }}{{ fail "control.gatewayApi.parentRefs is empty: set the Gateway that the route belongs to" }}{{ end -}}
+{{- if not (or $control.gatewayApi.caConfigMap (.Values.settings.control | default dict).insecure_http) -}}
+{{- fail "control.gatewayApi.caConfigMap is empty, so the Gateway would forward tokens without TLS: name a ConfigMap with the centre's CA certificate, which you can create after the installation" -}}
+{{- end -}}
 {{- end -}}
 {{- if .Values.gatewayApi.enabled -}}
 {{- if not .Values.gatewayApi.host }}{{ fail "gatewayApi.host is empty: set the host name that sites connect to" }}{{ end -}}

@@ -41,7 +41,7 @@ metadata:
     {{- include "fl.labels" (dict "root" $ "component" "server") | nindent 4 }}
   {{- /* Without router.tls, Traefik would also serve the dashboard over plain HTTP. */}}
   {{- $traefik := ternary (dict "traefik.ingress.kubernetes.io/router.tls" "true") dict (not (empty (include "server.hasTransport" $))) }}
-  {{- with merge dict (.annotations | default dict) $traefik }}
+  {{- with merge dict (.annotations | default dict) $traefik (include "server.nginxVerification" $ | fromJson) }}
   annotations:
     {{- toYaml . | nindent 4 }}
   {{- end }}

@@ -26,15 +26,11 @@ spec:
       path: /metrics
       interval: {{ .interval }}
       tlsConfig:
-        {{- if .caConfigMap }}
-        serverName: localhost
+        serverName: {{ .serverName | default "localhost" | quote }}
         ca:
           configMap:
             name: {{ .caConfigMap }}
             key: ca.crt
-        {{- else }}
-        insecureSkipVerify: true
-        {{- end }}
       {{- with $monitoring.tokenSecret }}
       {{- if .existingSecret }}
       authorization:
