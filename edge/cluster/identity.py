@@ -12,7 +12,7 @@ import contextlib
 import hashlib
 import secrets
 import zlib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -99,6 +99,12 @@ def restore(home: Home, store: Store) -> bool:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         write_atomic(path, content, mode=0o600)
     return home.site_file.exists() and home.chain.exists()
+
+
+def has_had_owners_policy(keys: Collection[str]) -> bool:
+    """Return whether the Secret with these keys is of a site that has had a policy other than its initial one."""
+    markers = {name.lstrip(".") for name in loss.MARKERS}
+    return INITIAL_POLICY not in keys and not markers.isdisjoint(keys)
 
 
 def _stale_keys(home: Home, stored: Mapping[str, bytes]) -> set[str]:
@@ -215,7 +221,7 @@ def enrol(
     hint = "create a token at the centre with fl server site {}, and put it into the Secret that the chart names"
     is_enrolled = restore(home, store)
     has_own_policy = home.policy.is_file() and not home.policy.is_symlink()
-    if initial_policy and token and not (is_enrolled or has_own_policy):
+    if initial_policy and token and not (is_enrolled or has_own_policy or loss.is_required(home.policy)):
         write_atomic(home.path / INITIAL_POLICY, initial_policy, mode=0o600)
     link_policy(home)
     if not is_enrolled:
@@ -225,6 +231,7 @@ def enrol(
         identity.prepare(decoded, home, new_keys=decoded.new_keys)
         save(home, store)
         identity.join(decoded, home, say=say, is_patient=True, settings=requested)
+        link_policy(home)
     elif not token or not identity.rejoin(
         token, home, say=say, new_keys=is_emptied, settings=requested, on_prepared=lambda: save(home, store)
     ):

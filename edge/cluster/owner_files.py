@@ -2,7 +2,7 @@
 
 The chart renders the same manifests for an installation and an upgrade, so only ``fl site enrol`` can tell a new site
 from an enrolled one. It therefore writes the initial policy, once, and the identity Secret keeps the text. That policy
-applies whenever the owner's ConfigMap has none, until it is replaced at a site that has had version 3.
+applies until the owner's ConfigMap has one.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from fl.config.toml import parse_toml, read_toml
 from fl.errors import ConfigError
 from fl.policy import loss
 from fl.system._file_errors import writing
+from fl.system.files import write_atomic
 
 MOUNTED_POLICY = Path("/etc/fedfleet/policy/policy.toml")
 """The policy in the owner's ConfigMap; see ``helm/CONTRACT.md``."""
@@ -25,18 +26,16 @@ INITIAL_POLICY = "initial-policy.toml"
 """The name of the initial policy, in the state directory and in the Secret."""
 
 
-def safe_policy_with_serving(path: Path, *, preset: str = "safe") -> str:
-    """Return the text of a preset with the ``[serving]`` table of a file.
+def with_serving(policy: str, path: Path) -> str:
+    """Return the text of an initial policy with the ``[serving]`` table of a file.
 
     Raises:
         ConfigError: If the file is invalid or has other tables.
     """
-    from fl.policy.templates import PRESETS
-
     tables = read_toml(path)
     if set(tables) != {"serving"}:
         raise ConfigError(f"{path} must have the table [serving] and nothing else")
-    return _extend(PRESETS[preset], tables)
+    return _extend(policy, tables)
 
 
 def with_analyses(policy: str, kinds: Sequence[str]) -> str:
@@ -55,6 +54,8 @@ def _extend(policy: str, tables: Mapping[str, Any]) -> str:
     from fl.policy.templates import END_LINE
 
     Policy.from_tables(tables)
+    if repeated := tables.keys() & parse_toml(policy, INITIAL_POLICY).keys():
+        raise ConfigError(f"the initial policy already has [{min(repeated)}]", hint="use --initial-policy strict")
     return policy.replace(END_LINE, f"{tomli_w.dumps(tables)}\n{END_LINE}")
 
 
@@ -69,21 +70,28 @@ def has_serving_of(home: Home, policy: str) -> bool:
 def link_policy(home: Home) -> None:
     """Point ``policy.toml`` at the owner's ConfigMap if that has a policy, and otherwise at the initial policy, if any.
 
+    A policy that the site wrote for itself becomes the initial one, so that the identity Secret keeps it.
+
     Raises:
         StorageError: If the state directory cannot be written.
     """
     initial = home.path.resolve() / INITIAL_POLICY
     if MOUNTED_POLICY.exists():
         link(home.policy, MOUNTED_POLICY)
+        loss.remember(home.policy)
         if loss.is_required(home.policy):
             with writing(initial):  # it may allow more than the owner's, so it must not replace a lost ConfigMap
                 initial.unlink(missing_ok=True)
-    elif initial.exists():
+        return
+    if home.policy.is_file() and not home.policy.is_symlink() and not initial.exists():
+        with writing(initial):
+            write_atomic(initial, home.policy.read_bytes(), mode=0o600)
+    if initial.exists():
         link(home.policy, initial)
 
 
 def link(path: Path, target: Path) -> None:
-    """Make ``path`` a symbolic link, atomically, because a missing policy would allow everything.
+    """Make ``path`` a symbolic link, atomically, because the site refuses work while its policy is missing.
 
     Raises:
         StorageError: If the directory cannot be written.

@@ -21,8 +21,8 @@ def enrol(
     ] = None,
     settings: Annotated[Path | None, typer.Option(help="TOML file with settings that override site.toml.")] = None,
     initial_policy: Annotated[
-        Literal["strict", "safe"] | None, typer.Option(help="Policy for a site that enrols for the first time.")
-    ] = None,
+        Literal["strict", "open"], typer.Option(help="Policy for a site that enrols for the first time.")
+    ] = "strict",
     datasets: Annotated[Path | None, typer.Option(help="File to use as the site's datasets.toml.")] = None,
     initial_serving: Annotated[
         Path | None, typer.Option(help="TOML file with the serving table of the initial policy.")
@@ -45,6 +45,7 @@ def enrol(
     from edge.commands.join_command import read_token
     from edge.reports import policy_report
     from fl.policy.loader import Policy
+    from fl.policy.signatures import pinned_key
     from fl.policy.templates import PRESETS
 
     is_missing = token is not None and token.startswith("@") and not Path(token[1:]).exists()
@@ -52,18 +53,18 @@ def enrol(
     state = home_of(home)
     if datasets is not None:
         declared.parse(read_text(datasets), datasets)  # so that an invalid file fails the release, and not each run
-    policy = PRESETS[initial_policy] if initial_policy else None
+    policy = PRESETS[initial_policy]
     if initial_serving is not None:
-        extended = owner_files.safe_policy_with_serving(initial_serving, preset=initial_policy or "safe")
-        policy = extended if initial_policy else None
-    if policy and initial_analysis:
+        policy = owner_files.with_serving(policy, initial_serving)
+    if initial_analysis:
         policy = owner_files.with_analyses(policy, initial_analysis)
-    enrol_with(state, ClusterSecret(secret), text, settings, say=console.say, initial_policy=policy)
+    unsigned = None if pinned_key(state.policy) else policy
+    enrol_with(state, ClusterSecret(secret), text, settings, say=console.say, initial_policy=unsigned)
     if datasets is not None:
         owner_files.link(state.datasets, datasets.absolute())
-    if initial_serving is not None and not owner_files.has_serving_of(state, extended):
+    if initial_serving is not None and not owner_files.has_serving_of(state, policy):
         console.say("policy.serving is ignored, because this site already has a policy: its owner must edit [serving]")
-    if policy and state.policy.resolve().name == owner_files.INITIAL_POLICY:
+    if unsigned and state.policy.resolve().name == owner_files.INITIAL_POLICY:
         rows = policy_report.protection_rows(Policy.from_file(state.policy), policy_report.offered_data(state))
         for name, value in rows:  # as lines, because this output goes to the cluster's logs
             console.say(f"{name}: {value}")

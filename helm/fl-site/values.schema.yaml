@@ -16,7 +16,7 @@ properties:
     required: [id]
     properties:
       id: {type: string, default: "", maxLength: 63, description: "The site's id at the centre, which must match the join token. Required."}
-      dataDir: {type: string, default: "", description: "Without `datasets`: where tasks find the site's data; empty: the mount of the first entry of `data`."}
+      dataDir: {type: string, default: "", description: "Without `datasets`: the directory of the dataset `default`; empty: the mount of the first entry of `data`, if any."}
       partitionId: {type: integer, minimum: 0, default: 0, description: "For a site without its own data: its partition of the task's shared dataset, counted from 0."}
       numPartitions: {type: integer, minimum: 1, default: 1, description: "For a site without its own data: the number of partitions of the shared dataset."}
       nodeConfig: {type: object, additionalProperties: {type: [string, number, boolean]}, default: {}, description: "Extra entries for `context.node_config` in Flower apps."}
@@ -66,8 +66,8 @@ properties:
     type: object
     description: The site owner's policy. The chart only mounts the file, and changes apply without a restart.
     properties:
-      existingConfigMap: {type: string, default: fl-site-policy, description: "ConfigMap with `policy.toml` and, if signed, `policy.toml.sig` and `datasets.toml.sig`. It may be missing: then the initial policy applies, or everything is allowed if the site has none. A site that loses it after a version 3 policy refuses all work."}
-      initial: {type: string, enum: ["", strict, safe], default: "", description: "`strict` (version 3) or `safe` (version 2): a site that enrols for the first time gets this preset of `fl site policy template`, and keeps it in its identity Secret. It has no effect on an enrolled site, so an upgrade never changes a policy."}
+      existingConfigMap: {type: string, default: fl-site-policy, description: "ConfigMap with `policy.toml` and, if signed, `policy.toml.sig` and `datasets.toml.sig`. Until it exists, the initial policy applies. A site that loses it refuses all work."}
+      initial: {type: string, default: strict, description: "`strict` or `open`: a site that enrols for the first time gets this preset of `fl site policy template`, and keeps it in its identity Secret. It has no effect on an enrolled site, so an upgrade never changes a policy."}
       publicKey: {type: string, pattern: "^([0-9a-fA-F]{64})?$", default: "", description: "The owner's public key, 64 hexadecimal digits; if set, only a policy and datasets signed with it are accepted, and `initial` is ignored."}
       analyses: {type: array, items: {common: analysisKind}, default: [], description: "`analyses.allow` of the initial policy: the kinds of analysis that the site answers. Like `initial`, it has no effect on an enrolled site."}
       serving:
@@ -223,7 +223,8 @@ properties:
     type: object
     description: Storage for the egress log, approvals, privacy ledgers, unsent replies and logs. Keys are stored in the identity Secret.
     properties:
-      persistent: {type: boolean, default: false, description: "Use a PersistentVolumeClaim. Otherwise the egress log, approvals and unsent replies are lost with the pod, and a site with a version 2 policy then refuses work until its owner accepts the loss."}
+      persistent: {type: boolean, default: true, description: "Use a PersistentVolumeClaim, which `helm uninstall` keeps. Otherwise the egress log, approvals and personalised models are lost with the pod, and the site then refuses work until its owner accepts the loss."}
+      abandon: {type: [integer, string], minimum: 0, pattern: "^always$", default: 0, description: "An upgrade that would start the site without its present state is refused, unless this is the upgrade's Helm revision. `always` is for a test site without `persistent`."}
       size: {type: string, default: 8Gi, description: "Size of the claim, or the size limit of the emptyDir."}
       storageClassName: {type: string, default: "", description: "StorageClass; empty uses the cluster's default."}
       existingClaim: {type: string, default: "", description: "An existing PersistentVolumeClaim."}
@@ -231,7 +232,7 @@ properties:
     type: object
     description: Model servers for the releases that the owner's policy allows. They have no keys, no data and no egress.
     properties:
-      enabled: {type: boolean, default: false, description: "Create the Deployment, its Service and the model volume. Needs `storage.persistent` or `storage.existingClaim`."}
+      enabled: {type: boolean, default: false, description: "Create the Deployment, its Service and the model volume. Needs `tls`, and `storage.persistent` or `storage.existingClaim`."}
       image:
         common: image
         description: Image of the model servers, without Flower and torch.
@@ -252,7 +253,8 @@ properties:
         type: object
         description: TLS on the inference port.
         properties:
-          existingSecret: {type: string, default: "", description: "Secret of type `kubernetes.io/tls`; empty serves plain HTTP. A renewed certificate needs no restart."}
+          existingSecret: {type: string, default: "", description: "Secret of type `kubernetes.io/tls`; required unless `behindProxy` is set. A renewed certificate needs no restart."}
+          behindProxy: {type: boolean, default: false, description: "Serve plain HTTP, because a proxy or service mesh provides TLS. Tokens and inputs are unencrypted between it and the model servers."}
       accessLog: {type: boolean, default: false, description: "Write one JSON line per request to the pod's log: client address, token name, model and status, but no inputs."}
       service:
         type: object
@@ -362,7 +364,7 @@ properties:
     description: NetworkPolicies that deny all traffic not explicitly allowed, in both namespaces (if the network plugin enforces them).
     properties:
       enabled: {type: boolean, default: true, description: "Create the NetworkPolicies."}
-      required: {type: boolean, default: false, description: "Refuse tasks whose pod finds its NetworkPolicy unenforced. Otherwise that is a warning in the site's status."}
+      required: {type: boolean, default: true, description: "Mode `pod`: refuse custom code in a pod that finds its NetworkPolicy unenforced. Built-in tasks still run, and the site's status has a warning."}
       gatewayCidrs: {type: array, items: {type: string}, default: ["0.0.0.0/0", "::/0"], description: "CIDRs of the gateway or proxy, because a NetworkPolicy cannot use host names. The ports come from `gateway`."}
       apiServer:
         type: object

@@ -27,7 +27,7 @@ imagePullSecrets: []
 site:
   # The site's id at the centre, which must match the join token. Required.
   id: ""
-  # Without `datasets`: where tasks find the site's data; empty: the mount of the first entry of `data`.
+  # Without `datasets`: the directory of the dataset `default`; empty: the mount of the first entry of `data`, if any.
   dataDir: ""
   # For a site without its own data: its partition of the task's shared dataset, counted from 0.
   partitionId: 0
@@ -105,14 +105,12 @@ identity:
 
 # The site owner's policy. The chart only mounts the file, and changes apply without a restart.
 policy:
-  # ConfigMap with `policy.toml` and, if signed, `policy.toml.sig` and `datasets.toml.sig`. It may be missing: then
-  # the initial policy applies, or everything is allowed if the site has none. A site that loses it after a version 3
-  # policy refuses all work.
+  # ConfigMap with `policy.toml` and, if signed, `policy.toml.sig` and `datasets.toml.sig`. Until it exists, the
+  # initial policy applies. A site that loses it refuses all work.
   existingConfigMap: "fl-site-policy"
-  # `strict` (version 3) or `safe` (version 2): a site that enrols for the first time gets this preset of `fl site
-  # policy template`, and keeps it in its identity Secret. It has no effect on an enrolled site, so an upgrade never
-  # changes a policy.
-  initial: ""
+  # `strict` or `open`: a site that enrols for the first time gets this preset of `fl site policy template`, and keeps
+  # it in its identity Secret. It has no effect on an enrolled site, so an upgrade never changes a policy.
+  initial: "strict"
   # The owner's public key, 64 hexadecimal digits; if set, only a policy and datasets signed with it are accepted, and
   # `initial` is ignored.
   publicKey: ""
@@ -290,9 +288,12 @@ datasets: null
 # Storage for the egress log, approvals, privacy ledgers, unsent replies and logs. Keys are stored in the identity
 # Secret.
 storage:
-  # Use a PersistentVolumeClaim. Otherwise the egress log, approvals and unsent replies are lost with the pod, and a
-  # site with a version 2 policy then refuses work until its owner accepts the loss.
-  persistent: false
+  # Use a PersistentVolumeClaim, which `helm uninstall` keeps. Otherwise the egress log, approvals and personalised
+  # models are lost with the pod, and the site then refuses work until its owner accepts the loss.
+  persistent: true
+  # An upgrade that would start the site without its present state is refused, unless this is the upgrade's Helm
+  # revision. `always` is for a test site without `persistent`.
+  abandon: 0
   # Size of the claim, or the size limit of the emptyDir.
   size: "8Gi"
   # StorageClass; empty uses the cluster's default.
@@ -302,7 +303,8 @@ storage:
 
 # Model servers for the releases that the owner's policy allows. They have no keys, no data and no egress.
 serving:
-  # Create the Deployment, its Service and the model volume. Needs `storage.persistent` or `storage.existingClaim`.
+  # Create the Deployment, its Service and the model volume. Needs `tls`, and `storage.persistent` or
+  # `storage.existingClaim`.
   enabled: false
   # Image of the model servers, without Flower and torch.
   image:
@@ -327,8 +329,12 @@ serving:
     key: "token"
   # TLS on the inference port.
   tls:
-    # Secret of type `kubernetes.io/tls`; empty serves plain HTTP. A renewed certificate needs no restart.
+    # Secret of type `kubernetes.io/tls`; required unless `behindProxy` is set. A renewed certificate needs no
+    # restart.
     existingSecret: ""
+    # Serve plain HTTP, because a proxy or service mesh provides TLS. Tokens and inputs are unencrypted between it and
+    # the model servers.
+    behindProxy: false
   # Write one JSON line per request to the pod's log: client address, token name, model and status, but no inputs.
   accessLog: false
   # The Service for inference requests, `FULLNAME-serving`.
@@ -517,8 +523,9 @@ env: {}
 networkPolicy:
   # Create the NetworkPolicies.
   enabled: true
-  # Refuse tasks whose pod finds its NetworkPolicy unenforced. Otherwise that is a warning in the site's status.
-  required: false
+  # Mode `pod`: refuse custom code in a pod that finds its NetworkPolicy unenforced. Built-in tasks still run, and the
+  # site's status has a warning.
+  required: true
   # CIDRs of the gateway or proxy, because a NetworkPolicy cannot use host names. The ports come from `gateway`.
   gatewayCidrs: ["0.0.0.0/0", "::/0"]
   # The Kubernetes API server, which the site calls to store its identity and create task pods.

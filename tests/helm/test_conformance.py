@@ -1,5 +1,7 @@
 """What the site's chart provides for the conformance test and for the probe of the NetworkPolicy."""
 
+import shutil
+
 import pytest
 import yaml
 
@@ -9,7 +11,7 @@ from edge.runner.pods.config import PodConfig
 from fl.config import load
 from fl.config.toml import parse_toml
 from fl.protocol.handshake import REVISION
-from tests.support.charts import HELM, NEWEST, manifests, only, refusal
+from tests.support.charts import HELM, NEWEST, manifests, only
 
 
 def site_pod(documents):
@@ -30,13 +32,31 @@ def test_only_the_tasks_egress_rule_denies_the_probed_port(port, probed):
     assert [entry["port"] for entry in to_runner["ports"]] == [port]
 
 
-def test_isolation_is_required_only_on_request_and_only_of_task_pods():
-    def pods_file(case):
-        return parse_toml(only(manifests("fl-site", case), "ConfigMap")["data"]["pods.toml"], "")
+def requires_isolation(*options, chart="fl-site"):
+    pods_file = only(manifests(chart, "minimal", NEWEST, *options), "ConfigMap")["data"]["pods.toml"]
+    return load(PodConfig, parse_toml(pods_file, "")).require_network_policy
 
-    assert not load(PodConfig, pods_file("minimal")).require_network_policy
-    assert load(PodConfig, pods_file("every-option")).require_network_policy
-    assert "networkPolicy.required" in refusal("fl-site", "--set=runner.mode=warm,networkPolicy.required=true")
+
+def test_isolation_is_required_unless_the_owner_waives_it():
+    assert requires_isolation()
+    assert all(requires_isolation(f"--values={preset}") for preset in (HELM / "fl-site/presets").iterdir())
+    assert not requires_isolation("--set=networkPolicy.required=false")
+
+
+def test_a_reused_default_does_not_waive_isolation(tmp_path):
+    copy = shutil.copytree(HELM / "fl-site", tmp_path / "fl-site")
+    defaults = yaml.safe_load((copy / "values.yaml").read_text())
+    defaults["networkPolicy"]["required"] = False
+    del defaults["storage"]["abandon"]
+    (copy / "values.yaml").write_text(yaml.safe_dump(defaults))
+    assert requires_isolation(chart=str(copy))
+
+
+def test_the_test_pod_sends_its_token_only_within_the_sites_node():
+    affinity = only(manifests("fl-site"), "Pod", "-test-task")["spec"]["affinity"]["podAffinity"]
+    (term,) = affinity["requiredDuringSchedulingIgnoredDuringExecution"]
+    assert term["topologyKey"] == "kubernetes.io/hostname"
+    assert term["labelSelector"]["matchExpressions"][0]["values"] == ["site"]
 
 
 def test_the_test_pod_gets_its_token_and_nothing_else_of_the_identity():

@@ -44,7 +44,7 @@ def test_one_value_starts_the_console_on_loopback_and_opens_nothing():
 
 
 def test_only_the_sites_pod_gets_new_network_rules():
-    serving = "serving.enabled=true,storage.persistent=true"
+    serving = "serving.enabled=true,serving.tls.existingSecret=tls"
     before = of_kind(render("fl-site", serving), "NetworkPolicy")
     after = of_kind(render("fl-site", f"{serving},{EVERYTHING}"), "NetworkPolicy")
     (changed,) = [policy["spec"] for policy in after if policy not in before]

@@ -32,9 +32,10 @@ SCANS = "data[0].name=scans,data[0].hostPath=/srv/scans"
 ADDED_VALUES = {
     "fl-server": ("podSecurity", "logFormat", "ingress.acceptFixedName", "gatewayApi.acceptFixedName",
                   "notify.urlFilePorts", "networkPolicy.proxyCidrs", "tcpBufferMiB", "pipelines",
-                  "control.ingress.caSecret"),
+                  "control.ingress.caSecret", "monitoring.serviceMonitor.serverName"),
     "fl-site": ("podSecurity", "logFormat", "nodeName", "enrolment.revision", "datasets", "policy.initial",
-                "serving", "policy.serving", "tcpBufferMiB", "site.route", "console", "notify"),
+                "serving", "policy.serving", "tcpBufferMiB", "site.route", "console", "notify",
+                "storage.abandon"),
 }  # fmt: skip
 
 
@@ -267,7 +268,7 @@ def test_every_preset_satisfies_every_chart_rule(name):
 
 def without_checks(template):
     """Remove the helpers that may read the cluster, after asserting that they can only fail and render nothing."""
-    for check in re.findall(r'\{\{- define "fl\.check.*?\{\{- end \}\}', template, re.DOTALL):
+    for check in re.findall(r'\{\{- define "(?:fl|site)\.check.*?\{\{- end \}\}', template, re.DOTALL):
         for line in check.splitlines()[1:-1]:
             assert re.fullmatch(r"\{\{- (\$\w+ :=|if|else|with|range|fail|end)[^{}]* -\}\}", line), line
         template = template.replace(check, "")

@@ -11,10 +11,11 @@ from edge.home import Home, SiteFile
 from fl.config import load
 from fl.errors import ConfigError
 from fl.policy.loader import Policy
-from fl.policy.templates import SAFE_POLICY, check_complete
+from fl.policy.templates import check_complete
 from tests.support.charts import HELM, NEWEST, RefusedError, manifests, of_kind, only, refusal, text
+from tests.support.policies import STRICT
 
-ENABLED = "serving.enabled=true,storage.persistent=true"
+ENABLED = "serving.enabled=true,serving.tls.behindProxy=true"
 KEY = "00112233445566778899aabbccddeeff" * 2
 COMPONENT = "app.kubernetes.io/component"
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
@@ -102,21 +103,21 @@ def test_keda_replaces_the_autoscaler_and_its_interceptor_may_connect():
     assert peer == {"namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "scaling"}}}
 
 
-def test_the_initial_policy_is_the_safe_policy_with_the_serving_values(tmp_path):
+def test_the_initial_policy_is_the_strict_policy_with_the_serving_values(tmp_path):
     file, home = tmp_path / "serving.toml", Home(tmp_path)
     file.write_text(only(manifests("fl-site", "serving"), "ConfigMap")["data"]["initial-serving.toml"])
-    extended = owner_files.safe_policy_with_serving(file)
+    extended = owner_files.with_serving(STRICT, file)
     check_complete(extended, file)
     serving = {"models": ["production", "sepsis/triage"], "keys": [KEY], "share_metrics": True}
     assert not owner_files.has_serving_of(home, extended)
-    home.policy.write_text(SAFE_POLICY)
+    home.policy.write_text(STRICT)
     assert not owner_files.has_serving_of(home, extended)
     home.policy.write_text(extended)
     assert owner_files.has_serving_of(home, extended)
-    assert Policy.from_file(home.policy) == Policy.from_tables(tomllib.loads(SAFE_POLICY) | {"serving": serving})
+    assert Policy.from_file(home.policy) == Policy.from_tables(tomllib.loads(STRICT) | {"serving": serving})
     file.write_text("[serving]\n[data]\nmin_rows = 0\n")
     with pytest.raises(ConfigError, match="and nothing else"):
-        owner_files.safe_policy_with_serving(file)
+        owner_files.with_serving(STRICT, file)
 
 
 @pytest.mark.parametrize(
@@ -132,11 +133,19 @@ def test_the_initial_policy_is_the_safe_policy_with_the_serving_values(tmp_path)
         ("serving.keda.enabled=true,serving.tls.existingSecret=tls", "plain HTTP"),
         ("serving.image.tag=latest", "serving.image.tag is latest"),
         ("policy.serving.models={a}", "needs both models and keys"),
-        (f"policy.serving.models={{a}},policy.serving.keys={{{KEY}}}", "extends the initial policy"),
+        (f"policy.serving.models={{a}},policy.serving.keys={{{KEY}}},policy.publicKey={KEY}", "the initial policy"),
+        ("serving.tls.behindProxy=false", "serving.tls.existingSecret is empty"),
     ],
 )
 def test_invalid_values_are_refused(values, words):
     assert words in refusal("fl-site", "--set", ENABLED, "--set", values)
+
+
+def test_a_model_server_has_tls_unless_the_owner_states_a_proxy():
+    assert "--behind-tls-proxy" in pod(render())["containers"][0]["args"]
+    arguments = pod(render("serving.tls.behindProxy=false,serving.tls.existingSecret=tls"))["containers"][0]["args"]
+    assert "--tls-cert=/etc/fedfleet/tls/tls.crt" in arguments
+    assert "--behind-tls-proxy" not in arguments
 
 
 def test_an_upgrade_that_reuses_older_values_cannot_enable_serving_without_its_defaults(tmp_path):

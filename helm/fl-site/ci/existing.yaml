@@ -9,3 +9,5 @@ tasks:
   namespace: {name: training, create: false}
 gpu: {mode: none, count: 1}
 podSecurity: {assignedIds: true}
+networkPolicy: {required: false}
+policy: {initial: open}

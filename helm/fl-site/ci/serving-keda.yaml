@@ -4,6 +4,7 @@ storage: {persistent: true}
 serving:
   enabled: true
   auth: {enabled: false}
+  tls: {behindProxy: true}
   storage: {existingClaim: models, accessMode: ReadWriteMany}
   replicas: 2
   autoscaling: {enabled: false}

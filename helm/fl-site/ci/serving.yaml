@@ -2,7 +2,7 @@ site: {id: berlin}
 gateway: {addresses: ["fl.example.org:443"]}
 storage: {persistent: true}
 policy:
-  initial: safe
+  initial: strict
   serving: {models: [production, sepsis/triage], keys: ["00112233445566778899aabbccddeeff00112233445566778899aabbccddeeff"], shareMetrics: true}
 serving:
   enabled: true

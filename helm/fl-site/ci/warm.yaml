@@ -22,6 +22,6 @@ datasets:
     valueMap: {sex: {male: M, female: [F, 2]}}
     missingValues: [-999]
     header: [patient, age, glu, sex]
-policy: {initial: safe, analyses: [glm, gbdt]}
+policy: {analyses: [glm, gbdt]}
 storage: {existingClaim: clinic-home}
 networkPolicy: {enabled: false}

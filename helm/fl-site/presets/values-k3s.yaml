@@ -5,12 +5,8 @@ image:
 gpu:
   runtimeClassName: nvidia
 storage:
-  persistent: true
   storageClassName: local-path
 networkPolicy:
   apiServer:
     cidrs: ["0.0.0.0/0", "::/0"]
     ports: [443, 6443]
-# Applies only when a site enrols for the first time, so an upgrade with this file keeps the site's policy.
-policy:
-  initial: strict

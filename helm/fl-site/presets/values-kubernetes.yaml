@@ -2,8 +2,3 @@
 gpu:
   mode: devicePlugin
   resourceName: nvidia.com/gpu
-storage:
-  persistent: true
-# Applies only when a site enrols for the first time, so an upgrade with this file keeps the site's policy.
-policy:
-  initial: strict

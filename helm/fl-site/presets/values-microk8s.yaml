@@ -3,12 +3,8 @@
 gpu:
   runtimeClassName: nvidia
 storage:
-  persistent: true
   storageClassName: microk8s-hostpath
 networkPolicy:
   apiServer:
     cidrs: ["0.0.0.0/0", "::/0"]
     ports: [443, 16443]
-# Applies only when a site enrols for the first time, so an upgrade with this file keeps the site's policy.
-policy:
-  initial: strict

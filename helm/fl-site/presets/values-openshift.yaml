@@ -3,8 +3,3 @@ podSecurity:
   assignedIds: true
 networkPolicy:
   dnsPorts: [53, 5353]
-storage:
-  persistent: true
-# Applies only when a site enrols for the first time, so an upgrade with this file keeps the site's policy.
-policy:
-  initial: strict

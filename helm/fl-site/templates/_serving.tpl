@@ -36,13 +36,7 @@ returns to their node. The site's term also matches the site's pod itself, so th
 {{- $root := .root -}}
 {{- $affinity := deepCopy $root.Values.affinity -}}
 {{- if eq $root.Values.serving.storage.accessMode "ReadWriteOnce" -}}
-{{- $labels := dict "app.kubernetes.io/name" (include "fl.name" $root) "app.kubernetes.io/instance" $root.Release.Name -}}
-{{- $components := list (dict "key" "app.kubernetes.io/component" "operator" "In" "values" .beside) -}}
-{{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" $labels "matchExpressions" $components) -}}
-{{- $pods := default dict $affinity.podAffinity -}}
-{{- $key := "requiredDuringSchedulingIgnoredDuringExecution" -}}
-{{- $_ := set $pods $key (append (default list (get $pods $key)) $term) -}}
-{{- $_ := set $affinity "podAffinity" $pods -}}
+{{- $affinity = include "site.affinityBeside" . | fromJson -}}
 {{- end -}}
 {{- $placed := include "site.placement" (dict "root" $root "base" $root.Values "runsTasks" (not (include "site.isPod" $root))) | fromJson -}}
 {{- include "fl.scheduling" (dict "Values" (merge $placed (dict "affinity" $affinity) (pick $root.Values "priorityClassName"))) -}}
@@ -54,8 +48,8 @@ returns to their node. The site's term also matches the site's pod itself, so th
 {{- if not (and $allowed.models $allowed.keys) -}}
 {{- fail "policy.serving needs both models and keys: set the aliases to serve, and the public keys of their signers" -}}
 {{- end -}}
-{{- if not (include "site.hasInitialPolicy" .) -}}
-{{- fail "policy.serving extends the initial policy: set policy.initial to strict or safe without policy.publicKey, or put [serving] into the owner's policy.toml" -}}
+{{- if not (include "site.initialPolicy" .) -}}
+{{- fail "policy.serving extends the initial policy, which a site with policy.publicKey does not get: put [serving] into the owner's policy.toml" -}}
 {{- end -}}
 {{- if not (include "serving.isEnabled" .) -}}
 {{- fail "policy.serving names models, but there is no model server: set serving.enabled" -}}
@@ -69,7 +63,7 @@ returns to their node. The site's term also matches the site's pod itself, so th
 {{- if not (include "site.isPersistent" .) -}}
 {{- fail "serving.enabled needs a persistent volume, because a site must remember which releases it rolled back: set storage.persistent or storage.existingClaim" -}}
 {{- end -}}
-{{- if eq (include "serving.claim" .) (default (printf "%s-home" (include "fl.fullname" .)) .Values.storage.existingClaim) -}}
+{{- if eq (include "serving.claim" .) (include "site.stateClaim" .) -}}
 {{- fail "serving.storage.existingClaim is the claim with the site's keys: the model servers need a separate one" -}}
 {{- end -}}
 {{- range .Values.data -}}
@@ -89,10 +83,13 @@ returns to their node. The site's term also matches the site's pod itself, so th
 {{- fail "serving.autoscaling measures CPU relative to serving.resources.requests.cpu, which is unset: set it" -}}
 {{- end -}}
 {{- if and $s.keda.enabled $s.tls.existingSecret -}}
-{{- fail "serving.keda.enabled routes plain HTTP through KEDA's interceptor: remove serving.tls, and terminate TLS in front of the interceptor" -}}
+{{- fail "serving.keda.enabled routes plain HTTP through KEDA's interceptor: remove serving.tls.existingSecret, terminate TLS in front of the interceptor, and set serving.tls.behindProxy" -}}
 {{- end -}}
 {{- if and $s.keda.enabled (not $s.keda.hosts) -}}
 {{- fail "serving.keda.hosts is empty: set the host names that clients send to KEDA's interceptor" -}}
+{{- end -}}
+{{- if not (or $s.tls.existingSecret $s.tls.behindProxy) -}}
+{{- fail "serving.tls.existingSecret is empty, so tokens and inputs would cross the network unencrypted: name a Secret of type kubernetes.io/tls, or set serving.tls.behindProxy if a proxy provides TLS" -}}
 {{- end -}}
 {{- end -}}
 {{- end }}

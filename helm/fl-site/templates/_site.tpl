@@ -63,10 +63,24 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- dict "nodeSelector" $selector "tolerations" $tolerations | toJson -}}
 {{- end }}
 
-{{/* Scheduling fields of a pod in the site's namespace. Argument: dict root, runsTasks. */}}
+{{/* The value affinity as JSON, restricted to a node with one of some components. Argument: dict root, beside. */}}
+{{- define "site.affinityBeside" -}}
+{{- $affinity := deepCopy .root.Values.affinity -}}
+{{- $labels := dict "app.kubernetes.io/name" (include "fl.name" .root) "app.kubernetes.io/instance" .root.Release.Name -}}
+{{- $components := list (dict "key" "app.kubernetes.io/component" "operator" "In" "values" .beside) -}}
+{{- $term := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" $labels "matchExpressions" $components) -}}
+{{- $pods := default dict $affinity.podAffinity -}}
+{{- $key := "requiredDuringSchedulingIgnoredDuringExecution" -}}
+{{- $_ := set $pods $key (append (default list (get $pods $key)) $term) -}}
+{{- $_ := set $affinity "podAffinity" $pods -}}
+{{- toJson $affinity -}}
+{{- end }}
+
+{{/* Scheduling fields of a pod in the site's namespace. Argument: dict root, runsTasks, and optionally beside. */}}
 {{- define "site.scheduling" -}}
 {{- $v := .root.Values -}}
 {{- $placed := include "site.placement" (dict "root" .root "base" $v "runsTasks" .runsTasks) | fromJson -}}
+{{- if .beside }}{{ $_ := set $placed "affinity" (include "site.affinityBeside" . | fromJson) }}{{ end -}}
 {{- include "fl.scheduling" (dict "Values" (merge $placed (pick $v "affinity" "priorityClassName"))) -}}
 {{- end }}
 
@@ -126,9 +140,18 @@ WaitForFirstConsumer claim would then stay Pending.
 
 {{- define "site.hasDatasets" -}}{{- if kindIs "slice" .Values.datasets }}true{{ end }}{{- end }}
 
-{{- define "site.isPersistent" -}}{{- if or .Values.storage.persistent .Values.storage.existingClaim }}true{{ end }}{{- end }}
+{{/* The preset that a new site gets; empty if the site accepts only a signed policy. */}}
+{{- define "site.initialPolicy" -}}{{- if not .Values.policy.publicKey }}{{ default "strict" .Values.policy.initial }}{{ end }}{{- end }}
 
-{{- define "site.hasInitialPolicy" -}}{{- if and .Values.policy.initial (not .Values.policy.publicKey) }}true{{ end }}{{- end }}
+{{/*
+Whether custom code needs an enforced NetworkPolicy. With --reuse-values, Helm passes a release's own defaults as if the
+owner had written them, so false counts only beside this chart's defaults.
+*/}}
+{{- define "site.requiresIsolation" -}}
+{{- $hasOwnDefaults := and (hasKey .Values.storage "abandon") (hasKey (dig "tls" dict (default dict .Values.serving)) "behindProxy") -}}
+{{- $isWaived := and (eq (toString .Values.networkPolicy.required) "false") $hasOwnDefaults -}}
+{{- if not $isWaived }}true{{ end -}}
+{{- end }}
 
 {{/* The [task] table of site.toml or of a dataset, as JSON. Argument: the value site, or an entry of datasets. */}}
 {{- define "site.columnMapping" -}}
@@ -197,7 +220,7 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- end -}}
 {{- if $v.site.dataDir -}}
 {{- $_ := set $toml "data_dir" $v.site.dataDir -}}
-{{- else if $data -}}
+{{- else if and $data (not (include "site.hasDatasets" .)) -}}
 {{- $_ := set $toml "data_dir" (include "site.mountPath" (first $data)) -}}
 {{- end -}}
 {{- if $v.gateway.proxySecret.existingSecret -}}
@@ -259,7 +282,7 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- $requests := dict -}}
 {{- range $name, $amount := $t.resources.requests }}{{ $_ := set $requests $name (toString $amount) }}{{ end -}}
 {{- $_ := set $toml "requests" $requests -}}
-{{- if $v.networkPolicy.required }}{{ $_ := set $toml "require_network_policy" true }}{{ end -}}
+{{- if include "site.requiresIsolation" . }}{{ $_ := set $toml "require_network_policy" true }}{{ end -}}
 {{- if $t.autoSize }}{{ $_ := set $toml "auto_size" true }}{{ end -}}
 {{- $_ := set $toml "limits" (include "site.taskLimits" . | fromJson) -}}
 {{- if and (include "site.hasGpu" .) (eq $v.gpu.mode "dra") -}}
@@ -324,8 +347,11 @@ WaitForFirstConsumer claim would then stay Pending.
 {{- fail (printf "wheelhouse.subPath is %q: it must be relative to the volume, without '..'" .subPath) -}}
 {{- end -}}
 {{- end -}}
-{{- if and .Values.networkPolicy.required (not (include "site.isPod" .)) -}}
-{{- fail "networkPolicy.required needs runner.mode pod: in mode warm, tasks have the network of the site's own pod" -}}
+{{- if not (has (default "strict" .Values.policy.initial) (list "strict" "open")) -}}
+{{- fail (printf "policy.initial is %q, must be strict or open: add --set policy.initial=strict, which leaves the policy of an enrolled site as it is" .Values.policy.initial) -}}
+{{- end -}}
+{{- if and .Values.policy.analyses (eq (include "site.initialPolicy" .) "open") -}}
+{{- fail "policy.analyses is set, but the open policy allows every analysis: remove it, or set policy.initial to strict" -}}
 {{- end -}}
 {{- if and .Values.tasks.autoSize (not (include "site.isPod" .)) -}}
 {{- fail "tasks.autoSize needs runner.mode pod: in mode warm, tasks run in the site's own pod" -}}

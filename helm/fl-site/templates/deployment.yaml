@@ -1,4 +1,5 @@
 {{- include "fl.checkNames" (dict "root" . "component" "site" "hasClaim" (and .Values.storage.persistent (not .Values.storage.existingClaim))) }}
+{{- include "site.checkState" . }}
 {{- $home := include "site.home" . }}
 {{- $isPod := include "site.isPod" . }}
 {{- $image := include "fl.image" (dict "root" . "key" "image" "image" .Values.image) }}
@@ -90,16 +91,17 @@ spec:
             - |
               umask 077
               mkdir -p {{ $home }}/keys
-              for file in policy.toml policy.toml.sig datasets.toml datasets.toml.sig; do
+              [ -f {{ $home }}/policy.toml ] || ln -sfn /etc/fedfleet/policy/policy.toml {{ $home }}/policy.toml
+              for file in policy.toml.sig datasets.toml datasets.toml.sig; do
                 ln -sfn "/etc/fedfleet/policy/$file" "{{ $home }}/$file"
               done
               {{- if include "site.hasDatasets" . }}
               set -- "$@" --datasets /etc/fedfleet/site/datasets.toml
               {{- end }}
-              {{- if include "site.hasInitialPolicy" . }}
-              set -- "$@" --initial-policy {{ .Values.policy.initial }}{{ range .Values.policy.analyses }} --initial-analysis {{ . }}{{ end }}
+              {{- if include "site.initialPolicy" . }}
+              set -- "$@" --initial-policy {{ include "site.initialPolicy" . }}{{ range .Values.policy.analyses }} --initial-analysis {{ . }}{{ end }}
               {{- else if .Values.policy.analyses }}
-              {{- fail "policy.analyses extends the initial policy: set policy.initial to strict or safe without policy.publicKey, or put [analyses] into the owner's policy.toml" }}
+              {{- fail "policy.analyses extends the initial policy, which a site with policy.publicKey does not get: put [analyses] into the owner's policy.toml" }}
               {{- end }}
               {{- if include "serving.policy" . }}
               set -- "$@" --initial-serving /etc/fedfleet/site/initial-serving.toml
@@ -263,13 +265,17 @@ spec:
             - name: data-{{ .name }}
               mountPath: {{ include "site.mountPath" . }}
               readOnly: true
+              {{- if semverCompare ">=1.31-0" $.Capabilities.KubeVersion.Version }}
+              # Where the node cannot do this, the site refuses a dataset with a writable mount below it.
+              recursiveReadOnly: IfPossible
+              {{- end }}
             {{- end }}
             {{- end }}
       volumes:
         - name: home
           {{- if include "site.isPersistent" . }}
           persistentVolumeClaim:
-            claimName: {{ default (printf "%s-home" (include "fl.fullname" .)) .Values.storage.existingClaim }}
+            claimName: {{ include "site.stateClaim" . }}
           {{- else }}
           emptyDir:
             sizeLimit: {{ .Values.storage.size }}

@@ -71,6 +71,8 @@ spec:
             {{- if $s.tls.existingSecret }}
             - --tls-cert=/etc/fedfleet/tls/tls.crt
             - --tls-key=/etc/fedfleet/tls/tls.key
+            {{- else }}
+            - --behind-tls-proxy
             {{- end }}
           env:
             - name: ORT_DISABLE_TELEMETRY

@@ -127,7 +127,8 @@ spec:
   imagePullSecrets:
     {{- include "fl.pullSecrets" . | nindent 4 }}
   {{- end }}
-  {{- include "site.scheduling" (dict "root" . "runsTasks" false) | nindent 2 }}
+  # The health port has no TLS, so the token must not leave the node of the site's pod.
+  {{- include "site.scheduling" (dict "root" . "runsTasks" (not (include "site.isPod" .)) "beside" (list "site")) | nindent 2 }}
   containers:
     - name: test
       image: {{ $image }}

@@ -11,7 +11,7 @@ import pytest
 from tests.support.cluster.built import load_images
 from tests.support.cluster.centre import Centre
 from tests.support.cluster.kube import Kube, script
-from tests.support.cluster.sites import SITES, Fleet
+from tests.support.cluster.sites import ARBITRARY_IDS, SITES, Fleet
 
 
 @pytest.fixture(scope="session")
@@ -68,7 +68,7 @@ def fleet(kube, centre, site_image, task_image, tmp_path_factory):
     try:
         for site in SITES:
             made.invite(site)
-            made.install(site)
+            made.install(site, podSecurity=ARBITRARY_IDS if site == "lyon" else {})
         for site in SITES:
             centre.approve(site)
         made.wait_ready(*SITES)

@@ -320,7 +320,7 @@ def test_the_egress_log_and_the_policy_survive_an_upgrade_and_a_restart(hospital
     kube.delete("ConfigMap", "fl-site-policy", namespace)
     kube.delete("Pod", hospitals.ready_pod("berlin"), namespace)
     assert egress_log(hospitals) == log
-    with pytest.raises(AssertionError, match=r"has\s+had\s+a\s+version\s+3"):
+    with pytest.raises(AssertionError, match=r"may\s+have\s+had\s+limits"):
         hospitals.as_owner("berlin", "policy", "check")
 
     metadata = {"name": "fl-site-policy", "namespace": namespace}

@@ -181,7 +181,9 @@ def test_an_invitation_uses_the_owners_task_namespace_unless_it_has_other_pods(k
 
     def run_until_installed(namespace):
         values = {"image": {"tag": "absent", "pullPolicy": "Never"}, "tasks": {"namespace": {"name": namespace}}}
-        script.with_name("fl-site.yaml").write_text(json.dumps(values | {"storage": {"persistent": False}}))
+        script.with_name("fl-site.yaml").write_text(
+            json.dumps(values | {"storage": {"persistent": False, "abandon": "always"}})
+        )
         with subprocess.Popen(["sh", script], env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:
             output = b"".join(itertools.takewhile(lambda line: b"waiting for the site" not in line, process.stdout))
             process.kill()

@@ -88,7 +88,7 @@ class ServingSite:
             data=[{"name": "records", "hostPath": str(write_table())}],
             datasets=[{"name": "sepsis", "volume": "records"}],
             storage={"persistent": True, "storageClassName": VOLUMES[0]},
-            policy={"initial": "safe", "serving": {"models": ["production"], "keys": [key], "shareMetrics": True}},
+            policy={"initial": "strict", "serving": {"models": ["production"], "keys": [key], "shareMetrics": True}},
             serving=serving,
         )
         # The certificate is for the Service's address, which is known only now; the pod waits for its Secrets.

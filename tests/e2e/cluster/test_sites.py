@@ -3,7 +3,7 @@
 import pytest
 
 from edge.runner.pods.spec import MANAGED_BY
-from tests.support.cluster.sites import SITES, helm
+from tests.support.cluster.sites import ARBITRARY_IDS, SITES, helm
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(900), pytest.mark.extended]
 
@@ -21,15 +21,14 @@ def test_a_run_survives_the_deletion_of_a_task_pod_and_of_all_pods_of_a_site(fle
 
 
 def test_an_upgrade_to_a_pinned_site_with_an_arbitrary_user_and_its_rollback_lose_no_round(fleet):
-    ids = {"runAsUser": 1000650000, "runAsGroup": 0, "fsGroup": 1000650000}  # as OpenShift assigns them
     with fleet.held_run(3) as run:
         old = fleet.pod("lyon")["metadata"]["name"]
-        fleet.install("lyon", podSecurity=ids, nodeName="n1")
+        fleet.install("lyon", podSecurity=ARBITRARY_IDS, nodeName="n1")
         fleet.kube.wait_gone("Pod", old, "fl-system-lyon")
         run.reach(2)
         (task,) = fleet.kube.pods("fl-tasks-lyon", f"app.kubernetes.io/managed-by={MANAGED_BY}")
         for pod in (upgraded := fleet.pod("lyon"), task):
-            assert ids.items() <= pod["spec"]["securityContext"].items()
+            assert ARBITRARY_IDS.items() <= pod["spec"]["securityContext"].items()
         helm("rollback", "site", "-n", "fl-system-lyon")
         fleet.kube.wait_gone("Pod", upgraded["metadata"]["name"], "fl-system-lyon")
         run.finish()
@@ -62,7 +61,7 @@ def test_a_drained_node_gets_the_same_sites_back_without_their_join_tokens(fleet
     assert node_keys() == before
 
 
-def test_nothing_is_left_after_uninstall_but_the_identity(fleet):
+def test_nothing_is_left_after_uninstall_but_the_identity_and_the_state(fleet):
     helm("uninstall", "site", "-n", "fl-system-lyon", "--ignore-not-found")
     fleet.kube.wait(lambda: not fleet.kube.list("Pod", "fl-system-lyon"), "removal of the site's pod", 120)
     fleet.kube.wait(
@@ -70,3 +69,4 @@ def test_nothing_is_left_after_uninstall_but_the_identity(fleet):
         "removal of its task pods", 120,
     )  # fmt: skip
     assert fleet.kube.get("Secret", "fl-site-identity", "fl-system-lyon")["data"]["node.key"]
+    assert fleet.kube.get("PersistentVolumeClaim", "site-fl-site-home", "fl-system-lyon")["status"]["phase"] == "Bound"

@@ -53,7 +53,6 @@ ALONG_WITH = {
     "runner.mode": {
         "tasks": {"autoSize": False, "appImages": None},
         "gpu": {"mode": "devicePlugin"},
-        "networkPolicy": {"required": False},
     },
     "storage.persistent": {"serving": {"enabled": False}, "policy": {"serving": {"models": [], "keys": []}}},
     "networkPolicy.enabled": {"console": {"enabled": False}},
@@ -61,7 +60,9 @@ ALONG_WITH = {
     "notify.email.encryption": {"notify": {"email": {"user": ""}}},
     "notify.webhook.format": {"notify": {"webhook": {"url": ""}}},
     "serving.enabled": {"policy": {"serving": {"models": [], "keys": []}}},
-    "serving.keda.enabled": {"serving": {"tls": {"existingSecret": ""}, "keda": {"hosts": ["models.example"]}}},
+    "serving.keda.enabled": {
+        "serving": {"tls": {"existingSecret": "", "behindProxy": True}, "keda": {"hosts": ["models.example"]}}
+    },
 }
 """Further changes without which the chart refuses the change of a value as inconsistent."""
 INVALID = {

@@ -38,7 +38,7 @@ def centre(kube, tmp_path_factory):
 def site(request, kube, centre, tmp_path_factory):
     """The centre's only site, named after its mode. In mode ``pod``, its runner and tasks are on different nodes."""
     mode = request.param
-    values = {"runner": {"mode": mode}, "policy": {"initial": ""}}
+    values = {"runner": {"mode": mode}, "policy": {"initial": "open"}, "networkPolicy": {"required": False}}
     if mode == "pod":
         values["tasks"] = {"image": image_values("site"), **ON_VM}
     else:

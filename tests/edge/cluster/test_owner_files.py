@@ -4,17 +4,19 @@ import shutil
 
 import pytest
 
-from edge import egress
+from edge import egress, site
 from edge.cluster import identity, owner_files
 from edge.home import Home
-from fl.errors import RefusedError
+from fl.errors import ConfigError, RefusedError
+from fl.policy import reloading
 from fl.policy.loader import Policy
-from fl.policy.templates import SAFE_POLICY
 from fl.privacy.ledger import Charge, Ledger, ledger_path
 from fl.protocol.study import Study
 from server.registry.join_tokens import reinvite
 from tests.edge.cluster.test_identity_in_a_secret import Kept, joined
 from tests.edge.cluster.test_rejoin import Pod, centre  # noqa: F401
+from tests.support.errors import raises_error
+from tests.support.policies import OPEN, STRICT
 
 OWNERS = "version = 2\n[data]\nmin_rows = 77\n"
 
@@ -28,51 +30,63 @@ def mounted(tmp_path, monkeypatch):
 
 def test_a_new_site_keeps_its_initial_policy_whatever_later_releases_ask_for(centre, tmp_path, mounted):  # noqa: F811
     pod = Pod(centre, tmp_path)
-    pod.start(pod.first_token, initial_policy=SAFE_POLICY)
-    assert pod.home.policy.read_text() == SAFE_POLICY
+    pod.start(pod.first_token, initial_policy=STRICT)
+    assert pod.home.policy.read_text() == STRICT
     for token, later in (("", None), ("", OWNERS), (pod.token(reinvite), OWNERS)):
         shutil.rmtree(pod.home.path)
         pod.start(token, initial_policy=later)
-        assert pod.home.policy.read_text() == SAFE_POLICY
+        assert pod.home.policy.read_text() == STRICT
 
 
-def test_an_enrolled_site_without_a_policy_gets_none_from_an_upgrade_or_a_rejoin(centre, tmp_path, mounted):  # noqa: F811
+def test_a_site_that_joined_without_a_policy_is_not_opened_by_an_upgrade_or_a_rejoin(centre, tmp_path, mounted):  # noqa: F811
     pod = Pod(centre, tmp_path)
     pod.start(pod.first_token)
     for token in (pod.first_token, pod.token(reinvite)):
         shutil.rmtree(pod.home.path)
-        pod.start(token, initial_policy=SAFE_POLICY)
-        assert Policy.from_file(pod.home.policy).version == 1
+        pod.start(token, initial_policy=OPEN)
+        assert pod.home.policy.read_text() == STRICT
 
 
-def test_the_owners_config_map_replaces_the_initial_policy_while_it_exists(tmp_path, mounted):
+def test_the_policy_that_a_site_wrote_for_itself_survives_the_loss_of_its_volume(tmp_path, mounted):
     home = joined(tmp_path / "home")
-    (home.path / owner_files.INITIAL_POLICY).write_text(SAFE_POLICY)
-    for change, text in (
-        (lambda: None, SAFE_POLICY),
-        (lambda: mounted.write_text(OWNERS), OWNERS),
-        (mounted.unlink, SAFE_POLICY),
-    ):
-        change()
-        owner_files.link_policy(home)
-        assert home.policy.read_text() == text
-
-
-def test_a_config_map_that_is_created_later_replaces_the_policy_that_allows_everything(tmp_path, mounted):
-    home = joined(tmp_path / "home")
-    home.policy.write_text("# nothing is restricted\n")
+    secret = Kept()
+    site.prepare(home)
+    reloading.current(home.policy)
     owner_files.link_policy(home)
-    assert not home.policy.is_symlink()
+    identity.save(home, secret)
+    assert not identity.has_had_owners_policy(secret)
+    shutil.rmtree(home.path)
+    identity.enrol(home, secret, None, None, say=print, initial_policy=OPEN)
+    assert home.policy.read_text() == STRICT
+
+
+@pytest.mark.guarantee
+@pytest.mark.parametrize("first", [owner_files.INITIAL_POLICY, "policy.toml"])
+def test_no_other_policy_replaces_a_lost_config_map(tmp_path, mounted, first):
+    home = joined(tmp_path / "home")
+    secret = Kept()
+    (home.path / first).write_text(OPEN)
+    owner_files.link_policy(home)
+    assert home.policy.read_text() == OPEN
     mounted.write_text(OWNERS)
     owner_files.link_policy(home)
     assert home.policy.read_text() == OWNERS
+    identity.save(home, secret)
+    assert identity.has_had_owners_policy(secret)
+
+    mounted.unlink()
+    for lose in (lambda: None, lambda: shutil.rmtree(home.path)):
+        lose()
+        identity.enrol(home, secret, None, None, say=print, initial_policy=OPEN)
+        with raises_error(ConfigError, "policy_missing"):
+            Policy.from_file(home.policy)
 
 
 def test_the_secret_of_a_pending_enrolment_has_only_its_keys(tmp_path):
     home, secret = Home(tmp_path), Kept()
     home.joining.mkdir()
     (home.joining / "token").write_text("id")
-    (tmp_path / owner_files.INITIAL_POLICY).write_text(SAFE_POLICY)
+    (tmp_path / owner_files.INITIAL_POLICY).write_text(STRICT)
     identity.save(home, secret)
     assert list(secret) == ["joining.token"]
 

@@ -328,6 +328,7 @@ data:
     priority_class = ""
     pull_within_s = 120.0
     queue = ""
+    require_network_policy = true
     retries = 2
     scratch_mib = 2048
     service_account = "fl-fl-site-tasks"
@@ -521,7 +522,7 @@ spec:
         helm.sh/chart: fl-site-0.5.0
         fedfleet.dev/site: "clinic-1"
       annotations:
-        checksum/config: cfc538b78be5d47c831c8c1abc68bfec4c8f6ea7e71e0438a6c9380c6b71e3b5
+        checksum/config: d9f44e63bcb5269e6ef6b044bb0be52d80f17673f10b7f45d62c32c71c4bc665
         kubectl.kubernetes.io/default-container: site
     spec:
       serviceAccountName: fl-fl-site
@@ -581,7 +582,8 @@ spec:
             - |
               umask 077
               mkdir -p /var/lib/fedfleet/site/keys
-              for file in policy.toml policy.toml.sig datasets.toml datasets.toml.sig; do
+              [ -f /var/lib/fedfleet/site/policy.toml ] || ln -sfn /etc/fedfleet/policy/policy.toml /var/lib/fedfleet/site/policy.toml
+              for file in policy.toml.sig datasets.toml datasets.toml.sig; do
                 ln -sfn "/etc/fedfleet/policy/$file" "/var/lib/fedfleet/site/$file"
               done
               set -- "$@" --initial-policy strict
@@ -906,7 +908,21 @@ spec:
     fsGroupChangePolicy: OnRootMismatch
     seccompProfile:
       type: RuntimeDefault
+  # The health port has no TLS, so the token must not leave the node of the site's pod.
   
+  affinity:
+    podAffinity:
+      requiredDuringSchedulingIgnoredDuringExecution:
+      - labelSelector:
+          matchExpressions:
+          - key: app.kubernetes.io/component
+            operator: In
+            values:
+            - site
+          matchLabels:
+            app.kubernetes.io/instance: fl
+            app.kubernetes.io/name: fl-site
+        topologyKey: kubernetes.io/hostname
   containers:
     - name: test
       image: localhost/fl-site:0.5.0

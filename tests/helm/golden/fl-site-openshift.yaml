@@ -339,6 +339,7 @@ data:
     priority_class = ""
     pull_within_s = 120.0
     queue = ""
+    require_network_policy = true
     retries = 2
     scratch_mib = 2048
     service_account = "fl-fl-site-tasks"
@@ -530,7 +531,7 @@ spec:
         helm.sh/chart: fl-site-0.5.0
         fedfleet.dev/site: "clinic-1"
       annotations:
-        checksum/config: 420a0f2667a41ebeef9939f86b3a428a1ce4ba3c9f7d2e0bb08bfb1bc555c0b5
+        checksum/config: 7f802e8504e46354f6cfed67b78775bba12b13c8144665f3aa446225d7b5884e
         kubectl.kubernetes.io/default-container: site
     spec:
       serviceAccountName: fl-fl-site
@@ -587,7 +588,8 @@ spec:
             - |
               umask 077
               mkdir -p /var/lib/fedfleet/site/keys
-              for file in policy.toml policy.toml.sig datasets.toml datasets.toml.sig; do
+              [ -f /var/lib/fedfleet/site/policy.toml ] || ln -sfn /etc/fedfleet/policy/policy.toml /var/lib/fedfleet/site/policy.toml
+              for file in policy.toml.sig datasets.toml datasets.toml.sig; do
                 ln -sfn "/etc/fedfleet/policy/$file" "/var/lib/fedfleet/site/$file"
               done
               set -- "$@" --initial-policy strict
@@ -903,7 +905,21 @@ spec:
     fsGroupChangePolicy: OnRootMismatch
     seccompProfile:
       type: RuntimeDefault
+  # The health port has no TLS, so the token must not leave the node of the site's pod.
   
+  affinity:
+    podAffinity:
+      requiredDuringSchedulingIgnoredDuringExecution:
+      - labelSelector:
+          matchExpressions:
+          - key: app.kubernetes.io/component
+            operator: In
+            values:
+            - site
+          matchLabels:
+            app.kubernetes.io/instance: fl
+            app.kubernetes.io/name: fl-site
+        topologyKey: kubernetes.io/hostname
   containers:
     - name: test
       image: localhost/fl-site:0.5.0

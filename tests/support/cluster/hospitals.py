@@ -281,7 +281,6 @@ class Hospitals:
             site |= {"host": host.address, "namespace": f"fl-{name}"}
             site["values"] = {
                 "site": {"threads": 1},
-                "policy": {"initial": "safe"},  # as in a preset; the fleet's ConfigMap takes precedence
                 "resources": resources,
                 "storage": {"storageClassName": STORAGE_CLASS},
                 "tasks": {

@@ -5,10 +5,13 @@ import subprocess
 import yaml
 
 from helm.tools import program
+from tests.support.cluster import k3s_addons
 from tests.support.cluster.held_run import HeldRun
 from tests.support.cluster.kube import KUBECONFIG, ROOT
 
 SITES = ("berlin", "lyon", "turin")
+ARBITRARY_IDS = {"runAsUser": 1000650000, "runAsGroup": 0, "fsGroup": 1000650000}
+"""User and groups as OpenShift assigns them."""
 RUN = """
 [run]
 name = "cluster"
@@ -82,6 +85,9 @@ class Fleet:
                 "idleSeconds": 900,
             },
             "resources": {"requests": {"cpu": "50m", "memory": "200Mi"}, "limits": {"memory": "1Gi"}},
+            "policy": {"initial": "open"},
+            "storage": {"storageClassName": "local-path"},
+            "networkPolicy": {"required": False},  # the cluster's bridge enforces nothing
             **more,
         }
 
@@ -94,9 +100,10 @@ class Fleet:
         return helm("upgrade", "--install", "site", chart, "-n", namespace, "-f", str(file), *options)
 
     def invite(self, site):
-        """A namespace with a join token in its Secret."""
+        """A namespace with a join token in its Secret, and a volume for the site's claim."""
         for kind in ("system", "tasks"):
             self.kube.wait_gone("Namespace", f"fl-{kind}-{site}")
+        k3s_addons.provide_volume(self.kube)
         token = self.centre.invite(site)
         self.kube.apply(f"{{apiVersion: v1, kind: Namespace, metadata: {{name: fl-system-{site}}}}}")
         self.kube.apply(

@@ -9,6 +9,7 @@ import yaml
 
 from edge.fleet import _smoke_data, bundle
 from helm.tools import program
+from tests.support.cluster import k3s_addons
 from tests.support.cluster.built import TESTED
 from tests.support.cluster.centre import HOME, NAMESPACE
 from tests.support.cluster.kube import INNER, KUBECONFIG, ROOT, STATE
@@ -132,8 +133,11 @@ class HostFleet:
                 "site": {"partitionId": number, "numPartitions": len(NAMES), "threads": 1},
                 "image": {"pullPolicy": "Never"},
                 "tasks": tasks,
+                "policy": {"initial": "open"},
+                "storage": {"persistent": True, "storageClassName": "local-path"},
                 "resources": {"requests": {"cpu": "50m", "memory": "200Mi"}, "limits": {"memory": "1Gi"}},
             }
+            k3s_addons.provide_volume(self.kube)
             labels = {"ring": "canary"} if number == 0 else {}
             namespace = f"fl-system-{name}"
             sites.append({"id": name, "host": host.address, "namespace": namespace, "labels": labels, "values": chart})

@@ -25,6 +25,7 @@ GROUPS = {
         "test_script",
         "test_managed",
         "test_owners",
+        "test_state",
         "test_shared_machines",
     ),
     "fleet": ("test_fleet",),
