@@ -76,11 +76,6 @@ class DesiredState:
         return self.revision < handshake.REVISION
 
     @property
-    def has_versioned_policy(self) -> bool:
-        """Whether the initial policy has version 2, under which a site refuses work if it loses its egress log."""
-        return _has_version(self.policy)
-
-    @property
     def proxy(self) -> Proxy:
         """The proxy that the site uses."""
         return Proxy.from_values(self.parsed_values)
@@ -179,6 +174,7 @@ def wanted(fleet: Fleet) -> dict[str, DesiredState]:
                 hint="add fl-serving to bundle.yaml with serving: true or value: serving.image, "
                 "or set values.serving.image",
             )
+        serving_config.check_tls(site.id, parsed)
         values = dump_yaml(parsed)
         task_image = task_images.reference(parsed, manifest.version)
         required = next((cuda.get(image.reference) for image in images if task_image.endswith(image.digest)), None)
@@ -312,10 +308,6 @@ def _policy(site: Site) -> str | None:
             f"the policy of site {site.id}: {err.message}", hint=err.hint, code=err.code, key=err.key
         ) from err
     return text
-
-
-def _has_version(policy: str | None) -> bool:
-    return policy is not None and re.search(r"^\ufeff?\s*version\s*=", policy, re.MULTILINE) is not None
 
 
 def _read(path: Path) -> str:

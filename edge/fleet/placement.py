@@ -1,8 +1,8 @@
 """The chart values that depend on a site's cluster: the node that its pods run on, and its persistent volume.
 
 They are passed to Helm with ``--set``, and only if the site's own ``values`` do not decide the matter. They are not
-part of the release's digest, so a change in the cluster takes effect with the next release. Neither is set if it could
-leave a pod Pending.
+part of the release's digest, so a change in the cluster takes effect with the next release. A pod is never pinned
+where it would stay Pending, and a site that cannot get a volume is refused.
 """
 
 from __future__ import annotations
@@ -42,34 +42,33 @@ def node_name(desired: DesiredState, answers: Answers) -> tuple[str, str]:
     return "", warning if len(nodes) > 1 else ""
 
 
-def persistence(desired: DesiredState, answers: Answers) -> tuple[bool, str]:
-    """Return whether to enable ``storage.persistent``. The second item is a warning, or empty."""
+def needs_own_claim(desired: DesiredState) -> bool:
+    """Return whether the site gets the chart's claim, because its values do not decide on its volume."""
     requested = desired.site.values.get("storage") or {}
-    if "persistent" in requested or requested.get("existingClaim"):
-        return False, ""
+    return "persistent" not in requested and not requested.get("existingClaim")
+
+
+def storage_problem(desired: DesiredState, answers: Answers) -> str:
+    """Return why the site's claim would stay Pending and what to do, or an empty string."""
     storage = fact_value(answers, "Storage")
     is_new = release_of(answers, desired) is None
     if is_new and desired.site.distro == "k3s":
-        return True, ""  # K3s creates its default StorageClass, local-path, shortly after its first start
-    if storage is None:
-        return False, ""
-    if storage["has_claim"]:
-        return True, ""
+        return ""  # K3s creates its default StorageClass, local-path, shortly after its first start
+    if not needs_own_claim(desired) or storage is None or storage["has_claim"]:
+        return ""
+    requested = desired.site.values.get("storage") or {}
     name = requested.get("storageClassName") or storage["default_class"]
     if name not in storage["classes"]:
         reason = f"StorageClass {name} provisions no volumes" if name else "the cluster has no default StorageClass"
+        fix = "set values.storage.storageClassName or values.storage.existingClaim"
     elif name == microk8s.STORAGE_CLASS and _lacks_helper_image(desired, fact_value(answers, "Images") or ()):
         reason = f"{name} needs the image {microk8s.STORAGE_HELPER_IMAGE}, which the bundle lacks"
+        fix = "add it to images in the bundle file"
     else:
-        return True, ""
-    if desired.has_versioned_policy:
-        return False, (
-            f"the site gets no persistent volume, because {reason}: its egress log and approvals are lost with its "
-            "pod, and its version 2 policy then refuses work until the owner accepts the loss; see values.storage"
-        )
-    return False, (
-        f"the site gets no persistent volume, because {reason}: its outbox, its logs and a privacy ledger over "
-        "512 KiB are lost with its pod; see values.storage"
+        return ""
+    return (
+        f"the site's egress log and approvals need a persistent volume, but {reason}; "
+        f"fix: {fix} (or set values.storage.persistent to true, if the claim will be bound anyway)"
     )
 
 

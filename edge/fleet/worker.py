@@ -368,7 +368,7 @@ class Worker:
 
 def _last_line(lines: list[str]) -> str:
     non_empty = [line.strip() for line in lines if line.strip()]
-    return non_empty[-1][:300] if non_empty else "no output"
+    return non_empty[-1][:600] if non_empty else "no output"
 
 
 def _disable_nagle(host: Host) -> None:

@@ -61,7 +61,6 @@ def plan(
     session = open_session(file, home, names, labels)
     plans = _plans(session, parallel)
     print_result([site_plan.to_dict() for site_plan in plans], lambda: _print_plans(plans, diff=diff), as_json=as_json)
-    _warn_of_missing_policies(session)
     session._warn_of_versions()
     _raise_unless_up_to_date(plans)
 
@@ -124,7 +123,6 @@ def apply(
             site.must_rejoin = rejoin and name in (names or ())
         if not as_json:
             _print_initial_policies(session)
-        _warn_of_missing_policies(session)
         session._warn_of_versions()
         _run_rollout(session, state, file, "begin", as_json=as_json, without_centre=without_centre)
 
@@ -334,27 +332,10 @@ def _run_rollout(
         )
 
 
-def _warn_of_missing_policies(session: Session) -> None:
-    """Name the sites that get no versioned policy. A policy file takes precedence over the chart's preset."""
-    from fl.config.yaml import parse_generated
-
-    names = [
-        name
-        for name, one in session.wanted.items()
-        if not one.has_versioned_policy
-        and (one.policy is not None or not (parse_generated(one.values).get("policy") or {}).get("initial"))
-    ]
-    if names:
-        console.warn(
-            f"the fleet file gives no versioned policy to {', '.join(names)}; a site without a policy runs any code. "
-            "Set policy to a file from: fl site policy template strict"
-        )
-
-
 def _print_initial_policies(session: Session) -> None:
-    """Summarise each versioned policy that the rollout gives to sites without a policy."""
+    """Summarise each policy file that the rollout gives to sites without a policy."""
     desired = session.wanted.values()
-    for path, text in {one.site.policy: one.policy or "" for one in desired if one.has_versioned_policy}.items():
+    for path, text in {one.site.policy: one.policy for one in desired if one.policy}.items():
         from edge.reports.policy_report import protection_rows
         from fl.config.toml import parse_toml
         from fl.policy.loader import Policy

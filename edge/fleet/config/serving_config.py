@@ -30,11 +30,19 @@ class ServingConfig:
     client_cidrs: tuple[str, ...] = ()
     """Address ranges that may send requests. Clients outside the cluster also need ``values.serving.service.type``."""
 
+    tls_secret: str = ""
+    """Secret of type ``kubernetes.io/tls`` in the site's namespace. Required unless ``behind_tls_proxy`` is set."""
+
+    behind_tls_proxy: bool = False
+    """Serve plain HTTP, because a proxy or service mesh provides TLS."""
+
     max_replicas: PositiveInt = 4
     """The autoscaler's maximum number of pods."""
 
     def __post_init__(self) -> None:
         check_bounds(self, "serving.")
+        if self.tls_secret:
+            names.KUBERNETES.check(self.tls_secret, key="serving.tls_secret")
         for namespace in self.client_namespaces:
             names.KUBERNETES.check(namespace, key="serving.client_namespaces")
         for cidr in self.client_cidrs:
@@ -48,7 +56,25 @@ class ServingConfig:
         labels = ({"kubernetes.io/metadata.name": namespace} for namespace in self.client_namespaces)
         clients: list[dict[str, Any]] = [{"namespaceSelector": {"matchLabels": label}} for label in labels]
         clients += [{"ipBlock": {"cidr": str(ipaddress.ip_network(cidr))}} for cidr in self.client_cidrs]
-        return {"enabled": self.enabled, "clients": clients, "autoscaling": {"maxReplicas": self.max_replicas}}
+        values = {"enabled": self.enabled, "clients": clients, "autoscaling": {"maxReplicas": self.max_replicas}}
+        if self.tls_secret:
+            values["tls"] = {"existingSecret": self.tls_secret}
+        elif self.behind_tls_proxy:
+            values["tls"] = {"behindProxy": True}
+        return values
+
+
+def check_tls(site: str, values: Mapping[str, Any]) -> None:
+    """Raise ``ConfigError`` if a site's chart values have model servers without TLS."""
+    serving = values.get("serving") or {}
+    tls = serving.get("tls") or {}
+    if serving.get("enabled") and not (tls.get("existingSecret") or tls.get("behindProxy")):
+        raise ConfigError(
+            f"the model servers of site {site} would receive tokens and inputs unencrypted",
+            hint="set serving.tls_secret, or serving.behind_tls_proxy if a proxy provides TLS",
+            code="needs_tls",
+            key="serving.tls_secret",
+        )
 
 
 def token_secret(values: Mapping[str, Any]) -> tuple[str, str] | None:

@@ -354,7 +354,7 @@ class Site:
     """How long the pods of a new release may take to become ready before Helm rolls back."""
 
     policy: Path | None = None
-    """Initial policy file for a site that has none. An existing policy belongs to the owner and is not replaced."""
+    """Initial policy file. Unset: the strict policy. The owner's ConfigMap is never replaced, nor is a lost one."""
 
     values: Mapping[str, Any] = dataclasses.field(default_factory=dict)
     """Extra values for the ``fl-site`` chart. They override the values generated from this file."""

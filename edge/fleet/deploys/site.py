@@ -12,6 +12,7 @@ from pyinfra import logger
 from pyinfra.api.deploy import deploy
 from pyinfra.context import host
 
+from edge.cluster import identity
 from edge.fleet import (
     _architectures,
     _bundle_checks,
@@ -19,7 +20,6 @@ from edge.fleet import (
     _smoke_data,
     _task_gpus,
     _versions,
-    gate,
     placement,
     preflight,
     task_images,
@@ -32,7 +32,7 @@ from edge.fleet.desired_state import IDENTITY_SECRET, JOIN_SECRET, POLICY, Desir
 from edge.fleet.distros import k3s as k3s_host
 from edge.fleet.distros import microk8s as microk8s_host
 from edge.fleet.distros.microk8s import snap_name
-from edge.fleet.facts.cluster import K3sState, Nodes, SecretDigest, SnapState, Storage
+from edge.fleet.facts.cluster import K3sState, Nodes, Objects, SecretDigest, SecretKeys, SnapState, Storage
 from edge.fleet.facts.gpu import NvidiaGpus
 from edge.fleet.facts.host_setup import HostSetup
 from edge.fleet.facts.release import Blobs, HelmRelease, Images, InstalledParts
@@ -168,8 +168,7 @@ def release(join_token: str | None = None, rejoins: bool = False, *, tests_gpu: 
                         secret=JOIN_SECRET, identity=IDENTITY_SECRET, value=join_token,
                         rejoining_release=config.release_name if rejoins else "")  # fmt: skip
     if desired.policy is not None:
-        kube.config_map(name="policy: create the initial policy", kubectl=kubectl, namespace=config.namespace,
-                        config_map=POLICY, key="policy.toml", value=desired.policy)  # fmt: skip
+        _initial_policy(desired, desired.policy)
     values = f"{tools.HOME}/values-{config.release_name}.yaml"
     files.text(name="helm: write the values", path=values, content=desired.values, mode="600")
     helm.release(
@@ -241,14 +240,24 @@ def _check_host(desired: DesiredState, requires_task_image: bool) -> None:
 
 
 def _storage_options(desired: DesiredState, answers: Mapping[str, Any]) -> list[str]:
-    if gate.fact_value(answers, "Storage") is None and gate.release_of(answers, desired) is not None:
-        raise FactError("could not list the cluster's volumes, so an upgrade might detach the site's volume; try again")
-    is_persistent, warning = placement.persistence(desired, answers)
-    if warning and desired.site.is_serving:
-        raise FactError(f"model servers need persistent volumes, but {warning}")
-    if warning and desired.has_versioned_policy:
-        logger.warning(warning)
-    return ["--set", "storage.persistent=true"] if is_persistent else []
+    if problem := placement.storage_problem(desired, answers):
+        raise FactError(problem)
+    # Stated, so that the volume does not depend on the defaults of the bundle's chart.
+    return ["--set", "storage.persistent=true"] if placement.needs_own_claim(desired) else []
+
+
+def _initial_policy(desired: DesiredState, text: str) -> None:
+    """Create the policy's ConfigMap, unless the site has lost its own, which may have allowed less."""
+    kubectl = desired.kubectl
+    namespace = desired.site.namespace
+    is_missing = not read_fact(Objects, kubectl=kubectl, namespace=namespace, names=f"configmap/{POLICY}")
+    if is_missing and enrolment.has_identity(kubectl, namespace, IDENTITY_SECRET):
+        keys = read_fact(SecretKeys, kubectl=kubectl, namespace=namespace, secret=IDENTITY_SECRET)
+        if identity.has_had_owners_policy(keys):
+            logger.warning(f"the site refuses all work until its owner restores the ConfigMap {POLICY}")
+            return
+    kube.config_map(name="policy: create the initial policy", kubectl=kubectl, namespace=namespace,
+                    config_map=POLICY, key="policy.toml", value=text)  # fmt: skip
 
 
 def _proxy_secret(desired: DesiredState) -> None:

@@ -282,6 +282,23 @@ class SecretDigest(TextFact):
         return output[0].partition(" ")[0]
 
 
+class SecretKeys(FactBase[tuple[str, ...]]):
+    """The names of a Secret's keys."""
+
+    def command(self, kubectl: str, namespace: str, secret: str) -> str:
+        """Get the Secret, and fail if the cluster does not respond."""
+        return f"{kubectl} get -n {shlex.quote(namespace)} secret/{shlex.quote(secret)} --ignore-not-found -o json"
+
+    @staticmethod
+    def default() -> tuple[str, ...]:
+        """A missing Secret has no keys."""
+        return ()
+
+    def process(self, output: list[str]) -> tuple[str, ...]:
+        """Drop the values."""
+        return tuple(key for item in _items(output) or () for key in item.get("data") or ())
+
+
 class JoiningKeys(TextFact):
     """Fingerprint of the keys in a site's join request, from its pod's log; empty once it has joined."""
 

@@ -19,7 +19,7 @@ PULL_TIMEOUT_S = 900
 def present(addons: str) -> Commands:
     """Pull the system images that the bundle lacks, with containerd's proxy and mirrors, or fail with their names."""
     existing = read_fact(Images, ctr=MICROK8S.ctr)
-    # Without the helper, a site gets no volume and a warning (edge.fleet.placement).
+    # Only a site that needs a new volume needs the helper (edge.fleet.placement).
     required = [name for name in read_fact(SystemImages, addons=addons) if name != STORAGE_HELPER_IMAGE]
     missing = [name for name in required if name not in existing]
     if not missing:

@@ -126,7 +126,7 @@ def _warnings(
             f"the image tags of MicroK8s {_versions.desired_version(desired)} are unknown and were not checked"
         )
     if desired.has_release:
-        found += filter(None, (placement.node_name(desired, answers)[1], placement.persistence(desired, answers)[1]))
+        found += filter(None, (placement.node_name(desired, answers)[1], placement.storage_problem(desired, answers)))
         if not desired.site.proxy.credentials_file and gate.fact_value(answers, "SecretDigest") == "":
             found.append(f"the proxy's Secret {desired.proxy.secret} is missing: set proxy.credentials_file")
     for finding, fix in _pins.superseded(gate.fact_value(answers, "PinnedImages") or {}, desired.distro.ctr):

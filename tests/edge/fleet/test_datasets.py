@@ -1,13 +1,12 @@
 """Named datasets and the version 2 policy in a fleet file."""
 
-import dataclasses
 import tomllib
 from pathlib import Path
 
 import pytest
 import yaml
 
-from edge.fleet import commands, placement
+from edge.fleet import commands
 from edge.fleet.config import Fleet
 from edge.fleet.desired_state import DesiredState, chart_values
 from edge.fleet.rollout import plan
@@ -15,9 +14,9 @@ from fl import cli
 from fl.config.yaml import dump_yaml, read_yaml
 from fl.errors import ConfigError
 from fl.policy.loader import Policy
-from fl.policy.templates import SAFE_POLICY
-from tests.edge.fleet.test_desired_state import DATA, EXISTING, build, desired, facts
+from tests.edge.fleet.test_desired_state import DATA, build, desired
 from tests.support.fleet import made
+from tests.support.policies import STRICT
 
 HEART = {"name": "heart", "volume": "records", "sub_path": "heart", "columns": ["age"]}
 LUNG = {"name": "lung", "volume": "records"}
@@ -73,7 +72,7 @@ def test_an_invalid_dataset_is_refused_when_the_file_is_read(site, words):
     [
         ("version = 2\n[data]\nmin_row = 5\n", "the policy of site a: unknown key"),
         ("[data]\nmin_row = 5\n", "the policy of site a: unknown key"),
-        (SAFE_POLICY[:600], "truncated"),
+        (STRICT[:600], "truncated"),
     ],
     ids=["misspelt", "without a version", "truncated"],
 )
@@ -100,36 +99,19 @@ def test_a_plan_lists_the_datasets_that_change(folder, before, after, changes):
     assert plan.planned(new, result, "").changes.get("datasets") == changes
 
 
-def test_a_version_2_policy_without_a_volume_is_a_warning_about_the_egress_log(folder):
-    state = dataclasses.replace(desired(folder, EXISTING), policy=SAFE_POLICY)
-    assert "its egress log and approvals are lost" in placement.persistence(state, facts(storage={"classes": []}))[1]
-
-
-def test_the_example_policy_is_the_safe_policy_with_stricter_limits():
+def test_the_example_policy_is_the_strict_policy_with_stricter_limits():
     path = Path(__file__).parents[3] / "examples/fleet/policy.toml"
-    expected = tomllib.loads(SAFE_POLICY)
-    expected["version"], expected["approvals"]["enabled"] = 3, True
+    expected = tomllib.loads(STRICT)
     expected["data"]["min_rows"] = 50
     expected["secagg"] = {"required": True, "min_sites": 3}
     assert Policy.from_file(path) == Policy.from_tables(expected)
 
 
 def test_apply_summarises_the_initial_policy(tmp_path, monkeypatch, capsys):
-    (tmp_path / "policy.toml").write_text(SAFE_POLICY)
+    (tmp_path / "policy.toml").write_text(STRICT)
     session = made.fake_fleet(tmp_path, {"a": {"policy": "policy.toml"}})
     monkeypatch.setattr(commands, "open_session", lambda *_: session)
     cli.run(["fleet", "apply", "fleet.yaml", "--without-centre"])
     output = " ".join("".join(capsys.readouterr()).split())
     assert "a site that has no policy yet gets" in output
-    assert "custom code none" in output
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize("words", [["plan"], ["apply", "--without-centre"]])
-def test_sites_without_a_policy_are_named(tmp_path, monkeypatch, capsys, words):
-    (tmp_path / "policy.toml").write_text(SAFE_POLICY)
-    sites = {"a": {"policy": "policy.toml"}, "b": {}, "c": {"values": {"policy": {"initial": "safe"}}}}
-    session = made.fake_fleet(tmp_path, sites)
-    monkeypatch.setattr(commands, "open_session", lambda *_: session)
-    cli.run(["fleet", *words, "fleet.yaml"])
-    assert "no versioned policy to b;" in " ".join(capsys.readouterr().err.split())
+    assert "custom code only if approved" in output

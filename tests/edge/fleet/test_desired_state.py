@@ -134,21 +134,24 @@ def test_pods_are_pinned_to_the_host_unless_they_could_not_run_there(folder, sit
 
 
 @pytest.mark.parametrize(
-    ("values", "storage", "is_persistent", "warning"),
+    ("values", "storage", "needs_claim", "words"),
     [
         ({}, {"classes": ["fast"], "default_class": "fast"}, True, ""),
         ({}, {"has_claim": True}, True, ""),
         ({"storageClassName": "fast"}, {"classes": ["fast"]}, True, ""),
         ({"persistent": False}, {"classes": ["fast"], "default_class": "fast"}, False, ""),
-        ({}, {"classes": ["fast"]}, False, "no default StorageClass"),
-        ({}, {"default_class": "static"}, False, "static provisions no volumes"),
-        ({}, {"classes": ["microk8s-hostpath"], "default_class": "microk8s-hostpath"}, False, "busybox"),
+        ({}, {"classes": ["fast"]}, True, "no default StorageClass"),
+        ({}, {"default_class": "static"}, True, "static provisions no volumes"),
+        ({}, {"classes": ["microk8s-hostpath"], "default_class": "microk8s-hostpath"}, True, "busybox"),
+        ({"persistent": True}, {"default_class": "static"}, False, ""),
+        ({"existingClaim": "own"}, {}, False, ""),
     ],
 )
-def test_a_site_gets_a_volume_unless_its_claim_would_stay_pending(folder, values, storage, is_persistent, warning):
-    found = placement.persistence(desired(folder, EXISTING | {"values": {"storage": values}}), facts(storage=storage))
-    assert (found[0], bool(found[1])) == (is_persistent, bool(warning))
-    assert warning in found[1]
+def test_a_site_whose_claim_would_stay_pending_is_refused(folder, values, storage, needs_claim, words):
+    state = desired(folder, EXISTING | {"values": {"storage": values}})
+    problem = placement.storage_problem(state, facts(storage=storage))
+    assert (placement.needs_own_claim(state), bool(problem)) == (needs_claim, bool(words))
+    assert words in problem
 
 
 def test_a_plan_shows_the_repair_of_an_expired_site(folder):

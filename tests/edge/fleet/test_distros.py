@@ -31,6 +31,7 @@ SITES = {
     "microk8s-gpu": {"distro": "microk8s", "gpu": GPU},
     "existing-gpu": {"distro": "existing", "kubernetes": KUBECONFIG, "gpu": {"count": 1, "test": False}},
     "existing-runc": {"distro": "existing", "kubernetes": KUBECONFIG, "gpu": {"count": 1}},
+    "no-volumes": {"distro": "existing", "kubernetes": KUBECONFIG},
     "asking": {"values": {"runner": {"mode": "warm"}}},
     "no-driver": {"gpu": {"count": 1}},
     "old-driver": {"gpu": {"count": 1}},
@@ -53,6 +54,7 @@ NATURES = {
     "asking": {"approval": "operator"},
     "existing-gpu": {"gpus": 1, "knows_nvidia": True, "programs": OWN},
     "existing-runc": {"gpus": 1, "programs": OWN},
+    "no-volumes": {"programs": OWN, "storage_class": ""},
     "old-driver": {"gpus": 1, "driver": "470.256.02"},
     "no-kernels": {
         "gpus": 1,
@@ -67,6 +69,7 @@ REFUSED = {
     "old-driver": "NVIDIA's driver is 470.256.02, but 550 is required",
     "other-base": "MicroK8s 1.33/stable requires the snap core20, which the host and the bundle lack: add it to snaps",
     "existing-runc": "containerd has no runtime nvidia, and the fleet does not manage it; run: nvidia-ctk runtime",
+    "no-volumes": "need a persistent volume, but the cluster has no default StorageClass",
     "no-snapd": "the host has no snapd: apt-get install snapd",
     "no-task-image": "site no-task-image has no image for its task pods: add fl-site-torch to bundle.yaml",
 }
@@ -148,7 +151,7 @@ def snap(folder, name):
     return {"file": f"{name}_{revision}.snap", "assertion": f"{name}_{revision}.assert"}
 
 
-MICROK8S_IMAGES = [name for name in publishers.microk8s_images("1.34/stable") if "busybox" not in name]
+MICROK8S_IMAGES = publishers.microk8s_images("1.34/stable")
 
 
 def own_image(folder, reference):
@@ -280,11 +283,10 @@ def test_a_task_image_that_cannot_compute_on_the_gpu_fails_the_site(fleet):
     assert "delete pod fl-gpu-test" in " ".join(fleet.hosts["no-kernels"].asked("k3s")[-1])
 
 
-@pytest.mark.parametrize(("name", "is_persistent"), [("k3s", True), ("microk8s", False), ("existing-gpu", False)])
-def test_a_site_gets_a_volume_only_where_one_can_be_provisioned(fleet, name, is_persistent):
-    """This bundle lacks busybox, like those of earlier releases, and the existing cluster has no StorageClass."""
+@pytest.mark.parametrize("name", ["k3s", "microk8s", "existing-gpu"])
+def test_every_site_gets_a_volume(fleet, name):
     upgrade = next(words for words in fleet.hosts[name].asked("helm") if "upgrade" in words and "fl-site" in words)
-    assert ("storage.persistent=true" in upgrade) == is_persistent
+    assert "storage.persistent=true" in upgrade
 
 
 def test_custom_ranges_are_configured_before_the_cluster_starts_and_cannot_change(fleet):

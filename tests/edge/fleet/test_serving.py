@@ -15,9 +15,10 @@ from edge.fleet.rollout import plan
 from fl.errors import ConfigError
 from tests.edge.fleet.test_desired_state import EXISTING, build, desired, facts
 from tests.support.charts import NEWEST, manifests, only
+from tests.support.errors import raises_error
 from tests.support.fleet import cases, made
 
-SERVING = {"serving": {"enabled": True}}
+SERVING = {"serving": {"enabled": True, "tls_secret": "models-tls"}}
 IMAGE = {"reference": "r.test/fl-serving:1", "archive": "serving.tar", "value": "serving.image"}
 KEDA = {"values": {"serving": {"keda": {"enabled": True}}}}
 
@@ -34,7 +35,7 @@ def folder(tmp_path_factory):
     return with_serving_image(tmp_path_factory.mktemp("bundle"))
 
 
-@pytest.mark.parametrize("site", [SERVING, {"values": SERVING}])
+@pytest.mark.parametrize("site", [SERVING, {"values": {"serving": {"enabled": True, "tls": {"behindProxy": True}}}}])
 def test_a_serving_site_gets_the_image_by_digest(folder, site):
     state = desired(folder, site)
     (image,) = [image for image in state.images if image.value == "serving.image"]
@@ -52,7 +53,7 @@ def test_other_sites_get_neither_the_image_nor_a_token(folder, site):
 
 
 def test_the_chart_accepts_the_values_and_mounts_the_token_that_the_fleet_creates(folder):
-    keys = {"enabled": True, "client_namespaces": ["ward"], "client_cidrs": ["10.7.0.5"], "max_replicas": 7}
+    keys = SERVING["serving"] | {"client_namespaces": ["ward"], "client_cidrs": ["10.7.0.5"], "max_replicas": 7}
     values = desired(folder, {"serving": keys}).parsed_values
     options = (f"--set-json=serving={json.dumps(values['serving'])}", "--set=storage.persistent=true")
     documents = manifests("fl-site", "minimal", NEWEST, *options)
@@ -87,8 +88,16 @@ def test_invalid_keys_are_refused(folder, keys, words):
 
 
 def test_a_cluster_without_volumes_is_refused_before_the_release(folder):
-    with pytest.raises(FactError, match=r"model servers need persistent volumes.*StorageClass"):
-        deploys._storage_options(desired(folder, EXISTING | SERVING), facts(storage={"classes": []}))
+    with pytest.raises(FactError, match=r"need a persistent volume.*StorageClass"):
+        deploys._storage_options(desired(folder, EXISTING), facts(storage={"classes": []}))
+
+
+def test_model_servers_need_tls_or_a_stated_proxy(folder):
+    with raises_error(ConfigError, "needs_tls", key="serving.tls_secret"):
+        desired(folder, {"serving": {"enabled": True}})
+    assert desired(folder, SERVING).parsed_values["serving"]["tls"] == {"existingSecret": "models-tls"}
+    proxied = desired(folder, {"serving": {"enabled": True, "behind_tls_proxy": True}})
+    assert proxied.parsed_values["serving"]["tls"] == {"behindProxy": True}
 
 
 def test_the_token_is_generated_on_the_host_and_differs_each_time():

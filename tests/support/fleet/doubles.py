@@ -544,7 +544,7 @@ def conformance(state, target, flags):
 
 def storage_classes(state):
     """K3s has local-path, and MicroK8s gets its class from an add-on."""
-    name = "microk8s-hostpath" if "hostpath-storage" in state["addons"] else nature("storage_class")
+    name = "microk8s-hostpath" if "hostpath-storage" in state["addons"] else nature("storage_class", "standard")
     name = "local-path" if "k3s" in state["active"] else name
     metadata = {"name": name, "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}}
     return [{"kind": "StorageClass", "metadata": metadata, "provisioner": "example.org/local"}] if name else []

@@ -15,6 +15,11 @@ from pathlib import Path
 
 KINDS = {"namespace": "Namespace", "secret": "Secret", "configmap": "ConfigMap", "runtimeclass": "RuntimeClass"}
 OS = 'ID=debian\nVERSION_ID="12"\nPRETTY_NAME="Debian GNU/Linux 12 (bookworm)"\n6.1.0-18-amd64 x86_64'
+STORAGE_CLASS = {
+    "kind": "StorageClass",
+    "metadata": {"name": "local-path", "annotations": {"storageclass.kubernetes.io/is-default-class": "true"}},
+    "provisioner": "rancher.io/local-path",
+}
 
 
 class FakeSite:
@@ -103,7 +108,9 @@ class FakeSite:
         if " get nodes -o json" in line:
             return [json.dumps({"kind": "List", "items": [_node(self.name)]})] if self.is_up(line) else []
         if " get storageclass,pvc " in line:
-            listed = [json.dumps({"kind": "List", "items": []})] if self.is_up(line.partition("; ")[2]) else []
+            listed = (
+                [json.dumps({"kind": "List", "items": [STORAGE_CLASS]})] if self.is_up(line.partition("; ")[2]) else []
+            )
             return ["fl-site", *listed]
         if " get pods " in line:
             return [json.dumps({"kind": "List", "items": self.pods()})] if self.is_up(line) else []
