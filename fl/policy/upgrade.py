@@ -10,7 +10,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from fl.config._spelling import british
 from fl.config._task_specs import ANALYSIS_KINDS
 from fl.errors import ConfigError
 
@@ -109,7 +108,6 @@ def allowed_by_silence(tables: Tables, *, restricts_columns: bool = False) -> di
         tables: The parsed file.
         restricts_columns: Whether a dataset of the site has ``columns`` or an ``id_column``, which closed filters.
     """
-    tables = _respelled(tables)
     defaults = _former_defaults(tables, restricts_columns=restricts_columns)
     keys = [(table, key, value) for table, key, value in defaults if _value(tables, table, key) is None]
     if not keys:
@@ -128,7 +126,6 @@ def allowed_by_silence(tables: Tables, *, restricts_columns: bool = False) -> di
 
 def as_in_0_5(tables: Tables, *, restricts_columns: bool = False) -> dict[str, Any]:
     """Return a file of today's format that means what this valid one did in 0.5.0, as for a logged policy."""
-    tables = _respelled(tables)
     defaults = _former_defaults(tables, restricts_columns=restricts_columns)
     written = _with_defaults(tables, [*defaults, ("approvals", "enabled", False)])
     today = translated(tables)
@@ -202,11 +199,6 @@ def _check_format_1(tables: Tables) -> None:
                     code="needs_version",
                     key=f"{table}.{key}",
                 )
-
-
-def _respelled(tables: Tables) -> Tables:
-    """The loader also accepts ``[analyzes]``."""
-    return {british(name): table for name, table in tables.items()}
 
 
 def _value(tables: Tables, table: str, key: str) -> Any:

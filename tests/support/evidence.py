@@ -18,6 +18,7 @@ from fl.worker.state_store import DirectoryStore
 from fl.worker.state_versions import StateVersions
 from fl.workflows._kinds import engine_for
 from simulations.engine.secure import secure_federation
+from tests.support.policies import closed
 from tests.support.rounds.simulator import SimulatedTime
 from tests.support.rounds.working import WorkingSites
 
@@ -39,7 +40,7 @@ TABLES = {
     "evaluation": {"metrics": ["auroc"]},
     "baseline": {},
 }
-OPEN_POLICY = '[data]\nholdouts = [{ column = "set", values = ["test"] }]\n'
+LISTED_HOLDOUT = '[data]\nholdouts = [{ column = "set", values = ["test"] }]\n'
 
 
 def table(number, patients=90):
@@ -96,7 +97,7 @@ class Federation:
         self.sites = StoringSites(self.config, self.directories, self._secure, self.folder)
 
     def set_policy(self, site, text):
-        (self.folder / "keys" / site / "policy.toml").write_text(text)
+        (self.folder / "keys" / site / "policy.toml").write_text(closed(text))
 
     def run(self):
         config = self.config

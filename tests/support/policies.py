@@ -12,7 +12,17 @@ STRICT = PRESETS["strict"]
 
 def opened(text=""):
     """Return the text of the open preset, with the keys of ``text`` in place of its own."""
-    tables = tomllib.loads(OPEN)
+    return merged(OPEN, text)
+
+
+def closed(text=""):
+    """Return a policy with these keys and the defaults, except that the test's classes need no declaration."""
+    return merged('version = 3\ndata.selections = "any"', text)
+
+
+def merged(base, text):
+    """Return the policy ``base``, with the keys of ``text`` in place of its own."""
+    tables = tomllib.loads(base)
     for name, table in tomllib.loads(text).items():
         tables[name] = tables.get(name, {}) | table if isinstance(table, dict) else table
     return tomli_w.dumps(tables)

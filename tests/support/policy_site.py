@@ -1,9 +1,12 @@
 """A site with one table and an owner's policy, whose requests go through the real pipeline."""
 
+import dataclasses
+
 import numpy as np
 import pandas as pd
 
 from fl.config import to_dict
+from fl.data._declarations import Declarations
 from fl.data.access import DataAccess
 from fl.privacy.section import PrivacySection
 from fl.runfile import options
@@ -16,6 +19,8 @@ from fl.worker.worker import Worker
 from tests.support.policies import OPEN
 
 V2 = "version = 2\n"
+V3 = "version = 3\n"
+"""A policy with the defaults, to which a test appends tables."""
 TASK = {
     "name": "tabular",
     "target": "ill",
@@ -24,6 +29,7 @@ TASK = {
     "scale": {"age": [65, 10], "crp": [20, 5]},
     "hidden": [],
 }
+DECLARED = Declarations(categories={"ill": ["no", "yes"]}, missing_values={"age": [97]})
 
 
 def write_table(directory, rows, *, ill=None, visits=1, seed=1):
@@ -61,7 +67,8 @@ class PolicySite:
     def ask(self, operation, *, private=None, task=None, access=None, split="hash", **training):
         table = TASK | (task or {})
         created = registry.create(table["name"], options(table))
-        site = Site("a", self.data, access=access or DataAccess(), split=split)
+        access = dataclasses.replace(access or DataAccess(), declarations=DECLARED)
+        site = Site("a", self.data, access=access, split=split)
         worker = Worker(created, TrainingConfig(**training), site, SecureSite(self.state, {}), run="plain-run")
         request = operation.request(round=1, attempt=1, seed=1, cohort=3, privacy=private)
         return worker.answer(request, initial_arrays(created, 1))

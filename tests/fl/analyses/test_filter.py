@@ -51,9 +51,6 @@ def run(folder, task, select=lambda table: table, **tables):
     study = Study(folder, task=task, **tables)
     for seed, site in enumerate(study.data):
         study.write(site, select(patients(seed)))
-        (home := folder / f"home-{site}").mkdir()
-        (home / "policy.toml").write_text('[analyses]\nallow = ["glm", "cox", "kaplan_meier", "gbdt"]')
-        study.sites.workers[site] = dataclasses.replace(study.sites.workers[site], home=home)
     study.serve()
     return study.result()
 

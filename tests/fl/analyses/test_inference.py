@@ -8,10 +8,10 @@ import pytest
 from fl.analyses import _subgroups
 from fl.errors import ConfigError, TooFewSitesError
 from fl.metrics import _distributions
-from fl.policy.owner_policy import OwnerPolicy
 from fl.runfile import RunConfig, options
 from fl.tasks import registry
 from tests.support import analyses, r_references
+from tests.support.policies import opened
 from tests.support.rounds.cohort import TASKS, Cohort
 from tests.support.rounds.fits import number_of
 from tests.support.rounds.hospitals import answer
@@ -154,8 +154,8 @@ def test_estimates_by_site_need_permission_resume_and_are_not_logged_as_masked(t
     cohort, task, kept = Cohort(tmp_path), TASKS["cox"] | {"by_site": "smoker"}, []
     plain, masked = RunConfig.from_dict({"task": task}), RunConfig.from_dict({"task": task, "secagg": {}})
 
-    def without_policy(sites):
-        sites.workers["site-2"] = dataclasses.replace(sites.workers["site-2"], policy=OwnerPolicy())
+    def without_permission(sites):
+        sites.set_policy("site-2", tmp_path / "home", opened("analyses.site_estimates = false"))
 
     def interrupt(sites):
         def ask(names, request, *more, **named):
@@ -168,7 +168,7 @@ def test_estimates_by_site_need_permission_resume_and_are_not_logged_as_masked(t
         kept.append(sites)
 
     with pytest.raises(TooFewSitesError, match=r"site-2.*site_estimates = true"):
-        cohort.run(plain, without_policy)
+        cohort.run(plain, without_permission)
     with pytest.raises(KeyboardInterrupt):
         cohort.run(plain, interrupt)
     serve(tmp_path / "run-2", plain, kept[0])

@@ -26,6 +26,7 @@ from fl.worker.secagg import SecureSite
 from fl.worker.worker import Worker
 from fl.workflows import export
 from fl.workflows.analysis import FitAnalysis
+from tests.support.policies import opened
 from tests.support.rounds import cohort
 from tests.support.rounds.hospitals import answer
 
@@ -174,7 +175,7 @@ def test_the_owners_minimum_applies_to_a_regressions_derived_event(site, tmp_pat
 
 
 def failure_of_first_sum(site, home, table, limit):
-    (home / "policy.toml").write_text(f'[analyses]\nallow = ["{table["name"]}"]\n{limit}')
+    (home / "policy.toml").write_text(opened(f"[analyses]\n{limit}"))
     approved = dataclasses.replace(site, access=DataAccess(approved_selections=True))
     task = create(table)
     worker = Worker(task, TrainingConfig(), approved, SecureSite(home, {}))

@@ -55,7 +55,7 @@ def create(tmp_path):
         home = worker.secure.directory if secure else folder
         (home / "policy.toml").write_text(PRESETS["strict"])
         site = dataclasses.replace(worker.site, access=APPROVED)
-        study.sites.workers["site-1"] = dataclasses.replace(worker, home=home, site=site)
+        study.sites.workers["site-1"] = dataclasses.replace(worker, home=home, site=site, policy=None)
         return study
 
     return create

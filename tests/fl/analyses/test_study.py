@@ -23,6 +23,7 @@ from fl.worker.worker import Worker
 from fl.workflows.analysis import FitAnalysis, _FitStudy
 from tests.support import r_references
 from tests.support.approvals import a_home, a_request
+from tests.support.policies import merged, opened
 from tests.support.rounds import fits
 from tests.support.rounds.hospitals import answer
 from tests.support.rounds.killed import in_child
@@ -145,12 +146,12 @@ BOTH = '[analyses]\nallow = ["glm", "kaplan_meier"]\n'
         (BOTH + "min_cell = 200", "in curve: a value of column died is rarer"),
         (BOTH + "[data]\nmin_rows = 300", "in line: among the complete cases"),
         (BOTH + "[data]\nqueries_per_day = 1", "daily query limit"),
-        ("version = 3\n" + BOTH, "task.step"),
+        (BOTH + "[data]\nselections = 'declared'", "task.step"),
     ],
 )
 def test_a_site_applies_its_policy_to_each_analysis(tmp_path, data, policy, refusal):
     task = study(CURVE, LINEAR | {"columns": ["bmi"]})
-    (tmp_path / "policy.toml").write_text(policy)
+    (tmp_path / "policy.toml").write_text(opened(policy))
     reply = ask(task, tmp_path, first_sum(task))
     assert reply.arrays is None
     assert refusal in reply.failure.reason
@@ -238,7 +239,7 @@ def test_a_site_without_matching_rows_contributes_zeros_unless_it_has_a_minimum(
     task = study(CURVE, filter="sex == 'm'", **sexes)
     approved = DataAccess(approved_selections=True)
     for minimum, refusals in (("min_cell = 5", 0), ("min_rows = 2", 1), ("min_people = 2", 1)):
-        (tmp_path / "policy.toml").write_text(f"version = 2\n{BOTH}[data]\n{minimum}")
+        (tmp_path / "policy.toml").write_text(merged(opened("data.min_cell = 5"), f"data.{minimum}"))
         assert len(ask(task, tmp_path, CheckData(), access=approved).report["refused"]) == refusals
 
 

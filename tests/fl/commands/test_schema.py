@@ -13,6 +13,7 @@ from jsonschema import Draft202012Validator
 from fl import cli
 from fl.commands._schema import KINDS, schema_of
 from fl.config._spelling import british
+from fl.policy.templates import PRESETS
 from simulations.scenario import shipped
 from tests.support import pages
 
@@ -87,6 +88,11 @@ def test_every_documented_file_is_valid():
     assert seen >= {"run", "server", "policy", "datasets", "pipeline"}
 
 
+@pytest.mark.parametrize("preset", PRESETS)
+def test_each_preset_of_the_policy_is_valid(preset):
+    assert faults("policy", parse("policy.toml", PRESETS[preset])) == []
+
+
 @pytest.mark.parametrize("kind", KINDS)
 def test_the_command_prints_a_valid_schema(kind, capsys):
     assert cli.run(["schema", kind]) == 0
@@ -135,6 +141,9 @@ def study(**keys):
         ("server", {"projects": {"heart": {"pths": []}}}, "additionalProperties", "projects.heart"),
         ("site", {"outbox_mib": 0}, "minimum", "outbox_mib"),
         ("policy", {"data": {"min_rows": -1}}, "minimum", "data.min_rows"),
+        ("policy", {"version": 4}, "maximum", "version"),
+        ("policy", {"data": {"selections": "all"}}, "enum", "data.selections"),
+        ("policy", {"analyses": {"max_sums": 0}}, "minimum", "analyses.max_sums"),
         ("datasets", {"datasets": {"heart": {}}}, "required", "datasets.heart"),
         ("datasets", {"datasets": {"heart": {"path": "/a", "name": "b"}}}, "additionalProperties", "datasets.heart"),
         ("pods", {"retries": -1}, "minimum", "retries"),

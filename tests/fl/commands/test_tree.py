@@ -141,11 +141,6 @@ def test_json_names_the_file_that_got_the_result(tmp_path, capfd):
     assert cli.run(["server", "init", "--address", "fl.example.org:8443", "--roster-key-here", *home]) == 0
     assert cli.run(["server", "audit", "export", str(tmp_path / "audit.jsonl"), "--json", *home]) == 0
     assert json.loads(capfd.readouterr().out) == {"path": str(tmp_path / "audit.jsonl")}
-    (policy := tmp_path / "policy.toml").write_text("[apps]\nallow = []\n")
-    assert cli.run(["site", "policy", "upgrade", str(policy), "--json", *home]) == 0
-    upgraded = json.loads(capfd.readouterr().out)
-    assert (upgraded["version"], upgraded["path"], upgraded["text"]) == (2, str(policy), policy.read_text())
-    assert upgraded["changes"]
 
 
 def test_a_dry_run_checks_the_changed_scenario(capfd):

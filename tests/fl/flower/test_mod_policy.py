@@ -18,7 +18,8 @@ from fl.protocol.operations import CountClasses
 from fl.secagg.errors import PolicyError
 from tests.fl.flower.test_privacy_app import TASK, by_records
 from tests.fl.flower.test_secagg_app import Sites, train
-from tests.support.policy_site import V2
+from tests.support.policies import OPEN
+from tests.support.policy_site import V3
 
 pytestmark = pytest.mark.guarantee
 
@@ -69,17 +70,16 @@ def unmasked(context, kind, metrics):
     return read_release(context, message.metadata.message_id)
 
 
-@pytest.mark.parametrize("version", [V2, ""])
-def test_a_site_with_too_few_examples_sends_no_masked_update_from_version_2(tmp_path, version):
-    sites, start = masked(tmp_path, version + "[data]\nmin_rows = 15\n")
+def test_a_site_with_too_few_examples_sends_no_masked_update(tmp_path):
+    sites, start = masked(tmp_path, V3 + "[data]\nmin_rows = 15\n")
     start()
-    assert sorted({it.rows for it in sites.releases if it.protection == "masked"}) == [10, 20, 30, 40][bool(version) :]
-    assert any("data.min_rows = 15" in it.refusal for it in sites.releases) == bool(version)
+    assert sorted({it.rows for it in sites.releases if it.protection == "masked"}) == [20, 30, 40]
+    assert any("data.min_rows = 15" in it.refusal for it in sites.releases)
     assert [it.reason for it in Ledger(ledger_path(sites.directories[-1], "heart")).read().unprotected] == ["train"]
 
 
 def test_a_budget_refuses_a_masked_update_without_noise(tmp_path):
-    sites, start = masked(tmp_path, V2 + "[privacy]\nepsilon = 5.0\n")
+    sites, start = masked(tmp_path, V3 + "[privacy]\nepsilon = 5.0\n")
     with pytest.raises(RunError):
         start()
     assert {it.protection for it in sites.releases} == {"none"}
@@ -87,7 +87,7 @@ def test_a_budget_refuses_a_masked_update_without_noise(tmp_path):
 
 
 def test_a_private_app_is_charged_to_its_datasets_budget(tmp_path):
-    sites = Recording(privacy_mod, by_records, tmp_path, V2 + "[data]\nmin_rows = 50\n[privacy]\nepsilon = 5.0\n")
+    sites = Recording(privacy_mod, by_records, tmp_path, V3 + "[data]\nmin_rows = 50\n[privacy]\nepsilon = 5.0\n")
     privacy = PrivacySection(epsilon=4.0, spare_rounds=0)
     sites.start(ArrayRecord(TASK.model().state_dict()), privacy=privacy, rounds=1, learning_rate=1.0)
     assert [it.epsilon for it in sites.releases if it.protection == "masked+noised"] == [pytest.approx(4, abs=0.01)] * 4
@@ -96,7 +96,7 @@ def test_a_private_app_is_charged_to_its_datasets_budget(tmp_path):
 
 @pytest.mark.parametrize("setting", ["min_rows = 5000", "min_people = 2"])
 def test_a_private_app_is_refused_below_the_minimum_counts_and_not_charged(tmp_path, setting):
-    sites = Recording(privacy_mod, by_records, tmp_path, f"{V2}[data]\n{setting}\n")
+    sites = Recording(privacy_mod, by_records, tmp_path, f"{V3}[data]\n{setting}\n")
     with pytest.raises(RunError):
         sites.start(ArrayRecord(TASK.model().state_dict()), privacy=PrivacySection(epsilon=4.0), rounds=1)
     assert any(setting in it.refusal for it in sites.releases)
@@ -114,16 +114,24 @@ def test_a_private_app_is_refused_below_the_minimum_counts_and_not_charged(tmp_p
         ("[data]\nqueries_per_day = 5", "query.histogram", {}),
     ],
 )
-def test_an_apps_unmasked_reply_is_refused_only_from_version_2(tmp_path, table, kind, metrics):
+def test_an_apps_unmasked_reply_is_refused_unless_the_site_is_open(tmp_path, table, kind, metrics):
     with pytest.raises(PolicyError, match=table.split()[1]):
-        unmasked(context_with(tmp_path, V2 + table), kind, metrics)
+        unmasked(context_with(tmp_path, V3 + table), kind, metrics)
     assert ledger_paths(tmp_path) == {}
-    assert unmasked(context_with(tmp_path, table), kind, metrics).protection == "plain"
+    assert unmasked(context_with(tmp_path, OPEN), kind, metrics).protection == "plain"
     assert [work.run for work in Ledger(ledger_path(tmp_path)).read().unprotected] == ["9"]
 
 
+def test_a_plain_supernode_without_a_policy_file_is_strict(tmp_path):
+    context = context_with(tmp_path, "")
+    (tmp_path / "policy.toml").unlink()
+    with pytest.raises(PolicyError, match="min_rows = 10"):
+        unmasked(context, "evaluate", {"num-examples": 9})
+    assert unmasked(context, "evaluate", {"num-examples": 10}).protection == "plain"
+
+
 def test_the_pipelines_release_reaches_the_runner_and_not_the_centre(tmp_path):
-    context, request = context_with(tmp_path, V2), CountClasses().request(round=0, attempt=1, seed=1)
+    context, request = context_with(tmp_path, V3), CountClasses().request(round=0, attempt=1, seed=1)
     message = Message(
         records.encode_job(records.Job(request=request, task={"name": "digits"}, training={}), None), 1, "query"
     )

@@ -1,4 +1,4 @@
-"""Every entry point finds the same faults in a policy file. One that used to accept a fault warns about it."""
+"""Every entry point refuses the same policy files."""
 
 import json
 import types
@@ -17,19 +17,22 @@ from fl.errors import ConfigError, InputError
 from fl.flower.privacy import RECORD, TERMS, privacy_mod
 from fl.flower.secagg import secagg_mod
 from fl.flower.wire.messages import ensure_identity
-from fl.policy import _tolerance, loader, reloading, signatures
+from fl.policy import loader, reloading, signatures
 from fl.policy.owner_policy import OwnerPolicy
-from fl.policy.templates import FIRST_POLICY, SAFE_POLICY
+from fl.policy.upgrade import _FIRST_POLICY as FIRST_POLICY
 from fl.protocol import operations
-from fl.queries import Vote
+from fl.tasks import Site, TrainingConfig
+from fl.tasks.builtin.digits import Digits
+from fl.worker.worker import Worker
 from server.local import opt_ins
 from tests.support.errors import raises_error
-from tests.support.policy_site import V2, PolicySite, privacy
+from tests.support.policies import OPEN, STRICT
+from tests.support.policy_site import V3, PolicySite, privacy
 
 pytestmark = pytest.mark.guarantee
 
 KEY = Ed25519PrivateKey.generate()
-EDITED = SAFE_POLICY.replace("min_rows = 10", "min_rows = 50")
+EDITED = STRICT.replace("min_rows = 10", "min_rows = 50")
 
 
 def through(mod, home):
@@ -44,7 +47,8 @@ def through(mod, home):
 
 
 def pipeline(home):
-    return PolicySite(home.path, rows=3, state=home.path).ask(operations.Ping()).failure is not None
+    worker = Worker(Digits(), TrainingConfig(), Site("a"), home=home.path)
+    return worker.answer(operations.Ping().request(round=1, attempt=1, seed=1), None).failure is not None
 
 
 # Each refuses by raising, or by returning True.
@@ -68,36 +72,37 @@ ALL = (
 )
 
 
+def refuses(name, home):
+    try:
+        return ALL[name](home) is True
+    except InputError:
+        return True
+
+
 @pytest.fixture
-def verdicts(tmp_path, caplog):
+def verdicts(tmp_path):
     def verdict(name, text):
         home = Home(tmp_path / name)
         home.path.mkdir()
         home.policy.write_bytes(text if isinstance(text, bytes) else text.encode())
-        caplog.clear()
-        try:
-            if ALL[name](home) is True:
-                return "refuses"
-        except InputError:
-            return "refuses"
-        return "warns" if any(record.name == _tolerance.log.name for record in caplog.records) else "accepts"
+        return "refuses" if refuses(name, home) else "accepts"
 
     return lambda text: {name: verdict(name, text) for name in ALL}
 
 
-@pytest.mark.parametrize("text", [SAFE_POLICY, FIRST_POLICY, "# anything"], ids=["safe", "first", "comment"])
+@pytest.mark.parametrize("text", [STRICT, OPEN, FIRST_POLICY, "# anything"], ids=["strict", "open", "first", "comment"])
 def test_every_entry_point_accepts_a_valid_file(verdicts, text):
     assert verdicts(text) == dict.fromkeys(ALL, "accepts")
 
 
 @pytest.mark.parametrize(("encoding", "verdict"), [("utf-16", "accepts"), ("latin-1", "refuses")])
 def test_every_entry_point_reads_the_same_encodings(verdicts, encoding, verdict):
-    assert verdicts(f"{V2}# Zürich".encode(encoding)) == dict.fromkeys(ALL, verdict)
+    assert verdicts(f"{V3}# Zürich".encode(encoding)) == dict.fromkeys(ALL, verdict)
 
 
 TRUNCATED = {
-    "safe": SAFE_POLICY.partition("[data]")[0],
-    "before the version": SAFE_POLICY.partition("version")[0],
+    "strict": STRICT.partition("[data]")[0],
+    "before the version": STRICT.partition("version")[0],
     "edited on Windows": "\ufeff" + EDITED.partition("[privacy]")[0].replace("\n", "\r\n"),
     "first": FIRST_POLICY.partition("[data]")[0],
     "within a header": FIRST_POLICY.partition("data]")[0],
@@ -108,37 +113,47 @@ TRUNCATED = {
 
 @pytest.mark.parametrize("name", TRUNCATED)
 def test_every_entry_point_refuses_a_truncated_file(verdicts, name):
-    deliberate = {"sign": "warns"} if name in ("blank", "empty") else {}
-    assert verdicts(TRUNCATED[name]) == dict.fromkeys(ALL, "refuses") | deliberate
+    assert verdicts(TRUNCATED[name]) == dict.fromkeys(ALL, "refuses")
 
 
 @pytest.mark.parametrize(
-    ("text", "lenient"),
+    "text",
     [
-        ("version = 9", []),
-        (V2 + "data.min_row = 5", []),
-        (V2 + "secag.required = true", []),
-        (V2 + '"apps.x" = 1', []),
-        (V2 + "limits.mib_per_day = -1", IN_TASK),
-        (V2 + "vote.accuracy = 'high'", IN_TASK),
-        (V2 + "secagg.privacy_required = true\nprivacy.allow_unprotected = true", [*AT_SITE, "fleet"]),
-        ("data.min_cell = 9", []),
-        ("privacy.allow_unprotected = true", IN_TASK),
-        ("data.model_dirs = []", IN_TASK),
-        ("apps.builtin = false", IN_TASK),
-        ("[apps]\nversion = 2", IN_TASK),
+        "version = 9",
+        V3 + "data.min_row = 5",
+        V3 + "secag.required = true",
+        V3 + '"apps.x" = 1',
+        V3 + "limits.mib_per_day = -1",
+        V3 + "vote.accuracy = 'high'",
+        V3 + "secagg.privacy_required = true\nprivacy.allow_unprotected = true",
+        "data.min_cell = 9",
+        "privacy.allow_unprotected = true",
+        "data.model_dirs = []",
+        "apps.builtin = false",
+        "[apps]\nversion = 2",
     ],
 )
-def test_another_fault_is_a_warning_only_where_the_work_is_safe_despite_it(verdicts, text, lenient):
-    assert verdicts(text) == dict.fromkeys(ALL, "refuses") | dict.fromkeys([*lenient, "up"], "warns")
+def test_every_entry_point_refuses_a_fault_in_any_table(verdicts, text):
+    assert verdicts(text) == dict.fromkeys(ALL, "refuses")
 
 
-def test_a_tolerated_fault_disables_no_other_restriction(tmp_path):
-    owner = PolicySite(tmp_path, "hours.wrk = []\nvote.accuracy = 'high'\nsecagg.min_cohort = 9")
-    assert "secagg.min_cohort" in owner.ask(operations.Train()).failure.reason
-    assert owner.ask(operations.RunQuery(query=Vote(model="a").to_options())).failure.reason == loader.UNUSABLE
-    tables = {"secagg": {"privacy_required": True, "min_site": 5}}
-    assert loader.Policy.from_tables(tables, tolerates=_tolerance.outside("privacy")).with_aliases().privacy.required
+@pytest.mark.parametrize("text", [STRICT, OPEN, "version = 2", "[data]\nmin_rows = 50", FIRST_POLICY], ids=range(5))
+@pytest.mark.parametrize("reader", ["runner", "link", *IN_TASK])
+def test_a_site_that_has_lost_any_file_refuses_all_work(tmp_path, reader, text):
+    home = Home(tmp_path)
+    assert not refuses(reader, home)
+    home.policy.write_text(text)
+    assert not refuses(reader, home)
+    home.policy.unlink()
+    assert all(refuses(name, home) for name in ("runner", "link", *IN_TASK))
+    home.policy.write_text(text)
+    assert not refuses(reader, home)
+
+
+def test_a_file_that_was_lost_before_the_upgrade_stays_lost(tmp_path):
+    (tmp_path / ".had-policy-v2").touch()
+    with raises_error(ConfigError, "policy_missing"):
+        reloading.current(tmp_path / "policy.toml")
 
 
 @pytest.mark.parametrize("in_pod", [False, True])
@@ -155,15 +170,14 @@ def test_a_valid_signature_shows_a_task_that_a_short_file_is_complete(tmp_path, 
         return OwnerPolicy.read(tmp_path / "pod" if in_pod else home.secagg)
 
     assert read(text, text).data.min_rows == reloading.current(home.policy).data.min_rows == 50
-    with raises_error(ConfigError, "policy_truncated"):
+    with raises_error(InputError, "policy_truncated" if in_pod else "policy_signature"):
         read(text, EDITED)
-    with raises_error(ConfigError, "policy_empty"):
-        read("", "")
+    assert read("", "").apps.allow == ()
 
 
 @pytest.mark.parametrize("private", [None, privacy()], ids=["plain", "private"])
 def test_the_pipeline_decodes_a_request_once(tmp_path, monkeypatch, private):
     train, decoded, construct = operations.Train(), [], operations.Train.__init__
     monkeypatch.setattr(operations.Train, "__init__", lambda self, **keys: decoded.append(construct(self, **keys)))
-    assert PolicySite(tmp_path, V2).ask(train, private=private).failure is None
+    assert PolicySite(tmp_path, V3).ask(train, private=private).failure is None
     assert len(decoded) == 1

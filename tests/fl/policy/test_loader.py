@@ -12,9 +12,9 @@ from tests.support.errors import raises_error
 pytestmark = pytest.mark.guarantee
 
 
-def test_a_policy_cannot_be_constructed_with_an_unknown_version():
+def test_a_file_of_an_unknown_format_is_refused():
     with raises_error(ConfigError, "invalid_value", key="version"):
-        Policy(version=99)
+        Policy.from_tables({"version": 99})
 
 
 def test_a_change_in_the_last_byte_of_the_largest_file_is_reloaded(tmp_path):
@@ -23,7 +23,30 @@ def test_a_change_in_the_last_byte_of_the_largest_file_is_reloaded(tmp_path):
         assert current(tmp_path / "policy.toml").data.min_rows == rows
 
 
-@pytest.mark.parametrize(("apps", "needs_approval"), [({"allow": []}, True), ({}, False)])
+@pytest.mark.parametrize(("apps", "needs_approval"), [({}, True), ({"allow": "any"}, False)])
 def test_the_report_says_that_code_needs_approval_only_if_it_does(apps, needs_approval):
-    policy = Policy.from_tables({"version": 2, "apps": apps, "approvals": {"enabled": True}})
+    policy = Policy.from_tables({"version": 3, "apps": apps})
     assert ("approved" in dict(protection_rows(policy, None))["custom code"]) == needs_approval
+
+
+@pytest.mark.parametrize(
+    ("key", "value", "expected"),
+    [
+        ("apps.allow", "all", "must be a list or 'any'"),
+        ("data.selections", "all", "known: any, declared"),
+        ("data.expressions", True, "known: any, approved, declared"),
+        ("data.groups", "pid", "known: any, declared"),
+        ("data.paths", ["/srv"], "known: any, declared"),
+        ("data.row_numbers", "yes", "must be true or false"),
+        ("analyses.max_sums", "any", "must be an integer or 'unlimited'"),
+        ("analyses.max_sums", 0, "must be at least 1"),
+        ("analyses.max_terms_per_row", "any", "must be a number or 'unlimited'"),
+        ("analyses.max_terms_per_row", 0, "must be above 0"),
+    ],
+)
+def test_a_wrong_value_is_refused_with_the_right_ones(key, value, expected):
+    table, name = key.split(".")
+    with pytest.raises(ConfigError) as raised:
+        Policy.from_tables({"version": 3, table: {name: value}})
+    assert raised.value.key == key
+    assert expected in f"{raised.value.message} {raised.value.hint}"

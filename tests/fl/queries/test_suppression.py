@@ -8,7 +8,7 @@ from sklearn.metrics import roc_auc_score
 
 from fl.data import data_warnings
 from fl.metrics import pooled
-from fl.policy.data import DataPolicy
+from fl.policy.owner_policy import OwnerPolicy
 from fl.queries import Moments, Statistics
 from fl.queries.log_histogram import LinearGrid
 from fl.queries.statistics import Refinement, Window
@@ -17,7 +17,7 @@ from fl.secagg.errors import PolicyError
 from fl.tasks import Site, TrainingConfig
 from fl.tasks.data.survey import Column, Survey
 
-SITE = DataPolicy().restrict(Site("a"))
+SITE = OwnerPolicy().restrict(Site("a"), None, is_masked=False)
 NUMBER, CATEGORY = Column(name="x", kind="number"), Column(name="x", kind="category", values=("a", "b", "c"))
 NAN = float("nan")
 
@@ -49,7 +49,7 @@ def test_counts_are_exact_if_none_is_small():
     assert (found["values"], found["missing"]) == ({"a": 30, "b": 5, "c": 0}, 6)
 
 
-def test_without_a_version_2_policy_nothing_is_suppressed():
+def test_at_an_open_site_nothing_is_suppressed():
     assert described(CATEGORY, [0] * 30 + [2], site=Site("a"))["values"] == {"a": 30, "b": 0, "c": 1}
 
 

@@ -12,6 +12,7 @@ from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
 from fl.errors import TaskError
 from fl.policy.data import DataPolicy, check_access
+from fl.policy.owner_policy import OwnerPolicy
 from fl.secagg.errors import PolicyError
 from fl.tasks import Site, TrainingConfig, create
 from fl.tasks.builtin.tabular import Tabular
@@ -41,7 +42,7 @@ def written(directory, rows=ROWS, header="pid,age,crp,ill"):
 
 def strict(data_dir, *, protects=None, mapping=None, **policy):
     site = Site("a", data_dir, task=mapping or SiteTask(), access=DataAccess(is_confined=True), secret=bool(protects))
-    return DataPolicy(**policy).restrict(site, protects=protects)
+    return OwnerPolicy(data=DataPolicy(**policy)).restrict(site, protects, is_masked=False)
 
 
 def pictures(root, number=10, name="{label}/{image}.png"):
@@ -135,7 +136,7 @@ def test_the_id_column_defines_people_and_the_split_without_a_group_in_the_run_f
 
 def test_the_id_column_does_not_move_a_split_by_position(tmp_path):
     before = Site("a", written(tmp_path), split="position")
-    after = DataPolicy(id_column="pid").restrict(before)
+    after = OwnerPolicy(data=DataPolicy(id_column="pid")).restrict(before, None, is_masked=False)
     assert torch.equal(tabular().train_data(before).tensors[0], tabular().train_data(after).tensors[0])
 
 
@@ -306,7 +307,7 @@ def test_a_task_that_builds_its_own_examples_must_declare_whom_they_belong_to(tm
     assert f"implement its {hook} method" in refusal(Records.of, task, site, "training", protects)
 
 
-def test_without_a_version_2_policy_each_example_is_a_record(tmp_path):
+def test_at_an_open_site_each_example_is_a_record(tmp_path):
     assert len(Records.of(subclass(Balanced), Site("a", written(tmp_path)), "training")) > 60
 
 

@@ -131,7 +131,7 @@ def test_another_loss_or_other_data_makes_a_stored_result_stale(tmp_path):
 
 
 def test_privacy_needs_the_authors_declaration_and_gets_metrics_per_record():
-    site = Site("ulm", access=DataAccess(is_strict=True))
+    site = Site("ulm", access=DataAccess(owner_defines_people=True))
     with pytest.raises(TaskError, match="does not declare"):
         Records.of(regression(lambda site: (X, Y)), site, "training")
     task = regression(lambda site: (X, Y), independent=True, metrics={"miss": functional.l1_loss})

@@ -26,6 +26,7 @@ from fl.updates.variables import layout_of
 from fl.worker.privacy import PrivateSite
 from tests.support import policy_site, zoo
 from tests.support.kept_site import KeptSite, state_after
+from tests.support.policies import closed
 
 MODULE = "tests.support.kept_tasks"
 EXAMPLES = Path(__file__).parents[3] / "examples"
@@ -254,7 +255,7 @@ def test_a_change_is_read(site, calls, tmp_path, change):
             "file": lambda: write_data(tmp_path / "data", 80),
             "option": lambda: one.task.update(scale=2.0),
             "split": lambda: setattr(one, "split", Holdout(fraction=0.5).as_split()),
-            "policy": lambda: (one.home / "policy.toml").write_text("version = 2\n[data]\nmin_cell = 2\nmin_rows = 2"),
+            "policy": lambda: (one.home / "policy.toml").write_text(closed("[data]\nmin_cell = 2\nmin_rows = 2")),
         }[change]
         return one.rounds(after_training=lambda number: number == 1 and apply())
 
@@ -266,10 +267,10 @@ def test_a_change_is_read(site, calls, tmp_path, change):
 @pytest.mark.parametrize("restriction", ["min_rows = 1000", 'columns = ["crp"]'])
 def test_a_new_restriction_refuses_kept_data(site, restriction):
     one = site("Plain")
-    (one.home / "policy.toml").write_text("version = 2\n")
+    (one.home / "policy.toml").write_text(closed())
     model = one.initial_model()
     request = one.ask(operations.Train(), 1, model).request
-    (one.home / "policy.toml").write_text(f"version = 2\n[data]\n{restriction}")
+    (one.home / "policy.toml").write_text(closed(f"[data]\n{restriction}"))
     assert one.send(request, model).failure.code == "refused"
 
 
@@ -321,15 +322,15 @@ def test_the_parts_of_a_request_are_timed(site):
 def test_only_the_mask_stage_imports_the_task_and_checks_its_columns(site, stage):
     one = site("Plain", stays=False)
     request = Request(phase="secagg", stage=stage, round=1, attempt=1, seed=1)
-    (one.home / "policy.toml").write_text('version = 2\n[data]\ncolumns = ["crp"]')
+    (one.home / "policy.toml").write_text(closed('[data]\ncolumns = ["crp"]'))
     assert bool(one.send(request).release.refusal) == (MODULE in sys.modules) == (stage == "mask")
-    (one.home / "policy.toml").write_text("version = 2\n[privacy]\nrequired = true\nepsilon = 1")
+    (one.home / "policy.toml").write_text(closed("[privacy]\nrequired = true\nepsilon = 1"))
     assert bool(one.send(request).release.refusal) == (stage != "forget")
 
 
 def test_a_site_that_has_refused_to_mask_refuses_the_next_attempt_at_its_start(site):
     one = site("Plain", stays=False)
-    (one.home / "policy.toml").write_text('version = 2\n[data]\ncolumns = ["crp"]')
+    (one.home / "policy.toml").write_text(closed('[data]\ncolumns = ["crp"]'))
     requests = [Request(phase="secagg", stage=stage, round=1, attempt=1, seed=1) for stage in ("mask", "advertise")]
     assert [one.send(request).failure.code for request in requests] == ["refused", "refused"]
 

@@ -18,6 +18,7 @@ from fl.worker.secagg import SecureSite
 from fl.worker.worker import Worker
 from tests.fl.tasks.test_habits import X, Y, auroc, inline, simulated, warned
 from tests.support.habits import SITES, Plain, rows
+from tests.support.policies import OPEN
 from tests.support.policy_site import privacy
 
 MODES = pytest.mark.parametrize("mode", [{}, {"secagg": {}}], ids=["plain", "secure"])
@@ -102,7 +103,7 @@ def test_one_graph_counts_as_its_stated_number_of_nodes(mode):
     torch.testing.assert_close(simulated(task, **mode).model().weight, expected, atol=1e-5, rtol=0)
 
 
-def ask(directory, task, operation=Train(), policy="version = 1", private=None):  # noqa: B008
+def ask(directory, task, operation=Train(), policy=OPEN, private=None):  # noqa: B008
     (directory / "policy.toml").write_text(policy)
     worker = Worker(task, TrainingConfig(), Site("a"), SecureSite(directory, {}))
     return worker.answer(
@@ -115,7 +116,7 @@ def test_minimum_counts_and_the_egress_log_use_the_examples(tmp_path):
     task = inline(site_weight=lambda data: 5000)
     reply = ask(tmp_path, task)
     assert (reply.num_examples, reply.release.rows) == (5000, 120)
-    assert "data.min_rows" in ask(tmp_path, task, policy="version = 2\n[data]\nmin_rows = 121").failure.reason
+    assert "data.min_rows" in ask(tmp_path, task, policy="version = 3\n[data]\nmin_rows = 121").failure.reason
 
 
 @pytest.mark.parametrize("weight", [0, 1.5, float("nan"), None, 10**10])
@@ -138,7 +139,7 @@ def test_privacy_refuses_both_before_any_budget_is_spent(tmp_path, protects, met
         simulated(task, privacy={"epsilon": 1.0, "mode": "local", "protects": protects})
     assert method in ask(tmp_path, task, Initialise(protects=protects)).failure.reason
     assert method in ask(tmp_path, task, private=privacy(protects=protects)).failure.reason
-    assert [path.name for path in tmp_path.iterdir()] == ["policy.toml"]
+    assert [path.name for path in tmp_path.glob("[!.]*")] == ["policy.toml"]
 
 
 @pytest.mark.parametrize(

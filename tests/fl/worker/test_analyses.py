@@ -34,12 +34,13 @@ from fl.tasks.interface.training import TrainingConfig
 from fl.worker.secagg import SecureSite
 from fl.worker.worker import Worker
 from tests.support.analyses import fit
+from tests.support.policies import closed, opened
 from tests.support.rounds.hospitals import answer
 from tests.support.rounds.working import measuring, serve
 
 pytestmark = pytest.mark.guarantee
 
-V2, ALL_ROWS = "version = 2\n", Holdout(fraction=0).as_split()
+ALL_ROWS = Holdout(fraction=0).as_split()
 CUSTOM = '[analyses]\nallow = ["custom"]\n'
 PRIVACY = {"run": "run", "terms": to_dict(PrivacySection(epsilon=1.0, mode="local").query_terms(1))}
 
@@ -112,10 +113,12 @@ def write(directory, rows=60, **columns):
 
 
 class Hospital:
-    def __init__(self, directory, policy="", access=None, **table):
+    """A site with the default policy and the keys of ``policy``, at which any selection is allowed."""
+
+    def __init__(self, directory, policy=CUSTOM, access=None, **table):
         self.directory, self.data, self.access = directory, write(directory / "data", **table), access or DataAccess()
-        if policy:
-            (directory / "policy.toml").write_text(policy)
+        if policy is not None:
+            (directory / "policy.toml").write_text(closed(policy))
 
     def ask(self, operation, task=POWERS, *, split=ALL_ROWS, privacy=None, arrays=None):
         site = Site("a", self.data, access=self.access, split=split)
@@ -143,14 +146,11 @@ def first_step(task):
 @pytest.mark.parametrize(
     ("policy", "allowed"),
     [
-        ("", "glm cox kaplan_meier"),
-        ("[hours]\ntime_zone = 'UTC'\n", "glm cox kaplan_meier"),
-        ("[data]\nmin_rows = 10\n", ""),
-        ("[data]\nqueries_per_day = 10\n", ""),
-        (V2, ""),
-        (V2 + '[analyses]\nallow = ["cox", "gbdt", "custom"]\n', "cox gbdt"),
+        ("", ""),
+        (opened(), "glm cox kaplan_meier gbdt"),
+        ('[analyses]\nallow = ["cox", "gbdt", "custom"]\n', "cox gbdt"),
     ],
-    ids=range(6),
+    ids=range(3),
 )
 def test_only_the_allowed_kinds_are_answered(tmp_path, policy, allowed, kind):
     site, task = Hospital(tmp_path, policy), registry.create(kind, BUILT_IN[kind])
@@ -158,13 +158,13 @@ def test_only_the_allowed_kinds_are_answered(tmp_path, policy, allowed, kind):
     assert bool(refusal) == (kind not in allowed.split())
     if refusal:  # the line that it suggests works
         line = refusal.partition("can set ")[2].partition(" under")[0]
-        (tmp_path / "policy.toml").write_text(f"{policy.partition('[analyses]')[0]}[analyses]\n{line}\n")
+        (tmp_path / "policy.toml").write_text(closed(f"[analyses]\n{line}\n"))
     release = site.sum(task, step=first_step(task)).release
     assert (release.request, release.protection, release.rows) == (f"analysis {kind}", "plain", 60)
 
 
 def test_every_kind_is_described_and_every_general_query_exists():
-    assert set(DISCLOSES) == {*registry.ANALYSES, "custom"} - {"study"} == set(OPEN.analysis_limits.allowed)
+    assert set(DISCLOSES) == {*registry.ANALYSES, "custom"} - {"study"} == set(OPEN.analyses.allow)
     general = {kind for (kind, _), cls in QUERIES.items() if cls.__module__.startswith("fl.queries.")}
     assert general - {"noised"} == set(GENERAL_QUERIES)
 
@@ -177,7 +177,7 @@ def test_a_custom_class_does_not_get_the_permission_of_a_built_in_one(tmp_path):
 
 
 def test_an_approval_covers_only_its_kind(tmp_path):
-    site = Hospital(tmp_path, V2, DataAccess(approved_analysis="kaplan_meier"))
+    site = Hospital(tmp_path, "", DataAccess(approved_analysis="kaplan_meier"))
     assert not site.refusal(KaplanMeier(**CURVE), Step("counts"))
     assert "does not list custom" in site.refusal()
 
@@ -187,9 +187,14 @@ def test_an_approval_covers_only_its_kind(tmp_path):
     [
         (CUSTOM + "max_depth = 4", {"depth": 4}, {"depth": 5}, "analyses.max_depth = 4"),
         (CUSTOM + "max_terms_per_row = 0.1", {"terms": 4}, {"terms": 5}, "analyses.max_terms_per_row = 0.1"),
-        (V2 + CUSTOM, {"terms": 13}, {"terms": 14}, "analyses.max_terms_per_row = 0.33"),
+        (CUSTOM, {"terms": 13}, {"terms": 14}, "analyses.max_terms_per_row = 0.33"),
         (CUSTOM + "[data]\nmin_rows = 41", {"columns": ("ill",), "yes_no": ("ill",)}, {}, "data.min_rows = 41"),
-        (V2 + CUSTOM + "[data]\nmin_cell = 41", {"columns": ("ill",), "yes_no": ("ill",)}, {}, "data.min_cell = 41"),
+        (
+            CUSTOM + "[data]\nmin_cell = 41",
+            {"columns": ("ward",), "categories": {"ward": ["a"]}},
+            {},
+            "data.min_cell = 41",
+        ),
     ],
     ids=range(5),
 )
@@ -199,26 +204,27 @@ def test_limits_apply_to_the_complete_cases(tmp_path, policy, inside, outside, k
     assert key in site.refusal(Powers(**outside))
 
 
-@pytest.mark.parametrize(("version", "task"), [("", Powers(group="patient")), (V2, POWERS)])
-def test_people_are_counted_among_the_complete_cases(tmp_path, version, task):
+@pytest.mark.parametrize(("groups", "task"), [("any", Powers(group="patient")), ("declared", POWERS)])
+def test_people_are_counted_among_the_complete_cases(tmp_path, groups, task):
     def refusal(minimum):
-        policy, access = f"{version}{CUSTOM}[data]\nmin_people = {minimum}", DataAccess(id_column="patient")
-        return Hospital(tmp_path, policy, access if version else None, crp=[None] * 20).refusal(task)
+        policy = f"{CUSTOM}[data]\nmin_people = {minimum}\ngroups = '{groups}'"
+        access = DataAccess(id_column="patient") if groups == "declared" else None
+        return Hospital(tmp_path, policy, access, crp=[None] * 20).refusal(task)
 
     assert not refusal(20)
     assert "data.min_people = 21" in refusal(21)
 
 
 def test_a_site_without_complete_cases_says_so_unless_its_policy_has_a_minimum(tmp_path):
-    assert "no row without a missing value" in Hospital(tmp_path, CUSTOM, crp=[None] * 60).refusal(POWERS)
+    assert "no row without a missing value" in Hospital(tmp_path, opened(), crp=[None] * 60).refusal(POWERS)
     policy = f"{CUSTOM}[data]\nmin_rows = 10"
     assert "data.min_rows = 10" in Hospital(tmp_path, policy, crp=[None] * 60).refusal(POWERS)
 
 
 def test_the_local_minimum_cell_counts_people_and_refuses(tmp_path):
-    task, policy = Powers(columns=("ward",), categories={"ward": ["a", "b", "c"]}), V2 + CUSTOM + "min_cell = 3"
+    task, policy = Powers(columns=("ward",), categories={"ward": ["a", "b", "c"]}), opened("analyses.min_cell = 3")
     assert not Hospital(tmp_path, policy, ward=["b"] * 4).refusal(task)
-    assert not Hospital(tmp_path, V2 + CUSTOM, ward=["b"]).refusal(task)
+    assert not Hospital(tmp_path, opened(), ward=["b"]).refusal(task)
     for site, refused in [
         (Hospital(tmp_path / "two", policy, ward=["b"] * 2), task),
         (Hospital(tmp_path / "people", policy, DataAccess(id_column="patient"), ward=["b"] * 4), task),
@@ -236,7 +242,7 @@ def test_the_local_minimum_cell_counts_people_and_refuses(tmp_path):
     ],
 )
 def test_a_private_curve_has_the_same_limits_and_a_refusal_costs_nothing(tmp_path, table, reason):
-    site, task = Hospital(tmp_path, f"{V2}[analyses]\n{table}"), KaplanMeier(**CURVE)
+    site, task = Hospital(tmp_path, f"[analyses]\n{table}"), KaplanMeier(**CURVE)
     reply = site.ask(RunQuery(query=task.private_query().to_options()), task, privacy=PRIVACY)
     assert (bool(reply.failure), (tmp_path / "privacy.jsonl").exists()) == (bool(reason), not reason)
     assert reason in reply.release.refusal
@@ -245,18 +251,18 @@ def test_a_private_curve_has_the_same_limits_and_a_refusal_costs_nothing(tmp_pat
 
 
 def test_a_private_data_check_does_not_depend_on_an_invalid_row(tmp_path):
-    site = Hospital(tmp_path, "[analyses]\nmin_cell = 100", age=[-1.0])
+    site = Hospital(tmp_path, opened("analyses.min_cell = 100"), age=[-1.0])
     assert not site.ask(CheckData(), KaplanMeier(**CURVE), privacy=PRIVACY).report["refused"]
 
 
 def test_only_the_split_with_all_rows_needs_no_entry_in_holdouts(tmp_path):
-    site = Hospital(tmp_path, V2 + CUSTOM + "[data]\nholdouts = []")
+    site = Hospital(tmp_path, CUSTOM + "[data]\nholdouts = []")
     assert site.sum().release.rows == 60
-    assert "to data.holdouts" in site.sum(fit="two", split=Holdout(fraction=0.01).as_split()).release.refusal
+    assert "in data.holdouts" in site.sum(fit="two", split=Holdout(fraction=0.01).as_split()).release.refusal
 
 
 def test_statistics_need_no_permission_and_are_suppressed(tmp_path):
-    site, task = Hospital(tmp_path, V2, ward=["b"] * 2), Powers(columns=("ward",), categories={"ward": ["a", "b"]})
+    site, task = Hospital(tmp_path, "", ward=["b"] * 2), Powers(columns=("ward",), categories={"ward": ["a", "b"]})
     assert not site.ask(CheckData(), task).report["unreadable"]
     query = Statistics(columns=task.survey(Site("a", site.data)).columns)
     reply = site.ask(RunQuery(query=query.to_options()), task)
@@ -269,7 +275,7 @@ def test_an_evaluation_needs_no_permission_but_enough_people_among_its_complete_
     query = Evaluation(model=vector_digest(vector_of(model)).hex(), metrics=("loss",))
 
     def refusal(minimum):
-        policy = f"{V2}[data]\nholdouts = 'any'\nmin_people = {minimum}"
+        policy = f"[data]\nholdouts = 'any'\nmin_people = {minimum}"
         site = Hospital(tmp_path, policy, DataAccess(id_column="patient"), crp=[None] * 20)
         reply = site.ask(RunQuery(query=query.to_options()), task, split=Holdout(fraction=1).as_split(), arrays=model)
         return reply.failure and reply.failure.reason
@@ -279,8 +285,8 @@ def test_an_evaluation_needs_no_permission_but_enough_people_among_its_complete_
 
 
 def test_a_fit_and_its_data_check_are_one_query(tmp_path):
-    assert Hospital(tmp_path, V2 + "[data]\nqueries_per_day = 1").ask(CheckData()).report["refused"]
-    site = Hospital(tmp_path, V2 + CUSTOM + "[data]\nqueries_per_day = 1")
+    assert Hospital(tmp_path, "[data]\nqueries_per_day = 1").ask(CheckData()).report["refused"]
+    site = Hospital(tmp_path, CUSTOM + "[data]\nqueries_per_day = 1")
     assert not site.ask(CheckData()).failure
     assert not any(site.sum(power=power).failure for power in range(4))
     assert "data.queries_per_day = 1" in site.sum(fit="two").release.refusal
@@ -306,7 +312,7 @@ def test_the_site_counts_distinct_steps_whatever_their_numbers(tmp_path):
 
 
 def test_too_many_trees_are_refused_before_the_first_sum(tmp_path):
-    site = Hospital(tmp_path, V2 + '[analyses]\nallow = ["gbdt"]')
+    site = Hospital(tmp_path, '[analyses]\nallow = ["gbdt"]')
     task = registry.create("gbdt", BUILT_IN["gbdt"] | {"trees": 1000})
     assert "analyses.max_sums = 1000" in site.refusal(task, first_step(task))
 
@@ -324,10 +330,10 @@ def test_a_fit_that_the_ledger_has_dropped_counts_again(tmp_path, monkeypatch):
 
 def test_the_count_outlasts_a_task_pod(tmp_path):
     (home := tmp_path / "secagg").mkdir()
-    (home / "policy.toml").write_text(CUSTOM + "max_sums = 1")
+    (home / "policy.toml").write_text(closed(CUSTOM + "max_sums = 1"))
 
     def in_new_pod(power):
-        pod = Hospital(tmp_path / f"pod-{power}")
+        pod = Hospital(tmp_path / f"pod-{power}", None)
         secagg_files.pack(home, tmp_path / "input")
         before = secagg_files.unpack(tmp_path / "input", pod.directory)
         write(pod.data)
@@ -374,7 +380,7 @@ CANARIES = [
 
 @pytest.mark.parametrize(("name", "options", "columns"), CANARIES)
 def test_no_error_contains_a_value_of_a_record(tmp_path, caplog, name, options, columns):
-    site = Hospital(tmp_path, f"[analyses]\nallow = {json.dumps(list(DISCLOSES))}", **columns)
+    site = Hospital(tmp_path, opened(), **columns)
     task = registry.create(name, BUILT_IN.get(name, {}) | options)
     with caplog.at_level(logging.ERROR):
         reply = site.sum(task, step=first_step(task) if name in BUILT_IN else Step("failing"))
@@ -394,9 +400,7 @@ def test_a_run_is_one_query_with_limited_sums_and_one_entry_in_the_ledger(tmp_pa
         config, sites, credentials = measuring(tmp_path / name, tables, directories, secure=secure)
         for site, worker in sites.workers.items():
             home = worker.secure.directory if secure else tmp_path / name / site
-            home.mkdir(parents=True, exist_ok=True)
-            (home / "policy.toml").write_text(V2 + CUSTOM + "max_sums = 4\n[data]\nqueries_per_day = 1")
-            sites.workers[site] = dataclasses.replace(worker, home=home)
+            sites.set_policy(site, home, closed(CUSTOM + "max_sums = 4\n[data]\nqueries_per_day = 1"))
         serve(tmp_path / name / "run", config, sites, credentials)
         return answer(tmp_path / name / "run"), load_ledger(home / "ledger.json")
 
@@ -409,5 +413,5 @@ def test_a_run_is_one_query_with_limited_sums_and_one_entry_in_the_ledger(tmp_pa
 
 def test_the_local_minimum_cell_covers_the_groups_of_a_formula(tmp_path):
     task = registry.create("glm", {"family": "gaussian", "formula": "age ~ I(crp > 9000)"})
-    policy, access = V2 + "[analyses]\nallow = ['glm']\nmin_cell = 3", DataAccess(approved_selections=True)
+    policy, access = "[analyses]\nallow = ['glm']\nmin_cell = 3", DataAccess(approved_selections=True)
     assert "I(crp > 9000) is rarer" in Hospital(tmp_path, policy, access, crp=[9999]).refusal(task, first_step(task))

@@ -19,10 +19,11 @@ from fl.tasks.base import Site
 from fl.tasks.interface.training import TrainingConfig
 from fl.worker.worker import Worker
 from tests.support.analyses import divide, fit, total_of
+from tests.support.policies import closed
 
 pytestmark = pytest.mark.guarantee
 
-POLICY = 'version = 2\n[data]\nmin_rows = 100\n[analyses]\nallow = ["glm", "kaplan_meier"]\n'
+POLICY = closed('[data]\nmin_rows = 100\n[analyses]\nallow = ["glm", "kaplan_meier"]\n')
 ROWS, RNG = 900, np.random.default_rng(1)
 TABLE = pd.DataFrame(
     {
@@ -44,8 +45,9 @@ def total(tmp_path):
         (home / "policy.toml").write_text(POLICY)
         TABLE[number::3].to_csv(home / "data" / "t.csv", index=False)
 
-    def ask(task, step):
-        query, sum_P = AnalysisQuery.of(task, step, fit=repr(task), number=1), 0
+    def ask(task, step, *, is_counted=False):
+        """With ``is_counted``, the centre claims that it checks the small cells over all sites."""
+        query, sum_P = AnalysisQuery.of(task, step, fit=repr(task), number=1, cells=is_counted), 0
         for home in homes:
             site = Site(home.name, home / "data", split=Holdout(fraction=0).as_split())
             request = RunQuery(query=query.to_options()).request(round=0, attempt=1, seed=1)
@@ -64,7 +66,7 @@ def likelihood(terms, coefficients, centres=None):
 
 def test_the_hessian_contains_the_record_of_the_only_person_in_a_category(total):
     task = GLM(target="ill", columns=("age", "crp", "ward"), categories={"ward": ["a", "b"]})
-    found = newton.read(total(task, likelihood([0, 1, 3], [0, 0, 0, 0])))
+    found = newton.read(total(task, likelihood([0, 1, 3], [0, 0, 0, 0]), is_counted=True))
     weight, age, crp, _ = found.hessian_PP[-1]
     ill = 0.5 - found.gradient_P[-1]
     assert [age / weight, crp / weight, ill] == pytest.approx(TABLE.loc[0, ["age", "crp", "ill"]].tolist(), abs=1e-9)

@@ -18,14 +18,14 @@ from fl.tasks.base import Site
 from fl.tasks.builtin.digits import Digits
 from fl.tasks.builtin.tabular import Tabular
 from fl.worker.privacy import records_for_round
-from tests.support.policy_site import TASK, V2, PolicySite, privacy, write_table
+from tests.support.policy_site import TASK, V3, PolicySite, privacy, write_table
 from tests.support.rounds.hospitals import answer
 from tests.support.rounds.working import measuring, serve
 
 pytestmark = pytest.mark.guarantee
 
 WARD = {"column": "ward", "values": ("a",)}
-LISTED = V2 + '[data]\nholdouts = [{ column = "ward", values = ["a"], folds = 3 }, { fraction = 0.5 }]\n'
+LISTED = V3 + '[data]\nholdouts = [{ column = "ward", values = ["a"], folds = 3 }, { fraction = 0.5 }]\n'
 
 
 def split(**holdout):
@@ -36,12 +36,12 @@ def split(**holdout):
     ("policy", "holdout", "is_allowed"),
     [
         ("", WARD, True),
-        (V2, {}, True),
-        (V2, WARD, False),
-        (V2, {"file": "older.xlsx"}, False),
-        (V2, {"fraction": 0.201}, False),
+        (V3, {}, True),
+        (V3, WARD, False),
+        (V3, {"file": "older.xlsx"}, False),
+        (V3, {"fraction": 0.201}, False),
         ("[data]\nmin_rows = 10\n", {"folds": 2}, False),
-        (V2 + '[data]\nholdouts = "any"\n', {"folds": 2}, True),
+        (V3 + '[data]\nholdouts = "any"\n', {"folds": 2}, True),
         ("[data]\nholdouts = []\n", {"folds": 2}, False),
         (LISTED, WARD, True),
         (LISTED, WARD | {"folds": 3, "fold": 2}, True),
@@ -51,15 +51,15 @@ def split(**holdout):
         (LISTED, {"fraction": 0.5, "folds": 3}, False),
     ],
 )
-def test_an_owner_with_minimum_counts_lists_the_permitted_holdouts(tmp_path, policy, holdout, is_allowed):
+def test_the_owner_lists_the_permitted_holdouts(tmp_path, policy, holdout, is_allowed):
     for operation in (Train(), Evaluate(), CheckData(with_counts=True)):
         reply = PolicySite(tmp_path, policy).ask(operation, split=split(**holdout))
         assert (reply.failure is None) == is_allowed
-        assert is_allowed or (reply.failure.code == "refused" and "to data.holdouts" in reply.failure.reason)
+        assert is_allowed or (reply.failure.code == "refused" and "in data.holdouts" in reply.failure.reason)
 
 
 def test_the_column_must_be_allowed_and_is_entered_in_the_egress_log(tmp_path):
-    site, columns = PolicySite(tmp_path, V2 + '[data]\nholdouts = "any"\n'), ("age", "crp", "ill")
+    site, columns = PolicySite(tmp_path, V3 + '[data]\nholdouts = "any"\n'), ("age", "crp", "ill")
     assert site.ask(Evaluate(), split=split(**WARD)).release.columns == (*columns, "ward")
     reply = site.ask(Evaluate(), split=split(**WARD), access=DataAccess(columns=columns))
     assert (reply.failure.code, "has not allowed the column ward" in reply.failure.reason) == ("refused", True)
@@ -68,13 +68,15 @@ def test_the_column_must_be_allowed_and_is_entered_in_the_egress_log(tmp_path):
 
 
 def test_a_small_test_set_is_withheld(tmp_path):
-    site = PolicySite(tmp_path, V2 + '[data]\nholdouts = "any"\n')
+    site = PolicySite(tmp_path, V3 + '[data]\nholdouts = "any"\n')
     reply = site.ask(Evaluate(), split=split(column="patient", values=("P1",)))
     assert (reply.failure, reply.num_examples, reply.metrics) == (None, 0, {})
 
 
-def test_differential_privacy_allows_only_holdouts_by_hash(tmp_path):
-    site = PolicySite(tmp_path, V2)
+def test_differential_privacy_allows_only_holdouts_by_hash_and_only_within_a_budget(tmp_path):
+    unbounded = PolicySite(tmp_path / "unbounded", V3).ask(Train(), private=privacy(), split=split(folds=2))
+    assert "in data.holdouts" in unbounded.failure.reason
+    site = PolicySite(tmp_path, V3 + "[privacy]\nepsilon = 5.0\n")
     assert (
         "does not support differential privacy"
         in site.ask(Train(), private=privacy(), split=split(**WARD)).failure.reason
@@ -85,7 +87,7 @@ def test_differential_privacy_allows_only_holdouts_by_hash(tmp_path):
 
 @pytest.mark.parametrize(("policy", "is_private"), [("", True), ("[privacy]\nrequired = true\n", False)])
 def test_noise_rules_out_a_marked_test_set_whether_the_run_or_the_owner_asks_for_it(tmp_path, policy, is_private):
-    site = PolicySite(tmp_path, V2 + policy + '[data]\nholdouts = "any"\n')
+    site = PolicySite(tmp_path, V3 + policy + '[data]\nholdouts = "any"\n')
     operation, private = (Train(), privacy()) if is_private else (CheckData(), None)
     # The reader checks this too. Only the policy's check comes before the refusal of the column.
     reply = site.ask(operation, private=private, split=split(**WARD), access=DataAccess(columns=("age", "crp", "ill")))

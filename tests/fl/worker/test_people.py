@@ -22,14 +22,15 @@ from fl.tasks import registry
 from fl.tasks.base import Site, Task
 from fl.tasks.interface.training import TrainingConfig
 from fl.worker.worker import Worker
+from tests.support.policies import closed, merged
 from tests.support.rounds.hospitals import answer
 from tests.support.rounds.working import measuring, serve
 
 pytestmark = pytest.mark.guarantee
 
-POLICY = 'version = {}\n[data]\nid_column = "id"\nmin_cell = {}\nholdouts = "any"\n'
+POLICY = 'version = 3\n[data]\nid_column = "id"\nmin_cell = {}\nholdouts = "any"\n'
 POLICY += '[analyses]\nallow = ["glm", "cox", "kaplan_meier", "gbdt"]\n'
-V2 = POLICY.format(2, 5)
+USUAL = POLICY.format(5)
 LEVELS = {"categories": {"dx": ["lung", "renal", "wilson"]}}
 GLM = {"name": "glm", "family": "gaussian", "target": "crp", "columns": ["age"]}
 RECODED = GLM | {"columns": ["dx"], "value_map": {"dx": {"0": "lung", "0.0000001": "renal", "2": "wilson"}}}
@@ -56,17 +57,16 @@ def write(directory, ids=(), others=40):
 class Federation:
     """Three sites, of which the first has six unusual visits."""
 
-    def __init__(self, path, task, ids="WWWWWW", *, first=V2, secure=False, **analysis):
+    def __init__(self, path, task, ids="WWWWWW", *, first=USUAL, secure=False, **analysis):
         self.run = path / "run"
         data = {name: write(path / name, ids * (name == "a")) for name in "abc"}
         tables = {"task": task, "analysis": analysis, "holdout": {"fraction": 0}}
         self.config, self.sites, self.credentials = measuring(path, tables, data, secure=secure)
         for name, worker in self.sites.workers.items():
             home = worker.secure.directory if secure else path / f"home-{name}"
-            home.mkdir(exist_ok=True)
-            (home / "policy.toml").write_text(first if name == "a" else POLICY.format(2, 20))
             site = dataclasses.replace(worker.site, access=DataAccess(approved_selections=True))
-            self.sites.workers[name] = dataclasses.replace(worker, home=home, site=site)
+            self.sites.workers[name] = dataclasses.replace(worker, site=site)
+            self.sites.set_policy(name, home, first if name == "a" else POLICY.format(1))
 
     def fit(self):
         serve(self.run, self.config, self.sites, self.credentials)
@@ -99,18 +99,14 @@ def test_five_patients_are_enough_in_a_masked_sum(tmp_path):
     assert intercept + wilson == pytest.approx(140)
 
 
-def test_the_centre_checks_a_recoded_column_for_a_version_3_site(tmp_path):
+def test_the_centre_checks_a_recoded_column(tmp_path):
     with pytest.raises(RunError, match="value 2 of dx occurs in fewer than 5 people"):
-        Federation(tmp_path, RECODED, first=POLICY.format(3, 5)).fit()
-
-
-def test_version_2_still_fits_a_recoded_column(tmp_path):
-    assert Federation(tmp_path, RECODED, first=V2 + "min_cell = 5").fit()["rows"] == 126
+        Federation(tmp_path, RECODED).fit()
 
 
 def test_a_site_checks_a_recoded_column(tmp_path):
     with pytest.raises(RunError, match=r"column dx is rarer .*analyses.min_cell = 5"):
-        Federation(tmp_path, RECODED, first=POLICY.format(3, 5) + "min_cell = 5").fit()
+        Federation(tmp_path, RECODED, first=USUAL + "min_cell = 5").fit()
 
 
 @pytest.mark.parametrize(("ids", "first_time"), [("WWWWWW", 60), ("VVWXYZ", 10)])
@@ -129,8 +125,8 @@ def test_a_leaf_has_five_people(tmp_path, ids, column):
     assert (leaves[-1] in leaves[:-6]) == (ids == "WWWWWW")
 
 
-def test_the_minimum_of_a_version_3_site_applies_also_after_a_crash(tmp_path, monkeypatch):
-    federation = Federation(tmp_path, CURVE, "UVWXYZ", first=POLICY.format(3, 7), min_cell=1)
+def test_the_minimum_of_a_site_applies_also_after_a_crash(tmp_path, monkeypatch):
+    federation = Federation(tmp_path, CURVE, "UVWXYZ", first=POLICY.format(7), min_cell=1)
 
     def crash(*_):
         raise KeyboardInterrupt
@@ -149,10 +145,10 @@ def test_the_minimum_of_a_version_3_site_applies_also_after_a_crash(tmp_path, mo
     ("task", "reason"),
     [(GLM | {"columns": ["rare"]}, "column rare is rarer"), (CURVE, "period or leaf"), (TREES, "period or leaf")],
 )
-def test_a_version_3_site_checks_its_own_cells_if_the_centre_counts_no_people(tmp_path, monkeypatch, task, reason):
+def test_a_site_checks_its_own_cells_if_the_centre_counts_no_people(tmp_path, monkeypatch, task, reason):
     monkeypatch.setattr("fl.workflows.analysis.OUTPUT_CONTROL", "a key that no site reports")
     with pytest.raises(RunError, match=reason):
-        Federation(tmp_path, task, first=POLICY.format(3, 5)).fit()
+        Federation(tmp_path, task).fit()
 
 
 def test_a_request_carries_the_output_control():
@@ -161,7 +157,7 @@ def test_a_request_carries_the_output_control():
 
 
 def ask(path, operation, ids, *, others=40, fraction=0, **training):
-    (path / "policy.toml").write_text(V2)
+    (path / "policy.toml").write_text(closed(merged(USUAL, "data.min_rows = 1")))
     site = Site("a", write(path / "data", ids, others), split=Holdout(fraction=fraction).as_split())
     worker = Worker(registry.create("tabular", TABULAR), TrainingConfig(**training), site, home=path)
     model = worker.answer(Initialise().request(round=0, attempt=1, seed=1), None).arrays
@@ -182,7 +178,7 @@ def test_counts_of_classes_scores_and_values_need_five_people(tmp_path, ids, sho
     assert sums.get("there1", 0) == sum(count for name, count in sums.items() if name.startswith("of1.")) == shown
 
     task = registry.create("tabular", TABULAR)
-    site = Site("a", tmp_path / "data", access=DataAccess(id_column="id", min_cell=5, is_strict=True))
+    site = Site("a", tmp_path / "data", access=DataAccess(id_column="id", min_cell=5, owner_defines_people=True))
     assert suppress_survey(Task.survey(task, site), 5).values["class"].sum() == shown
     (counts,) = _histograms(task.survey(site), "age", Statistics.grids, 5)
     assert counts.sum() == 46

@@ -36,6 +36,7 @@ from fl.worker.secagg import SecureSite
 from fl.worker.state_store import DirectoryStore
 from fl.worker.state_versions import StateVersions
 from fl.worker.worker import Worker
+from tests.support.policies import opened
 
 pytestmark = [pytest.mark.guarantee, pytest.mark.guarantee]
 
@@ -44,22 +45,17 @@ OPERATIONS = sorted(name for name, it in vars(operations).items() if isinstance(
 NO_STATISTICS = {"Initialise", "FetchBase", "Ping", "CheckData", "Personalise"}
 HAVE_A_PRIVATE_FORM = {"Train", "RunQuery", "Ping", "CheckData", "Personalise"}
 STATISTICS, QUERY, CHARGED = set(OPERATIONS) - NO_STATISTICS, {"RunQuery"}, {"Train", "RunQuery"}
+EVALUATIONS = {"Evaluate", "EvaluatePersonalised"}
 
 # A restriction that forbids everything it applies to: its value, and the operations it refuses without and with noise.
 RESTRICTIONS = {
     "secagg.required": ("true", STATISTICS, CHARGED),
     "secagg.min_cohort": ("50", {"Train"}, {"Train"}),
-    "data.min_rows": ("100000", QUERY, QUERY),
-    "data.secagg_only": ("true", QUERY, QUERY),
-    "data.questions_per_day": ("0", QUERY, QUERY),
+    "data.min_rows": ("100000", STATISTICS - EVALUATIONS, CHARGED),
+    "data.secagg_only": ("true", {*QUERY, "CountClasses"}, QUERY),
+    "data.questions_per_day": ("0", {*QUERY, "CheckData"}, {*QUERY, "CheckData"}),
     "privacy.required": ("true", {*STATISTICS, "Personalise"}, set()),
-    "privacy.epsilon": ("0.001", set(), CHARGED),
-}
-REFUSED_FROM_VERSION_2 = {
-    "data.min_rows": STATISTICS,
-    "data.secagg_only": {"RunQuery", "CountClasses"},
-    "data.questions_per_day": {"RunQuery", "CheckData"},
-    "privacy.epsilon": {*STATISTICS, "Personalise"},
+    "privacy.epsilon": ("0.001", {*STATISTICS, "Personalise"}, CHARGED),
 }
 # Keys that need a masked session, a particular query or particular terms, by the file that tests them.
 ELSEWHERE = {
@@ -67,7 +63,9 @@ ELSEWHERE = {
     "secagg.suites secagg.max_clip secagg.max_parameters secagg.max_attempts secagg.min_difference secagg.aggregator "
     "secagg.privacy_required",
     "tests/fl/workflows/test_analytics.py": "data.min_people",
-    "tests/fl/worker/test_policy_version_2.py": "data.min_cell data.columns data.id_column privacy.allow_unprotected",
+    "tests/fl/worker/test_data_rules.py": "data.min_cell data.columns data.id_column privacy.allow_unprotected "
+    "data.paths data.row_numbers",
+    "tests/fl/policy/test_defaults.py": "data.selections data.expressions data.groups",
     "tests/fl/worker/test_holdout_policy.py": "data.holdouts",
     "tests/fl/worker/test_analyses.py": "analyses.allow analyses.max_terms_per_row analyses.min_time_step "
     "analyses.max_depth analyses.max_sums analyses.min_cell",
@@ -97,8 +95,7 @@ def request_for(name, model, *, is_private):
 
 
 def answer(directory, request, model, restriction=""):
-    if restriction:
-        (directory / "policy.toml").write_text(restriction)
+    (directory / "policy.toml").write_text(opened(restriction))
     site = Worker(TASK, TrainingConfig(), Site("a", num_partitions=40), SecureSite(directory, {}))
     if request.options.keys().isdisjoint({operations.PERSONALISE, operations.PERSONALISED}):
         return site.answer(request, model)
@@ -135,20 +132,9 @@ def test_a_restriction_refuses_exactly_the_operations_that_it_covers(tmp_path, m
         assert not (tmp_path / "privacy.jsonl").exists()
     else:
         assert reply.failure is None
-    if reply.failure:
+        assert bool(reply.release.refusal) == (key == "data.min_rows" and name in EVALUATIONS)  # it only withholds
+    if reply.failure or reply.release.refusal:
         assert (reply.arrays, reply.num_examples, reply.metrics, reply.sums, reply.report) == (None, 0, {}, {}, {})
-
-
-@pytest.mark.parametrize("name", OPERATIONS)
-@pytest.mark.parametrize("key", REFUSED_FROM_VERSION_2)
-def test_version_2_refuses_these_operations_without_noise(tmp_path, model, key, name):
-    restriction = "version = 2\n[{}]\n{} = {}\n".format(*key.split("."), RESTRICTIONS[key][0])
-    reply = answer(tmp_path, request_for(name, model, is_private=False), model, restriction)
-    assert bool(reply.release.refusal) == (name in REFUSED_FROM_VERSION_2[key])
-    if reply.release.refusal:
-        assert (reply.arrays, reply.num_examples, reply.metrics, reply.sums, reply.report) == (None, 0, {}, {}, {})
-    else:
-        assert reply.failure is None
 
 
 @pytest.mark.parametrize("key", ["", "secagg.required", "data.secagg_only", "privacy.required"])

@@ -14,10 +14,11 @@ from fl.tasks import create
 from fl.worker import compute
 from simulations.parity import prove
 from tests.fl.workflows.test_data_policy import TASK, Federation
+from tests.support.policies import closed, opened
 
 SIZES = {"site-1": 80_000, "site-2": 10_000, "site-3": 10_000}
 SCALING = {"scale": "all", "training_only": True, "optional": True}
-REFUSING = "[data]\nqueries_per_day = 0\n"
+REFUSING = opened("data.queries_per_day = 0")
 
 
 class Mean(fl.Task, evaluate=True):
@@ -93,7 +94,7 @@ def test_a_site_that_refuses_the_count_still_trains(federation, monkeypatch, ref
 
 
 def test_the_count_neither_spends_a_query_nor_blocks_the_cohort_of_other_statistics(federation):
-    federation.set_policy("[data]\nqueries_per_day = 2\n")  # the statistics, and the last model's evaluation
+    federation.set_policy(opened("data.queries_per_day = 2"))  # the statistics, and the last model's evaluation
     assert federation.ask(secure=True)["rows"] == 400
     state = federation.run(at="abc", secure=True, secagg={"count_rows": True})
     assert not state.warnings
@@ -120,9 +121,9 @@ def test_the_scale_comes_from_the_training_rows_of_the_sites_that_answer(federat
 
 
 @pytest.mark.guarantee
-@pytest.mark.parametrize("version", ["", "version = 2\n"])
-def test_training_moments_are_refused_if_their_difference_from_all_rows_covers_too_few(federation, version):
-    federation.set_policy(f"{version}[data]\nmin_rows = 40\n")
+@pytest.mark.parametrize("policy", [closed, opened])
+def test_training_moments_are_refused_if_their_difference_from_all_rows_covers_too_few(federation, policy):
+    federation.set_policy(policy("data.min_rows = 40"))
     state = federation.run(data=SCALING)
     assert state.measured is None
     assert any("scales its columns itself" in text and "evaluation set" in text for text in state.warnings)

@@ -11,7 +11,7 @@ from fl.metrics._estimates import FEW_SITES, TOO_FEW
 from fl.protocol.operations import _TRAIN_BASELINE, QUESTION
 from fl.runfile import RunConfig
 from fl.tasks.personalisation.site import RESULT
-from tests.support.evidence import OPEN_POLICY, TABLES, Federation, table
+from tests.support.evidence import LISTED_HOLDOUT, TABLES, Federation, table
 from tests.support.rounds.killed import Killed
 
 NEW_SUMS = {"query intervals", "query baseline differences"}
@@ -106,11 +106,10 @@ def test_a_masked_mean_needs_three_sites_that_have_a_comparison(tmp_path):
 @pytest.mark.parametrize(
     ("policy", "cause"),
     [
-        (OPEN_POLICY + "min_rows = 10\n", "its owner can set data.intervals = true"),
-        ("version = 2\n" + OPEN_POLICY, "its owner can set data.intervals = true"),
-        (OPEN_POLICY + "intervals = false\n", "data.intervals = false"),
+        (LISTED_HOLDOUT, "its owner can set data.intervals = true"),
+        (LISTED_HOLDOUT + "intervals = false\n", "data.intervals = false"),
     ],
-    ids=["limit", "version", "refusal"],
+    ids=["default", "refusal"],
 )
 def test_without_one_owners_agreement_no_site_is_asked_for_the_sums(tmp_path, policy, cause):
     federation = Federation(tmp_path)
@@ -130,7 +129,7 @@ def test_a_site_that_withholds_its_histogram_withholds_its_sums_for_the_auroc(tm
     frames["site-3"]["ill"] = ["no"] * 4 + ["yes"] * 176
     federation = Federation(tmp_path, frames)
     for site in frames:
-        federation.set_policy(site, "version = 2\n" + OPEN_POLICY + "min_cell = 5\nintervals = true\n")
+        federation.set_policy(site, LISTED_HOLDOUT + "min_cell = 5\nintervals = true\n")
     evidence = federation.run().evidence
     assert (evidence.curve_rows, evidence.intervals.units.rows) == (180, 270)
     assert evidence.baseline.sites["site-3"]["auroc"].difference.value is None
@@ -142,7 +141,7 @@ def test_a_masked_auroc_of_two_sites_gets_no_interval_or_curve_and_its_counts_ar
     frames = {f"site-{number}": table(number) for number in (1, 2, 3)}
     frames["site-3"]["ill"] = ["no"] * 4 + ["yes"] * 176
     federation = Federation(tmp_path, frames, secagg={}, baseline=None, evaluation=AUROC_WITH_INTERVALS)
-    federation.set_policy("site-3", "version = 2\n" + OPEN_POLICY + "min_cell = 5\nintervals = true\n")
+    federation.set_policy("site-3", LISTED_HOLDOUT + "min_cell = 5\nintervals = true\n")
     evidence = federation.run().evidence
     (estimates,) = evidence.intervals.models
     assert (estimates["auroc"].value, estimates["auroc"].cause, evidence.roc_curve) == (None, FEW_SITES, ())

@@ -1,4 +1,4 @@
-"""The ``[data]`` table of a site's policy, from the run file to the centre's output, with and without version 2."""
+"""The ``[data]`` table of a site's policy, from the run file to the centre's output."""
 
 import dataclasses
 import itertools
@@ -18,12 +18,13 @@ from fl.runfile import RunConfig
 from fl.secagg.storage import load_ledger, save_ledger
 from server.commands import data_client
 from simulations.engine.secure import secure_federation
+from tests.support.policies import OPEN, closed
 from tests.support.rounds.hospitals import answer
 from tests.support.rounds.working import WorkingSites, serve
 
 pytestmark = pytest.mark.guarantee
 
-V1, V2 = "[data]\nmin_rows = 50\n", "version = 2\n[data]\n"
+DEFAULTS = "[data]\n"
 TASK = {"name": "tabular", "target": "ill", "classes": ["no", "yes"], "columns": ["age"]}
 CAUSES = {"columns": ["cause"], "categories": {"cause": ["heart", "lung", "congenital"]}}
 RARE_CLASS = {"target": "cause", "classes": ["heart", "lung", "congenital"]}
@@ -47,8 +48,9 @@ class Federation:
         self.credentials, self.secure = secure_federation(root / "keys", list("abcd"))
 
     def set_policy(self, text):
+        """Give all sites the defaults, with these keys and any selection."""
         for site in self.secure.values():
-            (site.directory / "policy.toml").write_text(text)
+            (site.directory / "policy.toml").write_text(closed(text))
 
     def run(self, task=None, *, at="abcd", secure=False, site=None, **tables):
         tables = {"run": {"rounds": 1}, "round": {"wait_s": 0.1, "attempts": 1}, **tables}
@@ -70,7 +72,7 @@ def federation(tmp_path):
     return Federation(tmp_path)
 
 
-@pytest.mark.parametrize("policy", [V1, V2], ids=["unversioned", "version 2"])
+@pytest.mark.parametrize("policy", [OPEN, DEFAULTS], ids=["open", "closed"])
 @pytest.mark.parametrize(
     ("task", "more"),
     [
@@ -119,7 +121,7 @@ def test_the_column_entries_of_an_earlier_releases_ledger_stay_effective(federat
 @pytest.mark.parametrize("secure", [False, True])
 def test_a_single_case_is_suppressed_and_the_output_says_so(federation, secure, monkeypatch, capsys):
     assert federation.ask(CAUSES, secure=secure)["columns"][0]["values"]["congenital"] == 1
-    federation.set_policy(V2)
+    federation.set_policy(DEFAULTS)
     found = federation.ask(CAUSES, secure=secure)
     cause, ill = found["columns"]
     assert (cause["values"]["congenital"], cause["other"], cause["missing"]) == (None, None, None)
@@ -137,7 +139,7 @@ def test_a_numeric_column_with_few_values_is_shown_as_suppressed(federation):
     for directory in federation.directories.values():
         table = pd.read_csv(directory / "t.csv")
         table.assign(crp=table.age[:2]).to_csv(directory / "t.csv", index=False)
-    federation.set_policy(V2)
+    federation.set_policy(DEFAULTS)
     found = federation.ask({"columns": ["age", "crp"]})
     age, crp = found["columns"][:2]
     assert age["mean"] == pytest.approx(federation.table.age.mean())
@@ -149,13 +151,13 @@ def test_a_data_check_reports_no_small_number_of_missing_values(federation):
     table = pd.read_csv(path := federation.directories["a"] / "t.csv")
     table.assign(age=table.age[1:]).to_csv(path, index=False)
     assert federation.ask({"missing": "mean"}, "readiness")["ready"]["a"]["missing"] == {"age": 1}
-    federation.set_policy(V2)
+    federation.set_policy(DEFAULTS)
     assert federation.ask({"missing": "mean"}, "readiness")["ready"]["a"] == {"rows": 100, "missing": {}}
 
 
 @pytest.mark.parametrize("secure", [False, True])
 def test_a_run_keeps_a_suppressed_class_and_warns_about_its_weight(federation, secure):
-    federation.set_policy(V2)
+    federation.set_policy(DEFAULTS)
     tables = {"data": {"classes": "found", "scale": "all"}, "training": {"class_weights": "balanced", "epochs": 1}}
     state = federation.run(RARE_CLASS, secure=secure, **tables)
     assert state.status == "completed"
@@ -165,14 +167,14 @@ def test_a_run_keeps_a_suppressed_class_and_warns_about_its_weight(federation, s
 
 
 def test_no_score_histogram_of_a_run_has_a_small_bin(federation):
-    federation.set_policy(V2)
+    federation.set_policy(DEFAULTS)
     federation.run(evaluation={"metrics": ["auroc"], "sites_every": 1}, training={"epochs": 1})
     counts = [count for reply in federation.sites.seen for count in reply.sums.values()]
     assert min(counts) >= 5
 
 
 def test_only_the_owners_columns_are_usable(federation):
-    federation.set_policy(V2 + 'columns = ["age", "ill"]\nid_column = "pid"')
+    federation.set_policy(DEFAULTS + 'columns = ["age", "ill"]\nid_column = "pid"')
     assert federation.ask()["people"] == 400
     with pytest.raises(TooFewSitesError, match="has not allowed the column cause"):
         federation.ask(CAUSES)
@@ -188,9 +190,8 @@ def test_a_confined_site_describes_no_file_that_the_run_file_names(federation):
 
 
 def test_under_differential_privacy_readiness_does_not_depend_on_one_record(federation):
-    federation.set_policy("[privacy]\nrequired = true")
     assert list(federation.ask(UNNAMED_CLASS, "readiness")["without"]) == ["b"]
-    federation.set_policy("version = 2\n[privacy]\nrequired = true")
+    federation.set_policy("[privacy]\nrequired = true")
     found = federation.ask(UNNAMED_CLASS, "readiness")
     assert (list(found["ready"]), found["without"]) == (list("abcd"), {})
     assert "does not report invalid or incomplete rows" in found["warnings"][0]
@@ -201,14 +202,14 @@ def test_under_differential_privacy_readiness_does_not_depend_on_one_record(fede
 def test_a_private_query_does_not_count_the_values_of_another_column(federation):
     private = {"privacy": PRIVATE["privacy"] | {"protects": "patient"}, "at": "b"}
     assert federation.ask({"group": "cause"}, **private)["rows"] == 3
-    federation.set_policy(V2 + 'id_column = "pid"')
+    federation.set_policy(DEFAULTS + 'id_column = "pid"')
     with pytest.raises(TooFewSitesError, match="has declared pid as id_column"):
         federation.ask({"group": "cause"}, **private)
     assert federation.ask({"group": "pid"}, **private)["rows"] == 100
 
 
 def test_a_data_check_counts_as_a_query_and_covers_the_query_that_follows(federation):
-    federation.set_policy(V2 + "queries_per_day = 1")
+    federation.set_policy(DEFAULTS + "queries_per_day = 1")
     for _ in range(2):
         assert federation.ask()["rows"] == 400
     assert "daily query limit" in federation.ask(CAUSES, "readiness")["without"]["a"]
@@ -217,6 +218,6 @@ def test_a_data_check_counts_as_a_query_and_covers_the_query_that_follows(federa
 def test_an_evaluation_query_about_fewer_rows_than_the_threshold_is_refused(federation):
     federation.run(training={"epochs": 1})
     measure = {"question": "evaluation", "models": [str(model_path(federation.journal, 1))], "metrics": ["accuracy"]}
-    federation.set_policy(V2 + "min_cell = 50")
+    federation.set_policy(DEFAULTS + "min_cell = 50")
     with pytest.raises(TooFewSitesError, match=r"data\.min_cell = 50"):
         federation.run(measure=measure)

@@ -21,8 +21,9 @@ from fl.journal import events
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import Journal, read
 from fl.journal.snapshot import mark_restored
+from fl.policy.privacy import PrivacyPolicy
 from fl.privacy.ledger import Charge, Ledger
-from fl.protocol.operations import COUNT, NUMBERS, QUESTION
+from fl.protocol.operations import COUNT, QUESTION, CheckData, privacy_terms
 from fl.protocol.port import Request
 from fl.queries import Statistics
 from fl.queries.noised import NoisedStatistics
@@ -44,6 +45,7 @@ from fl.workflows import complete_model
 from fl.workflows._kinds import engine_for
 from server import journals
 from tests.fl.workflows.test_private import Sites, asked, config, run
+from tests.support.policies import opened
 
 pytestmark = pytest.mark.guarantee
 
@@ -77,7 +79,10 @@ def hospitals(directory, table=TABLE, rows=600):
 
 
 def private_sites(sites):
-    return [PrivateSite.of(it.task, CPU, it.site, asked(), it.secure.directory) for it in sites.workers.values()]
+    return [
+        PrivateSite.of(it.task, CPU, it.site, asked(), it.secure.directory, PrivacyPolicy())
+        for it in sites.workers.values()
+    ]
 
 
 def change_row(worker, row, line):
@@ -88,7 +93,7 @@ def change_row(worker, row, line):
 
 
 def allow(worker, policy):
-    (worker.secure.directory / "policy.toml").write_text(f"[privacy]\n{policy}")
+    (worker.secure.directory / "policy.toml").write_text(opened(f"[privacy]\n{policy}"))
 
 
 def summed(task, inputs, targets, owners=None, clip=0.5):
@@ -203,7 +208,9 @@ def test_patients_must_be_identified_and_on_one_side_of_the_split():
 def test_a_sites_evaluation_set_is_secret_and_stable(tmp_path):
     def kept(home):
         (tmp_path / home).mkdir(exist_ok=True)
-        return LINEAR.evaluation_data(PrivateSite.of(LINEAR, CPU, SITE, asked(), tmp_path / home).site).tensors[0]
+        return LINEAR.evaluation_data(
+            PrivateSite.of(LINEAR, CPU, SITE, asked(), tmp_path / home, PrivacyPolicy()).site
+        ).tensors[0]
 
     assert kept("one").equal(kept("one"))
     assert not kept("one").equal(kept("other"))
@@ -455,18 +462,17 @@ def test_a_marker_and_a_value_that_is_not_finite_change_no_length_code_or_text(t
     assert told(tmp_path / "huge", f"{MARKER},1e30,1") == usual
 
 
-def test_an_unreadable_table_reveals_neither_row_nor_column_nor_reason(tmp_path):
+@pytest.mark.parametrize("is_required", [False, True])
+def test_an_unreadable_table_reveals_neither_row_nor_column_nor_reason(tmp_path, is_required):
     worker, said = hospitals(tmp_path).workers["site-1"], set()
-    allow(worker, "required = true")
-    ready = Request(phase="measure", round=0, attempt=1, seed=1, options={NUMBERS: True})
+    allow(worker, "required = true" if is_required else "")
+    check = CheckData(with_counts=True).request(round=0, attempt=1, seed=1)
+    check = check if is_required else CheckData().request(round=0, attempt=1, seed=1, privacy=privacy_terms(asked()))
     for row, line in [(17, f"p,{MARKER},1"), (23, "p,,1"), (31, f"p,50.0,{MARKER}")]:
         change_row(worker, row, line)
-        said.add(
-            (
-                worker.answer(asked(), initial_arrays(worker.task, 1)).failure.reason,
-                *worker.answer(ready, None).report["refused"],
-            )
-        )
+        failure = worker.answer(asked(), initial_arrays(worker.task, 1)).failure
+        assert (failure is None) == is_required  # such a site does not even show that a row is invalid
+        said.add((failure, *worker.answer(check, None).report["refused"]))
         change_row(worker, row, "p,50.0,1")
     assert len(said) == 1
 

@@ -23,7 +23,13 @@ pytestmark = pytest.mark.guarantee
 
 TASK = {"name": "kaplan_meier", "time": "time", "event": "died", "step": 10, "until": 40}
 BY_STAGE = TASK | {"by": "stage", "categories": {"stage": [0, 1, 2]}}
-POLICY = ["version = 2", 'data.id_column = "who"', "privacy.required = true", 'analyses.allow = ["kaplan_meier"]']
+POLICY = [
+    "version = 3",
+    'data.selections = "any"',
+    'data.id_column = "who"',
+    "privacy.required = true",
+    'analyses.allow = ["kaplan_meier"]',
+]
 VALID = ["5,1,0", "0,no,2", "1e30,yes,1"]
 INVALID = [",1,0", "-3,1,0", "soon,1,0", "inf,1,0", "5,,0", "5,7,0", "5,1,", "5,1,9", ",,", "5,1,0,0,0"]
 

@@ -19,6 +19,7 @@ from fl.queries.statistics import Refinement, Window
 from fl.report import data
 from fl.secagg.errors import PolicyError
 from fl.tasks.data.survey import Column
+from tests.support.policies import opened
 from tests.support.rounds.hospitals import answer
 from tests.support.rounds.killed import in_child
 from tests.support.rounds.working import measuring, serve
@@ -137,7 +138,7 @@ def test_a_global_scale_standardises_columns_of_any_scale(tmp_path, secure):
 def test_both_passes_count_as_one_query(tmp_path):
     federation = Federation(tmp_path, DESCRIBE, sites="abc", secure=True)
     for worker in federation.sites.workers.values():
-        (worker.secure.directory / "policy.toml").write_text("[data]\nquestions_per_day = 1\n")
+        (worker.secure.directory / "policy.toml").write_text(opened("data.queries_per_day = 1"))
     for name in ("first", "repeated"):
         assert_matches(federation.describe(name), federation.joined())
 
@@ -201,7 +202,7 @@ def test_data_that_changes_between_passes_is_never_mixed(tmp_path, changes):
 def test_a_centre_that_stops_between_passes_resumes_within_the_daily_limit(tmp_path):
     federation = Federation(tmp_path, DESCRIBE, sites="abc", secure=True)
     for worker in federation.sites.workers.values():
-        (worker.secure.directory / "policy.toml").write_text("[data]\nquestions_per_day = 1\n")
+        (worker.secure.directory / "policy.toml").write_text(opened("data.queries_per_day = 1"))
 
     def die_in_second_pass(request, get_reply):
         if is_second_pass(request):

@@ -16,6 +16,7 @@ from fl.config import to_dict
 from fl.data import data_warnings
 from fl.data.holdout import Holdout
 from fl.errors import ConfigError, TaskError
+from fl.policy.owner_policy import OwnerPolicy
 from fl.tasks import Site, TrainingConfig, create, load_model
 from fl.tasks.trainer.loop import initial_arrays
 from fl.tasks.weights.frozen import BaseMismatchError
@@ -256,13 +257,12 @@ def test_a_test_file_may_have_another_format_and_errors_name_it(base, tmp_path):
 
 
 def test_under_differential_privacy_an_invalid_conversation_adds_no_gradient(base, tmp_path):
-    from fl.policy.data import DataPolicy
     from fl.tasks.per_example._records import Records
     from fl.tasks.per_example.sums import sum_gradients
 
     task = chat_task(with_template(base, tmp_path, STRICT), None)
     path = write(tmp_path / "t.jsonl", [ROWS[0], None, *(cell for cell, _ in INVALID)])
-    site = DataPolicy().restrict(Site("ward", path), protects="record")
+    site = OwnerPolicy().restrict(Site("ward", path), "record", is_masked=False)
     data = torch.utils.data.ConcatDataset([task.train_data(site), task.evaluation_data(site)])
     assert len(data) == 2 + len(INVALID)
     valid = chat_task(task.base, None, centre=write(tmp_path / "valid.jsonl", ROWS[:1])).centre_data()

@@ -106,10 +106,10 @@ def test_an_unusable_base_is_refused(tmp_path, file, change, message):
         Images(base=tmp_path, classes=CLASSES).model()
 
 
-@pytest.mark.parametrize("is_strict", [True, False])
-def test_the_owner_declares_the_directory_of_the_base(tmp_path, is_strict):
-    task = Images(base=tmp_path / "models/resnet", classes=CLASSES, fine_tune=not is_strict)
-    access = DataAccess(is_confined=True, is_strict=is_strict)
+@pytest.mark.parametrize("confines_bases", [True, False])
+def test_the_owner_declares_the_directory_of_the_base(tmp_path, confines_bases):
+    task = Images(base=tmp_path / "models/resnet", classes=CLASSES, fine_tune=not confines_bases)
+    access = DataAccess(is_confined=True, confines_bases=confines_bases)
     with pytest.raises(TaskError, match="owner has declared"):
         task.check_access(Site("ulm", tmp_path / "data", access=access))
     access = dataclasses.replace(access, model_dirs=(str(tmp_path / "models"),))

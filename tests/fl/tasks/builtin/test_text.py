@@ -17,6 +17,7 @@ from fl.data import data_warnings
 from fl.data.access import DataAccess
 from fl.errors import ConfigError, FLError, TaskError
 from fl.journal.checkpoint import model_path
+from fl.policy.owner_policy import OwnerPolicy
 from fl.runfile import RunConfig
 from fl.tasks import Site, TrainingConfig, create, load_model
 from fl.tasks.trainer.loop import evaluate, initial_arrays, train
@@ -250,7 +251,8 @@ def test_under_differential_privacy_a_row_without_a_text_or_class_adds_no_gradie
     task, sums = task_in(place, **more), []
     for name, rows in (("clean", ROWS), ("mixed", ROWS + invalid)):
         (tmp_path / f"{name}.jsonl").write_text("\n".join(map(json.dumps, rows)))
-        site = DataPolicy(id_column="who").restrict(Site("ward", tmp_path / f"{name}.jsonl"), protects="record")
+        policy = OwnerPolicy(data=DataPolicy(id_column="who"))
+        site = policy.restrict(Site("ward", tmp_path / f"{name}.jsonl"), "record", is_masked=False)
         assert task.survey(site).refused == ()
         sums.append(sum_gradients(task, initial_arrays(task, 1), site, TRAINING, clip=1.0, seed=1))
     assert sums[1].num_examples > sums[0].num_examples

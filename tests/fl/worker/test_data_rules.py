@@ -1,4 +1,4 @@
-"""What a version 2 policy adds in the pipeline, and that a policy without a version keeps its meaning."""
+"""The policy's rules about data in the pipeline: what the defaults close, and what the open preset does not."""
 
 import dataclasses
 
@@ -20,7 +20,8 @@ from fl.tasks.builtin.tabular import Tabular
 from fl.tasks.trainer.loop import initial_arrays
 from fl.worker.compute import SUMS_WITHHELD
 from simulations.engine.secure import secure_federation
-from tests.support.policy_site import TASK, V2, PolicySite, privacy, write_table
+from tests.support.policies import OPEN, closed
+from tests.support.policy_site import TASK, V3, PolicySite, privacy, write_table
 from tests.support.rounds.working import WorkingSites, serve
 
 pytestmark = pytest.mark.guarantee
@@ -45,7 +46,7 @@ def run(directory, policy, sizes, *, is_masked=False, **tables):
     (directory / "keys").mkdir()
     credentials, secure = secure_federation(directory / "keys", list(data))
     for site in secure.values():
-        (site.directory / "policy.toml").write_text(policy)
+        (site.directory / "policy.toml").write_text(closed(policy))
     sites = WorkingSites(config, data, secure)
     return serve(directory / "run", config, sites, credentials if is_masked else None), sites
 
@@ -60,13 +61,13 @@ def test_a_policy_of_an_unknown_version_allows_nothing(tmp_path, version):
 
 
 @pytest.mark.parametrize("setting", ["min_cell = 10", "columns = []", 'id_column = "patient"'])
-def test_a_restriction_of_version_2_is_not_silently_ignored_without_the_version(tmp_path, setting):
+def test_a_file_without_a_version_stays_invalid_with_a_later_key(tmp_path, setting):
     reply = PolicySite(tmp_path, f"[data]\n{setting}\n").ask(Train())
     assert (reply.failure.code, reply.arrays) == ("task_failed", None)
 
 
 def test_the_policy_is_parsed_once_for_a_request(tmp_path, monkeypatch):
-    site, parsed, parse = PolicySite(tmp_path, V2 + BUDGET + FLOORS), [], loader.parse_toml
+    site, parsed, parse = PolicySite(tmp_path, V3 + BUDGET + FLOORS), [], loader.parse_toml
     monkeypatch.setattr(loader, "parse_toml", lambda *arguments: parsed.append(1) or parse(*arguments))
     assert site.ask(Train(), private=privacy()).failure is None
     assert len(parsed) == 1
@@ -78,12 +79,12 @@ def test_the_policy_is_parsed_once_for_a_request(tmp_path, monkeypatch):
 @pytest.mark.parametrize("key", ["epsilon", "epsilon_per_run"])
 @pytest.mark.parametrize("operation", [Train(), Evaluate(), CountClasses()])
 def test_a_budget_refuses_work_without_noise(tmp_path, operation, key):
-    site = PolicySite(tmp_path, f"{V2}[privacy]\n{key} = 5.0\n")
+    site = PolicySite(tmp_path, f"{V3}[privacy]\n{key} = 5.0\n")
     assert f"privacy.{key} = 5.0 without privacy.allow_unprotected" in refusal(site.ask(operation))
     assert ledger_paths(site.state) == {}
 
 
-@pytest.mark.parametrize("policy", ["", BUDGET, V2, V2 + BUDGET + "allow_unprotected = true\n"])
+@pytest.mark.parametrize("policy", [OPEN, V3, V3 + BUDGET + "allow_unprotected = true\n"])
 def test_work_without_noise_is_recorded_once_for_each_kind_where_it_is_allowed(tmp_path, policy):
     site = PolicySite(tmp_path, policy)
     for operation in (Ping(), Initialise(), CheckData(), Train(), Train(), Evaluate(), CheckData(with_counts=True)):
@@ -92,20 +93,20 @@ def test_work_without_noise_is_recorded_once_for_each_kind_where_it_is_allowed(t
 
 
 def test_a_data_check_at_a_site_with_a_budget_reports_no_counts(tmp_path):
-    site = PolicySite(tmp_path, V2 + BUDGET)
+    site = PolicySite(tmp_path, V3 + BUDGET)
     reply = site.ask(CheckData(with_counts=True))
     assert ("rows" in reply.report, reply.warnings, unprotected(site)) == (False, (BLANK_ROWS_WARNING,), [])
 
 
 def test_work_without_noise_is_not_sent_if_it_cannot_be_recorded(tmp_path):
-    site = PolicySite(tmp_path, BUDGET)
+    site = PolicySite(tmp_path)
     (site.state / "privacy.lock").mkdir()
     reply = site.ask(Train())
     assert (reply.failure.code, reply.arrays) == ("task_failed", None)
 
 
 def test_datasets_of_one_population_share_a_budget_and_no_stored_answer(tmp_path):
-    site = PolicySite(tmp_path, V2 + "[privacy]\nepsilon = 1.2\n")
+    site = PolicySite(tmp_path, V3 + "[privacy]\nepsilon = 1.2\n")
 
     def ask(dataset, budget, run):
         return site.ask(Train(), private=privacy(run), access=DataAccess(dataset=dataset, budget=budget))
@@ -120,7 +121,7 @@ def test_datasets_of_one_population_share_a_budget_and_no_stored_answer(tmp_path
 
 def test_a_budget_refuses_a_masked_run_without_noise_at_its_first_stage(tmp_path):
     with pytest.raises(TooFewSitesError):
-        run(tmp_path, V2 + BUDGET, [100] * 3, is_masked=True, round={"wait_s": 0.01})
+        run(tmp_path, V3 + BUDGET, [100] * 3, is_masked=True, round={"wait_s": 0.01})
     assert "privacy.allow_unprotected" in (tmp_path / "run" / "events.jsonl").read_text()
     assert not list(tmp_path.rglob("privacy.jsonl"))
 
@@ -129,16 +130,22 @@ def test_a_budget_refuses_a_masked_run_without_noise_at_its_first_stage(tmp_path
 
 
 @pytest.mark.parametrize(("operation", "private"), [(Train(), None), (Train(), privacy()), (CountClasses(), None)])
-def test_too_few_rows_are_refused_only_from_version_2(tmp_path, operation, private):
-    site = PolicySite(tmp_path / "new", V2 + FLOORS, rows=40)
+def test_too_few_rows_are_refused(tmp_path, operation, private):
+    site = PolicySite(tmp_path, V3 + FLOORS, rows=40)
     reason = refusal(site.ask(operation, private=private))
     assert reason.endswith("(data.min_rows = 50)")
     assert ledger_paths(site.state) == {}
-    assert PolicySite(tmp_path / "old", FLOORS, rows=40).ask(operation, private=private).failure is None
+
+
+def test_a_site_without_a_file_needs_ten_rows_and_an_open_one_any(tmp_path):
+    site = PolicySite(tmp_path, rows=9)
+    assert site.ask(Train(), split="position").failure is None
+    site.state = tmp_path / "without"
+    assert "data.min_rows = 10" in refusal(site.ask(Train(), split="position"))
 
 
 def test_one_row_is_refused_even_without_min_rows_because_the_reply_would_state_that_count(tmp_path):
-    assert "data.min_cell = 5" in refusal(PolicySite(tmp_path, V2, rows=1).ask(Train()))
+    assert "data.min_cell = 5" in refusal(PolicySite(tmp_path, V3 + "data.min_rows = 1", rows=1).ask(Train()))
 
 
 @pytest.mark.parametrize(
@@ -151,7 +158,7 @@ def test_one_row_is_refused_even_without_min_rows_because_the_reply_would_state_
     ],
 )
 def test_the_centre_cannot_get_an_update_of_a_few_rows_by_limiting_the_batches(tmp_path, operation, training):
-    assert "raise training.max_batches" in refusal(PolicySite(tmp_path, V2 + FLOORS).ask(operation, **training))
+    assert "raise training.max_batches" in refusal(PolicySite(tmp_path, V3 + FLOORS).ask(operation, **training))
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -163,47 +170,47 @@ class Sampled(Tabular):
 
 
 def test_the_minimum_counts_the_distinct_rows_that_a_loader_draws(tmp_path):
-    task, site = {"name": f"{__name__}:Sampled"}, PolicySite(tmp_path, V2 + FLOORS)
+    task, site = {"name": f"{__name__}:Sampled"}, PolicySite(tmp_path, V3 + FLOORS)
     assert site.ask(Train(), task=task).release.rows == 60
     assert "data.min_rows = 50" in refusal(site.ask(Train(), task=task | {"rows": 40}))
     assert "data.min_rows = 50" in refusal(site.ask(Train(), task=task, batch_size=25, max_batches=2))
 
 
 def test_batches_that_cover_the_minimum_are_accepted_and_logged_as_the_rows(tmp_path):
-    reply = PolicySite(tmp_path, V2 + FLOORS).ask(Train(), batch_size=25, max_batches=2)
+    reply = PolicySite(tmp_path, V3 + FLOORS).ask(Train(), batch_size=25, max_batches=2)
     assert (reply.failure, reply.release.rows) == (None, 50)
 
 
 @pytest.mark.parametrize(("visits", "max_batches", "is_refused"), [(30, None, True), (5, None, False), (5, 2, True)])
 def test_min_people_counts_the_people_whose_rows_are_trained_on(tmp_path, visits, max_batches, is_refused):
-    site = PolicySite(tmp_path, V2 + '[data]\nmin_people = 20\nid_column = "patient"\n', visits=visits)
+    site = PolicySite(tmp_path, V3 + '[data]\nmin_people = 20\nid_column = "patient"\n', visits=visits)
     reply = site.ask(Train(), max_batches=max_batches)
     assert "data.min_people = 20" in refusal(reply) if is_refused else reply.failure is None
 
 
 def test_min_people_is_not_met_if_nothing_identifies_people(tmp_path):
-    assert "id_column" in refusal(PolicySite(tmp_path, V2 + "[data]\nmin_people = 2\n").ask(Train()))
+    assert "id_column" in refusal(PolicySite(tmp_path, V3 + "[data]\nmin_people = 2\n").ask(Train()))
 
 
 def test_min_people_applies_to_the_evaluation_set_of_a_vote(tmp_path):
     model = vector_digest(vector_of(initial_arrays(registry.create("tabular", options(TASK)), 1))).hex()
-    site = PolicySite(tmp_path, V2 + '[data]\nmin_people = 40\nid_column = "patient"\n', visits=5)
+    site = PolicySite(tmp_path, V3 + '[data]\nmin_people = 40\nid_column = "patient"\n', visits=5)
     assert "data.min_people" in refusal(site.ask(RunQuery(query=Vote(model=model).to_options())))
 
 
 def test_a_site_with_a_small_evaluation_set_sends_no_metrics_and_says_why(tmp_path):
-    site = PolicySite(tmp_path / "new", V2 + FLOORS, rows=100)
+    site = PolicySite(tmp_path / "closed", V3 + FLOORS, rows=100)
     reply = site.ask(Evaluate(), metrics=("auroc",))
     assert (reply.failure, reply.num_examples, reply.metrics, reply.sums) == (None, 0, {}, {})
     assert "data.min_rows = 50" in reply.warnings[0]
     assert (reply.release.protection, reply.release.refusal, unprotected(site)) == ("none", reply.warnings[0], [])
-    assert "auroc" in PolicySite(tmp_path / "old", FLOORS, rows=100).ask(Evaluate(), metrics=("auroc",)).metrics
+    assert "auroc" in PolicySite(tmp_path / "open", rows=100).ask(Evaluate(), metrics=("auroc",)).metrics
 
 
 @pytest.mark.parametrize("is_masked", [False, True])
 def test_a_run_continues_without_the_small_site_and_the_metrics_of_the_middle_one(tmp_path, is_masked):
     tables = {"training": {"class_weights": "balanced"}, "evaluation": {"metrics": ["auroc"]}}
-    state, _ = run(tmp_path, V2 + FLOORS, [400, 400, 400, 100, 1], is_masked=is_masked, **tables)
+    state, _ = run(tmp_path, V3 + FLOORS, [400, 400, 400, 100, 1], is_masked=is_masked, **tables)
     assert state.classes.sites == 4
     assert set(state.round(2).closed.survivors) == {"s0", "s1", "s2", "s3"}
     assert 0 < state.round(1).evaluated["sites"].metrics["auroc"] < 1
@@ -213,18 +220,18 @@ def test_a_run_continues_without_the_small_site_and_the_metrics_of_the_middle_on
 # ---- counts ----
 
 
-def test_secagg_only_keeps_class_counts_and_score_histograms_at_the_site_from_version_2(tmp_path):
+def test_secagg_only_keeps_class_counts_and_score_histograms_at_the_site(tmp_path):
     policy = "[data]\nsecagg_only = true\n"
-    new, old = PolicySite(tmp_path / "new", V2 + policy), PolicySite(tmp_path / "old", policy)
-    assert "list training.class_weights as numbers" in refusal(new.ask(CountClasses()))
-    reply = new.ask(Evaluate(), metrics=("auroc", "f1"))
+    site, lenient = PolicySite(tmp_path / "closed", V3 + policy), PolicySite(tmp_path / "open", V3)
+    assert "list training.class_weights as numbers" in refusal(site.ask(CountClasses()))
+    reply = site.ask(Evaluate(), metrics=("auroc", "f1"))
     assert (set(reply.metrics), reply.sums, reply.warnings) == ({"loss", "accuracy"}, {}, (SUMS_WITHHELD,))
-    assert old.ask(CountClasses()).sums
-    assert old.ask(Evaluate(), metrics=("auroc",)).sums
+    assert lenient.ask(CountClasses()).sums
+    assert lenient.ask(Evaluate(), metrics=("auroc",)).sums
 
 
 def test_under_secagg_only_a_plain_run_trains_and_a_masked_run_also_gets_its_counts(tmp_path):
-    policy, evaluation = V2 + "[data]\nsecagg_only = true\n", {"metrics": ["auroc"]}
+    policy, evaluation = V3 + "[data]\nsecagg_only = true\n", {"metrics": ["auroc"]}
     state, sites = run(tmp_path / "plain", policy, [300] * 3, evaluation=evaluation)
     assert (state.committed_rounds, list(state.data_warnings["s0"])) == (2, [SUMS_WITHHELD])
     assert not any(reply.sums for reply in sites.seen)
@@ -236,8 +243,8 @@ def test_under_secagg_only_a_plain_run_trains_and_a_masked_run_also_gets_its_cou
     assert 0 < state.round(1).evaluated["sites"].metrics["auroc"] < 1
 
 
-@pytest.mark.parametrize("policy", [V2, ""])
-def test_no_class_count_or_histogram_bin_is_below_min_cell_from_version_2(tmp_path, policy):
+@pytest.mark.parametrize("policy", [V3, ""])
+def test_no_class_count_or_histogram_bin_is_below_min_cell_unless_the_site_is_open(tmp_path, policy):
     counts = PolicySite(tmp_path / "rare", policy, ill=3).ask(CountClasses())
     scores = PolicySite(tmp_path / "common", policy).ask(Evaluate(), metrics=("auroc",))
     for reply in (counts, scores):
@@ -259,12 +266,12 @@ class Oversampled(Tabular):
         return TensorDataset(inputs.repeat_interleave(times, 0), targets.repeat_interleave(times))
 
 
-def test_a_private_task_that_repeats_rows_without_declaring_it_is_refused_from_version_2(tmp_path):
-    task, site = {"name": f"{__name__}:Oversampled"}, PolicySite(tmp_path / "new", V2)
+def test_a_private_task_that_repeats_rows_without_declaring_it_is_refused_unless_the_site_is_open(tmp_path):
+    task, site = {"name": f"{__name__}:Oversampled"}, PolicySite(tmp_path / "closed", V3)
     reply = site.ask(Train(), private=privacy(), task=task)
     assert ("does not declare whom each example belongs to" in reply.failure.reason, reply.num_examples) == (True, 0)
     assert ledger_paths(site.state) == {}
-    assert PolicySite(tmp_path / "old").ask(Train(), private=privacy(), task=task).num_examples > 300
+    assert PolicySite(tmp_path / "open").ask(Train(), private=privacy(), task=task).num_examples > 300
 
 
 # ---- columns and queries ----
@@ -276,38 +283,36 @@ def test_a_private_task_that_repeats_rows_without_declaring_it_is_refused_from_v
     [('columns = ["age", "ill"]', {}, "crp"), ('id_column = "patient"', {"group": "ward"}, "task.group")],
 )
 def test_the_owners_columns_are_checked_before_any_data_is_read(tmp_path, operation, setting, task, named):
-    site = PolicySite(tmp_path, f"{V2}[data]\n{setting}\n")
+    site = PolicySite(tmp_path, f"{V3}[data]\n{setting}\n")
     (site.data / "t.csv").unlink()
     assert named in refusal(site.ask(operation, task=task))
 
 
-def test_a_datasets_own_columns_take_precedence_and_apply_without_a_version(tmp_path):
+def test_a_datasets_own_columns_take_precedence_and_apply_at_an_open_site(tmp_path):
     access = DataAccess(dataset="heart", columns=("age", "crp", "ill"))
-    assert PolicySite(tmp_path / "new", V2 + "[data]\ncolumns = []\n").ask(Train(), access=access).failure is None
+    assert PolicySite(tmp_path / "closed", V3 + "[data]\ncolumns = []\n").ask(Train(), access=access).failure is None
     narrow = dataclasses.replace(access, columns=("age", "ill"))
-    assert "crp" in refusal(PolicySite(tmp_path / "old").ask(Train(), access=narrow))
+    assert "crp" in refusal(PolicySite(tmp_path / "open").ask(Train(), access=narrow))
 
 
-@pytest.mark.parametrize("policy", [V2, "# no version\n"])
-def test_a_site_without_a_data_directory_reads_the_run_files_path_only_without_a_version(tmp_path, policy):
+@pytest.mark.parametrize("policy", [V3, V3 + 'data.paths = "any"'])
+def test_a_site_without_a_data_directory_reads_the_run_files_path_only_if_its_owner_allows_it(tmp_path, policy):
     site = PolicySite(tmp_path, policy)
     path, site.data = str(site.data / "t.csv"), None
-    assert (site.ask(Train(), task={"path": path}).failure is None) == (policy != V2)
+    assert (site.ask(Train(), task={"path": path}).failure is None) == (policy != V3)
 
 
-def test_data_checks_count_as_queries_from_version_2_whichever_dataset_they_name(tmp_path):
-    policy = "[data]\nqueries_per_day = 1\n"
-    new, old = PolicySite(tmp_path / "new", V2 + policy), PolicySite(tmp_path / "old", policy)
+def test_data_checks_count_as_queries_whichever_dataset_they_name(tmp_path):
+    site = PolicySite(tmp_path, V3 + "[data]\nqueries_per_day = 1\n")
     other = {"columns": ["age"], "scale": {"age": [65, 10]}}
-    assert [site.ask(CheckData()).failure for site in (new, new, old)] == [None] * 3
-    assert "queries_per_day" in refusal(new.ask(CheckData(), task=other))
-    assert "queries_per_day" in refusal(new.ask(CheckData(), access=DataAccess(dataset="other", budget="other")))
-    assert old.ask(CheckData(), task=other).failure is None
+    assert [site.ask(CheckData()).failure for _ in range(2)] == [None] * 2
+    assert "queries_per_day" in refusal(site.ask(CheckData(), task=other))
+    assert "queries_per_day" in refusal(site.ask(CheckData(), access=DataAccess(dataset="other", budget="other")))
 
 
 @pytest.mark.parametrize("line", ["P,a,97,20,no", "P,a,old,20,no", "P,a,60,20,maybe", "P,a,60,20,", "P,a,60,20,no,7"])
-def test_no_error_names_a_row(tmp_path, line):
-    for name, policy in {"old": "", "new": V2}.items():
+def test_no_error_names_a_row_unless_the_owner_allows_it(tmp_path, line):
+    for name, policy in {"open": "", "closed": V3}.items():
         site, task = PolicySite(tmp_path / name, policy), {"missing_values": {"age": [97]}}
         with (site.data / "t.csv").open("a") as table:
             table.write(f"{line}\n")
@@ -337,7 +342,7 @@ def test_each_unmasked_reply_describes_what_it_discloses(tmp_path):
 
 
 def test_a_private_reply_states_its_cost_and_a_repeated_one_costs_nothing(tmp_path):
-    site = PolicySite(tmp_path, V2 + "[privacy]\nepsilon = 6.0\n")
+    site = PolicySite(tmp_path, V3 + "[privacy]\nepsilon = 6.0\n")
     first, again, second, third = (site.ask(Train(), private=privacy(run, 4.0)).release for run in "aabc")
     assert [it.protection for it in (first, again, second, third)] == ["noised"] * 3 + ["none"]
     costs = [(it.epsilon, it.epsilon_total) for it in (first, again, second)]
@@ -354,7 +359,7 @@ def test_a_refusal_has_its_reason_and_an_error_has_none(tmp_path):
 
 @pytest.mark.parametrize("tables", [{}, {"privacy": {"epsilon": 4.0}}])
 def test_only_the_mask_stage_of_secure_aggregation_discloses_a_result(tmp_path, tables):
-    _, sites = run(tmp_path, V2 + FLOORS, [300] * 4 + [20], is_masked=True, **tables)
+    _, sites = run(tmp_path, V3 + FLOORS, [300] * 4 + [20], is_masked=True, **tables)
     first_round = [reply for reply in sites.seen if reply.request.round == 1 and reply.request.stage]
     for reply in first_round:
         release = reply.release
