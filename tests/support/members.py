@@ -15,6 +15,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from edge.enrolment.identity import Keys, request_of
 from fl.errors import InputError, UnreachableError
+from fl.flower.wire import access
 from fl.flower.wire.control import Node
 from server.commands.centre.server import init
 from server.gateway.process import Gateway
@@ -147,6 +148,7 @@ def running_gateway(centre, **config):
     """The real gateway of a centre, on a free port of loopback, in a thread; yields its port."""
     started, ended, found = threading.Event(), threading.Event(), []
     home = centre.home
+    access.secret_file(home.gateway / "authorities.pem").write_bytes(bytes(32))  # of a SuperLink that never answers
 
     async def serve():
         gateway = Gateway(
