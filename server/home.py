@@ -13,6 +13,7 @@
     control.json     the control plane's address while it runs
     run-logs/        after a restore, the logs of the runs whose journals were not in the backup
     runs/, models/   one journal per run; promoted models, deleted runs' models, released artifacts, uploaded weights
+    erasures.json    the erased models, for a restore (``server.backup.erasures``)
     gateway.sock     the gateway's socket for local processes
 """
 
@@ -126,6 +127,11 @@ class Home:
     def artifacts(self) -> Path:
         """Directory of the released ONNX files, with one subdirectory per project."""
         return self.models / "releases"
+
+    @property
+    def backup_lock(self) -> Path:
+        """The lock that a backup holds, during which no deleted run's files are removed."""
+        return self.path / "backup.lock"
 
     def _manages(self, path: Path) -> bool:
         """Return whether a path is in a journal or in the registry's directory."""

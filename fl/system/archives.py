@@ -60,6 +60,7 @@ def add_file(tar: tarfile.TarFile, name: str, file: BinaryIO, size_bytes: int) -
     member = tarfile.TarInfo(name)
     member.size, member.mode, member.mtime = size_bytes, status.st_mode & 0o777, int(status.st_mtime)
     tar.addfile(member, file)
+    _forget_members(tar)
 
 
 def extract(tar: tarfile.TarFile, directory: Path, source: object, *, hint: str, only: Container[str] = ()) -> None:
@@ -75,6 +76,15 @@ def extract(tar: tarfile.TarFile, directory: Path, source: object, *, hint: str,
     Raises:
         ConfigError: If a member is a device, or leads out of the directory.
     """
+    for member in members(tar):
+        if not only or member.name.partition("/")[0] in only:
+            extract_member(tar, member, directory, source, hint=hint)
+
+
+def extract_member(
+    tar: tarfile.TarFile, member: tarfile.TarInfo, directory: Path, source: object, *, hint: str
+) -> None:
+    """Like ``extract``, for one member."""
 
     def inside(path: Path) -> Path:
         if not path.resolve().is_relative_to(directory) or member.isdev():
@@ -83,25 +93,35 @@ def extract(tar: tarfile.TarFile, directory: Path, source: object, *, hint: str,
             )
         return path
 
-    for member in tar:
-        if only and member.name.partition("/")[0] not in only:
-            continue
-        target = inside(directory / member.name)
-        (target if member.isdir() else target.parent).mkdir(mode=0o700, parents=True, exist_ok=True)
-        if member.issym():
-            inside(target.parent / member.linkname)
-            target.symlink_to(member.linkname)
-        elif member.islnk():
-            target.hardlink_to(inside(directory / member.linkname))
-        elif content := tar.extractfile(member):
-            with content, target.open("wb") as out:
-                shutil.copyfileobj(content, out)
-            target.chmod(member.mode & 0o755 | 0o600)
-            os.utime(target, (member.mtime, member.mtime))
+    target = inside(directory / member.name)
+    (target if member.isdir() else target.parent).mkdir(mode=0o700, parents=True, exist_ok=True)
+    if member.issym():
+        inside(target.parent / member.linkname)
+        target.symlink_to(member.linkname)
+    elif member.islnk():
+        target.hardlink_to(inside(directory / member.linkname))
+    elif content := tar.extractfile(member):
+        with content, target.open("wb") as out:
+            shutil.copyfileobj(content, out)
+        target.chmod(member.mode & 0o755 | 0o600)
+        os.utime(target, (member.mtime, member.mtime))
+
+
+def members(tar: tarfile.TarFile) -> Iterator[tarfile.TarInfo]:
+    """Yield the members that were not read yet, in constant memory."""
+    while member := tar.next():
+        yield member
+        _forget_members(tar)
+
+
+def _forget_members(tar: tarfile.TarFile) -> None:
+    """Drop the header that tarfile keeps of every member, so that memory does not grow with the number of files."""
+    tar.members.clear()  # type: ignore[attr-defined]
 
 
 def sync_tree(directory: Path) -> None:
     """Sync all files to disk, so that a power failure cannot leave a complete-looking directory of empty files."""
-    for path in (*directory.rglob("*"), directory):
-        with open_descriptor(path, os.O_RDONLY) as descriptor:
-            os.fsync(descriptor)
+    for folder, _, names in os.walk(directory, topdown=False):
+        for name in (*names, "."):
+            with open_descriptor(Path(folder, name), os.O_RDONLY) as descriptor:
+                os.fsync(descriptor)

@@ -23,6 +23,7 @@ from fl.secagg.roster import iso
 from server import backup
 from server.actions import recovery
 from server.actions.users import SUBMIT_CODE
+from server.backup import archive
 from server.registry.ca import TransportCA
 from server.registry.registrar import Registrar
 from server.scheduler.states import DELETED
@@ -65,7 +66,11 @@ def since(file: Path, centre: Registrar) -> Revocations:
             f"{centre.home.path} was restored and is not confirmed, so it lacks the later revocations",
             hint="pass the state directory that the restore replaces with --home",
         )
-    with backup._inspected(file) as (home, store), store.read() as then, centre.registry.store.read() as now:
+    with (
+        archive.inspected(file, extras=("ca", "server.toml")) as (home, store),
+        store.read() as then,
+        centre.registry.store.read() as now,
+    ):
         if (first := then.get(Audit, 1)) and first.chain != now.scalar(select(Audit.chain).where(Audit.number == 1)):
             raise ConfigError(f"{file} is a backup of another centre than {centre.home.path}", hint="check --home")
         commands = [*_sites(then, now), *_users(then, now), *_work(then, now)]

@@ -4,6 +4,8 @@ A backup cannot show which sites, users and tokens were revoked after it was wri
 all active sites, disables all users and pauses all runs, before the state directory appears under its final name. Sites
 reconnect and renew their certificates, but get no work. ``confirm`` repeats the revocations that the operator names and
 lifts the rest. The suspended state is all in the store, so it survives restarts and further backups.
+
+The erasures that a restore can know of are also repeated before the directory appears, so no erased model is served.
 """
 
 from __future__ import annotations
@@ -13,9 +15,9 @@ import dataclasses
 import json
 import logging
 import time
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from sqlalchemy import delete, select, update
 from sqlalchemy.orm import Session
@@ -25,23 +27,25 @@ from fl.journal import snapshot
 from fl.journal.app_run import BUNDLE
 from fl.journal.event_log import EVENTS, load_state
 from server import backup
+from server.backup import erasures, scheduled
 from server.home import Home
 from server.registry.roster import Rosters
 from server.registry.sites import Registry
+from server.retention import repetition
 from server.scheduler.ingest import ingest_all
 from server.scheduler.states import ACTIVE, DELETED, FINISHED
-from server.store import Store, audit
+from server.store import Store, audit, backup_log
 from server.store._totals import count_run_failure
 from server.store.audit import Actor
 from server.store.rows import find, record_site_event
-from server.store.tables import AccessToken, Audit, Key, Run, Site, Token, Use, User, WebSession
+from server.store.tables import AccessToken, Audit, DeviceLogin, Key, Run, Site, Token, Use, User, WebSession
 
 if TYPE_CHECKING:
     from server.actions import Actions
 
 _log = logging.getLogger(__name__)
 
-REASON = "the centre was restored from a backup; its operator must run fl server confirm"
+REASON = backup_log.UNCONFIRMED
 """The reason of the sites and runs that ``restore`` has suspended; ``confirm`` finds them by it."""
 
 
@@ -75,48 +79,67 @@ class Unconfirmed:
     """The sites whose unused join token was withdrawn, because it may have been used since the backup."""
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class Restored:
+    """The result of a restore."""
+
+    journals: list[backup.Listed]
+    erased_models: list[int]
+    """The models that the backup held, and whose erasure was repeated."""
+
+
 def restore(
-    file: Path, home: Home, actor: Actor, *, settings: str | None = None, suspend: bool = True
-) -> list[backup.Listed]:
-    """Restore a centre, by default with its sites, users and runs suspended; see ``server.backup.restore``."""
+    file: Path,
+    home: Home,
+    actor: Actor,
+    *,
+    settings: str | None = None,
+    suspend: bool = True,
+    old_homes: Sequence[Path] = (),
+) -> Restored:
+    """Restore a centre, by default with its sites, users and runs suspended; see ``server.backup.restore``.
+
+    The backup of a centre that was itself unconfirmed is always suspended. ``old_homes`` are surviving state
+    directories, whose erasures are repeated.
+    """
     backup_s = float(backup.read(file)["at_s"])
+    erased_models: set[int] = set()
 
     def adjust(staged: Home, store: Store) -> None:
         rosters = Rosters(staged.secagg)
         rosters.skip_versions(time.time())
         _end_started_apps(staged, store, actor)
+        with store.read() as session:
+            directories = scheduled.directories(session, home)
+        known = erasures.since_backup(file, home, directories=directories, old_homes=old_homes)
+        for erasure in dict.fromkeys(known):
+            if number := repetition.repeat(store, staged, erasure, actor, time.time()):
+                erased_models.add(number)
+        location = scheduled.location(file, home)
         with store.write() as session:
             session.execute(update(Key).values(node_id=None))  # SuperLink's database is not in the backup
-            if not suspend:
-                audit.append(session, actor, "server.restore", str(file))
+            if not suspend and not backup_log.awaits_confirmation(session):
+                audit.append(session, actor, backup_log.RESTORE, str(file), before=location)
                 if rosters.signed():
                     rosters.update(Registry(store).identities, days=staged.config().enrolment.roster_days)
                 return
             facts = {"backup_s": backup_s, "withdrawn": _withdraw_join_tokens(session)}
-            audit.append(session, actor, "server.restore", str(file), after=facts)
+            audit.append(session, actor, backup_log.RESTORE, str(file), before=location, after=facts)
             _suspend_sites(session, Registry(store), actor)
             _suspend_users(session, actor)
             _pause_runs(session, actor, backup_s)
 
-    return backup.restore(file, home, settings=settings, adjust=adjust)
-
-
-def with_access(store: Store) -> tuple[list[str], list[str]]:
-    """Return the names of the active sites and of the enabled users."""
-    with store.read() as session:
-        sites = session.scalars(select(Site.id).where(Site.state == "active").order_by(Site.id))
-        users = session.scalars(select(User.name).where(User.disabled_s.is_(None)).order_by(User.name))
-        return list(sites), list(users)
+    journals = backup.restore(file, home, settings=settings, adjust=adjust)
+    return Restored(journals, sorted(erased_models))
 
 
 def unconfirmed(registry: Registry, home: Home) -> Unconfirmed | None:
     """Return what the latest restore has suspended; ``None`` if there was no restore, or it is confirmed."""
     with registry.store.read() as session:
-        latest = select(Audit).where(Audit.action.in_(("server.restore", "server.confirm")))
-        row = session.scalar(latest.order_by(Audit.number.desc()).limit(1))
-        facts: Mapping[str, Any] = json.loads(row.after or "{}") if row and row.action == "server.restore" else {}
-        if row is None or not facts:  # a restore that suspended nothing records no facts
+        row = backup_log.unconfirmed_restore(session)
+        if row is None:
             return None
+        facts = json.loads(row.after)
         valid = select(AccessToken.sha256).where(AccessToken.revoked_s.is_(None), AccessToken.expires_s > time.time())
         users = {
             user.name: sorted(digest[:12] for digest in session.scalars(valid.where(AccessToken.user == user.number)))
@@ -168,7 +191,7 @@ def confirm(
         lines += [_confirm_user(session, actor, user, user.name in disable) for user in _suspended_users(session)]
         lines += [_resume(actions, actor, run) for run in pending.runs]
         exceptions = {"revoked": sorted(revoke), "quarantined": sorted(quarantine), "disabled": sorted(disable)}
-        audit.append(session, actor, "server.confirm", "restore", after=exceptions)
+        audit.append(session, actor, backup_log.CONFIRM, "restore", after=exceptions)
         # Before the commit, so that no resumed run starts with the outdated roster.
         days = actions.registrar.config.enrolment.roster_days
         signed = actions.registrar.rosters.update(registry.identities, days=days)
@@ -223,6 +246,7 @@ def _suspend_sites(session: Session, registry: Registry, actor: Actor) -> None:
 
 def _suspend_users(session: Session, actor: Actor) -> None:
     session.execute(delete(WebSession))
+    session.execute(delete(DeviceLogin))
     for user in session.scalars(select(User).where(User.disabled_s.is_(None)).order_by(User.name)).all():
         user.disabled_s = time.time()  # unlike ``user.disable``, this keeps the tokens
         audit.append(session, actor, "user.suspend", user.name)

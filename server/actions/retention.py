@@ -10,6 +10,7 @@ from typing import TypeVar
 from fl.errors import StorageError
 from server.actions.authorisation import server_config
 from server.actions.context import ActionContext
+from server.backup import scheduled
 from server.retention import _erasure, policy
 from server.retention.deletion import Deleter
 from server.retention.purge import purge
@@ -57,12 +58,23 @@ class RetentionActions:
         """Erase a model's weights in all projects, and delete its run. Only an admin's request may call this."""
         context = self._context
         deleter = self._deleter(None)
+        backups = tuple(map(str, scheduled.own_directories(context.store, context.home)))
         if dry_run:
-            return _erasure.plan(context.store, context.home, deleter, number)
+            planned = _erasure.plan(context.store, context.home, deleter, number)
+            is_pending = planned.was_erased and scheduled.has_erased_models(context.home, context.store)
+            return dataclasses.replace(planned, backups=backups, is_pending=is_pending)
         erasure = _erasure.erase(context.store, context.home, deleter, number, actor, reason, context.now())
         context.publish("run", erasure.run, erasure.project, state=DELETED)
         context.publish("model", str(number), erasure.project)
-        return self._purged(erasure, erasure.run)
+        until_s = time.monotonic() + PURGE_FOR_S
+        scheduled.record_erasures(context.home, context.store)
+        erasure = self._purged(dataclasses.replace(erasure, backups=backups), erasure.run)
+        if erasure.is_pending or not backups:
+            return erasure
+        replacement = scheduled.Replacement(context.home, context.store)
+        replacement.start()
+        replacement.join(max(until_s - time.monotonic(), 0.0))
+        return dataclasses.replace(erasure, is_pending=not replacement.is_done)
 
     def policy(self) -> RetentionConfig:
         """Return the current ``[retention]`` table."""

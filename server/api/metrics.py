@@ -35,7 +35,7 @@ from server.api.context import Context, context_of
 from server.api.errors import ForbiddenError
 from server.notifications.conditions import budgets
 from server.scheduler.states import FINISHED, TRANSITIONS
-from server.store import _totals
+from server.store import _totals, backup_log
 from server.store.tables import Certificate, MetricSummary, Round, Run, Site
 from server.views import _expiry, _requests
 from server.views.disk import DiskSpace, disk_space
@@ -86,6 +86,9 @@ def _check(request: Request, secret: str) -> None:
     if who == "anonymous" or (who == "loopback" and address_of(request) in LOOPBACK):
         return
     if secret and hmac.compare_digest((bearer_of(request) or "").encode(), secret.encode()):
+        with context_of(request).store.read() as session:
+            if backup_log.awaits_confirmation(session):  # the backup's server.toml may name a token that was replaced
+                raise ForbiddenError(backup_log.UNCONFIRMED)
         return
     current = current_user(request)
     if current.visible is not None:

@@ -39,6 +39,7 @@ from server.api.context import Context, context_of
 from server.api.errors import SignInError
 from server.api.routes.users import set_cookie
 from server.settings.access import ROLES, SCOPES, OidcConfig
+from server.store import backup_log
 from server.store.audit import Actor
 
 log = logging.getLogger(__name__)
@@ -316,6 +317,9 @@ def install(app: FastAPI, config: OidcConfig) -> None:
         if error or not code:
             message = f"the identity provider refused: {error or 'no code'} {error_description}".rstrip()
             raise SignInError(message[:300], hint="sign in again")
+        with context.store.read() as transaction:
+            if backup_log.awaits_confirmation(transaction):  # the backup lacks the users that were disabled after it
+                raise SignInError(backup_log.UNCONFIRMED)
         claims = provider.claims(code, pending, _redirect_uri(request, context))
         groups = groups_of(config, claims)
         role = role_of(config, groups)

@@ -338,7 +338,15 @@ tests:
     input_series:
       - {series: 'fedfleet_expiring_left_seconds{subject="token 3f9c2a71b0de"}', values: '1209600-60x20'}
       - {series: 'fedfleet_expiring_left_seconds{subject="backup"}', values: '0-60x20'}
+      - {series: 'fedfleet_expiring_left_seconds{subject="complete backup"}', values: '0-60x20'}
     alert_rule_test:
+      - eval_time: 11m
+        alertname: FedfleetBackupFailed
+        exp_alerts:
+          - exp_labels: {severity: warning, subject: complete backup}
+            exp_annotations:
+              summary: A scheduled backup failed, or an old one cannot be replaced
+              action: Run fl server status for the cause, and make room on the backups' volume
       - eval_time: 11m
         alertname: FedfleetExpiring
         exp_alerts:

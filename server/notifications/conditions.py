@@ -37,6 +37,12 @@ KINDS: dict[str, Kind] = {
 }
 """Notification kind by problem kind. The ends of runs and release events come from the audit log (``outbox``)."""
 
+_KIND_OF_EXPIRY: dict[str, Kind] = {
+    "expiring": "certificate.ends",
+    "backup_overdue": "centre.backup_overdue",
+    "backup_failed": "centre.backup_failed",
+}
+
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Condition:
@@ -93,7 +99,7 @@ def _expiries(session: Session, now_s: float, home: Home) -> Iterator[Condition]
         if expiry.subject == _expiry.API_CERTIFICATE:  # one of the centre's own certificates
             continue
         yield Condition(
-            kind="centre.backup_overdue" if expiry.kind == "backup_overdue" else "certificate.ends",
+            kind=_KIND_OF_EXPIRY[expiry.kind],
             subject=expiry.subject,
             since_s=expiry.due_s if now_s < expiry.ends_s else expiry.ends_s,
             summary=expiry.cause,

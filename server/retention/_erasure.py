@@ -48,8 +48,20 @@ def plan(store: Store, home: Home, deleter: Deleter, number: int) -> Erasure:
     return erasure
 
 
-def erase(store: Store, home: Home, deleter: Deleter, number: int, actor: Actor, reason: str, now_s: float) -> Erasure:
+def erase(
+    store: Store,
+    home: Home,
+    deleter: Deleter,
+    number: int,
+    actor: Actor,
+    reason: str,
+    now_s: float,
+    *,
+    mark: _erased.Erased | None = None,
+) -> Erasure:
     """Mark a model as erased. The caller then purges its run. Errors as for ``plan``.
+
+    ``mark`` is that of an earlier erasure, which this one repeats.
 
     Raises:
         InputError: If the reason is empty, too long or not one line.
@@ -69,13 +81,18 @@ def erase(store: Store, home: Home, deleter: Deleter, number: int, actor: Actor,
             releases.move(session, actor, "release.withdraw", release, "withdrawn", "its model was erased", now_s)
         paths = sorted({*_erased.files(model), *map(copies.relative, copies.files())})
         if paths != _erased.files(model):  # a repetition is recorded only if it finds further copies
-            erased = _erased.read(model.provenance) or _erased.Erased(at_s=now_s, by=actor.who, reason=reason)
+            erased = _erased.read(model.provenance) or mark or _erased.Erased(at_s=now_s, by=actor.who, reason=reason)
             _erased.mark(model, erased, paths)
             before = {"project": erasure.project, "run": erasure.run, "round": model.round, "digest": model.digest}
             after = {"reason": reason, "files": paths, "withdrawn": erasure.withdrawn, "remaining": erasure.remaining}
             audit.append(session, actor, "model.erase", str(number), before=before, after=after, at_s=now_s)
         copies.run.is_purged = False
     return erasure
+
+
+def dependants(session: Session, home: Home, number: int) -> list[Run]:
+    """Return the runs that start from a model, evaluate it or send it as a base."""
+    return _Copies(session, home, number).dependants
 
 
 class _Copies:
@@ -96,10 +113,11 @@ class _Copies:
         self._base_users = self._runs_naming(_uploaded_files.manifests_of(self._uploads))
         checkpoint = model_path(Path(self.run.name), self.model.round)
         self._readers = self._runs_naming([references.path_of_model(number), f"/{checkpoint}"])
+        self.dependants = [*self._children, *self._readers, *self._base_users]
 
     def describe(self) -> Erasure:
         """Describe the erasure, or raise ``BusyError`` if an unfinished run needs the weights."""
-        for run in (*self._children, *self._readers, *self._base_users):
+        for run in self.dependants:
             if run.state not in (*FINISHED, DELETED) and not self._row.erased:
                 raise BusyError(
                     f"model {self.model.number} cannot be erased: the unfinished run {run.name} depends on it",
@@ -180,4 +198,5 @@ class _Copies:
             source = Path(state_directory.expand(references.initial_model_of(child), self._home.root))
             if os.path.isfile(source) and not self._home._manages(source):
                 yield f"{source} on the centre's host, from which run {child.name} started"
-        yield "earlier backups, and the model caches of the sites that trained or evaluated it"
+        yield "earlier backups may still hold it, except the scheduled ones in the directories that the centre writes"
+        yield "the model caches of the sites that trained or evaluated it"

@@ -40,10 +40,14 @@ class Deleter:
         home: The centre's state directory.
         keep_tag: The tag that protects a run and its models.
         visible: The user's projects.
+        is_repeating: Whether the run was already deleted once, so that nothing protects it.
     """
 
-    def __init__(self, store: Store, home: Home, keep_tag: str, visible: Visible = None) -> None:
+    def __init__(
+        self, store: Store, home: Home, keep_tag: str, visible: Visible = None, *, is_repeating: bool = False
+    ) -> None:
         self._store, self._home, self._keep_tag, self._visible = store, home, keep_tag.lower(), visible
+        self._is_repeating = is_repeating
 
     def plan_run(self, name: str) -> Deletion:
         """Return what deleting a run would do.
@@ -122,7 +126,7 @@ class Deleter:
 
     def _deletable_run(self, session: Session, name: str) -> Run:
         run = find_run(session, name, self._visible, with_deleted=True)
-        if run.state == DELETED:
+        if run.state == DELETED or self._is_repeating:
             return run
         subject = f"run {run.name} cannot be deleted"
         if run.state not in FINISHED:

@@ -20,7 +20,7 @@ from sqlalchemy import delete, select, tuple_
 from sqlalchemy.orm import Session
 
 from fl.journal.event_log import EVENTS
-from fl.system.files import storage_error
+from fl.system.files import Lock, storage_error
 from server.flower.runs import JOURNAL_KEY
 from server.home import Home
 from server.retention import _erased_files, kept_files
@@ -51,7 +51,7 @@ def purge(store: Store, home: Home, name: str, now_s: float, should_stop: Callab
         should_stop: Asked between two steps whether to leave the rest for a later call.
 
     Returns:
-        Whether nothing is left to remove. False also while the run's ServerApp is still exiting.
+        Whether nothing is left to remove. False also while the run's ServerApp is exiting, or during a backup.
 
     Raises:
         StorageError: If a file cannot be removed, or a database is unavailable.
@@ -75,6 +75,9 @@ def _purge(store: Store, home: Home, name: str, now_s: float, should_stop: Calla
         rounds = list(session.scalars(select(Model.round).where(Model.run == run.number)))
         deleted_models = list(session.scalars(select(DeletedModel.number).where(DeletedModel.run == run.number)))
         erased_files = _erased_files_of(session, home, run)
+    # A backup that started before the deletion needs the files. One that starts after this check has the deletion.
+    if home.backup_lock.exists() and Lock(home.backup_lock).is_held():
+        return False
     for path in erased_files:
         _remove(path)
     if (home.runs / name / "lock").exists() and journal_lock.is_held(home.runs / name):

@@ -14,6 +14,7 @@ from sqlalchemy.orm import aliased
 
 from fl.errors import BusyError, FLError
 from fl.system import _partial_files
+from server.backup import scheduled
 from server.events.hub import EventHub
 from server.home import Home
 from server.retention import _erased_files, _killed_submissions, _uploaded_files, policy, reserve
@@ -57,6 +58,8 @@ class RetentionWorker:
         self._store, self._home, self._live, self._is_paused, self._now = store, home, live, is_paused, now
         self._stopped = threading.Event()
         self._errors: dict[str, str] = {}
+        self._replacement: scheduled.Replacement | None = None
+        self._are_backups_due = False
 
     def run(self, stopped: threading.Event) -> None:
         """Work until ``stopped`` is set."""
@@ -64,6 +67,7 @@ class RetentionWorker:
         while not stopped.wait(PURGE_EVERY_S):
             if time.monotonic() >= due_s:
                 due_s = time.monotonic() + POLICY_EVERY_S
+                self._are_backups_due = True
                 reserve.create(self._home)
                 for task in (
                     self.find_copies,
@@ -78,6 +82,8 @@ class RetentionWorker:
                         task()
             with self._logged("complete deletions"):
                 self.complete_deletions()
+            with self._logged("replace the backups"):
+                self.replace_backups()
 
     def complete_deletions(self) -> None:
         """Purge the deleted runs whose data has not been removed completely."""
@@ -86,8 +92,18 @@ class RetentionWorker:
         for name in names:
             if self._stopped.is_set():
                 return
+            self._are_backups_due = True
             with self._logged(f"remove the data of run {name}"):
                 purge(self._store, self._home, name, self._now(), self._stopped.is_set)
+
+    def replace_backups(self) -> scheduled.Replacement | None:
+        """Start to replace the scheduled backups that hold an erased model, if that is due and not under way."""
+        if self._are_backups_due and not (self._replacement and self._replacement.is_alive()):
+            self._are_backups_due = False
+            scheduled.record_erasures(self._home, self._store)
+            self._replacement = scheduled.Replacement(self._home, self._store)
+            self._replacement.start()
+        return self._replacement
 
     def find_copies(self) -> None:
         """Mark a deleted run for another purge if its directory, or a file of its erased model, was copied back in."""

@@ -112,7 +112,7 @@ def _register_round(
     task = run.run_file.get("task", {"app": run.app_digest})
     parameters = seen.initialised.parameters if seen.initialised else 0
     row = Model(
-        number=_next_number(session, Home(journal.parent.parent).models),
+        number=next_number(session, Home(journal.parent.parent).models),
         run=run.number,
         round=number,
         digest=seen.completed_models.get(number, committed.model_digest)[:64],
@@ -127,7 +127,7 @@ def _register_round(
     return row
 
 
-def _next_number(session: Session, models: Path) -> int:
+def next_number(session: Session, models: Path) -> int:
     """Return a number that no model has had, which the database alone does not guarantee.
 
     A deleted model keeps its number. So does a file in ``models`` that was copied in after a restore.

@@ -29,12 +29,13 @@ Kind = Literal[
     "pipeline.suspended",
     "model.promoted",
     "centre.backup_overdue",
+    "centre.backup_failed",
 ]
 KINDS: tuple[Kind, ...] = get_args(Kind)
 DEFAULT_KINDS: tuple[Kind, ...] = tuple(
-    kind for kind in KINDS if not kind.startswith(("release.", "model.", "disk.", "pipeline.", "centre."))
+    kind for kind in KINDS if not kind.startswith(("release.", "model.", "disk.", "pipeline.", "centre.backup_overdue"))
 )
-"""The kinds about runs and sites. A recipient must ask for the others."""
+"""The kinds about runs, sites and failed backups. A recipient must ask for the others."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -45,7 +46,7 @@ class NotifyConfig:
     """Unique name, under which undelivered notifications are stored. Default: ``webhook`` or ``email``."""
 
     about: tuple[Kind, ...] = DEFAULT_KINDS
-    """The kinds to send. Default: all except those about releases, models, pipelines, disks and backups."""
+    """The kinds to send. Default: all except those about releases, models, pipelines, disks and overdue backups."""
 
     run_waits_minutes: Annotated[float, Range(at_least=1)] = 60.0
     """Minutes that a run waits for sites before ``run.waits`` is sent. Waits for a training window do not count."""

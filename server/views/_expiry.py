@@ -25,6 +25,7 @@ from server.registry.ca import TransportCA
 from server.registry.presence import report_of
 from server.registry.roster import Rosters
 from server.settings.control_plane import ControlPlaneConfig
+from server.store import backup_log
 from server.store.tables import AccessToken, Audit, Site, User
 from server.views.site.condition import OVERDUE
 
@@ -52,7 +53,7 @@ API_CERTIFICATE = "control.certificate_file"
 class Expiry:
     """Something that a person must renew."""
 
-    kind: Literal["expiring", "backup_overdue"] = "expiring"
+    kind: Literal["expiring", "backup_overdue", "backup_failed"] = "expiring"
     subject: str
     """A short, unique name. It is a metric's label, so it names no user."""
     due_s: float
@@ -81,6 +82,7 @@ def current(session: Session, now_s: float, home: Home, *, token_owners: Collect
         *_rotation(home, now_s),
         *_approvals(session, now_s),
         *_backups(session),
+        *_backup_alert(session),
     ]
     return sorted((expiry for expiry in expiries if expiry.due_s < now_s), key=lambda expiry: expiry.ends_s)
 
@@ -220,10 +222,10 @@ def _approvals(session: Session, now_s: float) -> Iterator[Expiry]:
 
 def _backups(session: Session) -> Iterator[Expiry]:
     """Yield the next scheduled backup. The centre sees neither the schedule nor the volume, only the audit records."""
-    is_backup = Audit.action == "server.backup"
+    is_backup = Audit.action == backup_log.BACKUP
     backups = select(Audit.at_s, Audit.subject).where(is_backup).order_by(Audit.number.desc())
     recent = session.execute(backups.limit(RECENT_BACKUPS)).all()
-    times_s = sorted(at_s for at_s, file in recent if Path(file).match("fedfleet-*.backup"))
+    times_s = sorted(at_s for at_s, file in recent if Path(file).match(backup_log.SCHEDULED))
     if len(times_s) < MIN_BACKUPS:
         return
     # A later backup by hand lengthens the interval, so that a schedule can be given up.
@@ -238,3 +240,17 @@ def _backups(session: Session) -> Iterator[Expiry]:
         cause=f"the scheduled backups have stopped; the last backup is from {iso(latest_s)}",
         command="check the backup job's log and the space on its volume; fl server backup FILE",
     )
+
+
+def _backup_alert(session: Session) -> Iterator[Expiry]:
+    """Yield why the latest scheduled backup failed, or could not keep its bound or apply an erasure."""
+    if alert := backup_log.alert(session):
+        cause, since_s = alert
+        yield Expiry(
+            kind="backup_failed",
+            subject="complete backup",
+            due_s=since_s - 1,  # the audit log rounds its times
+            ends_s=since_s,
+            cause=cause,
+            command="make room on the backups' volume, and repeat the scheduled backup with --journals all",
+        )

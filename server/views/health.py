@@ -67,6 +67,7 @@ CENTRE_PHRASES = {
     "process_hung": "a process of the centre has hung",
     "expiring": "a credential needs renewal",
     "backup_overdue": "a backup is overdue",
+    "backup_failed": "the scheduled backups need attention",
 }
 
 _WAITS_CAUSED_BY = {"gateway_down": "waiting_for_sites", "disk_low": "waiting_for_space"}
@@ -82,7 +83,8 @@ class Problem:
     """A site's condition, such as ``away``, ``failing`` or ``expired``; ``run_failed``, ``run_interrupted``,
     ``run_waits``, ``run_delayed``, ``run_without_sites`` or ``run_warning``; ``release_halted``, ``release_failed``,
     ``release_withdrawn``, ``release_stranded``, ``release_behind``, ``release_waits``, ``release_warning`` or
-    ``release_drift``; ``expiring``, ``backup_overdue``, ``process_hung``, ``disk_low`` or ``gateway_down``."""
+    ``release_drift``; ``expiring``, ``backup_overdue``, ``backup_failed``, ``process_hung``, ``disk_low`` or
+    ``gateway_down``."""
     level: Level
     """``bad`` needs action, ``warn`` should be checked, ``idle`` is informational."""
     subject: str

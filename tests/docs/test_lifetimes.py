@@ -21,9 +21,9 @@ from fl.link import certificates, identity
 from fl.serving import _access_log, _credentials
 from fl.system import processes
 from fl.tasks.weights import _user_cache
-from server import backup
 from server.actions import device_logins, users
 from server.api import limits
+from server.backup import writing
 from server.control_plane import process
 from server.gateway import files
 from server.notifications import outbox
@@ -100,7 +100,7 @@ FIGURES = {
     "Centre's memory": [f"{limits.MAX_BUCKETS:,} clients"],
     "Scheduled backups": [
         f"keeps {CHART['backup']['keep']}",
-        hours(backup._ABANDONED_AFTER_S),
+        hours(writing._ABANDONED_AFTER_S),
         days(_expiry.MIN_BACKUP_AGE_S),
     ],
     "Rollout state": [mib(processes.MAX_LOG_BYTES), f"{helm.HISTORY} revisions"],

@@ -43,7 +43,7 @@ def test_sites_reconnect_and_the_run_resumes_without_the_site_that_was_revoked_a
         gates.pace(gates.gates_of(tmp_path), 3.0)
         name = gates.start(home.path, tmp_path_factory.mktemp("code"), RUN).name
         until(centre, name, lambda run: run.rounds_done >= 1, timeout_s=600)
-        output_of("server", "backup", file, "--journals", "unfinished", home=home)
+        output_of("server", "backup", file, home=home)
         renew_certificates(centre)
         version = ledger().roster_version
         output_of("server", "site", "revoke", "site-4", home=home)

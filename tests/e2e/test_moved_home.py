@@ -95,7 +95,7 @@ def test_a_centre_resumes_after_a_restore_and_after_a_move(tmp_path, monkeypatch
             later = client.start_run(config={**TRIAL, "run": later}, priority=-1)
         hold(centre, trial, gate, 2)
         until(centre, trial, lambda run: run.rounds_done >= 1)
-        output_of("server", "backup", str(tmp_path / "centre.backup"), home=first)
+        output_of("server", "backup", str(tmp_path / "centre.backup"), "--journals", "none", home=first)
         centre.crash()
         assert "interrupted" in output_of("run", "list", home=first)
         assert "ada" in output_of("server", "user", "list", home=first)

@@ -86,7 +86,7 @@ def test_logs_that_only_superlink_has_are_read_backed_up_and_copied_to_the_journ
     (home.run_folders / str(attempt(NAME, "of an app\n"))).symlink_to("/old/place/runs/app/files")
     expected = ["one", "two in $STATE_DIR/runs", f"--- run {NAME} was resumed ---", "three"]
     assert (texts(home), texts(home, "app")) == (expected, ["of an app"])
-    backup.write(home, tmp_path / "backup")
+    backup.write(home, tmp_path / "backup", journals="none")
     backup.restore(tmp_path / "backup", restored := Home(tmp_path / "restored"))
     assert texts(restored) == expected
 

@@ -91,7 +91,7 @@ groups:
           action: Restart fl server up to issue a new certificate
 
       - alert: FedfleetExpiring
-        expr: fedfleet_expiring_left_seconds{subject!="backup"}
+        expr: fedfleet_expiring_left_seconds{subject!~"backup|complete backup"}
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -105,6 +105,14 @@ groups:
         annotations:
           summary: The scheduled backups have stopped
           action: Check the backup job's log and the space on its volume
+
+      - alert: FedfleetBackupFailed
+        expr: fedfleet_expiring_left_seconds{subject="complete backup"}
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: A scheduled backup failed, or an old one cannot be replaced
+          action: Run fl server status for the cause, and make room on the backups' volume
 
       - alert: FedfleetRunFailed
         expr: increase(fedfleet_run_failures_total[15m]) > 0

@@ -81,13 +81,13 @@ spec:
                 - -euc
                 - |
                   umask 077
-                  fl server backup "/backup/fedfleet-$(date -u +%Y%m%dT%H%M%SZ).backup" --home {{ include "server.home" . }} --journals {{ .Values.backup.journals | default "all" }}
-                  ls -1 /backup/fedfleet-*.backup | sort -r | tail -n +{{ add .Values.backup.keep 1 }} | xargs -r rm --
+                  fl server backup "/backup/fedfleet-$(date -u +%Y%m%dT%H%M%SZ).backup" --home {{ include "server.home" . }} --journals {{ .Values.backup.journals | default "all" }} --keep {{ int .Values.backup.keep }}
               env:
                 {{- include "fl.environment" . | nindent 16 }}
               resources:
                 requests: {cpu: 100m, memory: 128Mi}
-                limits: {memory: 1Gi}
+                # A backup reads one event log at a time, as the centre does when it resumes that run.
+                limits: {memory: {{ dig "limits" "memory" "4Gi" (.Values.resources | default dict) | default "4Gi" }}}
               securityContext:
                 {{- include "fl.security" . | nindent 16 }}
               volumeMounts:

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -15,17 +14,17 @@ from fl.errors import ConfigError, FLError
 from fl.secagg.storage import read_public_key
 from fl.system._modes import restore_modes
 from fl.system.files import write_atomic
-from server.commands.centre import server
-from server.commands.centre.recovery import print_rollback
-from server.commands.centre.server import HomeOption, JournalsOption
+from server.commands.centre.recovery import print_erasures, print_rollback
+from server.commands.centre.server import HomeOption, JournalsOption, parse_journals
 from server.commands.local_actions import open_actions, operator
 from server.home import Home, choose
 from server.registry.registrar import init_home
 from server.settings.control_plane import ControlPlaneConfig
 from server.settings.server import ServerConfig
 
-BACKUPS = "fedfleet-*.backup"
-"""The names that the chart's CronJob gives its backups; they sort by time."""
+if TYPE_CHECKING:
+    from server.backup import Journals
+
 _RELEASE = "prepared-by"
 """The file in the state directory that names the release of its last start."""
 
@@ -45,14 +44,17 @@ def prepare(
     restore: Annotated[
         str, typer.Option(help="If there is no state yet: latest, a file name in --backups, or none for a new centre.")
     ] = "",
-    journals: JournalsOption = "none",
+    journals: JournalsOption = "all",
 ) -> None:
     """Initialise the centre if needed and update server.toml.
 
     Idempotent, and safe to repeat after an interruption. An invalid server.toml changes nothing. The roster key
     options and --restore apply only when the state directory is created, so existing state is never overwritten.
     """
+    from server.backup import scheduled
+
     where = choose(home)
+    selection = parse_journals(journals)
     text = read_text(settings) if settings.is_file() else ""
     if not text.strip():
         raise ConfigError(
@@ -65,7 +67,7 @@ def prepare(
     if where.config_file.exists() and restore_modes(where.path):
         console.say("made the files private again that the volume's group could write")
     if backups and where.config_file.exists():
-        _back_up_before_upgrade(where, backups, journals)
+        _back_up_before_upgrade(where, backups)
     if backups and not where.config_file.exists() and (file := _chosen_backup(backups, restore, where)):
         _restore(file, where, text)
     elif restore and where.config_file.exists():
@@ -82,8 +84,8 @@ def prepare(
         console.say(f"wrote {where.config_file}")
     if _last_release(where) != __version__:
         write_atomic(where.path / _RELEASE, __version__)
-    if backups and not any(backups.glob(BACKUPS)):
-        _try_backup(where, backups / BACKUPS.replace("*", _timestamp()), journals)
+    if backups and not scheduled.files(backups):
+        _try_backup(where, scheduled.new_name(backups), selection)
 
 
 def _last_release(home: Home) -> str:
@@ -91,27 +93,48 @@ def _last_release(home: Home) -> str:
     return read_text(file) if (file := home.path / _RELEASE).exists() else ""
 
 
-def _back_up_before_upgrade(home: Home, directory: Path, journals: str) -> None:
-    """Keep the state as another release has left it. The CronJob never deletes this file."""
+def _back_up_before_upgrade(home: Home, directory: Path) -> None:
+    """Keep the whole state as another release has left it, or at least its unfinished runs. No bound removes this."""
+    from server.backup import scheduled
+
     if _last_release(home) != __version__:
-        name = f"before-{__version__}-{_timestamp()}.backup"
-        _try_backup(home, directory / name, "all" if journals == "all" else "unfinished")
+        file = directory / f"before-{__version__}-{scheduled.timestamp()}.backup"
+        if not _try_backup(home, file, "all"):
+            _try_backup(home, file, "unfinished")
 
 
-def _try_backup(home: Home, file: Path, journals: str) -> None:
+def _try_backup(home: Home, file: Path, journals: Journals) -> bool:
+    from server.backup import scheduled
+    from server.store.audit import Actor
+
     try:
-        server.backup(file, home.path, journals=journals)
+        scheduled.take(home, file, Actor(who=operator(), via="cli"), journals=journals, may_free=True)
     except FLError as err:  # a full or read-only backup volume must not keep the centre down
         console.warn(f"the backup {file.name} failed: {err.message}")
+        return False
+    console.say(f"wrote {file}, with --journals {journals}")
+    return True
 
 
-def _timestamp() -> str:
-    return time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+def _newest_whole(backups: list[Path]) -> Path:
+    """Return the newest backup that is not truncated or damaged; else the newest, whose restore reports the damage."""
+    from server.backup import archive
+
+    for file in reversed(backups):
+        try:
+            archive.verify(file)
+        except ConfigError as err:
+            console.warn(f"skipped a backup: {err.message}")
+        else:
+            return file
+    return backups[-1]
 
 
 def _chosen_backup(directory: Path, restore: str, home: Home) -> Path | None:
     """Return the backup to restore into an empty state directory; ``None`` to create a new centre."""
-    found = sorted(directory.glob(BACKUPS))
+    from server.backup import scheduled
+
+    found = scheduled.files(directory)
     if restore == "none" or not (restore or found):
         return None
     newest = f"the newest is {found[-1].name}" if found else "there are none"
@@ -120,7 +143,7 @@ def _chosen_backup(directory: Path, restore: str, home: Home) -> Path | None:
             f"{home.path} is empty, but {directory} has backups of a centre; {newest}",
             hint="set the chart value backup.restore (--restore) to latest, a file name, or none for a new centre",
         )
-    file = found[-1] if restore == "latest" and found else directory / Path(restore).name
+    file = _newest_whole(found) if restore == "latest" and found else directory / Path(restore).name
     if not file.is_file():
         raise ConfigError(f"{directory} has no backup {restore}; {newest}", hint="check backup.restore (--restore)")
     return file
@@ -130,8 +153,9 @@ def _restore(file: Path, home: Home, settings: str) -> None:
     from server.actions import recovery
     from server.store.audit import Actor
 
-    recovery.restore(file, home, Actor(who=operator(), via="cli"), settings=settings)
+    restored = recovery.restore(file, home, Actor(who=operator(), via="cli"), settings=settings)
     console.say(f"restored {home.path} from {file}")
+    print_erasures(restored)
     with open_actions(home.path) as (actions, _):
         if pending := recovery.unconfirmed(actions.registrar.registry, home):
             print_rollback(pending, actions.registrar)

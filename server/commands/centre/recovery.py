@@ -9,7 +9,7 @@ from fl import console
 from fl.secagg.roster import iso
 
 if TYPE_CHECKING:
-    from server.actions.recovery import Unconfirmed
+    from server.actions.recovery import Restored, Unconfirmed
     from server.registry.registrar import Registrar
 
 
@@ -37,18 +37,16 @@ def print_rollback(pending: Unconfirmed, registrar: Registrar) -> None:
     _print_roster_advice(registrar)
 
 
-def print_restored_access(registrar: Registrar, backup_s: float, *, is_confirmed: bool) -> None:
-    """After a restore that suspended nothing, warn about who has access again, unless the operator has confirmed it."""
-    from server.actions.recovery import with_access
-
+def print_confirmed_rollback(registrar: Registrar, backup_s: float) -> None:
+    """Print what a restore that suspended nothing has rolled back."""
     console.say(f"rolled back to {iso(backup_s)}: later revocations, enrolments, runs and audit entries")
-    sites, users = with_access(registrar.registry.store)
-    if (sites or users) and not is_confirmed:
-        console.warn(
-            f"these have access even if they were revoked after the backup: sites {', '.join(sites) or 'none'}; "
-            f"users {', '.join(users) or 'none'}; revoke them again, or restore with --suspend"
-        )
     _print_roster_advice(registrar)
+
+
+def print_erasures(restored: Restored) -> None:
+    """Print the erasures that a restore has repeated."""
+    for number in restored.erased_models:
+        console.say(f"erased model {number} again, and deleted its run, because it was erased after the backup")
 
 
 def _print_roster_advice(registrar: Registrar) -> None:

@@ -8,7 +8,7 @@ import json
 import sys
 import time
 from pathlib import Path
-from typing import Annotated, Literal, cast
+from typing import TYPE_CHECKING, Annotated, Literal, cast
 
 import typer
 
@@ -20,12 +20,12 @@ from fl.errors import ConfigError, UnreachableError
 from fl.secagg.identity import fingerprint
 from fl.secagg.roster import iso
 from fl.secagg.storage import read_public_key
-from fl.system import state_directory
+from fl.system.disk import size_bytes
 from fl.system.text import counted
 from server.commands._options import Centre, administers
 from server.commands._options import HomeOption as HomeOption
 from server.commands.access import _login
-from server.commands.centre.recovery import as_facts, print_restored_access, print_rollback
+from server.commands.centre.recovery import as_facts, print_confirmed_rollback, print_erasures, print_rollback
 from server.commands.local_actions import open_actions, operator
 from server.home import choose
 from server.registry.ca import TransportCA
@@ -35,6 +35,9 @@ from server.settings.gateway import GatewayConfig
 from server.settings.notify import DEFAULT_KINDS
 from server.settings.server import EnrolmentConfig, ServerConfig
 
+if TYPE_CHECKING:
+    from server.backup import Journals
+
 app = typer.Typer(help="Run and administer the centre.", no_args_is_help=True)
 app.command()(_login.login)
 app.command()(_login.logout)
@@ -43,10 +46,17 @@ _notify = typer.Typer(help="List or test the notification recipients.", no_args_
 app.add_typer(_notify, name="notify")
 
 JournalsOption = Annotated[
-    str, typer.Option(help="The journals to include, with their checkpoints: none, unfinished or all.")
+    str, typer.Option(help="The runs whose journals and checkpoints are included: all, unfinished or none.")
 ]
 JOURNALS = ("none", "unfinished", "all")
 APPROVALS = ("automatic", "operator")
+
+
+def parse_journals(value: str) -> Journals:
+    """Check the value of ``--journals``."""
+    if value not in JOURNALS:
+        raise unknown("value of --journals", value, JOURNALS)
+    return cast("Journals", value)
 
 
 @app.callback()
@@ -176,29 +186,34 @@ def backup(
     file: Annotated[Path, typer.Argument(help="Output file; must not exist. Contains private keys (0600).")],
     home: HomeOption = None,
     as_json: AsJson = False,
-    journals: JournalsOption = "none",
+    journals: JournalsOption = "all",
+    keep: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            metavar="N",
+            help="Keep N of the directory's fedfleet-*.backup, or as many as fit; always the last complete one.",
+        ),
+    ] = None,
 ) -> None:
-    """Back up the store, keys, roster, promoted models and run logs.
+    """Back up the whole centre: its store, keys, runs and models.
 
-    Writes one file, whether or not the centre is running. With --journals, runs can resume from it.
+    Writes one file, whether or not the centre is running. A file named fedfleet-*.backup is a scheduled backup, which
+    the centre replaces when a model in it is erased.
     """
-    from server import backup as backups
-    from server.store import audit
+    from server.backup import scheduled
+    from server.store.audit import Actor
 
-    if journals not in JOURNALS:
-        raise unknown("value of --journals", journals, JOURNALS)
     where = choose(home)
-    listed = backups.write(where, file, journals=cast(backups.Journals, journals))
-    with contextlib.closing(where.open_store(as_is=True)) as store, store.write() as session:
-        actor = audit.Actor(who=operator(), via="cli")
-        audit.append(session, actor, "server.backup", state_directory.contract(str(file), where.root))
+    actor = Actor(who=operator(), via="cli")
+    listed = scheduled.take(where, file, actor, journals=parse_journals(journals), keep=keep)
     included = [journal.name for journal in listed if journal.is_included]
     if as_json:
         console.print_json({"file": str(file), "journals": [journal.name for journal in listed], "included": included})
         return
-    console.say(f"wrote {file}, {console.human_bytes(file.stat().st_size)}; protect it like a private key")
+    console.say(f"wrote {file}, {console.human_bytes(size_bytes(file))}; protect it like a private key")
     if missing := len(listed) - len(included):
-        console.say(f"journals are not included ({missing}): use --journals all, or copy {where.runs} too")
+        console.say(f"journals are not included ({missing}): omit --journals, or copy {where.runs} too")
 
 
 @app.command()
@@ -207,16 +222,20 @@ def restore(
     home: HomeOption = None,
     as_json: AsJson = False,
     suspend: Annotated[
-        bool, typer.Option("--suspend", help="Suspend sites, users and runs until fl server confirm.")
+        bool, typer.Option("--suspend", help="Suspend sites, users and runs until fl server confirm; the default.")
     ] = False,
     is_confirmed: Annotated[
         bool, typer.Option("--confirm", help="Suspend nothing, because nothing was revoked after the backup.")
     ] = False,
+    old_homes: Annotated[
+        list[Path] | None,
+        typer.Option("--old-home", metavar="DIR", help="A surviving state directory, whose erasures are repeated."),
+    ] = None,
 ) -> None:
     """Restore the centre from a backup.
 
-    The state directory must be empty or not exist. --suspend is the default on a terminal, and for a backup with
-    journals. Otherwise all access in the backup is restored, with a warning.
+    The state directory must be empty or not exist. No stored credential works until fl server confirm, unless you pass
+    --confirm. Models that are known to have been erased since the backup are erased again.
     """
     from server import backup as backups
     from server.actions import recovery
@@ -224,25 +243,29 @@ def restore(
 
     if suspend and is_confirmed:
         raise ConfigError("--suspend and --confirm exclude each other")
-    where, metadata = choose(home), backups.read(file)
-    suspend = suspend or (not is_confirmed and (sys.stdin.isatty() or metadata["includes_journals"]))
-    listed = recovery.restore(file, where, Actor(who=operator(), via="cli"), suspend=suspend)
+    where = choose(home)
+    backup_s = backups.read(file)["at_s"]
+    actor = Actor(who=operator(), via="cli")
+    restored = recovery.restore(file, where, actor, suspend=not is_confirmed, old_homes=old_homes or ())
+    listed = restored.journals
     included = [journal.name for journal in listed if journal.is_included]
     with open_actions(home) as (actions, _):
         pending = recovery.unconfirmed(actions.registrar.registry, where)
         if not as_json:
             console.say(f"restored {where.path} from {file}")
+            print_erasures(restored)
         if pending is None:
-            print_restored_access(actions.registrar, metadata["at_s"], is_confirmed=is_confirmed)
+            print_confirmed_rollback(actions.registrar, backup_s)
         elif not as_json:
             print_rollback(pending, actions.registrar)
     if as_json:
         facts = {"home": str(where.path), "journals": [journal.name for journal in listed], "included": included}
-        console.print_json({**facts, "suspended": suspend, **(as_facts(pending) if pending else {})})
+        outcome = {"erased_models": restored.erased_models, "suspended": pending is not None}
+        console.print_json({**facts, **outcome, **(as_facts(pending) if pending else {})})
         return
     if missing := len(listed) - len(included):
         console.say(f"journals are not included ({missing}): copy them to {where.runs}")
-    console.say("next: fl server up" + (", then fl server confirm" if suspend else ""))
+    console.say("next: fl server up" + (", then fl server confirm" if pending else ""))
 
 
 @app.command()

@@ -75,6 +75,9 @@ def _describe(erasure: Erasure, *, is_planned: bool) -> str:
     removal = "to remove" if is_planned or erasure.is_pending else "removed"
     lines += [f"  {removal}: {path}" for path in erasure.files]
     lines += [f"  {'to withdraw' if is_planned else 'withdrawn'}: {release}" for release in erasure.withdrawn]
+    if erasure.is_pending or not (is_planned and erasure.was_erased):
+        replacement = "to replace" if is_planned or erasure.is_pending else "replaced"
+        lines += [f"  {replacement}: the scheduled backups in {path} that hold it" for path in erasure.backups]
     lines += [f"  remains: {copy}" for copy in erasure.remaining]
     if erasure.is_pending:
         lines.append(f"  the removal continues in the background; check with fl model erase {erasure.model} --dry-run")

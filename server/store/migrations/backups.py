@@ -13,5 +13,15 @@ def format_for(revision: str, wanted: int) -> int:
 
 
 def completed(facts: dict[str, Any]) -> dict[str, Any]:
-    """Return a backup's metadata with ``includes_journals``, for which earlier releases stated only the format."""
-    return {"includes_journals": int(facts["format"]) > 1, **facts}
+    """Return a backup's metadata with the keys that earlier releases did not write.
+
+    Their ``unfinished`` looks like ``all`` here, and only the archive's members show the difference.
+    """
+    includes_journals = facts.get("includes_journals", int(facts["format"]) > 1)
+    defaults = {
+        "includes_journals": includes_journals,
+        "selection": "all" if includes_journals else "none",
+        "started_s": facts["at_s"],
+        "state_directory": "",
+    }
+    return defaults | facts

@@ -19,7 +19,9 @@ class Erasure:
     """The releases that are withdrawn, such as ``production v3``."""
     remaining: tuple[str, ...]
     """The copies and descendants that are not erased, and the aliases that still point at the model, in words."""
+    backups: tuple[str, ...] = ()
+    """The directories in which the scheduled backups that hold the model are replaced."""
     was_erased: bool = False
     """Whether it had already been erased."""
     is_pending: bool = False
-    """Whether the control plane is still removing files in the background."""
+    """Whether the control plane is still removing files, or replacing backups, in the background."""

@@ -13,7 +13,7 @@ from tests.support.recovery import MAKE_RENEWALS_DUE
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(1500), pytest.mark.extended]
 
-BACKUP = {"enabled": True, "journals": "unfinished", "storageClassName": BACKUP_VOLUME}
+BACKUP = {"enabled": True, "storageClassName": BACKUP_VOLUME}
 WAIT = ("--wait", "--timeout", "280s")
 RETIRED = "retired"
 

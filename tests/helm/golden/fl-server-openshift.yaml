@@ -551,8 +551,7 @@ spec:
                 - -euc
                 - |
                   umask 077
-                  fl server backup "/backup/fedfleet-$(date -u +%Y%m%dT%H%M%SZ).backup" --home /var/lib/fedfleet/server --journals all
-                  ls -1 /backup/fedfleet-*.backup | sort -r | tail -n +8 | xargs -r rm --
+                  fl server backup "/backup/fedfleet-$(date -u +%Y%m%dT%H%M%SZ).backup" --home /var/lib/fedfleet/server --journals all --keep 7
               env:
                 - name: HOME
                   value: /tmp
@@ -562,7 +561,8 @@ spec:
                   value: "1"
               resources:
                 requests: {cpu: 100m, memory: 128Mi}
-                limits: {memory: 1Gi}
+                # A backup reads one event log at a time, as the centre does when it resumes that run.
+                limits: {memory: 4Gi}
               securityContext:
                 allowPrivilegeEscalation: false
                 privileged: false

@@ -24,7 +24,8 @@ from server.registry.roster import Rosters
 from server.store import audit
 from server.store.backends import VARIABLE
 from server.store.tables import Run
-from tests.support import members
+from tests.server.api.test_oidc import a_control_plane, sign_in
+from tests.support import members, provider
 from tests.support.control_planes import OPERATOR, a_run
 
 RUN = "20261126-digits"
@@ -48,7 +49,7 @@ def lost(tmp_path_factory):
     Journal.create(centre.home.runs / RUN, CONFIG).close()
     with actions.store.write() as session:
         session.add(a_run(RUN, config=json.dumps(CONFIG), submitted_by="local"))
-    backup.write(centre.home, folder / "fedfleet-1.backup")
+    backup.write(centre.home, folder / "fedfleet-1.backup", journals="none")
     backup.write(centre.home, folder / "fedfleet-2.backup", journals="unfinished")
     actions.sites.revoke(OPERATOR, "lyon")
     actions.users.disable_user(OPERATOR, "eve")
@@ -123,6 +124,30 @@ def test_a_backup_of_an_unconfirmed_centre_is_confirmed_like_the_first(lost, tmp
         assert signed_in(second, lost) == {"ada", "eve"}
 
 
+def test_a_backup_of_an_unconfirmed_centre_cannot_skip_the_confirmation(lost, tmp_path):
+    with restored(lost.folder / "fedfleet-2.backup", tmp_path / "first") as first:
+        backup.write(first.home, tmp_path / "again")
+    recovery.restore(tmp_path / "again", home := Home(tmp_path / "second"), OPERATOR, suspend=False)
+    with contextlib.closing(Registrar(home)) as centre:
+        assert list(recovery.unconfirmed(centre.registry, home).sites) == ["berlin", "lyon"]
+
+
+def test_the_metrics_token_and_single_sign_on_wait_for_the_confirmation(lost, tmp_path):
+    (tmp_path / "scrape").write_text("scraper")
+    (tmp_path / "scrape").chmod(0o600)
+    with restored(lost.folder / "fedfleet-2.backup", tmp_path / "home") as actions, provider.serving() as idp:
+        options = {"centre": actions.registrar, "access": {"metrics_token_file": tmp_path / "scrape"}}
+        plane = a_control_plane(tmp_path, idp, options=options)
+        idp.claims["sub"] = "a user whom the backup does not have"
+
+        def statuses():
+            return plane.client("scraper").get("/metrics").status_code, sign_in(plane, idp)[1].status_code
+
+        assert statuses() == (403, 401)
+        recovery.confirm(actions, OPERATOR)
+        assert statuses() == (200, 303)
+
+
 @pytest.mark.parametrize("is_copied", [True, False])
 def test_a_run_of_a_format_1_backup_resumes_only_if_its_journal_was_copied(lost, tmp_path, is_copied):
     assert [backup.read(lost.folder / f"fedfleet-{number}.backup")["format"] for number in (1, 2)] == [1, 2]
@@ -171,21 +196,20 @@ def test_the_commands_report_the_rollback_and_ask_before_they_confirm(lost, tmp_
 @pytest.mark.parametrize(
     ("number", "options", "is_terminal", "outcome"),
     [
-        (1, [], False, "warned"),  # a script of an earlier release
+        (1, [], False, "suspended"),
         (1, [], True, "suspended"),
         (1, ["--suspend"], False, "suspended"),
         (2, [], False, "suspended"),
         (2, ["--confirm"], True, "confirmed"),
     ],
 )
-def test_only_a_confirmed_or_scripted_format_1_restore_keeps_access(
+def test_only_a_confirmed_restore_keeps_access(
     lost, tmp_path, capsys, monkeypatch, number, options, is_terminal, outcome
 ):
     monkeypatch.setattr("sys.stdin", types.SimpleNamespace(isatty=lambda: is_terminal))
     file, home = lost.folder / f"fedfleet-{number}.backup", Home(tmp_path / "home")
     assert cli.run(["server", "restore", str(file), *options, "--home", str(home.path)]) == 0
-    warning = "sites berlin, lyon; users ada, eve; revoke them again, or restore with --suspend"
-    assert (warning in capsys.readouterr().err) == (outcome == "warned")
+    assert ("then fl server confirm" in capsys.readouterr().err) == (outcome == "suspended")
     with contextlib.closing(Registrar(home)) as centre:
         actions = Actions(centre)
         found = (states(actions)["lyon"], states(actions)[RUN], signed_in(actions, lost))
@@ -213,6 +237,7 @@ def test_prepare_restores_only_into_an_empty_directory_and_only_on_request(lost,
     assert "has no backup missing.backup" in prepare("--restore", "missing.backup", status=2)
     assert not home.path.exists()
     (tmp_path / ".home.part" / "ca").mkdir(parents=True)  # left by a pod that was killed while it restored
+    (backups / "fedfleet-3.backup").write_bytes((backups / "fedfleet-2.backup").read_bytes()[:-4])
     assert "from " + str(backups / "fedfleet-2.backup") in prepare("--restore", "latest")
     assert (home.config().addresses, (home.runs / RUN).is_dir()) == (("fl.example.org:8443",), True)
     assert cli.run(["server", "confirm", "--yes", "--revoke-site", "lyon", "--home", str(home.path)]) == 0

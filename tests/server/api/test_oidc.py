@@ -26,12 +26,15 @@ def idp():
         yield running
 
 
-def a_control_plane(folder, idp, **changes):
+def a_control_plane(folder, idp, options=None, **changes):
     folder.joinpath("secret").write_text(provider.SECRET)
     folder.joinpath("secret").chmod(0o600)
     settings = {"issuer": idp.issuer, "client_id": provider.CLIENT, "secret_file": folder / "secret", "roles": ROLES}
     return control_planes.create(
-        folder, oidc_config=OidcConfig(**{**settings, **changes}), public_url="https://fl.example.org/"
+        folder,
+        oidc_config=OidcConfig(**{**settings, **changes}),
+        public_url="https://fl.example.org/",
+        **(options or {}),
     )
 
 

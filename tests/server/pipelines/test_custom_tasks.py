@@ -254,7 +254,7 @@ def test_a_promoted_model_is_evaluated_after_a_restore_without_journals(centre, 
     centre.actions.users.set_permission(ROOT, "ada", "submit-code", is_granted=True)
     centre.apply(actor=author, **{key: definitions(laptop)["p"][key] for key in ("run", "code", "promote")})
     centre.execute()
-    backup.write(centre.home, tmp_path / "backup")
+    backup.write(centre.home, tmp_path / "backup", journals="none")
     centre.centre.close()
     centre.home = Home(tmp_path / "restored")
     backup.restore(tmp_path / "backup", centre.home)

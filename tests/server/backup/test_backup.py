@@ -43,7 +43,7 @@ def test_a_restored_state_directory_is_the_same_centre(centre, tmp_path):
     config = {"run": {"name": "trial", "rounds": 1, "seed": 1}}
     Journal.create(centre.home.runs / "20261126-trial", config).close()
     file = tmp_path / "centre.backup"
-    (listed,) = backup.write(centre.home, file)
+    (listed,) = backup.write(centre.home, file, journals="none")
     assert (listed.name, listed.status) == ("20261126-trial", "created")
     assert stat.S_IMODE(file.stat().st_mode) == 0o600
     restored = Home(tmp_path / "other")
@@ -261,7 +261,7 @@ def test_a_failed_backup_leaves_no_file(centre):
 KILLED_BACKUP = """
 import pathlib, signal, sys, tarfile
 from server import backup, home
-tarfile.TarFile.add = lambda *args, **options: signal.raise_signal(signal.SIGKILL)
+tarfile.TarFile.addfile = lambda *args, **options: signal.raise_signal(signal.SIGKILL)
 backup.write(home.Home(pathlib.Path(sys.argv[1])), pathlib.Path(sys.argv[2]))
 """
 
