@@ -211,7 +211,7 @@ class SiteFile:
     """File with `user:password` for the proxy's Basic authentication, not URL-encoded; readable by its owner only."""
 
     data_dir: Path | None = None
-    """Directory with the site's data; passed to tasks in `node_config`. Unused if the site has a `datasets.toml`."""
+    """Declares the dataset `default`; passed to tasks in `node_config`. Unused if the site has a `datasets.toml`."""
 
     partition_id: int = 0
     """Without `data_dir`: index of this site's partition of the task's shared dataset, starting at 0."""
@@ -376,6 +376,8 @@ class Home:
     """The site's configuration."""
     policy = _Entry("policy.toml")
     """The owner's policy."""
+    policy_upgrade = _Entry("policy-upgrade.json")
+    """Whether the site was upgraded to a policy with closed defaults."""
     datasets = _Entry("datasets.toml")
     """The owner's named datasets."""
     removed_datasets = _Entry("removed-datasets.toml")

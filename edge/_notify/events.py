@@ -6,6 +6,7 @@ import dataclasses
 import hashlib
 from collections.abc import Callable, Iterator, Mapping
 
+from edge import closed_policy
 from edge.approvals import store
 from edge.home import Home
 from edge.link import _upkeep
@@ -70,8 +71,14 @@ def _ending_budgets(home: Home, now_s: float) -> Iterator[Event]:
             yield Event(digest(population, state.data, state.began, privacy.epsilon, privacy.delta))
 
 
+def _closed_policy(home: Home, now_s: float) -> Iterator[Event]:
+    if closed_policy.is_unacknowledged(home):
+        yield Event(digest(closed_policy.digest(home)))
+
+
 SOURCES: Mapping[Kind, Callable[[Home, float], Iterator[Event]]] = {
     "study.waits": _waiting_studies,
     "approval.ends": _ending_approvals,
     "budget.ends": _ending_budgets,
+    "policy.closed": _closed_policy,
 }

@@ -19,6 +19,9 @@ def compose(site: SiteFile, kind: Kind, events: Sequence[Event], now_s: float) -
     if kind == "budget.ends":
         page = "/privacy"
         command = "fl site privacy"
+    elif kind == "policy.closed":
+        page = "/policy"
+        command = "fl site policy check"
     elif study_id:
         page = f"/studies/{study_id}"
         command = f"fl site study show {study_id}"
@@ -58,6 +61,8 @@ def _summary(kind: Kind, events: Sequence[Event]) -> str:
     if kind == "budget.ends":
         # No amount and no population: both describe the site's data, and a message passes through other systems.
         return "A privacy budget is nearly spent" if is_single else "Several privacy budgets are nearly spent"
+    if kind == "policy.closed":
+        return "Since the upgrade, what your policy does not state waits for you or is refused"
     if kind == "study.waits":
         if is_single:
             return f"Study {events[0].study_id} is waiting for your decision"

@@ -32,6 +32,7 @@ from fl.config._fields import field_values
 from fl.data.access import DataAccess
 from fl.errors import FLError
 from fl.flower.records import Job
+from fl.policy import upgrade
 from fl.policy.loader import Policy
 from fl.protocol.port import Request
 from fl.protocol.study import Study
@@ -110,9 +111,9 @@ def read(home: Home, path: Path) -> Permit | None:
             request = dataclasses.replace(request, bundle=_code_path(home, request).read_bytes())
         return Permit(
             request=request,
-            policy=load(Policy, fields["policy"]),
+            policy=load(Policy, upgrade.of_permit(fields["policy"])),
             dataset=load(datasets.Dataset, fields["dataset"]),
-            access=DataAccess.decode(fields["access"]),
+            access=DataAccess.decode(fields["access"], ignores_unknown=True),
             study_id=fields["study_id"],
             last_pause_ns=fields["last_pause_ns"],
             rows=fields["rows"],

@@ -29,8 +29,8 @@ def stamp(entry: store.Entry) -> str:
 
 
 def files_digest(home: Home) -> str:
-    """Return a digest that changes with the policy and the datasets file."""
-    digest = hashlib.sha256()
+    """Return a digest that changes with the policy, the rules by which it is read, and the datasets file."""
+    digest = hashlib.sha256(b"closed defaults\0")
     for path in (home.policy, home.datasets):
         with contextlib.suppress(OSError):
             digest.update(path.read_bytes() + b"\0")

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 
 from edge import datasets
 from edge.approvals import _binding, _gaps, _identity, store
-from edge.approvals._records import LOST, RESTORED, Coverage
+from edge.approvals._records import LOST, SUSPENDED, Coverage
 from edge.approvals.store import Entry
 from edge.datasets import _removals
 from edge.home import Home
@@ -20,7 +20,10 @@ from fl.policy.loader import Policy
 from fl.protocol.study import DEFAULT_DATASET
 
 OTHER_DATASET = "the dataset was removed or replaced since the review, or the record of that review is lost"
-BEFORE_RESTORE = "the site was restored from a backup, which cannot show whether the approval was revoked later"
+NEEDS_CONFIRMING = (
+    "the site was restored from a backup, or upgraded while approvals were off, so it cannot tell whether you "
+    "still stand by the approval"
+)
 
 _ROW_RULE = "row_rule"
 
@@ -85,8 +88,8 @@ def of_approval(entry: Entry) -> Coverage:
 def excess(entry: Entry, need: Need, covered: Coverage) -> list[str]:
     """Describe what a study needs beyond a coverage. The texts are for the owner, and contain the centre's words."""
     reasons = need.beyond(covered)
-    if covered.dataset_id == RESTORED:
-        return [BEFORE_RESTORE, *reasons]
+    if covered.dataset_id == SUSPENDED:
+        return [NEEDS_CONFIRMING, *reasons]
     return reasons if is_same_dataset(entry, need, covered) else [OTHER_DATASET, *reasons]
 
 

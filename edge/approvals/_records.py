@@ -53,8 +53,8 @@ class Coverage:
 
 LOST = Coverage(dataset_id="lost")
 """Covers nothing, because no dataset has this id."""
-RESTORED = "restored"
-"""Takes the place of the dataset's id in an approval from before a restore, with the same effect."""
+SUSPENDED = "suspended"
+"""Takes the place of the dataset's id in a suspended approval, with the same effect."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

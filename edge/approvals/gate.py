@@ -198,7 +198,7 @@ def _find(home: Home, scope: Scope, need: Need | None, now_s: float, *, needs_ho
             return False  # only a decision is worth keeping for a scope that states no row rule
         if entry.scope.mapping == scope.mapping or state in ("rejected", "revoked"):
             return True
-        # An approval under another policy version stays valid, but has never allowed an unlisted holdout.
+        # An approval that binds no mapping stays valid, but has never allowed an unlisted holdout.
         return state == "approved" and None in (entry.scope.mapping, scope.mapping) and not needs_holdout
 
     def precedence(entry: Entry) -> tuple[bool, ...]:

@@ -7,11 +7,14 @@ import datetime
 import functools
 from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
-from edge import datasets
+from edge import closed_policy, datasets
 from edge.egress.state import Entry
 from edge.home import Home
+from fl.config.toml import parse_toml
 from fl.errors import ConfigError, FLError
+from fl.policy import upgrade
 from fl.policy.loader import Policy
 
 
@@ -35,25 +38,29 @@ def is_version_of(event: Entry, path: Path) -> bool:
     return event["event"] == "policy" and event.get("file") == path.name and "text" in event
 
 
-def policy_in(home: Home, event: Entry) -> Policy:
-    """Return a logged policy; raises ``FLError`` if it is invalid or incomplete."""
-    return Policy.from_text(_text(event), home.policy, is_signed=True) if event["sha256"] else Policy()
+def tables_in(home: Home, event: Entry) -> Mapping[str, Any]:
+    """Return the tables of a logged policy, none for a missing file; raises ``FLError`` if it is invalid or cut off."""
+    tables = parse_toml(_text(event), str(home.policy)) if event["sha256"] else {}
+    Policy.from_tables(tables)
+    return tables
 
 
 def policies_since(home: Home, since_s: float) -> list[Policy]:
     """Return the valid policies under which the site may have answered since a time."""
     policies: list[Policy] = []
+    was_open = closed_policy.read(home).is_upgraded  # a missing key then counts as permission, which is the safe guess
     for event in reversed(events(home)):
         if is_version_of(event, home.policy):
             with contextlib.suppress(FLError):
-                policies.append(policy_in(home, event))
+                tables = tables_in(home, event)
+                policies.append(Policy.from_tables(upgrade.as_in_0_5(tables) if was_open else tables))
             if datetime.datetime.fromisoformat(event["time"]).timestamp() + 1 < since_s:  # whole seconds
                 break
     return policies
 
 
 def datasets_in(home: Home, event: Entry | None) -> Mapping[str, datasets.Dataset] | None:
-    """Return the logged datasets, or ``None`` if there was no file. Raises as ``policy_in``."""
+    """Return the logged datasets, or ``None`` if there was no file. Raises as ``tables_in``."""
     return datasets.parse(_text(event), home.datasets) if event and event["sha256"] else None
 
 

@@ -38,7 +38,7 @@ class Scope:
     protection: str
     """The encoded ``MinimumProtection``; empty for a Flower app."""
     mapping: Mapping[str, Any] | None = None
-    """The owner's column mapping. This and the next two fields are bound only under a version 3 policy."""
+    """The owner's column mapping. A Flower app, and some stored studies, lack this and the next two fields."""
     holdout: Mapping[str, Any] | None = None
     """The ``[holdout]`` table without its fold; ``None`` if it selects nothing."""
     min_cell: int | None = None

@@ -8,7 +8,7 @@
     code/DIGEST.fab               the bundle of custom code; written by the runner
     decisions/DIGEST.json         the owner's latest decision; written by fl site study and the console
     decisions/DIGEST.approved     marks a study that was approved before it was rejected
-    decisions/DIGEST.restored     marks an approval from before a restore, which covers nothing until it is repeated
+    decisions/DIGEST.suspended    marks an approval that covers nothing until it is repeated
     coverage/DIGEST-TIME.json     what the approval of that time covers
     remembered/DIGEST.json        a copy of a rejected or revoked study, while related studies wait for the owner
     datasets.json                 the identities of the datasets (``_identity``)
@@ -34,7 +34,7 @@ from pathlib import Path
 from typing import Literal
 
 from edge.approvals import _holds, _relation
-from edge.approvals._records import LOST, RESTORED, Coverage, Notes
+from edge.approvals._records import LOST, SUSPENDED, Coverage, Notes
 from edge.approvals.scope import ID_LENGTH, Scope
 from edge.home import Home
 from fl.config._records import as_record
@@ -279,15 +279,15 @@ def read_decision(home: Home, scope: Scope) -> Decision | None:
         if _read_verdict(home, scope) != decision:  # the owner has just replaced both files
             return read_decision(home, scope)
         coverage = LOST
-    if _decision_path(home, scope).with_suffix(".restored").exists():
-        coverage = dataclasses.replace(coverage or LOST, dataset_id=RESTORED)
+    if _decision_path(home, scope).with_suffix(".suspended").exists():
+        coverage = dataclasses.replace(coverage or LOST, dataset_id=SUSPENDED)
     return dataclasses.replace(decision, coverage=coverage)
 
 
 def suspend_approvals(home: Home) -> None:
-    """Make every approval wait for the owner, who may have revoked it after a backup; raises ``StorageError``."""
+    """Make every approval wait for the owner, as after a restore; raises ``StorageError``."""
     for path in home.approvals.glob("decisions/*.json"):
-        _write(path.with_suffix(".restored"), b"")
+        _write(path.with_suffix(".suspended"), b"")
     for entry in entries(home):
         if entry.decision and entry.decision.verdict == "approved":
             update(
@@ -361,7 +361,7 @@ def _write_shown(home: Home, scope: Scope, coverage: Coverage) -> None:
 
 def _delete_outdated(home: Home, scope: Scope, decision: Decision) -> None:
     paths = {_shown_path(home, scope), *home.approvals.glob(f"coverage/{scope.digest}-*.json")}
-    paths.add(_decision_path(home, scope).with_suffix(".restored"))
+    paths.add(_decision_path(home, scope).with_suffix(".suspended"))
     if decision.verdict == "approved":
         paths.add(_remembered_path(home, scope))
     for path in paths - {coverage_path(home, scope, decision)}:

@@ -19,6 +19,7 @@ from fl.commands._output import print_rows
 from fl.config import to_dict, unknown
 from fl.config.names import printable
 from fl.errors import ConfigError, FLError
+from fl.protocol.study import DEFAULT_DATASET
 
 if TYPE_CHECKING:
     from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -67,9 +68,9 @@ def add(
 ) -> None:
     """Declare a dataset.
 
-    Applies without a restart. Once a site declares a dataset, it no longer offers data_dir. The path is stored with its
-    symbolic links resolved, and is never sent to the centre. It also proposes the codes and categories
-    that runs may use without an approval.
+    Applies without a restart. The first dataset replaces the one that data_dir declares. The path is stored with its
+    symbolic links resolved, and is never sent to the centre. Also proposes the codes and categories that runs may use
+    without an approval.
     """
     from edge import owner_files
     from edge.approvals import _identity
@@ -135,14 +136,14 @@ def _propose_command(
     Withholds those that set apart fewer than data.min_cell people. Accepting keeps your own entries, and does not
     change how the data is read. Nothing leaves the site.
     """
-    from edge import datasets, owner_files
+    from edge import owner_files
     from edge.datasets._hints import how_to_declare
+    from edge.reports import policy_report
 
-    state = home_of(home)
-    data_dir = state.site().data_dir
-    if not (declared := datasets.load(state)):
-        path = shlex.quote(str(data_dir)) if data_dir and name == "default" else "PATH"
-        raise ConfigError("this site declares no dataset", hint=how_to_declare(f"{shlex.quote(name)} {path}"))
+    state = upgraded_home_of(home)
+    state.site()
+    if not (declared := policy_report.offered_data(state)):
+        raise ConfigError("this site declares no dataset", hint=how_to_declare(f"{shlex.quote(name)} PATH"))
     if name not in declared:
         raise unknown("dataset", name, declared)
     facts = _propose(state, declared[name], owner_files.read_key(key, password_file), accept=accept, as_json=as_json)
@@ -170,11 +171,26 @@ def _propose(
             with contextlib.suppress(typer.Abort):
                 accept = typer.confirm("Let runs use the proposed selections without an approval?")
     if accept and found.proposed:
+        dataset = dataset if dataset.name else _move_data_dir(home, dataset, key)
         dataset_edits._set_allowed(home, dataset, found.allow, key)
     if found.proposed and not as_json:
-        later = f"to allow the proposed selections: fl site dataset propose {dataset.name} --accept"
+        later = f"to allow the proposed selections: fl site dataset propose {dataset.name or DEFAULT_DATASET} --accept"
         console.say("allowed the proposed selections; all others need your approval" if accept else later)
     return dataclasses.asdict(found) | {"accepted": accept}
+
+
+def _move_data_dir(home: Home, dataset: Dataset, key: Ed25519PrivateKey | None) -> Dataset:
+    """Declare ``data_dir`` in ``datasets.toml``, which alone can hold an ``allow`` table. Its budget stays the same."""
+    from edge.datasets import dataset_edits
+
+    assert dataset.path
+    affected = _approvals_on(home, "")
+    task = {setting: value for setting, value in to_dict(dataset.task).items() if value}
+    moved, _ = dataset_edits.add(home, DEFAULT_DATASET, dataset.path, {"task": task} if task else {}, key=key)
+    console.warn(f"{home.datasets} now declares the dataset {DEFAULT_DATASET}, in place of data_dir and [task]")
+    if affected:
+        console.warn(f"these studies need a new approval: {', '.join(affected)}")
+    return moved
 
 
 @app.command("list")

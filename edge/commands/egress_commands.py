@@ -61,6 +61,10 @@ def show(
     ] = None,
     output_format: Annotated[Format, typer.Option("--format", help="Output format.")] = Format.TABLE,
     as_json: AsJson = False,
+    *,
+    unapproved_code: Annotated[
+        bool, typer.Option("--unapproved-code", help="Only replies of custom code that ran without your approval.")
+    ] = False,
 ) -> int:
     """Show, export and verify the egress log.
 
@@ -82,6 +86,7 @@ def show(
         dataset=dataset,
         protection=protection,
         is_refused=refused,
+        is_unapproved_code=unapproved_code,
     )
     if calls_verify and (selection != export.Selection() or last or output_format != Format.TABLE):
         raise ConfigError("verify checks the whole log, so it takes no filter or format", hint="fl site log verify")

@@ -39,11 +39,12 @@ def check(
 ) -> None:
     """Validate and explain a policy file, and warn about gaps.
 
-    Includes the site's datasets and privacy budget. Exits with status 2 if the file is invalid, or if it refuses the
-    app given with --app-digest.
+    Includes the site's datasets and privacy budget, and the lines that would allow again what an upgrade has closed.
+    Exits with status 2 if the file is invalid, or if it refuses the app given with --app-digest.
     """
+    from edge import closed_policy
     from edge.egress import ledger_guard
-    from edge.reports import _remaining_risks, dataset_check, policy_report, privacy
+    from edge.reports import _remaining_risks, closed_keys, dataset_check, policy_report, privacy
     from edge.status.usage import Usage
     from fl.config import time_windows
     from fl.policy import signatures, site_checks
@@ -67,6 +68,8 @@ def check(
     gaps += [policy_report.Gap("ledger", alert) for alert in ledger_guard.alerts(state)]
     spending = privacy.statement(state, found)
     risks = _remaining_risks.remaining_risks(found)
+    former = closed_policy.former_tables(state) if file is None else read_toml(file)
+    closed = None if former is None else closed_keys.find(former, offered)
     if not as_json:
         rows = policy_report.protection_rows(found, offered, spending)
         rows += policy_report.resource_rows(found, Usage(state.usage, found), now)
@@ -74,6 +77,8 @@ def check(
         console.print_table(("", ""), rows, prose=True)
         for gap in gaps:
             console.warn(gap.message)
+        if closed:
+            sys.stdout.write(closed_keys.explanation(closed))
     if app_digest is not None:
         site_checks.check_app(found, app_digest)
         site_checks.check_work_hours(found, now)
@@ -87,6 +92,7 @@ def check(
                 "allows_any_code": found.apps.allows_any_code,
                 "datasets": [dataset_check.describe(name, dataset, found) for name, dataset in offered.items()],
                 "privacy": spending,
+                "closed": closed and dataclasses.asdict(closed),
                 "remaining_risks": risks,
                 "warnings": [dataclasses.asdict(gap) for gap in gaps],
             }

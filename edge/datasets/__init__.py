@@ -45,7 +45,7 @@ class Dataset:
     """A ``[datasets.NAME]`` table of ``datasets.toml``."""
 
     name: str = ""
-    """The name in the table's header; empty for the ``data_dir`` of a site that declares no datasets."""
+    """The name in the table's header; empty for the dataset ``default`` that ``data_dir`` declares."""
 
     path: Path | None = None
     """Absolute path of the dataset's directory or file, without symbolic links; `$STATE_DIR/data/…` for one in the

@@ -45,6 +45,7 @@ class Selection:
     dataset: str | None = None
     protection: str | None = None
     is_refused: bool = False
+    is_unapproved_code: bool = False
 
     def __post_init__(self) -> None:
         if self.protection is not None and self.protection not in PROTECTIONS:
@@ -61,7 +62,15 @@ class Selection:
             and self.dataset in (None, entry.get("dataset", False))
             and self.protection in (None, entry.get("protection", False))
             and (not self.is_refused or "refusal" in entry)
+            and (not self.is_unapproved_code or _ran_unapproved_code(entry))
         )
+
+
+def _ran_unapproved_code(entry: Entry) -> bool:
+    """Whether an entry shows that custom code ran, and no approval. Of the verified replies, only an error can."""
+    if entry["event"] != "reply" or entry.get("builtin") or entry.get("approval") == "owner":
+        return False
+    return not entry.get("verified") or entry.get("outcome") == "error"
 
 
 def parse_time(text: str | None, option: str) -> str:

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import os
 import shlex
 from collections.abc import Callable
 from pathlib import Path
 
+from edge import closed_policy
+from edge.egress.reader import Reader
 from edge.home import Home
 from edge.reports import policy_report
 from fl.config.toml import read_text
@@ -40,7 +44,7 @@ def read(choice: str | None, home: Home) -> FirstPolicy | None:
         ConfigError: If the file is invalid, or the site has pinned a key and ``choice`` is a preset, which is unsigned.
         RefusedError: If the site has pinned a key that has not signed the file.
     """
-    if is_enrolled(home) or _has_had_policy(home):
+    if is_enrolled(home) or has_had_policy(home):
         return None
     pinned = pinned_key(home.policy)
     if choice is None:
@@ -63,12 +67,16 @@ def read(choice: str | None, home: Home) -> FirstPolicy | None:
 
 
 def install(first: FirstPolicy | None, home: Home) -> None:
-    """Write the policy, unless the state directory has one by now.
+    """Write the policy, unless the state directory has one by now, or has lost one.
 
     Raises:
         StorageError: If it cannot be written.
     """
-    if first is None or _has_had_policy(home):
+    if not (is_enrolled(home) or _has_worked(home)):
+        closed_policy.write(home, closed_policy.Record())
+    if not _has_policy(home) and has_had_policy(home):
+        loss.mark(home.policy)
+    if first is None or has_had_policy(home):
         return
     if first.signature is not None:
         write_atomic(signature_path(home.policy), first.signature)
@@ -103,9 +111,19 @@ def is_enrolled(home: Home) -> bool:
     return home.site_file.exists() and home.chain.exists()
 
 
+def _has_worked(home: Home) -> bool:
+    return home.egress.exists() or home.approvals.exists() or os.path.lexists(home.secagg / home.policy.name)
+
+
 def _has_policy(home: Home) -> bool:
     return home.policy.exists() or home.policy.is_symlink()
 
 
-def _has_had_policy(home: Home) -> bool:
-    return _has_policy(home) or loss.is_required(home.policy)
+def has_had_policy(home: Home) -> bool:
+    """Return whether the site has a policy file, or has lost one. Every start links to it from ``secagg/``."""
+    if _has_policy(home) or loss.is_required(home.policy) or os.path.lexists(home.secagg / home.policy.name):
+        return True
+    with contextlib.suppress(OSError, FLError):
+        logged = (entry for entry in Reader(home.egress).forward() if entry.get("event") == "policy")
+        return any(entry.get("file") == home.policy.name and entry.get("sha256") for entry in logged)
+    return False

@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from edge import approvals, datasets
+from edge import approvals, closed_policy, datasets
 from edge.approvals import _identity
 from edge.connection import certificate
 from edge.connection.centre import CentreClient
@@ -304,6 +304,7 @@ class Status:
             facts=self.facts,
             runs_any_code=policy.apps.allows_any_code and not self.centre.limits.policy.error,
             has_lost_policy=not self.home.policy.exists() and loss.is_required(self.home.policy),
+            has_closed_policy=closed_policy.is_unacknowledged(self.home),
             datasets=self._datasets(),
             has_approvals=policy.approvals.enabled,
             pending=tuple(sorted({entry.study.run for entry in pending}))[:PENDING_REPORTED],

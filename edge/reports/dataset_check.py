@@ -46,7 +46,7 @@ def describe(name: str, dataset: Dataset, policy: Policy | None = None) -> dict[
     access = dataset.access(policy)
     return {
         "name": name,
-        "declared": bool(dataset.name),
+        "declared": bool(dataset.name),  # in datasets.toml, and not by data_dir
         "path": str(dataset.path),
         "description": dataset.description,
         "columns": access.columns,

@@ -11,7 +11,7 @@ import datetime
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
-from edge import datasets
+from edge import closed_policy, datasets
 from edge.datasets import Dataset
 from edge.datasets._hints import how_to_declare
 from edge.egress import ledger_guard
@@ -57,6 +57,8 @@ def warnings(home: Home) -> list[str]:
     try:
         if current(home.policy).apps.allows_any_code:
             found.append(ANY_CODE)
+        if closed_policy.is_unacknowledged(home):
+            found.append(closed_policy.NOTICE)
     except FLError as err:
         found.append(f"all work is refused: {err.message}; see fl site policy check")
     else:

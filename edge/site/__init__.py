@@ -80,7 +80,7 @@ def run(home: Home, *, say: Callable[[str], None], log: CombinedLog | None = Non
     """
     site = home.site()
     if not first_policy.is_enrolled(home):
-        # Otherwise ``prepare`` would write the open policy, which a later join with --policy would keep.
+        # Otherwise ``prepare`` would write the strict policy, which a later join with --policy would keep.
         raise ConfigError(f"{site.id} has not joined: {home.chain} is missing", hint=join_command())
 
     def warn(line: str) -> None:

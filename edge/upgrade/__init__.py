@@ -3,6 +3,7 @@
 ===================  ===========  ========================================================================
 module               stored by    change
 ===================  ===========  ========================================================================
+``policy``           up to 0.5.0  notices a lost file, and makes approvals wait that lay dormant
 ``approvals``        up to 0.4.0  derives what each approval covers, and stores that beside the decision
 ``pending_studies``  up to 0.4.0  records what the review of each undecided study showed
 ``run_state``        0.1.0        renames rounding errors and private answers into ``site-state/``
@@ -44,7 +45,11 @@ def run(home: Home, say: Say) -> None:
     """Perform all steps. The caller holds the site's lock.
 
     An invalid file of the owner or a full disk postpones a step, because the site must still report that fault.
+
+    Raises:
+        StorageError: If the step ``policy`` fails, without which the site could allow more than before.
     """
+    _upgrade_policy(home, say)
     if remains.has_run_state(home):
         from edge.upgrade import run_state
 
@@ -84,7 +89,7 @@ def _turn(home: Home) -> Iterator[None]:
 
 def _run_in_child(home: Home, lock: Lock, say: Say) -> None:
     """Call ``run`` in a child process, so that the supervisor does not keep its imports."""
-    if not (remains.has_run_state(home) or remains.has_studies(home)):
+    if not (remains.has_unrecorded_policy(home) or remains.has_run_state(home) or remains.has_studies(home)):
         return
     # The child shares the lock, so that no site starts while it outlives a killed supervisor.
     argv = python("edge.upgrade", str(home.path))
@@ -98,6 +103,8 @@ def _run_in_child(home: Home, lock: Lock, say: Say) -> None:
 
 def before_command(home: Home, say: Say) -> None:
     """Upgrade the approvals for an owner's command, or say why that is impossible. A revocation must still work."""
+    if remains.has_unrecorded_policy(home) and (obstacle := _try_upgrading_policy(home, say)):
+        say(f"the site is not upgraded, so approvals that are shown as valid may need confirming: {obstacle}")
     if not remains.has_studies(home):
         return
     obstacle = _try_upgrading_studies(home, say)
@@ -107,6 +114,25 @@ def before_command(home: Home, say: Say) -> None:
 
     if approvals.without_coverage(home):
         say(f"{_NOT_UPGRADED}, so some may need confirming although they are shown as approved: {obstacle}")
+
+
+def _try_upgrading_policy(home: Home, say: Say) -> str:
+    """Needs no site's lock. The step must precede a new approval, which it would otherwise take for a dormant one."""
+    if home.path.stat().st_uid != os.geteuid():
+        return f"{home.path} belongs to another account; run this command as the site's account"
+    try:
+        with _turn(home):
+            _upgrade_policy(home, say)
+    except FLError as err:
+        return f"{err.message}; correct that, and repeat this command"
+    return ""
+
+
+def _upgrade_policy(home: Home, say: Say) -> None:
+    if remains.has_unrecorded_policy(home):
+        from edge.upgrade import policy
+
+        policy.run(home, say)
 
 
 def _try_upgrading_studies(home: Home, say: Say) -> str:
@@ -130,9 +156,9 @@ def _upgrade_studies(home: Home, say: Say) -> None:
     from fl.policy.loader import Policy
 
     # An invalid file must raise here. Later it would only hide evidence, and the result would be stored.
-    policy = Policy.from_file(home.policy)
+    rules = Policy.from_file(home.policy)
     home.site()
     datasets.declared(home)
     _identity.observe(home)  # first, because the steps name each dataset by its random id in that history
-    approvals.upgrade(home, policy, say)
-    pending_studies.upgrade(home, policy)
+    approvals.upgrade(home, rules, say)
+    pending_studies.upgrade(home, rules)

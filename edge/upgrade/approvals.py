@@ -15,6 +15,7 @@ import datetime
 import hashlib
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from edge import datasets
 from edge.approvals import _coverage, _gaps, _identity, logged_files, store
@@ -23,9 +24,11 @@ from edge.approvals.store import Entry
 from edge.datasets import Dataset, _removals, dataset_edits
 from edge.egress.state import Entry as Event
 from edge.home import Home
+from fl.config import read_toml
 from fl.errors import FLError
 from fl.flower import signing
 from fl.policy.loader import Policy
+from fl.policy.upgrade import as_in_0_5
 from fl.system import state_directory
 from fl.system._file_errors import writing
 from fl.system.files import write_atomic
@@ -90,7 +93,7 @@ def _derive(home: Home, policy: Policy, entry: Entry) -> Coverage:
         dataset = (declared or {})[entry.scope.dataset] if entry.scope.dataset else Dataset(task=home.site().task)
         if dataset.name:
             identity = _successor(home, declared, dataset.name, events[position:], history)
-        policy_then = _policy_then(home, events[:position], at_s)
+        policy_then = _policy_then(home, events[:position], at_s, dataset)
         waived.update(_gaps.items(_gaps.of_study(home, policy_then, entry, dataset)))
     found = Coverage(gaps=frozenset(waived), removals=_removals.read(home))
     if identity is None or _may_have_been_removed(home, entry.scope.dataset, identity, history, at_s):
@@ -127,12 +130,14 @@ def _is_unchanged(path: Path, since_s: float) -> bool:
     return False
 
 
-def _policy_then(home: Home, events: Sequence[Event], at_s: float) -> Policy:
+def _policy_then(home: Home, events: Sequence[Event], at_s: float, dataset: Dataset) -> Policy:
+    """Return the policy as that release read it. Without evidence, only the dataset's own restrictions count."""
+    tables: Mapping[str, Any] = {}
     if _is_unchanged(home.policy, at_s):
-        return Policy.from_file(home.policy)
-    if event := _latest(events, home.policy):
-        return logged_files.policy_in(home, event)
-    return Policy()  # restricts nothing, so that only the dataset's own restrictions count
+        tables = read_toml(home.policy)
+    elif event := _latest(events, home.policy):
+        tables = logged_files.tables_in(home, event)
+    return Policy.from_tables(as_in_0_5(tables, restricts_columns=dataset.access().restricts_columns))
 
 
 def _datasets_then(home: Home, events: Sequence[Event], at_s: float) -> Mapping[str, Dataset] | None:

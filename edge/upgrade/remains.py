@@ -19,6 +19,11 @@ def private_answers(home: Home) -> Path:
     return home.secagg / "privacy-answers"
 
 
+def has_unrecorded_policy(home: Home) -> bool:
+    """Whether the site has joined with a release up to 0.5.0, and has not been upgraded."""
+    return home.site_file.exists() and not home.policy_upgrade.exists()
+
+
 def has_run_state(home: Home) -> bool:
     """Whether any state of runs is outside ``site-state/``."""
     return rounding_errors(home).is_dir() or private_answers(home).is_dir()
@@ -45,6 +50,8 @@ def unshown_studies(home: Home) -> set[str]:
 def _has_bare_approvals(home: Home) -> bool:
     """Whether an approval may lack its coverage. Releases up to 0.4.0 stored none, and wrote the expiry as a float."""
     for path in home.approvals.glob("decisions/*.json"):
+        if path.with_suffix(".suspended").exists():
+            continue
         with contextlib.suppress(OSError, ValueError, TypeError, LookupError):  # a damaged decision is a rejection
             decision = json.loads(path.read_bytes())
             coverage = home.approvals / "coverage" / f"{path.stem}-{decision['at_s']!r}.json"

@@ -23,9 +23,14 @@ def remember(path: Path) -> None:
     """Record that the site has the policy file ``path``, if that exists. After a failure, the next call tries again."""
     if path.exists() and not is_required(path):
         try:
-            write_atomic(path.with_name(MARKER), "This site has had a policy file.\n", mode=0o644)
+            mark(path)
         except StorageError as err:
             log.warning("cannot record that the site has %s: %s", path, err.message)
+
+
+def mark(path: Path) -> None:
+    """Record that the site has had the policy file ``path``; raises ``StorageError``."""
+    write_atomic(path.with_name(MARKER), "This site has had a policy file.\n", mode=0o644)
 
 
 def is_required(path: Path) -> bool:

@@ -133,6 +133,17 @@ def as_in_0_5(tables: Tables, *, restricts_columns: bool = False) -> dict[str, A
     return {"version": FORMAT, **_with_defaults(written, implied)}
 
 
+def of_permit(fields: Tables) -> Tables:
+    """Return the policy that a stored permit's task has applied. Release 0.5.0 also stored the keys that it ignored."""
+    if "selections" in fields["data"]:
+        return fields
+    tables = dict(fields)
+    if format_of(tables) == 1:
+        for table, ignored in _NOT_IN_FORMAT_1.items():
+            tables[table] = {key: value for key, value in tables[table].items() if key not in ignored}
+    return as_in_0_5(tables)
+
+
 def is_truncated(text: str) -> bool:
     """Return whether a stripped text is the beginning of the file that a site without a policy wrote for itself."""
     return _FIRST_POLICY.startswith(text) and text != _FIRST_POLICY.strip()

@@ -1,0 +1,74 @@
+"""Keeps a site of a release up to 0.5.0 from allowing more under the closed defaults, and records its policy file.
+
+Those releases let a site work after it had lost its policy, and wrote a file of comments in its place. And approvals
+were off unless the file enabled them, so the store can have approvals that did not count and that nobody revoked.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+
+from edge import closed_policy
+from edge.approvals import logged_files, store
+from edge.enrolment import first_policy
+from edge.home import Home
+from fl.config.toml import read_text, read_toml
+from fl.errors import FLError
+from fl.policy import loss, upgrade
+from fl.policy.loader import Policy
+from fl.policy.templates import PRESETS
+from fl.system._file_errors import writing
+
+PLACEHOLDER = "policy.toml.before-upgrade"
+
+
+def run(home: Home, say: Callable[[str], None]) -> None:
+    """Perform the step. Its record comes last, so that a killed step is repeated.
+
+    Raises:
+        StorageError: If a file cannot be written. The site must then not start.
+    """
+    if _has_replaced_a_lost_file(home):
+        loss.mark(home.policy)
+        with writing(home.policy):
+            home.policy.replace(home.path / PLACEHOLDER)
+    elif not home.policy.exists() and first_policy.has_had_policy(home):
+        loss.mark(home.policy)
+    loss.remember(home.policy)
+    if _has_approvals(home) and not _had_approvals_enabled(home):
+        store.suspend_approvals(home)
+        say("approvals were off, so the stored ones wait for you: fl site study list --unconfirmed")
+    had_file = first_policy.has_had_policy(home)
+    digest = closed_policy.digest(home) if had_file else hashlib.sha256(PRESETS["strict"].encode()).hexdigest()
+    closed_policy.write(home, closed_policy.Record(is_upgraded=True, sha256=digest, had_file=had_file))
+
+
+def _has_replaced_a_lost_file(home: Home) -> bool:
+    """Whether the file of comments stands in for a policy, and the owner has not accepted that loss."""
+    try:
+        if not upgrade.is_placeholder(read_text(home.policy)):
+            return False
+    except FLError:
+        return False
+    if any((home.path / name).exists() for name in upgrade.EARLIER_MARKERS):
+        return True
+    for event in reversed(logged_files.events(home)):
+        if "lost_version" in event:  # from fl site policy open
+            break
+        is_file = logged_files.is_version_of(event, home.policy) and event["sha256"]
+        if is_file and not upgrade.is_placeholder(event["text"]):
+            return True
+    return False
+
+
+def _has_approvals(home: Home) -> bool:
+    return any(home.approvals.glob("decisions/*.json"))
+
+
+def _had_approvals_enabled(home: Home) -> bool:
+    try:
+        Policy.from_file(home.policy)
+        return bool(upgrade.as_in_0_5(read_toml(home.policy))["approvals"]["enabled"])
+    except FLError:
+        return False
