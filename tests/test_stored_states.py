@@ -2,6 +2,7 @@
 
 import hashlib
 import json
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -65,7 +66,13 @@ def test_each_site_keeps_its_studies_privacy_loss_and_egress_log(known, tmp_path
     for name, site in known["sites"].items():
         home = tmp_path / "sites" / name
         entries = [entry for file in sorted(home.glob("egress/*.jsonl")) for entry in lines(file)]
-        studies = {study["digest"]: study["state"] for study in fl(home, "site", "study", "list")}
+        listed = fl(home, "site", "study", "list")
+        studies = {study["digest"]: study["state"] for study in listed}
+        for study in (study for study in listed if study["unconfirmed"]):  # approved when any selection was allowed
+            assert tomllib.loads((home / "policy.toml").read_text())["version"] == 2
+            assert all(reason.endswith("which is not declared") for reason in study["unconfirmed"])
+            assert study["state"] == "pending"
+            studies[study["digest"]] = "approved"
         assert studies == site.get("studies", {})
         if "epsilon" in site:
             privacy = fl(home, "site", "privacy")

@@ -1,8 +1,10 @@
 """Admission's decisions: for a new request, and again after the owner has edited a file."""
 
 import dataclasses
+import tomllib
 
 import pytest
+import tomli_w
 
 from edge._permits import permit, store
 from edge.egress import _pause
@@ -20,6 +22,7 @@ from tests.support.supernode import app_of
 pytestmark = pytest.mark.guarantee
 
 APPROVALS = "approvals.enabled = true\n"
+BASE = {"version": 3, "apps": {"allow": "any"}, "approvals": {"enabled": False}, "data": {"selections": "any"}}
 PRIVACY = {"run": "r", "terms": to_dict(PrivacySection(epsilon=4.0).terms(5))}
 
 
@@ -50,7 +53,8 @@ def no_settling(monkeypatch):
 
 
 def site_with(tmp_path, policy, dataset):
-    home = a_home(tmp_path / "site", f"version = 2\n{policy}\n")
+    tables = {name: BASE.get(name, {}) | table for name, table in tomllib.loads(policy).items()}
+    home = a_home(tmp_path / "site", tomli_w.dumps(BASE | tables))
     home.secagg.mkdir(exist_ok=True)
     (home.secagg / "authority.pub").touch()
     declare(home, **dataset)
@@ -72,7 +76,7 @@ def site_with(tmp_path, policy, dataset):
         ("code", "", {}, "runs", "runs", "runs"),
         ("code", "apps.allow = []", {}, "refused", "waits", "runs"),
         ("code", f'apps.allow = ["{REQUESTS["code"].app_digest}"]', {}, "runs", "runs", "runs"),
-        ("app", "secagg.required = true", {}, "refused", "waits", "runs"),
+        ("app", "apps.allow = []", {}, "refused", "waits", "runs"),
         ("other dataset", "", {}, "refused", "refused", None),
     ],
 )
@@ -150,9 +154,15 @@ def test_an_admitted_request_after_an_edit(tmp_path, approvals, name, policy, da
 
 
 def test_every_limit_of_a_task_is_checked_again_or_compared():
-    compared = {key for name, limits in vars(_restrictions).items() if name.startswith("_OF_") for key in limits}
+    written = _restrictions._WRITTEN_KEYS
+    compared = {
+        written.get(key, key)
+        for name, limits in vars(_restrictions).items()
+        if name.startswith("_OF_")
+        for key in limits
+    }
     checked_again = {
-        "data": {"columns", "id_column", "holdouts", "intervals", "questions_per_day"},  # the last is a daily budget
+        "data": {"columns", "id_column", "holdouts", "selections", "expressions", "intervals", "questions_per_day"},
         "analyses": {"allow", "min_time_step", "max_depth", "site_estimates"},
         "privacy": {"required", "allow_unprotected"},
         "secagg": {"min_cohort", "privacy_required"},

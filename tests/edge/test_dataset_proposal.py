@@ -5,12 +5,14 @@ import io
 import pytest
 
 from edge import datasets
+from edge.admission import admit
 from edge.fleet.config.dataset_config import DatasetConfig
 from fl.data._declarations import Declarations
 from fl.data.access import DataAccess
 from fl.errors import ConfigError
 from fl.policy.loader import Policy
 from fl.policy.templates import PRESETS
+from tests.support.approvals import a_request
 from tests.support.owner import Owner
 
 
@@ -51,8 +53,7 @@ def test_only_what_enough_people_share_is_proposed(owner):
     assert "withheld skip_missing of bmi, days" in text
     dataset = datasets.load(owner.home)["icu"]
     assert dataset.task.missing_values is None
-    assert DataAccess.decode(dataset.access(Policy(version=3)).encode()).declarations == dataset.allow
-    assert dataset.access(Policy(version=2)).declarations is None
+    assert DataAccess.decode(dataset.access(Policy()).encode()).declarations == dataset.allow
 
 
 def test_accepting_later_keeps_the_owners_entries_and_signs(owner):
@@ -80,8 +81,8 @@ def test_a_terminal_asks(owner, monkeypatch, answer):
     assert bool(allowed(owner).categories) == (answer == "y\n")
 
 
-def test_an_older_policy_gets_no_proposal(owner):
-    owner.home.policy.write_text(PRESETS["safe"])
+def test_a_policy_that_allows_any_selection_gets_no_proposal(owner):
+    owner.home.policy.write_text(PRESETS["open"])
     assert add(owner, ill=lambda n: n % 2) == "added the dataset icu; check it with fl site dataset check icu"
 
 
@@ -111,3 +112,18 @@ def test_the_fleet_file_validates_and_passes_on_declarations():
     assert DatasetConfig(name="icu", volume="data", allow=allow).chart_entry()["allow"] == allow
     with pytest.raises(ConfigError, match=r"allow\.categories\.dx"):
         DatasetConfig(name="icu", volume="data", allow={"categories": {"dx": "lung"}})
+
+
+def test_a_data_dir_gets_a_proposal_and_keeps_its_mapping_and_budget(owner):
+    rows = "".join(f"{20 + n},{n % 2}\n" for n in range(40))
+    path = owner.table("data", f"alter,ill\n{rows}")
+    owner.configure(f'data_dir = "{path}"\n[task.rename]\nage = "alter"')
+    before = datasets.resolve(owner.home, owner.home.site(), "")
+    assert "fl site dataset propose default" in owner.run("dataset", "check")
+    assert "fl site dataset propose default --accept" in owner.run("dataset", "propose", "default")
+    assert not owner.home.datasets.exists()
+    request = a_request(task={"name": "tabular", "target": "ill", "columns": ["age"], "classes": [0, 1]})
+    assert "now declares the dataset default" in owner.run("dataset", "propose", "default", "--accept")
+    admitted = admit(owner.home, owner.home.site(), Policy(), request)
+    assert not admitted.approval.is_approved
+    assert (admitted.dataset.path, admitted.dataset.task, admitted.access.budget) == (path, before.task, "")

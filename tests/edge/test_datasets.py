@@ -6,18 +6,22 @@ import pytest
 
 from edge import datasets
 from edge.datasets import dataset_paths
+from fl.data._declarations import Declarations
 from fl.data.access import DataAccess
 from fl.errors import ConfigError, RefusedError
 from fl.policy.loader import Policy
-from fl.policy.templates import SAFE_POLICY
+from fl.policy.owner_policy import OPEN
 from tests.support.owner import Owner
+from tests.support.policies import STRICT, opened
 
 pytestmark = pytest.mark.guarantee
 
 
 @pytest.fixture
 def owner(tmp_path, capsys):
-    return Owner(tmp_path, capsys)
+    owner = Owner(tmp_path, capsys)
+    owner.home.policy.write_text(opened())
+    return owner
 
 
 def resolve(owner, name, **options):
@@ -44,8 +48,8 @@ def test_a_site_without_datasets_offers_its_data_dir_as_the_default(owner):
     owner.configure(f'data_dir = "{data}"\n[task.rename]\nyears = "age"')
     assert resolve(owner, "") == resolve(owner, "default", project="any")
     assert (resolve(owner, "").path, resolve(owner, "").task.rename) == (data, {"years": "age"})
-    assert resolve(owner, "").access(Policy()) == DataAccess()
-    assert resolve(owner, "").access(Policy(version=2)) == DataAccess(is_confined=True)
+    assert resolve(owner, "").access(OPEN) == DataAccess()
+    assert resolve(owner, "").access(Policy()) == DataAccess(is_confined=True, declarations=Declarations())
     assert "no dataset heart" in refusal(owner, "heart")
     assert [(it["name"], it["declared"]) for it in owner.json("dataset", "list")] == [("default", False)]
 
@@ -259,7 +263,7 @@ def test_a_data_dir_with_spending_stays_on_the_common_budget(owner):
 
 
 def test_the_check_counts_rows_and_people_against_the_policy(owner):
-    owner.home.policy.write_text(SAFE_POLICY.replace("# min_people = 10", "min_people = 31"))
+    owner.home.policy.write_text(STRICT.replace("# min_people = 10", "min_people = 31"))
     owner.run("dataset", "add", "heart", owner.table("heart"), "--id-column", "Patient")
     owner.run("dataset", "add", "tiny", owner.table("tiny", "\ufeffage;ill\r\n68,5;1\r\n"))
     found = checks(owner, status=2)

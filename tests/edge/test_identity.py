@@ -14,15 +14,16 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from edge import upgrade
 from edge.enrolment import identity
 from edge.home import Home
+from edge.reports import policy_report
 from edge.site import join_first, prepare
 from fl import cli
 from fl.errors import BusyError, ConfigError, RefusedError, UnreachableError
 from fl.link import link_pb2, link_pb2_grpc
 from fl.link.identity import GATEWAY_NAME
 from fl.policy.loader import Policy, sign
-from fl.policy.templates import SAFE_POLICY
 from fl.protocol.handshake import REVISION
 from fl.secagg.errors import RosterSignatureError
 from fl.secagg.roster import read_roster
@@ -32,6 +33,7 @@ from server.registry import enrolment
 from server.registry.join_tokens import invite, reinvite
 from server.registry.roster import Rosters
 from tests.support import members
+from tests.support.policies import OPEN, STRICT
 
 
 @pytest.fixture
@@ -377,22 +379,41 @@ def join_command(centre, port, home, capsys, *options, again=False, status=0):
     return " ".join(capsys.readouterr().err.split())
 
 
-def test_a_new_site_gets_the_safe_policy_and_a_rejoin_never_changes_it(centre, gateway, home, capsys):
-    output = join_command(centre, gateway, home, capsys, "--policy", "safe")
-    assert home.policy.read_text() == SAFE_POLICY
-    for words in ("built-in tasks allowed custom code none", "10 rows", "fl site dataset add", "privacy ledger"):
+def test_a_new_site_gets_the_strict_policy_and_a_rejoin_never_changes_it(centre, gateway, home, capsys):
+    output = join_command(centre, gateway, home, capsys, "--policy", "strict")
+    assert home.policy.read_text() == STRICT
+    for words in ("built-in tasks allowed custom code only if approved", "10 rows", "fl site dataset add"):
         assert words in output
     assert "warning" not in output
     home.policy.write_text("[limits]\nmib_per_day = 1\n")
-    output = join_command(centre, gateway, home, capsys, "--policy", "safe", again=True)
+    output = join_command(centre, gateway, home, capsys, "--policy", "strict", again=True)
     assert home.policy.read_text() == "[limits]\nmib_per_day = 1\n"
     assert "--policy is ignored" in output
-    assert "privacy ledger" not in output
 
 
-def test_a_site_that_joins_without_the_option_stays_open_and_is_warned(centre, gateway, home, capsys):
-    assert "warning: this site has no version 2 policy" in join_command(centre, gateway, home, capsys)
-    assert "--policy is ignored" in join_command(centre, gateway, home, capsys, "--policy", "safe", again=True)
+def test_a_plain_join_leaves_the_strict_policy_and_no_notice_of_an_upgrade(centre, gateway, home, capsys):
+    assert "warning" not in join_command(centre, gateway, home, capsys)
+    assert home.policy.read_text() == STRICT
+    home.policy.write_text("[limits]\nmib_per_day = 1\n")
+    upgrade.run(home, pytest.fail)
+    assert policy_report.warnings(home) == []
+
+
+def test_a_site_that_joins_with_the_open_policy_is_warned(centre, gateway, home, capsys):
+    output = join_command(centre, gateway, home, capsys, "--policy", "open")
+    assert "warning: this site runs any uploaded code" in output
+    assert home.policy.read_text() == OPEN
+
+
+@pytest.mark.parametrize("options", [(), ("--policy", "strict")])
+@pytest.mark.parametrize("is_enrolled", [True, False])
+def test_joining_again_does_not_replace_a_lost_policy(centre, gateway, home, capsys, options, is_enrolled):
+    join_command(centre, gateway, home, capsys)
+    home.policy.unlink()
+    if not is_enrolled:
+        home.chain.unlink()
+    assert "all work is refused" in join_command(centre, gateway, home, capsys, *options, again=True)
+    prepare(home)
     assert not home.policy.exists()
 
 
@@ -400,16 +421,16 @@ def test_a_site_that_requires_signatures_installs_only_a_signed_policy(centre, g
     token, file, key = invite(centre.enrolment, "berlin"), tmp_path / "ours.toml", Ed25519PrivateKey.generate()
     home.keys.mkdir(parents=True)
     (home.keys / "policy.pub").write_text(key.public_key().public_bytes_raw().hex())
-    file.write_text(SAFE_POLICY)
-    for unsigned in ("safe", str(file)):
+    file.write_text(STRICT)
+    for unsigned in ("strict", str(file)):
         with pytest.raises((ConfigError, RefusedError), match="requires a signed policy"):
             join(centre, gateway, home, token=token, policy=unsigned)
     sign(file, key)
     join(centre, gateway, home, token=token, policy=str(file))
-    assert Policy.from_file(home.policy).version == 2
+    assert Policy.from_file(home.policy) == Policy()
 
 
-@pytest.mark.parametrize("text", [None, "[limit]", SAFE_POLICY[:900]], ids=["missing", "invalid", "truncated"])
+@pytest.mark.parametrize("text", [None, "[limit]", STRICT[:900]], ids=["missing", "invalid", "truncated"])
 def test_a_bad_policy_file_does_not_use_up_the_token(centre, gateway, home, tmp_path, text):
     token, file = invite(centre.enrolment, "berlin"), tmp_path / "ours.toml"
     if text:

@@ -73,7 +73,7 @@ class World:
         model = self.model
         required = str(model.requires_masks).lower()
         unrelated = f"limits.mib_per_day = {self.random.randint(1, 99)}"
-        self.home.policy.write_text(f"version = 2\napprovals.enabled = true\nsecagg.required = {required}\n{unrelated}")
+        self.home.policy.write_text(f"version = 3\ndata.selections = 'any'\nsecagg.required = {required}\n{unrelated}")
         if model.folder:
             columns = sorted({"ill", "hiv", "crp", "smoker"} - model.hidden)
             projects = ["cardio" if "project" in model.hidden else "sepsis"]
@@ -126,7 +126,7 @@ class World:
             model.holding.remove(study)
         elif self.random.random() < 0.7:
             self.owner.run("study", "show", entry.id)
-            decisions.approve(*arguments, "2999-01-01")
+            decisions.approve(*arguments, "2999-01-01", accept_risk=True)
             model.approvals[study] = model.gaps(study), model.generation
             model.blocked.discard(study)
             model.holding.discard(study)

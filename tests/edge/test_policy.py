@@ -13,9 +13,10 @@ from fl.policy.loader import UNUSABLE, Policy
 from fl.policy.owner_policy import OwnerPolicy
 from fl.policy.signatures import PINNED
 from fl.policy.site_checks import app_gap
-from fl.policy.templates import FIRST_POLICY, SAFE_POLICY
+from fl.policy.upgrade import _FIRST_POLICY as FIRST_POLICY
 from fl.protocol.study import Study
 from tests.support.errors import raises_error
+from tests.support.policies import OPEN, STRICT
 
 pytestmark = pytest.mark.guarantee
 
@@ -30,9 +31,10 @@ def policy(tmp_path, text):
     return Policy.from_file(path)
 
 
-def test_without_a_file_everything_is_allowed(tmp_path):
+def test_without_a_file_custom_code_is_refused_and_hours_and_traffic_have_no_limit(tmp_path):
     found = Policy.from_file(tmp_path / "policy.toml")
-    site_checks.check_app(found, DIGEST)
+    with pytest.raises(RefusedError, match=r"not in apps\.allow"):
+        site_checks.check_app(found, DIGEST)
     site_checks.check_work_hours(found, NIGHT)
     site_checks.check_transfer_hours(found, NIGHT)
     Usage(tmp_path / "usage.json", found).check()
@@ -161,7 +163,7 @@ def test_only_a_correctly_signed_policy_is_accepted(owner):
 
 def test_a_policy_that_was_removed_does_not_open_the_site(owner):
     home, key = owner
-    home.policy.write_text("")
+    home.policy.write_text(STRICT)
     loader.sign(home.policy, key)
     home.policy.unlink()
     with raises_error(RefusedError, "signed_policy_missing", values=["policy.toml"]):
@@ -175,9 +177,9 @@ def test_a_policy_that_cannot_be_used_is_not_signed(tmp_path):
     assert not (tmp_path / "policy.toml.sig").exists()
 
 
-def test_an_empty_or_truncated_policy_forbids_work_and_one_with_only_comments_allows_it(tmp_path):
+def test_an_empty_or_truncated_policy_forbids_work_and_one_with_only_comments_has_the_defaults(tmp_path):
     for whole in (FIRST_POLICY, FIRST_POLICY.strip(), FIRST_POLICY.replace("\n", "\r\n"), "# all of ours may run here"):
-        assert policy(tmp_path, whole) == Policy()
+        assert policy(tmp_path, whole) == Policy.from_tables({})
     half = len(FIRST_POLICY) // 2
     for damaged in (
         "",
@@ -198,7 +200,7 @@ def test_an_empty_or_truncated_policy_forbids_work_and_one_with_only_comments_al
         OwnerPolicy.read(tmp_path)
 
 
-# ---- version 2 ----
+# ---- code ----
 
 
 def request(digest="cd" * 32, **facts):
@@ -212,56 +214,47 @@ def code_gap(found, asked, is_signed=False):
     return app_gap(found, asked.app_digest, is_builtin=asked.is_builtin, is_signed=is_signed)
 
 
-PROTECTIONS = {
-    "[privacy]\nrequired = true": "privacy.required",
-    "[secagg]\nprivacy_required = true": "privacy.required",
-    "[privacy]\nepsilon = 1.0": "privacy.epsilon",
-    "[privacy]\nepsilon_per_run = 1.0": "privacy.epsilon_per_run",
-    "[secagg]\nrequired = true": "secagg.required",
-}
-
-
-@pytest.mark.parametrize(("table", "key"), PROTECTIONS.items())
-def test_a_required_protection_refuses_unlisted_custom_code_only_under_version_2(tmp_path, table, key):
-    assert code_gap(policy(tmp_path, table), request()) == ""
-    found = policy(tmp_path, f"version = 2\n{table}")
-    gap = code_gap(found, request(is_run_file=True))
-    assert f"bypass {key}, and the app {'cd' * 32} is not in apps.allow" in gap
+@pytest.mark.parametrize("version", [1, 2, 3])
+@pytest.mark.parametrize("table", ["", "[privacy]\nrequired = true\n", "[data]\nmin_rows = 50\n"])
+def test_a_policy_without_a_list_allows_only_built_in_and_signed_code(tmp_path, version, table):
+    found = policy(tmp_path, f"version = {version}\n{table}")
+    assert f"the app {'cd' * 32} is not in apps.allow" in code_gap(found, request(is_run_file=True))
     assert code_gap(found, request(is_builtin=True)) == ""
     assert code_gap(found, request(), is_signed=True) == ""
-    assert code_gap(policy(tmp_path, f"version = 2\n{LISTED}{table}"), request(DIGEST)) == ""
+    assert code_gap(policy(tmp_path, f"version = {version}\n{LISTED}{table}"), request(DIGEST)) == ""
 
 
 @pytest.mark.parametrize(
     ("text", "builtin", "custom"),
     [
-        ("# none", True, True),
+        ("# none", True, False),
         (LISTED, False, False),
-        ("version = 2", True, True),
+        ("version = 2", True, False),
         (f"version = 2\n{LISTED}", True, False),
         (f"version = 2\n{LISTED}builtin = false", False, False),
-        ("version = 2\n[apps]\nbuiltin = false", False, True),
-        (SAFE_POLICY, True, False),
+        ('version = 3\n[apps]\nbuiltin = false\nallow = "any"', False, True),
+        (OPEN, True, True),
+        (STRICT, True, False),
     ],
 )
 def test_built_in_tasks_and_custom_code_are_allowed_separately(tmp_path, text, builtin, custom):
     found = policy(tmp_path, text)
     assert (code_gap(found, request(is_builtin=True)) == "") == builtin
-    assert (code_gap(found, request()) == "") == custom == found.allows_any_code
+    assert (code_gap(found, request()) == "") == custom == found.apps.allows_any_code
 
 
 @pytest.mark.parametrize(
     ("text", "message"),
     [
-        ("[apps]\nbuiltin = true", "apps.builtin needs version = 2"),
-        ("[approvals]\nenabled = true", "approvals.enabled needs version = 2"),
-        ("version = 1\n[data]\nmin_cell = 5", "data.min_cell needs version = 2"),
-        ("[privacy]\nallow_unprotected = false", "privacy.allow_unprotected needs version = 2"),
+        ("[apps]\nbuiltin = true", "apps.builtin needs version = 3"),
+        ("[approvals]\nenabled = true", "approvals.enabled needs version = 3"),
+        ("version = 1\n[data]\nmin_cell = 5", "data.min_cell needs version = 3"),
+        ("[privacy]\nallow_unprotected = false", "privacy.allow_unprotected needs version = 3"),
         ("[apps]\nversion = 2", "unknown key apps.version"),
         ("version = 4", "version is 4"),
         ('version = "2"', "version is '2'"),
         ('version = 2\n[apps]\ntrusted_keys = ["owner.pub"]', r"apps.trusted_keys\[0\] is not a public key"),
-        ("version = 2\n[approvals]\nevery_study = true", "approvals.enabled is not"),
+        ("version = 2\n[approvals]\nenabled = false\nevery_study = true", "approvals.enabled is not"),
     ],
 )
 def test_a_setting_that_would_have_no_effect_is_refused(tmp_path, text, message):
@@ -269,10 +262,10 @@ def test_a_setting_that_would_have_no_effect_is_refused(tmp_path, text, message)
         policy(tmp_path, text)
 
 
-def test_no_truncation_of_the_safe_policy_is_accepted_even_after_an_edit(tmp_path):
-    edited = SAFE_POLICY.replace("min_rows = 10", "min_rows = 50").replace("# required = true", "required = true")
+def test_no_truncation_of_the_strict_policy_is_accepted_even_after_an_edit(tmp_path):
+    edited = STRICT.replace("min_rows = 10", "min_rows = 50").replace("# required = true", "required = true")
     assert policy(tmp_path, "\ufeff" + edited.replace("\n", "\r\n")).data.min_rows == 50
-    for whole in (SAFE_POLICY, edited):
+    for whole in (STRICT, edited):
         for length in range(len(whole.rstrip())):
             with pytest.raises(ConfigError, match=r"truncated|empty"):
                 templates.check_complete(whole[:length], tmp_path)

@@ -64,9 +64,8 @@ def test_a_site_that_only_works_with_noise_states_its_bound(site):
 @pytest.mark.parametrize(
     ("policy", "exempt"),
     [
-        (BUDGET, "work without noise"),
         (V2 + BUDGET + "allow_unprotected = true\n", "work without noise"),
-        (BUDGET + "required = true\n", "any custom code"),
+        (V2 + BUDGET + 'required = true\n[apps]\nallow = "any"', "any custom code"),
     ],
 )
 def test_a_budget_that_work_can_bypass_is_not_shown_as_a_bound(site, policy, exempt):
@@ -77,7 +76,7 @@ def test_a_budget_that_work_can_bypass_is_not_shown_as_a_bound(site, policy, exe
 
 
 def test_no_screen_shows_a_bound_after_work_without_noise_even_if_the_policy_is_then_tightened(site):
-    site.allow(BUDGET)
+    site.allow(V2 + "data.selections = 'any'\n" + BUDGET + "allow_unprotected = true\n")
     site.train()
     site.allow(V2 + BUDGET)
     site.train("study")
@@ -130,7 +129,7 @@ def test_recovery_restores_the_logged_total_and_resumes_work(site):
 
 
 def test_a_rollback_does_not_erase_work_without_noise(site):
-    site.allow(V2 + BUDGET + "allow_unprotected = true\n")
+    site.allow(V2 + "data.selections = 'any'\n" + BUDGET + "allow_unprotected = true\n")
     site.roll_back(site.train)
     site.allow(V2 + BUDGET)
     assert "no privacy bound holds" in site.run("privacy", "recover", "--reason", "restored a backup")

@@ -4,12 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from fl.policy.templates import FIRST_POLICY, PRESETS
+from fl.policy.templates import PRESETS
 from tests.support.owner import Owner
 
 PAGE = Path(__file__).parents[2] / "docs" / "remaining-risks.md"
 POLICIES = {f"The {name} preset": text for name, text in PRESETS.items()} | {
-    "No policy": FIRST_POLICY,
     "A required privacy budget": PRESETS["strict"].replace("[privacy]", "[privacy]\nrequired = true\nepsilon = 3"),
 }
 

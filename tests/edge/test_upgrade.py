@@ -23,7 +23,7 @@ from edge.home import Home
 from edge.link._clearance import UNPERMITTED, Clearance
 from edge.runner import site_state
 from edge.spool.inbox import Inbox
-from edge.upgrade import approvals, pending_studies, remains, run_state  # noqa: F401  # once, for all forks
+from edge.upgrade import approvals, pending_studies, policy, remains, run_state  # noqa: F401  # once, for all forks
 from fl import cli
 from fl.errors import ProcessError
 from fl.flower.wire import fleet
@@ -43,6 +43,7 @@ pytestmark = [
 CHANGES = ("os.rename", "os.mkdir", "os.remove", "os.rmdir", "os.utime")
 MAY_CHANGE = re.compile(
     r"approvals/(coverage/|datasets\.json|studies/.*\.shown)|site-state/|runs/rounding/|secagg/privacy-answers/"
+    r"|policy-upgrade\.json|\.had-policy-v3"
 )
 
 
@@ -133,7 +134,7 @@ def test_a_kill_before_any_file_operation_changes_nothing_in_the_result(release,
         assert (files(home), expiry_times(home)) == uninterrupted, operation
         if not was_killed:
             break
-    assert (operation > 0) == (release != "f28274a1")
+    assert operation > 0
 
 
 @pytest.mark.parametrize("release", stored_states.RELEASES)
@@ -395,9 +396,11 @@ def test_a_starting_site_waits_for_the_upgrade_by_an_owners_command(tmp_path):
     assert [start.result() for start in starts] == [False]
 
 
-def test_a_directory_with_only_an_identity_as_in_a_new_pod_needs_nothing(tmp_path):
+def test_a_directory_with_only_an_identity_as_in_a_new_pod_only_gets_its_record(tmp_path):
     home = stored("4733e675", tmp_path)
     for path in home.path.iterdir():
         if path.is_dir() and path not in (home.keys, home.certificates, home.secagg):
             shutil.rmtree(path)
-    assert not is_killed(home, 0)
+    before = files(home)
+    assert run(home) == []
+    assert files(home).keys() - before.keys() == {"policy-upgrade.json"}

@@ -4,6 +4,7 @@ import dataclasses
 import hashlib
 import json
 
+from edge import closed_policy
 from edge.approvals import decide, store
 from edge.approvals._records import Coverage
 from edge.datasets import Dataset
@@ -18,7 +19,12 @@ from fl.protocol.study import Study
 from server.flower.runs import PYPROJECT
 from tests.support.rounds.hospitals import TASK
 
-POLICY = "version = 2\n[approvals]\nenabled = true\n"
+POLICY = """version = 3
+data = { min_rows = 1, selections = "any", holdouts = "any" }
+[approvals]
+hold_small_changes = false
+"""
+"""Code, columns, projects, analyses and filters wait for the owner. Other selections do not."""
 GAP = "the column crp is not among the dataset's columns"
 TRAIN = Train().request(round=1, attempt=1, seed=1)
 BUILTIN_BUNDLE = bundles.pack({"pyproject.toml": PYPROJECT.encode()})
@@ -28,6 +34,7 @@ def a_home(path, policy=POLICY):
     path.mkdir(parents=True, exist_ok=True)
     (path / "site.toml").write_text('id = "berlin"\ngateways = ["127.0.0.1:1"]\n')
     (path / "policy.toml").write_text(policy)
+    closed_policy.write(Home(path), closed_policy.Record())
     return Home(path)
 
 

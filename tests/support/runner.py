@@ -10,6 +10,8 @@ from pathlib import Path
 import pytest
 import tomli_w
 
+from edge import closed_policy
+from edge.home import Home
 from edge.runner.config import command
 from edge.runner.warm.threads import SINGLE_THREAD_ENV
 from edge.spool.datagrams import send
@@ -36,6 +38,7 @@ class Site:
         (home / "site.toml").write_text(tomli_w.dumps(known | options))
         if not self.policy.exists():
             self.policy.write_text(OPEN)
+        closed_policy.write(Home(home), closed_policy.Record())
         self.process = None
         if start:
             self.start()

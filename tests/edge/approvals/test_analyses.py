@@ -1,5 +1,7 @@
 """A kind of analysis that the policy does not list waits for the owner, whose approval covers that kind."""
 
+import dataclasses
+
 import pytest
 
 from edge.admission import admit
@@ -20,6 +22,7 @@ OTHERS = (Ping(), RunQuery(query={"kind": "evaluation"}))
 
 def approved_kind(home, operation, task=TREES, **options):
     request = a_request(operation.request(round=0, attempt=1, seed=1), task, **options)
+    request = dataclasses.replace(request, min_cell=5)  # as in every request of an analysis
     return admit(home, home.site(), Policy.from_file(home.policy), request).access.approved_analysis
 
 
@@ -29,7 +32,7 @@ def review_text(home, entry):
 
 def approve_all(home):
     for entry in store.pending(home):
-        decisions.approve(home, Policy.from_file(home.policy), entry, "2099-12-31")
+        decisions.approve(home, Policy.from_file(home.policy), entry, "2099-12-31", accept_risk=True)
 
 
 @pytest.mark.parametrize("is_study", [False, True])
@@ -51,7 +54,7 @@ def test_the_owner_learns_of_estimates_by_site_whichever_request_comes_first(tmp
     with pytest.raises(NotNowError):
         approved_kind(home, operation, task)
     (entry,) = store.pending(home)
-    for words in (["show"], ["approve", "--until", "2099-12-31"]):
+    for words in (["show"], ["approve", "--until", "2099-12-31", "--accept-risk"]):
         assert cli.run(["site", "study", *words, entry.id, "--home", str(home.path)]) == 0
         assert "site's own estimate" in "".join(capsys.readouterr())
     assert approved_kind(home, FIT, task)
@@ -85,4 +88,4 @@ def test_the_approval_of_custom_code_covers_only_the_kind_custom(tmp_path):
 
 
 def test_without_approvals_the_pipeline_decides(tmp_path):
-    assert approved_kind(a_home(tmp_path, "version = 2"), FIT) is None
+    assert approved_kind(a_home(tmp_path, "version = 3\napprovals.enabled = false"), FIT) is None

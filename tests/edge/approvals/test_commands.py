@@ -62,21 +62,24 @@ def test_show_needs_no_id_if_exactly_one_study_needs_a_decision(home, fl):
     first = submit(home, a_request())
     second = submit(home, a_request(purpose="Another purpose"))
     assert "several studies" in fl("show", status=2)
-    fl("approve", first, "--until", "2999-01-01")
+    fl("approve", first, "--until", "2999-01-01", "--accept-risk")
     assert fl("show") == fl("show", second)
 
 
 def test_an_approval_lasts_until_the_end_of_the_day_in_the_owners_time_zone(home, fl):
     home.policy.write_text(POLICY + '[hours]\ntime_zone = "Asia/Tokyo"\n')
     study = submit(home, a_request())
-    assert json.loads(fl("approve", study, "--until", "2999-03-01", "--json"))["until"] == "2999-03-01T23:59:59+09:00"
+    assert (
+        json.loads(fl("approve", study, "--until", "2999-03-01", "--accept-risk", "--json"))["until"]
+        == "2999-03-01T23:59:59+09:00"
+    )
     end = datetime.datetime(2999, 3, 1, 14, 59, 59, tzinfo=datetime.UTC)
     assert store.find(home, study).decision.until_s == end.timestamp()
 
 
 def test_decisions_are_in_the_egress_log(home, fl):
     study = submit(home, a_request())
-    fl("approve", study, "--until", "2999-01-01")
+    fl("approve", study, "--until", "2999-01-01", "--accept-risk")
     assert fl("revoke", study, "--reason", "consent\nwithdrawn") == f"study {study}: revoked: consent withdrawn\n"
     log = "".join(path.read_text() for path in home.egress.glob("*.jsonl"))
     assert log.index('"approved"') < log.index('"revoked"')
@@ -86,7 +89,10 @@ def test_decisions_are_in_the_egress_log(home, fl):
 def test_an_approval_that_cannot_be_logged_has_no_effect(home, fl):
     study = submit(home, a_request())
     home.egress.write_text("not a directory")
-    assert cli.run(["site", "study", "approve", study, "--until", "2999-01-01", "--home", str(home.path)]) != 0
+    assert (
+        cli.run(["site", "study", "approve", study, "--until", "2999-01-01", "--accept-risk", "--home", str(home.path)])
+        != 0
+    )
     assert store.find(home, study).decision is None
 
 
@@ -142,7 +148,7 @@ def test_binary_and_hidden_files_are_listed(home, fl):
 def test_new_code_is_compared_with_the_last_approved_version(home, fl):
     first = submit(home, code(b"A = 1\nB = 1\n"))
     assert "No earlier version" in fl("show", first)
-    fl("approve", first, "--until", "2999-01-01")
+    fl("approve", first, "--until", "2999-01-01", "--accept-risk")
     fl("reject", submit(home, code(b"A = 9\nB = 9\n")), "--reason", "no")
     third = submit(home, code(b"A = 1\nB = 2\n"))
     shown = fl("show", third, "--changes-only")
@@ -156,21 +162,21 @@ def test_stored_code_that_was_changed_cannot_be_shown_or_approved(home, fl):
     study = submit(home, code(b"A = 1\n"))
     next(home.approvals.glob("code/*")).write_bytes(task_bundle({"mine.py": b"A = 2\n"}))
     assert "does not match its digest" in fl("show", study, status=2)
-    assert "does not match its digest" in fl("approve", study, "--until", "2999-01-01", status=2)
+    assert "does not match its digest" in fl("approve", study, "--until", "2999-01-01", "--accept-risk", status=2)
 
 
 def test_refused_code_can_be_reviewed_without_approvals(home, fl):
     old, new = code(b"A = 1\n"), code(b"A = 2\n")
     keep_for_review(home, old, "", "it is not in apps.allow")
-    home.policy.write_text(f'[apps]\nallow = ["{old.app_digest}"]\n')
+    home.policy.write_text(f'version = 3\napprovals.enabled = false\napps.allow = ["{old.app_digest}"]\n')
     study = keep_for_review(home, new, "", "it is not in apps.allow")
     shown = fl("show", study)
     assert all(text in shown for text in (f"study {study}: refused", "+A = 2", f'add "{new.app_digest}" to apps.allow'))
-    assert "approvals are off" in fl("approve", study, "--until", "2999-01-01", status=2)
+    assert "approvals are off" in fl("approve", study, "--until", "2999-01-01", "--accept-risk", status=2)
 
 
 def test_a_site_with_a_signed_policy_accepts_only_signed_approvals(home, fl, tmp_path):
-    study, until = submit(home, a_request()), ("--until", "2999-01-01")
+    study, until = submit(home, a_request()), ("--until", "2999-01-01", "--accept-risk")
     fl("approve", study, *until)
     owner, other = Identity.from_seed("owner", bytes(32)), Identity.from_seed("other", bytes([1] * 32))
     for identity in (owner, other):

@@ -41,7 +41,7 @@ def submit(home, request):
 
 def approve(home, request, until="2999-01-01"):
     entry = submit(home, request)
-    decisions.approve(home, Policy.from_file(home.policy), entry, until)
+    decisions.approve(home, Policy.from_file(home.policy), entry, until, accept_risk=True)
     return store.find(home, entry.id)
 
 
@@ -64,7 +64,11 @@ def test_every_message_of_a_private_secure_run_needs_only_one_approval(home):
     stages = [
         sent(Train(), stage, epsilon=4.0) for stage in ("advertise", "share", "mask", "agree", "unmask", "forget")
     ]
-    others = [sent(Ping()), sent(CheckData(), epsilon=4.0), sent(RunQuery(query={}), "mask", epsilon=1.0)]
+    others = [
+        sent(Ping()),
+        sent(CheckData(), epsilon=4.0),
+        sent(RunQuery(query={"kind": "evaluation"}), "mask", epsilon=1.0),
+    ]
     for run_id, request in enumerate([*stages, *others]):
         assert ask(home, a_request(request, tables=PRIVATE, run_id=run_id)).is_approved
     assert len(store.entries(home)) == 1

@@ -126,7 +126,6 @@ def test_a_curve_excuses_no_other_small_group(home, task, expected):
         approve(home, entry)
 
 
-@pytest.mark.parametrize("version", [2, 3])
 @pytest.mark.parametrize(
     ("task", "kinds", "words"),
     [
@@ -136,13 +135,9 @@ def test_a_curve_excuses_no_other_small_group(home, task, expected):
         (COX | {"weights": "old", "filter": "rare == 0"}, ["not_counted", "small_group"], "effect of a setting"),
     ],
 )
-def test_each_risk_has_its_own_words_and_binds_only_version_3(home, version, task, kinds, words):
-    edit_policy(home, "version = 3", f"version = {version}")
+def test_each_risk_has_its_own_words_and_must_be_accepted(home, task, kinds, words):
     code = {"bundle": task_bundle({"mine.py": b""})} if ":" in task["name"] else {}
     entry = submit(home, task, **code)
-    if version == 2:
-        approve(home, entry)
-        return
     assert sorted(risk.kind for risk in count(home, entry).risks) == kinds
     with pytest.raises(ConfigError, match=words):
         approve(home, entry)
@@ -163,7 +158,7 @@ def test_data_that_only_task_pods_mount_is_not_called_missing(home, tmp_path):
         (COX | {"filter": "old == 1"}, "min_rows = 10", "data.min_rows = 10"),
         (COX, "min_rows = 61", "data.min_rows = 61"),
         (COX, "min_people = 10", "data.min_people = 10"),
-        (COX | {"filter": "rare == 1"}, "", "data.min_cell = 5"),
+        (COX | {"filter": "rare == 1"}, "min_rows = 1", "data.min_cell = 5"),
         ({"name": "tabular", "target": "died", "columns": ["drug"], "filter": "old == 1"}, "min_rows = 10", "min_rows"),
     ],
 )

@@ -16,10 +16,11 @@ from fl.tasks.builtin.tabular import Tabular
 from fl.tasks.interface.training import TrainingConfig
 from fl.worker.worker import Worker
 from tests.support.approvals import POLICY, a_home, a_request, store_decision
+from tests.support.policies import OPEN
 
 pytestmark = pytest.mark.guarantee
 
-STRICT = POLICY.replace("2", "3")
+STRICT = "version = 3\n"
 TABLE = {"name": "tabular", "target": "crp", "columns": ["age", "dx"]}
 CODED = TABLE | {"missing_values": {"age": [97]}}
 GLM = CODED | {"name": "glm", "family": "gaussian"}
@@ -119,7 +120,9 @@ def test_a_rejection_outlasts_a_change_of_the_mapping(home):
         ask(home, CODED)
 
 
-def test_an_approval_under_version_2_is_confirmed_for_its_selections_and_allows_no_new_holdout(home):
+def test_an_approval_from_when_any_selection_was_allowed_is_confirmed_for_its_selections_and_allows_no_new_holdout(
+    home,
+):
     home.policy.write_text(POLICY + "every_study = true")
     wait(home, CODED)
     study = decide(home)
@@ -163,19 +166,17 @@ def test_each_derived_term_is_a_selection(home, derived):
     assert "task.formula" in wait(home, task | {"formula": derived})
 
 
-@pytest.mark.parametrize("rules", ["version = 2\n", "[data]\nmin_rows = 20\n", "[secagg]\nrequired = true\n"])
-def test_an_older_restrictive_policy_needs_an_approval_for_a_filter(home, tmp_path, rules):
+def test_a_filter_needs_an_approval_although_other_selections_are_open(home, tmp_path):
     def failure(**fields):
-        task = Tabular(target="crp", columns=("age", "dx"), filter="age >= 18")
+        task = Tabular(target="crp", columns=("age", "dx"), filter="age >= 19")
         worker = Worker(task, TrainingConfig(), Site("berlin", tmp_path / "icu", **fields), home=home.policy.parent)
         return worker.answer(CheckData(with_counts=False).request(round=0, attempt=1, seed=1), None, b"").failure
 
-    home.policy.write_text("[data]\nmin_rows = 1")
+    home.policy.write_text(OPEN)
     assert failure() is None
-    home.policy.write_text(rules)
-    assert "task.filter" in failure().reason
     home.policy.write_text(POLICY)
+    assert "task.filter" in failure().reason
     ask(home, CODED)
-    assert wait(home, task := CODED | {"filter": "age >= 18"}).endswith("by task.filter")
+    assert wait(home, task := CODED | {"filter": "age >= 19"}).endswith("by task.filter")
     decide(home)
     assert failure(access=ask(home, task).access) is None

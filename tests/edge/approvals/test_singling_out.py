@@ -43,6 +43,10 @@ ANALYSES = {
     "kaplan_meier": {"time": "days", "event": "died", "step": 30, "until": 360},
     "table_one": {"columns": ["days", "chol"], "complete_cases": True},
 }
+POLICIES = {
+    "strict": PRESETS["strict"],
+    "any selection": 'version = 3\napprovals.enabled = false\ndata = { selections = "any", holdouts = "any" }\n',
+}
 DESCRIBE = {"measure": {"question": "statistics"}}
 RUNS = {name: {"task": {"name": name, **task}, "analysis": {"min_cell": 1}} for name, task in ANALYSES.items()} | {
     "description": DESCRIBE | {"task": {"name": "tabular", "target": "age", "columns": ["crp", "days", "chol"]}},
@@ -167,7 +171,7 @@ def plant(path, preset, patient, *, is_exchanged=False):
         table.loc[[0, TWIN], ["crp", "days"]] = table.loc[[TWIN, 0], ["crp", "days"]].to_numpy()
     (path / "data").mkdir()
     table.to_csv(path / "data" / "t.csv", index=False)
-    home = a_home(path / "home", PRESETS[preset] + f"[analyses]\nallow = {list(ANALYSES)}\n")
+    home = a_home(path / "home", POLICIES[preset] + f"[analyses]\nallow = {list(ANALYSES)}\n")
     words = ["site", "dataset", "add", "default", str(path / "data"), "--id-column", "id", "--home", str(home.path)]
     assert cli.run([*words, "--columns", ",".join(COLUMNS[1:]), *["--accept"] * (preset == "strict")]) == 0
     if preset == "strict":
@@ -188,7 +192,7 @@ class AdmittingSite(WorkingSites):
         sent = dataclasses.replace(a_request(request, self._table), split=worker.site.split, min_cell=self.min_cell)
         admitted = admit(home, home.site(), Policy.from_file(home.policy), sent)
         site = dataclasses.replace(worker.site, access=admitted.access, data_dir=admitted.mount)
-        self.workers["berlin"] = dataclasses.replace(worker, site=site, home=home.path)
+        self.workers["berlin"] = dataclasses.replace(worker, site=site, home=home.path, policy=None)
         super().ask(sites, request, model, payloads)
 
 
@@ -223,7 +227,7 @@ def sites(tmp_path_factory):
     variants = [(PATIENT, False), (PATIENT, True), (OTHER, False)]
     return {
         preset: [plant(tmp_path_factory.mktemp(preset), preset, who, is_exchanged=flag) for who, flag in variants]
-        for preset in PRESETS
+        for preset in POLICIES
     }
 
 
@@ -256,7 +260,7 @@ def test_no_key_reveals_the_patient_under_strict(sites, key):
 
 
 @pytest.mark.parametrize(
-    ("shared", "own", "leaks_under_safe"),
+    ("shared", "own", "leaks_under_any_selection"),
     [
         ({"missing_values": {"crp": [PATIENT["crp"]]}}, {}, True),
         ({}, {"columns": ["chol", "lab"]}, True),
@@ -266,20 +270,20 @@ def test_no_key_reveals_the_patient_under_strict(sites, key):
         ({}, {"treatment": "chol", "subgroups": ["age < 97"]}, False),
     ],
 )
-def test_a_study_does_not_hide_a_selection(sites, shared, own, leaks_under_safe):
+def test_a_study_does_not_hide_a_selection(sites, shared, own, leaks_under_any_selection):
     table, model = ({"id": kind, **RUNS[kind]["task"]} for kind in ("table_one", "glm"))
     first = RUNS["glm"] | {"task": {"name": "study", "analyses": [table, model]}}
     pair = first, first | {"task": {"name": "study", **shared, "analyses": [table, model | own]}}
     assert not reveals(sites["strict"], pair)
     assert [observe(sites["strict"][0], json.dumps(run, sort_keys=True))[0] for run in pair] == [90, "waits"]
-    assert bool(reveals(sites["safe"], pair)) == leaks_under_safe
+    assert bool(reveals(sites["any selection"], pair)) == leaks_under_any_selection
 
 
 @pytest.mark.parametrize("key", ["value_map", "categories", "missing_target", "columns"])
-def test_the_same_search_finds_the_patient_under_safe(sites, key):
-    assert any(reveals(sites["safe"], pair) for kind in RUNS for pair in pairs(kind, key))
+def test_the_same_search_finds_the_patient_under_any_selection(sites, key):
+    assert any(reveals(sites["any selection"], pair) for kind in RUNS for pair in pairs(kind, key))
 
 
 @pytest.mark.parametrize("kind", TABLE_RUNS)
-def test_it_finds_the_patient_with_each_kind_of_run_under_safe(sites, kind):
-    assert any(reveals(sites["safe"], pair) for pair in pairs(kind, "missing_values"))
+def test_it_finds_the_patient_with_each_kind_of_run_under_any_selection(sites, kind):
+    assert any(reveals(sites["any selection"], pair) for pair in pairs(kind, "missing_values"))

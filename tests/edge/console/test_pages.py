@@ -101,9 +101,13 @@ def test_the_policy_is_described_as_it_is_now(home, read):
     for policy, sentences in {
         PRESETS["strict"]: ["approvals.every_study set", "fewer than 10 records", "can therefore forge approvals"],
         every_study: ["Every study waits", "Custom code runs only if you approve it"],
-        PRESETS["safe"]: ["You are never asked", "Custom code is refused", "can also read one patient's record"],
+        "version = 3\napprovals.enabled = false\ndata.selections = 'any'": [
+            "You are never asked",
+            "Custom code is refused",
+            "can also read one patient's record",
+        ],
         PRIVATE + "[secagg]\nrequired = true\n": ["may spend ε = 4 ", "Secure aggregation is required"],
-        "[data]\nmin_rows = 20\n": ["Any code that the centre sends", "Training has no minimum"],
+        PRESETS["open"]: ["Any code that the centre sends", "may come from a single record"],
     }.items():
         home.policy.write_text(policy)
         text = read("/policy")

@@ -29,10 +29,10 @@ FIELDS = {
     requirements.Report: "| unmet cannot_start unchecked",
     requirements.Unmet: "| index kind detail",
     SiteReport: "serving refused | version waits_for run_id outbox_bytes given_up bytes_left transfer_ends_s gpu_left_s"
-    " approval_ends_s has_policy_file duplicate lacks_task_isolation clock_ahead_s revision lacks_room"
-    " bytes_per_day gpu_s_per_day budgets_reset_s certificate_ends_s hours facts policy_version datasets has_approvals"
+    " approval_ends_s runs_any_code duplicate lacks_task_isolation clock_ahead_s revision lacks_room"
+    " bytes_per_day gpu_s_per_day budgets_reset_s certificate_ends_s hours facts datasets has_approvals"
     " pending ledger_marks pending_studies policy_changed_s crashes disk_bytes"
-    " lost_policy_version has_refused_image",
+    " has_lost_policy has_closed_policy has_refused_image",
     Refused: "reason | count last_s run_id until_s",
     Crash: "| process reason at_s count since_s is_hang",
     OfferedDataset: "| name description projects columns accepts_requests",

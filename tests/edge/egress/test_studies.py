@@ -14,7 +14,8 @@ from edge.runner._logged_study import study_id
 from fl.data.access import DataAccess
 from fl.policy.loader import Policy
 from fl.protocol.release import Release
-from tests.support.approvals import a_home, a_request, ask
+from tests.support.approvals import a_home, a_request
+from tests.support.cohort_site import TRAINING, CohortSite
 from tests.support.egress import entries
 
 
@@ -29,9 +30,9 @@ def test_without_approvals_a_run_keeps_its_study_when_classes_are_dropped(tmp_pa
     assert len({first, other, logged("first", "abd")}) == 3
 
 
-def test_an_accepted_risk_is_logged(tmp_path):
-    home = a_home(tmp_path)
-    study = store.find(home, ask(home, a_request(), gaps=()).id)
+def test_an_accepted_risk_is_logged(tmp_path, capsys):
+    site = CohortSite(tmp_path, capsys)
+    home, study = site.home, store.find(site.home, site.ask(TRAINING).id)
     for accepts in (False, True):
         decisions.approve(home, Policy.from_file(home.policy), study, "2999-01-01", accept_risk=accepts)
         entry = entries(home, "decision")[-1]

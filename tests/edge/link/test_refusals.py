@@ -14,11 +14,9 @@ from fl.flower.wire import messages
 from fl.link import report
 from tests.support.link.fleet_centre import FleetCentre, object_id, reply_to
 from tests.support.link.world import SuperNode, read, until, world
+from tests.support.policies import OPEN
 
 pytestmark = pytest.mark.guarantee
-
-ALLOWS_ALL = "# nothing is forbidden\n"
-"""Not empty, because an empty file counts as truncated and forbids everything."""
 
 
 def an_hour_that_is_not_now():
@@ -38,14 +36,13 @@ async def refused(it):
 @pytest.mark.parametrize(
     ("policy", "words"),
     [
-        ("[apps]\nallow = []", f"the app {object_id(b'an app')} is not in apps.allow"),
         (f'[hours]\nwork = ["{an_hour_that_is_not_now()}"]', "outside hours.work of this site's policy"),
         (f'[hours]\ntransfer = ["{an_hour_that_is_not_now()}"]', "outside hours.transfer of this site's policy"),
         ("[limits]\nmib_per_day = 0", "limits.mib_per_day are spent"),
         ("[limits]\ngpu_minutes_per_day = 0", "limits.gpu_minutes_per_day are spent"),
         ("[limits]\nmib_per_dya = 0", "this site's policy file cannot be used: fl site status tells its owner why"),
     ],
-    ids=["app", "work hours", "transfer hours", "traffic", "gpu", "invalid policy"],
+    ids=["work hours", "transfer hours", "traffic", "gpu", "invalid policy"],
 )
 def test_the_link_sends_an_error_reply_for_a_message_that_the_policy_refuses(tmp_path, policy, words):
     async def scenario():
@@ -76,7 +73,7 @@ def test_the_link_sends_an_error_reply_for_a_message_that_the_policy_refuses(tmp
             assert (hours is None) == ("[hours]" not in policy)
             assert not hours or abs(hours[0][0] - until_s) < 60
             # the SuperNode never saw it
-            it.home.policy.write_text(ALLOWS_ALL)
+            it.home.policy.write_text(OPEN)
             await until(lambda: not it.status.outbox.waiting)
             wanted = it.centre.post([b"another model"])
             assert (await pulling).messages_list[0].metadata.message_id == wanted
@@ -87,7 +84,7 @@ def test_the_link_sends_an_error_reply_for_a_message_that_the_policy_refuses(tmp
 def test_refusals_are_counted_by_reason(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
-            it.home.policy.write_text("[apps]\nallow = []")
+            it.home.policy.write_text("[limits]\nmib_per_day = 0")
             pulling = asyncio.create_task(SuperNode(it).pull())
             for number in range(3):
                 it.centre.post([b"model %d" % number], run_id=number + 1)
@@ -136,11 +133,11 @@ def test_a_policy_change_applies_immediately(tmp_path):
             node = SuperNode(it)
             it.centre.post([b"first"])
             assert (await node.pull()).messages_list
-            it.home.policy.write_text("[apps]\nallow = []")
+            it.home.policy.write_text("[limits]\nmib_per_day = 0")
             it.centre.post([b"second"])
             pulling = asyncio.create_task(node.pull())
             await refused(it)
-            it.home.policy.write_text(ALLOWS_ALL)
+            it.home.policy.write_text(OPEN)
             third = it.centre.post([b"third"])
             assert (await pulling).messages_list[0].metadata.message_id == third
 
@@ -154,7 +151,7 @@ def test_an_upload_waits_for_the_transfer_window(tmp_path):
             reply = await SuperNode(it).reply(*reply_to("m" * 64, [b"an update" * 10_000]))
             await until(lambda: it.home.status.exists() and "hours.transfer" in read(it.home.status)["waits_for"])
             assert object_id(b"an update" * 10_000) not in it.centre.received
-            it.home.policy.write_text(ALLOWS_ALL)
+            it.home.policy.write_text(OPEN)
             await until(lambda: it.centre.is_whole(reply))
 
     asyncio.run(scenario())

@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.centre import centre
 from tests.support.link.sites import Echo, RunningSite, online, wait
+from tests.support.policies import opened
 
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(600), pytest.mark.extended]
 
@@ -50,7 +51,7 @@ def test_a_run_survives_the_crash_of_any_process(it, tmp_path, route):
 
 def test_a_policy_refusal_is_reported_to_the_run(it, tmp_path):
     home = it.sites["site-1"].home
-    (home / "policy.toml").write_text("[apps]\nallow = []\n")
+    (home / "policy.toml").write_text(opened("[apps]\nallow = []\n"))
     site = RunningSite(it.group, home, [it.address])
     wait(it, lambda: online(it))
     run = Echo(it, tmp_path, rounds=2, nodes=1)
@@ -62,7 +63,7 @@ def test_a_policy_refusal_is_reported_to_the_run(it, tmp_path):
     wait(it, lambda: [entry["count"] for entry in site.status().get("refused", ())] == [2])
     wait(it, lambda: any(json.loads(text).get("refused") for _, text in it.registry.reports))
     digest = reason.split("the app ")[1].split(" ")[0]
-    (home / "policy.toml").write_text(f'[apps]\nallow = ["{digest}"]\n')
+    (home / "policy.toml").write_text(opened(f'[apps]\nallow = ["{digest}"]\n'))
     run = Echo(it, tmp_path, rounds=1, nodes=1)
     run.until(1)
     assert run.rounds[0]["answered"], site.logs()

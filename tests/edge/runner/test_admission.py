@@ -10,12 +10,12 @@ from edge.spool import studies
 from fl.flower import records
 from fl.flower.wire import bundles, messages
 from fl.policy.loader import Policy
-from fl.policy.templates import SAFE_POLICY
 from fl.protocol.port import Request
 from fl.protocol.study import Study
 from server.flower.runs import PYPROJECT
 from tests.support import egress
 from tests.support.egress import entries
+from tests.support.policies import STRICT
 from tests.support.supernode import app_of
 
 pytestmark = pytest.mark.guarantee
@@ -55,9 +55,9 @@ def test_a_run_gets_only_a_dataset_that_its_project_may_use(make_site, tmp_path_
     assert [entry["outcome"] for entry in entries(home) if "outcome" in entry] == ["sent"] * 2 + ["refused"] * 7
 
 
-def test_the_safe_policy_runs_only_a_bundle_without_code_that_names_a_built_in_task(make_site):
+def test_a_policy_without_approvals_runs_only_a_bundle_without_code_that_names_a_built_in_task(make_site):
     site = make_site()
-    site.policy.write_text(SAFE_POLICY)
+    site.policy.write_text(STRICT.replace("enabled = true", "enabled = false"))
     files = {"pyproject.toml": PYPROJECT.encode()}
 
     def ask(task, files):

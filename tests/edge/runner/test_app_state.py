@@ -18,6 +18,7 @@ from edge.spool import studies
 from fl.policy.loader import Policy
 from fl.protocol.study import Study
 from tests.support.egress import entries, findings
+from tests.support.policies import OPEN, opened
 from tests.support.runner import on_both_routes
 from tests.support.supernode import app_of
 from tests.support.waiting import wait_until
@@ -125,25 +126,27 @@ def test_a_state_id_does_not_reach_the_state_of_another_app_project_or_dataset(s
 
 def test_an_approval_applies_to_the_resumed_run(site):
     run, home = Run(site, project="approved"), Home(site.home)
-    site.policy.write_text("version = 2\n[approvals]\nenabled = true\nevery_study = true\n")
+    site.policy.write_text(opened("[approvals]\nenabled = true\nevery_study = true\n"))
     try:
         study_id = re.search(r"study ([0-9a-f]{12})", run.ask())[1]
-        decisions.approve(home, Policy.from_file(home.policy), store.find(home, study_id), "2999-01-01")
+        decisions.approve(
+            home, Policy.from_file(home.policy), store.find(home, study_id), "2999-01-01", accept_risk=True
+        )
         assert run.ask()["count"] == 1
         run.resume()
         assert run.ask()["count"] == 2
     finally:
-        site.policy.unlink()
+        site.policy.write_text(OPEN)
 
 
 def test_a_repeated_request_is_refused_if_the_owner_no_longer_admits_it(site):
     run = Run(site)
     run.ask()
-    site.policy.write_text("version = 2\n[apps]\nallow = []\n")
+    site.policy.write_text(opened("[apps]\nallow = []\n"))
     try:
         assert "apps.allow" in run.ask(run.created_at)
     finally:
-        site.policy.unlink()
+        site.policy.write_text(OPEN)
 
 
 def test_a_request_whose_reply_was_dropped_is_refused_unless_the_app_has_no_state(site):

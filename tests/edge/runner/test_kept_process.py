@@ -23,6 +23,7 @@ from fl.flower.node import STAGE_RECORD
 from fl.flower.wire import bundles
 from fl.policy.loader import Policy
 from fl.protocol.study import Study
+from tests.support.policies import opened
 from tests.support.runner import sites
 from tests.support.supernode import HEAD, PROJECT
 from tests.support.waiting import wait_until
@@ -107,7 +108,7 @@ def dedicated(tmp_path_factory):
 @pytest.fixture
 def site(dedicated):
     dedicated.route = "direct"
-    dedicated.policy.write_text("[limits]\ngpu_minutes_per_day = 60")
+    dedicated.policy.write_text(opened("[limits]\ngpu_minutes_per_day = 60"))
     yield dedicated
     for run in (Home(dedicated.home).inbox / "runs").glob("*"):
         dedicated.direct.inbox.end_run(int(run.name))
@@ -255,13 +256,13 @@ def test_a_dedicated_gpu_is_shown_and_counted_until_another_run_needs_it(site):
 def test_a_spent_budget_or_a_closed_window_frees_the_gpu(site):
     run = Run(site)
     pid = run.pid(USE_GPU)
-    site.policy.write_text(f"[limits]\ngpu_minutes_per_day = {(gpu_s(site) + 1.5) / 60}")
+    site.policy.write_text(opened(f"[limits]\ngpu_minutes_per_day = {(gpu_s(site) + 1.5) / 60}"))
     await_exit(pid)
     assert "gpu_minutes_per_day" in run.failure()
-    site.policy.write_text("[limits]\ngpu_minutes_per_day = 60")
+    site.policy.write_text(opened("[limits]\ngpu_minutes_per_day = 60"))
     pid = run.pid(USE_GPU)
     another_day = datetime.datetime.now() + datetime.timedelta(days=3)
-    site.policy.write_text(f'[hours]\nwork = ["{another_day:%a} 10:00-11:00"]')
+    site.policy.write_text(opened(f'[hours]\nwork = ["{another_day:%a} 10:00-11:00"]'))
     await_exit(pid)
 
 
@@ -285,7 +286,7 @@ def test_a_changed_dataset_or_a_rejected_study_ends_the_process(make_site, tmp_p
     home = Home(site.home)
     run = Run(site)
     digest = hashlib.sha256(run.bundle).hexdigest()
-    site.policy.write_text(f'version = 2\napprovals.enabled = true\napps.allow = ["{digest}"]')
+    site.policy.write_text(opened(f'approvals.enabled = true\napps.allow = ["{digest}"]'))
 
     def move_dataset():
         home.datasets.write_text(f'[datasets.default]\npath = "{tmp_path_factory.mktemp("data").resolve()}"')

@@ -19,6 +19,7 @@ from fl.protocol.study import Study
 from server.local import shards
 from tests.support import egress
 from tests.support.permits import declare
+from tests.support.policies import opened
 from tests.support.runner import on_both_routes
 from tests.support.supernode import PROJECT
 
@@ -83,9 +84,9 @@ def test_a_changed_policy_or_dataset_a_damaged_file_and_a_failure_are_never_answ
     site = make_site()
     home = Home(site.home)
     computed = [train(site, "run")]
-    site.policy.write_text("[apps]\nallow = []\n")
+    site.policy.write_text(opened("[apps]\nallow = []\n"))
     assert "apps.allow" in train(site, "run")
-    site.policy.write_text("[data]\nmin_rows = 2\n")
+    site.policy.write_text(opened("[data]\nmin_rows = 2\n"))
     computed.append(train(site, "run"))
     (file,) = home.kept_replies.glob("*/[0-9a-f]*")
     file.write_bytes(file.read_bytes()[:-1])

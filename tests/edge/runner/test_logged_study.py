@@ -11,6 +11,7 @@ from fl.protocol.operations import CheckData
 from fl.protocol.study import Study
 from tests.support.approvals import BUILTIN_BUNDLE
 from tests.support.egress import entries, findings
+from tests.support.policies import opened
 
 TASK = {"name": "glm", "family": "gaussian", "target": "crp", "columns": ["age"]}
 
@@ -28,7 +29,7 @@ def test_requests_that_differ_only_in_a_selection_are_told_apart(make_site, tmp_
         site.ask(BUILTIN_BUNDLE, records.encode_job(job, None), run_id=1)
         return entries(home)[-1]
 
-    site.policy.write_text("version = 2\n")
+    site.policy.write_text(opened("data.row_numbers = false"))
     whole, selected = ask(), ask(missing_values={"age": [20]})
     assert (whole["approval"], selected["approval"]) == ("policy", "policy")
     assert "number of rows = 200" in whole["figures"]

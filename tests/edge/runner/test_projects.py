@@ -91,7 +91,7 @@ def test_the_owner_sees_a_missing_wheel_first_and_adds_it_without_a_new_approval
     for line in (*FILES, "numpy: available", f"tool: lacking ({NO_WHEEL})"):
         assert line in shown
 
-    study(capsys, home, "approve", "--until", "2999-01-01")
+    study(capsys, home, "approve", "--until", "2999-01-01", "--accept-risk")
     report = Report.decode(ask(site, Ping(with_requirements=True)).report[REPORT_KEY])
     assert report == Report((Unmet(1, "missing", NO_WHEEL),), cannot_start=True)
     assert ask(site, Initialise()).failure.code == "task_failed"

@@ -4,6 +4,7 @@ from edge.home import Home
 from fl.flower import records
 from fl.flower.node import STAGE_RECORD
 from tests.support.egress import entries
+from tests.support.policies import OPEN, opened
 from tests.support.supernode import app_of
 
 RAISES = """
@@ -46,9 +47,9 @@ def train(message, context):
 """
 
 
-def test_only_a_version_2_policy_removes_row_numbers_and_the_log_has_what_was_sent(make_site):
+def test_row_numbers_leave_only_if_the_policy_shows_them_and_the_log_has_what_was_sent(make_site):
     site = make_site()
-    for policy, where in [("version = 1\n", "row 141"), ("version = 2\n", "some row")]:
+    for policy, where in [(OPEN, "row 141"), (opened("data.row_numbers = false"), "some row")]:
         site.policy.write_text(policy)
         reason = site.ask(app_of(RAISES)).error.reason
         assert reason == entries(Home(site.home))[-1]["error"] == f"age is too high in {where}"

@@ -17,6 +17,7 @@ from fl.system import ports
 from tests.edge.runner.test_pod_datasets import cluster  # noqa: F401
 from tests.edge.runner.test_pods import IMAGE, write_message
 from tests.support.egress import entries
+from tests.support.policies import opened
 from tests.support.wheels import app_requiring, build_wheel
 
 USES_TOOL = """
@@ -43,7 +44,7 @@ def test_a_runner_reports_on_an_admitted_app_without_running_it(make_site, tmp_p
 
 def test_an_app_that_is_not_admitted_gets_no_report_and_no_packages(make_site, tmp_path):
     site = make_site(wheelhouse=str(build_wheel(tmp_path / "wheels", "tool").parent))
-    site.policy.write_text("[apps]\nallow = []\n")
+    site.policy.write_text(opened("[apps]\nallow = []\n"))
     assert site.ask(app_requiring(["tool"]), kind=REQUIREMENTS_MESSAGE_TYPE).error.code == messages.REFUSED
     assert not (site.work / "packages").exists()
 

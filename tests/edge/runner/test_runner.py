@@ -15,6 +15,7 @@ from edge.runner.clientapp import AppError, unpack
 from edge.runner.config import parse
 from edge.spool.datagrams import send
 from fl.errors import ConfigError
+from tests.support.policies import OPEN, opened
 from tests.support.runner import on_both_routes, on_superlink_route
 from tests.support.supernode import PROJECT, app_of
 from tests.support.waiting import wait_until
@@ -212,16 +213,18 @@ def test_the_runner_waits_for_a_messages_late_objects(site):
 def test_an_app_that_the_owner_has_not_allowed_is_refused_with_its_digest(site):
     allowed, other = app_of(ECHO), app_of(ECHO + "# changed")
     policy = site.policy
-    policy.write_text(f'[apps]\nallow = ["{hashlib.sha256(allowed).hexdigest()}"]\n')
+    policy.write_text(opened(f'[apps]\nallow = ["{hashlib.sha256(allowed).hexdigest()}"]\n'))
     assert not site.ask(allowed).has_error()
     error = site.ask(other).error
     assert error.code == 6
     assert hashlib.sha256(other).hexdigest() in error.reason
     policy.write_text("[apps]\npermit = []\n")
     assert "policy file cannot be used" in site.ask(allowed).error.reason
-    policy.write_text("[limits]\ngpu_minutes_per_day = 0\n")
+    policy.write_text(opened("[limits]\ngpu_minutes_per_day = 0\n"))
     assert "gpu_minutes_per_day are spent" in site.ask(allowed).error.reason
     policy.unlink()
+    assert "policy file cannot be used" in site.ask(allowed).error.reason
+    policy.write_text(OPEN)
     assert not site.ask(allowed).has_error()
 
 

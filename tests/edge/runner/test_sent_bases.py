@@ -15,7 +15,6 @@ from edge.runner.task_state import TaskState
 from fl import cli
 from fl.errors import NotNowError, RefusedError
 from fl.policy.loader import Policy
-from fl.policy.templates import SAFE_POLICY
 from fl.protocol.site_state import StateRef
 from fl.tasks.weights._sent_base import link_beside, reference
 from fl.tasks.weights._sent_base.cache import Cache
@@ -59,10 +58,9 @@ def files_beside(received):
     return {path.name: path.read_bytes() for path in link_beside(received).iterdir()}
 
 
-@pytest.mark.parametrize(
-    "policy", ["[apps]\n[data]\nmin_rows = 2\n", "version = 2\n[apps]\n", "version = 3\n[apps]\n", SAFE_POLICY]
-)
+@pytest.mark.parametrize("policy", ["[apps]\n", '[apps]\nallow = "any"\n'])
 def test_every_policy_refuses_a_base_until_it_has_the_key(home, base, policy):
+    policy = f"version = 3\napprovals.enabled = false\n{policy}"
     home.policy.write_text(policy)
     with pytest.raises(RefusedError, match=f"{base.digest}.*apps.sent_bases"):
         ask(home, base)
@@ -78,7 +76,12 @@ def test_an_approval_covers_only_the_reviewed_digest_and_template(home, base, ca
     review = capsys.readouterr().out
     assert f"sha256 {base.digest}" in review
     assert r"{{ messages }}\x1b[2J" in review
-    assert cli.run(["site", "study", "approve", study.id, "--until", "2999-01-01", "--home", str(home.path)]) == 0
+    assert (
+        cli.run(
+            ["site", "study", "approve", study.id, "--until", "2999-01-01", "--accept-risk", "--home", str(home.path)]
+        )
+        == 0
+    )
     assert ask(home, base).approval.is_approved
     for change in ({"digest": "0" * 64}, {"templates": {}}):
         with pytest.raises(NotNowError):

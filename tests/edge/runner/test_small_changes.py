@@ -136,10 +136,10 @@ def test_a_private_request_and_a_policy_without_the_key_are_not_held(hospital):
     hospital.remove(1)
     assert hospital.ask() == "held"
     assert hospital.ask(privacy={"run": "private", "terms": {}}) != "held"
-    hospital.site.policy.write_text(STRICT.replace("hold_small_changes = true", ""))
+    hospital.site.policy.write_text(STRICT.replace("hold_small_changes = true", "hold_small_changes = false"))
     assert hospital.ask() == "answered"
     assert not store.pending(hospital.home)
-    assert "set approvals.hold_small_changes = true" in hospital.run("policy", "check")
+    assert "approvals.hold_small_changes allows" in hospital.run("policy", "check")
 
 
 def test_a_site_without_approvals_refuses(hospital):
@@ -159,7 +159,7 @@ def test_damaged_digests_are_refused(hospital, pattern):
 
 def test_a_table_that_only_the_request_can_read_is_refused(hospital):
     hospital.file.write_text(hospital.file.read_text().replace(",", ":"))
-    hospital.site.policy.write_text(STRICT.replace("version = 3", "version = 2"))  # or the separator needs approval
+    hospital.site.policy.write_text(STRICT.replace("[data]", '[data]\nselections = "any"'))  # for the separator
     assert "cannot read its whole table" in hospital.ask(task=TASK | {"separator": ":"})
 
 

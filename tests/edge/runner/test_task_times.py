@@ -16,6 +16,7 @@ from fl.flower.wire import bundles
 from fl.protocol.port import Request
 from fl.protocol.study import Study
 from tests.support import egress
+from tests.support.policies import opened
 from tests.support.runner import on_both_routes
 from tests.support.supernode import PROJECT
 
@@ -41,7 +42,7 @@ FILES = {"pyproject.toml": PROJECT.replace("probe_app:app", "fl.flower.client_ap
 def test_times_leave_with_a_log_entry_unless_the_policy_withholds_them(site, route, policy):
     home = Home(site.home)
     run_id = 100 * len(route) + len(policy)
-    site.policy.write_text(f"version = 1\n{policy}")
+    site.policy.write_text(opened(policy))
     studies.store(home, run_id, Study(run=f"run-{run_id}"))
     request = Request(phase="train", round=1, attempt=1, seed=1)
     job = records.Job(request=request, task={"name": "slow:Slow", "network": "linear"}, training={})

@@ -58,6 +58,9 @@ def stateless(source=SCRIPT):
     return source.replace("keep=[state], ", "")
 
 
+ANY_CODE = 'version = 3\napps.allow = "any"\napprovals.enabled = false\n'
+
+
 @pytest.fixture(scope="module")
 def running_site(tmp_path_factory):
     folder = tmp_path_factory.mktemp("scripts")
@@ -73,7 +76,7 @@ def running_site(tmp_path_factory):
 @pytest.fixture
 def site(running_site, fl):
     """The site, with a dataset and without earlier decisions."""
-    running_site.policy.write_text("version = 2\n")
+    running_site.policy.write_text(ANY_CODE)
     shutil.rmtree(running_site.home / "approvals", ignore_errors=True)
     shutil.rmtree(running_site.home / "work", ignore_errors=True)
     np.save(running_site.data / "table.npy", table_of("north"))
@@ -99,7 +102,7 @@ def test_a_permission_covers_only_the_bundles_own_command(site, tmp_path):
     as_module = signing._task_bundle({"train.py": source.encode()})
     no_code = signing._task_bundle({})
     allowed = [hashlib.sha256(content).hexdigest() for content in (bundle, as_module, no_code)]
-    site.policy.write_text(f"version = 2\napps.allow = {json.dumps(allowed)}\n")
+    site.policy.write_text(f"version = 3\napprovals.enabled = false\napps.allow = {json.dumps(allowed)}\n")
     mismatch = "not the one in its bundle"
     assert mismatch in ask(site, project, task=table | {"arguments": ["--noise", "9"]}, run_id=11)
     assert mismatch in ask(site, project, task={"name": "train:Task"}, run_id=11)
@@ -159,7 +162,7 @@ def test_the_review_shows_the_command_and_a_revocation_ends_the_script_and_erase
     shown = " ".join(fl("study", "show", study.id).split())
     for words in ("python train.py --data '{data}' --work '{work}'", "cannot verify it", "up to 1 MiB of files"):
         assert words in shown
-    fl("study", "approve", study.id, "--until", "2999-01-01")
+    fl("study", "approve", study.id, "--until", "2999-01-01", "--accept-risk")
 
     job = records.Job(request=Train().request(round=1, attempt=1, seed=1, cohort=3), task=table, training={})
     site.deliver(bundle, records.encode_job(job, records.pack(ZEROS)), run_id=4)
@@ -196,7 +199,7 @@ def test_the_link_erases_a_work_directory_after_a_withdrawal(site, fl, tmp_path,
     if withdrawal == "dataset":
         home.datasets.write_text("[datasets]\n")
     elif withdrawal == "noise":
-        site.policy.write_text("version = 2\n" + NEEDS_NOISE)
+        site.policy.write_text(ANY_CODE + NEEDS_NOISE)
         assert "work directory carries information" in ask(site, project, run_id=6)
     else:
         fl("pause")

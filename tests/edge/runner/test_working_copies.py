@@ -99,7 +99,7 @@ def test_a_copy_is_deleted_on_request_and_after_a_withdrawal(site, fl, tmp_path,
     fl("dataset", "add", "default", str(tmp_path / "data"), "--columns", "age")
     ask(site, 1)
     (study,) = store.entries(Home(site.home))
-    fl("study", "approve", study.id, "--until", "2999-01-01")
+    fl("study", "approve", study.id, "--until", "2999-01-01", "--accept-risk")
     ask(site, 1)
     fl("state", "delete", "1")
     assert not tables(site)

@@ -8,6 +8,7 @@ import pytest
 from edge.runner.warm import limits
 from edge.status.usage import FILE
 from tests.support import standin_gpu
+from tests.support.policies import opened
 from tests.support.supernode import app_of
 from tests.support.waiting import wait_until
 
@@ -59,7 +60,7 @@ def test_an_open_gpu_device_is_detected(monkeypatch):
 @pytest.mark.parametrize("at_import", ["READY = torch.cuda.is_available()", "torch.zeros(1, device='cuda')"])
 def test_a_task_uses_the_gpu_and_leaves_it_free(make_site, at_import):
     site = make_site(preload=("torch",))
-    site.policy.write_text("[limits]\ngpu_minutes_per_day = 60\n")
+    site.policy.write_text(opened("[limits]\ngpu_minutes_per_day = 60\n"))
     for _ in range(2):
         assert site.ask(app_of(CUDA.format(at_import=at_import))).content["answer"]["sum"] == 2**26
     pids = [site.process.pid, *site.children()]

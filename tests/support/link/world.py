@@ -15,6 +15,7 @@ from flwr.supercore.interceptors.http.runtime_version import RuntimeVersionHttpI
 from flwr.supernode.fleet_http_client import FleetHttpClient
 from flwr.supernode.node_auth_http_interceptor import NodeAuthHttpInterceptor
 
+from edge import closed_policy
 from edge.home import Home
 from edge.link import process
 from fl.link import keepalive, link_pb2_grpc, windows
@@ -104,6 +105,7 @@ def make_home(path, gateways, **keys):
     (path / "site.toml").write_text("\n".join(lines) + "\n")
     if not (path / "policy.toml").exists():
         (path / "policy.toml").write_text(OPEN)
+    closed_policy.write(Home(path), closed_policy.Record())
     return Home(path), authority, site
 
 
