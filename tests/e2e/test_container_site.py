@@ -6,9 +6,9 @@ import hashlib
 import json
 import os
 import re
+import shutil
 import socket
 import ssl
-import subprocess
 import time
 from pathlib import Path
 
@@ -36,6 +36,7 @@ pytestmark = [
 IN_CONTAINER, ON_HOST, IN_PODS = SITES = ("site-1", "site-2", "site-3")
 NEW, OLD = "localhost/fl-site-torch:new", "localhost/fl-site-torch:old"
 STATE = "/var/lib/fedfleet"
+READ_STATUS = f"exec -T fedfleet cat {STATE}/status.json"
 DATA_GROUP = 2000
 TASK = """
 import os, time
@@ -82,15 +83,14 @@ class Centre(RealCentre):
 class Owner:
     """Types commands in the invitation's directory."""
 
-    def __init__(self, folder, env, kind):
+    def __init__(self, folder, engine):
         self.folder = folder
-        self.kind = kind
-        self.env = env | {"https_proxy": "http://owner:hunter2@127.0.0.1:1"}
-        self.compose = {"docker": "docker compose", "podman": "podman-compose"}[kind]
+        self.engine = engine
+        self.kind = engine.program
+        self.compose = engine.compose
 
     def type(self, line):
-        options = {"cwd": self.folder, "env": self.env, "stdin": subprocess.DEVNULL, "timeout": 300}
-        done = subprocess.run(["sh", "-c", line], capture_output=True, text=True, **options)
+        done = self.engine.type(line, cwd=self.folder, env={"https_proxy": "http://owner:hunter2@127.0.0.1:1"})
         print(f"$ {line}", done.stdout[:1500] + done.stderr[-1500:], sep="\n")
         return done
 
@@ -113,11 +113,11 @@ class Owner:
         (self.folder / name).write_text(text)
 
     def container(self):
-        (container,) = self.run("podman ps -aq --filter label=com.docker.compose.service=fedfleet").split()
-        return json.loads(self.run(f"podman inspect {container}"))[0]
+        (container,) = self.run(f"{self.kind} ps -aq --filter label=com.docker.compose.service=fedfleet").split()
+        return json.loads(self.run(f"{self.kind} inspect {container}"))[0]
 
     def is_healthy(self):
-        return self.type(f"podman healthcheck run {self.container()['Id']}").returncode == 0
+        return self.engine.is_healthy(self.container()["Id"])
 
 
 @pytest.fixture(scope="module")
@@ -130,16 +130,16 @@ def archives(tmp_path_factory):
     (folder / "old.tar").unlink()
 
 
-@pytest.fixture(scope="module")
-def env(archives):
-    with engines.engines() as env:
+@pytest.fixture(scope="module", params=["docker", "podman"])
+def engine(request, archives):
+    with engines.engine(request.param) as engine:
         for name, archive in archives.items():
-            engines.load_image(archive, name, env)
-        yield env
+            engine.load_image(archive, name)
+        yield engine
 
 
 @pytest.fixture
-def centre(env, tmp_path, monkeypatch):
+def centre(engine, tmp_path, monkeypatch):
     with contextlib.ExitStack() as stack:
         pods = stack.enter_context(contextlib.closing(LocalPods(tmp_path / "pods")))
         monkeypatch.setenv("KUBECONFIG", str(pods.kubeconfig))
@@ -154,17 +154,17 @@ def centre(env, tmp_path, monkeypatch):
         yield centre
 
 
-@pytest.fixture(params=["podman", "docker"])
-def owner(request, centre, env, tmp_path):
+@pytest.fixture
+def owner(centre, engine, tmp_path):
     (tmp_path / "fl-site-images.yaml").write_text("tasks: {image: {repository: localhost/fl-site-torch, tag: new}}")
-    (invite,) = documented("", request.param)
+    (invite,) = documented("", engine.program)
     done = fl(*invite.split()[1:], home=centre.home.path, cwd=tmp_path)
     assert done.returncode == 0, done.stderr
-    owner = Owner(tmp_path / f"invitation-{IN_CONTAINER}", env, request.param)
+    owner = Owner(tmp_path / f"invitation-{IN_CONTAINER}", engine)
     yield owner
     owner.type(f"{owner.compose} logs --tail=10")
     owner.run(f"{owner.compose} down --volumes")
-    owner.run(f"podman volume rm fedfleet-{IN_CONTAINER}-state")  # which fails if "down" has deleted it
+    owner.run(f"{owner.kind} volume rm fedfleet-{IN_CONTAINER}-state")  # which fails if "down" has deleted it
 
 
 def test_an_owner_installs_recreates_and_downgrades_a_site(owner, centre):
@@ -175,12 +175,69 @@ def test_an_owner_installs_recreates_and_downgrades_a_site(owner, centre):
     go_back_and_upgrade(owner, centre)
 
 
+def test_a_site_waits_for_late_shares_and_refuses_a_writable_one(owner, centre):
+    """The data is a directory inside one share, and has a second share below it."""
+    host = centre.folder / "host"
+    source = host / "mnt/study"
+    shutil.copytree(centre.folder / IN_CONTAINER / "data", host / "first/study")
+    for directory in ("mnt", "first/study/share", "second"):
+        (host / directory).mkdir()
+    (host / "second/notes.txt").write_text("a record")
+    (host / "second").chmod(0o777)
+    mount_first = f"mount --bind {host}/first {host}/mnt"
+    mount_second = f"mount --bind {host}/second {source}/share"
+    owner.run(f"{mount_first} && {mount_second}")
+    owner.edit("compose.yaml", "/srv/fedfleet-data", str(source))
+    owner.edit("compose.yaml", r"#(cpu_quota|cpus): 2", r"\1: 200")  # more CPUs than the host has
+    for line in (*owner.step(2), *owner.step(3)):
+        owner.run(line)
+
+    add_dataset, conformance, _ = owner.step(4)
+    refusal = owner.type(add_dataset)
+    assert "the mount /data/share below /data is writable" in refusal.stdout + refusal.stderr
+    entry = r"(?s)      - type: bind\n.*?\n(?=\n)"
+    owner.edit("compose.yaml", entry, lambda it: it[0] + re.sub(r"(?m)^( +(source|target): .*)", r"\1/share", it[0]))
+    owner.run(f"{owner.compose} up -d")
+    owner.run(add_dataset)
+    assert "Read-only" in owner.type(f"{owner.compose} exec -T fedfleet rm /data/share/notes.txt").stderr
+    assert "a task can open" in owner.run(conformance)
+    centre.wait(owner.is_healthy, "the health check", timeout_s=90)
+
+    owner.engine.stop()
+    owner.run(f"umount --recursive {host}/mnt")
+    owner.engine.start()
+    if owner.kind == "podman":  # systemd repeats the unit's command until it succeeds
+        (start,) = re.findall("ExecStart=(.*)", next(owner.folder.glob("*.service")).read_text())
+        assert owner.type(start).returncode != 0
+        owner.run(f"{mount_first} && {start}")
+    else:
+        wait_for_data(owner, centre, "/data has no files")
+        owner.run(mount_first)
+    wait_for_data(owner, centre, "/data/share had files")
+    journal = start_run(centre, "digits")
+    centre.wait(lambda: "data is not mounted" in owner.type(f"{owner.compose} {READ_STATUS}").stdout, "the refusal")
+    assert not load_state(journal).ended
+    owner.run(mount_second)
+    finish(centre, journal)
+    centre.wait(owner.is_healthy, "the health check", timeout_s=90)
+
+
+def wait_for_data(owner, centre, cause):
+    def is_waiting():
+        status = json.loads(owner.type(f"{owner.compose} {READ_STATUS}").stdout or "{}")
+        return cause in status.get("waits_for", "")
+
+    centre.wait(is_waiting, cause, timeout_s=240)
+    assert not owner.is_healthy()
+
+
 def install(owner, centre):
     data = centre.folder / IN_CONTAINER / "data"
     for path in (data, *data.rglob("*")):
         os.chown(path, 0, DATA_GROUP)
         path.chmod(0o750 if path.is_dir() else 0o640)
     owner.edit("compose.yaml", "/srv/fedfleet-data", str(data))
+    owner.edit("site.toml", "work_mib = 0", "work_mib = 100")
     for line in owner.step(2):
         owner.run(line)
     too_early = owner.type(f"{owner.compose} run --rm -T fedfleet site run")
@@ -215,9 +272,9 @@ def check_confinement(owner):
     assert (mounts["/"], mounts["/data"]) == ("ro", "ro")
     assert {mount["Destination"] for mount in container["Mounts"]} == {STATE, "/data"}
     assert owner.exec("readlink /proc/self/ns/net").strip() != str(Path("/proc/thread-self/ns/net").readlink())
-    assert (container["HostConfig"]["Memory"], container["HostConfig"]["PidsLimit"]) == (8 << 30, 4096)
+    assert (container["HostConfig"]["Memory"], container["HostConfig"]["PidsLimit"]) == (4 << 30, 4096)
     assert not any((container["HostConfig"]["PortBindings"] or {}).values())
-    assert "edge._console" not in owner.run(f"podman top {container['Id']} args")
+    assert "edge._console" not in owner.exec("sh -c 'cat /proc/[0-9]*/cmdline || true'")
 
 
 def check_console(owner):

@@ -1,16 +1,19 @@
-"""Real Podman with its own storage and network namespace, behind real podman-compose and Docker Compose.
+"""Real Docker and Podman with their Compose programs, each with its own storage, and network and mount namespaces.
 
-There is no Docker engine: ``docker compose`` uses Podman's Docker API, and any other ``docker`` command is Podman's.
+Docker is Debian's ``dockerd``, on its own socket and with iptables off. Neither engine sees the machine's ``/run``.
 """
 
 import contextlib
 import ctypes
+import json
 import os
 import shlex
 import shutil
 import subprocess
 import tempfile
 from pathlib import Path
+
+import pytest
 
 from tests.support import peers
 from tests.support.cluster.kube import CACHE
@@ -20,7 +23,7 @@ from tests.support.waiting import wait_until
 HOST = "10.77.0.1"
 """The address at which containers reach the test's own processes."""
 DOCKER_COMPOSE = CACHE / "docker-compose-5.5.1/bin/docker-compose"
-PROGRAMS = ("podman", "runc", "catatonit", "iptables", "ip", "buildah", str(DOCKER_COMPOSE))
+PROGRAMS = ("podman", "dockerd", "runc", "catatonit", "iptables", "ip", "buildah", "skopeo", str(DOCKER_COMPOSE))
 IS_AVAILABLE = os.geteuid() == 0 and all(map(shutil.which, PROGRAMS))
 _CLONE_NEWNET = 0x40000000
 
@@ -33,7 +36,6 @@ log_driver = "k8s-file"
 runtime = "runc"
 cgroup_manager = "cgroupfs"
 events_logger = "file"
-exit_command_delay = 5  # the monitor of each exec through the API would stay for five minutes
 tmp_dir = "{folder}/tmp"
 [network]
 network_config_dir = "{folder}/networks"
@@ -43,11 +45,6 @@ _STORAGE_CONF = """
 driver = "overlay"
 graphroot = "{folder}/storage"
 runroot = "{folder}/run"
-"""
-_DOCKER = """#!/bin/sh
-[ "$1" = compose ] || exec podman "$@"
-shift
-exec {compose} "$@"
 """
 
 
@@ -65,41 +62,127 @@ def network_namespace():
             assert libc.setns(outside.fileno(), _CLONE_NEWNET) == 0
 
 
-@contextlib.contextmanager
-def engines():
-    """Enter a network namespace, and yield the environment in which the commands of both engines work."""
-    podman_compose = peers.python("podman-compose").with_name("podman-compose")
-    with tempfile.TemporaryDirectory(dir="/tmp") as name, network_namespace():  # Podman limits the length of runroot
-        folder = Path(name)
+class Engine:
+    """A host with an engine. Its commands run in the host's mount namespace, where a test can mount shares."""
+
+    program = ""
+    compose = ""
+
+    def __init__(self, folder, namespace_pid):
+        self.folder = folder
+        self.env = {name: value for name, value in os.environ.items() if not name.startswith(("DOCKER_", "CONTAINER"))}
+        self._enter = ["nsenter", f"--target={namespace_pid}", "--mount"]
+
+    def type(self, line, *, cwd="/", env=None):
+        argv = [*self._enter, "sh", "-c", f"cd {shlex.quote(str(cwd))} && {line}"]
+        options = {"env": self.env | (env or {}), "stdin": subprocess.DEVNULL, "timeout": 600}
+        return subprocess.run(argv, capture_output=True, text=True, **options)
+
+    def run(self, line):
+        done = self.type(line)
+        assert done.returncode == 0, f"{line}\n{done.stdout}{done.stderr}"
+        return done.stdout
+
+
+class Docker(Engine):
+    program = "docker"
+    compose = "docker compose"
+
+    def __init__(self, folder, namespace_pid):
+        super().__init__(folder, namespace_pid)
+        self._socket = f"unix://{folder}/docker.sock"
+        self.env |= {"DOCKER_HOST": self._socket, "DOCKER_CONFIG": str(folder)}
+        (folder / "cli-plugins").mkdir()
+        (folder / "cli-plugins/docker-compose").symlink_to(DOCKER_COMPOSE)
+        settings = {
+            "hosts": [self._socket],
+            "data-root": f"{folder}/storage",
+            "exec-root": f"{folder}/run",
+            "pidfile": f"{folder}/pid",
+            "iptables": False,
+            "exec-opts": ["native.cgroupdriver=cgroupfs"],
+        }
+        (folder / "daemon.json").write_text(json.dumps(settings))
+        self.run("test ! -d /etc/docker || mount -t tmpfs none /etc/docker")  # where it would write a key
+
+    def start(self):
+        log = self.folder / "dockerd.log"
+        with log.open("ab") as output:
+            argv = [*self._enter, "dockerd", "--config-file", self.folder / "daemon.json"]
+            self._daemon = subprocess.Popen(argv, env=self.env, stdout=output, stderr=output)
+        wait_until(lambda: self._daemon.poll() is not None or self.type("docker info").returncode == 0, 120)
+        if self._daemon.poll() is not None:
+            pytest.skip(f"dockerd does not start on this machine: {log.read_text()[-300:]}")
+
+    def stop(self):
+        """Stop the engine and its containers, as a shutdown of the host does."""
+        self._daemon.terminate()
+        self._daemon.wait(120)
+
+    def close(self):
+        self.type("docker ps -aq | xargs -r docker rm --force")
+        self.stop()
+
+    def load_image(self, archive, name):
+        """Load an OCI archive, which ``docker load`` cannot read in this version."""
+        self.run(f"skopeo copy -q --dest-daemon-host {self._socket} oci-archive:{archive} docker-daemon:{name}")
+
+    def is_healthy(self, container):
+        return self.run(f"docker inspect --format '{{{{.State.Health.Status}}}}' {container}").strip() == "healthy"
+
+
+class Podman(Engine):
+    program = "podman"
+    compose = "podman-compose"
+
+    def __init__(self, folder, namespace_pid):
+        super().__init__(folder, namespace_pid)
         (folder / "containers.conf").write_text(_CONTAINERS_CONF.format(folder=folder))
         (folder / "storage.conf").write_text(_STORAGE_CONF.format(folder=folder))
-        (folder / "config.json").write_text("{}")
         (folder / "bin").mkdir()
-        (folder / "bin/podman-compose").symlink_to(podman_compose)
-        (folder / "bin/docker").write_text(_DOCKER.format(compose=shlex.quote(str(DOCKER_COMPOSE))))
-        (folder / "bin/docker").chmod(0o755)
-        env = os.environ | {
+        (folder / "bin/podman-compose").symlink_to(peers.python("podman-compose").with_name("podman-compose"))
+        self.env |= {
             "PATH": f"{folder}/bin:{os.environ['PATH']}",
             "CONTAINERS_CONF": f"{folder}/containers.conf",
             "CONTAINERS_STORAGE_CONF": f"{folder}/storage.conf",
-            "DOCKER_HOST": f"unix://{folder}/api.sock",
-            "DOCKER_CONFIG": name,
         }
-        service = subprocess.Popen(["podman", "system", "service", "--time=0", env["DOCKER_HOST"]], env=env)
+
+    def start(self):
+        """Podman has no daemon."""
+
+    def stop(self):
+        self.run("podman stop --all")
+
+    def close(self):
+        self.type("podman pod rm --all --force --time=0; podman rm --all --force --time=0")
+
+    def load_image(self, archive, name):
+        image = self.run(f"podman pull -q oci-archive:{archive}").strip()
+        self.run(f"podman tag {image} {name}")
+
+    def is_healthy(self, container):
+        """Run the check, for which Podman would need systemd's timers."""
+        return self.type(f"podman healthcheck run {container}").returncode == 0
+
+
+@contextlib.contextmanager
+def engine(kind):
+    """Enter a network namespace, and yield a running ``docker`` or ``podman``."""
+    if kind == "podman":
+        peers.python("podman-compose")  # installing it needs the network
+    script = "mount -t tmpfs none /run && echo ready && exec cat"
+    with (
+        tempfile.TemporaryDirectory(dir="/tmp") as name,  # the length of sockets' paths is limited
+        network_namespace(),
+        subprocess.Popen(
+            ["unshare", "--mount", "sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        ) as holder,
+    ):
+        assert holder.stdout.readline() == b"ready\n"
+        started = {"docker": Docker, "podman": Podman}[kind](Path(name), holder.pid)
+        started.start()
         try:
-            wait_until((folder / "api.sock").exists, otherwise="Podman's API did not start")
-            yield env
+            yield started
         finally:
-            subprocess.run(["podman", "pod", "rm", "--all", "--force", "--time=0"], env=env, capture_output=True)
-            subprocess.run(["podman", "rm", "--all", "--force", "--time=0"], env=env, capture_output=True)
-            service.terminate()
-            service.wait()
-            wait_until(lambda: not processes_of(folder), 30, "Podman's processes did not end")
-            subprocess.run(["umount", "--recursive", folder / "storage/overlay"], capture_output=True)
-
-
-def load_image(archive, name, env):
-    """Load an OCI archive under a name."""
-    pulled = subprocess.run(["podman", "pull", "-q", f"oci-archive:{archive}"], env=env, capture_output=True, text=True)
-    assert pulled.returncode == 0, pulled.stderr
-    subprocess.run(["podman", "tag", pulled.stdout.strip(), name], env=env, check=True)
+            started.close()
+            wait_until(lambda: not processes_of(Path(name)), 30, "the engine's processes did not end")

@@ -4,6 +4,7 @@
 # usage: build.sh [vm]        vm adds QEMU and the file system of the node that vm.sh starts
 #        build.sh containerd  adds Debian 13's containerd, in the cache
 #        build.sh engines     installs only the programs that build and store images
+#        build.sh docker      installs only Docker's engine, and skopeo to load images into it
 # Needs root and micromamba, mamba or conda. What is there already is not fetched again.
 set -euo pipefail
 # shellcheck source-path=SCRIPTDIR source=settings.sh
@@ -83,6 +84,11 @@ make_vm_root() {
 }
 
 [ "$(id -u)" -eq 0 ] || { say "root is needed: it installs packages"; exit 2; }
+if [ "${1:-}" = docker ]; then
+    command -v dockerd >/dev/null || install_packages docker.io
+    install_packages skopeo
+    exit
+fi
 if [ "${1:-}" = engines ]; then
     install_packages buildah podman runc docker-registry busybox-static
     install_packages catatonit containernetworking-plugins iptables iproute2 debootstrap rsync systemd

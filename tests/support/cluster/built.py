@@ -92,8 +92,14 @@ def _sources(root=ROOT):
             unchecked = py_compile.PycInvalidationMode.UNCHECKED_HASH
             assert compileall.compile_dir(copy, ddir=f"/{there}", quiet=1, invalidation_mode=unchecked)
             (copy / ".wh..wh..opq").touch()  # hides what lower layers have in this folder
-            tar.add(copy, there, filter=lambda member: member.replace(mtime=0, mode=0o755, deep=False))
+            tar.add(copy, there, filter=_readable)
+        for metadata in root.glob("fedfleet-*.dist-info"):  # of a release whose commands are entry points
+            tar.add(metadata, f"{INSTALLED}/{metadata.name}", filter=_readable)
     return layer.getvalue()
+
+
+def _readable(member):
+    return member.replace(mtime=0, mode=0o755, deep=False)
 
 
 def _add_layer(source, layer, target):
