@@ -189,7 +189,9 @@ def test_each_dataset_gets_the_pod_of_a_real_task_beside_a_running_one(pod_site,
     data = tmp_path / "data"
     site = pod_site(volumes=[{"name": "data", "emptyDir": {}}], mounts={"data": str(data)})
     declare(site, data, "default", "scans")
+    (data / "default").write_text("a record")
     with running_task(site, tmp_path / "gate"):
+        (data / "default").unlink()
         checks = conformance(site)
         real, _, default, scans = pods.created
         assert list(pods.pods) == [real["metadata"]["name"]]
