@@ -14,9 +14,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-import yaml
-
-from fl.config.yaml import read_yaml
+from fl.config.yaml import parse_generated, read_yaml
 from fl.errors import ConfigError
 from server.commands._invitation import values
 
@@ -142,7 +140,7 @@ def _security(chart: Path) -> dict[str, Any]:
     """Translate the security context of the chart's containers, whose template is plain YAML."""
     templates = (chart / "templates/_common.tpl").read_text()
     _, _, rest = templates.partition('{{- define "fl.security" -}}')
-    context = yaml.safe_load(rest.partition("{{- end }}")[0])
+    context = parse_generated(rest.partition("{{- end }}")[0])
     return {
         "privileged": context["privileged"],
         "read_only": context["readOnlyRootFilesystem"],
