@@ -27,6 +27,7 @@
     permits/             the admissions of replies that have not left (edge._permits.store)
     lock                 held by fl site run, and during an upgrade (edge.upgrade)
     paused               exists while the owner has paused the site, and then becomes last-pause
+    revoked*             the centre has revoked the site (edge.spool.revocation)
     kept-replies/        the last slow replies to unfinished runs (edge.spool._kept_replies)
     site-state/          what the tasks of run files keep between rounds (edge.runner.site_state)
     work/                the runs' work directories (edge.status._work_directories)

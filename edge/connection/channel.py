@@ -28,12 +28,14 @@ from edge.connection.diagnosis import describe_error, diagnose
 from edge.connection.dial import options, target
 from edge.egress import ledger_guard
 from edge.home import Home, SiteFile
+from edge.spool import revocation
 from fl.errors import FLError, RefusedError, UnreachableError
 from fl.link import keepalive, link_pb2, link_pb2_grpc, waits, windows
 from fl.link.chunks import stub_of
 from fl.link.envelope import DIRECT_PROTOCOL, SUPERLINK_PROTOCOL
 from fl.protocol import handshake
 from fl.protocol._causes import Cause, has_cause
+from fl.protocol.revocation import METADATA as REVOKED
 from fl.system._backoff import backoff_s
 
 log = logging.getLogger(__name__)
@@ -193,6 +195,7 @@ class Channel:
     def _use(self, connection: Connection) -> None:
         self._current, self.protocol = connection, connection.hello.protocol
         self.wait_reason = ""
+        revocation.note_admitted(self.home)
         self.centre_problem = handshake.centre_problem(handshake.revision_of(connection.hello.revision))
         self.apply_reply(connection.hello)
         self._log(f"connected to {connection.address} as {connection.hello.site}")
@@ -253,7 +256,7 @@ class Channel:
             RefusedError: If the centre refuses the site, or the site's certificate has expired.
             UnreachableError: If the gateway does not respond.
             ConfigError: If a key, certificate or credentials file is invalid.
-            StorageError: If the centre's marks reveal a rollback, and it cannot be logged.
+            StorageError: If a revocation, or a rollback that the centre's marks reveal, cannot be recorded.
         """
         reasons = []
         for name in sorted(dial.server_names(address), key=lambda name: name != self._server_names.get(address)):
@@ -261,6 +264,8 @@ class Channel:
                 connection = await self._handshake(address, name)
             except grpc.aio.AioRpcError as err:
                 if err.code() in REFUSAL_CODES:
+                    if REVOKED in tuple(err.trailing_metadata() or ()):  # only the pinned centre can send metadata
+                        revocation.note_revoked(self.home)
                     raise RefusedError(err.details() or "the centre gave no reason") from err
                 pinned = read_authorities(self.home)
                 diagnosis = await asyncio.to_thread(diagnose, err, self.site, address, name, authorities=pinned)

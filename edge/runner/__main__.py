@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 import sys
+import tempfile
 from pathlib import Path
 
 from edge.runner.warm import threads
@@ -30,6 +31,7 @@ from fl.system import _interrupts, _liveness, _nvml_check, state_directory  # no
 def main() -> int:
     """Run until the runner exits or this process is stopped. Both count as a failure, and the site restarts it."""
     state_directory.skip_bytecode()
+    tempfile.tempdir = None  # a fork server has cached its own
     try:
         arguments = parse(sys.argv[1:])
         site = arguments.home.site()

@@ -3,7 +3,7 @@
 The SuperNode is Flower's, unmodified. It connects to the link on loopback as if that were SuperLink, and leaves task
 execution to the runner (``process`` isolation). No process listens on the network, except for the probes (``health`` in
 ``site.toml``), the runner's endpoint for task pods, and a model server or console that is not on loopback.
-An idle site keeps only the link (``_standby``).
+An idle site keeps only the link (``_standby``). A revoked one is stopped, erased (``erasure``) and started again.
 """
 
 from __future__ import annotations
@@ -13,7 +13,9 @@ import functools
 import os
 import shutil
 import sys
+import tempfile
 from collections.abc import Callable, Iterator
+from pathlib import Path
 
 from edge import supernode, upgrade
 from edge._shell import join_command
@@ -25,13 +27,17 @@ from edge.runner.config import command
 from edge.serving.supervisor import Supervisor
 from edge.site import site_log
 from edge.site._standby import Standby
+from edge.spool import revocation
 from edge.status.crashes import CrashLog
 from fl.errors import ConfigError
 from fl.flower.wire._versions import require_supported_flower
 from fl.policy import loss
 from fl.policy.signatures import PINNED
 from fl.policy.templates import PRESETS
+from fl.protocol.revocation import RevokedError
 from fl.system import fork_server, ports
+from fl.system._file_errors import writing
+from fl.system._handles import open_descriptor
 from fl.system._modes import restore_modes
 from fl.system.files import write_atomic
 from fl.system.logs import log_stream
@@ -107,30 +113,76 @@ def run(home: Home, *, say: Callable[[str], None], log: CombinedLog | None = Non
             model_server.poll()
             if log is not None:
                 log.poll()
+            if revocation.is_pending(home):
+                raise RevokedError("the centre has revoked this site")
 
-        with (
-            _without_tasks(home),
-            contextlib.closing(model_server),
-            Group(grace_s=GRACE_S, hold=[lock.fileno()]) as group,
-            Standby(home, group, lambda line: say(f"{site.id}: {line}")) as standby,
-        ):
-            crashes = CrashLog(home, group)
-            group.on_hang = crashes.add_hang
-            model_server.on_hang = crashes.add_hang
-            try:
-                _start(group, home, site, warn, tick)
-                say(f"{site.id}: the link, the SuperNode and the runner are up; see fl site status")
-                while True:
-                    for line in group.poll():
-                        warn(line)
-                    crashes.poll()
-                    tick()
-                    standby.wait(TICK_S)
-            finally:
-                # Stop the link last, because the SuperNode deactivates its node through it.
-                for name in (RUNNER, supernode.SUPERNODE):
-                    if name in group.children:
-                        group.stop(name)
+        def note(line: str) -> None:
+            say(f"{site.id}: {line}")
+
+        with contextlib.closing(model_server):
+            _erase_if_revoked(home, warn)
+            while True:
+                with _without_tasks(home):
+                    with contextlib.suppress(RevokedError):
+                        _supervise(home, site, lock.fileno(), model_server, say=note, warn=warn, tick=tick)
+                    _erase_if_revoked(home, warn)
+
+
+def _supervise(
+    home: Home,
+    site: SiteFile,
+    lock: int,
+    model_server: Supervisor,
+    *,
+    say: Callable[[str], None],
+    warn: Callable[[str], None],
+    tick: Callable[[], None],
+) -> None:
+    """Run the site's processes. A revocation ends them all, so that no memory keeps data or a reply.
+
+    Raises:
+        RevokedError: If the centre has revoked the site.
+    """
+    with (
+        _temporary_directory() as temporary,
+        Group(grace_s=GRACE_S, hold=[lock]) as group,
+        Standby(home, group, say) as standby,
+    ):
+        group.erase(temporary)
+        crashes = CrashLog(home, group)
+        group.on_hang = crashes.add_hang
+        model_server.on_hang = crashes.add_hang
+        try:
+            _start(group, home, site, warn, tick, temporary)
+            say("the link, the SuperNode and the runner are up; see fl site status")
+            while True:
+                for line in group.poll():
+                    warn(line)
+                crashes.poll()
+                tick()
+                standby.wait(TICK_S)
+        finally:
+            # Stop the link last, because the SuperNode deactivates its node through it.
+            for name in (RUNNER, supernode.SUPERNODE):
+                if name in group.children:
+                    group.stop(name)
+
+
+def _erase_if_revoked(home: Home, say: Callable[[str], None]) -> None:
+    if revocation.is_pending(home):
+        from edge.site import erasure  # imports Flower
+
+        erasure.erase(home, say)
+
+
+@contextlib.contextmanager
+def _temporary_directory() -> Iterator[Path]:
+    """Yield the tasks' ``TMPDIR``. In the state directory, its path could be too long for their Unix sockets."""
+    with contextlib.ExitStack() as stack:
+        with writing(Path("TMPDIR")):
+            path = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fl-", ignore_cleanup_errors=True)))
+        stack.enter_context(open_descriptor(path, os.O_RDONLY, lock=True))  # systemd-tmpfiles skips a locked directory
+        yield path
 
 
 @contextlib.contextmanager
@@ -189,7 +241,9 @@ def prepare(home: Home) -> None:
     local_certificate(home)
 
 
-def _start(group: Group, home: Home, site: SiteFile, say: Callable[[str], None], tick: Callable[[], None]) -> None:
+def _start(
+    group: Group, home: Home, site: SiteFile, say: Callable[[str], None], tick: Callable[[], None], temporary: Path
+) -> None:
     """Start the site's processes. The SuperNode starts after the link is ready, to avoid Flower's backoff."""
     port = ports.free_port(reserve=True)
     runtime_port = ports.free_port(reserve=True)
@@ -201,7 +255,7 @@ def _start(group: Group, home: Home, site: SiteFile, say: Callable[[str], None],
     # The runner polls for the SuperNode, so it can start early and do its imports meanwhile.
     argv = command(home.path, f"{supernode.HOST}:{runtime_port}")
     private_log = home.path / PRIVATE_LOG
-    runner = start(RUNNER, fork_server.forked_command(argv), log=private_log)
+    runner = start(RUNNER, fork_server.forked_command(argv), log=private_log, env=env | {"TMPDIR": str(temporary)})
     runner.forks_name = "task process"
     runner.is_log_private = True
     group.rotate(home.path / TASKS_LOG)

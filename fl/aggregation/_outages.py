@@ -10,7 +10,7 @@ the same way after each return therefore cannot keep a run waiting for ever.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 from fl.aggregation._wait_rule import Obstacle
 from fl.aggregation._window import Window
@@ -20,7 +20,7 @@ from fl.console import human_seconds
 from fl.errors import TooFewSitesError
 from fl.journal.event_log import Journal
 from fl.journal.events import ReplyFailed
-from fl.protocol import _room
+from fl.protocol import _room, revocation
 from fl.protocol._causes import Cause, has_cause, with_cause
 from fl.protocol.port import Failure, Reply
 from fl.system.text import counted
@@ -28,7 +28,7 @@ from fl.system.text import counted
 MAX_BRIEF_OUTAGES = 3
 """How many attempts in a row are excused although their sites are already back. A task that kills its site looks the
 same, and nothing would delay its repetition."""
-_LOST = ("site_lost", "session_lost")
+_LOST = ("site_lost", "session_lost", revocation.CODE)
 
 
 def is_interruption(failure: Failure | ReplyFailed) -> bool:
@@ -43,9 +43,13 @@ class Outages:
         journal: The run's journal.
         suspender: Continues a limit after a suspension.
         limit_s: ``Timeouts.outage_s``. If it is ``None``, no site ever has an outage.
+        revoked: Returns the revoked sites.
     """
 
-    def __init__(self, journal: Journal, suspender: Suspender, limit_s: float | None) -> None:
+    def __init__(
+        self, journal: Journal, suspender: Suspender, limit_s: float | None, revoked: Callable[[], Collection[str]]
+    ) -> None:
+        self._revoked = revoked
         self._journal = journal
         self._suspender = suspender
         self._limit_s = limit_s
@@ -84,6 +88,8 @@ class Outages:
         if among is not None:
             sites.intersection_update(among)
         offline = dict.fromkeys(sites.difference(connected), _room.OFFLINE) if sites else {}
+        if offline:
+            offline |= dict.fromkeys(offline.keys() & self._revoked(), revocation.REASON)
         return offline | {site: reason for site, reason in self.lacking_room.items() if site in sites}
 
     def explains(self, sites: Collection[str], connected: Collection[str], needed: int) -> bool:

@@ -53,6 +53,7 @@ from fl.protocol.port import (
     ReportsWindowChanges,
     Sites,
 )
+from fl.protocol.revocation import ReportsRevocations
 from fl.runfile import RoundConfig
 from fl.runfile._timeouts import OFFLINE_WAIT_S, TRAINING_WINDOW_WAIT_S, Timeouts
 from fl.system._formatting import format_utc
@@ -119,7 +120,7 @@ class Waiter(abc.ABC):
         self._not_reconnected = _reconnecting.take_absent(journal.directory, log.info)
         """The sites that the scheduler has waited for in vain, so that the run does not wait again."""
         self._suspender = Suspender(journal)
-        self._outages = Outages(journal, self._suspender, self._timeouts.outage_s)
+        self._outages = Outages(journal, self._suspender, self._timeouts.outage_s, self._revoked)
         last = journal.state.last_suspension
         self._offline_until_s = last.resume_by_s if last and last.cause == Obstacle.SITES else 0.0
 
@@ -137,6 +138,14 @@ class Waiter(abc.ABC):
         if lacking_room := self._outages.lacking_room:
             online = [site for site in online if site not in lacking_room]
         return [site for site in online if site in self._only] if self._only else online
+
+    def _revoked(self) -> Collection[str]:
+        return self.sites.revoked() if isinstance(self.sites, ReportsRevocations) else ()
+
+    def _record_revocations(self, online: Collection[str]) -> None:
+        state = self.journal.state
+        for event in state.training.new_revocations(state.committed_rounds + 1, online, self._revoked):
+            self.journal.append(event)
 
     def _online_without_room(self) -> set[str]:
         lacking_room = self._outages.lacking_room
@@ -183,6 +192,7 @@ class Waiter(abc.ABC):
                 offline_timeout = self.window(self._timeouts.offline_s)
             now_s = self.journal.clock.unix_time()
             survey = self._survey(ahead_s, returning, without, among)
+            self._record_revocations(survey.ready)
             window_timeout = offline_timeout if self._timeouts.is_shared else owner_timeout
             window_left_s = window_timeout.left_s
             requirement = self._requirement(survey, needed, offline_timeout, owner_timeout, window_left_s)

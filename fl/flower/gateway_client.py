@@ -78,6 +78,10 @@ class GatewayClient:
         """Return the sites that reported having study approval enabled; empty without a gateway."""
         return sorted(self._query("approvals"))
 
+    def revoked(self) -> list[str]:
+        """Return the revoked sites; empty without a gateway."""
+        return sorted(self._query("revoked"))
+
     def file_support(self) -> FileSupport | None:
         """Return the gateway's file directory and the nodes' routes; ``None`` if it is unreachable."""
         found = self._query("files")

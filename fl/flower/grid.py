@@ -38,6 +38,7 @@ from fl.flower.wire.superlink_route import grid as wire
 from fl.journal.spool import UnusableError
 from fl.link import link_pb2 as link
 from fl.link.envelope import INLINE_FILE_BYTES
+from fl.protocol import revocation
 from fl.protocol._activity import State
 from fl.protocol._causes import truncate
 from fl.protocol.hours import Spans, next_s
@@ -171,6 +172,10 @@ class GridSites:
         """See ``fl.aggregation.approvals.ReportsApprovals``."""
         return self.grid.gateway.with_approvals()
 
+    def revoked(self) -> Collection[str]:
+        """See ``fl.protocol.revocation.ReportsRevocations``."""
+        return self.grid.gateway.revoked()
+
     def allowing(self, sites: Collection[str], now_s: float) -> Collection[str]:
         """Return those of ``sites`` whose reported training window is open."""
         if not self.grid.gateway.has_gateway:
@@ -228,7 +233,7 @@ class GridSites:
             site, request = self._unreachable.pop()
             failure = Failure(code="site_lost", reason="the site could not be asked: it is not online")
             timeout_s = 0.0
-            yield Reply(site=site, request=request, failure=failure)
+            yield self._explained(Reply(site=site, request=request, failure=failure))
         for received in self.grid.receive(self._outstanding, timeout_s):
             message = self._outstanding[received.reply_to]
             file = received.attachment
@@ -241,11 +246,16 @@ class GridSites:
                     failure = Failure(code="reply_lost", reason=str(err)[:256])
                     reply = Reply(site=message.site, request=message.request, failure=failure)
                 del self._outstanding[received.reply_to]
-                yield reply
+                yield self._explained(reply)
                 received.confirm()
             finally:
                 if file is not None:
                     file.unlink(missing_ok=True)  # the journal may already have moved it
+
+    def _explained(self, reply: Reply) -> Reply:
+        if reply.failure and revocation.explains(reply.failure.code, reply.site, self.revoked):
+            return dataclasses.replace(reply, failure=Failure(code=revocation.CODE, reason=revocation.REASON))
+        return reply
 
     def _states(self, sites: Collection[str]) -> Mapping[str, State]:
         """See ``ReportsActivity``."""

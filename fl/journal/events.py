@@ -286,6 +286,14 @@ class ReplyFailed(Event):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class SiteRevoked(Event):
+    """An operator revoked a site that had taken part, while it had no request of the run."""
+
+    round: int
+    site: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class SiteWaits(Event):
     """A site is outside its training window until ``until_s``, or awaits its owner's approval. It has not failed."""
 
@@ -517,6 +525,7 @@ KINDS: dict[str, type[Event]] = {
     "privacy_paid": PrivacyPaid,
     "update_dropped": UpdateDropped,
     "reply_failed": ReplyFailed,
+    "site_revoked": SiteRevoked,
     "site_waits": SiteWaits,
     "reply_late": ReplyLate,
     "round_closed": RoundClosed,

@@ -8,9 +8,10 @@ online sites, until it contributes again. It is not absent if it was not sampled
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 from fl.journal import events
+from fl.protocol import revocation
 from fl.protocol._causes import Cause, has_cause, with_cause
 
 LINGERED = with_cause("the quorum had answered", Cause.LINGERED)
@@ -52,6 +53,19 @@ class Participation:
         """Mark a site as absent because its request failed."""
         self._mark_absent(event.site, event.round, event.code, event.reason)
 
+    def record_revocation(self, event: events.SiteRevoked) -> None:
+        """Mark a site as absent because it is revoked."""
+        self._mark_absent(event.site, event.round, revocation.CODE, revocation.REASON)
+
+    def new_revocations(
+        self, number: int, online: Collection[str], revoked: Callable[[], Collection[str]]
+    ) -> list[events.SiteRevoked]:
+        """Return the events that round ``number`` lacks. ``revoked`` is called only if a site has gone offline."""
+        known = {site for site, absence in self.absent.items() if absence.code == revocation.CODE}
+        offline = self.selected.difference(online, known)
+        sites = offline.intersection(revoked()) if offline else ()
+        return [events.SiteRevoked(round=number, site=site) for site in sorted(sites)]
+
     def record_round(
         self,
         opened: events.RoundOpened,
@@ -81,7 +95,9 @@ class Participation:
             if site not in failed and site not in unavailable:
                 self._mark_absent(site, closed.round, "silent", NO_REPLY)
         for site in [
-            site for site, absence in self.absent.items() if site in cohort and has_cause(absence.reason, Cause.OFFLINE)
+            site
+            for site, absence in self.absent.items()
+            if site in cohort and has_cause(absence.reason, Cause.OFFLINE, Cause.REVOKED)
         ]:
             del self.absent[site]  # it is online again, and the round did not need it
         is_full = bool(cohort) and len(cohort) >= opened.online

@@ -310,6 +310,8 @@ class RunState:
                 self.queries.record_failure(event)
             case events.ReplyFailed(phase="initialise") as event:
                 self._left_out(event)
+            case events.SiteRevoked() as event:
+                self.training.record_revocation(event)
             case events.ReplyLate() as event:
                 self.round(event.round).late.append(event.site)
             case events.RoundClosed() as event if self.round(event.round).phase == "query":

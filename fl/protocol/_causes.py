@@ -106,7 +106,7 @@ _WORDING = {
     Cause.SCHEMA_UNACCEPTED: r"^its new schema needs the owner's acceptance",
     Cause.NO_ARTIFACT: r"the centre has no release with the file|^no artifact ",
     Cause.MAINTENANCE_WINDOW: r"^outside its window",
-    Cause.REVOKED: r"^the site is revoked",
+    Cause.REVOKED: r"^the site is revoked|^\S+ was revoked at \d",
     Cause.CLIPPED: r"clipped updates:",
     Cause.UNDECIDED_VALUE: r"^task\.value_map does not say what ",
     Cause.NO_ACCURACY: r"^the model's outputs have no accuracy",

@@ -32,7 +32,7 @@ def reason_for(awaited: str) -> str:
 
 
 def describe(reasons: Mapping[str, str]) -> str:
-    """Describe the sites that lack room or are offline, given their reasons.
+    """Describe the sites that lack room, are offline or are revoked, given their reasons.
 
     Example:
         >>> describe({"oslo": reason_for("gpu"), "bergen": OFFLINE})
@@ -46,6 +46,8 @@ def describe(reasons: Mapping[str, str]) -> str:
 
 def _words(reason: str) -> str:
     """Return fixed words, because a site may send any text."""
+    if has_cause(reason, Cause.REVOKED):
+        return "is revoked"
     if not has_cause(reason, Cause.NO_ROOM):
         return "is offline"
     known = {reason_for(key): words for key, words in AWAITED.items()}

@@ -51,6 +51,7 @@ ADVICE = {
     "reply_lost": "check the site's SuperNode: it was restarted or lost its connection before it replied",
     "silent": "check that the site is online and how long its training takes; then raise round.deadline_s",
     "site_lost": "check the site's SuperNode and its connection; the site was offline when the request was sent",
+    "site_revoked": "ask the operator, who has revoked the site; it takes part again only after fl server site rejoin",
     "task_crashed": "check the site's log: the task process exited, often because the machine ran out of memory",
     "task_failed": "fix the task or the data at the site; the reason shown is the site's error message",
     "other_base": "install the same base model files at this site as at the other sites",

@@ -20,6 +20,7 @@ import grpc
 from grpc import aio
 
 from fl.errors import FLError, RefusedError
+from fl.protocol import revocation
 from server.gateway._duplicates import Refusal
 from server.gateway.counters import Counters
 from server.gateway.limits import SiteLimits
@@ -125,8 +126,7 @@ class Admission:
         try:
             admitted = await self.authenticate(der)
         except RefusedError as err:
-            self._counters.refused += 1
-            await abort(context, grpc.StatusCode.PERMISSION_DENIED, err.message)
+            await self._deny(context, err)
         except FLError as err:  # without the store, revocations cannot be checked, so all sites must retry
             self._log(err.message)
             self._nodes.record_contact(der)
@@ -163,8 +163,7 @@ class Admission:
                 await asyncio.sleep(delay_s)
             yield admitted, node
         except RefusedError as err:
-            self._counters.refused += 1
-            await abort(context, grpc.StatusCode.PERMISSION_DENIED, err.message)
+            await self._deny(context, err)
         except FLError as err:
             self._log(err.message)
             await abort(context, grpc.StatusCode.UNAVAILABLE, INTERNAL_ERROR)
@@ -174,6 +173,12 @@ class Admission:
             if renews_lease:
                 node.calls -= 1
                 node.contact_at = time.monotonic()
+
+    async def _deny(self, context: Context, refusal: RefusedError) -> NoReturn:
+        self._counters.refused += 1
+        if isinstance(refusal, revocation.RevokedError):
+            context.set_trailing_metadata((revocation.METADATA,))
+        await abort(context, grpc.StatusCode.PERMISSION_DENIED, refusal.message)
 
     def _without_handshake(self, admitted: Admitted) -> Refusal | None:
         node = self._nodes.by_site(admitted.site)

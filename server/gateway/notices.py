@@ -7,6 +7,7 @@ The protocol is JSON lines, and only processes of the gateway's user can connect
 * ``{"changed": true}``: the site registry has changed.
 * ``{"hours": true}``: requests the sites' training windows, ``{"hours": {site: [[from, to], …]}}``.
 * ``{"approvals": true}``: requests the sites that have study approval enabled, ``{"approvals": {site: true}}``.
+* ``{"revoked": true}``: requests the revoked sites, ``{"revoked": {site: true}}``.
 * ``{"files": true}``: requests ``{"files": {"directory": …, "most_bytes": …, "direct": {node: bool}, "usable":
   [nodes]}}``: the file directory, the upload size limit, the routes, and the nodes that get requests.
 """
@@ -21,8 +22,10 @@ import socket
 from collections.abc import Callable, Iterable, Mapping
 from pathlib import Path
 
+from fl.errors import StorageError
 from fl.protocol.hours import Spans
 from fl.system.portable import socket_name
+from server.gateway import store_access
 from server.gateway.direct import serverapps
 from server.gateway.direct.router import Router
 
@@ -51,6 +54,8 @@ class Notices:
         self._mail, self._changed, self._files, self._router = mail, changed, files, router
         self._hours: dict[str, Spans] = {}
         self._approvals: dict[str, bool] = {}
+        self.revoked: Callable[[], Iterable[str]] = tuple
+        """Returns the revoked sites. It may block."""
 
     def is_noticed(self, run_id: int) -> bool:
         """Return whether a run's ServerApp is connected and reports the messages that it sends."""
@@ -89,6 +94,8 @@ class Notices:
                     case {"direct": int(run_id)} if self._router:
                         await serverapps.serve(self._router, run_id, reader, writer, self._mail)
                         break
+                    case {"revoked": True}:
+                        writer.write(json.dumps({"revoked": await self._read_revoked()}).encode() + b"\n")
                     case other:
                         self._handle_line(writer, other)
         except (ConnectionError, asyncio.CancelledError):
@@ -97,6 +104,14 @@ class Notices:
             log.warning("invalid line on the gateway's socket: %s", err)
         finally:
             writer.close()
+
+    async def _read_revoked(self) -> dict[str, bool]:
+        """Query the store, because a run can lose a site before the gateway is notified of its revocation."""
+        try:
+            return dict.fromkeys(await store_access.read(self.revoked), True)
+        except StorageError as err:
+            log.error("%s", err.message)
+            return {}
 
     def _handle_line(self, writer: asyncio.StreamWriter, line: dict[str, object]) -> None:
         match line:

@@ -110,6 +110,7 @@ class Gateway:
         )
         self._is_standby = self._calls.leases._is_standby = Home(home)._standby.exists
         self._calls.polls._interval_s = Home(home)._interval_s
+        self._calls.notices.revoked = registry.revoked
         self._releases = ReleaseDelivery(store, Home(home))
         self.ports: list[int] = []
         """The bound ports, in the order of ``config.listen``."""

@@ -21,6 +21,9 @@ class SiteRegistry(Protocol):
             RefusedError: If the certificate is unknown, revoked or expired. The message is for the site's owner.
         """
 
+    def revoked(self) -> list[str]:
+        """Return the IDs of the revoked sites. May block."""
+
     def changed(self) -> None:
         """Invalidate cached registry data after a change. May wait for ``site_of_certificate``."""
 

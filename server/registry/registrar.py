@@ -120,6 +120,10 @@ class Registrar(Closing):
                 raise RefusedError(err.message) from err
         return self.registry.site_of_certificate(der)
 
+    def revoked(self) -> list[str]:
+        """Return the IDs of the revoked sites."""
+        return self.registry.revoked()
+
     def changed(self) -> None:
         """Invalidate cached registry data."""
         self.registry.changed()

@@ -25,6 +25,8 @@ from fl.config import check_site_name
 from fl.errors import ConfigError, RefusedError
 from fl.link.identity import RENEW_AT
 from fl.link.report import from_json
+from fl.protocol._causes import Cause, has_cause, with_cause
+from fl.protocol.revocation import RevokedError
 from fl.secagg.encoding import printable
 from fl.secagg.roster import iso
 from server.registry import presence, releases
@@ -122,7 +124,8 @@ class Registry:
             der: The client certificate, whose key the client has proved to hold.
 
         Raises:
-            RefusedError: If the certificate is unknown, revoked or expired. The message is for the site's owner.
+            RevokedError: If an operator has revoked the site, even if it has since joined with other keys.
+            RefusedError: If the certificate is unknown, replaced or expired. The message is for the site's owner.
         """
         with self._lock:
             version = self._watch.version()
@@ -134,12 +137,17 @@ class Registry:
             digest = hashlib.sha256(der).digest()
             found = self._known.get(digest) or self._find(digest)
         if isinstance(found, RefusedError):
-            raise RefusedError(found.message)
+            raise type(found)(found.message)
         if self.now() > found.expires_s:
             raise RefusedError(
                 f"the certificate of {found.site} expired at {iso(found.expires_s)}; {rejoin_hint(found.site)}"
             )
         return found
+
+    def revoked(self) -> list[str]:
+        """Return the IDs of the revoked sites."""
+        with self.store.read() as session:
+            return list(session.scalars(select(Site.id).where(Site.state == "revoked")))
 
     def changed(self) -> None:
         """Invalidate the cached lookups after a change of the registry."""
@@ -316,7 +324,7 @@ class Registry:
                 raise ConfigError(f"{site} was revoked at {iso(row.changed_s)}", hint=f"fl server site rejoin {site}")
             self._change(session, row, "revoked", reason)
             message = f"{site} was revoked at {iso(self.now())}" + (f": {reason}" if reason else "")
-            self.revoke_credentials(session, row, message)
+            self.revoke_credentials(session, row, with_cause(message, Cause.REVOKED))
 
     def rename(self, site: str, new: str) -> None:
         """Change a site's ID. It must enrol again with new keys, because Flower registers a node key only once.
@@ -383,7 +391,9 @@ class Registry:
             found: Admitted | RefusedError
             if certificate.ended_s is not None or row.state not in ("active", "quarantined"):
                 reason = certificate.ended_why or f"the site {row.id} is {row.state}"
-                found = RefusedError(f"{reason}; {rejoin_hint(row.id)}")
+                is_revoked = row.state == "revoked" or has_cause(certificate.ended_why, Cause.REVOKED)
+                error = RevokedError if is_revoked else RefusedError
+                found = error(f"{reason}; {rejoin_hint(row.id)}")
             else:
                 node = live_key(session, row.number, "node")
                 found = Admitted(

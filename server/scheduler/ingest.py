@@ -42,7 +42,7 @@ BATCH_LINES = 2000
 Key = tuple[int, int, str, str]
 """Round, attempt, phase and site of a reply. Evaluations always have attempt 1."""
 
-OFFLINE_CODES = frozenset({"site_lost", "session_lost"})
+OFFLINE_CODES = frozenset({"site_lost", "site_revoked", "session_lost"})
 """Failure codes that mean that a site is offline. They do not count as task failures."""
 
 APP_QUERY_PHASES = ("query", "other")

@@ -145,6 +145,7 @@ class SuspendedRuns:
             is_online = (Site.state == "active", Site.seen_s.is_not(None), Site.disconnected_s.is_(None))
             can_work = ~_space.is_site_full() & ~site_revisions.is_incompatible()
             online = frozenset(session.scalars(select(Site.id).where(*is_online, can_work)))
+            revoked = frozenset(session.scalars(select(Site.id).where(Site.state == "revoked")))
             for start in range(0, len(awaited), SITES_PER_QUERY):
                 query = select(Site.id, Site.report, Site.disconnected_s).where(Site.state != "revoked")
                 for site, report, disconnected_s in session.execute(
@@ -154,4 +155,4 @@ class SuspendedRuns:
                         reports[site] = from_json(report or "{}")
                     if disconnected_s is None or now_s - max(disconnected_s, self._started_s) < OFFLINE_WAIT_S:
                         gone.discard(site)
-        return FleetSnapshot(now_s=now_s, reports=reports, online=online, gone=frozenset(gone))
+        return FleetSnapshot(now_s=now_s, reports=reports, online=online, gone=frozenset(gone), revoked=revoked)

@@ -13,7 +13,7 @@ from collections.abc import Collection, Mapping
 from fl.aggregation._wait_rule import Availability, Decision, Requirement, Wait, decide
 from fl.journal.events import RunSuspended
 from fl.link.report import SiteReport
-from fl.protocol import _room
+from fl.protocol import _room, revocation
 from fl.protocol._causes import Cause, has_cause
 from fl.protocol.approval import is_pending, pending_study
 from fl.protocol.hours import Spans, is_window_refusal, next_s
@@ -35,6 +35,7 @@ class FleetSnapshot:
     online: frozenset[str]
     gone: frozenset[str]
     """The sites that were revoked, or have been offline for so long that no run waits for their approval."""
+    revoked: frozenset[str] = frozenset()
 
 
 class WaitCondition:
@@ -71,6 +72,7 @@ class WaitCondition:
         if event.cause == "sites" or not spans:
             cause = "sites"
             absent = {site: event.reasons[site] if site in fleet.online else _room.OFFLINE for site in closed}
+            absent |= dict.fromkeys(fleet.revoked.intersection(closed), revocation.REASON)
         until_s = event.resume_by_s or None
         if isinstance(decision, Wait) and cause == "training_window":
             until_s = decision.until_s

@@ -29,6 +29,7 @@ ERROR_CODES = (
     *("no_examples", "no_parameters", "not_finite", "other_base", "wrong_shape", "malformed"),
     *("site_lost", "session_lost", "message_lost", "reply_lost", "timeout", "busy", "overdue", "disk_full"),
     *("refused", "ranges_refused", "budget_spent", "not_on_roster", "no_shares", "dropped_out", "no_room"),
+    "site_revoked",
     *("MessageError", "StageError", "SignatureError", "DuplicateError", "KeySubstitutionError", "AttemptError"),
     *("ConsistencyError", "ModelMismatchError", "ShareError", "VectorError", "UnmaskError", "WrongShare"),
     OTHER,

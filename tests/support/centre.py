@@ -108,6 +108,9 @@ class Registry:
             raise RefusedError(reason)
         return site
 
+    def revoked(self):
+        return []
+
     def changed(self):
         pass
 

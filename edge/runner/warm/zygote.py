@@ -80,7 +80,9 @@ class Zygote:
             return
         finally:
             for pid in self._children:
-                os.kill(pid, signal.SIGKILL)
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+            self._children.clear()  # so that they are awaited, after which their descendants are orphans too
             self._kill_orphans()
 
     def watch(self, pid: int) -> None:
@@ -111,6 +113,7 @@ class Zygote:
         flush()  # otherwise both processes would write the buffered output
         pid = os.fork()
         if pid == 0:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
             limits.die_with_parent()
             self._control.close()
             for ended in self._children.values():
@@ -156,6 +159,8 @@ def fork_and_serve(target: Callable[[Channel], None], original_threads: Mapping[
     del sys.argv[1:]  # a task may parse the arguments as its own
     zygote = Zygote(parent_end, original_threads)
     zygote.watch(pid)
+    # Unwind, so that ``serve`` also kills the processes that a task has moved out of the site's process group.
+    signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
     zygote.serve()
 
 

@@ -29,9 +29,11 @@ from flwr.app import Message
 from fl.flower.apps import contents
 from fl.flower.apps.contents import Measurements
 from fl.flower.apps.grid import SecureSum
+from fl.flower.gateway_client import GatewayClient
 from fl.journal import events
 from fl.journal.event_log import Journal, read
 from fl.metrics import weighted_mean
+from fl.protocol import revocation
 from fl.protocol._causes import Cause, with_cause
 from fl.protocol.approval import is_pending
 from fl.system.files import write_atomic
@@ -331,6 +333,8 @@ class Rounds:
         if position.round > position.planned:
             self._plan(0)
         cohort = _sites(requests)
+        for event in self.journal.state.training.new_revocations(position.round, cohort, _revoked_sites):
+            self.emit(event)
         self.emit(
             events.RoundOpened(
                 round=position.round,
@@ -592,6 +596,8 @@ class Rounds:
         )
 
     def _fail(self, request: Request, failure: contents.Failure, waited_s: float) -> None:
+        if revocation.explains(failure.code, request.site, _revoked_sites):
+            failure = contents.Failure(revocation.CODE, revocation.REASON)
         number, phase, site, reason = request.round, request.phase, request.site, failure.reason
         if failure.until_s is not None and not is_pending(reason):
             now_s = self.journal.clock.unix_time()
@@ -669,6 +675,10 @@ def _key(event: events.Event) -> Key:
         (str(getattr(event, name)) for name in ("phase", "at", "stage", "rounds") if hasattr(event, name)), ""
     )
     return getattr(event, "round", 0), event.kind, getattr(event, "site", ""), detail
+
+
+def _revoked_sites() -> list[str]:
+    return GatewayClient.from_environment().revoked()
 
 
 def _sites(requests: Sequence[Request]) -> tuple[str, ...]:

@@ -14,7 +14,9 @@ from fl.journal.state import RunState
 from fl.protocol._causes import Cause, has_cause
 from fl.protocol.approval import is_pending
 
-_OUTAGES = frozenset({"site_lost", "session_lost", "message_lost", "reply_lost", "disk_full", "no_room"})
+_OUTAGES = frozenset(
+    {"site_lost", "site_revoked", "session_lost", "message_lost", "reply_lost", "disk_full", "no_room"}
+)
 """The failure codes that no longer apply once a site works again, unlike those of a slow site or a failing task."""
 
 

@@ -5,9 +5,9 @@ import pytest
 
 from fl.aggregation import suspension
 from fl.errors import TooFewSitesError
-from fl.journal.event_log import Journal
+from fl.journal.event_log import Journal, load_state
 from fl.link.report import SiteReport
-from fl.protocol import _room
+from fl.protocol import _room, revocation
 from fl.protocol._activity import State
 from fl.protocol.port import Failure
 from server.scheduler.wait_conditions import FleetSnapshot, WaitCondition
@@ -168,3 +168,20 @@ def test_a_suspended_run_keeps_its_limit_and_continues_when_the_site_reports_its
     assert check(lacks_room=False).is_over
     suspension.permit(federation.journal)
     assert len(federation.run().round(2).opened) == 2
+
+
+def test_a_run_that_needs_a_revoked_site_gives_that_cause(tmp_path):
+    federation = Federation(tmp_path, "offline", [100 * DAY_S], outage_wait_s=600.0)
+    federation.sites.revoked = lambda: ["site-3", "site-9"]
+    with pytest.raises(TooFewSitesError, match="site-3 is revoked"):
+        federation.run()
+    absent = load_state(federation.journal).training.absent
+    assert {site: absence.code for site, absence in absent.items()} == {"site-3": revocation.CODE}
+
+
+def test_a_suspended_run_shows_a_later_revocation(tmp_path):
+    federation = Federation(tmp_path, "offline", [DAY_S])
+    condition = WaitCondition(federation.suspend(), 0.0, None)
+    gone = frozenset({"site-3"})
+    fleet = FleetSnapshot(now_s=0.0, reports={}, online=frozenset(), gone=gone, revoked=gone)
+    assert condition.check(fleet).outage == "site-3 is revoked"

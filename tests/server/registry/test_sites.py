@@ -10,6 +10,8 @@ from sqlalchemy import event
 from edge.enrolment.identity import request_of
 from fl.errors import ConfigError, RefusedError, StorageError
 from fl.link.identity import spki
+from fl.protocol.revocation import RevokedError
+from server.registry import join_tokens
 from server.registry.sites import Registry
 from server.store import Store
 from server.store.tables import Certificate, Request
@@ -27,8 +29,28 @@ def test_a_revocation_holds_for_the_next_message(centre):
     joined = members.join(centre, "berlin")
     assert centre.site_of_certificate(joined.certificate).state == "active"
     centre.registry.revoke("berlin", "stolen")
-    with pytest.raises(RefusedError, match=r"berlin was revoked at .*: stolen; ask the operator"):
+    with pytest.raises(RevokedError, match=r"berlin was revoked at .*: stolen; ask the operator"):
         centre.site_of_certificate(joined.certificate)
+
+
+@pytest.mark.parametrize("cause", ["revoked and rejoined", "rejoined", "renamed", "expired", "unknown"])
+def test_no_other_refusal_of_a_certificate_counts_as_a_revocation(centre, tmp_path, cause):
+    certificate = members.join(centre, "berlin").certificate
+    if cause == "revoked and rejoined":
+        centre.registry.revoke("berlin", "")
+    if cause.endswith("rejoined"):
+        token = join_tokens.reinvite(centre.enrolment, "berlin")
+        assert centre.join(token.certificate, request_of(token, members.make_keys())).state == "approved"
+    elif cause == "renamed":
+        centre.registry.rename("berlin", "potsdam")
+    elif cause == "expired":
+        centre.registry.now = lambda: time.time() + 1000 * DAY_S
+    else:
+        centre = members.make_centre(tmp_path / "another")
+    with pytest.raises(RefusedError) as refusal:
+        centre.site_of_certificate(certificate)
+    assert isinstance(refusal.value, RevokedError) == (cause == "revoked and rejoined")
+    assert centre.revoked() == []
 
 
 def test_a_revocation_by_another_process_takes_effect_without_a_notification(centre):

@@ -41,6 +41,7 @@ class FleetCentre(link_pb2_grpc.LinkServicer):
         """How often each object was received completely."""
         self.bytes_in = 0
         self.denied = ""
+        self.denial_metadata = ()
         self.busy_at_hello = 0
         """Which hello fails, counted from 1."""
         self.state = "active"
@@ -96,7 +97,7 @@ class FleetCentre(link_pb2_grpc.LinkServicer):
 
     async def _let_in(self, context):
         if self.denied:
-            await context.abort(grpc.StatusCode.PERMISSION_DENIED, self.denied)
+            await context.abort(grpc.StatusCode.PERMISSION_DENIED, self.denied, self.denial_metadata)
 
     async def Hello(self, request, context):
         await self._let_in(context)

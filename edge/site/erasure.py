@@ -1,0 +1,97 @@
+"""Erases the unfinished work of a revoked site, while none of its processes runs.
+
+Only what is listed here goes, so a new kind of file stays. Site state and ``context.state`` stay too, because they hold
+the owner's personalised models and baselines, and the private answers that the ledger has charged for.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+from edge._permits import store
+from edge._permits.withholding import Withheld
+from edge.egress._withheld import Outcome, note_open_sums
+from edge.home import Home
+from edge.link.outbox import ANNOUNCEMENT
+from edge.runner.app_state_store import REPLY
+from edge.runner.record import Record
+from edge.spool import _kept_replies, revocation
+from edge.spool.inbox import Inbox
+from fl.errors import FLError
+from fl.flower.wire import fleet, heads, messages
+from fl.flower.wire.task import ids_of
+from fl.system._trees import remove_tree
+from fl.worker._update_slot import PREFIX
+
+REASON = "the centre has revoked this site"
+
+ERASED = (
+    "outbox/*",
+    "files/*",
+    "kept-replies/*",
+    f"site-state/*/{PREFIX}",
+    "site-state/*/*/.*.part",
+    f"app-state/*/{REPLY}*",
+    "app-state/*/.*.part",
+    "work/*",
+    "inbox/*",
+    "runner/*",
+    "pods/*",
+    "permits/*",
+)
+"""The directories themselves stay, because an owner may have put one on another volume."""
+
+
+def erase(home: Home, say: Callable[[str], None]) -> None:
+    """Log the work that will not leave, and delete it. Neither a full disk nor one stuck file stops the rest.
+
+    Raises:
+        StorageError: If the end of the erasure cannot be recorded.
+    """
+    try:
+        for work, outcome in _unfinished(home):
+            work.log(outcome, REASON)
+        note_open_sums(home, REASON)
+    except (FLError, OSError) as err:
+        say(f"the erased work is not in the egress log: {err}")
+    for path in [path for pattern in ERASED for path in home.path.glob(pattern)]:
+        try:
+            _delete(path)
+        except OSError as err:
+            say(f"cannot erase {path}: {err.strerror}; delete it by hand")
+    revocation.note_erased(home)
+    say(f"{REASON}: its tasks were ended, and its temporary files, work directories and unsent replies were erased")
+
+
+def _unfinished(home: Home) -> Iterator[tuple[Withheld, Outcome]]:
+    claimed = Record(home.path / "runner" / "task.json").read()
+    if claimed and not claimed.is_logged:
+        yield Withheld(home, None, claimed.task.run_id, claimed.task.kind), "stopped"
+    for head in _unsent_heads(home):
+        reply_id, message_id = heads.reply_ids(head)
+        if store.permitted_error(home, message_id) != reply_id:
+            permit = store.read(home, store.path_of(home, message_id))
+            _, run_id = ids_of(head)
+            yield Withheld(home, permit, run_id, messages.type_of(head)), "interrupted"
+    for entry in _kept_replies.entries(home):
+        permit = store.read(home, entry.path / store.OF_KEPT_REPLY)
+        yield Withheld(home, permit, entry.run_id, entry.message_type), "erased"
+
+
+def _unsent_heads(home: Home) -> Iterator[bytes]:
+    for envelope in Inbox(home).replies():
+        yield envelope.head
+    for path in home.outbox.glob(f"*/{ANNOUNCEMENT}"):
+        with contextlib.suppress(OSError, FLError):  # the link would drop such a reply
+            announcement = path.read_bytes()
+            fleet.reply(fleet.parse("push-messages", announcement, fleet.METHODS))
+            yield fleet._announced_head(announcement)
+
+
+def _delete(path: Path) -> None:
+    if path.is_dir():
+        remove_tree(path)
+    else:
+        path.unlink(missing_ok=True)
