@@ -13,7 +13,6 @@ import functools
 import os
 import shutil
 import sys
-import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -27,6 +26,7 @@ from edge.runner.config import command
 from edge.serving.supervisor import Supervisor
 from edge.site import site_log
 from edge.site._standby import Standby
+from edge.site.temporary import temporary_directory
 from edge.spool import revocation
 from edge.status.crashes import CrashLog
 from fl.errors import ConfigError
@@ -36,8 +36,6 @@ from fl.policy.signatures import PINNED
 from fl.policy.templates import PRESETS
 from fl.protocol.revocation import RevokedError
 from fl.system import fork_server, ports
-from fl.system._file_errors import writing
-from fl.system._handles import open_descriptor
 from fl.system._modes import restore_modes
 from fl.system.files import write_atomic
 from fl.system.logs import log_stream
@@ -89,6 +87,9 @@ def run(home: Home, *, say: Callable[[str], None], log: CombinedLog | None = Non
         # Otherwise ``prepare`` would write the strict policy, which a later join with --policy would keep.
         raise ConfigError(f"{site.id} has not joined: {home.chain} is missing", hint=join_command())
 
+    def note(line: str) -> None:
+        say(f"{site.id}: {line}")
+
     def warn(line: str) -> None:
         if log is None:
             say(f"{site.id}: {line}")
@@ -98,7 +99,7 @@ def run(home: Home, *, say: Callable[[str], None], log: CombinedLog | None = Non
 
     if log is not None:
         log.fields = {"site": site.id}
-    with upgrade.lock_upgraded(home, lambda line: say(f"{site.id}: {line}")) as lock:
+    with upgrade.lock_upgraded(home, note) as lock:
         restored = [*restore_modes(home.keys), *restore_modes(home.secagg)]
         prepare(home)
         if log is not None:
@@ -107,7 +108,7 @@ def run(home: Home, *, say: Callable[[str], None], log: CombinedLog | None = Non
             warn(f"made keys private again that their group could read and write: {', '.join(keys)}")
         for warning in policy_report.warnings(home):
             warn(warning)
-        model_server = Supervisor(home, warn=warn, say=lambda line: say(f"{site.id}: {line}"), hold=[lock.fileno()])
+        model_server = Supervisor(home, warn=warn, say=note, hold=[lock.fileno()])
 
         def tick() -> None:
             model_server.poll()
@@ -115,9 +116,6 @@ def run(home: Home, *, say: Callable[[str], None], log: CombinedLog | None = Non
                 log.poll()
             if revocation.is_pending(home):
                 raise RevokedError("the centre has revoked this site")
-
-        def note(line: str) -> None:
-            say(f"{site.id}: {line}")
 
         with contextlib.closing(model_server):
             _erase_if_revoked(home, warn)
@@ -144,7 +142,7 @@ def _supervise(
         RevokedError: If the centre has revoked the site.
     """
     with (
-        _temporary_directory() as temporary,
+        temporary_directory(home, site.id) as temporary,
         Group(grace_s=GRACE_S, hold=[lock]) as group,
         Standby(home, group, say) as standby,
     ):
@@ -173,16 +171,6 @@ def _erase_if_revoked(home: Home, say: Callable[[str], None]) -> None:
         from edge.site import erasure  # imports Flower
 
         erasure.erase(home, say)
-
-
-@contextlib.contextmanager
-def _temporary_directory() -> Iterator[Path]:
-    """Yield the tasks' ``TMPDIR``. In the state directory, its path could be too long for their Unix sockets."""
-    with contextlib.ExitStack() as stack:
-        with writing(Path("TMPDIR")):
-            path = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="fl-", ignore_cleanup_errors=True)))
-        stack.enter_context(open_descriptor(path, os.O_RDONLY, lock=True))  # systemd-tmpfiles skips a locked directory
-        yield path
 
 
 @contextlib.contextmanager

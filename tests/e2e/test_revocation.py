@@ -113,7 +113,8 @@ def test_revoked_sites_end_their_tasks_and_erase_their_work_and_the_run_gives_th
     centre.wait(lambda: not pods.names(IN_POD), "the deletion of the pod", timeout_s=WITHIN_S)
     for site in working:
         home = Home(centre.folder / site)
-        assert [entry["outcome"] for entry in entries(home, "withheld")] == ["stopped"]
+        outcomes = [entry["outcome"] for entry in entries(home, "withheld")]
+        assert outcomes in (["stopped"], ["stopped", "erased"])  # a slow reply of the first round is kept
         assert entries(home, "reply") == logged[site]
         assert not findings(home)
         assert not _work_directories.entries(home)

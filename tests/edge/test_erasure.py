@@ -1,12 +1,14 @@
 """What a revoked site erases, what it keeps, and which refusals start the erasure."""
 
 import asyncio
+import tempfile
 
 import pytest
 
 from edge._permits import store
 from edge.egress import entries as egress_entries
 from edge.site import erasure
+from edge.site.temporary import temporary_directory
 from edge.spool import _kept_replies, revocation
 from fl.errors import StorageError
 from fl.protocol.revocation import METADATA
@@ -94,6 +96,17 @@ def test_a_full_disk_does_not_prevent_the_erasure(home, monkeypatch):
     erasure.erase(home, said.append)
     assert "not in the egress log: the disk is full" in said[0]
     assert not _kept_replies.entries(home)
+
+
+def test_a_start_deletes_the_temporary_files_that_a_kill_has_left_but_not_those_of_another_site(
+    home, tmp_path, monkeypatch
+):
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    with temporary_directory(home, "site-1") as killed, temporary_directory(home, "site-2") as other:
+        (killed / "records").touch()
+        with temporary_directory(home, "site-1") as current:
+            assert [path.exists() for path in (killed, other, current)] == [False, True, True]
+        assert not current.exists()
 
 
 def test_an_interrupted_erasure_stays_pending(home):

@@ -70,10 +70,12 @@ def check_withdrawal(site, reason):
     study = Approved(site)
     process = study.start()
     WITHDRAWALS[reason](study.home)
-    error = site.node.take().error
+    reply = site.node.take()
+    error = reply.error
     assert (error.code, reason in error.reason) == (messages.REFUSED, True)
     wait_until(lambda: not process.exists())
     assert study.outcomes() == ["stopped", "refused"]
+    assert store.permitted_error(study.home, reply.metadata.reply_to_message_id) == reply.metadata.message_id
 
 
 @pytest.mark.guarantee
