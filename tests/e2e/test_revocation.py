@@ -128,7 +128,7 @@ def test_revoked_sites_end_their_tasks_and_erase_their_work_and_the_run_gives_th
     assert {site: absence.reason for site, absence in state.training.absent.items()} == dict.fromkeys(
         [*working, STOPPED], revocation.REASON
     )
-    for command in ("status", "report"):
+    for command in ("show", "report"):
         shown = " ".join(operate(centre, "run", command, run.name).split())
         assert "revoked" in shown, shown
         assert "heartbeat" not in shown

@@ -18,15 +18,17 @@ from pathlib import Path
 import pytest
 
 from edge import upgrade
-from edge.approvals import store
+from edge._permits import store as permits
+from edge.approvals import decisions, store
 from edge.home import Home
-from edge.link._clearance import UNPERMITTED, Clearance
+from edge.link._clearance import UNPERMITTED, Clearance, erase_withdrawn
 from edge.runner import site_state
 from edge.spool.inbox import Inbox
 from edge.upgrade import approvals, pending_studies, policy, remains, run_state  # noqa: F401  # once, for all forks
 from fl import cli
 from fl.errors import ProcessError
 from fl.flower.wire import fleet
+from fl.policy import reloading
 from fl.privacy.ledger import Charge, Ledger, ledger_path
 from fl.system.files import Lock
 from fl.worker.state_store import DirectoryStore, StoredAnswers
@@ -364,6 +366,21 @@ def test_an_unsent_result_without_a_permit_does_not_leave(release, tmp_path):
     assert UNPERMITTED in asyncio.run(clearance.supervise(clearance.before_sending))
     assert not clearance.has_begun
     assert [entry["outcome"] for entry in entries(home, "withheld")] == ["unsent"]
+
+
+def test_the_kept_work_of_0_5_0_stays_until_its_study_is_revoked(tmp_path):
+    home = stored("f28274a1", tmp_path)
+    run(home)
+    kept = [*home.path.glob("work/*"), *home.kept_replies.iterdir()]
+    for directory in kept:
+        os.utime(directory, (0, time.time() - 3600))
+    erase_withdrawn(home, home.site())
+    assert [directory.exists() for directory in kept] == [True, True]
+    study_id = permits.read(home, kept[0] / permits.OF_KEPT_REPLY).study_id
+    (entry,) = (entry for entry in store.entries(home) if entry.id == study_id)
+    decisions.revoke(home, reloading.current(home.policy), entry, "no longer wanted")
+    erase_withdrawn(home, home.site())
+    assert not any(directory.exists() for directory in kept)
 
 
 def test_a_starting_site_upgrades_in_a_child_process_and_reports_its_failure(tmp_path):

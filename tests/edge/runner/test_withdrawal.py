@@ -75,7 +75,7 @@ def check_withdrawal(site, reason):
     assert (error.code, reason in error.reason) == (messages.REFUSED, True)
     wait_until(lambda: not process.exists())
     assert study.outcomes() == ["stopped", "refused"]
-    assert store.permitted_error(study.home, reply.metadata.reply_to_message_id) == reply.metadata.message_id
+    assert store.permitted_error(study.home, reply.metadata.reply_to_message_id) == reply.object_id
 
 
 @pytest.mark.guarantee
