@@ -14,7 +14,7 @@ from edge._permits import store as permits
 from edge.approvals import store
 from edge.egress.entries import record_policy
 from edge.egress.log import open_log
-from edge.reports import policy_report
+from edge.link.show import status_now
 from fl.errors import ConfigError, RefusedError
 from fl.policy import reloading, upgrade
 from fl.policy.loader import Policy
@@ -33,10 +33,10 @@ pytestmark = [
 
 
 def start(home):
-    """Do what ``fl site run`` does before it starts a process, and return its warnings."""
+    """Do what ``fl site run`` does before it starts a process, and return the status's warnings about the policy."""
     run(home)
     site.prepare(home)
-    return policy_report.warnings(home)
+    return [warning for warning in status_now(home)["warnings"] if "policy" in warning]
 
 
 def log_policy(home):

@@ -127,7 +127,6 @@ async def test_a_failed_prefetch_is_not_an_error(it, size_bytes):
 @pytest.mark.parametrize(
     ("policy", "app", "words"),
     [
-        ("[apps]\nallow = []", b"an app", "is not in apps.allow"),
         ("[limits]\nmib_per_day = 0", b"an app", "limits.mib_per_day are spent"),
         ("# nothing is forbidden", b"another app", "but the run names"),
     ],

@@ -81,6 +81,9 @@ def test_a_policy_that_becomes_unusable_stops_work_and_keeps_the_rates(tmp_path)
         made.check_new_work()
     assert made.up.piece_bytes(10**9) == 62_500
     path.unlink()
+    with pytest.raises(limits.RefusedError, match="cannot be used"):
+        made.check_new_work()
+    path.write_text("version = 3\n")
     made.check_new_work()
 
 

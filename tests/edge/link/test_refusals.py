@@ -192,3 +192,20 @@ def test_a_report_with_missing_or_unknown_keys_is_read():
     for text in ("[]", "{", '{"refused": 3}', '{"hours": [[1, Infinity]]}', '{"hours": [3]}', " " * 70_000):
         with pytest.raises(ValueError):
             report.from_json(text)
+
+
+@pytest.mark.parametrize("state", ["open", "closed", "lost"])
+def test_the_centre_learns_the_state_of_the_policy(tmp_path, state):
+    async def scenario():
+        async with world(tmp_path) as it:
+            await until(lambda: it.centre.reports)
+            if state == "closed":
+                it.home.policy_upgrade.unlink()
+                it.home.policy.write_text("version = 2\n")
+            elif state == "lost":
+                it.home.policy.unlink()
+            sent = report.from_json(it.status.report().to_json())
+            facts = {"open": sent.runs_any_code, "closed": sent.has_closed_policy, "lost": sent.has_lost_policy}
+            assert [name for name, is_true in facts.items() if is_true] == [state]
+
+    asyncio.run(scenario())

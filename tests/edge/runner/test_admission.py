@@ -15,7 +15,7 @@ from fl.protocol.study import Study
 from server.flower.runs import PYPROJECT
 from tests.support import egress
 from tests.support.egress import entries
-from tests.support.policies import STRICT
+from tests.support.policies import STRICT, opened
 from tests.support.supernode import app_of
 
 pytestmark = pytest.mark.guarantee
@@ -74,7 +74,7 @@ def test_a_policy_without_approvals_runs_only_a_bundle_without_code_that_names_a
     ("policy", "fields", "protection", "is_shared"),
     [
         ("", {}, "", True),
-        ("version = 2", {}, '{"masked": false}', True),
+        ("", {}, '{"masked": false}', True),
         ("", None, "", False),
         ("", {"phase": "secagg", "stage": "mask"}, "", False),
         ("", {"options": {"privacy": {}}}, "", False),
@@ -88,7 +88,7 @@ def test_a_policy_without_approvals_runs_only_a_bundle_without_code_that_names_a
     ],
 )
 def test_admission_lets_the_fraction_leave_only_without_any_protection(tmp_path, policy, fields, protection, is_shared):
-    home = egress.make_home(tmp_path, policy or None)
+    home = egress.make_home(tmp_path, opened(policy))
     request = egress.request(protection=protection)
     if fields is not None:
         training = Request(phase="train", round=1, attempt=1, seed=1)
