@@ -58,7 +58,7 @@ def add_file(tar: tarfile.TarFile, name: str, file: BinaryIO, size_bytes: int) -
     """Add the next bytes of an open file, with its mode and modification time."""
     status = os.fstat(file.fileno())
     member = tarfile.TarInfo(name)
-    member.size, member.mode, member.mtime = size_bytes, status.st_mode & 0o777, int(status.st_mtime)
+    member.size, member.mode, member.mtime = size_bytes, status.st_mode & 0o777, status.st_mtime
     tar.addfile(member, file)
     _forget_members(tar)
 

@@ -66,6 +66,10 @@ def test_a_centre_is_restored_and_confirmed_as_the_page_says(session):
     session.prepare("fl server backup trial.backup")
     pending = json.loads(session.type("fl server restore trial.backup --home trial --suspend --json"))
     (session.names["3f9c2a71b0de"],) = pending["users"]["ada"]
-    session.follow(RECOVERY, before={"fl server restore centre.backup": lambda: shutil.rmtree(home.path)})
+    session.follow(
+        RECOVERY,
+        before={"fl server restore centre.backup": lambda: shutil.rmtree(home.path)},
+        without=['fl server backup "/backup/'],  # needs a shell and a volume
+    )
     states = {site["site"]: site["state"] for site in json.loads(session.type("fl server site list --json"))}
     assert states == {"berlin": "active", "lyon": "revoked", "oslo": "quarantined"}

@@ -8,7 +8,7 @@ import tracemalloc
 import pytest
 
 from fl import cli
-from fl.journal.event_log import Journal
+from fl.journal.event_log import Journal, load_state
 from server import backup
 from server.backup import archive, writing
 from server.home import Home
@@ -71,13 +71,17 @@ def test_a_backup_without_options_restores_every_run_and_model(tmp_path, request
             monkeypatch.setenv(VARIABLE, request.getfixturevalue("postgres").database())
         assert cli.run(["server", "restore", str(file), "--confirm", "--home", str(home.path)]) == 0
 
-    files, before = contents(home), answers(home)
+    before = answers(home)
+    files = contents(home)
     for number in range(2 if store == "postgresql" else 1):
         back_up_and_restore(tmp_path / f"{number}.backup")
     restored = contents(home)
     assert restored.keys() == files.keys()
-    for name, content in files.items():  # an unfinished journal records the restore
-        assert restored[name].startswith(content) if name.endswith("events.jsonl") else restored[name] == content, name
+    for name, content in files.items():
+        path = home.path / name
+        if restored[name] != content:  # an unfinished journal records the restore, and its breakdown is derived again
+            assert load_state(path.parent).status != "completed", name
+            assert path.name == "breakdown.json" or restored[name].startswith(content), name
     after = answers(home)
     assert [path for path in before if before[path] != after[path]] == []
 
