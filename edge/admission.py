@@ -72,7 +72,7 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
     """
     # No approval can override a pause, a rolled-back ledger or a gap in the egress log.
     _pause.check(home)
-    ledger_guard.check(home, request, version=policy.version)
+    ledger_guard.check(home)
     _identity.notice(home)  # a removal must count even if this request is refused for it
     _check_script(request)
     if request.needs_work_directory and not site.work_mib:

@@ -25,6 +25,8 @@
     runs/                output of Flower apps, one directory per run, named after its first Flower run id
     app-state/           context.state and the last replies of Flower apps (edge.runner.app_state_store)
     permits/             the admissions of replies that have not left (edge._permits.store)
+    restoring/           a backup that is being restored, or waits for the next start (edge.backup.restorer)
+    before-restore/      the files that restores have replaced
     lock                 held by fl site run, and during an upgrade (edge.upgrade)
     paused               exists while the owner has paused the site, and then becomes last-pause
     revoked*             the centre has revoked the site (edge.spool.revocation)
@@ -401,6 +403,10 @@ class Home:
     """The ids of the join tokens that enrolled this site, one per line."""
     joining = _Entry("joining")
     """Directory with the keys of an enrolment in progress."""
+    restoring = _Entry("restoring")
+    """Directory with a backup that is being restored."""
+    restore_plan = _Entry("restoring/plan.json")
+    """Exists once that restore has begun to change the state directory."""
     local_ca = _Entry("certificates/local.ca")
     """The throwaway CA of the link's loopback endpoint, which the SuperNode trusts."""
     roster = _Entry("secagg/roster")
@@ -453,6 +459,11 @@ class Home:
     def serving_token(self, site: SiteFile) -> Path:
         """Return the file with the model server's bearer token."""
         return self.path / (site.serving.token_file or "keys/serving.token")
+
+    def check_not_restoring(self) -> None:
+        """Raise ``ConfigError`` while a restore is unfinished."""
+        if self.restoring.exists():
+            raise ConfigError(f"a restore of {self.path} is unfinished", hint="start or restart the site to finish it")
 
     def site(self) -> SiteFile:
         """Load ``site.toml``.

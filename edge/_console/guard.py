@@ -15,8 +15,10 @@ from fastapi.responses import PlainTextResponse, RedirectResponse
 from starlette.requests import ClientDisconnect
 
 from edge._console import page, users, worker
+from edge._shell import owner_command
+from edge.egress import lost_state
 from edge.home import split_address
-from fl.errors import ConfigError
+from fl.errors import ConfigError, FLError
 from fl.system._loopback import is_loopback
 
 log = logging.getLogger(__name__)
@@ -66,6 +68,8 @@ async def _answer(request: Request, route: Route) -> Response:
     if not is_reading:
         request.state.form = await _read_form(request)
     path = request.scope["path"]
+    if not path.startswith("/static/") and lost_state.notice(page.home_of(request)):
+        return _await_confirmation(request)
     session = request.app.state.sessions.resume(request.cookies.get(cookie_name(request), ""))
     request.state.session = session
     if path == SIGN_IN or path.startswith("/static/"):
@@ -79,6 +83,15 @@ async def _answer(request: Request, route: Route) -> Response:
     if not is_reading and session.user.read_only and path != SIGN_OUT:
         raise HTTPException(403, "your access is read-only, so nothing was done; ask a user who may decide")
     return await route(request)
+
+
+def _await_confirmation(request: Request) -> Response:
+    """Admit nobody after a restore, because the backup may have users who were removed since."""
+    error = FLError(
+        "this site was restored or has lost its state, so all work and this console wait for its administrator",
+        hint=owner_command(lost_state.STATE_BUDGET),
+    )
+    return page.render(request, "error.html", status=503, heading="The site waits for a confirmation", error=error)
 
 
 def _is_own_host(request: Request) -> bool:

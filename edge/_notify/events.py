@@ -13,7 +13,7 @@ from edge.link import _upkeep
 from fl._notify.site_settings import Kind
 from fl.errors import RefusedError
 from fl.policy.reloading import current
-from fl.privacy.ledger import Ledger, LedgerState
+from fl.privacy.ledger import Ledger
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -51,20 +51,13 @@ def _ending_approvals(home: Home, now_s: float) -> Iterator[Event]:
         yield Event(digest(study_id, until_s), study_id, until_s)
 
 
-class _WatchedLedger(Ledger):
-    def totals(self) -> LedgerState:
-        """Read from the checkpoint, because ``read`` replays the whole file while a round waits for the lock."""
-        with self._locked():
-            return self._read()
-
-
 def _ending_budgets(home: Home, now_s: float) -> Iterator[Event]:
     privacy = current(home.policy).privacy
     if not privacy.epsilon:
         return
     for population, path in _upkeep.ledgers_in_use(home):
         try:
-            state = _WatchedLedger(path).totals()
+            state = Ledger(path).totals()
         except RefusedError:  # fl site status reports a damaged ledger, and the others still count
             continue
         if _upkeep.spent_share(privacy, state) >= _upkeep.BUDGET_WARNING_SHARE:

@@ -210,6 +210,7 @@ def enrol(
         RefusedError: If the centre refuses the enrolment.
         StorageError: If the state directory or the store cannot be written.
     """
+    from edge.egress import lost_state
     from edge.enrolment import identity  # not at the top, because the process that syncs the Secret does not need gRPC
     from fl.link.token import decode
 
@@ -220,6 +221,7 @@ def enrol(
     is_emptied = not store.read()
     hint = "create a token at the centre with fl server site {}, and put it into the Secret that the chart names"
     is_enrolled = restore(home, store)
+    lost_state.check_volume(home)
     has_own_policy = home.policy.is_file() and not home.policy.is_symlink()
     if initial_policy and token and not (is_enrolled or has_own_policy or loss.is_required(home.policy)):
         write_atomic(home.path / INITIAL_POLICY, initial_policy, mode=0o600)

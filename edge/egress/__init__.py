@@ -5,7 +5,8 @@
 * ``ledgers``, ``witness``: the positions of the privacy ledgers, and the centre as a witness of the log's length.
 * ``reader``, ``acceptance``: streaming reads with verification, and the owner's decision after a gap.
 * ``export``, ``summary``: the contents of ``fl site log`` and ``fl site report``.
-* ``ledger_guard``: detects a privacy ledger that has lost entries.
+* ``ledger_guard``: detects a privacy ledger that has lost entries, and makes work wait for the owner.
+* ``lost_state``, ``spending``: the waits after a restore, and the spent budgets that the centre keeps.
 
 The format and its guarantees are in ``docs/reference/egress-log.md``. The functions that write are imported lazily, so
 that ``fl`` starts quickly.

@@ -1,4 +1,4 @@
-"""The owner's decision to continue after a gap in the egress log. It repairs nothing, and is itself an entry."""
+"""The owner's decision to continue after a gap in the egress log, or a restore. It is an entry, and repairs nothing."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from fl.errors import ConfigError
 
 
 def accept(home: Home, reason: str, progress: Progress | None = None) -> list[Finding]:
-    """Verify the whole log, accept its open findings, and return them.
+    """Verify the whole log, accept its open findings and any restore, and return the findings.
 
     The entry holds the digest of each damaged file, so that any further change to that file is a new finding.
 
@@ -32,9 +32,11 @@ def accept(home: Home, reason: str, progress: Progress | None = None) -> list[Fi
         current = segment_path(home.egress, log.head.segment).name
         if damage := [finding.text for finding in found if finding.file == current]:
             log.start_segment(damage[0])
-        if found:
+        if restore := log.summary.restore:
+            texts.append(restore)
+        if texts:
             files = {finding.file: file_digest(home.egress / finding.file) for finding in found if finding.file}
-            state = {"gap": "" if log.summary.gap in texts else log.summary.gap}
+            state = {"gap": "" if log.summary.gap in texts else log.summary.gap, "restore": ""}
             entry = {"findings": texts, "files": files, **describe_owner(reason), "state": state}
             log.append("acceptance", entry, refusals={})
     return found

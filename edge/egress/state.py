@@ -50,6 +50,14 @@ class Summary:
     """The rollback of a privacy ledger on which the owner has not decided."""
     witnessed_charges: int = 0
     """The number of charges that the centre knew of when it revealed that rollback."""
+    restore: str = ""
+    """The restore or loss of the state directory that the owner has not confirmed; see ``edge.egress.lost_state``."""
+    is_budget_unstated: bool = False
+    """Whether ``rollback`` follows from such a loss, so that it holds only private work once that is confirmed."""
+    awaits_centre: bool = False
+    """Whether the centre's marks are yet to be compared after such a loss."""
+    known_rho: Mapping[str, float] = dataclasses.field(default_factory=dict)
+    """The totals that the owner has yet to account for, by ``edge.egress.spending.mark_name``."""
 
     @property
     def charges(self) -> int:

@@ -179,7 +179,7 @@ class Overview:
     def add(self, entry: Entry) -> None:
         """Count an entry."""
         if (event := entry["event"]) != "reply":
-            if event in ("decision", "policy", "rollback", "recovery", "serving", "withheld", "pause", "console_user"):
+            if event not in ("start", "gap", "acceptance"):
                 self.events[event].append({key: value for key, value in entry.items() if key not in ("text", "state")})
                 self.event_counts[event] += 1
             return

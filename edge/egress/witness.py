@@ -6,6 +6,7 @@ import json
 import os
 import re
 
+from edge.egress.entries import describe_owner
 from edge.egress.log import MAX_LINE_BYTES, Log, segment_path
 from edge.egress.state import witness_digest
 
@@ -17,9 +18,11 @@ def compare(log: Log, replies: int, digest: str, unprotected_replies: int) -> No
 
     A centre that was restored from a backup has the mark of an earlier reply, which the log still contains. While a gap
     is open, no further gap is recorded, so that a centre cannot fill the log with false marks.
+
+    The first comparison after a restore is expected to find a gap, which the owner's confirmation accepts.
     """
     summary = log.summary
-    if summary.gap:
+    if summary.gap and not summary.awaits_centre:
         return
     lost_unprotected = max(0, unprotected_replies - summary.unprotected_replies)
     if replies > summary.replies:
@@ -30,11 +33,23 @@ def compare(log: Log, replies: int, digest: str, unprotected_replies: int) -> No
     elif lost_unprotected:
         gap = f"the centre knows of {lost_unprotected:,} more replies without noise than the log has"
     else:
+        if summary.awaits_centre:
+            reason = "the centre knows of no reply that the log lacks"
+            log.append("restore", {"reason": reason, "state": {"awaits_centre": False}})
         return
     last = max(replies, summary.replies)
-    state = {"gap": gap, "replies": last, "reply_digest": "", "unwitnessed": last}
+    state = {
+        "gap": summary.gap or gap,
+        "replies": last,
+        "reply_digest": "",
+        "unwitnessed": last,
+        "awaits_centre": False,
+    }
     state["unprotected_replies"] = summary.unprotected_replies + lost_unprotected
     log.append("gap", {"reason": gap, "witness": "centre", "lost_unprotected": lost_unprotected, "state": state})
+    if summary.awaits_centre and not summary.restore:
+        entry = {"findings": [gap], "files": {}, **describe_owner("confirmed with the restore")}
+        log.append("acceptance", entry | {"state": {"gap": summary.gap}}, refusals={})
 
 
 def _find_digest(log: Log, number: int) -> str:

@@ -22,10 +22,6 @@ from fl.policy.signatures import check_signature, pinned_key, signature_path
 from fl.policy.templates import PRESETS
 from fl.system.files import write_atomic
 
-EARLIER_STATE = (
-    "if this site has run before, copy its privacy ledger and policy from the old state directory before you start it: "
-    "secagg/privacy*, egress/, policy.toml and datasets.toml"
-)
 IGNORED = "--policy is ignored, because enrolment never changes a site's policy"
 
 

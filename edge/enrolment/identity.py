@@ -20,6 +20,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from edge._shell import start_command
 from edge.connection.certificate import ends_s, read_key
+from edge.egress import ledger_guard, lost_state
 from edge.enrolment import first_policy
 from edge.enrolment.join_client import JoinClient
 from edge.home import Home, SiteFile, override
@@ -45,6 +46,7 @@ REPLY_TIMEOUT_S = 30.0
 TRIES = 3
 PAUSE_S = 1.0
 USED_TOKENS_KEPT = 100
+_RESTORE_FIRST = "this site has run before, so it waits for its owner; if you have a backup: fl site restore FILE"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -106,6 +108,8 @@ def join(
     """
     home.path.mkdir(mode=0o700, parents=True, exist_ok=True)
     with Lock(home.path / "joining.lock", hint="another fl site join is using this state directory"):
+        if home.restore_plan.exists():  # the rest of the plan would replace the new keys
+            home.check_not_restoring()
         site, own_gateways = _site_file(token, home, settings)
         site |= {"proxy": proxy} if proxy else {}
         if proxy_credentials_file is not None:
@@ -134,11 +138,14 @@ def join(
             if reply.state == "approved":
                 check_reply(reply, token, keys.public)
                 first_policy.install(first, home)  # first, so that a crash cannot leave an enrolled site without it
+                if is_new and reply.has_run_before:
+                    lost_state.record(home, lost_state.REJOINED)
+                    ledger_guard.compare_with_centre(home, reply.ledger_marks)
                 install(reply, token, home, keys, site | {"gateways": list(client.gateways)})
                 if policy is not None:
                     first_policy.summarise(home, say, is_installed=first is not None)
-                if is_new and not home.egress.exists():
-                    say(first_policy.EARLIER_STATE)
+                if is_new and reply.has_run_before:
+                    say(_RESTORE_FIRST)
                 if problem := handshake.centre_problem(handshake.revision_of(reply.revision)):
                     say(f"this site will take no work yet: {problem}")
                 next_step = "" if is_in_pod else f"; start it with {start_command()}"

@@ -221,7 +221,8 @@ class Status:
         policy.now()
         if policy.error:
             return "a valid policy file" + (f": {policy.error}" if private else "")
-        closed = _pause.REASON if _pause.since_s(self.home) else self.centre.limits.closed()
+        closed = _pause.REASON if _pause.since_s(self.home) else ledger_guard.wait_reason(self.home)
+        closed = closed or self.centre.limits.closed()
         if closed:
             return with_cause(f"the owner's limits: {closed}", Cause.AWAITS_LIMITS)
         if self.outbox.waiting or self.outbox.delayed:

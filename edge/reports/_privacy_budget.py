@@ -63,7 +63,7 @@ def budget_summary(home: Home, population: str = "", owner_policy: Policy | None
     state = policy.ledger(ledger_path(home.secagg, population)).read()
     rho, why_unbounded = state.rho_of(policy.protects), ""
     if rollback := ledger_guard.rollback(home):
-        why_unbounded = f"{rollback.message}; run {ledger_guard.RECOVER}"
+        why_unbounded = f"{rollback.message}; run {rollback.command}"
     elif state.unprotected:
         first = state.unprotected[0]
         why_unbounded = f"results left without noise, first on {first.time[:10]} ({printable(first.reason)})"

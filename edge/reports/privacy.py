@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from edge.egress import ledger_guard, ledgers
+from edge.egress import ledger_guard, ledgers, spending
 from edge.egress.log import read_head
 from edge.home import Home
 from edge.reports._privacy_budget import BudgetSummary, budget_summary, dataset_budgets, has_logged_unprotected
@@ -95,10 +95,11 @@ def begin(home: Home, population: str, name: str, because: str) -> None:
         StorageError: If writing fails.
     """
     known = _check_population(home, population)
-    concerned = _rolled_back(home) or known
+    rollback = ledger_guard.rollback(home)
+    concerned = known if rollback and rollback.is_unstated else _rolled_back(home) or known
     ledger(home, population).begin(name, because)
     if concerned == [population]:
-        ledger_guard.resolve(home, because)
+        ledger_guard.resolve(home, because, concerned)
 
 
 def recover(home: Home, because: str, spent: Mapping[str, float], *, only_private: bool = False) -> dict[str, float]:
@@ -107,7 +108,8 @@ def recover(home: Home, because: str, spent: Mapping[str, float], *, only_privat
     Args:
         home: The state directory.
         because: The owner's explanation.
-        spent: The total ε by population, according to the owner. It cannot lower what the egress log records.
+        spent: The total ε by population, according to the owner. It is raised to what the ledger, the egress log
+            or the centre records.
         only_private: The owner's assurance that no work without noise was lost, if the egress log was lost too.
 
     Returns:
@@ -127,24 +129,46 @@ def recover(home: Home, because: str, spent: Mapping[str, float], *, only_privat
         check_range("--spent", epsilon, at_least=0, at_most=MAX_EPSILON)
     logged = _rolled_back(home)
     is_log_lost = rollback.is_behind and not logged
-    concerned = populations(home) if is_log_lost else logged
+    concerned = populations(home) if is_log_lost or rollback.is_unstated else logged
     uncharged = {name for name, position in _positions(home).items() if not position["charges"]} - {*spent}
-    if missing := [name for name in concerned if name not in {*spent, *rollback.epsilons, *({*logged} & uncharged)}]:
+    stated = {*spent} if rollback.is_unstated else {*spent, *rollback.epsilons, *({*logged} & uncharged)}
+    if missing := [name for name in concerned if name not in stated]:
         options = " ".join(f"--spent {name}=EPSILON" if name else "--spent EPSILON" for name in missing)
+        if rollback.is_unstated:
+            raise ConfigError("state the total ε that each budget has spent, or 0", hint=f"add {options}")
         raise ConfigError(
             "the egress log does not record how much budget was spent before the rollback",
             hint=f"put the newer ledger back, or state the total with {options}",
         )
     delta, totals = Policy.from_file(home.policy).privacy.delta, {}
-    for population in sorted({*concerned, *spent}):
+    floors_rho = _floors(home, rollback.known_rho)
+    for population in sorted({*concerned, *spent, *floors_rho}):
         total = max(spent.get(population, 0.0), rollback.epsilons.get(population, 0.0))
         restored = ledger(home, population)
-        restored.recover(rho_of(total, delta) if total else 0.0, because)
+        stated_rho = rho_of(total, delta) if total else 0.0
+        restored.recover(max(stated_rho, floors_rho.get(population, 0.0)), because)
         if (is_log_lost and not only_private) or has_logged_unprotected(home, population, restored.read().began):
             restored.note_unprotected("", LOST_WORK)
         totals[population] = restored.epsilon_spent()
-    ledger_guard.resolve(home, because)
+    ledger_guard.resolve(home, because, totals)
     return totals
+
+
+def _floors(home: Home, known_rho: Mapping[str, float]) -> dict[str, float]:
+    """Return the least total of each budget, as ρ.
+
+    The total of a population that the site no longer declares counts for each budget that has no history of its own,
+    because the same people may now be declared under another name.
+    """
+    names = {population: spending.mark_name(population) for population in populations(home)}
+    unclaimed_rho = sum(rho for name, rho in known_rho.items() if name not in names.values())
+    floors = {}
+    for population, name in names.items():
+        if name in known_rho:
+            floors[population] = known_rho[name]
+        elif unclaimed_rho and not ledger_path(home.secagg, population).exists():
+            floors[population] = unclaimed_rho
+    return floors
 
 
 def _positions(home: Home) -> Mapping[str, ledgers.Position]:

@@ -15,7 +15,7 @@ from edge._permits import store as permits
 from edge._permits.permit import Permit, Verdict
 from edge.admission import _PRIVATE_WORK, Admission, admit
 from edge.approvals import _base
-from edge.egress import _pause, _withheld
+from edge.egress import _pause, _withheld, ledger_guard
 from edge.egress.entries import _record_withheld
 from edge.home import Home, SiteFile
 from edge.request import SiteRequest
@@ -183,13 +183,15 @@ class Oversight:
                 keep_loaded=_read_keep_loaded(content),
                 sent_base=_read_sent_base(content),
             )
-        if self._request.needs_work_directory and _reuse.is_private(
-            self._request, self._task.message_id, configs or {}
-        ):
+        is_private = _reuse.is_private(self._request, self._task.message_id, configs or {})
+        if self._request.needs_work_directory and is_private:
             raise RefusedError(_PRIVATE_WORK)
         policy = reloading.current(self._home.policy)
         last_pause_ns = _pause.last_ns(self._home)
-        self._admission = admit(self._home, self._site, policy, self._request)
+        admission = admit(self._home, self._site, policy, self._request)
+        if is_private:
+            ledger_guard.check_budget(self._home, admission.access.budget)
+        self._admission = admission
         self._permit = Permit(
             request=self._request,
             policy=policy,

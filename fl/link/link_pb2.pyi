@@ -1233,6 +1233,8 @@ class JoinReply(_message.Message):
     ROSTER_AUTHORITY_FIELD_NUMBER: _builtins.int
     CLOCK_S_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    HAS_RUN_BEFORE_FIELD_NUMBER: _builtins.int
+    LEDGER_MARKS_FIELD_NUMBER: _builtins.int
     state: _builtins.str
     """waiting, approved, refused"""
     message: _builtins.str
@@ -1248,6 +1250,10 @@ class JoinReply(_message.Message):
     clock_s: _builtins.float
     revision: _builtins.int
     """see fl.protocol.handshake"""
+    has_run_before: _builtins.bool
+    """once approved: whether the site has been connected under an earlier enrolment"""
+    ledger_marks: _builtins.str
+    """with has_run_before: as in HelloReply"""
     @_builtins.property
     def certificates(self) -> Global___Certificates:
         """once approved"""
@@ -1265,10 +1271,12 @@ class JoinReply(_message.Message):
         roster_authority: _builtins.bytes = ...,
         clock_s: _builtins.float = ...,
         revision: _builtins.int = ...,
+        has_run_before: _builtins.bool = ...,
+        ledger_marks: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["certificates", b"certificates"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["again_after_s", b"again_after_s", "certificates", b"certificates", "clock_s", b"clock_s", "fingerprint", b"fingerprint", "message", b"message", "revision", b"revision", "roster", b"roster", "roster_authority", b"roster_authority", "site", b"site", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["again_after_s", b"again_after_s", "certificates", b"certificates", "clock_s", b"clock_s", "fingerprint", b"fingerprint", "has_run_before", b"has_run_before", "ledger_marks", b"ledger_marks", "message", b"message", "revision", b"revision", "roster", b"roster", "roster_authority", b"roster_authority", "site", b"site", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 import re
+import struct
 from collections.abc import Mapping
 
 REPLIES = "replies"
@@ -16,8 +17,12 @@ CHARGES = "charges"
 """The number of charges in all privacy ledgers together."""
 UNPROTECTED = "unprotected"
 """The number of replies that left without verified noise."""
-MAX_MARKS = 8
+SPENT = "spent_"
+"""Starts the name of each privacy budget's total; see ``edge.egress.spending``."""
+MAX_MARKS = 128
 
+_MAX_RHO = 1e6
+_DOUBLE = struct.Struct(">d")
 _NAME = re.compile(r"[a-z_]{1,32}")
 _MARK = re.compile(r"([0-9]{1,15})(?::([0-9a-f]{1,64}))?")
 
@@ -31,6 +36,27 @@ def decode(mark: str) -> tuple[int, str]:
     """Return the counter and the digest of a valid mark."""
     count, _, digest = mark.partition(":")
     return int(count), digest
+
+
+def encode_total(charges: int, rho: float) -> str:
+    """Return the mark of a budget's total, when all ledgers together had this many charges."""
+    return encode(charges, _DOUBLE.pack(rho).hex())
+
+
+def totals(kept: Mapping[str, str]) -> dict[str, float]:
+    """Return the valid totals of a site's latest report, as ρ by the name of their mark.
+
+    Example:
+        >>> totals({"spent_a": encode_total(7, 0.5), "spent_b": encode_total(3, 0.25)})
+        {'spent_a': 0.5}
+    """
+    decoded = {name: decode(mark) for name, mark in kept.items() if name.startswith(SPENT)}
+    latest = max((count for count, _ in decoded.values()), default=0)
+    found = {}
+    for name, (count, value) in decoded.items():
+        if count == latest and len(value) == 2 * _DOUBLE.size:
+            (found[name],) = _DOUBLE.unpack(bytes.fromhex(value))
+    return {name: rho for name, rho in found.items() if 0 < rho <= _MAX_RHO}
 
 
 def parse(text: str) -> dict[str, str]:

@@ -271,16 +271,20 @@ class Ledger:
         with self._locked():
             return self._verify()
 
+    def totals(self) -> LedgerState:
+        """As ``read``, but from the checkpoint, because a replay would keep a round waiting for the lock."""
+        if not self.path.parent.is_dir():
+            return LedgerState()
+        with self._locked():
+            return self._read()
+
     def epsilon_spent(self) -> float:
         """Return the ε of all charges for the current data set, at the δ and for the unit of the owner's budget.
 
         Raises:
             RefusedError: As ``read``.
         """
-        if not self.path.parent.is_dir():
-            return 0.0
-        with self._locked():
-            return epsilon_of(self._read().rho_of(self._unit), self._delta)
+        return epsilon_of(self.totals().rho_of(self._unit), self._delta)
 
     def stored_answer(self, payment: Charge) -> bytes | None:
         """Return the stored answer to an already charged request, which can be resent for free, or ``None``.

@@ -26,6 +26,8 @@ class Cause(enum.StrEnum):
     APPROVAL = enum.auto()
     """The study waits for the owner's decision."""
     DECIDED = enum.auto()
+    OWNER = enum.auto()
+    """The whole site waits for a command of its owner."""
     TRAINING_WINDOW = enum.auto()
     DISK_FULL = enum.auto()
     NO_ROOM = enum.auto()
@@ -141,6 +143,11 @@ def with_cause(text: str, cause: Cause) -> str:
         'no room left [cause: disk_full]'
     """
     return text if has_cause(text, cause) else text + _tag(cause)
+
+
+def without_causes(text: str) -> str:
+    """Return a text as a person should read it."""
+    return _TAG.sub("", text)
 
 
 def _tag(cause: Cause) -> str:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import hashlib
+import json
 from typing import Literal
 
 from sqlalchemy import select, update
@@ -25,6 +26,7 @@ from fl.link.identity import RENEW_AT, PublicKeys, check_statement, read_request
 from fl.protocol import handshake
 from fl.secagg.encoding import printable
 from fl.secagg.roster import iso
+from server.registry import spent_budget
 from server.registry.ca import Issued, TransportCA
 from server.registry.sites import Admitted, Registry, check_report, rejoin_hint
 from server.store import audit
@@ -161,6 +163,10 @@ def _reply(enrolment: Enrolment, session: Session, row: Site, request: Request) 
             reply.message = f"the certificate was not fetched before it expired at {iso(certificate.expires_s)}"
         else:
             reply.certificates.CopyFrom(_certificates(enrolment, certificate))
+            kept = enrolment.registry.marks.merge_stored(row.number, row.ledger_marks)
+            if kept or row.seen_s is not None:
+                reply.has_run_before = True
+                reply.ledger_marks = json.dumps(spent_budget.complete(session, row.id, kept))
     return reply
 
 

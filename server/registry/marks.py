@@ -31,10 +31,14 @@ class KeptMarks:
     def load(self, number: int) -> str:
         """Return a site's marks as JSON, including those that another gateway has stored. Queries the store."""
         with self._store.read() as session:
-            stored = marks.parse(session.scalar(select(Site.ledger_marks).where(Site.number == number)) or "{}")
+            stored = session.scalar(select(Site.ledger_marks).where(Site.number == number))
+        return json.dumps(self.merge_stored(number, stored or "{}"))
+
+    def merge_stored(self, number: int, stored: str) -> Marks:
+        """Return a site's marks, given the JSON of its row in the store."""
         with self._lock:
-            found = self._highest[number] = marks.highest(stored, self._highest.get(number, {}))
-        return json.dumps(found)
+            found = self._highest[number] = marks.highest(marks.parse(stored), self._highest.get(number, {}))
+        return found
 
     def keep(self, number: int, reported: Marks) -> str:
         """Keep the reported marks that are higher, and return the site's marks as JSON."""

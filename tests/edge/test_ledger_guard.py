@@ -6,10 +6,10 @@ import shutil
 import pytest
 
 from edge import egress
-from edge.egress import ledger_guard
+from edge.egress import ledger_guard, spending
 from edge.egress.acceptance import accept
 from edge.reports._privacy_budget import budget_summary
-from fl.errors import ConfigError, RefusedError
+from fl.errors import ConfigError, NotNowError
 from fl.link import marks
 from tests.support.egress import charge, entries, findings, make_home, refuse, send, send_private
 from tests.support.errors import raises_error
@@ -39,7 +39,7 @@ def kept(home):
 
 
 def assert_stopped(home):
-    with raises_error(RefusedError, "ledger_rolled_back"):
+    with raises_error(NotNowError, "ledger_rolled_back"):
         ledger_guard.check(home)
 
 
@@ -89,14 +89,12 @@ def test_the_owner_sees_that_the_newer_ledger_is_back(home):
     assert_stopped(home)
 
 
-def test_without_a_policy_version_a_rollback_is_a_lasting_warning(tmp_path, caplog):
+def test_a_rollback_also_stops_a_site_whose_policy_has_no_version(tmp_path):
     home = make_home(tmp_path / "site", "[privacy]\nepsilon = 5.0\n")
     restore = back_up(home.secagg)
     send_private(home, 2)
     restore()
-    ledger_guard.check(home)
-    send_private(home, 5)
-    assert "no privacy bound holds" in caplog.text
+    assert_stopped(home)
     assert "no privacy bound holds" in ledger_guard.alerts(home)[0]
 
 
@@ -137,7 +135,7 @@ def test_the_centre_reveals_a_restored_or_new_state_directory(home, tmp_path, lo
     send_private(site)
     ledger_guard.compare_with_centre(site, at_centre)
     assert ledger_guard.alerts(site) == []
-    assert [marks.decode(mark)[0] for mark in ledger_guard.marks_for_centre(site).values()] == [4, 4]
+    assert [marks.decode(mark)[0] for mark in ledger_guard.marks_for_centre(site).values()] == [4, 4, 4]
 
 
 def test_work_without_noise_is_not_forgotten_with_the_state_directory(home, tmp_path):
@@ -156,7 +154,7 @@ def test_a_deleted_log_next_to_an_intact_ledger_is_a_gap_but_no_rollback(home):
     shutil.rmtree(home.egress)
     ledger_guard.compare_with_centre(home, at_centre)
     assert ledger_guard.rollback(home) is None
-    with raises_error(RefusedError, "egress_log_gap"):
+    with raises_error(NotNowError, "egress_log_gap"):
         ledger_guard.check(home)
 
 
@@ -194,7 +192,7 @@ def test_false_marks_stop_work_but_change_no_ledger_and_do_not_fill_the_log(home
     assert (len(entries(home, None)), (home.secagg / "privacy.jsonl").read_bytes()) == (before + 2, ledger)
 
 
-def test_the_marks_reveal_only_how_many_replies_the_centre_received(tmp_path):
+def test_the_marks_reveal_only_the_number_and_cost_of_the_replies_that_the_centre_received(tmp_path):
     first, second = make_home(tmp_path / "a"), make_home(tmp_path / "b")
     for home in (first, second):
         send_private(home, budget="children")
@@ -203,6 +201,9 @@ def test_the_marks_reveal_only_how_many_replies_the_centre_received(tmp_path):
         send(home)
     found = ledger_guard.marks_for_centre(first)
     count, digest = marks.decode(found["replies"])
+    assert marks.totals(found) == {spending.mark_name("children"): 0.01, spending.mark_name(""): 0.01}
+    assert "children" not in json.dumps(found)
+    found = {name: mark for name, mark in found.items() if not name.startswith(marks.SPENT)}
     assert (count, found) == (3, {"replies": f"3:{digest}", "charges": "2", "unprotected": "1"})
     assert digest not in (first.egress / "000001.jsonl").read_text()
     assert found["replies"] != ledger_guard.marks_for_centre(second)["replies"]  # so guesses cannot be tested

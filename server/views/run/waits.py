@@ -16,6 +16,7 @@ from fl.config import load
 from fl.journal import _live, _reconnecting, app_sites
 from fl.protocol import _room
 from fl.protocol._activity import State
+from fl.protocol._causes import Cause, has_cause, without_causes
 from fl.protocol.approval import is_pending
 from fl.system.text import counted
 from server._activity import SiteRequest
@@ -206,7 +207,7 @@ def _suspended(session: Session, now_s: float, run: Run, wait: StoredWait) -> Wa
     if wait.cause == "approval":
         return _for_approval(run, wait.sites, wait.since_s, wait.until_s, wait.num_sites)
     if wait.cause == "training_window":
-        return _for_windows(now_s, run, wait.sites, wait.since_s, wait.until_s, wait.num_sites)
+        return _for_windows(session, now_s, run, wait.sites, wait.since_s, wait.until_s, wait.num_sites)
     full = _without_space(session, now_s, run)
     for_sites = _for_offline_sites(now_s, run, wait.since_s, wait.until_s, full)
     if not wait.outage or full.issuperset(wait.sites):
@@ -246,10 +247,31 @@ def _held_up(run: Run, words: str, sites: Sequence[str], since_s: float, until_s
 
 
 def _for_windows(
-    now_s: float, run: Run, sites: Sequence[str], since_s: float, until_s: float | None, total: int = 0
+    session: Session,
+    now_s: float,
+    run: Run,
+    sites: Sequence[str],
+    since_s: float,
+    until_s: float | None,
+    total: int = 0,
 ) -> Waits:
+    if reasons := _awaited_owners(session, run, sites):
+        names = sorted(reasons)
+        words = f"waits for the owner of {format_site_names(names)}: {without_causes(reasons[names[0]])}"
+        return _held_up(run, words, names, since_s, None)
     words = f"waits for the training window of {format_site_names(sites, total)}{_until(until_s, now_s)}"
     return dataclasses.replace(_held_up(run, words, sites, since_s, until_s), is_for_hours=True)
+
+
+def _awaited_owners(session: Session, run: Run, sites: Sequence[str]) -> dict[str, str]:
+    """Return the reason of each of these sites whose latest wait only its owner can end."""
+    latest = (
+        select(func.max(RoundReply.number))
+        .where(RoundReply.run == run.number, RoundReply.outcome == "waits")
+        .group_by(RoundReply.site)
+    )
+    waits = session.execute(select(RoundReply.site, RoundReply.reason).where(RoundReply.number.in_(latest)))
+    return {site: reason for site, reason in waits if site in sites and has_cause(reason, Cause.OWNER)}
 
 
 def _for_approval(run: Run, sites: Sequence[str], since_s: float, until_s: float | None, total: int = 0) -> Waits:
@@ -381,7 +403,7 @@ def _for_closed_sites(session: Session, now_s: float, run: Run, newest: Round | 
     if max(refusal.at_s for refusal in closed) < committed_s and now_s - committed_s < MAX_ROUND_GAP_S:
         return None  # the other sites were enough for that round
     since_s, until_s = min(refusal.at_s for refusal in closed), min(refusal.until_s or 0.0 for refusal in closed)
-    return _for_windows(now_s, run, sorted(refusal.site for refusal in closed), since_s, until_s)
+    return _for_windows(session, now_s, run, sorted(refusal.site for refusal in closed), since_s, until_s)
 
 
 def _slow_transfers(session: Session, now_s: float, sites: Sequence[str]) -> str:

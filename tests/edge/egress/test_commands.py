@@ -11,6 +11,7 @@ import pytest
 from edge import egress
 from edge.egress import ledger_guard, summary
 from fl import cli
+from fl.errors import NotNowError
 from fl.privacy.cost import epsilon_of
 from fl.protocol.release import Release
 from fl.protocol.study import Study
@@ -212,7 +213,8 @@ def test_the_page_is_self_contained_accessible_and_fits_a_phone(fl, home, chromi
     from tests.support import browser
 
     truncate(home)
-    ledger_guard.check(home, version=1)
+    with pytest.raises(NotNowError):
+        ledger_guard.check(home)
     send(home, purpose=MARKUP + "x" * 500)
     refuse(home, MARKUP)
     report(fl, home)

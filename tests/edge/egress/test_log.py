@@ -209,7 +209,7 @@ def test_appending_does_not_read_the_log(home):
         return int(Path("/proc/thread-self/io").read_text().split()[1])
 
     before = read_bytes()
-    ledger_guard.check(home, version=2)
+    ledger_guard.check(home)
     send(home)
     assert read_bytes() - before < first_file(home).stat().st_size / 10
 
@@ -255,12 +255,12 @@ def test_damage_is_located_stops_work_and_stays_visible_after_the_owner_accepts_
 
 
 @pytest.mark.parametrize("policy", [None, "[data]\nmin_rows = 5\n"])
-def test_without_a_policy_version_a_gap_is_logged_and_work_continues(tmp_path, policy, caplog):
+def test_without_a_policy_version_a_gap_stops_work_too(tmp_path, policy, caplog):
     home = make_home(tmp_path / "site", policy)
     send(home, 2)
     first_file(home).unlink()
-    ledger_guard.check(home)
-    send(home)
+    with pytest.raises(RefusedError, match="has a gap"):
+        ledger_guard.check(home)
     assert findings(home) == [("000001.jsonl is missing", False)]
     assert "the egress log has a gap: 000001.jsonl is missing" in caplog.text
 

@@ -71,8 +71,9 @@ def test_marks_survive_a_failed_write(centre, monkeypatch):
 
 def test_a_site_cannot_fill_the_store_with_marks(centre):
     number = number_of(centre, members.join(centre, "berlin"))
-    centre.keep_marks(number, {"charges": "9" * 5000, "<b>": "1", **{"a" * size: "1" for size in range(1, 30)}})
-    assert list(stored(centre, number)) == ["a" * size for size in range(1, marks.MAX_MARKS + 1)]
+    names = [letter * size for letter in "abcdef" for size in range(1, 30)]
+    centre.keep_marks(number, {"charges": "9" * 5000, "<b>": "1", **dict.fromkeys(names, "1")})
+    assert list(stored(centre, number)) == names[: marks.MAX_MARKS]
 
 
 def test_a_site_learns_of_its_spending_after_a_live_restore_and_after_a_rejoin(centre, tmp_path):
@@ -93,7 +94,9 @@ def test_a_site_learns_of_its_spending_after_a_live_restore_and_after_a_rejoin(c
         await until(lambda: "the centre knows of 3" in "".join(ledger_guard.alerts(old)))
 
     async def look():
-        assert "the centre knows of 3 charged replies, and the ledger has 0" in ledger_guard.rollback(new).message
+        found = ledger_guard.rollback(new)
+        assert "the centre knows of 3 charged replies, with ε = 0.99, and the ledger has 0" in found.message
+        assert found.is_unstated
 
     with members.running_gateway(centre) as port:
         identity.join(members.at(invite(centre.enrolment, "berlin"), port), old, say=lambda _: None)
