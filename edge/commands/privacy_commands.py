@@ -11,6 +11,10 @@ from fl import console
 from fl.commands._options import AsJson
 from fl.errors import ConfigError
 
+OnlyPrivate = Annotated[
+    bool, typer.Option("--only-private", help="Confirm that all lost work had noise, if the log was lost too.")
+]
+
 privacy = typer.Typer(help="Show or reset this site's privacy budget.", invoke_without_command=True)
 
 
@@ -73,26 +77,25 @@ def recover(
         list[str] | None,
         typer.Option(metavar="[POPULATION=]EPSILON", help="The total ε before the rollback, if the log lacks it."),
     ] = None,
-    only_private: Annotated[
-        bool, typer.Option("--only-private", help="Confirm that all lost work had noise, if the log was lost too.")
-    ] = False,
+    only_private: OnlyPrivate = False,
     home: HomeOption = None,
 ) -> None:
     """Resume work after a privacy ledger was rolled back or lost.
 
-    Raises each budget's total to the last value in the egress log, or to the value of --spent if that is higher.
+    Raises each budget's total to the highest of --spent, the egress log's last value and the centre's.
     """
     from edge.reports import privacy as ledgers
     from fl.policy.loader import Policy
 
     site = home_of(home or context.obj)
-    ledgers.recover(site, reason, dict(map(_parse_spent, spent or ())), only_private=only_private)
+    ledgers.recover(site, reason, dict(map(parse_spent, spent or ())), only_private=only_private)
     console.say("the rollback is resolved")
     for line in ledgers.statement(site, Policy.from_file(site.policy)):
         console.say(line)
 
 
-def _parse_spent(text: str) -> tuple[str, float]:
+def parse_spent(text: str) -> tuple[str, float]:
+    """Split a value of ``--spent`` into its population and its ε."""
     population, _, epsilon = text.rpartition("=")
     try:
         return population, float(epsilon)

@@ -63,6 +63,10 @@ def main(home: Home, token: str | None, policy: str | None = None) -> None:
     as_json = log_stream.requested_format() == "json"
     with log_stream.open_log(sys.stdout, as_json=as_json, logs_errors=as_json) as log:
         require_supported_flower()
+        if home.restoring.exists():
+            from edge.backup import restorer  # not at the top, because this process keeps its imports
+
+            restorer.finish(home, log.say)
         if token is not None:
             join_first(home, token, say=log.say, policy=policy)
         run(home, say=log.say, log=log)

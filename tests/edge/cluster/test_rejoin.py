@@ -22,8 +22,10 @@ from fl.system import ports
 from server.registry.join_tokens import invite, reinvite
 from tests.edge.cluster.test_identity_in_a_secret import Kept
 from tests.support import members
+from tests.support.egress import send
 from tests.support.link.world import until
 from tests.support.proxies import Squid, needs_squid
+from tests.support.site_backups import waits
 
 NUMBERS = itertools.count()
 
@@ -223,3 +225,17 @@ def test_on_a_host_one_command_brings_a_running_site_back(pod):
     pod.expire()
     asyncio.run(scenario())
     assert (pod.keys(), pod.answers_charged()) == (keys, 1)
+
+
+def test_a_pod_waits_for_its_owner_only_after_the_loss_of_its_volume(pod):
+    send(pod.home)
+    save(pod.home, pod.secret)
+    pod.start(None)
+    assert waits(pod.home, "") == ""
+    shutil.rmtree(pod.home.path)
+    pod.start(None)
+    assert waits(pod.home) == "site_restored"
+    assert cli.run(["site", "confirm", "--spent", "0", "--home", str(pod.home.path)]) == 0
+    save(pod.home, pod.secret)
+    pod.start(None)
+    assert (waits(pod.home, ""), pod.answers_charged()) == ("", 1)
