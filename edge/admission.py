@@ -80,6 +80,8 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
     # Without approvals, a project must not learn that a dataset exists which it may not use.
     project = None if policy.approvals.enabled else request.study.project
     dataset = datasets.resolve(home, site, request.study.dataset, project=project)
+    if not request.is_builtin:
+        datasets.check_for_custom_code(home, site)
     return _decide(home, policy, request, dataset, is_repeat=False)
 
 

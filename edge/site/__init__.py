@@ -26,6 +26,7 @@ from edge.runner.config import command
 from edge.serving.supervisor import Supervisor
 from edge.site import site_log
 from edge.site._standby import Standby
+from edge.site.data_watch import DataWatch
 from edge.site.temporary import temporary_directory
 from edge.spool import revocation
 from edge.status.crashes import CrashLog
@@ -83,7 +84,7 @@ def run(home: Home, *, say: Callable[[str], None], log: CombinedLog | None = Non
     Raises:
         BusyError: If another process is running this site.
         ConfigError: If the site is not enrolled, or a file is invalid.
-        ProcessError: If a process keeps failing, or the state directory cannot be upgraded.
+        ProcessError: If a process keeps failing, a container lacks its data, or the state directory cannot be upgraded.
         StorageError: If the state directory cannot be written.
     """
     site = home.site()
@@ -147,6 +148,7 @@ def _supervise(
     """
     with (
         temporary_directory(home, site.id) as temporary,
+        DataWatch(home, site, warn) as data_watch,
         Group(grace_s=GRACE_S, hold=[lock]) as group,
         Standby(home, group, say) as standby,
     ):
@@ -161,6 +163,7 @@ def _supervise(
                 for line in group.poll():
                     warn(line)
                 crashes.poll()
+                data_watch.poll()
                 tick()
                 standby.wait(TICK_S)
         finally:

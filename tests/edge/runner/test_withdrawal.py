@@ -25,7 +25,7 @@ APP = app_of("""
 import os, pathlib, time
 @app.train()
 def train(message, context):
-    folder = pathlib.Path(context.node_config["data-dir"])
+    folder = pathlib.Path(context.node_config["data-dir"] + "-marks")
     (folder / f"started.{os.getpid()}").touch()
     while (folder / "hold").exists():
         time.sleep(0.05)
@@ -41,7 +41,7 @@ _run_ids = itertools.count(1)
 
 
 class Approved:
-    """A site with a new dataset, and an approved app that waits while the dataset has the file ``hold``."""
+    """A site with a new dataset, and an approved app that waits while ``marks`` has the file ``hold``."""
 
     def __init__(self, site):
         self.site = site
@@ -50,15 +50,18 @@ class Approved:
         _pause.resume(self.home)
         shutil.rmtree(self.home.approvals, ignore_errors=True)
         site.policy.write_text(POLICY)
-        self.data = declare(self.home, f"data-{self.run_id}")
+        data = declare(self.home, f"data-{self.run_id}")
+        (data / "table.csv").touch()
+        self.marks = Path(f"{data}-marks")
+        self.marks.mkdir()
         assert "approval" in site.ask(APP, run_id=self.run_id).error.reason
         decide(self.home, "approve")
 
     def start(self):
-        (self.data / "hold").touch()
+        (self.marks / "hold").touch()
         self.site.deliver(APP, run_id=self.run_id)
-        wait_until(lambda: list(self.data.glob("started.*")), 120)
-        return Path("/proc", next(self.data.glob("started.*")).suffix[1:])
+        wait_until(lambda: list(self.marks.glob("started.*")), 120)
+        return Path("/proc", next(self.marks.glob("started.*")).suffix[1:])
 
     def outcomes(self):
         return [
@@ -111,7 +114,7 @@ def test_a_task_that_is_rejected_during_its_download_never_starts(site):
     decide(study.home, "reject")
     (study.home.files / ("a" * 64)).touch()
     assert "rejected" in site.node.take().error.reason
-    assert (study.outcomes(), list(study.data.iterdir())) == (["not_started", "refused"], [])
+    assert (study.outcomes(), list(study.marks.iterdir())) == (["not_started", "refused"], [])
 
 
 @pytest.mark.parametrize(("file", "is_revoked"), [("policy.toml", False), ("datasets.toml", True)])
@@ -120,7 +123,7 @@ def test_a_result_waits_while_an_owners_file_is_invalid(site, file, is_revoked):
     study.start()
     text = (site.home / file).read_text()
     (site.home / file).write_text(text + "oops")
-    (study.data / "hold").unlink()
+    (study.marks / "hold").unlink()
     site.wait_said(f"the task waits: this site's {Path(file).stem} file")
     assert (site.node.has_reply(), study.outcomes()) == (False, [])
     if is_revoked:
