@@ -3,6 +3,7 @@
 import contextlib
 import json
 import os
+import subprocess
 from pathlib import Path
 
 import numpy as np
@@ -22,7 +23,7 @@ from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
 from tests.support.script_projects import script, table_of
 from tests.support.task_projects import write
-from tests.support.up import fl
+from tests.support.up import FL, fl
 
 # ruff: noqa: F811
 
@@ -128,9 +129,9 @@ def test_revoked_sites_end_their_tasks_and_erase_their_work_and_the_run_gives_th
     assert {site: absence.reason for site, absence in state.training.absent.items()} == dict.fromkeys(
         [*working, STOPPED], revocation.REASON
     )
-    for command in ("show", "report"):
-        shown = " ".join(operate(centre, "run", command, run.name).split())
-        assert "revoked" in shown, shown
+    subprocess.run([FL, "run", "report", run], check=True, timeout=600)
+    for shown in (operate(centre, "run", "show", run.name), (run / "report.html").read_text()):
+        assert revocation.REASON in " ".join(shown.split())
         assert "heartbeat" not in shown
 
     assert _work_directories.entries(Home(centre.folder / STOPPED))
