@@ -298,6 +298,9 @@ def _convert_union(options: list[Any], value: Any, name: str) -> Any:
             errors.append(err)
     if len(errors) == 1:
         raise errors[0]
+    of_types = [err for option, err in zip(options, errors, strict=True) if get_origin(option) is not Literal]
+    if isinstance(value, (list, tuple)) and len(of_types) == 1 and of_types[0].key != name:
+        raise of_types[0]  # the list is the right choice, and one of its items is wrong
     description = " or ".join(_describe_type(option) for option in options)
     raise ConfigError(f"{name} is {value!r}, must be {description}", code="wrong_type", key=name)
 

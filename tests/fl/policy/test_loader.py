@@ -50,3 +50,15 @@ def test_a_wrong_value_is_refused_with_the_right_ones(key, value, expected):
         Policy.from_tables({"version": 3, table: {name: value}})
     assert raised.value.key == key
     assert expected in f"{raised.value.message} {raised.value.hint}"
+
+
+@pytest.mark.parametrize(
+    ("tables", "message"),
+    [
+        ({"apps": {"allow": [1]}}, r"apps.allow\[0\] is 1, must be a string"),
+        ({"data": {"holdouts": [{"fods": 5}]}}, r"unknown key data.holdouts\[0\].fods"),
+    ],
+)
+def test_a_wrong_item_of_a_list_is_named(tables, message):
+    with pytest.raises(ConfigError, match=message):
+        Policy.from_tables({"version": 3, **tables})

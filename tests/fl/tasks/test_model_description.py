@@ -32,10 +32,10 @@ ENCODED = base64.urlsafe_b64encode(json.dumps(ACCESS_OF_0_5).encode()).decode()
 def test_a_description_of_an_earlier_release_keeps_what_decides_the_evaluation_set():
     state = SiteState()
     save_description(Digits(), Site("a", state=state), TrainingConfig())
-    fields = json.loads(state.result(RESULT)["json"].tobytes()) | {"access": ENCODED}
-    state.save_result(RESULT, {"json": np.frombuffer(json.dumps(fields).encode(), np.uint8)})
+    fields = json.loads(state.results[RESULT]["json"].tobytes()) | {"access": ENCODED}
+    stored = {RESULT: {"json": np.frombuffer(json.dumps(fields).encode(), np.uint8)}}
     expected = DataAccess(dataset="sepsis", id_column="pid", is_confined=True, min_cell=5)
-    assert read_description(state).site.access == expected
+    assert read_description(SiteState(read_result=stored.get)).site.access == expected
 
 
 def test_a_task_ignores_no_unknown_restriction():
