@@ -184,7 +184,7 @@ def _check_place_of_version(tables: Mapping[str, Any]) -> None:
 
 
 def _is_signed(path: Path) -> bool:
-    """Return whether a key is pinned, after verifying the file's signature; raises ``RefusedError`` if it is invalid."""
+    """Return whether a key is pinned. Raises ``RefusedError`` if the file then has no valid signature."""
     # A task reads a link to the site's file, and the key and the signature are next to that file.
     if path.is_symlink() and not (path.parent / PINNED).exists():
         path = path.parent / path.readlink()
