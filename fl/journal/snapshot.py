@@ -108,6 +108,8 @@ def plain_files(directory: Path, paths: Iterable[Path]) -> Iterator[SnapshotFile
             with file, tempfile.TemporaryFile(dir=directory) as copy:  # the app may truncate its file at any time
                 shutil.copyfileobj(file, copy)
                 copy.seek(0)
+                status = os.fstat(file.fileno())
+                os.utime(copy.fileno(), ns=(status.st_atime_ns, status.st_mtime_ns))
                 yield relative, copy, os.fstat(copy.fileno()).st_size
 
 
