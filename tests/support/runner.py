@@ -43,6 +43,12 @@ class Site:
         if start:
             self.start()
 
+    def share_policy(self):
+        """Let tasks read the owner's policy, as after enrolment. Otherwise they apply the defaults."""
+        (self.home / "secagg").mkdir(exist_ok=True)
+        (self.home / "secagg" / "authority.pub").touch()
+        (self.home / "secagg" / "policy.toml").symlink_to(self.policy)
+
     @property
     def node(self):
         return self.direct if self.route == "direct" else self.supernode

@@ -11,7 +11,6 @@ from fl.protocol.operations import CheckData
 from fl.protocol.study import Study
 from tests.support.approvals import BUILTIN_BUNDLE
 from tests.support.egress import entries, findings
-from tests.support.policies import opened
 
 TASK = {"name": "glm", "family": "gaussian", "target": "crp", "columns": ["age"]}
 
@@ -29,7 +28,7 @@ def test_requests_that_differ_only_in_a_selection_are_told_apart(make_site, tmp_
         site.ask(BUILTIN_BUNDLE, records.encode_job(job, None), run_id=1)
         return entries(home)[-1]
 
-    site.policy.write_text(opened("data.row_numbers = false"))
+    site.share_policy()
     whole, selected = ask(), ask(missing_values={"age": [20]})
     assert (whole["approval"], selected["approval"]) == ("policy", "policy")
     assert "number of rows = 200" in whole["figures"]

@@ -16,6 +16,7 @@ from fl.config import load
 from fl.errors import RefusedError
 from fl.flower import records
 from fl.flower.wire import bundles
+from fl.policy import loss
 from fl.protocol.operations import Train
 from fl.system import ports
 from tests.edge.runner.test_pod_datasets import cluster  # noqa: F401  # a fixture
@@ -111,6 +112,7 @@ def task_policy(site):
     (path.parent / "authority.pub").touch()  # as after enrolment
     yield path
     path.unlink(missing_ok=True)
+    path.with_name(loss.MARKER).unlink(missing_ok=True)
 
 
 @pytest.mark.guarantee

@@ -160,6 +160,7 @@ def test_damaged_digests_are_refused(hospital, pattern):
 def test_a_table_that_only_the_request_can_read_is_refused(hospital):
     hospital.file.write_text(hospital.file.read_text().replace(",", ":"))
     hospital.site.policy.write_text(STRICT.replace("[data]", '[data]\nselections = "any"'))  # for the separator
+    hospital.site.share_policy()
     assert "cannot read its whole table" in hospital.ask(task=TASK | {"separator": ":"})
 
 
