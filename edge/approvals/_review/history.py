@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 from edge.approvals import _coverage, store
 from edge.approvals._quoting import quote
-from edge.approvals._records import RESTORED
+from edge.approvals._records import SUSPENDED
 from edge.approvals._review.model import Listing, Section, Statement, quote_all, warning
 from edge.approvals._review.study import format_time
 from edge.approvals._summary import study_summary
@@ -59,8 +59,8 @@ def unconfirmed(entry: Entry, need: _coverage.Need) -> Iterator[Statement]:
     if not entry.unconfirmed:
         return
     covered = _coverage.of_approval(entry)
-    if covered.dataset_id == RESTORED:
-        yield warning(f"This study's approval must be given again, because {_coverage.BEFORE_RESTORE}.")
+    if covered.dataset_id == SUSPENDED:
+        yield warning(f"This study's approval must be given again, because {_coverage.NEEDS_CONFIRMING}.")
     elif not _coverage.is_same_dataset(entry, need, covered):
         yield warning(f"This study's approval no longer applies, because {_coverage.OTHER_DATASET}.")
     if gaps := need.beyond(covered):

@@ -22,7 +22,7 @@ from fl.secagg import ledger as secagg
 from fl.secagg.storage import load_ledger, save_ledger
 from fl.system import archives
 from fl.system.files import Lock, write_atomic
-from tests.support.egress import entries, findings, send, send_private
+from tests.support.egress import charge, entries, findings, send, send_private
 from tests.support.site_backups import files_of, put, waits
 
 pytestmark = pytest.mark.guarantee
@@ -232,7 +232,8 @@ def test_a_new_directory_that_has_worked_keeps_its_records_and_counts_the_backup
     save_ledger(home.secagg / "ledger.json", secagg.Ledger(together={"data": [("a", "b")]}))
     sites.back_up(home)
     new = sites.join("new", again=True)
-    send_private(new)
+    charge(new, run="another")
+    send(new, protection="noised")
     save_ledger(new.secagg / "ledger.json", secagg.Ledger(together={"data": [("b", "c")]}))
     sites.restore("new")
     assert (charges(new), len(entries(new))) == (1, 1)
