@@ -39,6 +39,8 @@ def render(request: Request, template: str, /, *, status: int = 200, **values: o
     session = request.state.session
     frame = {"site_id": request.app.state.site_id, "session": session, "here": request.scope["path"]}
     frame["read_only"] = bool(session and session.user.read_only)
+    now_s = request.app.state.sessions.clock()
+    frame["token_notice"] = session.user.describe_expiry(now_s) if session and session.user.needs_renewal(now_s) else ""
     html = _environment().get_template(f"templates/{template}").render(frame | values)
     return HTMLResponse(html.encode(errors="backslashreplace"), status)
 

@@ -55,7 +55,7 @@ class Sessions:
         return cookie
 
     def resume(self, cookie: str) -> Session | None:
-        """Return a cookie's session, unless it has expired or its user was removed."""
+        """Return a cookie's session, unless it has expired, or its token has expired or was replaced or removed."""
         session = self._by_digest.get(users.sha256(cookie))
         if session is None or not self._is_valid(session):
             self.close(cookie)
@@ -68,5 +68,5 @@ class Sessions:
         self._by_digest.pop(users.sha256(cookie), None)
 
     def _is_valid(self, session: Session) -> bool:
-        ends_s = min(session.started_s + LIFETIME_S, session.used_s + IDLE_S)
+        ends_s = min(session.started_s + LIFETIME_S, session.used_s + IDLE_S, session.user.expires_s)
         return self.clock() < ends_s and users.is_current(self._home, session.user)

@@ -48,13 +48,18 @@ async def sign_in(request: Request) -> Response:
     """Open a session, and continue to the page that was asked for."""
     form = request.state.form
     to = _own_path(form.get("to", ""))
+    address = request.client.host if request.client else "an unknown address"
     user = users.with_token(page.home_of(request), form.get("token", ""))
     if user is None:
-        request.app.state.failed_sign_ins.add(request.client.host if request.client else "an unknown address")
+        request.app.state.failed_sign_ins.add(address)
         problem = "This token is not valid at this site. A token for the centre's dashboard does not work here."
         return page.render(request, "sign_in.html", status=403, to=to, problem=problem)
-    name = guard.cookie_name(request)
     sessions = request.app.state.sessions
+    if user.is_expired(sessions.clock()):
+        request.app.state.failed_sign_ins.add(address)
+        problem = f"This token {user.describe_expiry(sessions.clock())}."
+        return page.render(request, "sign_in.html", status=403, to=to, problem=problem, is_expired=True)
+    name = guard.cookie_name(request)
     sessions.close(request.cookies.get(name, ""))
     response = RedirectResponse(to, 303)
     # With "strict", a link in a web mail client would always lead to the sign-in page.

@@ -11,14 +11,19 @@ import json
 import os
 import re
 import secrets
+import time
 import unicodedata
+from collections.abc import Iterator
 from pathlib import Path
 
 from edge.egress.entries import describe_owner
 from edge.egress.log import open_log
 from edge.home import Home
+from edge.status import console_users
+from edge.status.console_users import User as User
+from edge.status.console_users import read_all as read_all
 from fl import console
-from fl.config import load
+from fl.config import check_range
 from fl.errors import ConfigError, StorageError
 from fl.system._file_errors import writing
 from fl.system._handles import open_descriptor
@@ -28,23 +33,11 @@ TOKEN_PREFIX = "flsite_"  # noqa: S105
 MAX_NAME_CHARS = 64
 
 
-@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
-class User:
-    """A person with an access token."""
-
-    name: str
-    added: str
-    token_sha256: str
-    """A token has 256 random bits, so it needs neither a slow hash nor a limit on attempts."""
-    read_only: bool = False
-    """Whether the person may only read, and decides nothing."""
-
-
-def add(home: Home, name: str, *, read_only: bool = False) -> str:
+def add(home: Home, name: str, *, read_only: bool = False, days: float = console_users.TOKEN_DAYS) -> str:
     """Add a person, and return their token, which is not stored.
 
     Raises:
-        ConfigError: If the name is invalid or taken.
+        ConfigError: If the name is invalid or taken, or the validity is out of range.
         StorageError: If the file or its entry in the egress log cannot be written.
     """
     if not (name.isprintable() and len(name) <= MAX_NAME_CHARS and re.fullmatch(r"\w(.*\S)?", name)):
@@ -52,22 +45,37 @@ def add(home: Home, name: str, *, read_only: bool = False) -> str:
             f"the name {name[:80]!a} must start with a letter and have at most {MAX_NAME_CHARS} printable characters",
             hint="give the person's full name, without a space at the end",
         )
-    token = TOKEN_PREFIX + secrets.token_hex(32)
-    now = datetime.datetime.now(datetime.UTC)
-    user = User(name=name, added=f"{now:%Y-%m-%dT%H:%M:%SZ}", token_sha256=sha256(token), read_only=read_only)
+    token = _new_token()
+    added = f"{datetime.datetime.now(datetime.UTC):%Y-%m-%dT%H:%M:%SZ}"
+    user = User(name=name, added=added, token_sha256=sha256(token), expires_s=_expiry_s(days), read_only=read_only)
     path = _path(home, name)
     with writing(path):
         _check_account(home)
         for directory in (path.parent.parent, path.parent):
             directory.mkdir(mode=0o700, exist_ok=True)
-        with open_descriptor(path.parent, os.O_RDONLY | os.O_DIRECTORY, lock=True):
-            if _read(path):
-                raise ConfigError(
-                    f"the console already has the user {name!r}",
-                    hint="to replace the token, first run fl site console user remove NAME",
-                )
-            _record(home, "added", name, read_only=read_only)
-            write_atomic(path, json.dumps(dataclasses.asdict(user)), mode=0o600)
+    with _locked(path):
+        if console_users.read(path):
+            raise ConfigError(f"the console already has the user {name!r}", hint="fl site console user renew NAME")
+        _store(home, "added", user)
+    return token
+
+
+def renew(home: Home, name: str, *, days: float = console_users.TOKEN_DAYS) -> str:
+    """Replace a person's token, which ends their sessions, and return the new one.
+
+    Raises:
+        ConfigError: If there is no such user, or the validity is out of range.
+        StorageError: If the file or its entry in the egress log cannot be written.
+    """
+    token = _new_token()
+    expires_s = _expiry_s(days)
+    path = _existing_path(home, name)
+    with _locked(path):
+        _check_account(home)
+        user = console_users.read(path)
+        if user is None:
+            raise ConfigError(f"the file of {name!r} is damaged: {path}", hint="fl site console user add NAME")
+        _store(home, "renewed", dataclasses.replace(user, token_sha256=sha256(token), expires_s=expires_s))
     return token
 
 
@@ -78,11 +86,9 @@ def remove(home: Home, name: str) -> None:
         ConfigError: If there is no such user.
         StorageError: If the file cannot be deleted.
     """
-    path = _path(home, name)
-    with writing(path):
-        if not path.exists():
-            raise ConfigError(f"the console has no user {name[:80]!r}", hint="fl site console user list")
-        user = _read(path)
+    path = _existing_path(home, name)
+    with _locked(path):
+        user = console_users.read(path)
         path.unlink()
         sync_directory(path.parent)
     try:
@@ -92,26 +98,49 @@ def remove(home: Home, name: str) -> None:
         console.warn(f"the removal is not in the egress log: {err.message}")
 
 
-def read_all(home: Home) -> list[User]:
-    """Return the users in the order of their names. A damaged file authenticates nobody."""
-    users = filter(None, map(_read, _directory(home).glob("*.json")))
-    return sorted(users, key=lambda user: user.name.casefold())
-
-
 def with_token(home: Home, token: str) -> User | None:
-    """Return the user who has this token."""
+    """Return the user who has this token, even if it has expired."""
     digest = sha256(token.strip()).encode()
     return next((user for user in read_all(home) if hmac.compare_digest(user.token_sha256.encode(), digest)), None)
 
 
 def is_current(home: Home, user: User) -> bool:
     """Whether a user still exists, with the same token."""
-    return _read(_path(home, user.name)) == user
+    return console_users.read(_path(home, user.name)) == user
 
 
 def sha256(text: str) -> str:
     """Return the digest of any text, in hexadecimal."""
     return hashlib.sha256(text.encode(errors="backslashreplace")).hexdigest()
+
+
+def _new_token() -> str:
+    return TOKEN_PREFIX + secrets.token_hex(32)
+
+
+def _expiry_s(days: float) -> float:
+    check_range("days", days, above=0, at_most=console_users.MAX_TOKEN_DAYS)
+    return time.time() + days * console_users.DAY_S
+
+
+@contextlib.contextmanager
+def _locked(path: Path) -> Iterator[None]:
+    """Change one user at a time, so that a renewal cannot bring back a user who is being removed."""
+    with writing(path), open_descriptor(path.parent, os.O_RDONLY | os.O_DIRECTORY, lock=True):
+        yield
+
+
+def _store(home: Home, outcome: str, user: User) -> None:
+    _record(home, outcome, user.name, read_only=user.read_only)
+    write_atomic(_path(home, user.name), json.dumps(dataclasses.asdict(user)), mode=0o600)
+
+
+def _existing_path(home: Home, name: str) -> Path:
+    path = _path(home, name)
+    with writing(path):
+        if not path.exists():
+            raise ConfigError(f"the console has no user {name[:80]!r}", hint="fl site console user list")
+    return path
 
 
 def _check_account(home: Home) -> None:
@@ -128,16 +157,6 @@ def _record(home: Home, outcome: str, name: str, *, read_only: bool) -> None:
         log.append("console_user", {"outcome": outcome, "name": name, "read_only": read_only, **describe_owner(reason)})
 
 
-def _directory(home: Home) -> Path:
-    return home.path / "console" / "users"
-
-
 def _path(home: Home, name: str) -> Path:
     key = unicodedata.normalize("NFKC", name).casefold()
-    return _directory(home) / f"{sha256(key)[:32]}.json"
-
-
-def _read(path: Path) -> User | None:
-    with contextlib.suppress(OSError, ValueError, TypeError, ConfigError):
-        return load(User, dict(json.loads(path.read_bytes())))
-    return None
+    return console_users.directory(home) / f"{sha256(key)[:32]}.json"

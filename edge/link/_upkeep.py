@@ -1,4 +1,4 @@
-"""Warns the owner of what will run out: approvals, privacy budgets, disk space and the cluster's CA.
+"""Warns the owner of what will run out: approvals, console tokens, privacy budgets, disk space and the cluster's CA.
 
 ``fl site status`` shows the warnings, and the link logs them daily. See ``docs/reference/lifetimes.md``.
 """
@@ -9,6 +9,7 @@ import asyncio
 import contextlib
 import datetime
 import logging
+import shlex
 import shutil
 import time
 from collections.abc import Iterator
@@ -19,6 +20,7 @@ from cryptography import x509
 from edge.approvals import store
 from edge.home import Home
 from edge.reports._privacy_budget import dataset_budgets
+from edge.status import console_users
 from fl.console import human_bytes
 from fl.errors import FLError
 from fl.policy.privacy import PrivacyPolicy
@@ -58,7 +60,13 @@ STATE_DIRECTORIES = (
 def warnings(home: Home, now_s: float) -> list[str]:
     """Return each warning with its command."""
     lines: list[str] = []
-    for source in (_approvals(home, now_s), _budgets(home), _disk(home), _cluster_ca(now_s)):
+    for source in (
+        _approvals(home, now_s),
+        _console_tokens(home, now_s),
+        _budgets(home),
+        _disk(home),
+        _cluster_ca(now_s),
+    ):
         with contextlib.suppress(FLError, OSError):  # other checks report an invalid policy or ledger
             lines.extend(source)
     return lines
@@ -97,6 +105,14 @@ def _approvals(home: Home, now_s: float) -> Iterator[str]:
         yield (
             f"the approval of study {study} expires on {until:%Y-%m-%d at %H:%M} UTC; "
             f"to extend it: fl site study approve {study} --until DATE"
+        )
+
+
+def _console_tokens(home: Home, now_s: float) -> Iterator[str]:
+    for user in console_users.needing_renewal(home, now_s):
+        yield (
+            f"the console token of {user.name} {user.describe_expiry(now_s)}; "
+            f"remove the user, or run: fl site console user renew {shlex.quote(user.name)}"
         )
 
 
