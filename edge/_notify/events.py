@@ -10,6 +10,7 @@ from edge import closed_policy
 from edge.approvals import store
 from edge.home import Home
 from edge.link import _upkeep
+from edge.status import console_users
 from fl._notify.site_settings import Kind
 from fl.errors import RefusedError
 from fl.policy.reloading import current
@@ -69,9 +70,15 @@ def _closed_policy(home: Home, now_s: float) -> Iterator[Event]:
         yield Event(digest(closed_policy.digest(home)))
 
 
+def _ending_tokens(home: Home, now_s: float) -> Iterator[Event]:
+    for user in console_users.needing_renewal(home, now_s):
+        yield Event(digest(user.name, user.expires_s, user.is_expired(now_s)), until_s=user.expires_s)
+
+
 SOURCES: Mapping[Kind, Callable[[Home, float], Iterator[Event]]] = {
     "study.waits": _waiting_studies,
     "approval.ends": _ending_approvals,
     "budget.ends": _ending_budgets,
+    "token.ends": _ending_tokens,
     "policy.closed": _closed_policy,
 }

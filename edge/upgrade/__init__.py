@@ -6,6 +6,7 @@ module               stored by    change
 ``policy``           up to 0.5.0  notices a lost file, and makes approvals wait that lay dormant
 ``approvals``        up to 0.4.0  derives what each approval covers, and stores that beside the decision
 ``pending_studies``  up to 0.4.0  records what the review of each undecided study showed
+``console_tokens``   up to 0.5.0  gives each token of the console an expiry
 ``run_state``        0.1.0        renames rounding errors and private answers into ``site-state/``
 ===================  ===========  ========================================================================
 
@@ -15,7 +16,7 @@ errors of those up to 0.5.0. It sends a refusal, after which the run asks again.
 The directory has no version number. Each step recognises its work from the files, and each file operation is atomic.
 So a killed upgrade continues, and so does one after the site has gone back to an earlier release in between.
 
-Release 0.5.0 opens the result as it is, so going back restores nothing and cannot undo a decision. No step writes a
+Release 0.5.0 opens the result, except for the console's users. Going back cannot undo a decision. No step writes a
 decision, a signed file, a ledger or the egress log. Files are only added or renamed, except as the modules state.
 
 The steps run under the site's lock, and are imported only if they have work, because they import Flower and the tasks.
@@ -29,7 +30,7 @@ import subprocess
 from collections.abc import Callable, Iterator
 
 from edge.home import Home
-from edge.upgrade import remains
+from edge.upgrade import console_tokens, remains
 from fl.errors import BusyError, FLError, ProcessError
 from fl.system._file_errors import writing
 from fl.system._handles import open_descriptor
@@ -50,6 +51,7 @@ def run(home: Home, say: Say) -> None:
         StorageError: If the step ``policy`` fails, without which the site could allow more than before.
     """
     _upgrade_policy(home, say)
+    console_tokens.upgrade(home, say)
     if remains.has_run_state(home):
         from edge.upgrade import run_state
 
@@ -89,6 +91,7 @@ def _turn(home: Home) -> Iterator[None]:
 
 def _run_in_child(home: Home, lock: Lock, say: Say) -> None:
     """Call ``run`` in a child process, so that the supervisor does not keep its imports."""
+    console_tokens.upgrade(home, say)  # this step imports too little to need the child
     if not (remains.has_unrecorded_policy(home) or remains.has_run_state(home) or remains.has_studies(home)):
         return
     # The child shares the lock, so that no site starts while it outlives a killed supervisor.
@@ -103,6 +106,7 @@ def _run_in_child(home: Home, lock: Lock, say: Say) -> None:
 
 def before_command(home: Home, say: Say) -> None:
     """Upgrade the approvals for an owner's command, or say why that is impossible. A revocation must still work."""
+    console_tokens.upgrade(home, say)
     if remains.has_unrecorded_policy(home) and (obstacle := _try_upgrading_policy(home, say)):
         say(f"the site is not upgraded, so approvals that are shown as valid may need confirming: {obstacle}")
     if not remains.has_studies(home):

@@ -12,7 +12,7 @@ from fl._notify.settings import EmailConfig, WebhookConfig
 from fl.config import load
 from fl.errors import ConfigError
 
-Kind = Literal["study.waits", "approval.ends", "budget.ends", "policy.closed"]
+Kind = Literal["study.waits", "approval.ends", "budget.ends", "token.ends", "policy.closed"]
 KINDS: tuple[Kind, ...] = get_args(Kind)
 
 _PROXY = re.compile(r"http://(?:[A-Za-z0-9._-]+|\[[0-9A-Fa-f:]+\]):(?P<port>[0-9]{1,5})/?")

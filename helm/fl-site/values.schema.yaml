@@ -325,7 +325,7 @@ properties:
     type: object
     description: Notifications to the owner. A destination turns them on, and adds 64 MiB to the memory request and limit of the site's container.
     properties:
-      about: {type: array, items: {type: string, enum: [study.waits, approval.ends, budget.ends, policy.closed]}, default: [], description: "The kinds to send; empty: all."}
+      about: {type: array, items: {type: string, enum: [study.waits, approval.ends, budget.ends, token.ends, policy.closed]}, default: [], description: "The kinds to send; empty: all."}
       existingSecret: {type: string, minLength: 1, default: fl-site-notify, description: "Secret with the keys that `email` and `webhook` need, if any. The site's pod does not start without them. Restart it after a change."}
       email:
         type: object

@@ -90,7 +90,7 @@ def logout(
         bool, typer.Option("--keep-token", help="Only delete the login file, without contacting the centre.")
     ] = False,
 ) -> None:
-    """Revoke your token at the remembered centre, and forget that centre.
+    """Revoke your token, and forget the centre.
 
     Also ends the dashboard sessions that the token opened. If the centre does not confirm, the login is kept.
     """

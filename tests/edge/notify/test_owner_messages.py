@@ -10,6 +10,7 @@ import time
 import pytest
 import tomli_w
 
+from edge._console import users
 from edge._notify import history, notifier
 from edge._notify.events import Event
 from edge.approvals import store
@@ -129,6 +130,19 @@ def test_each_term_of_an_approval_and_a_request_after_it_are_sent(site):
         site.approve(entry, days_left)
         assert site.poll() == kinds
         assert site.poll() == []
+
+
+def test_a_console_token_is_sent_before_and_at_its_expiry_without_the_users_name(site, monkeypatch):
+    site.configure({"url": URL}, webhook=site.webhook)
+    users.add(site.home, "Kari", days=20)
+    start_s = time.time()
+    for day, verb in ((5, ""), (7, "expires"), (8, ""), (21, "expired"), (22, "")):
+        monkeypatch.setattr(time, "time", lambda day=day: start_s + day * DAY_S)
+        assert site.poll() == (["token.ends"] if verb else [])
+        if verb:
+            assert site.last["data"]["summary"].startswith(f"A token of the console {verb} on")
+            assert site.last["data"]["action"] == "fl site console user list"
+            assert "Kari" not in str(site.last)
 
 
 def test_each_budget_is_sent_once_and_without_an_amount(site):
