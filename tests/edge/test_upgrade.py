@@ -66,6 +66,9 @@ def files(home):
         for path in home.path.rglob("*")
         if path.is_file() and not path.name.endswith(".part")
     }
+    for name in found:  # a console user gains only an expiry, which depends on the time of the upgrade
+        if name.startswith("console/users/"):
+            found[name] = re.sub(rb', "expires_s": [0-9.]+', b"", found[name])
     history = json.loads(found.get("approvals/datasets.json", "{}")).get("datasets", [])
     for number, identity in enumerate(history):
         found = {name: content.replace(identity["id"].encode(), b"%d" % number) for name, content in found.items()}
@@ -294,7 +297,8 @@ def test_a_damaged_coverage_is_copied_before_it_is_replaced_and_the_copy_ends_wi
 def test_a_current_approval_that_has_lost_its_coverage_gets_no_other(tmp_path):
     home = stored("f28274a1", tmp_path)
     shutil.rmtree(home.approvals / "coverage")
-    assert run(home) == []
+    (message,) = run(home)
+    assert message.startswith("the console's tokens now expire")
     assert not approvals.without_coverage(home)
 
 
