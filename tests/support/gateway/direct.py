@@ -14,6 +14,7 @@ import grpc
 from cryptography.hazmat.primitives.asymmetric import ec
 from flwr.proto import message_pb2
 
+from fl.flower.wire import access
 from fl.flower.wire.messages import with_file
 from fl.link import link_pb2 as link
 from fl.link import link_pb2_grpc
@@ -43,6 +44,7 @@ class DirectCentre(contextlib.ExitStack):
             (home / name).mkdir(parents=True)
         ca, key = home / "ca" / "authorities.pem", ec.generate_private_key(ec.SECP256R1())
         ca.write_bytes(self.authority.pem)
+        access.secret_file(ca).write_bytes(bytes(32))
         (home / "gateway" / "server.key").write_bytes(certificates.private_pem(key))
         (home / "gateway" / "server.crt").write_bytes(self.authority.issue(key))
         config = GatewayConfig(listen=(f"127.0.0.1:{ports.free_port()}",), **config)
