@@ -154,7 +154,7 @@ def test_a_missing_wheel_is_reported_after_approval_and_the_run_resumes_with_it(
     assert mounts & {"data", "wheels"} == {"wheels"}
     assert "wheelhouse" not in (journal / "events.jsonl").read_text()
     for home, study in pending.items():
-        command(home, "site", "study", "approve", study, "--until", "2999-01-01")
+        command(home, "site", "study", "approve", study, "--until", "2999-01-01", "--accept-risk")
     reason = await_end(centre, journal).ended.reason
     assert "no online site can import the task; missing: tool (" in reason
     assert "at host, kube, ranks" in reason
@@ -182,7 +182,7 @@ def test_a_private_run_continues_with_a_warning_if_a_version_differs(centre, sta
         privacy={"epsilon": 8.0, "delta": 1e-5},
     )
     for home, study in await_studies(centre, journal).items():
-        command(home, "site", "study", "approve", study, "--until", "2999-01-01")
+        command(home, "site", "study", "approve", study, "--until", "2999-01-01", "--accept-risk")
     state = await_end(centre, journal)
     assert state.status == "completed", state.ended
     assert any("lack numpy<1 (" in warning for warning in state.warnings)

@@ -159,7 +159,7 @@ def test_a_chat_model_is_reviewed_then_downloaded_once_for_a_secure_run_and_its_
         review = fl("site", "study", "show", study.id, "--home", home.path)
         assert "{% for m in messages %}" in review
         assert "modeling.py" not in review
-        fl("site", "study", "approve", study.id, "--until", "2999-01-01", "--home", home.path)
+        fl("site", "study", "approve", study.id, "--until", "2999-01-01", "--accept-risk", "--home", home.path)
     run = finish(centre, name)
     assert json.loads(bob("model", "evaluate", max(run.models), "--json"))["rows"] > 0
     assert downloads(centre, name) == [1, 1, 1]

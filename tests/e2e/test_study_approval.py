@@ -108,7 +108,7 @@ def test_a_secure_run_waits_for_every_owner_and_starts_after_the_last_approval(c
         "Read [bold]digits[/bold]",
         "secure aggregation",
     )
-    decide(centre, fl, "site-2", "approve", "--until", "2999-01-01")
+    decide(centre, fl, "site-2", "approve", "--until", "2999-01-01", "--accept-risk")
     await_pending(centre, "site-1, site-3")
     for shown in (
         fl("server", "status", "--home", centre.home.path),
@@ -117,7 +117,7 @@ def test_a_secure_run_waits_for_every_owner_and_starts_after_the_last_approval(c
         assert "waiting for approval by site-1, site-3" in " ".join(shown.split())
     centre.wait(lambda: "waiting for approval by site-1, site-3" in output(), "the progress line", timeout_s=60.0)
     for site in ("site-1", "site-3"):
-        decide(centre, fl, site, "approve", "--until", "2999-01-01")
+        decide(centre, fl, site, "approve", "--until", "2999-01-01", "--accept-risk")
     centre.wait(lambda: process.poll() is not None, "the run")
     assert process.returncode == 0, output()
     journal = centre.home.runs / name
@@ -156,7 +156,7 @@ def test_a_flower_app_starts_after_the_last_approval_and_asks_a_late_site_at_onc
     centre.sites.resume("site-3")
     await_pending(centre, "site-1, site-2, site-3")
     for site in SITES:
-        decide(centre, fl, site, "approve", "--until", "2999-01-01")
+        decide(centre, fl, site, "approve", "--until", "2999-01-01", "--accept-risk")
     centre.wait(lambda: process.poll() is not None, "the app")
     assert process.returncode == 0, output()
     assert "waiting for approval by site-1, site-2, site-3" in output()
@@ -175,4 +175,4 @@ def test_a_site_learns_that_no_run_waits_for_a_study_any_more(centre, fl, start,
     centre.wait(lambda: not _waiting.awaited(home), "the end of the wait", timeout_s=90.0)
     assert "no run waits" in fl("site", "study", "list", "--home", home.path)
     for site in SITES:
-        decide(centre, fl, site, "approve", "--until", "2999-01-01")
+        decide(centre, fl, site, "approve", "--until", "2999-01-01", "--accept-risk")
