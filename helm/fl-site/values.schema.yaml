@@ -214,7 +214,7 @@ properties:
         idColumn: {type: string, minLength: 1, description: "The column that identifies a person; unset: `data.id_column` of the policy."}
         projects: {type: array, items: {type: string, minLength: 1}, description: "The projects that may use the dataset; unset: all."}
         population: {type: string, pattern: "^[a-z0-9]([-_a-z0-9]{0,61}[a-z0-9])?$", description: "Datasets with the same population share a privacy budget; unset: the site's common budget. Use different populations only if no person is in both."}
-        allow: {type: object, description: "The selections that need no approval under a version 3 policy, with the keys of `allow` in `datasets.toml`."}
+        allow: {type: object, description: "The selections that need no approval, with the keys of `allow` in `datasets.toml`."}
         rename: {type: object, description: "The dataset's column names and units, as in `site.rename`."}
         valueMap: {type: object, description: "The dataset's spellings of values, as in `site.valueMap`."}
         missingValues: {type: [array, object], description: "The dataset's codes for a missing value, as in `site.missingValues`."}

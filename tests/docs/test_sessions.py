@@ -118,7 +118,7 @@ def test_monitoring_sign_in_and_enrolment_work_as_the_pages_say(postgres, collec
     session.names["/srv/data"] = "data"
     session.follow(
         "docs/how-to/run-a-site.md",
-        waiting={"fl site join @token.txt --policy strict --home /var/lib/fedfleet": "--fingerprint"},
+        waiting={"fl site join @token.txt --home /var/lib/fedfleet": "--fingerprint"},
         before={
             "fl site dataset add default /srv/data --home /var/lib/fedfleet": approve,
             "fl site status": lambda: session.prepare(f"until {status} | grep 'waits for *nothing'; do sleep 1; done"),

@@ -52,7 +52,7 @@ def test_a_centre_does_what_its_pages_say(session):
         enrol,
         before={"fl server site invite berlin --out berlin.token": start, "fl server site list": work},
         without=["fl site join @berlin.token --home /var/lib/fedfleet"],  # needs an expired certificate
-        waiting={"fl site join @berlin.token --policy strict": "waiting for an operator's approval"},
+        waiting={"fl site join @berlin.token": "waiting for an operator's approval"},
     )
 
 

@@ -50,7 +50,7 @@ def test_the_console_starts_as_the_page_says(session):
 @pytest.mark.extended
 @also_installed
 def test_a_policy_allows_what_the_page_says(session):
-    _, policy, *_, unversioned = pages.fences(POLICY, "toml")
+    _, policy, *_ = pages.fences(POLICY, "toml")
     home = session.directory / ".fedfleet/site"
     home.mkdir(parents=True)
     (home / "site.toml").write_text(pages.fences("docs/how-to/run-a-site.md", "toml")[0])
@@ -59,7 +59,6 @@ def test_a_policy_allows_what_the_page_says(session):
     session.names["/srv/data"], session.places["/srv/data"] = "examples/patients", f"{READER}/examples/patients"
     before = {
         "fl site policy check --at 2026-01-05T12:00:00": lambda: (home / "policy.toml").write_text(policy),
-        "fl site policy upgrade --policy-version 3": lambda: (home / "policy.toml").write_text(unversioned),
     }
     session.follow(POLICY, before=before, without=[command for command, _ in steps(TRIAL)])
 
