@@ -39,6 +39,7 @@ from fl.link.files import PIECE_BYTES, PartialFile
 from fl.link.identity import GATEWAY_NAME
 from fl.policy.reloading import PolicyFile
 from fl.system import memory
+from server.flower import certificates
 from server.gateway.process import Gateway
 from server.gateway.superlink.ledger import Delivery
 from server.registry.join_tokens import invite
@@ -107,7 +108,7 @@ class _Server:
                 home=home.path,
                 authorities=authorities,
                 superlink=f"127.0.0.1:{superlink.getsockname()[1]}",
-                superlink_ca=authorities,
+                superlink_ca=certificates.create(home.path / "superlink-keys").ca,
             )
             threading.Thread(target=self._serve_bare, args=(bare,), daemon=True).start()
             async with self._gateway.running():

@@ -27,7 +27,7 @@ from fl.system._login import Login
 from fl.system.files import read_secret
 from server.commands import connect
 from server.commands._options import Centre
-from server.commands.access.user import show_created
+from server.commands.access.created_tokens import show_created
 from server.home import Home, choose
 
 if TYPE_CHECKING:

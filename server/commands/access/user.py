@@ -14,10 +14,10 @@ from fl import console
 from fl.commands._options import AsJson
 from fl.commands._output import print_rows
 from fl.config import unknown
-from fl.config.names import printable
 from fl.errors import StorageError
 from fl.system.files import write_atomic
 from server.commands._options import Centre, ConnectedGroup, TokenOut
+from server.commands.access.created_tokens import show_created
 
 if TYPE_CHECKING:
     from fl.system._login import Login
@@ -202,16 +202,6 @@ def enable(name: Name, centre: Centre = Centre()) -> None:
     with _admin(centre) as admin:
         admin.change_user(name, "enable")
     console.say(f"{name} is enabled; next: fl server user token {name}")
-
-
-def show_created(tokens: Sequence[TokenRow], heading: str) -> None:
-    """Print the tokens that were created with an access that has ended, if there are any."""
-    if not tokens:
-        return
-    console.say(f"{heading}:")
-    rows = [(token.user, token.id, token.name or "no name", _date(token.created_s), token.origin) for token in tokens]
-    printable_rows = [tuple(map(printable, row)) for row in rows]
-    print_rows(None, ["user", "token", "purpose", "created", "created by"], printable_rows, as_json=False)
 
 
 def _show_created_by(name: str, tokens: Sequence[TokenRow]) -> None:

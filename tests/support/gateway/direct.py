@@ -48,7 +48,8 @@ class DirectCentre(contextlib.ExitStack):
         (home / "gateway" / "server.key").write_bytes(certificates.private_pem(key))
         (home / "gateway" / "server.crt").write_bytes(self.authority.issue(key))
         config = GatewayConfig(listen=(f"127.0.0.1:{ports.free_port()}",), **config)
-        self.gateway = RunningGateway(home, self.registry, f"127.0.0.1:{ports.free_port()}", ca, config)
+        superlink_ca = certificates.create(home / "superlink-keys").ca
+        self.gateway = RunningGateway(home, self.registry, f"127.0.0.1:{ports.free_port()}", superlink_ca, config)
         self.gateway.start()
         self.callback(lambda: self.gateway._thread.is_alive() and self.gateway.stop())
         self.socket = home / "gateway.sock"

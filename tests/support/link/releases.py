@@ -11,6 +11,7 @@ from edge.link import process
 from fl.link import report
 from fl.serving import signing
 from fl.system import ports
+from server.flower import certificates
 from server.gateway.files import Files
 from server.registry.join_tokens import invite
 from server.settings.gateway import GatewayConfig
@@ -37,9 +38,8 @@ class Delivery(contextlib.ExitStack):
         shutil.copy(centre.gateway / "authorities.pem", centre.path / "ca" / "authorities.pem")
         config = GatewayConfig(listen=(f"127.0.0.1:{ports.free_port()}",))
         no_superlink = f"127.0.0.1:{ports.free_port()}"
-        self.gateway = RunningGateway(
-            centre.path, self.registrar, no_superlink, centre.gateway / "authorities.pem", config
-        )
+        superlink_ca = certificates.create(centre.path / "superlink-keys").ca
+        self.gateway = RunningGateway(centre.path, self.registrar, no_superlink, superlink_ca, config)
         self.gateway.start()
         self.callback(lambda: self.gateway._thread.is_alive() and self.gateway.stop())
 
