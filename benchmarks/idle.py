@@ -75,7 +75,11 @@ class Federation:
         for site in SITES:
             home, token = self._folder / site, self._folder / f"{site}.token"
             self._fl("server", "site", "invite", site, "--out", str(token))
-            subprocess.run([*FL, "site", "join", f"@{token}", "--home", str(home), "--policy", "open"], check=True, capture_output=True)
+            subprocess.run(
+                [*FL, "site", "join", f"@{token}", "--home", str(home), "--policy", "open"],
+                check=True,
+                capture_output=True,
+            )
             _add_keys(home / "site.toml", self._settings)
             self._group.start(site, [*FL, "site", "run", "--home", str(home)], env=os.environ, log=home / "site.log")
         (self._folder / "run.toml").write_text(tomli_w.dumps(RUN))
