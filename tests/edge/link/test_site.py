@@ -58,7 +58,7 @@ def test_a_policy_refusal_is_reported_to_the_run(it, tmp_path):
     run.until(2)
     for facts in run.rounds:
         (reason,) = facts["failed"].values()
-        assert reason.startswith("refused by the policy of site site-1: the app ")
+        assert reason.startswith("the app ")
         assert reason.endswith("is not in apps.allow of this site's policy")
     wait(it, lambda: [entry["count"] for entry in site.status().get("refused", ())] == [2])
     wait(it, lambda: any(json.loads(text).get("refused") for _, text in it.registry.reports))

@@ -14,6 +14,7 @@ from flwr.proto import fleet_pb2, message_pb2
 from edge.home import Home
 from tests.support.link.fleet_centre import reply_to
 from tests.support.link.world import NODE, World
+from tests.support.permits import permit_reply
 
 
 def main(home, port, kib, count):
@@ -34,6 +35,7 @@ def main(home, port, kib, count):
                     raise
     chance = random.Random(5)
     request, contents = reply_to(message_id, [chance.randbytes(kib * 1024) for _ in range(count)])
+    permit_reply(home, message_id, request.messages_list[0].metadata.message_id)
     announced = http.PushMessages(request)
     for name in announced.objects_to_push:
         pushed = message_pb2.PushObjectRequest(
