@@ -58,6 +58,7 @@ def provide(directory):
         for release in (centre, *sites.values()):
             images.trust(release.kube.state)
             k3s_addons.provide_volume(release.kube)
+        k3s_addons.provide_volume(centre.kube)  # for the backups
         stack.enter_context(k3s_addons.load_balancers(centre.kube))
         stack.enter_context(network_policies.enforced(centre.kube))
         closed_network.forward_only(centre.kube.node_address, GATEWAY_PORT, registry=images.address)

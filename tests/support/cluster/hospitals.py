@@ -37,6 +37,11 @@ SITES = ("berlin", "lyon", "porto")
 CENTRE = "fl.example.org"
 LOGIN = "lyon:p#ss/w?rd%41"
 STORAGE_CLASS = "hospitals"
+CLUSTER_VALUES = {
+    # A default StorageClass would also take the claims of the tests that share the cluster.
+    "storage": {"storageClassName": STORAGE_CLASS},
+    "networkPolicy": {"required": False},  # the cluster's bridge enforces nothing
+}
 VOLUMES = "volumes/hospitals"
 NAMESPACES = [f"fl-{site}{suffix}" for site in SITES for suffix in ("", "-tasks")]
 APPROVAL = re.compile(r"(\w+) is waiting for approval: keys (\S+), confirmed by the site: (.*)\n")
@@ -282,7 +287,7 @@ class Hospitals:
             site["values"] = {
                 "site": {"threads": 1},
                 "resources": resources,
-                "storage": {"storageClassName": STORAGE_CLASS},
+                **CLUSTER_VALUES,
                 "tasks": {
                     "namespace": {"name": f"fl-{name}-tasks"},
                     "resources": resources,
@@ -341,8 +346,7 @@ class Hospitals:
         fleet = yaml.safe_load(file.read_text())
         fleet["gateway"]["proxy"] = self.shared_proxy.url
         fleet["sites"][1]["proxy"] = {"url": self.lyon_proxy.url, "credentials_file": "lyon.proxy"}
-        # A default StorageClass would also take the claims of the tests that share the cluster.
-        fleet["defaults"]["values"] = {"storage": {"storageClassName": STORAGE_CLASS}}
+        fleet["defaults"]["values"] = CLUSTER_VALUES
         self._fleet_text = yaml.safe_dump(fleet)
         file.write_text(self._fleet_text)
 

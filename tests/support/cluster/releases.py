@@ -107,6 +107,7 @@ class CentreRelease(Release):
     def install(self):
         public_key = self._signer.fl("server", "roster", "init").split()[-1]
         authority = {"publicKey": public_key}
+        k3s_addons.provide_volume(self.kube)  # for the backups
         self._install({"addresses": [self.gateway], "rosterAuthority": authority, "image": image_values("server")})
         k3s_addons.provide_load_balancer(self.kube, self.namespace, "fl-server-gateway")
         self.wait_ready()
