@@ -56,6 +56,7 @@ SECTIONS: Mapping[str, Mapping[str, tuple[str, ...]]] = {
         ),
         "Control its data": ("policy", "dataset", "study", "console", "notify", "log", "report", "privacy", "key"),
         "Use models": ("model", "personal"),
+        "Back up and restore": ("backup", "restore", "confirm"),
     },
 }
 """By group, the commands of each help section. Commands that are not listed follow under "Commands"."""

@@ -120,8 +120,8 @@ def take(
     is_scheduled = file.match(SCHEDULED)
     if keep is not None and not is_scheduled:
         raise ConfigError(
-            f"--keep applies to the backups named {SCHEDULED}, but this one is {file.name}",
-            hint=f"name it like {SCHEDULED.replace('*', timestamp())}, or omit --keep",
+            f"--keep-last applies to the backups named {SCHEDULED}, but this one is {file.name}",
+            hint=f"name it like {SCHEDULED.replace('*', timestamp())}, or omit --keep-last",
         )
     may_free = may_free or keep is not None
     with contextlib.closing(home.open_store(as_is=True)) as store:

@@ -258,7 +258,7 @@ def test_a_backup_runs_on_the_centres_node_and_prunes_old_ones():
     labels = only(documents, "Deployment")["spec"]["template"]["metadata"]["labels"]
     (term,) = spec["affinity"]["podAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
     assert term["labelSelector"]["matchLabels"].items() <= labels.items()
-    assert "--keep 3" in spec["containers"][0]["command"][-1]
+    assert "--keep-last 3" in spec["containers"][0]["command"][-1]
     assert only(manifests("fl-server", "control", ANCIENT), "CronJob")["apiVersion"] == "batch/v1beta1"
 
 

@@ -81,7 +81,7 @@ spec:
                 - -euc
                 - |
                   umask 077
-                  fl server backup "/backup/fedfleet-$(date -u +%Y%m%dT%H%M%SZ).backup" --home {{ include "server.home" . }} --journals {{ .Values.backup.journals | default "all" }} --keep {{ int .Values.backup.keep }}
+                  fl server backup "/backup/fedfleet-$(date -u +%Y%m%dT%H%M%SZ).backup" --home {{ include "server.home" . }} --journals {{ .Values.backup.journals | default "all" }} --keep-last {{ int .Values.backup.keep }}
               env:
                 {{- include "fl.environment" . | nindent 16 }}
               resources:

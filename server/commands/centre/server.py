@@ -190,6 +190,7 @@ def backup(
     keep: Annotated[
         int | None,
         typer.Option(
+            "--keep-last",
             min=1,
             metavar="N",
             help="Keep N of the directory's fedfleet-*.backup, or as many as fit; always the last complete one.",

@@ -548,7 +548,7 @@ spec:
                 - -euc
                 - |
                   umask 077
-                  fl server backup "/backup/fedfleet-$(date -u +%Y%m%dT%H%M%SZ).backup" --home /var/lib/fedfleet/server --journals all --keep 7
+                  fl server backup "/backup/fedfleet-$(date -u +%Y%m%dT%H%M%SZ).backup" --home /var/lib/fedfleet/server --journals all --keep-last 7
               env:
                 - name: HOME
                   value: /tmp

@@ -109,10 +109,10 @@ def limit_volume(monkeypatch, centre, size_bytes):
 def test_the_oldest_scheduled_backups_are_removed_and_no_others(centre):
     others = [centre.back_up("before-1.backup"), centre.back_up("by-hand")]
     for number in (9, 10, 11):
-        centre.back_up(number, "--keep", "2")
+        centre.back_up(number, "--keep-last", "2")
     assert (centre.names(), centre.alert()) == (["10", "11"], "")
     assert all(file.exists() for file in others)
-    assert not centre.back_up("other", "--keep", "2", status=2).exists()
+    assert not centre.back_up("other", "--keep-last", "2", status=2).exists()
 
 
 @pytest.mark.parametrize("flaw", ["none", "unfinished", "truncated", "altered", "empty"])
@@ -122,10 +122,10 @@ def test_the_last_complete_backup_outlasts_the_bound_with_an_alert(centre, flaw)
     content = second.read_bytes()
     damaged = {"truncated": content[:-1], "altered": content[:-8] + bytes(4) + content[-4:], "empty": b""}
     second.write_bytes(damaged.get(flaw, content))
-    centre.back_up(3, "--journals", "none", "--keep", "1")
+    centre.back_up(3, "--journals", "none", "--keep-last", "1")
     assert centre.names() == ["1", "3"]
     assert "fedfleet-1.backup is kept beyond the bound of 1" in centre.alert()
-    centre.back_up(4, "--keep", "1")
+    centre.back_up(4, "--keep-last", "1")
     assert (centre.names(), centre.alert()) == (["4"], "")
 
 
@@ -134,11 +134,11 @@ def test_a_full_volume_loses_its_oldest_backups_but_never_the_last_complete_one(
     (centre.home.models / "large").write_bytes(os.urandom(2 << 20))
     limit_volume(monkeypatch, centre, 8 << 20)
     for number in range(1, 6):
-        centre.back_up(number, "--keep", "7")
+        centre.back_up(number, "--keep-last", "7")
     assert (centre.names(), centre.alert()) == (["3", "4", "5"], "")
 
     (centre.home.models / "larger").write_bytes(os.urandom(4 << 20))  # would fit only into an empty volume
-    centre.back_up(6, "--keep", "7", status=StorageError.exit_status)
+    centre.back_up(6, "--keep-last", "7", status=StorageError.exit_status)
     assert centre.names() == ["3", "4", "5"]
     assert "beside fedfleet-5.backup, which must stay" in centre.alert()
 
