@@ -170,10 +170,16 @@ def engine(kind):
     """Enter a network namespace, and yield a running ``docker`` or ``podman``."""
     if kind == "podman":
         peers.python("podman-compose")  # installing it needs the network
+    with network_namespace(), engine_in_this_network(kind) as started:
+        yield started
+
+
+@contextlib.contextmanager
+def engine_in_this_network(kind):
+    """Yield a running engine. Call it inside ``network_namespace``, because the engine adds bridges and routes."""
     script = "mount -t tmpfs none /run && echo ready && exec cat"
     with (
         tempfile.TemporaryDirectory(dir="/tmp") as name,  # the length of sockets' paths is limited
-        network_namespace(),
         subprocess.Popen(
             ["unshare", "--mount", "sh", "-c", script], stdin=subprocess.PIPE, stdout=subprocess.PIPE
         ) as holder,

@@ -11,14 +11,6 @@ from tests.support.fleet.mirror import Mirror
 
 pytestmark = [pytest.mark.cluster, pytest.mark.extended("host"), pytest.mark.timeout(3600)]
 
-DEFAULT_CLASS = """
-apiVersion: storage.k8s.io/v1
-kind: StorageClass
-metadata: {name: local-path, annotations: {storageclass.kubernetes.io/is-default-class: "true"}}
-provisioner: rancher.io/local-path
-volumeBindingMode: WaitForFirstConsumer
-"""
-
 
 def test_the_host_test_passes_on_an_existing_cluster(tmp_path_factory):
     folder = tmp_path_factory.mktemp("h")
@@ -28,10 +20,7 @@ def test_the_host_test_passes_on_an_existing_cluster(tmp_path_factory):
         cluster_hosts(folder, 1, kube.node_address, kube.pod_cidr, state=kube.state) as net,
         Mirror(helm=program()) as mirror,
     ):
-        for _ in range(3):
-            k3s_addons.provide_volume(kube)
-        kube.delete("StorageClass", "local-path", version="storage.k8s.io/v1")  # the fleet needs a provisioner's
-        kube.apply(DEFAULT_CLASS)
+        k3s_addons.provide_default_class(kube, volumes=3)
 
         with HostTest(net.hosts[0], folder, mirror, {"FEDFLEET_CACHE": str(CACHE)}, DISTRO="existing") as test:
             assert test.process.wait() == 0, test.report

@@ -6,6 +6,13 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 NODE = "n1"
+DEFAULT_CLASS = """
+apiVersion: storage.k8s.io/v1
+kind: StorageClass
+metadata: {name: local-path, annotations: {storageclass.kubernetes.io/is-default-class: "true"}}
+provisioner: rancher.io/local-path
+volumeBindingMode: WaitForFirstConsumer
+"""
 
 
 def provide_volume(kube):
@@ -33,6 +40,14 @@ spec:
     required:
       nodeSelectorTerms: [{{matchExpressions: [{{key: kubernetes.io/hostname, operator: In, values: [{NODE}]}}]}}]
 """)
+
+
+def provide_default_class(kube, volumes):
+    """Make ``local-path`` the default class, with this many volumes. It then takes every claim that names no class."""
+    for _ in range(volumes):
+        provide_volume(kube)
+    kube.delete("StorageClass", "local-path", version="storage.k8s.io/v1")  # the fleet needs a provisioner's
+    kube.apply(DEFAULT_CLASS)
 
 
 def provide_load_balancer(kube, namespace, service):

@@ -75,6 +75,17 @@ def _node_srv(state):
         hosts.run(*on_node, "umount", "--lazy", "/srv", check=False)
 
 
+def build_bundle(folder, version):
+    """Write ``folder/bundle``: the chart, Helm, and the site's image under a name that the cluster does not know."""
+    hosts.run(program(), "package", ROOT / "helm/fl-site", "-d", folder)
+    chart = next(folder.glob("fl-site-*.tgz"))
+    helm = {"version": hosts.run(program(), "version", "--template", "{{.Version}}").stdout, "binary": str(program())}
+    image = {"reference": f"registry.test/fl-site:{version}", "archive": str(TESTED / "site.tar"), "value": "image"}
+    source = {"version": version, "chart": str(chart), "images": [image], "helm": helm}
+    (folder / "bundle.yaml").write_text(yaml.safe_dump(source))
+    bundle.build(folder / "bundle.yaml", folder / "bundle")
+
+
 class HostFleet:
     """Air-gapped hosts with a bundle and a fleet file, for a benchmark. Each site has a namespace of the one cluster.
 
@@ -101,21 +112,7 @@ class HostFleet:
         self.hosts, self.key = dict(zip(self._names, net.hosts, strict=True)), net.key
         known = "".join(host.known_hosts_line for host in self.hosts.values())
         (self.folder / "known_hosts").write_text(known)
-        self.bundle()
-
-    def bundle(self):
-        """The bundle: the chart, Helm, and the site's image under a name that the cluster does not know yet."""
-        hosts.run(program(), "package", ROOT / "helm/fl-site", "-d", self.folder)
-        chart = next(self.folder.glob("fl-site-*.tgz"))
-        helm = {
-            "version": hosts.run(program(), "version", "--template", "{{.Version}}").stdout,
-            "binary": str(program()),
-        }
-        image = {"reference": f"registry.test/fl-site:{self.version}", "archive": str(TESTED / "site.tar"),
-                 "value": "image"}  # fmt: skip
-        source = {"version": self.version, "chart": str(chart), "images": [image], "helm": helm}
-        (self.folder / "bundle.yaml").write_text(yaml.safe_dump(source))
-        bundle.build(self.folder / "bundle.yaml", self.folder / "bundle")
+        build_bundle(self.folder, self.version)
 
     def write(self):
         """Write the fleet file."""
