@@ -8,11 +8,12 @@ of analysis, and the owner's approval. What depends on the data or on the result
 from __future__ import annotations
 
 import dataclasses
+import time
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from edge import approvals, datasets
+from edge import approvals, closed_policy, datasets
 from edge.approvals import _gaps, _identity
 from edge.approvals.gate import Approval
 from edge.datasets import Dataset
@@ -22,8 +23,10 @@ from edge.request import SiteRequest
 from fl.config._project import manifest, script
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
-from fl.errors import ConfigError, RefusedError
+from fl.errors import ConfigError, NotNowError, RefusedError
 from fl.policy.loader import Policy
+from fl.protocol._causes import Cause, with_cause
+from fl.protocol.approval import MAX_PROBE_INTERVAL_S
 from fl.protocol.operations import privacy_terms
 from fl.protocol.protection import MinimumProtection
 
@@ -82,7 +85,22 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
     dataset = datasets.resolve(home, site, request.study.dataset, project=project)
     if not request.is_builtin:
         datasets.check_for_custom_code(home, site)
+    if _is_closed_by_upgrade(home, policy, request, dataset):
+        reason = with_cause(closed_policy.WAITS, Cause.OWNER)
+        raise NotNowError(reason, until_s=time.time() + MAX_PROBE_INTERVAL_S, code="policy_closed")
     return _decide(home, policy, request, dataset, is_repeat=False)
+
+
+def _is_closed_by_upgrade(home: Home, policy: Policy, request: SiteRequest, dataset: Dataset) -> bool:
+    """Whether a request lacks a permission that the policy's silence gave, and that no approval can give instead."""
+    former = closed_policy.former_policy(home, restricts_columns=dataset.access().restricts_columns)
+    if former is None or not dataset.allows(request.study.project):
+        return False
+    if request.job and policy.needs_noise and not former.needs_noise:
+        return not _gaps.is_private(request)
+    if policy.approvals.enabled:
+        return False
+    return bool(_gaps.keys(policy, request, dataset) - _gaps.keys(former, request, dataset))
 
 
 def _check_script(request: SiteRequest) -> None:

@@ -17,12 +17,15 @@ from edge.home import Home
 from fl.config import read_toml
 from fl.errors import FLError
 from fl.policy import reloading, upgrade
+from fl.policy.loader import Policy
 from fl.system.files import write_atomic
 
 NOTICE = (
-    "since the upgrade, what this site's policy does not state is closed, so some work waits for you or is refused; "
+    "since the upgrade, what this site's policy does not state is closed, so some work waits for you; "
     "see fl site policy check; this notice ends when you edit or replace the policy"
 )
+WAITS = "since its upgrade, this site's policy does not allow this request; its owner can run fl site policy check"
+"""The reason that a run gets."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -83,3 +86,11 @@ def is_unacknowledged(home: Home) -> bool:
     except FLError:
         return False
     return tables is not None and bool(upgrade.allowed_by_silence(tables))
+
+
+def former_policy(home: Home, *, restricts_columns: bool) -> Policy | None:
+    """Return what the file meant before the upgrade, as long as the notice is due."""
+    tables = former_tables(home) if is_unacknowledged(home) else None
+    if tables is None:
+        return None
+    return Policy.from_tables(upgrade.as_in_0_5(tables, restricts_columns=restricts_columns))

@@ -70,6 +70,24 @@ def find(policy: Policy, request: SiteRequest, dataset: Dataset) -> Gaps:
     return Gaps(active=[*active, *of_analyses], idle=[], undeclared=undeclared)
 
 
+def keys(policy: Policy, request: SiteRequest, dataset: Dataset) -> set[str]:
+    """Return the key of each item that keeps a request from running. Raises as ``find``."""
+    gaps = find(policy, request, dataset)
+    return set(items([*gaps.active, *of_selections(gaps.undeclared, dataset)]))
+
+
+def is_private(request: SiteRequest) -> bool:
+    """Return whether the centre declares differential privacy for the request's run.
+
+    Raises:
+        RefusedError: If the declaration is invalid.
+    """
+    try:
+        return MinimumProtection.decode(request.study.protection).epsilon is not None
+    except ConfigError as err:
+        raise RefusedError(f"the request is invalid: {err.message}") from err
+
+
 def of_study(home: Home, policy: Policy, entry: store.Entry, dataset: Dataset) -> list[str]:
     """Return the gaps of the widest request that a stored study includes. Raises ``FLError`` if it is invalid."""
     scope = entry.scope
@@ -195,9 +213,9 @@ def _undeclared(policy: Policy, request: SiteRequest, dataset: Dataset) -> tuple
     if not request.job or _selections.allows_any(policy):
         return ()
     try:
-        is_private = MinimumProtection.decode(request.study.protection).epsilon is not None
         found = _selections.selections_of(request.job.task, request.split)
-        return _selections.undeclared(found, policy, dataset.access(policy), dataset.task, is_private=is_private)
+        access = dataset.access(policy)
+        return _selections.undeclared(found, policy, access, dataset.task, is_private=is_private(request))
     except ConfigError as err:
         raise RefusedError(f"the request is invalid: {err.message}") from err
     except (TypeError, ValueError, RecursionError, OverflowError) as err:

@@ -11,17 +11,20 @@ import tomli_w
 from edge import closed_policy, site
 from edge._notify import events, wording
 from edge._permits import store as permits
+from edge.admission import admit
 from edge.approvals import store
 from edge.egress.entries import record_policy
 from edge.egress.log import open_log
 from edge.link.show import status_now
-from fl.errors import ConfigError, RefusedError
+from fl.errors import ConfigError, NotNowError, RefusedError
 from fl.policy import reloading, upgrade
 from fl.policy.loader import Policy
 from fl.policy.upgrade import _FIRST_POLICY as PLACEHOLDER
+from fl.protocol.operations import Ping
 from tests.edge.test_upgrade import fl, is_killed, run, stored  # noqa: F401
 from tests.support import stored_states
-from tests.support.cohort_site import GLM, TRAINING, CohortSite
+from tests.support.approvals import a_request
+from tests.support.cohort_site import CHECK, GLM, TRAINING, CohortSite
 from tests.support.errors import raises_error
 from tests.support.owner import Owner
 from tests.support.policies import STRICT
@@ -205,3 +208,49 @@ def test_the_log_shows_whether_unapproved_code_has_run(tmp_path, fl, name, has_r
     of_custom_code = fl(home, "log", "--protection", "unknown")[0]
     assert of_custom_code
     assert fl(home, "log", "--unapproved-code")[0] == (of_custom_code if has_run else [])
+
+
+def admitted(cohort, request):
+    return admit(cohort.home, cohort.home.site(), Policy.from_file(cohort.home.policy), request).dataset.name
+
+
+def upgrade_with(cohort, text):
+    """Give the site a policy file as if its upgrade had found it."""
+    cohort.home.policy.write_text(text)
+    cohort.home.chain.parent.mkdir(exist_ok=True)
+    cohort.home.chain.touch()
+    closed_policy.write(cohort.home, closed_policy.Record(is_upgraded=True, sha256=closed_policy.digest(cohort.home)))
+
+
+@pytest.mark.parametrize(
+    ("text", "task", "lines"),
+    [
+        ("[privacy]\nepsilon = 8.0\n", TRAINING, "version = 3\n[privacy]\nepsilon = 8.0\nallow_unprotected = true\n"),
+        (
+            "version = 2\n[approvals]\nenabled = false\n",
+            TRAINING | {"missing_values": {"age": [77]}},
+            'version = 3\n[approvals]\nenabled = false\n[data]\nselections = "any"\n',
+        ),
+    ],
+    ids=["budget", "selection"],
+)
+def test_what_silence_allowed_waits_even_if_no_approval_can_allow_it(tmp_path, capsys, text, task, lines):
+    cohort = CohortSite(tmp_path, capsys)
+    upgrade_with(cohort, text)
+    with raises_error(NotNowError, "policy_closed"):
+        cohort.ask(task)
+    cohort.home.policy.write_text(lines)
+    assert admitted(cohort, a_request(CHECK, task)) == "default"
+
+
+def test_an_upgraded_site_answers_and_refuses_what_it_did_without_waiting(tmp_path, capsys):
+    cohort = CohortSite(tmp_path, capsys)
+    upgrade_with(cohort, "[privacy]\nepsilon = 8.0\n")
+    private = a_request(
+        Ping().request(round=0, attempt=1, seed=1), TRAINING, tables={"privacy": {"epsilon": 1.0}, "secagg": {}}
+    )
+    assert admitted(cohort, private) == "default"
+    upgrade_with(cohort, "version = 2\n[apps]\nbuiltin = false\nallow = []\n[approvals]\nenabled = false\n")
+    with raises_error(RefusedError, values=["apps.builtin"]) as caught:
+        cohort.ask(TRAINING)
+    assert not isinstance(caught.value, NotNowError)
