@@ -7,28 +7,58 @@ import gzip
 import io
 import os
 import shutil
+import struct
 import tarfile
 import time
 import zlib
-from collections.abc import Container, Iterator
+from collections.abc import Iterator
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 from fl.errors import ConfigError
 from fl.system._handles import open_descriptor
 
 _COMPRESSION_LEVEL = 3
-_CHUNK_BYTES = 1 << 20
+_CHUNK_BYTES = 1 << 18
+_SAMPLE_BYTES = 1 << 12
+_MAX_RATIO = 0.7
+"""A chunk is compressed only if a sample shrinks to this. Weights reach 0.8 to 0.93, at 30 times the cost of a copy."""
+_GZIP_HEADER = b"\x1f\x8b\x08\x00\x00\x00\x00\x00\x00\xff"
+"""Deflate, without a name or a time; see RFC 1952."""
 
 
 @contextlib.contextmanager
 def packing(stream: BinaryIO) -> Iterator[tarfile.TarFile]:
     """Yield an archive that is written to a stream, which may be a pipe."""
-    with (
-        gzip.GzipFile("", "wb", _COMPRESSION_LEVEL, stream) as compressed,
-        tarfile.open(fileobj=compressed, mode="w|", bufsize=_CHUNK_BYTES) as tar,
-    ):
+    compressed = _Gzip(stream)
+    with tarfile.open(fileobj=compressed, mode="w|", bufsize=_CHUNK_BYTES) as tar:
+        tar.copybufsize = _CHUNK_BYTES  # type: ignore[attr-defined]
         yield tar
+    compressed.finish()
+
+
+class _Gzip(io.RawIOBase):
+    """Writes gzip, and stores the chunks that hardly compress. It has one member, so that any truncation is noticed."""
+
+    def __init__(self, stream: BinaryIO) -> None:
+        self._stream = stream
+        self._checksum = 0
+        self._size_bytes = 0
+        stream.write(_GZIP_HEADER)
+
+    def write(self, chunk: Any) -> int:
+        sample = chunk[len(chunk) // 2 :][:_SAMPLE_BYTES]
+        shrinks = len(zlib.compress(sample, 1)) <= _MAX_RATIO * len(sample)
+        deflate = zlib.compressobj(_COMPRESSION_LEVEL if shrinks else 0, wbits=-zlib.MAX_WBITS)
+        self._stream.write(deflate.compress(chunk) + deflate.flush(zlib.Z_SYNC_FLUSH))
+        self._checksum = zlib.crc32(chunk, self._checksum)
+        self._size_bytes += len(chunk)
+        return len(chunk)
+
+    def finish(self) -> None:
+        """Write the last block, which is empty, and the checksum."""
+        last = zlib.compress(b"", wbits=-zlib.MAX_WBITS)
+        self._stream.write(last + struct.pack("<II", self._checksum, self._size_bytes % 2**32))
 
 
 @contextlib.contextmanager
@@ -63,7 +93,7 @@ def add_file(tar: tarfile.TarFile, name: str, file: BinaryIO, size_bytes: int) -
     _forget_members(tar)
 
 
-def extract(tar: tarfile.TarFile, directory: Path, source: object, *, hint: str, only: Container[str] = ()) -> None:
+def extract(tar: tarfile.TarFile, directory: Path, source: object, *, hint: str) -> None:
     """Unpack files, directories and internal links. Debian 12's Python 3.11.2 lacks tarfile's extraction filters.
 
     Args:
@@ -71,14 +101,12 @@ def extract(tar: tarfile.TarFile, directory: Path, source: object, *, hint: str,
         directory: The destination, as a resolved path.
         source: The archive's name in an error.
         hint: That error's hint.
-        only: The top-level entries to unpack; all if empty.
 
     Raises:
         ConfigError: If a member is a device, or leads out of the directory.
     """
     for member in members(tar):
-        if not only or member.name.partition("/")[0] in only:
-            extract_member(tar, member, directory, source, hint=hint)
+        extract_member(tar, member, directory, source, hint=hint)
 
 
 def extract_member(

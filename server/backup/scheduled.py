@@ -285,14 +285,14 @@ def _free_bytes(home: Home, directory: Path) -> int:
 
 
 def _upper_bound_bytes(home: Home, store: Store) -> int:
-    """Return a cheap bound on the space for a backup: its files, and the store both in the archive and beside it."""
+    """Return a cheap bound on the space for a backup: the files with their headers, and the store twice."""
     if isinstance(store.place, Postgres):
         with store.read() as session:
             store_bytes = int(session.scalar(select(func.pg_database_size(func.current_database()))) or 0)
     else:
         store_bytes = sum(map(size_bytes, home.path.glob(f"{home.store.name}*")))
     file_bytes = sum(size_bytes(path.resolve()) for path in (home.runs, home.models, home.restored_logs))
-    return int(1.05 * (file_bytes + 2 * store_bytes)) + 16 * _SLACK_BYTES
+    return int(1.5 * file_bytes) + 2 * store_bytes + 16 * _SLACK_BYTES
 
 
 # ---- erasures ----

@@ -31,7 +31,7 @@ from fl.errors import BusyError, ConfigError, FLError, JournalError, StorageErro
 from fl.journal import run_log, snapshot
 from fl.journal.event_log import load_state
 from fl.system._file_errors import writing
-from fl.system.archives import add_bytes, add_file
+from fl.system.archives import add_bytes, add_file, packing
 from fl.system.files import Lock, storage_error, sync_directory
 from server import run_logs
 from server.backup.archive import FORMAT, METADATA, STORE, Journals, Listed
@@ -182,7 +182,7 @@ def _pack(home: Home, raw: BinaryIO, journals: Journals, copy: Path) -> list[Lis
         "state_directory": str(home.path.resolve()),
         "journals": [{"name": entry.name, "status": entry.status, "rounds": entry.rounds} for entry in listed],
     }
-    with tarfile.open(fileobj=raw, mode="w:gz", compresslevel=1) as tar:  # weights hardly compress
+    with packing(raw) as tar:
         add_bytes(tar, METADATA, json.dumps(facts, indent=2).encode())
         _add_path(tar, copy, STORE)
         for top in KEYS_AND_SETTINGS:
