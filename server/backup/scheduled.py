@@ -316,12 +316,21 @@ def _holders(directory: Path, known: Sequence[KnownErasure]) -> list[Path]:
     for path in (directory, *backups):
         if not os.access(path, os.R_OK) and os.path.lexists(path):
             raise StorageError(f"the centre's account cannot read {path}", hint="write backups with that account")
-    holders = []
-    for file in backups:
-        with contextlib.suppress(ConfigError, FileNotFoundError):  # a file that ends before its store has no weights
-            if any(map(erasures.in_backup(file).holds, known)):
-                holders.append(file)
-    return holders
+    return [file for file in backups if _may_hold(file, known)]
+
+
+def _may_hold(file: Path, known: Sequence[KnownErasure]) -> bool:
+    """A backup with a damaged store restores nothing, but its weights can still be unpacked."""
+    try:
+        started_s = archive.read(file)["started_s"]
+    except ConfigError:
+        return False
+    try:
+        return any(map(erasures.in_backup(file).holds, known))
+    except ConfigError:
+        return file.exists() and any(erasure.submitted_s <= started_s for erasure in known)
+    except FileNotFoundError:
+        return False
 
 
 def _replace(home: Home, store: Store, directory: Path) -> bool:

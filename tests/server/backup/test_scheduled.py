@@ -1,6 +1,7 @@
 """The bound on scheduled backups, their replacement after an erasure, and the erasures that a restore repeats."""
 
 import contextlib
+import gzip
 import json
 import os
 import shutil
@@ -217,6 +218,15 @@ def test_a_backup_that_is_under_way_stays_whole_and_is_then_replaced(centre, mon
     centre.worker.replace_backups().join()
     assert [centre.holds_weights(file) for file in scheduled.files(centre.volume)] == [False]
     assert not centre.copies()
+
+
+def test_an_erasure_replaces_a_backup_whose_store_is_damaged(centre):
+    file = centre.back_up(1)
+    file.write_bytes(gzip.compress(gzip.decompress(file.read_bytes()).replace(b"SQLite format 3", bytes(15))))
+    assert centre.holds_weights(file)
+    assert not centre.erase().is_pending
+    [replacement] = scheduled.files(centre.volume)
+    assert (archive.is_complete(replacement), centre.holds_weights(replacement)) == (True, False)
 
 
 def test_the_directory_of_an_audit_record_without_facts_is_known(centre):
