@@ -84,6 +84,7 @@ class Restored:
     """The result of a restore."""
 
     journals: list[backup.Listed]
+    """The journals that existed at the time of the backup, without those of deleted runs."""
     erased_models: list[int]
     """The models that the backup held, and whose erasure was repeated."""
 
@@ -104,6 +105,7 @@ def restore(
     """
     backup_s = float(backup.read(file)["at_s"])
     erased_models: set[int] = set()
+    deleted_runs: set[str] = set()
 
     def adjust(staged: Home, store: Store) -> None:
         rosters = Rosters(staged.secagg)
@@ -118,6 +120,7 @@ def restore(
         location = scheduled.location(file, home)
         with store.write() as session:
             session.execute(update(Key).values(node_id=None))  # SuperLink's database is not in the backup
+            deleted_runs.update(session.scalars(select(Run.name).where(Run.state == DELETED)))
             if not suspend and not backup_log.awaits_confirmation(session):
                 audit.append(session, actor, backup_log.RESTORE, str(file), before=location)
                 if rosters.signed():
@@ -130,7 +133,7 @@ def restore(
             _pause_runs(session, actor, backup_s)
 
     journals = backup.restore(file, home, settings=settings, adjust=adjust)
-    return Restored(journals, sorted(erased_models))
+    return Restored([journal for journal in journals if journal.name not in deleted_runs], sorted(erased_models))
 
 
 def unconfirmed(registry: Registry, home: Home) -> Unconfirmed | None:

@@ -297,7 +297,9 @@ def test_a_restore_repeats_an_erasure_from_any_source(tmp_path, request, monkeyp
     elif source != "same place":
         centre.lose()
     with centre.restored(file, "--confirm", *options) as (client, home):
-        assert "erased model 1 again" in capsys.readouterr().err
+        said = capsys.readouterr().err.rpartition("restored ")[2]
+        assert "erased model 1 again" in said
+        assert "journals are not included" not in said
         assert_erased(centre, client, home)
         assert not list(home.artifacts.rglob("*.onnx"))
         assert b"".join(client.download("2"))
