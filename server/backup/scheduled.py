@@ -23,6 +23,7 @@ from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
 from fl.errors import ConfigError, FLError, StorageError
+from fl.journal.event_log import EVENTS
 from fl.system import state_directory
 from fl.system._file_errors import writing
 from fl.system.disk import size_bytes
@@ -37,6 +38,7 @@ from server.store.audit import Actor
 from server.store.backends import Postgres
 from server.store.backup_log import SCHEDULED
 from server.store.database import REVISION
+from server.store.migrations import schema
 from server.store.tables import Audit, Run
 
 log = logging.getLogger(__name__)
@@ -133,7 +135,7 @@ def take(
                     _make_room(home, store, file.parent, journals, removable=files(file.parent))
                 listed = write_locked(home, file, journals)
                 _audit(home, store, file, actor)
-                alert = "" if keep is None else _apply_bound(file, keep, is_complete=journals == "all")
+                alert = "" if keep is None else _apply_bound(home, store, file, keep, is_complete=journals == "all")
             if is_scheduled:
                 backup_log.set_alert(store, _CENTRE, alert)
             if alert:
@@ -230,6 +232,23 @@ def _last_complete(backups: Sequence[Path]) -> Path | None:
     return next(filter(archive.is_complete, reversed(backups)), None)
 
 
+def _last_copies(home: Home, store: Store, backups: Sequence[Path]) -> dict[Path, str]:
+    """Return the newest complete backups of the runs whose journals the centre has lost, each with one such run."""
+    if not schema.has_audit_log(store.revision()):  # the runs came with the audit log
+        return {}
+    with store.read() as session:
+        names = session.scalars(select(Run.name).where(Run.state != "deleted"))
+        lost = {name for name in names if not (home.runs / name / EVENTS).is_file()}
+    copies = {}
+    for file in reversed(backups):
+        with contextlib.suppress(ConfigError):
+            held = lost.intersection(entry["name"] for entry in archive.read(file)["journals"])
+            if held and archive.is_complete(file):
+                copies[file] = min(held)
+                lost -= held
+    return copies
+
+
 def _remove(file: Path, why: str) -> None:
     with writing(file):
         file.unlink(missing_ok=True)
@@ -240,17 +259,22 @@ def _remove(file: Path, why: str) -> None:
 # ---- the bounds ----
 
 
-def _apply_bound(newest: Path, keep: int, *, is_complete: bool) -> str:
-    """Remove the backups beyond ``keep``, and return the alert if the last complete one is among them."""
+def _apply_bound(home: Home, store: Store, newest: Path, keep: int, *, is_complete: bool) -> str:
+    """Remove the backups beyond ``keep``, and return the alert if one of them must stay."""
     backups = [*(file for file in files(newest.parent) if file.name != newest.name), newest]
     surplus = backups[:-keep]
     protected = _last_complete(backups) if surplus and not is_complete else None
+    reasons = {
+        file: f"it has the last copy of run {run}, which is missing from {home.runs}; restore it, or delete the run"
+        for file, run in _last_copies(home, store, backups).items()
+    }
+    if protected:
+        reasons.setdefault(protected, "no newer backup restores every run and model")
     for file in surplus:
-        if file != protected:
+        if file not in reasons:
             _remove(file, f"to keep {keep}")
-    if protected not in surplus:
-        return ""
-    return f"{protected} is kept beyond the bound of {keep}, because no newer backup restores every run and model"
+    kept = next((file for file in surplus if file in reasons), None)
+    return f"{kept} is kept beyond the bound of {keep}, because {reasons[kept]}" if kept else ""
 
 
 def _make_room(home: Home, store: Store, directory: Path, journals: Journals, *, removable: Sequence[Path]) -> None:
@@ -264,7 +288,8 @@ def _make_room(home: Home, store: Store, directory: Path, journals: Journals, *,
         return
     backups = files(directory)
     protected = _last_complete(backups) or next(reversed(backups), None)
-    sizes = {file: size_bytes(file) for file in removable if file != protected}
+    last_copies = _last_copies(home, store, backups)
+    sizes = {file: size_bytes(file) for file in removable if file != protected and file not in last_copies}
     if sum(sizes.values()) < missing_bytes:
         beside = f" beside {protected.name}, which must stay" if protected else ""
         raise StorageError(

@@ -130,6 +130,29 @@ def test_the_last_complete_backup_outlasts_the_bound_with_an_alert(centre, flaw)
     assert (centre.names(), centre.alert()) == (["4"], "")
 
 
+def test_the_last_backup_of_a_lost_run_outlasts_the_bound_until_the_run_is_deleted(centre):
+    centre.back_up(1)
+    centre.back_up(2)
+    shutil.rmtree(centre.home.runs)
+    for number in (3, 4):
+        centre.back_up(number, "--keep", "1")
+    assert centre.names() == ["2", "4"]
+    assert "has the last copy of run first" in centre.alert()
+    centre.client.delete_run("first")
+    centre.back_up(5, "--keep", "1")
+    assert (centre.names(), centre.alert()) == (["5"], "")
+
+
+def test_the_last_backup_of_a_lost_run_is_not_removed_to_make_room(centre, monkeypatch):
+    (centre.home.runs / "first" / "large").write_bytes(os.urandom(2 << 20))
+    centre.back_up(1)
+    shutil.rmtree(centre.home.runs)
+    centre.back_up(2)
+    limit_volume(monkeypatch, centre, 2 << 20)
+    centre.back_up(3, "--keep", "7", status=StorageError.exit_status)
+    assert centre.names() == ["1", "2"]
+
+
 def test_a_full_volume_loses_its_oldest_backups_but_never_the_last_complete_one(centre, monkeypatch):
     (centre.home.models / "large").parent.mkdir(exist_ok=True)
     (centre.home.models / "large").write_bytes(os.urandom(2 << 20))
