@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
 import time
 from collections.abc import Callable
@@ -34,13 +35,19 @@ def restore(
         The journals that existed at backup time. Those that are not included must be copied into ``runs/`` separately.
 
     Raises:
-        ConfigError: If ``home`` is not empty, or the file is not a backup or was written by a newer fedfleet.
+        ConfigError: If ``home`` is not empty or cannot be replaced, or the file is not a backup or is too new.
         StorageError: If the state directory cannot be written.
     """
     if home.path.exists() and any(home.path.iterdir()):
         raise ConfigError(f"{home.path} is not empty", hint="pass a new directory with --home")
+    target = home.path.resolve()
+    if os.path.ismount(target) or target == Path.cwd():
+        raise ConfigError(
+            f"a restore cannot replace {home.path}, which is a mount point or the current directory",
+            hint=f"pass a directory inside it, such as --home {home.path / 'server'}",
+        )
     facts = read(file)
-    part = home.path.with_name(f".{home.path.name}.part")
+    part = target.with_name(f".{target.name}.part")
     shutil.rmtree(part, ignore_errors=True)  # left by a restore that was killed
     with writing(part):
         part.mkdir(mode=0o700, parents=True)
@@ -65,10 +72,10 @@ def restore(
                 copying.copy(copied, store)
             for file_of_store in part.glob(f"{STORE}*"):
                 file_of_store.unlink()
-        if home.path.exists():
-            home.path.rmdir()
-        part.rename(home.path)
-        sync_directory(home.path.parent)
+        if target.exists():
+            target.rmdir()
+        part.rename(target)
+        sync_directory(target.parent)
     except OSError as err:
         raise storage_error(home.path, err) from err
     finally:

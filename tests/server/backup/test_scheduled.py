@@ -11,7 +11,7 @@ import pytest
 from sqlalchemy import select, update
 
 from fl import cli
-from fl.errors import FLError, StorageError
+from fl.errors import ConfigError, FLError, StorageError
 from fl.system.files import Lock
 from server import backup
 from server.actions import recovery
@@ -357,6 +357,20 @@ def test_a_killed_restore_leaves_no_state_directory_with_the_erased_model(centre
     with pytest.raises(Killed):
         recovery.restore(file, Home(tmp_path / "new"), OPERATOR)
     assert not (tmp_path / "new").exists()
+
+
+def test_a_restore_fills_a_linked_directory_and_refuses_one_that_it_cannot_replace(centre, tmp_path, monkeypatch):
+    file = centre.back_up(1)
+    disk = tmp_path / "disk"
+    disk.mkdir()
+    (tmp_path / "link").symlink_to(disk)
+    for patch in (lambda own: own.chdir(disk), lambda own: own.setattr(os.path, "ismount", disk.__eq__)):
+        with monkeypatch.context() as own:
+            patch(own)
+            with pytest.raises(ConfigError, match="cannot replace"):
+                backup.restore(file, Home(disk))
+    backup.restore(file, Home(tmp_path / "link"))
+    assert centre.copies(Home(disk))
 
 
 def test_an_unconfirmed_restore_displaces_no_backup(centre):
