@@ -54,7 +54,7 @@ def _has_replaced_a_lost_file(home: Home) -> bool:
     if any((home.path / name).exists() for name in upgrade.EARLIER_MARKERS):
         return True
     for event in reversed(logged_files.events(home)):
-        if "lost_version" in event:  # from fl site policy open
+        if "lost_version" in event:  # the owner has accepted the loss
             break
         is_file = logged_files.is_version_of(event, home.policy) and event["sha256"]
         if is_file and not upgrade.is_placeholder(event["text"]):

@@ -28,7 +28,9 @@ def test_a_bundle_is_built_as_the_page_says(session, monkeypatch):
 @pytest.mark.parametrize("page", CHARTS)
 @only_installed
 def test_helm_renders_the_documented_install_command(session, helm, page):
-    line = " && ".join(command for command, _ in steps(page) if command.startswith(("chart=", "helm upgrade")))
+    line = " && ".join(
+        command for command, _ in steps(page) if command.startswith(("chart=", "helm upgrade --install"))
+    )
     line = line.replace("upgrade --install", "template")
     (session.directory / "roster-authority.pub").write_text("ab" * 32)
     for chart in ("fl-server", "fl-site"):

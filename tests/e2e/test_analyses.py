@@ -90,9 +90,6 @@ def centre(tmp_path_factory):
         for seed, site in enumerate(SITES):
             (folder / site / "data").mkdir(parents=True)
             table(seed).to_csv(folder / site / "data" / "table.csv", index=False)
-            policy = Home(folder / site).policy
-            policy.parent.mkdir(mode=0o700, exist_ok=True)
-            policy.write_text(tomli_w.dumps({"analyses": {"allow": ["glm", "gbdt", "kaplan_meier", "custom"]}}))
             centre.start_site(site, **({"pods": pods.config_for(folder / site)} if centre.pods and seed == 2 else {}))
         centre.wait(lambda: online_nodes(centre.home) == set(SITES), "the sites")
         centre.wait((centre.home.path / "secagg" / "roster.json").exists, "the roster")
@@ -182,7 +179,7 @@ def test_a_custom_analysis_is_submitted_with_its_module(centre, pooled, tmp_path
 
 @pytest.mark.extended
 def test_under_the_strict_preset_runs_that_aim_at_a_patient_wait_and_others_complete(centre, tmp_path):
-    """Keep this test last: a site remembers that it has had a version 3 policy."""
+    """Keep this test last, because it restricts a site."""
     home, rows = Home(centre.folder / SITES[0]), table(0).assign(id=range(300), dx="lung")
     rows.loc[0, ["age", "dx"]] = [97, "fabry"]
     rows.loc[1:6, ["id", "dx"]] = [1, "wilson"]

@@ -25,7 +25,7 @@ TASK = {
     "scale": {"age": [65, 10], "crp": [20, 5]},
     "hidden": [],
 }
-POLICY = 'version = 3\napprovals.enabled = false\ndata.selections = "any"\n'
+POLICY = 'version = 3\napprovals = { enabled = false, hold_small_changes = false }\ndata.selections = "any"\n'
 """Refuses what it does not allow, and needs no declaration of the task's classes."""
 ROUND = {"min_online": 4, "quorum": 1.0, "attempts": 1}
 
@@ -237,10 +237,15 @@ def test_a_restored_copy_of_the_ledger_stops_the_site_until_its_owner_decides(fe
 
     shutil.rmtree(secagg)
     copy.rename(secagg)
-    federation.fl(*run, "--dataset", "cohort", fails=True)
+    with federation.centre.client() as client:
+        earlier = {it.name for it in client.runs()}
+        federation.fl(*run, "--dataset", "cohort", "--detach")
+        (name,) = {it.name for it in client.runs()} - earlier
+    federation.centre.wait(lambda: "its ledger records" in federation.fl("run", "show", name), "the wait")
     assert "ledger" in federation.log("site-1", "--refused")[-1]["refusal"]
     assert "fl site privacy recover" in federation.fl("site", "privacy", site="site-1")
 
     federation.fl("site", "privacy", "recover", "--reason", "restored a backup", site="site-1")
-    federation.fl(*run, "--dataset", "cohort", fails=True)
+    with federation.centre.client() as client:
+        federation.centre.wait(lambda: client.run(name).row.state == "failed", "the refusal")
     assert "of which 4.00 is spent" in federation.log("site-1", "--refused")[-1]["refusal"]

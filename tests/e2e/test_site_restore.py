@@ -12,6 +12,7 @@ from fl.privacy.cost import epsilon_of
 from server.registry import spent_budget
 from tests.e2e.test_owner_control import Federation
 from tests.support.real_centre import RealCentre
+from tests.support.recovery import online_nodes
 
 pytestmark = pytest.mark.federation
 
@@ -24,6 +25,7 @@ PRIVATE = {"epsilon": 2.0, "mode": "local"}
 def federation(tmp_path, capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "400")
     centre = RealCentre(tmp_path, sites=1)
+    centre.wait(lambda: online_nodes(centre.home), "the site")
     yield Federation(centre, capsys)
     centre.end()
 
