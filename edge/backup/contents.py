@@ -9,6 +9,8 @@ import fnmatch
 from collections.abc import Iterable
 from pathlib import PurePath
 
+from fl.worker._update_slot import PREFIX
+
 FORMAT = 1
 METADATA, END = "site-backup.json", "site-backup.end"
 
@@ -50,6 +52,7 @@ EXCLUDED = {
         "studies",
         "secagg/privacy-answers",
         "site-state/*/private-answer",
+        f"site-state/*/{PREFIX}",
         "app-state/*/state-*",
         "app-state/*/reply-*",
     ),

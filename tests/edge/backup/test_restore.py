@@ -22,6 +22,7 @@ from fl.secagg import ledger as secagg
 from fl.secagg.storage import load_ledger, save_ledger
 from fl.system import archives
 from fl.system.files import Lock, write_atomic
+from fl.worker._update_slot import UPDATE
 from tests.support.egress import charge, entries, findings, send, send_private
 from tests.support.site_backups import files_of, put, waits
 
@@ -49,6 +50,7 @@ LEFT_OUT = dict.fromkeys(
         "data/rows.csv",
         "app-state/run/state-1",
         f"{RUN}/private-answer",
+        f"site-state/heart/{UPDATE}",
     ),
     "CONFIDENTIAL",
 )
