@@ -5,6 +5,7 @@ the owner's settings, policy and datasets       the backup's, unless the chart o
 keys and certificates                           those with the later certificate
 privacy ledgers, egress log                     the longer of two files, if it continues the other
 secure aggregation ledger                       the union of both
+the console's users                             the directory's; the backup adds those not logged as removed
 everything else, such as decisions and models   the directory's; the backup adds what is missing
 ==============================================  =================================================================
 """
@@ -23,6 +24,7 @@ from edge.backup.contents import matches
 from edge.egress import HEAD, head_position, log, spending
 from edge.egress.reader import Reader
 from edge.home import Home
+from edge.status import console_users
 from fl.errors import FLError, RefusedError
 from fl.privacy.ledger import Ledger as PrivacyLedger
 from fl.privacy.ledger import NewerLedgerError, ledger_paths
@@ -59,6 +61,7 @@ def plan(home: Home, backup: Home) -> Plan:
     for budget, path in ledger_paths(backup.secagg).items():
         merger.merge_privacy_ledger(budget, str(path.relative_to(backup.path)))
     merger.merge_secagg_ledger()
+    merger.skip_removed_users()
     merger.merge_rest()
     return merger.plan
 
@@ -117,6 +120,24 @@ class _Merger:
         if merged != ours:
             save_ledger(self._backup.path / _SECAGG_LEDGER, merged)
         self._decide(_SECAGG_LEDGER, is_restored=merged != ours, what="the newer secure aggregation ledger")
+
+    def skip_removed_users(self) -> None:
+        missing = {}
+        for path in console_users.directory(self._backup).glob("*.json"):
+            name = str(path.relative_to(self._backup.path))
+            if (user := console_users.read(path)) and not (self._home.path / name).exists():
+                missing[name] = user
+        if not missing:
+            return
+        removed_at = {
+            entry.get("name"): entry["time"]
+            for entry in Reader(self._home.egress).forward()
+            if entry["event"] == "console_user" and entry.get("outcome") == "removed"
+        }
+        for name, user in missing.items():
+            if removed_at.get(user.name, "") >= user.added:
+                self._undecided.remove(name)
+                self.plan.kept.append(f"the removal of the console user {user.name}")
 
     def merge_rest(self) -> None:
         has_newer_identity = _has_newer_certificate(self._home, self._backup)

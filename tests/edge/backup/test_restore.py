@@ -14,6 +14,7 @@ import threading
 
 import pytest
 
+from edge._console import users
 from edge.backup import contents, restorer, writer
 from edge.egress import ledger_guard, ledgers
 from edge.egress.log import read_head
@@ -216,6 +217,16 @@ def test_newer_ledgers_logs_keys_and_models_are_kept(sites, home):
     assert (home.policy.read_text(), home.outbox.exists(), findings(home)) == (policy, False, [])
     assert [path.read_text() for path in home.path.glob("before-restore/*/policy.toml")] == ["broken"]
     assert "kept the newer egress log" in sites.said
+
+
+def test_a_console_user_whose_removal_is_logged_does_not_return(sites, home):
+    removed, lost = users.add(home, "Kari"), users.add(home, "Ola")
+    sites.back_up(home)
+    users.remove(home, "KARI")
+    shutil.rmtree(home.path / "console")
+    sites.restore("site")
+    assert "kept the removal of the console user Kari" in sites.said
+    assert (users.with_token(home, removed), users.with_token(home, lost).name) == (None, "Ola")
 
 
 def test_older_and_damaged_ledgers_are_replaced(sites, home):
