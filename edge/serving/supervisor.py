@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from edge.egress import lost_state
 from edge.home import Home, SiteFile, split_address
 from edge.serving import storage
 from edge.serving.servers import HOST, SERVER_FILE, STATUS_TOKEN_FILE, ServerFile, url_of
@@ -97,6 +98,8 @@ class Supervisor:
 
     def _start(self) -> None:
         home, site = self._home, self._home.site()  # read again, so that a corrected address needs no restart
+        if notice := lost_state.notice(home):  # a backup may have a revoked token, or a withdrawn release
+            raise ConfigError(notice)
         extras.require(*MODULES, extra="serving")
         storage.make_directory(home.serving, 0o700)
         status_port = ports.free_port(reserve=True)

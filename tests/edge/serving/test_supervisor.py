@@ -9,6 +9,7 @@ import time
 import httpx
 import pytest
 
+from edge.egress import acceptance, lost_state
 from edge.home import Home
 from edge.serving import supervisor
 from edge.serving.controller import Controller
@@ -82,6 +83,16 @@ def test_a_network_address_needs_tls_or_a_stated_proxy(site):
     assert not read_server_file(site.home).pid
     site.home.site_file.write_text(site.home.site_file.read_text() + "behind_tls_proxy = true\n")
     assert "--behind-tls-proxy" in supervisor._arguments(site.home, site.home.site(), 0)
+
+
+def test_no_token_is_honoured_until_a_restore_is_confirmed(site):
+    lost_state.record(site.home, "this site was restored")
+    site.supervisor.poll()
+    (warning,) = site.warnings
+    assert lost_state.CONFIRM in warning
+    assert not read_server_file(site.home).pid
+    acceptance.accept(site.home, "a new disk")
+    site.until(lambda: read_server_file(site.home).pid)
 
 
 def test_the_server_follows_the_policy_needs_tokens_and_is_restarted_after_a_kill(site):
