@@ -94,7 +94,7 @@ def join(
         report: The result of ``edge.status.probe``, as JSON.
         proxy_credentials_file: File with the proxy's ``user:password``; its path is saved in ``site.toml``.
         settings: The Helm chart's settings, which replace the owner's in ``site.toml`` and the token's addresses.
-        policy: ``strict``, ``safe``, or the path of a file; installed only if the site is new and has no policy.
+        policy: ``strict``, ``open``, or the path of a file; installed only if the site is new and has no policy.
 
     Returns:
         Whether the site was approved; ``False`` only without ``wait``.
