@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from typing import Any
 
 from edge.datasets import Dataset
@@ -47,16 +47,17 @@ def find(tables: Mapping[str, Any], offered: Mapping[str, Dataset]) -> Closed | 
         if values.get(it.key, "approved") != "approved"  # that value of data.expressions restricts
     ]
     ordered = {it.key: it.value for it in closed} | values
-    return Closed(closed, _as_toml(version, ordered))
+    return Closed(closed, _as_toml(version, ordered, opening={it.key for it in closed}))
 
 
-def _as_toml(version: int | None, values: Mapping[str, Any]) -> str:
+def _as_toml(version: int | None, values: Mapping[str, Any], *, opening: Container[str]) -> str:
     """Group the keys by table, in the order in which they first occur."""
     tables: dict[str, list[str]] = {}
     for name, value in values.items():
         table, _, key = name.partition(".")
-        tables.setdefault(table, [f"[{table}]"]).append(f"{key} = {json.dumps(value)}")
-    blocks = [f"version = {version}"] if version else []
+        note = "" if name in opening else "  # set this with the version, or the file allows more than before"
+        tables.setdefault(table, [f"[{table}]"]).append(f"{key} = {json.dumps(value)}{note}")
+    blocks = [f"version = {version}  # above the first table"] if version else []
     blocks += ["\n".join(lines) for lines in tables.values()]
     return "\n\n".join(blocks) + "\n"
 

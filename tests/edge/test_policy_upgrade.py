@@ -92,6 +92,9 @@ def test_the_printed_lines_allow_what_the_file_allowed_and_no_more(tmp_path, cap
     assert closed["toml"] in owner.output.out
     assert all(it["allows"] in owner.output.out for it in closed["keys"])
     tables, lines = tomllib.loads(text), tomllib.loads(closed["toml"])
+    marked = {line.split()[0] for line in closed["toml"].splitlines() if "set this with the version" in line}
+    restrictions = {"builtin": "builtin = false", "expressions": 'expressions = "approved"'}
+    assert marked == {key for key, line in restrictions.items() if line in closed["toml"]}
     for name, table in lines.items():
         tables[name] = tables.get(name, {}) | table if isinstance(table, dict) else table
     former = upgrade.as_in_0_5(tomllib.loads(text))
