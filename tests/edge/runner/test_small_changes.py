@@ -34,8 +34,9 @@ class Hospital(Owner):
     def __init__(self, site, directory, capsys):
         super().__init__(directory, capsys)
         self.site, self.home = site, Home(site.home)
-        for path in (self.home.approvals, self.home.keys, site.home / "data-versions"):
+        for path in (self.home.approvals, site.home / "data-versions"):
             shutil.rmtree(path, ignore_errors=True)
+        (self.home.keys / "policy.pub").unlink(missing_ok=True)
         site.policy.write_text(STRICT)
         self.home.secagg.mkdir(exist_ok=True)
         self.declare("default")
