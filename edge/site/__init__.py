@@ -229,11 +229,19 @@ def prepare(home: Home) -> None:
     home.keys.chmod(0o700)
     if not (home.policy.exists() or (home.path / PINNED).exists() or loss.is_required(home.policy)):
         write_atomic(home.policy, PRESETS["strict"], mode=0o600)
-    secagg_policy = home.secagg / "policy.toml"
-    if not secagg_policy.exists() and not secagg_policy.is_symlink():
-        secagg_policy.symlink_to(os.path.relpath(home.policy, home.secagg))
+    _link_policy(home)
     home.status.unlink(missing_ok=True)
     local_certificate(home)
+
+
+def _link_policy(home: Home) -> None:
+    """Tasks read the policy through a link. Copying the directory can turn that into a file, which would miss edits."""
+    link = home.secagg / "policy.toml"
+    if link.is_symlink():
+        return
+    if link.exists():
+        link.replace(link.with_name("policy.toml.copied"))
+    link.symlink_to(os.path.relpath(home.policy, home.secagg))
 
 
 def _start(

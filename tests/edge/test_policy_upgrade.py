@@ -257,3 +257,13 @@ def test_an_upgraded_site_answers_and_refuses_what_it_did_without_waiting(tmp_pa
     with raises_error(RefusedError, values=["apps.builtin"]) as caught:
         cohort.ask(TRAINING)
     assert not isinstance(caught.value, NotNowError)
+
+
+def test_tasks_read_the_owners_file_although_a_copy_has_replaced_its_link(tmp_path):
+    home = stored("f28274a1", tmp_path, "berlin")
+    link = home.secagg / "policy.toml"
+    link.unlink()
+    link.write_text(STRICT)
+    start(home)
+    home.policy.write_text("version = 3\n[secagg]\nrequired = true\n")
+    assert Policy.from_file(link).secagg.required

@@ -148,4 +148,4 @@ def test_a_user_of_another_project_sees_no_release(fleet):
     fleet.http = fleet.control_plane.user("eve", projects=["xray"])
     assert fleet.fl("model status --json") == (0, ["[]"])
     assert fleet.fl("model status production")[0] == 2
-    assert fleet.fl("server status")[1] == ["Healthy: 3 sites.", "no versioned policy at berlin, lyon, oslo"]
+    assert fleet.fl("server status")[1] == ["Healthy: 3 sites."]
