@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import dataclasses
 import json
 
 import pytest
@@ -313,15 +312,11 @@ def test_three_failures_in_a_row_suspend_the_pipeline(centre):
 def test_an_exhausted_privacy_budget_suspends_the_pipeline_and_promotes_nothing(centre, is_spent, stage, has_model):
     def transport(config):
         sites = WorkingSites(config, centre.sites)
-        homes = {name: directory.with_suffix(".home") for name, directory in centre.sites.items()}
-        sites.workers = {name: dataclasses.replace(worker, home=homes[name]) for name, worker in sites.workers.items()}
 
         def ask(names, request, *arguments, ask=sites.ask):
-            for home in homes.values():  # the owners lower their budgets
-                home.mkdir(exist_ok=True)
-                (home / "policy.toml").write_text(
-                    opened(f"[privacy]\nepsilon = {0.1 if is_spent(config, request) else 9.0}\n")
-                )
+            policy = opened(f"[privacy]\nepsilon = {0.1 if is_spent(config, request) else 9.0}\n")
+            for name, directory in centre.sites.items():  # the owners lower their budgets
+                sites.set_policy(name, directory.with_suffix(".home"), policy)
             ask(names, request, *arguments)
 
         sites.ask = ask
