@@ -8,10 +8,12 @@ from fl.policy import upgrade
 
 
 def upgrade_site(home, release):
-    """An owner whose budget has never stopped work without noise adds that line of ``fl site policy check``."""
+    """An owner whose budget has never stopped work without noise adds the lines of ``fl site policy check``."""
     file = home / "policy.toml"
     tables = tomllib.loads(file.read_text()) if file.exists() else {}
     lines = upgrade.allowed_by_silence(tables)
-    if "privacy" in lines:
-        privacy = tables["privacy"] | lines["privacy"]
-        file.write_text(tomli_w.dumps(tables | {"version": lines["version"], "privacy": privacy}))
+    if "privacy" not in lines:
+        return
+    for name, table in lines.items():
+        tables[name] = tables.get(name, {}) | table if isinstance(table, dict) else table
+    file.write_text(tomli_w.dumps(tables))

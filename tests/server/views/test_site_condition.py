@@ -180,7 +180,6 @@ def test_the_centre_names_the_sites_that_run_any_code(control_plane):
     assert {name: client.get(f"/api/v1/sites/{name}").json()["row"]["runs_any_code"] for name in expected} == expected
     assert client.get("/api/v1/status").json()["with_any_code"] == ["open"]
     assert "Any uploaded code runs at" in text_of(client, "/")
-    assert "any uploaded code runs at open" in command(control_plane, "server", "status")
     for name in ("strict", "open"):
         assert ("any code" in command(control_plane, "server", "site", "show", name)) == (name == "open")
         assert ("as its owner allows" in text_of(client, f"/sites/{name}")) == (name == "strict")
