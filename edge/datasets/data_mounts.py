@@ -89,7 +89,7 @@ def find_writable(paths: Iterable[Path]) -> MountProblem | None:
 
 
 def find_missing(path: Path) -> MountProblem | None:
-    """Return a problem if a path has no file, like the directory that stands in for a share until it is mounted."""
+    """Return a problem if a path has no file, like the directory of a share that is not mounted yet."""
     if _has_file(path, if_unreadable=True):
         return None
     cause = f"{path} has no files" if os.path.exists(path) else f"no such file or directory: {path}"

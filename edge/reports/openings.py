@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Callable
 
 from fl.policy.loader import Policy
+from fl.system.text import counted
 
 _DEFAULTS = Policy()
 
@@ -82,7 +83,7 @@ OPENINGS = (
     ),
     Opening(
         "data.min_rows",
-        f"work on fewer than {_DEFAULTS.data.min_rows} rows",
+        f"work on fewer than {counted(_DEFAULTS.data.min_rows, 'row')}",
         "an update or a statistic can reveal so few rows",
         lambda it: max(it.data.min_rows, it.data.min_people) < _DEFAULTS.data.min_rows,
     ),

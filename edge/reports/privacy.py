@@ -141,12 +141,12 @@ def recover(home: Home, because: str, spent: Mapping[str, float], *, only_privat
             hint=f"put the newer ledger back, or state the total with {options}",
         )
     delta, totals = Policy.from_file(home.policy).privacy.delta, {}
-    floors_rho = _floors(home, rollback.known_rho)
-    for population in sorted({*concerned, *spent, *floors_rho}):
+    minimum_rho = _minimum_totals(home, rollback.known_rho)
+    for population in sorted({*concerned, *spent, *minimum_rho}):
         total = max(spent.get(population, 0.0), rollback.epsilons.get(population, 0.0))
         restored = ledger(home, population)
         stated_rho = rho_of(total, delta) if total else 0.0
-        restored.recover(max(stated_rho, floors_rho.get(population, 0.0)), because)
+        restored.recover(max(stated_rho, minimum_rho.get(population, 0.0)), because)
         if (is_log_lost and not only_private) or has_logged_unprotected(home, population, restored.read().began):
             restored.note_unprotected("", LOST_WORK)
         totals[population] = restored.epsilon_spent()
@@ -154,7 +154,7 @@ def recover(home: Home, because: str, spent: Mapping[str, float], *, only_privat
     return totals
 
 
-def _floors(home: Home, known_rho: Mapping[str, float]) -> dict[str, float]:
+def _minimum_totals(home: Home, known_rho: Mapping[str, float]) -> dict[str, float]:
     """Return the least total of each budget, as ρ.
 
     The total of a population that the site no longer declares counts for each budget that has no history of its own,
@@ -162,13 +162,13 @@ def _floors(home: Home, known_rho: Mapping[str, float]) -> dict[str, float]:
     """
     names = {population: spending.mark_name(population) for population in populations(home)}
     unclaimed_rho = sum(rho for name, rho in known_rho.items() if name not in names.values())
-    floors = {}
+    totals = {}
     for population, name in names.items():
         if name in known_rho:
-            floors[population] = known_rho[name]
+            totals[population] = known_rho[name]
         elif unclaimed_rho and not ledger_path(home.secagg, population).exists():
-            floors[population] = unclaimed_rho
-    return floors
+            totals[population] = unclaimed_rho
+    return totals
 
 
 def _positions(home: Home) -> Mapping[str, ledgers.Position]:

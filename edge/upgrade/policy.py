@@ -45,7 +45,7 @@ def run(home: Home, say: Callable[[str], None]) -> None:
 
 
 def _has_replaced_a_lost_file(home: Home) -> bool:
-    """Whether the file of comments stands in for a policy, and the owner has not accepted that loss."""
+    """Whether the file of comments has replaced a policy, and the owner has not accepted that loss."""
     try:
         if not upgrade.is_placeholder(read_text(home.policy)):
             return False

@@ -1,6 +1,6 @@
 """Tells a lost policy file from one that a site has never had, by a marker file next to ``policy.toml``.
 
-A lost file may have had a privacy budget, so the defaults cannot stand in for it.
+A lost file may have had a privacy budget, so the defaults cannot replace it.
 """
 
 from __future__ import annotations

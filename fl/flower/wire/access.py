@@ -1,7 +1,7 @@
 """Admits only the centre's own processes to SuperLink, whose loopback port every account on the machine can reach.
 
 Flower serves all its APIs on one TCP port, and its open-source release authenticates no caller of the Control API. An
-outermost middleware therefore requires a secret, which lies beside SuperLink's CA certificate in the state directory.
+outermost middleware therefore requires a secret, which is in the same directory as SuperLink's CA certificate.
 Clients send it only over TLS that this CA verifies, so a process that takes over the port does not get it.
 
 Only the health check and the Runtime API are exempt. Flower's own clients call the latter, and Flower requires the

@@ -87,7 +87,7 @@ class Control(Closing):
 
     Args:
         address: ``host:port``.
-        ca: The CA certificate with which SuperLink's certificate is verified. The centre's secret lies beside it.
+        ca: The CA certificate with which SuperLink's certificate is verified. The centre's secret is next to it.
 
     Raises (every method):
         UnreachableError: If the SuperLink does not answer.

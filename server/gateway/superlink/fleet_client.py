@@ -32,7 +32,7 @@ class FleetClient:
 
     Args:
         address: ``host:port``.
-        ca: The CA certificate that SuperLink's certificate is verified against. The centre's secret lies beside it.
+        ca: The CA certificate that SuperLink's certificate is verified against. The centre's secret is next to it.
     """
 
     def __init__(self, address: str, ca: Path) -> None:

@@ -7,6 +7,7 @@ import time
 import pytest
 
 from fl import cli
+from fl.link.report import SiteReport
 from server.client import Client
 from server.views.health import list_problems
 from tests.support import control_planes
@@ -149,3 +150,9 @@ def test_a_user_of_another_project_sees_no_release(fleet):
     assert fleet.fl("model status --json") == (0, ["[]"])
     assert fleet.fl("model status production")[0] == 2
     assert fleet.fl("server status")[1] == ["Healthy: 3 sites."]
+
+
+def test_the_status_names_the_sites_that_run_any_code(fleet):
+    fleet.registry.seen("lyon", SiteReport(runs_any_code=True).to_json())
+    fleet.registry.flush()
+    assert fleet.fl("server status")[1][-1] == "any uploaded code runs at lyon"
