@@ -185,7 +185,9 @@ def test_a_current_site_takes_no_work_until_its_centre_is_upgraded(tmp_path, mon
         (tmp_path / "run.toml").write_text(tomli_w.dumps(config))
         journal = centre.home.runs / json.loads(centre.fl("run", "start", "run.toml", "--detach", "--json"))["run"]
         centre.wait(lambda: load_state(journal).sessions, "the run's start")
-        assert not online_sites(centre)
+        with monkeypatch.context() as patch:
+            patch.setattr("fl.flower.wire.access.headers", lambda ca: {})  # that release's SuperLink has no secret
+            assert not online_sites(centre)
 
         centre.stop()
         assert not load_state(journal).initialised
