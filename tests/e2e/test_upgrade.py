@@ -174,7 +174,7 @@ def test_a_federation_is_upgraded_during_a_private_run_and_goes_back(tmp_path, m
         """Approve the only study of site-2, and return the decision."""
         (study,) = approvals.entries(approving_site)
         until = datetime.datetime.now(datetime.UTC).date() + datetime.timedelta(days=days)
-        shell(python, f"fl site study approve {study.id} --until {until} --home {approving_site.path}")
+        shell(python, f"fl site study approve {study.id} --until {until} --accept-risk --home {approving_site.path}")
         return approvals.read_decision(approving_site, study.scope)
 
     for site in SITES:
