@@ -11,6 +11,7 @@ from edge.home import Home
 from fl.journal.event_log import load_state
 from fl.workflows.analytics import RESULT
 from tests.support.local_pods import LocalPods
+from tests.support.policies import opened
 from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
 from tests.support.up import fl
@@ -29,7 +30,7 @@ def prepare(centre, site, *, old):
     (centre.folder / site / "data/table.csv").write_text(f"old,drug,y\n{rows}")
     policy = Home(centre.folder / site).policy
     policy.parent.mkdir(mode=0o700, exist_ok=True)
-    policy.write_text(tomli_w.dumps(POLICY))
+    policy.write_text(opened(tomli_w.dumps(POLICY)))
 
 
 def run(centre, **tables):
