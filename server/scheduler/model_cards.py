@@ -107,7 +107,8 @@ def _earlier_evaluation(session: Session, model: Model) -> dict[str, Any] | None
     number = session.scalar(select(func.max(Metric.round)).where(at_sites, Metric.round <= model.round))
     if number is None or number == model.round:
         return None
-    found = session.execute(select(Metric.name, Metric.value).where(at_sites, Metric.round == number))
+    query = select(Metric.name, Metric.value).where(at_sites, Metric.round == number)
+    found = session.execute(query.order_by(Metric.name))
     return {"round": number, "metrics": {name: value if math.isfinite(value) else None for name, value in found}}
 
 
