@@ -135,11 +135,11 @@ def test_the_last_backup_of_a_lost_run_outlasts_the_bound_until_the_run_is_delet
     centre.back_up(2)
     shutil.rmtree(centre.home.runs)
     for number in (3, 4):
-        centre.back_up(number, "--keep", "1")
+        centre.back_up(number, "--keep-last", "1")
     assert centre.names() == ["2", "4"]
     assert "has the last copy of run first" in centre.alert()
     centre.client.delete_run("first")
-    centre.back_up(5, "--keep", "1")
+    centre.back_up(5, "--keep-last", "1")
     assert (centre.names(), centre.alert()) == (["5"], "")
 
 
@@ -149,7 +149,7 @@ def test_the_last_backup_of_a_lost_run_is_not_removed_to_make_room(centre, monke
     shutil.rmtree(centre.home.runs)
     centre.back_up(2)
     limit_volume(monkeypatch, centre, 2 << 20)
-    centre.back_up(3, "--keep", "7", status=StorageError.exit_status)
+    centre.back_up(3, "--keep-last", "7", status=StorageError.exit_status)
     assert centre.names() == ["1", "2"]
 
 
