@@ -93,6 +93,8 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
 
 def _is_closed_by_upgrade(home: Home, policy: Policy, request: SiteRequest, dataset: Dataset) -> bool:
     """Whether a request lacks a permission that the policy's silence gave, and that no approval can give instead."""
+    if policy.approvals.enabled and not policy.needs_noise:
+        return False  # the usual case, which must read no file
     former = closed_policy.former_policy(home, restricts_columns=dataset.access().restricts_columns)
     if former is None or not dataset.allows(request.study.project):
         return False

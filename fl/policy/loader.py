@@ -91,17 +91,6 @@ class Policy:
         """Whether a text that leaves the site may name an invalid row. Required noise must hide that there is one."""
         return self.data.row_numbers and not self.needs_noise
 
-    @property
-    def protection_key(self) -> str:
-        """The first key that demands a protection which custom code could bypass; empty if there is none."""
-        demands = {
-            "privacy.required": self.requires_noise,
-            "privacy.epsilon": self.privacy.epsilon is not None,
-            "privacy.epsilon_per_run": self.privacy.epsilon_per_run is not None,
-            "secagg.required": self.secagg.required,
-        }
-        return next((key for key, is_set in demands.items() if is_set), "")
-
     def with_aliases(self) -> Self:
         """Return the policy in which ``[privacy]`` and ``[secagg]`` each demand noise if the other does."""
         privacy = replace(self.privacy, required=self.requires_noise)
