@@ -28,7 +28,7 @@ from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 from pathlib import Path, PurePath
 
-from fl.errors import FLError
+from fl.errors import FaultError, FLError
 from fl.system._bundle_source import BundleSource, causes_of
 from fl.system._file_errors import paths_in
 
@@ -81,7 +81,12 @@ class _CollectingHandler(logging.Handler):
 
 
 def public(err: BaseException) -> str:
-    """Return one line about an error that is safe to send to the centre."""
+    """Return one line about an error that is safe to send to the centre. A fault's has the wording of its cause."""
+    text = _public_text(err)
+    return f"the result would be wrong: {text}" if isinstance(err, FaultError) else text
+
+
+def _public_text(err: BaseException) -> str:
     if isinstance(err, FLError):
         if err.public and err.public != err.message:
             return _join_lines(err.public)

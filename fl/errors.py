@@ -8,6 +8,7 @@
     │   ├── RefusedError           refused by the centre, a site or its policy
     │   │   └── NotNowError        … until a later time: training window, daily limit
     │   ├── TaskError              an unknown task, or data that does not fit it
+    │   │   └── FaultError         … so that the result would be wrong; it ends the run
     │   └── JournalError           a journal that is corrupt or unreadable
     ├── BusyError               1  a lock or port is in use
     │   └── AliasMovedError        a promotion found the alias at another model than expected
@@ -133,6 +134,13 @@ class NotNowError(RefusedError):
 
 class TaskError(InputError):
     """A task that does not exist, or data that does not fit it."""
+
+
+class FaultError(TaskError):
+    """A site's task or data would make the result wrong. The run ends, because omitting the site is a bias too.
+
+    A fault that depends on records is raised by ``fl.data.data_warnings.refuse``.
+    """
 
 
 class JournalError(InputError):

@@ -234,6 +234,7 @@ class Aggregator:
 
     def exclude(self, reply: Reply, failure: Failure, excluded: dict[str, str]) -> None:
         """Exclude a site. Before a training run's first round this is journaled, as a failure to initialise is."""
+        self.exchange.stop_at_fault(reply, failure)
         excluded[reply.site] = failure.reason
         if failure.until_s is None and failure.code in REFUSALS:
             self.refusals.add(reply.site)

@@ -147,6 +147,7 @@ class Exchange(Waiter):
         if self._on_early_reply and self._on_early_reply(reply):
             return False
         replied_to = reply.request
+        self.stop_at_fault(reply, reply.failure)
         self._outages.note_room(reply)
         if replied_to == PROBE:
             self.approvals.on_probe_reply(reply)
@@ -241,7 +242,18 @@ class Exchange(Waiter):
             self.approvals.decided(reply.site)
         if reply.warnings or reply.fingerprint:
             self._check_data(reply)
+        self.stop_at_fault(reply, reply.failure)
         return self._classify(reply)
+
+    def stop_at_fault(self, reply: Reply, failure: Failure | None) -> None:
+        """End the run at a site's proven fault. Going on without the site would replace one bias with another.
+
+        Raises:
+            RunError: With the site's reason.
+        """
+        if failure and has_cause(failure.reason, Cause.FAULT):
+            hint = "or leave the site out with round.sites"
+            raise RunError(f"{reply.site}: {failure.reason}", hint=hint, code="site_fault")
 
     def process_reply(self, reply: Reply, waited_s: float, use: Callable[[Reply], T]) -> T | None:
         """Return ``use(reply)``. If the reply is a failure or unusable, journal the reason and return ``None``."""
@@ -256,6 +268,7 @@ class Exchange(Waiter):
 
     def record_failure(self, reply: Reply, failure: Failure, waited_s: float) -> None:
         """Journal a site's failure, or its wait if it is only outside its training window or not yet approved."""
+        self.stop_at_fault(reply, failure)
         request = reply.request
         if failure.until_s is not None and is_pending(failure.reason):
             self.approvals.refused(reply, failure.reason)

@@ -1,7 +1,8 @@
 """Warnings about a site's data that is readable but probably misread, such as -999 in a column of ages.
 
 A task calls ``warn`` while it reads its data. Its caller collects the warnings: ``fl data inspect`` prints
-the full messages at the site, and a run sends only their public form to the centre.
+the full messages at the site, and a run sends only their public form to the centre. A suspicion is a warning; for a
+proven fault, the task calls ``refuse``.
 """
 
 from __future__ import annotations
@@ -12,6 +13,8 @@ import dataclasses
 import functools
 import logging
 from collections.abc import Iterator
+
+from fl.errors import FaultError
 
 log = logging.getLogger(__name__)
 
@@ -37,6 +40,7 @@ class DataWarning:
 
 
 _collectors: contextvars.ContextVar[tuple[list[DataWarning], ...]] = contextvars.ContextVar("collectors", default=())
+_hides_records: contextvars.ContextVar[bool] = contextvars.ContextVar("hides records", default=False)
 
 
 def warn(message: str, *, public: str) -> None:
@@ -52,6 +56,38 @@ def warn(message: str, *, public: str) -> None:
             found.append(warning)
     if not collectors:
         log_once(message)
+
+
+def refuse(message: str, *, public: str, hint: str, key: str | None = None) -> None:
+    """End the run because of a proven fault in the records. Where they are hidden, only tell the owner, and return.
+
+    Args:
+        message: The finding. It stays at the site, and may quote values and paths.
+        public: The kind of fault, without any value, count, row number or file name. It is sent to the centre.
+        hint: The key or change that settles it. It is sent too.
+        key: The dotted key that the hint names.
+
+    Raises:
+        FaultError: Unless ``hides_records``.
+    """
+    if not hides_records():
+        raise FaultError(message, hint=hint, public=f"{public}; {hint}", key=key)
+    warn(f"{message}; {hint}", public=f"{public}; {hint}")  # a reply has no warnings where records are hidden
+
+
+def hides_records() -> bool:
+    """Whether differential privacy applies to the current request, so that no refusal may depend on a record."""
+    return _hides_records.get()
+
+
+@contextlib.contextmanager
+def hiding_records(*, is_hidden: bool) -> Iterator[None]:
+    """Set ``hides_records`` for the enclosed code."""
+    token = _hides_records.set(is_hidden)
+    try:
+        yield
+    finally:
+        _hides_records.reset(token)
 
 
 @contextlib.contextmanager

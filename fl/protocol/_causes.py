@@ -34,6 +34,8 @@ class Cause(enum.StrEnum):
     """The task's pod waits for something that others use; see ``fl.protocol._room``."""
     RANGES = enum.auto()
     """The policy refuses the clipping ranges of secure aggregation."""
+    FAULT = enum.auto()
+    """The site has proved that the result would be wrong; see ``FaultError``."""
     RESTARTED = enum.auto()
     OFFLINE = enum.auto()
 
@@ -85,6 +87,7 @@ _WORDING = {
     Cause.DISK_FULL: r"be written to the site's disk|files to the site's disk|the site cannot write the reply"
     r"|a disk is full or is not writable|the round needs .* of disk, and",
     Cause.RANGES: r"secagg\.(max_clip|wide)",
+    Cause.FAULT: r"the result would be wrong: ",
     Cause.RESTARTED: r"restarted while it was",
     Cause.OFFLINE: r"^(was offline|is not online)$",
     Cause.DEADLINE: r"deadline",

@@ -102,8 +102,7 @@ class Worker:
     ) -> Reply:
         """Run a request through the pipeline.
 
-        Nothing is raised, because a site's error never ends a run: a refusal or an error becomes a reply with a
-        failure, whose text is safe to leave the site.
+        Nothing is raised: a refusal or an error becomes a failure, whose text is safe to leave the site.
 
         Args:
             request: The centre's request.
@@ -119,10 +118,11 @@ class Worker:
             try:
                 job = self._decode(request, arrays, state)
                 rule = request_checks.authorise(job)
-                if job.is_masked:
-                    reply = self._mask(job, rule, payload)
-                else:
-                    reply = _unmasked_reply(job, self._release(job, rule))
+                with data_warnings.hiding_records(is_hidden=request_checks.hides_records(job)):
+                    if job.is_masked:
+                        reply = self._mask(job, rule, payload)
+                    else:
+                        reply = _unmasked_reply(job, self._release(job, rule))
             except Exception as err:  # a user's task may raise anything
                 reply = Reply(site=self.site.id, request=request, failure=self._failure(request, err, job))
         if job and (warnings or recording):

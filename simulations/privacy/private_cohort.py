@@ -250,7 +250,7 @@ class BatchedCohort:
     def _at_site(self, name: str, number: int) -> Iterator[Site]:
         """Make a site the current one, as its request pipeline does in that round."""
         site = dataclasses.replace(self._world.site(name), round=number, state=site_state.unavailable(is_private=True))
-        with use_site(site):
+        with use_site(site), data_warnings.hiding_records(is_hidden=True):
             yield site
 
 
