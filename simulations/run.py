@@ -27,7 +27,7 @@ from fl.journal.state import Record, RunState
 from fl.policy.owner_policy import OPEN
 from fl.queries.evaluation import SelfEvaluating
 from fl.report.summary import sums_done
-from fl.runfile import RunConfig, _version
+from fl.runfile import RunConfig, defaults
 from fl.runfile._effects import with_resolved_overlap, with_task_directions
 from fl.runfile._tables import plain
 from fl.runfile._written import written_of
@@ -115,7 +115,7 @@ def simulate(
             tables, whose ``task`` may be a task; a ``Scenario``; or a ``RunConfig``.
         directory: The journal directory. It is created if it does not exist, and resumed if it does. By default it is
             temporary, and deleted when Python exits.
-        version: The run file's ``version``. Pass 2 with a task, for the better defaults of that version.
+        version: Has no effect.
         rounds: Overrides ``run.rounds``. If the run in ``directory`` has fewer, it continues up to this number.
         overrides: Values by dotted key, as for ``--set``: ``{"secagg": {}, "training.batch_size": 8}``.
         sites: The number of sites. By default ``population.sites``; 3 for a ``RunConfig``, and for a task that does
@@ -153,14 +153,15 @@ def simulate(
         changes["run.rounds"] = rounds
     if version is not None:
         changes["version"] = version
-    if isinstance(what, RunConfig):
-        _version.check_unresolved(changes)
     num_sites = None if sites is _DEFAULT_SITES else sites
     search_path = Path(search_path) if search_path else None
     if directory is not None:
         _more_rounds.recover(Path(directory))
     scenario, config, search_path = _load_scenario(what, changes, num_sites, data, search_path)
     directory = _arguments.temporary_directory() if directory is None else Path(directory)
+    if (stored := scenario.as_stored_in(directory)) is not scenario:
+        _log.warning("note: the run in %s keeps its stored keys, which differ from the defaults", directory)
+        scenario, config = stored, stored.run_config()
     if config.kind.runs_task_at_centre and ray:
         raise ConfigError(
             f"{config.kind.noun} is simulated in this process, not on Ray", hint="leave --ray-address out"
@@ -538,9 +539,11 @@ def _scenario_of(what: Scenario | RunConfig, sites: int | None, data: Path | Non
         return what.changed(changes) if changes else what
     population = PopulationConfig(data=str(data)) if data else PopulationConfig(sites=int(_DEFAULT_SITES))
     population = population if sites is None else dataclasses.replace(population, sites=sites)
+    engine = EngineConfig(**defaults.engine_defaults(what.task))
     written = written_of(what)
-    engine = EngineConfig(**_version.engine_defaults(what.task, _version.version_of(written or {})))
-    return Scenario(config=what, population=population, engine=engine)._with_written(written)
+    config = what.as_new_run() if written is None else what
+    scenario = Scenario(config=config, population=population, engine=engine)
+    return scenario.with_unset([*defaults.unset_keys(what.to_dict(), written), "engine.isolate_sites"], written)
 
 
 def _warn(journal: Journal, inputs: Inputs, warnings: Sequence[str]) -> None:

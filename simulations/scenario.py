@@ -10,21 +10,23 @@ from __future__ import annotations
 import copy
 import dataclasses
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
 from fl.aggregation import data_checks
 from fl.aggregation._limits import MAX_SILENCE_S
 from fl.config import _keys, _keys_of, load, located, to_dict, unknown
+from fl.config._project.script import is_script
 from fl.data.partitioning import SplitConfig
 from fl.errors import ConfigError
+from fl.journal import upgrade
 from fl.journal.event_log import EVENTS, load_config
 from fl.metrics.thresholds import Interval
-from fl.runfile import RunConfig, _tables, _version, options, privacy_defaults
+from fl.runfile import RunConfig, _tables, defaults, options
 from fl.runfile._defaults import is_written, without_unwritten_deadline
 from fl.runfile._effects import with_resolved_overlap, with_task_directions
-from fl.runfile._written import Written, dotted_keys, keys_in, written_of
+from fl.runfile._written import Written, dotted_keys, is_stored, keys_in, written_of
 from fl.system import _command_line, _user_packages
 from fl.system.text import counted
 from fl.tasks._user_code._outline import Outline
@@ -41,8 +43,7 @@ from simulations.world.population import Population, PopulationConfig
 
 RUN_TABLES = tuple(field.name for field in dataclasses.fields(RunConfig) if field.name != "simulation")
 _RUN_KEYS = ("version", *RUN_TABLES)
-_STRATEGY_KEYS = ("strategy.name", "strategy.server_learning_rate")
-"""Version 2 fills these into a written ``[strategy]``."""
+_KEEP_STORED = ("run.name", "run.seed", "run.rounds")
 SIMULATION = "simulation"
 SHIPPED = Path(__file__).with_name("scenarios")
 
@@ -183,27 +184,27 @@ class Scenario:
         Raises:
             ConfigError: On an unknown key (the hint names the closest), a wrong type, or a value out of its range.
         """
-        with _keys.suggesting(lambda: [*_tables.suggested_keys(RunConfig, tables), *_keys_of(Scenario)], tables):
-            return cls._from_respelled(_tables.respelled(RunConfig, tables))
+        return cls.from_tables(tables, is_stored=is_stored(tables))
 
     @classmethod
-    def _from_respelled(cls, tables: dict[str, Any]) -> Scenario:
+    def from_tables(cls, tables: Mapping[str, Any], *, is_stored: bool) -> Scenario:
+        """``from_dict``, for a caller that knows whether the tables still need their defaults."""
+        with _keys.suggesting(lambda: [*_tables.suggested_keys(RunConfig, tables), *_keys_of(Scenario)], tables):
+            return cls._from_respelled(_tables.respelled(RunConfig, tables), is_stored=is_stored)
+
+    @classmethod
+    def _from_respelled(cls, tables: dict[str, Any], *, is_stored: bool) -> Scenario:
         tables |= tables.pop(SIMULATION, None) or {}
         written = keys_in(tables)
         added = [field.name for field in dataclasses.fields(cls) if field.name not in ("config", "defaulted")]
         for key in tables:
             if key not in _RUN_KEYS and key not in added:
                 raise _keys.unknown_key(key, "", {name: name for name in (*_RUN_KEYS, *added)}, code="unknown_name")
-        dependent = [*privacy_defaults.KEYS, *_version.KEYS]
-        if "strategy" in tables:
-            dependent += _STRATEGY_KEYS
-        unset = [key for key in dependent if _lookup(tables, key) is None]
-        version = _version.version_of(tables)
-        config = RunConfig.from_dict({key: tables.pop(key) for key in _RUN_KEYS if key in tables})
+        run_file = {key: tables.pop(key) for key in _RUN_KEYS if key in tables}
+        config = RunConfig.from_tables(run_file, is_stored=is_stored)
+        if not is_stored and isinstance(engine := tables.get("engine", {}), Mapping):
+            tables["engine"] = {**defaults.engine_defaults(config.task), **engine}
         resolved = config.to_dict()
-        if isinstance(engine := tables.get("engine", {}), Mapping):
-            resolved["engine"] = tables["engine"] = {**_version.engine_defaults(config.task, version), **engine}
-        defaulted = {key: value for key in unset if (value := _lookup(resolved, key)) is not None}
         sweep = tables.pop("sweep", {})
         if not isinstance(sweep, Mapping):
             raise ConfigError(f"sweep is {sweep!r}, must be a table")
@@ -212,14 +213,17 @@ class Scenario:
         for key, kind in (("devices", DeviceConfig), ("links", LinkConfig), ("hostile", HostileConfig)):
             if key in tables:
                 tables[key] = _entries(key, kind, tables[key])
-        scenario = load(cls, {"config": config, **tables, "sweep": Sweep.from_dict(sweep), "defaulted": defaulted})
-        scenario = scenario._with_written(written)
+        scenario = load(cls, {"config": config, **tables, "sweep": Sweep.from_dict(sweep)})
+        if not is_stored:
+            scenario = scenario.with_unset(defaults.unset_keys(resolved, written), written)
         if scenario.sweep:
             scenario.variants()  # report invalid sweep keys before any run starts
         return scenario
 
-    def _with_written(self, written: Written) -> Scenario:
-        defaulted = _Defaulted(self.defaulted)
+    def with_unset(self, keys: Iterable[str], written: Written) -> Scenario:
+        """Return the scenario with a record of the keys that have a default, and of those that its file has."""
+        tables = {**self.config.to_dict(), "engine": to_dict(self.engine)}
+        defaulted = _Defaulted({key: value for key in keys if (value := _lookup(tables, key)) is not None})
         defaulted._written = written
         return dataclasses.replace(self, defaulted=defaulted)
 
@@ -323,8 +327,8 @@ class Scenario:
     def changed(self, settings: Mapping[str, Any]) -> Scenario:
         """Return a copy with dotted keys overridden, e.g. ``{"training.learning_rate": 0.1}``.
 
-        The defaults of ``version`` and ``[privacy]`` are resolved again, as if the file had been edited. An option of
-        the default strategy, given without a strategy's name, changes only that option.
+        The defaults are selected again, as if the file had been edited. A stored run's scenario keeps its keys,
+        unless more of its run file changes than the name, the seed and the number of rounds.
 
         Raises:
             ConfigError: If a key is unknown or a value is invalid.
@@ -333,16 +337,11 @@ class Scenario:
         settings = _keys.respelled(settings, _tables.own_keys(RunConfig, tables, settings))
         known = written_of(self.defaulted)
         written = dict(known or {})
-        if known is None:
-            _version.check_unresolved(settings)
-        tables["version"] = _version.version_of({**written, **settings})
-        keeps_strategy = tables["version"] == 1 and _tables.keeps_strategy(settings)
-        for key, value in self.defaulted.items():
-            if keeps_strategy and key not in _version.KEYS:
-                continue
-            table, _, name = key.rpartition(".")
-            if _lookup(tables, key) == value:  # unless a program has replaced it since
-                del (tables[table] if table else tables)[name]
+        is_new = isinstance(self.defaulted, _Defaulted)
+        if is_new:
+            tables = self._without_defaults(tables)
+        elif any(key.partition(".")[0] in _RUN_KEYS and key not in _KEEP_STORED for key in settings):
+            is_new, tables = True, defaults.without_keys(tables, defaults.unset_keys(tables, None))
         if written.get("personalisation.method") == "none":  # its other keys apply again if the method changes
             kept = {key.partition(".")[2]: written[key] for key in written if key.startswith("personalisation.")}
             tables.setdefault("personalisation", kept)
@@ -354,7 +353,38 @@ class Scenario:
                 tables["secagg"].pop("clip_grows", None)
             written = {name: old for name, old in written.items() if not name.startswith(f"{key}.")}
             written.update(dotted_keys(key, value))
-        return self.from_dict(tables)._with_written(None if known is None else written)
+        changed = self.from_tables(tables, is_stored=not is_new)
+        return changed.with_unset(changed.defaulted, None if known is None else written) if is_new else changed
+
+    def _without_defaults(self, tables: Mapping[str, Any]) -> dict[str, Any]:
+        """Remove the keys that have their default, unless a program has replaced it since."""
+        unset = [key for key, value in self.defaulted.items() if _lookup(tables, key) == value]
+        return defaults.without_keys(tables, unset)
+
+    def as_stored_in(self, directory: Path) -> Scenario:
+        """Return the scenario with the keys of a journal that the same file began, if it had other defaults."""
+        if not (self.defaulted and (directory / EVENTS).exists() and is_simulation(directory)):
+            return self
+        stored = Scenario.from_journal(directory)
+        if stored.config.task["name"] != self.config.task["name"]:
+            return self
+        if self.config.run.rounds > stored.config.run.rounds:
+            stored = stored.changed({"run.rounds": self.config.run.rounds})
+        if not self.differences(stored):
+            return self
+        earlier = self.from_tables(upgrade.with_first_defaults(self._without_defaults(self.to_dict())), is_stored=True)
+        if is_script(self.config.task["name"]):
+            earlier = dataclasses.replace(earlier, engine=self.engine)
+        return self if earlier.differences(stored) else earlier
+
+    def differences(self, original: Scenario) -> list[str]:
+        """Return the names of the tables that differ from a stored scenario's, and affect the result."""
+        ignored = ("sweep", "engine", "journal", "scenario")
+        if bool(original.engine.isolate_sites) != bool(self.engine.isolate_sites):
+            return ["engine"]
+        own = dataclasses.replace(self, config=_with_stored_keys(self.config, original.config)).to_dict()
+        other = original.to_dict()
+        return sorted(key for key in own.keys() | other.keys() if key not in ignored and own.get(key) != other.get(key))
 
     def variants(self) -> list[Variant]:
         """Return the runs of the sweep, or a single run if there is no sweep.

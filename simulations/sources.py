@@ -160,7 +160,7 @@ def destination(source: Source, scenario: Scenario, out: Path | None, *, resume:
         raise JournalError(f"the run in {out} is already complete", hint=f"fl sim report {shlex.quote(str(out))}")
     if not resume:
         raise JournalError(f"{out} contains an unfinished run", hint="use --resume, or a different --out")
-    if different := differences(Scenario.from_journal(out), scenario):
+    if different := scenario.as_stored_in(out).differences(Scenario.from_journal(out)):
         raise JournalError(
             f"the run in {out} was started with a different [{different[0]}] table",
             hint=f"to resume it with its original settings: fl sim run {shlex.quote(str(out))}",
@@ -195,17 +195,3 @@ def prepared_journal(scenario: Scenario, directory: Path, *, search_path: Path) 
         if is_new and not load_state(directory).sessions:
             shutil.rmtree(directory)
         raise
-
-
-def differences(original: Scenario, scenario: Scenario) -> list[str]:
-    """Return the names of the tables that differ, ignoring those that do not affect the result."""
-    ignored = ("sweep", "engine", "journal", "scenario")
-    if bool(original.engine.isolate_sites) != bool(scenario.engine.isolate_sites):
-        return ["engine"]
-    scenario = dataclasses.replace(scenario, config=scenarios._with_stored_keys(scenario.config, original.config))
-    original_tables, other = original.to_dict(), scenario.to_dict()
-    return sorted(
-        key
-        for key in original_tables.keys() | other.keys()
-        if key not in ignored and original_tables.get(key) != other.get(key)
-    )

@@ -14,8 +14,6 @@ from fl.system.files import write_atomic
 MODULE_FILE = f"{script.MODULE}.py"
 
 _RUN_FILE = """\
-version = 2
-
 [run]
 rounds = 10
 

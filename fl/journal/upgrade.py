@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Mapping
 from pathlib import Path
+from typing import Any
 
 POSITION_FINGERPRINT = "older-release"
 """In a journal or a lineage: the fingerprint of a site of 0.1.0, which split by position in every run."""
@@ -35,6 +37,20 @@ def model_path(stored: str, root: Path) -> Path:
 def pinned(path: str) -> str:
     """Return the form of a path outside the state directory that ``model_path`` never redirects."""
     return _PINNED + path if _MODEL_OF_CENTRE.fullmatch(path) else path
+
+
+def with_first_defaults(tables: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a run file's tables with the only defaults that releases up to 0.5.0 added without ``version = 2``.
+
+    Load the result as a stored configuration.
+    """
+    from fl.runfile import privacy_defaults  # imports NumPy, which reading a journal does not need
+
+    tables = {name: table for name, table in tables.items() if name != "version"}
+    if "strategy" not in tables:
+        return dict(privacy_defaults.resolve(tables))
+    untuned = privacy_defaults.resolve({**tables, "strategy": {"name": "any without tuned defaults"}})
+    return {**untuned, "strategy": tables["strategy"]}
 
 
 def refuses_ambiguous_values(release: str) -> bool:

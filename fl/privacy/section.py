@@ -57,7 +57,8 @@ class PrivacySection:
 
     sets_may_overlap: bool | Literal["auto"] | None = None
     """Plan and charge for a record that is in both the training set and the evaluation set, with 1.41 times the noise.
-    ``"auto"`` does so if the task has two readers and no ``source_rows``, so that sites cannot check the sets."""
+    ``"auto"`` does so if the task has two readers and no ``source_rows``, so that sites cannot check the sets.
+    Unset: ``"auto"``."""
 
     def __post_init__(self) -> None:
         check_bounds(self, "privacy.")

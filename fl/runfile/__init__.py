@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import logging
 from collections.abc import Mapping
 from pathlib import Path
@@ -26,9 +27,9 @@ from fl.runfile import (
     _evidence_rules,
     _script_rules,
     _tables,
-    _version,
     _written,
     analysis_rules,
+    defaults,
     privacy_rules,
 )
 from fl.runfile._labels import LabelsSection
@@ -75,8 +76,7 @@ class RunConfig(_written.RemembersKeys):
     """The learning problem: the task's ``name`` and its options."""
 
     code: CodeSection | None = None
-    """Sends a custom task's project to the sites. Even an empty table sends the local modules that the task imports.
-    Without the table, only the task's own module or package is sent."""
+    """Sends a custom task's project to the sites. The local modules that the task imports are always sent."""
 
     run: RunSection = dataclasses.field(default_factory=RunSection)
     """The run's name, number of rounds and seed."""
@@ -109,17 +109,16 @@ class RunConfig(_written.RemembersKeys):
     privacy: PrivacySection | None = None
     """Differential privacy: bounds what the run reveals about one record. Without the table it is off.
 
-    Unless it protects whole sites, it changes the default of ``run.rounds`` to 100. If the run file sets neither
-    ``[strategy]`` nor ``training.learning_rate``, the defaults are also ``fedadam``, a ``training.learning_rate`` of 1,
-    and a ``server_learning_rate`` and ``privacy.clip`` that suit the model; ``fl run privacy`` shows them.
-    Version 2 also has these defaults for other strategies.
+    Unless it protects whole sites, it changes the default of ``run.rounds`` to 100, that of the strategy to
+    ``fedadam``, and the rates and ``privacy.clip`` to values that suit the model and the strategy; ``fl run privacy``
+    shows them. A file that sets ``training.learning_rate`` must also set the strategy and ``privacy.clip``.
     """
 
     journal: JournalConfig = dataclasses.field(default_factory=JournalConfig)
     """Retention of checkpoints and updates."""
 
     data: DataSection | None = None
-    """Global standardisation and category selection before round 1. Without the table, sites standardise locally."""
+    """Global standardisation and category selection before round 1."""
 
     analysis: AnalysisSection | None = None
     """Settings of the tasks that are fitted from sums, such as ``glm``. A custom analysis needs the table, even
@@ -167,8 +166,8 @@ class RunConfig(_written.RemembersKeys):
                 "task.filter does not support [privacy], because the number of rows is released without noise",
                 hint="leave one out, or ask the owners for a dataset of these rows",
             )
-        if self.evaluation.metrics is None and not self.privacy and (defaults := pooled.defaults(self.task)):
-            object.__setattr__(self, "evaluation", dataclasses.replace(self.evaluation, metrics=defaults))
+        if self.evaluation.metrics is None and not self.privacy and (metrics := pooled.defaults(self.task)):
+            object.__setattr__(self, "evaluation", dataclasses.replace(self.evaluation, metrics=metrics))
         asked, training = self.evaluation.metrics, self.training
         if asked is not None:
             pooled.check(asked, self.task)
@@ -354,20 +353,25 @@ class RunConfig(_written.RemembersKeys):
     def from_dict(cls, values: Mapping[str, Any]) -> RunConfig:
         """Validate a run file's tables and build the configuration.
 
-        Unset keys get the defaults of the file's ``version``, and with ``[privacy]`` those of a private run. The
-        constructor cannot tell which keys are unset, so it takes the values of its sections as they are.
+        Unset keys get their defaults, some of which depend on other keys. The result of ``to_dict`` stays as it is.
         The tables of a simulation, such as ``[population]``, are ignored with a logged note.
 
         Raises:
             ConfigError: On an unknown key, a wrong type, or a value out of its range.
         """
+        return cls.from_tables(values, is_stored=_written.is_stored(values))
+
+    @classmethod
+    def from_tables(cls, values: Mapping[str, Any], *, is_stored: bool) -> RunConfig:
+        """``from_dict``, for a caller that knows whether the tables still need their defaults."""
         note, values = _tables.ignored_note(values), _tables.respelled(RunConfig, _tables.deployed(values))
         training = values.get("training")
         if isinstance(training, Mapping) and "personalisation" in training:
             raise ConfigError("training.personalisation is not a run file key", hint="use the table [personalisation]")
         with _keys.suggesting(lambda: _tables.suggested_keys(RunConfig, values), values):
-            config = load(cls, _version.expanded(_without_disabled(values), lambda tables: load(cls, tables)))
-        object.__setattr__(config, "_written", _written.keys_in(values))
+            tables = _without_disabled(values)
+            config = load(cls, tables if is_stored else defaults.expanded(tables, functools.partial(load, cls)))
+        object.__setattr__(config, "_written", None if is_stored else _written.keys_in(values))
         if config.analysis:
             analysis_rules.check_written(values)
         if note:
@@ -382,6 +386,18 @@ class RunConfig(_written.RemembersKeys):
             ConfigError: If the file is missing, is not valid TOML, or fails the checks of ``from_dict``.
         """
         return cls.from_dict(_tables.overridden(RunConfig, _tables.read(Path(path)), overrides or {}))
+
+    def as_new_run(self, overrides: Mapping[str, Any] | None = None) -> RunConfig:
+        """Return the configuration with dotted keys replaced, and with the defaults of a run file.
+
+        The constructor and a stored run do not give those defaults.
+        """
+        tables = self.to_dict()
+        tables = defaults.without_keys(tables, defaults.unset_keys(tables, _written.written_of(self)))
+        tables = _tables.plain(_tables.overridden(RunConfig, tables, overrides or {}))
+        config = self.from_tables(tables, is_stored=False)
+        object.__setattr__(config, "_written", None)  # the tables had every key
+        return config
 
     def to_dict(self) -> dict[str, Any]:
         """Convert to plain data; the inverse of ``from_dict``."""

@@ -16,16 +16,13 @@ from fl.config._fields import default_of, field_values
 from fl.config._task_specs import analysis_spec, spec_of
 from fl.metrics import _guess_warning, pooled
 from fl.privacy._overlap import epsilon_if_shared
-from fl.runfile import RunConfig, _version, privacy_defaults
+from fl.runfile import RunConfig, defaults
 from fl.runfile._timeouts import Timeouts
 from fl.tasks._user_code._outline import Outline
 from fl.tasks.interface import _opt_in
 
 NO_EFFECT = " has no effect: "
 """Separates a warning's key from its cause."""
-
-MIN_PRIVATE_RATE = 0.5
-"""A ``training.learning_rate`` below this was probably meant for an epoch of small steps."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -410,12 +407,10 @@ def warnings(
     if config.evaluation.metrics == pooled.defaults(config.task):  # the task's default
         loaded["evaluation"] = dataclasses.replace(config.evaluation, metrics=None)
     found = ineffective(Context(loaded, task), written, rules)
-    if written and _version.version_of(written) > 1:  # the author cannot leave out what the version has selected
-        selected = _version.selected(loaded, written)
+    if written:  # the author cannot leave out a default
+        selected = defaults.selected(loaded, written)
         found = [warning for warning in found if warning.partition(NO_EFFECT)[0] not in selected]
     found += task.warnings
-    if privacy_defaults._takes_single_steps(loaded):
-        found += _about_private_step(Context(loaded, task), written)
     if task.script_settings is None:
         found += _about_default_rate(Context(loaded, task), written)
     elif written is not None:
@@ -435,18 +430,6 @@ def warnings(
 def _is_set(context: Context, written: Mapping[str, Any] | None, key: str) -> bool:
     table, _, name = key.partition(".")
     return key in (written or {}) or _is_changed(context[table], name)
-
-
-def _about_private_step(context: Context, written: Mapping[str, Any] | None) -> list[str]:
-    """Warn if a private run has lost its tuned defaults, and has the small rate of a plain run instead."""
-    rate = context["training.learning_rate"]
-    is_deliberate = all(_is_set(context, written, key) for key in ("training.learning_rate", "privacy.clip"))
-    if is_deliberate or rate >= MIN_PRIVATE_RATE:
-        return []
-    return [
-        "[privacy] has no tuned defaults, because [strategy] or training.learning_rate is set, and one step per round "
-        f"at a rate of {rate:g} may spend the budget on a poor model; leave both out"
-    ]
 
 
 def _about_default_rate(context: Context, written: Mapping[str, Any] | None) -> list[str]:

@@ -14,7 +14,6 @@ from typing import Any
 from fl.config import DOCUMENTED_KEYS, _keys, _keys_of
 from fl.config.toml import parse_toml, read_toml
 from fl.errors import ConfigError
-from fl.runfile import _version, privacy_defaults
 from fl.runfile._defaults import without_unwritten_deadline
 from fl.tasks import registry
 
@@ -84,18 +83,11 @@ def overridden(cls: type, tables: Mapping[str, Any], overrides: Mapping[str, Any
     """
     keys = own_keys(cls, tables, overrides)
     tables, overrides = _keys.respelled(tables, keys), _keys.respelled(overrides, keys)
-    if _version.version_of({**tables, **overrides}) == 1 and keeps_strategy(overrides):
-        tables = {"strategy": {"name": "fedavg"}, **privacy_defaults.resolve(tables)}
     changed = copy.deepcopy(without_unwritten_deadline(tables))
     for key, value in overrides.items():
         is_off = key == "personalisation" and value in ({}, "none")
         put(changed, key, {"method": "none"} if is_off else copy.deepcopy(value))
     return changed
-
-
-def keeps_strategy(overrides: Mapping[str, Any]) -> bool:
-    """Whether overrides set an option of the strategy without naming one, which only version 2 allows in a file."""
-    return "strategy.name" not in overrides and any(key.startswith("strategy.") for key in overrides)
 
 
 def plain(value: Any) -> Any:

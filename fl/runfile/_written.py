@@ -5,12 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from fl.config import DOCUMENTED_KEYS, to_dict
-from fl.runfile._defaults import is_written
-from fl.runfile.sections import RoundConfig
+from fl.config import DOCUMENTED_KEYS
 
 Written = Mapping[str, Any] | None
 """A file's values by dotted key; ``None`` if they are unknown."""
+
+_ALWAYS_STORED = {
+    "run": "name rounds seed",
+    "training": "epochs batch_size learning_rate",
+    "strategy": "name",
+    "round": "cohort min_online over_selection quorum deadline_s deadline_min_s deadline_factor attempts wait_s "
+    "rejoin_s sites",
+    "evaluation": "sites_every cohort centre_every",
+    "journal": "keep_updates keep_models",
+}
+"""By table, keys that every stored configuration has. Add none: a journal's configuration is never rewritten."""
 
 
 class RemembersKeys:
@@ -24,11 +33,17 @@ def written_of(loaded: object) -> Written:
     return getattr(loaded, "_written", None)
 
 
-def keys_in(tables: Mapping[str, Any]) -> Written:
-    """Return the keys of valid tables, unless they are a stored configuration, which has all keys."""
-    found = dict(pair for name, table in tables.items() for pair in dotted_keys(name, table))
-    stored_keys = [key for key, value in to_dict(RoundConfig()).items() if is_written(value)]
-    return None if all(f"round.{key}" in found for key in stored_keys) else found
+def keys_in(tables: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values of tables by dotted key."""
+    return dict(pair for name, table in tables.items() for pair in dotted_keys(name, table))
+
+
+def is_stored(tables: Mapping[str, Any]) -> bool:
+    """Whether tables are the result of ``RunConfig.to_dict``, whose defaults are settled, and not a user's file."""
+    return "version" not in tables and all(
+        isinstance(table := tables.get(name), Mapping) and table.keys() >= set(keys.split())
+        for name, keys in _ALWAYS_STORED.items()
+    )
 
 
 def dotted_keys(key: str, value: Any) -> Iterator[tuple[str, Any]]:

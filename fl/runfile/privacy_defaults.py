@@ -20,19 +20,19 @@ from fl.tasks import registry
 ROUNDS = 100
 
 STEPS = {"linear": (0.05, 1.0), "mlp": (0.025, 4.0), "large": (0.01, 4.0)}
-"""By kind of model, FedAdam's ``server_learning_rate`` and ``privacy.clip``, for a ``training.learning_rate`` of 1.
-
-They were tuned together, so version 1 applies them only to a file that sets neither a strategy nor a learning rate.
-"""
+"""By kind of model, FedAdam's ``server_learning_rate`` and ``privacy.clip``, for a ``training.learning_rate`` of 1."""
 
 _STEP_FACTORS = {"fedadam": 1, "fedyogi": 1, "fedadagrad": 4, "fedavgm": 5, "fedavg": 50}
-"""The strategies that have defaults in version 2, and their step as a multiple of FedAdam's."""
+"""The strategies that have defaults, and their step as a multiple of FedAdam's."""
 
 KEYS = ("run.rounds", "strategy", "training.learning_rate", "privacy.clip", "privacy.metric_limits")
 """The tables and keys whose default depends on the rest of the run file."""
 
+STRATEGY_KEYS = ("strategy.name", "strategy.server_learning_rate")
+"""Those that are filled into a written ``[strategy]``."""
 
-def resolve(tables: Mapping[str, Any], *, version: int = 1) -> Mapping[str, Any]:
+
+def resolve(tables: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return a run file's tables with the defaults of a private run; the argument is not modified.
 
     Site-level privacy keeps the general defaults, because its sites train as usual. Malformed tables are returned as
@@ -53,7 +53,7 @@ def resolve(tables: Mapping[str, Any], *, version: int = 1) -> Mapping[str, Any]
     if not (isinstance(training, Mapping) and isinstance(strategy, Mapping)) or "learning_rate" in training:
         return resolved
     name = str(strategy.get("name", "fedadam"))
-    if name not in _STEP_FACTORS or (version == 1 and "strategy" in tables):
+    if name not in _STEP_FACTORS:
         return resolved
     step, clip = STEPS[_model_kind(task)]
     step = round(step * _STEP_FACTORS[name], 6)
@@ -72,7 +72,7 @@ def _takes_single_steps(config: Mapping[str, Any]) -> bool:
 
 
 def _check_complete(strategy: str, present: Collection[str]) -> None:
-    """Refuse a resolved file of version 2 that has neither the tuned defaults nor its own value for each of them."""
+    """Refuse a resolved file that has neither the tuned defaults nor its own value for each of them."""
     missing = [key for key in ("strategy.name", "training.learning_rate", "privacy.clip") if key not in present]
     if not missing:
         return
@@ -97,8 +97,7 @@ def _describe(resolved: Mapping[str, Any], written: Mapping[str, Any] | None) ->
     if written is None or not privacy or privacy["protects"] == "site" or not kind_of(resolved).has_rounds:
         return None
     keys = ["run.rounds"]
-    has_own_strategy = "strategy.name" in written and written.get("version", 1) == 1
-    if not has_own_strategy and "training.learning_rate" not in written:
+    if "training.learning_rate" not in written:
         keys += ["strategy.name", "strategy.server_learning_rate", "training.learning_rate", "privacy.clip"]
     values = flattened(resolved)
     selected = [f"{key} = {json.dumps(values[key])}" for key in keys if key in values and key not in written]

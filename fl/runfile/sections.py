@@ -62,8 +62,8 @@ class RunSection:
     a script, or if the strategy or the personalisation method needs it. It cannot be combined with ``[privacy]``."""
 
     keep_loaded: bool | None = None
-    """Whether each site keeps one process for the run, with its imports, data and frozen base. Unset: only for a
-    built-in task, within a memory bound. With ``[privacy]``, custom code gets a new process for each request."""
+    """Whether each site keeps one process for the run, with its imports, data and frozen base. Unset: it does, and
+    a built-in task's within a memory bound. With ``[privacy]``, custom code gets a new process for each request."""
 
     def __post_init__(self) -> None:
         check_bounds(self, "run.")
@@ -113,7 +113,7 @@ class RoundConfig:
 
     wait_s: NonNegative = 300.0
     """Seconds to wait for enough online sites before the first round. A non-default value is also the default of
-    ``outage_wait_s`` and ``owner_wait_s``."""
+    ``outage_wait_s``."""
 
     rejoin_s: NonNegative = 60.0
     """Seconds to wait, when a round opens, for sites that replied in the previous round and are now offline. After a
@@ -131,8 +131,7 @@ class RoundConfig:
     is then stored as 3600, which limits only silent sites."""
 
     owner_wait_s: NonNegative | None = None
-    """Seconds to wait for the owners' approvals and the sites' training windows. Unset: 8 days, or ``wait_s`` if that
-    is not the default."""
+    """Seconds to wait for the owners' approvals and the sites' training windows. Unset: 8 days."""
 
     outage_wait_s: NonNegative | None = None
     """Seconds for which a run that has started waits for the sites that it needs, while they are offline or wait for a
@@ -201,7 +200,7 @@ class EvaluationConfig:
 
     assume_pretrained: bool | None = None
     """Whether a ``run.initial_model`` that records no split, and is not known to come from a run, was trained on other
-    data, so that the split is by hash. Unset: such a safetensors file selects ``position``, with a warning."""
+    data, so that the split is by hash. Unset: true. With false, such a file selects ``position``."""
 
     intervals: bool | None = None
     """Whether the last model's metrics at the sites get 95 % confidence intervals that count patients. The sites send
@@ -244,7 +243,8 @@ class SecAggSection:
     """Number of examples at which a site's weight is capped; below it, weights are proportional. 0: equal weights."""
 
     count_rows: bool | None = None
-    """Count the sites' rows with a masked query before round 1, and raise ``weight_cap`` to their total."""
+    """Count the sites' rows with a masked query before round 1, and raise ``weight_cap`` to their total. Unset:
+    true, unless ``weight_cap`` is set."""
 
     metrics: tuple[str, ...] = ("loss", "accuracy")
     """Metrics whose mean over all sites is revealed. An individual site's values are never revealed."""
@@ -277,7 +277,7 @@ class JournalConfig:
     """Number of most recent model checkpoints to keep. One is enough to resume."""
 
     keep_best: bool | None = None
-    """Also keep the model of the best round, as ``evaluation.best_by`` selects it."""
+    """Also keep the model of the best round, as ``evaluation.best_by`` selects it. Unset: if rounds are evaluated."""
 
     def __post_init__(self) -> None:
         check_bounds(self, "journal.")
@@ -289,7 +289,8 @@ class DataSection:
 
     scale: Literal["site", "all"] = "site"
     """Source of the mean and standard deviation that standardise each column: ``site`` for each site's own rows, or
-    ``all`` for global standardisation, so that a feature has the same meaning at every site."""
+    ``all`` for global standardisation, so that a feature has the same meaning at every site. Unset: ``all`` if
+    a run without ``[privacy]`` needs statistics that ``[task]`` does not list."""
 
     categories: Literal["listed", "found"] = "listed"
     """Which values of ``task.categories`` get an input: all ``listed``, or those ``found`` in ``min_count`` rows."""
@@ -305,7 +306,7 @@ class DataSection:
     must reply."""
 
     training_only: bool | None = None
-    """Leave each site's evaluation rows out of the statistics, as any ``[holdout]`` does."""
+    """Leave each site's evaluation rows out of the statistics, as any ``[holdout]`` does. Unset: true."""
 
     optional: bool | None = None
     """Use the sites that answer, however few, and train without the statistics if none can. The run then warns."""

@@ -7,18 +7,18 @@ from pathlib import Path
 from fl import console
 from fl.config import plugins
 from fl.config._fields import field_values
-from fl.runfile import RunConfig, _effects, _version, privacy_defaults
+from fl.runfile import RunConfig, _effects, defaults, privacy_defaults
 from fl.runfile._written import written_of
 from fl.tasks._user_code._outline import of_source
 
 
-def review(config: RunConfig, path: Path, *, explains_version: bool = False) -> list[str]:
+def review(config: RunConfig, path: Path, *, explains_defaults: bool = False) -> list[str]:
     """Print the notes and warnings about a run file as it was loaded, and return the printed lines."""
     name, written = config.task["name"], written_of(config)
     task = of_source(name, plugins._task_files(name, path.resolve().parent, config.code))
     lines = [f"note: {note}"] if (note := privacy_defaults._describe(config.to_dict(), written)) else []
-    if explains_version:
-        lines += [f"note: {note}" for note in _version.notes(field_values(config), written)]
+    if explains_defaults:
+        lines += [f"note: {note}" for note in defaults.notes(field_values(config), written)]
     lines += [f"warning: {warning}" for warning in _effects.warnings(config, task, written)]
     for line in lines:
         console.say(line)

@@ -19,7 +19,6 @@ from rich.console import Group
 from rich.live import Live
 
 from fl import console, report
-from fl.config import load
 from fl.data.partitioning import SplitConfig
 from fl.errors import ConfigError, RunError, UnreachableError
 from fl.journal import events
@@ -148,7 +147,7 @@ def run_config(*, sites: int, rounds: int, seed: int, secagg: bool, device: str 
     }
     if secagg:
         tables["secagg"] = {}
-    return load(RunConfig, tables)
+    return RunConfig.from_dict(tables)
 
 
 @contextlib.contextmanager

@@ -17,7 +17,8 @@ from fl.config._bounds import Range, check_bounds
 from fl.config._lines import check_line
 from fl.config.toml import MAX_DEPTH
 from fl.errors import ConfigError
-from fl.runfile import RunConfig, _tables
+from fl.runfile import DataSection, RunConfig, _tables
+from fl.runfile._written import is_stored
 from fl.serving.release import MAX_SHADOW_S, Limits
 from fl.system.text import counted
 from server.settings.gate import Gate
@@ -210,6 +211,28 @@ class PipelineConfig:
     def to_json(self) -> str:
         """The stored form."""
         return to_json(self.to_dict())
+
+
+def kept_values(run: Mapping[str, Any] | None) -> list[str]:
+    """Describe the values of a stored ``run`` that differ from the defaults which its file would get now."""
+    if run is None or not is_stored(run):
+        return []
+    try:
+        config = RunConfig.from_dict(run)
+    except ConfigError:  # its executions name the cause
+        return []
+    try:
+        defaults = flattened(config.as_new_run().to_dict())
+    except ConfigError as err:
+        return [err.message]
+    kept = flattened(config.to_dict())
+    if not config.data:
+        kept |= flattened({"data": to_dict(DataSection())})
+    return [
+        f"{key} is {json.dumps(kept[key]) if key in kept else 'unset'} instead of {json.dumps(value)}"
+        for key, value in defaults.items()
+        if kept.get(key) != value and (config.code or not key.startswith("code."))
+    ] + ["[code] is absent, so only the task's own module is sent"] * (":" in config.task["name"] and not config.code)
 
 
 def to_json(definition: Mapping[str, Any]) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any, Literal
 
 from sqlalchemy import ColumnElement, func, select, true
@@ -12,6 +12,7 @@ from sqlalchemy.orm import Session
 
 from fl.config import uploads
 from fl.errors import ConfigError, InputError
+from server.settings.pipeline import kept_values
 from server.store.pipelines import EXECUTOR, STATES, UNFINISHED
 from server.store.tables import Execution, Pipeline, Run, StageRun
 from server.views._rows import from_row
@@ -75,7 +76,7 @@ class ExecutionDetail:
 class Condition:
     """One aspect of a pipeline's status, in the form of a Kubernetes condition."""
 
-    type: Literal["Ready", "Stalled", "Suspended", "Running"]
+    type: Literal["Ready", "Stalled", "Suspended", "Running", "Outdated"]
     status: Literal["True", "False"]
     reason: str
     message: str = ""
@@ -292,7 +293,7 @@ def _pipeline_row(row: Pipeline, last: ExecutionRow | None) -> PipelineRow:
         description=definition.get("description", ""),
         schedule=definition.get("schedule"),
         time_zone=definition.get("time_zone", "UTC"),
-        conditions=tuple(_conditions(row, last)),
+        conditions=(*_conditions(row, last), *_outdated(definition)),
         last=last,
     )
 
@@ -319,3 +320,11 @@ def _conditions(row: Pipeline, last: ExecutionRow | None) -> Sequence[Condition]
         reason = "ExecutionRunning" if last.state == "running" else "WaitingForRelease"
         running = Condition(type="Running", status="True", reason=reason, message=f"execution {last.number}")
     return ready, stalled, suspended, running
+
+
+def _outdated(definition: Mapping[str, Any]) -> Sequence[Condition]:
+    """Return the condition of a pipeline that keeps other values than the defaults; none for any other."""
+    if not (values := kept_values(definition.get("run"))):
+        return ()
+    message = f"{'; '.join(values)}; to adopt the defaults, apply its file again with fl pipeline apply"
+    return (Condition(type="Outdated", status="True", reason="KeptValues", message=message),)

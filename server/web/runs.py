@@ -43,8 +43,6 @@ MAX_COLUMNS = 8
 MAX_QUEUED = 10
 """Number of queued runs that are shown above the list."""
 PLACEHOLDER = """\
-version = 2
-
 [run]
 name = "digits"
 rounds = 10

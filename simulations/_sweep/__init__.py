@@ -71,7 +71,7 @@ def _complete(variants: Sequence[Variant], directory: Path, search_path: Path) -
             if place.exists() and any(place.iterdir()):
                 raise JournalError(f"{place} is neither empty nor a journal", hint="pass a new directory to --out")
             continue
-        if different := sources.differences(Scenario.from_journal(place), variant.scenario):
+        if different := variant.scenario.differences(Scenario.from_journal(place)):
             raise JournalError(
                 f"the run in {place} was started with a different [{different[0]}] table",
                 hint="pass a new directory to --out",

@@ -32,7 +32,7 @@ class EngineConfig:
 
     isolate_sites: bool | None = None
     """As in a deployment, the task sees no command-line arguments, and each site of a ``[code]`` project works in its
-    own copy of the project's files. If unset, all sites work in the current directory."""
+    own copy of the project's files. Unset: true for a custom task."""
 
     def __post_init__(self) -> None:
         check_bounds(self, "engine.")

@@ -75,6 +75,8 @@ def print_list(rows: Sequence[PipelineRow], *, as_json: bool) -> None:
     empty = "no pipelines; create some with fl pipeline apply DIR"
     columns = ["pipeline", "project", "next", "latest execution"]
     print_rows(as_plain(rows), columns, table, as_json=as_json, prose=True, empty=empty)
+    if outdated := [row.name for row in rows if any(one.type == "Outdated" for one in row.conditions)]:
+        console.warn(f"the runs of {', '.join(outdated)} differ from the defaults; see fl pipeline show NAME")
 
 
 def print_pipeline(detail: PipelineDetail, *, as_json: bool) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import functools
 import json
 import os
 import re
@@ -16,7 +17,7 @@ from fl.config._project.section import CodeSection
 from fl.config._spelling import british
 from fl.config.toml import read_toml
 from fl.errors import ConfigError, InputError, TaskError
-from fl.runfile import RunConfig, _tables, _version, options
+from fl.runfile import RunConfig, _tables, _written, defaults, options
 from fl.system._file_errors import reading
 from fl.tasks import registry
 from fl.tasks.registry._naming import check_source
@@ -170,8 +171,9 @@ def _with_absolute_paths(tables: dict[str, Any], directory: Path) -> dict[str, A
     """Validate a run file, and resolve its paths against its directory as ``fl run start`` does."""
     config, base = RunConfig.from_dict(tables), Path(os.path.abspath(directory))
     tables = _tables.deployed(tables)  # so that a change to the simulation does not update the pipeline
-    if "version" in tables:
-        tables = dict(_version.expanded(_tables.respelled(RunConfig, tables), RunConfig.from_dict))
+    if not _written.is_stored(tables):
+        as_written = functools.partial(RunConfig.from_tables, is_stored=True)
+        tables = defaults.expanded(_tables.respelled(RunConfig, tables), as_written)
     if model := config.run.initial_model:
         tables = {**tables, "run": {**tables["run"], "initial_model": os.path.normpath(base / model)}}
     if config.run.send_base:

@@ -244,6 +244,8 @@ def _plan(config: ReleaseConfig) -> release_client.Plan:
 
 def _comparable(config: PipelineConfig) -> Mapping[str, str]:
     """Return a definition's values as JSON. A task's paths lose their directory, which differs between checkouts."""
+    if run := config.run_config():  # a value is the same whether it is written or a default
+        config = dataclasses.replace(config, run=run.to_dict())
     values = flattened(uploads._with_code_digests(config.to_json()))
     for key, value in values.items():
         if key.startswith("run.task.") and isinstance(value, str) and os.path.isabs(value):

@@ -17,7 +17,7 @@ from fl.config.toml import read_toml
 from fl.errors import BusyError, ConfigError, FLError, StorageError, TaskError, UnreachableError
 from fl.protocol.port import EVALUATION
 from fl.report import _history
-from fl.runfile import RunConfig, _tables, _version, options
+from fl.runfile import RunConfig, _tables, options
 from fl.tasks import Task, registry
 from fl.tasks.registry import _naming
 from fl.tasks.weights._sent_base.local import with_local_base
@@ -94,8 +94,7 @@ class Federation(Client):
         Args:
             run: A run file, its tables, or a task that is defined in a module and reads its data from ``site``.
                 The paths and modules that tables name are relative to the working directory.
-            version: The run file's ``version``. With 2, a custom task's local modules are sent too, and each site
-                keeps its data loaded.
+            version: Has no effect.
             rounds: The value of ``run.rounds``.
             overrides: Values for dotted keys of the run file, such as ``{"secagg": {}, "training.epochs": 2}``.
             idempotency_key: Repeating the call with this key returns the same run.
@@ -114,13 +113,11 @@ class Federation(Client):
         if version is not None:
             changes["version"] = version
         if isinstance(run, RunConfig):
-            _version.check_unresolved(changes)
-        loaded = RunConfig.from_dict(_tables.plain(_tables.overridden(RunConfig, tables, changes)))
+            loaded = run.as_new_run(changes)
+        else:
+            loaded = RunConfig.from_dict(_tables.plain(_tables.overridden(RunConfig, tables, changes)))
         config = journals._prepare(loaded, file, for_centre=True, is_local=self._has_local_sites)
         printed = _settings.review(loaded, file)
-        has_file = isinstance(run, Path | str | RunConfig)
-        if not has_file and ":" in config.task["name"] and "version" not in {**tables, **changes}:
-            _suggest_version(config)
         fields = cast("AppFields", dict(submission))
         if idempotency_key is not None:
             fields["idempotency_key"] = idempotency_key
@@ -148,17 +145,6 @@ def _read(run: Path | str | Mapping[str, Any] | RunConfig | Task | type[Task]) -
     if not isinstance(task := tables.get("task", {}), Mapping | str):
         tables["task"], directory = _naming.reference(task, portable=True)
     return tables, (directory or Path.cwd()) / "<run>"
-
-
-def _suggest_version(config: RunConfig) -> None:
-    """Name the argument that replaces the run file's keys in the advice about a custom task."""
-    benefits = []
-    if not config.code:
-        benefits.append("send the local modules that the task imports ([code])")
-    if config.run.keep_loaded is None and not config.privacy:
-        benefits.append("read each site's data only once (run.keep_loaded)")
-    if benefits:
-        console.say(f"note: pass version=2 to {' and to '.join(benefits)}")
 
 
 def _number(value: float | None) -> float:

@@ -58,7 +58,7 @@ def _run_file(path: Path, overrides: Sequence[str]) -> RunConfig:
         report.check(config.task, files, base_dir)
         report.list_contents(files)
     _weights.check(config, base_dir)
-    review(loaded, path, explains_version=True)
+    review(loaded, path, explains_defaults=True)
     return config
 
 

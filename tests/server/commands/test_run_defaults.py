@@ -1,4 +1,4 @@
-"""Every way to submit a run file expands its version, and refuses a secure run with too few listed sites."""
+"""Every way to submit a run file gives it the same defaults, and refuses a secure run with too few listed sites."""
 
 import sys
 import tomllib
@@ -15,7 +15,7 @@ from tests.server.web.test_pages import csrf_of, sign_in
 from tests.support import control_planes
 from tests.support.errors import raises_error
 
-ADAM = 'version = 2\n[task]\nname = "digits"\n[training]\noptimizer = "adam"\n'
+ADAM = '[task]\nname = "digits"\n[training]\noptimizer = "adam"\n'
 TABLE = '[task]\nname = "tabular"\ntarget = "y"\nclasses = [0, 1]\ncolumns = ["age"]\n[secagg]\n'
 TASK = """
 import fl, torch
@@ -53,19 +53,11 @@ def notes_of(text, tmp_path, capsys, *options):
 
 
 def test_the_check_shows_the_selected_keys_and_each_added_query(tmp_path, capsys):
-    selected, count, scale = notes_of(TABLE, tmp_path, capsys, "--set", "version=2")
+    selected, count, scale = notes_of(TABLE, tmp_path, capsys)
     keys = 'secagg.count_rows = true, journal.keep_best = true, data.scale = "all", data.training_only = true'
-    assert selected == f"note: version 2 selected {keys}, data.optional = true"
+    assert selected == f"note: this file has the defaults {keys}, data.optional = true"
     assert count.startswith("note: secagg.count_rows adds a query")
     assert scale.startswith("note: data.scale adds a query")
-
-
-def test_a_file_without_a_version_gets_one_note_of_the_differences_that_affect_it(tmp_path, capsys):
-    text = '[task]\nname = "digits"\n'
-    (note,) = notes_of(text, tmp_path, capsys)
-    assert note.endswith("would select journal.keep_best = true")
-    assert notes_of(text, tmp_path, capsys, "--set", "journal.keep_best=false") == []
-    assert notes_of(f"version = 1\n{text}", tmp_path, capsys) == []
 
 
 def test_the_api_the_dashboard_and_python_store_the_same_keys(control_plane, federation):
@@ -92,9 +84,7 @@ def test_a_pipeline_sends_the_expanded_run_file(tmp_path):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("version", [None, 2])
-def test_a_task_object_is_sent_with_its_modules_only_under_version_2(
-    federation, tmp_path, monkeypatch, capsys, version
-):
+def test_a_task_object_is_sent_with_its_modules_whatever_the_version(federation, tmp_path, monkeypatch, version):
     project = tmp_path / "project"
     project.mkdir()
     (project / "versioned_network.py").write_text("import torch\nnetwork = lambda: torch.nn.Linear(2, 2)\n")
@@ -104,15 +94,14 @@ def test_a_task_object_is_sent_with_its_modules_only_under_version_2(
         run = federation.submit(__import__("versioned_task").task, version=version)
     finally:
         del sys.modules["versioned_task"], sys.modules["versioned_network"]
-    is_versioned = version == 2
-    assert any((tmp_path / "home").rglob("versioned_network.py")) == is_versioned
-    assert federation.run(run.name).config["run"].get("keep_loaded", False) == is_versioned
-    assert ("pass version=2" in capsys.readouterr().err) != is_versioned
+    assert any((tmp_path / "home").rglob("versioned_network.py"))
+    assert federation.run(run.name).config["run"]["keep_loaded"]
 
 
-def test_a_loaded_configuration_cannot_take_a_version(federation):
-    with raises_error(ConfigError, "conflict", key="version"):
-        federation.submit(fl.RunConfig.from_dict({"task": {"name": "digits"}}), version=2)
+def test_a_configuration_from_the_constructor_is_submitted_with_the_defaults(federation):
+    config = fl.RunConfig(task={"name": "digits"}, training=fl.TrainingConfig(optimiser="adam"))
+    stored = federation.run(federation.submit(config, overrides={"secagg": {}}).name).config
+    assert (stored["training"]["learning_rate"], stored["secagg"]["count_rows"]) == (0.001, True)
 
 
 def test_two_sites_are_refused_for_a_secure_run_only_if_they_are_listed(control_plane, federation, capsys):

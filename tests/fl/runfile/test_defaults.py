@@ -1,4 +1,4 @@
-"""``version = 2`` gives the same run as the keys that it stands for, however the file is loaded or changed."""
+"""A run file gets the same defaults, however the file is loaded or changed."""
 
 import inspect
 
@@ -7,6 +7,7 @@ import torch
 
 from fl.config.overrides import flattened
 from fl.errors import ConfigError
+from fl.journal.upgrade import with_first_defaults
 from fl.runfile import RunConfig, _effects
 from fl.runfile._tables import overridden, settings
 from fl.runfile._timeouts import Timeouts
@@ -61,7 +62,7 @@ CASES = [
     (f"{TEXT} task.classes=[0,1]", BEST),
     (f"{TEXT} task.classes=[0,1] run.send_base=true", f"{BEST} task.keep_head=true"),
 ]
-"""What a file sets, and what version 2 adds to it."""
+"""What a file sets, and the keys that its defaults add."""
 
 
 def tables_with(text):
@@ -72,14 +73,18 @@ def load(text):
     return RunConfig.from_dict(tables_with(text))
 
 
+def as_first_stored(text):
+    return RunConfig.from_tables(with_first_defaults(tables_with(text)), is_stored=True)
+
+
 def warnings_of(config):
     return _effects.warnings(config, Outline(), written_of(config))
 
 
 @pytest.mark.parametrize(("written", "added"), CASES)
-def test_the_version_equals_the_keys_that_it_stands_for(written, added):
-    config = load(f"version=2 {written}")
-    assert config == load(f"{written} {added}")
+def test_the_defaults_equal_their_keys_and_the_version_means_nothing(written, added):
+    config = load(written)
+    assert config == load(f"version=2 {written}") == as_first_stored(f"{written} {added}")
     assert "version" not in config.to_dict()
     stored = RunConfig.from_dict(config.to_dict())
     assert stored == config
@@ -88,12 +93,10 @@ def test_the_version_equals_the_keys_that_it_stands_for(written, added):
 
 @pytest.mark.parametrize("written", [written for written, _ in CASES])
 def test_changing_a_scenario_equals_editing_its_file(written):
-    edited = Scenario.from_dict(tables_with(f"version=2 {written}"))
-    assert Scenario.from_dict({"version": 2, **DIGITS}).changed(settings(written.split())) == edited
+    edited = Scenario.from_dict(tables_with(written))
+    assert Scenario.from_dict(DIGITS).changed(settings(written.split())) == edited
     assert edited.changed({}).changed({}) == edited
-    unversioned = Scenario.from_dict(tables_with(written))
-    assert unversioned.changed({}).changed({"version": 2}) == edited
-    assert edited.changed({"version": 1}) == unversioned
+    assert edited.changed({"version": 2}) == edited
 
 
 @pytest.mark.parametrize(
@@ -108,41 +111,41 @@ def test_changing_a_scenario_equals_editing_its_file(written):
     ],
 )
 def test_a_change_removes_the_selected_keys_that_no_longer_apply(before, change):
-    scenario = Scenario.from_dict(tables_with(f"version=2 {before}")).changed(settings(change.split()))
-    assert scenario == Scenario.from_dict(tables_with(f"version=2 {before} {change}"))
+    scenario = Scenario.from_dict(tables_with(f"{before}")).changed(settings(change.split()))
+    assert scenario == Scenario.from_dict(tables_with(f"{before} {change}"))
 
 
 def test_an_analysis_gets_no_key_of_training():
     analysis = "task={name='glm',columns=['a'],target='y'} secagg={}"
-    assert Scenario.from_dict(tables_with(f"version=2 {analysis}")).changed({}).config == load(analysis)
+    assert Scenario.from_dict(tables_with(analysis)).changed({}).config == as_first_stored(analysis)
 
 
 def test_an_option_without_a_strategys_name_applies_to_the_default_strategy():
-    assert load(f"version=2 {PRIVATE} strategy.beta_1=0.5").strategy == load(PRIVATE).strategy | {"beta_1": 0.5}
+    assert load(f"{PRIVATE} strategy.beta_1=0.5").strategy == load(PRIVATE).strategy | {"beta_1": 0.5}
 
 
 def test_each_variant_of_a_sweep_gets_its_own_defaults():
-    scenario = Scenario.from_dict({"version": 2, **DIGITS, "sweep": {"training.optimiser": ["adam", "sgd"]}})
+    scenario = Scenario.from_dict({**DIGITS, "sweep": {"training.optimiser": ["adam", "sgd"]}})
     assert [variant.scenario.config.training.learning_rate for variant in scenario.variants()] == [ADAM_RATE, 0.05]
 
 
 def test_only_simulations_of_custom_tasks_isolate_their_sites():
-    texts = (f"version=2 {CUSTOM}", f"version=2 {CUSTOM} engine.isolate_sites=false", "version=2", CUSTOM)
-    assert [Scenario.from_dict(tables_with(text)).engine.isolate_sites for text in texts] == [True, False, None, None]
+    texts = (CUSTOM, f"{CUSTOM} engine.isolate_sites=false", "")
+    assert [Scenario.from_dict(tables_with(text)).engine.isolate_sites for text in texts] == [True, False, None]
 
 
 def test_a_longer_wait_for_sites_does_not_shorten_the_wait_for_approvals():
-    assert Timeouts.of(load("version=2 round.wait_s=301").round).owner_s == 8 * 86_400
+    assert Timeouts.of(load("round.wait_s=301").round).owner_s == 8 * 86_400
 
 
 def test_loading_does_not_change_the_callers_tables():
-    tables = tables_with(f"version=2 {TABULAR} secagg.profile=standard")
+    tables = tables_with(f"{TABULAR} secagg.profile=standard")
     before = flattened(tables)
     Scenario.from_dict(tables)
     assert flattened(tables) == before
 
 
-@pytest.mark.parametrize("version", [0, 3, "2", 2.0, True, {}])
+@pytest.mark.parametrize("version", [0, 1, 3, "2", 2.0, True, {}])
 @pytest.mark.parametrize("kind", [RunConfig, Scenario])
 def test_an_unknown_version_is_refused(kind, version):
     with raises_error(ConfigError, "invalid_value", key="version"):
@@ -156,9 +159,28 @@ def test_a_version_inside_a_table_gets_a_hint(kind):
     assert "top of the file" in caught.value.hint
 
 
-def test_a_stored_run_cannot_change_its_version():
-    with raises_error(ConfigError, "conflict", key="version"):
-        Scenario.from_dict(load("").to_dict()).changed({"version": 2})
+@pytest.mark.parametrize("written", [written for written, _ in CASES])
+def test_a_stored_run_keeps_its_keys(written):
+    stored = as_first_stored(written)
+    assert RunConfig.from_dict(stored.to_dict()) == stored
+    longer = Scenario.from_dict(stored.to_dict()).changed({"run.rounds": 200}).config
+    assert longer == as_first_stored(f"{written} run.rounds=200")
+
+
+def test_a_variant_of_a_stored_run_gets_the_defaults():
+    changed = Scenario.from_dict(as_first_stored("").to_dict()).changed({"secagg": {}, "training.optimiser": "adam"})
+    assert changed.config == load("secagg={} training.optimiser=adam")
+
+
+@pytest.mark.parametrize("change", ["", "secagg={}", "training.optimiser=adam", PRIVATE, TABULAR, CUSTOM])
+def test_a_configuration_from_the_constructor_or_a_file_gets_the_defaults_of_its_overrides(change):
+    for config in (RunConfig(task={"name": "digits"}), load("")):
+        assert config.as_new_run({"run.rounds": 7, **settings(change.split())}) == load(f"run.rounds=7 {change}")
+
+
+def test_a_file_with_a_complete_round_table_is_not_mistaken_for_a_stored_run():
+    tables = {**tables_with("training.optimiser=adam"), "round": load("").to_dict()["round"]}
+    assert RunConfig.from_dict(tables).training.learning_rate == ADAM_RATE
 
 
 @pytest.mark.parametrize(
@@ -171,20 +193,4 @@ def test_a_stored_run_cannot_change_its_version():
 )
 def test_a_private_file_without_tuned_defaults_must_set_all_their_keys(written, missing):
     with raises_error(ConfigError, "missing_key", key=missing):
-        load(f"version=2 {PRIVATE} {written}")
-
-
-@pytest.mark.parametrize(
-    ("written", "words"),
-    [
-        (f"{PRIVATE} strategy.name=fedavg", "may spend the budget on a poor model"),
-        (f"{PRIVATE} training.learning_rate=0.02", "may spend the budget on a poor model"),
-        ("training.optimiser=adam", "Adam gets the default rate of SGD"),
-        ("training.optimiser=adamw", "AdamW gets the default rate of SGD"),
-    ],
-)
-def test_a_ruinous_default_of_version_1_gives_the_same_warning_to_the_author_and_at_the_centre(written, words):
-    config = load(written)
-    (warning,) = warnings_of(config)
-    assert words in warning
-    assert warnings_of(RunConfig.from_dict(config.to_dict())) == [warning]
+        load(f"{PRIVATE} {written}")

@@ -1,31 +1,34 @@
-"""Expands ``version = 2`` into ordinary keys, so that engines, sites and journals never see the version.
+"""The defaults that depend on the rest of a run file. They become ordinary keys when the file is loaded.
 
-A written key always wins. A key is selected only where it is valid and has an effect, so that the version causes no
-warning. The defaults of a private run are in ``privacy_defaults``, because a file cannot be validated without them.
+A written key always wins, and a stored configuration gets none of them. A key is selected only where it is valid and
+has an effect. The defaults of a private run are in ``privacy_defaults``, because a file is not valid without them.
 """
 
 from __future__ import annotations
 
+import copy
 import json
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 from fl.config._fields import field_values
 from fl.config._project.script import is_script
 from fl.config._run_kinds import kind_of
 from fl.config._task_specs import spec_of
+from fl.config.overrides import flattened
 from fl.errors import ConfigError
+from fl.privacy.section import PrivacySection
 from fl.runfile import privacy_defaults
 from fl.runfile._timeouts import TRAINING_WINDOW_WAIT_S
 from fl.runfile._written import Written, dotted_keys
-from fl.runfile.sections import RoundConfig
-
-VERSIONS = (1, 2)
+from fl.runfile.sections import RoundConfig, SecAggSection
+from fl.tasks.interface.training import TrainingConfig
 
 ADAM_LEARNING_RATE = 0.001
 """The default of ``torch.optim.Adam`` and ``AdamW`` in PyTorch 2.13."""
 
 KEYS = (
+    *privacy_defaults.KEYS,
     "code",
     "data",
     "data.optional",
@@ -42,7 +45,7 @@ KEYS = (
     "task.keep_head",
     "task.truncate",
 )
-"""With ``privacy_defaults.KEYS``: the tables and keys whose absence matters. A table precedes its keys."""
+"""The tables and keys whose absence matters. A table precedes its keys."""
 
 QUERIES = {
     "data.scale": "a data check, and each column's count, sum and sum of squares over the training rows",
@@ -56,31 +59,34 @@ Sections = Mapping[str, Any]
 _Settings = Iterator[tuple[str, Any]]
 
 
-def version_of(tables: Mapping[str, Any]) -> int:
-    """Return the version of a run file, or raise a ``ConfigError``."""
-    version = tables.get("version", 1)
-    if type(version) is not int or version not in VERSIONS:
-        is_newer = type(version) is int and version > VERSIONS[-1]
-        hint = "upgrade fedfleet, or write version = 2" if is_newer else "version = 2"
-        raise ConfigError(f"version is {version!r}, must be 1 or 2", hint=hint, code="invalid_value", key="version")
-    return version
+def without_version(tables: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a run file's tables without ``version = 2``, which has no effect.
+
+    Raises:
+        ConfigError: For any other version.
+    """
+    version = tables.get("version", 2)
+    if type(version) is not int or version != 2:
+        raise ConfigError(
+            f"version is {version!r}, but there is only one set of defaults",
+            hint="leave it out; fl run check prints the defaults of the file, and a key that you write replaces one",
+            code="invalid_value",
+            key="version",
+        )
+    return {name: table for name, table in tables.items() if name != "version"}
 
 
-def expanded(tables: Mapping[str, Any], load: Callable[[Mapping[str, Any]], Any]) -> Mapping[str, Any]:
-    """Return a run file's tables with the keys that its version selects, and without ``version``.
+def expanded(tables: Mapping[str, Any], load: Callable[[Mapping[str, Any]], Any]) -> dict[str, Any]:
+    """Return a run file's tables with these defaults.
 
     Args:
         tables: The tables in British spelling; not modified.
-        load: Builds a ``RunConfig`` from tables that have no version.
+        load: Builds a ``RunConfig`` from tables as they are.
 
     Raises:
-        ConfigError: If the version is unknown, or a file of version 2 is invalid.
+        ConfigError: If the file is invalid.
     """
-    version = version_of(tables)
-    tables = {name: table for name, table in tables.items() if name != "version"}
-    resolved = dict(privacy_defaults.resolve(tables, version=version))
-    if version == 1:
-        return resolved
+    resolved = dict(privacy_defaults.resolve(without_version(tables)))
     if isinstance(resolved.get("strategy"), Mapping):
         resolved["strategy"] = {"name": "fedavg", **resolved["strategy"]}
     config = field_values(load(resolved))
@@ -96,7 +102,7 @@ def expanded(tables: Mapping[str, Any], load: Callable[[Mapping[str, Any]], Any]
 
 
 def selected(config: Sections, written: Collection[str]) -> dict[str, Any]:
-    """Return the values that version 2 gives to a file with these dotted keys. ``config`` may already have them."""
+    """Return the defaults of a file with these dotted keys. ``config`` may already have them."""
     settings = dict(_for_any_run(config))
     if kind_of(config).has_rounds:
         settings.update(_for_training(config, written))
@@ -105,10 +111,40 @@ def selected(config: Sections, written: Collection[str]) -> dict[str, Any]:
     return {key: value for key, value in settings.items() if key not in written}
 
 
-def engine_defaults(task: Mapping[str, Any], version: int) -> dict[str, Any]:
-    """Return the keys of a simulation's ``[engine]`` that a version selects. A centre never gets them."""
-    is_isolated = is_script(task["name"]) or (version > 1 and ":" in task["name"])
-    return {"isolate_sites": True} if is_isolated else {}
+def engine_defaults(task: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the defaults of a simulation's ``[engine]``. A centre never gets them."""
+    return {"isolate_sites": True} if ":" in task["name"] else {}
+
+
+def unset_keys(tables: Mapping[str, Any], written: Written) -> list[str]:
+    """Return those of ``KEYS`` that a configuration's author has left out, given the result of its ``to_dict``.
+
+    Without ``written``, as after the constructor, a rate or a cap is unset if it has the default of its class.
+    """
+    if written is not None:
+        keys = [*KEYS, *privacy_defaults.STRATEGY_KEYS] if "strategy" in written else KEYS
+        return [key for key in keys if key not in written]
+    values = flattened(tables)
+    unset = [key for key in KEYS if key not in values and key not in tables]
+    if values.get("secagg.weight_cap") == SecAggSection().weight_cap:
+        unset.append("secagg.weight_cap")
+    if values["training.learning_rate"] != TrainingConfig().learning_rate:
+        return unset
+    unset.append("training.learning_rate")
+    if tables["strategy"] == {"name": "fedavg"}:
+        unset.append("strategy")
+    if values.get("privacy.clip") == PrivacySection(epsilon=1).clip:
+        unset.append("privacy.clip")
+    return unset
+
+
+def without_keys(tables: Mapping[str, Any], keys: Iterable[str]) -> dict[str, Any]:
+    """Return a copy of tables without some tables and dotted keys."""
+    kept = copy.deepcopy(dict(tables))
+    for key in keys:
+        table, _, name = key.rpartition(".")
+        (kept.get(table, {}) if table else kept).pop(name, None)
+    return kept
 
 
 def _for_any_run(config: Sections) -> _Settings:
@@ -179,24 +215,9 @@ def _for_text(config: Sections) -> _Settings:
 
 
 def notes(config: Sections, written: Written) -> list[str]:
-    """Describe what version 2 has selected for a file, with each added query, or else what it would select."""
+    """Describe the defaults that a file gets, with each added query."""
     if written is None or not (settings := selected(config, written)):
         return []
     listed = ", ".join(f"{key} = {json.dumps(value)}" if "." in key else f"[{key}]" for key, value in settings.items())
-    if "version" not in written:
-        return [f"version = 2 in the first line would select {listed}"]
-    if version_of(written) == 1:
-        return []
     queries = [f"{key} adds a query before round 1: {QUERIES[key]}" for key in settings if key in QUERIES]
-    return [f"version 2 selected {listed}", *queries]
-
-
-def check_unresolved(changes: Mapping[str, Any]) -> None:
-    """Refuse to change the version of a loaded configuration, whose defaults look like written keys."""
-    if version_of(changes) != 1:
-        raise ConfigError(
-            "version cannot be set for a RunConfig or a stored run, whose defaults are already filled in",
-            hint="set it in the run file, or in the dictionary of its tables",
-            code="conflict",
-            key="version",
-        )
+    return [f"this file has the defaults {listed}", *queries]

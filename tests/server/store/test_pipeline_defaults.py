@@ -1,0 +1,74 @@
+"""A stored pipeline keeps the values of its runs, and its status names those that differ from the defaults."""
+
+import json
+
+import pytest
+import sqlalchemy as sa
+
+from fl.runfile import RunConfig
+from server.settings.pipeline import PipelineConfig
+from server.store.backends import SqliteFile
+from server.store.database import Store
+from server.store.tables import Execution, Pipeline
+from server.views import pipelines
+from tests.support.schemas import load
+
+ADAM = {"task": {"name": "digits"}, "training": {"optimiser": "adam"}}
+TABLE = {"task": {"name": "tabular", "columns": ["a"], "target": "y", "classes": [0, 1]}, "secagg": {}}
+PRIVATE = {"task": {"name": "digits"}, "secagg": {}, "privacy": {"epsilon": 4}}
+
+
+def migrated(tmp_path, run):
+    """Return the run of a pipeline and of its execution after the migration, and the message of ``Outdated``."""
+    load("0014", place := SqliteFile(tmp_path / "store.db"))
+    engine = place.engine()
+    with engine.begin() as connection:
+        for table in (Pipeline, Execution):
+            connection.execute(sa.update(table).values(definition=json.dumps({"run": run})))
+        connection.execute(sa.update(Pipeline).values(deleted_s=None))
+        connection.execute(sa.update(Execution).values(metrics="{}"))
+    engine.dispose()
+    store = Store(place)
+    with store.read() as session:
+        (text,) = {session.scalars(sa.select(table.definition)).one() for table in (Pipeline, Execution)}
+        (row,) = pipelines.pipelines(session)
+    store.close()
+    return json.loads(text)["run"], "".join(one.message for one in row.conditions if one.type == "Outdated")
+
+
+@pytest.mark.parametrize(
+    ("run", "kept", "named"),
+    [
+        (ADAM, {"training.learning_rate": 0.05}, ["training.learning_rate is 0.05 instead of 0.001"]),
+        (TABLE, {"data": None, "secagg.count_rows": None}, ['data.scale is "site" instead of "all"', "count_rows"]),
+        ({"task": {"name": "mine:Task"}}, {"code": None, "run.keep_loaded": None}, ["[code]", "run.keep_loaded"]),
+        (PRIVATE, {"run.rounds": 100, "training.learning_rate": 1.0}, ["journal.keep_best"]),
+        (
+            PRIVATE | {"strategy": {"name": "fedavg"}},
+            {"run.rounds": 100, "training.learning_rate": 0.05, "privacy.clip": 0.5},
+            ["training.learning_rate is 0.05"],
+        ),
+        (PRIVATE | {"training": {"learning_rate": 0.02}}, {"training.learning_rate": 0.02}, ["journal.keep_best"]),
+    ],
+)
+def test_a_run_without_a_version_keeps_its_values(tmp_path, run, kept, named):
+    stored, message = migrated(tmp_path, run)
+
+    config = PipelineConfig.from_dict({"run": stored}).run_config()
+    for key, value in kept.items():
+        table, _, name = key.partition(".")
+        section = getattr(config, table)
+        assert (getattr(section, name) if name else section) == value
+    assert all(words in message for words in [*named, "fl pipeline apply"])
+
+
+@pytest.mark.parametrize(
+    "run", [ADAM | {"version": 2}, {"task": {"name": "digits"}, "journal": {"keep_best": True}}, {"task": {}}]
+)
+def test_any_other_run_is_unchanged(tmp_path, run):
+    assert migrated(tmp_path, run) == (run, "")
+
+
+def test_a_run_of_version_1_loses_the_key(tmp_path):
+    stored, _ = migrated(tmp_path, ADAM | {"version": 1})
+    assert RunConfig.from_dict(stored).training.learning_rate == 0.05
