@@ -264,7 +264,7 @@ def _run(
             evaluate_centre=centre_evaluation(config, site_task.task),
             credentials=credentials,
         )
-        engine.exchange._has_own_training = of_task(own_task).has_own_training
+        engine.exchange.metric_names = of_task(own_task).metric_names
         if is_batched and isinstance(engine, Engine):
             cohort = private_cohort.BatchedCohort(engine, lambda: site_task.task, world, noise=noise)
             engine.collect = cohort

@@ -39,8 +39,9 @@ from fl.link import link_pb2 as link
 from fl.link.identity import GATEWAY_NAME
 from fl.link.report import SiteReport
 from fl.policy.templates import PRESETS
+from fl.protocol import round_metrics
 from fl.protocol.handshake import REVISION
-from fl.protocol.port import EVALUATION, Reply, Request
+from fl.protocol.port import Reply, Request
 from fl.secagg.storage import AUTHORITY, IDENTITY, write_private_key
 from fl.updates import LocalUpdate
 from fl.worker.secagg import SecureSite, answer_securely
@@ -50,7 +51,7 @@ READY = "ready"
 """The file that appears in the directory when all streams are open."""
 PARAMETERS = 1000
 METRICS = {"loss": 1.0, "accuracy": 0.5}
-MASKED_METRICS = METRICS | {EVALUATION + name: value for name, value in METRICS.items()}
+MASKED_METRICS = METRICS | round_metrics.of_evaluation(100, METRICS, {}, (), 0)
 HOLD_S, HEARTBEAT_S, REPORT_S = 23.0, 24.0, 60.0
 CONNECTING_AT_ONCE = 20
 

@@ -60,7 +60,7 @@ def read_figures(path: Path) -> list[str]:
         separate = (messages._metric_record(reply_id, objects, name) for name in ("metrics", "sums"))
         metrics, sums = json.loads(record[records.BRIEF]) if records.BRIEF in record else separate
         found += [item for item in metrics.items() if item != (records.NUM_EXAMPLES, 0)]
-        omitted = (*NOT_FROM_RECORDS, *_PROBLEMS, "withheld_metrics")  # the last are texts
+        omitted = (*NOT_FROM_RECORDS, *_PROBLEMS)  # the last are texts
         found += [item for item in json.loads(record.get("report", "{}")).items() if item[0] not in omitted]
         fingerprint, _ = records.read_data(record)
         found += [("data checksum", fingerprint if ":" in fingerprint else None), ("metric sums", dict(sums) or None)]

@@ -1,16 +1,17 @@
 """Warnings about every way in which a masked sum differs from the mean of the same updates without masks.
 
-They are derived from the revealed sum, except for the names of withheld metrics, which the sites report. The text
-before a warning's first colon identifies its cause, so that a run reports each cause once.
+They are derived from the revealed sum. The text before a warning's first colon identifies its cause, so that a run
+reports each cause once.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 
 import numpy as np
 
+from fl.aggregation import masked_metrics
 from fl.aggregation._ranges import Ranges
 from fl.arrays import Layout
 from fl.protocol._causes import Cause, with_cause
@@ -24,11 +25,6 @@ from fl.updates.variables import PREFIX
 
 MAX_NOISE_RATIO, NEGLIGIBLE_NOISE = 0.25, 1e-5
 """Rounding noise is reported if it exceeds both this fraction of the mean update and this absolute value."""
-
-
-def with_flags(names: Sequence[str], metrics: Sequence[str]) -> tuple[str, ...]:
-    """Add the flags to a side vector's names, with one for each of ``metrics``."""
-    return (*names, *_flags.names(metrics))
 
 
 def unreported(warnings: Iterable[str], reported: Iterable[str]) -> list[str]:
@@ -45,7 +41,6 @@ def of_sum(
     layout: Layout,
     ranges: Ranges,
     keys: str,
-    withheld: Collection[str],
     *,
     is_uniform: bool = False,
 ) -> list[str]:
@@ -54,7 +49,7 @@ def of_sum(
         *_of_values(number, result, section, ranges, keys),
         *(() if is_uniform else _of_weights(number, result, config.weight_cap)),
         *_of_rounding(number, result, config, layout),
-        *_of_metrics(number, result, section.metrics, withheld),
+        *masked_metrics.warnings(result.side),
     ]
 
 
@@ -124,33 +119,4 @@ def _of_rounding(number: int, result: RoundSum, config: RoundConfig, layout: Lay
             f"secure aggregation rounded updates coarsely: by about {noise:.1g} in round {number}, where a parameter "
             f"changed by about {math.sqrt(signal / size):.1g}; lower secagg.clip, or lower secagg.weight_cap to the "
             "size of the largest site" + (', or use secagg.profile = "standard"' if config.ring.ring_bits < 32 else "")
-        )
-
-
-def _of_metrics(number: int, result: RoundSum, metrics: Sequence[str], withheld: Collection[str]) -> Iterator[str]:
-    """Yield the warnings about clipped and withheld metrics; ``metrics`` is ``secagg.metrics``."""
-    side = result.side
-    fix = "the values of such rounds and the choice of the best round are unreliable, but training is not affected"
-    limit = f"±{2**43:.2g} / (sites × its examples)"
-    for name in metrics:
-        if side.flags.get(_flags.METRIC + name):
-            yield (
-                f"secure aggregation clipped the metric {name}: in round {number}, because secagg.metrics holds a "
-                f"site's value only up to {limit}; {fix}; scale the metric or the targets"
-            )
-    if side.flags.get(_flags.OTHER):
-        yield (
-            f"secure aggregation clipped the counts behind evaluation.metrics: in round {number}, a site had too "
-            f"many per training example; {fix}; the evaluation of the last model is exact"
-        )
-    if lists := sorted(name for name in withheld if name.endswith(_flags.LIST)):
-        yield (
-            f"secure aggregation withholds {', '.join(lists[: _flags.MAX_WITHHELD])}: it sums only single numbers; "
-            "report each element as a metric of its own, and add these to secagg.metrics"
-        )
-    if names := sorted(set(withheld).difference(lists))[: _flags.MAX_WITHHELD]:
-        listed = ", ".join(f'"{name}"' for name in (*metrics, *names))
-        yield (
-            f"secure aggregation withholds the metric{'s' * (len(names) > 1)} {', '.join(names)}: "
-            f"to reveal the mean over all sites, set secagg.metrics = [{listed}]"
         )

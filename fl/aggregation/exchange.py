@@ -63,7 +63,8 @@ class Exchange(Waiter):
         """Overrides of the run file's ``[task]`` that all sites apply; see ``fl.workflows.standardisation``."""
         self.split = data_checks.HASH
         """The train/evaluation split method."""
-        self._has_own_training = False  # whether the task's code takes the steps
+        self.metric_names: tuple[str, ...] = ()
+        """The names under which a custom task's code may report metrics; see ``fl.metrics.candidates``."""
         self.is_fitting = False
         """Whether the run fits an analysis, whose sums are its training."""
         self._lineage: data_checks.Lineage | None = None

@@ -19,11 +19,10 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import logging
-import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 
-from fl.aggregation import _clipping, _history, _ranges, private
+from fl.aggregation import _clipping, _history, _ranges, masked_metrics, private
 from fl.aggregation._negotiation import Negotiation
 from fl.aggregation._reply_window import ReplyWindow
 from fl.aggregation.aggregator import digest_of
@@ -39,12 +38,10 @@ from fl.arrays import Layout
 from fl.errors import ConfigError, RunError
 from fl.journal import _live, events, spool
 from fl.journal.checkpoint import BlockAggregator
-from fl.metrics import pooled, undefined_in
-from fl.metrics.diagnostic import Tables
-from fl.protocol import private_sum
+from fl.protocol import private_sum, round_metrics
 from fl.protocol._causes import Cause, has_cause
 from fl.protocol._time_parts import IS_RESUMED
-from fl.protocol.port import EVALUATION, NOT_FINITE, Failure, Reply, Request
+from fl.protocol.port import EVALUATION, Failure, Reply, Request
 from fl.runfile import RunConfig
 from fl.secagg import _flags
 from fl.secagg.aggregator import AggregatorSession
@@ -52,7 +49,6 @@ from fl.secagg.driver import SessionCallbacks
 from fl.secagg.errors import RestartError, SecAggError, TooFewSurvivorsError
 from fl.secagg.masked_sum import Fault, RoundSum
 from fl.secagg.parameters import MIN_SITES
-from fl.secagg.sidevector import SideSum
 from fl.secagg.storage import ROSTER
 from fl.system._hashes import MIN_BLAKE3_BYTES
 from fl.system.text import counted
@@ -114,7 +110,6 @@ class SecureCollector:
         self._negotiation = Negotiation(exchange, config.secagg)
         self._ranges = _ranges.Ranges()
         self._uses_blake3 = False
-        self._withheld: set[str] = set()
 
     def left_out(self, number: int, sites: Sequence[str]) -> Mapping[str, str]:
         """Return the sites that refused an attempt at this round, or are missing from the newest roster."""
@@ -243,6 +238,7 @@ class SecureCollector:
         directory = self.journal.round_directory(opened.round)
         with self._broadcast.open() as model:
             layout = model.layout
+        undefined: dict[str, str] = {}
         tables = None
         next_clips = {}
         if self.terms:
@@ -251,7 +247,7 @@ class SecureCollector:
             mean_P, metrics = private_sum.read(self.terms, layout, result.mean_P, side.num_examples, side.metrics, rate)
         else:
             mean_P = result.mean_P
-            metrics, tables = self._pooled_metrics(result.side)
+            metrics, undefined, tables = round_metrics.read(result.side, self._listed, self._classes)
             self._warn(opened.round, session, result, layout)
             if self.section.clip_grows:
                 was_clipped = bool(result.side.clipped)
@@ -274,7 +270,11 @@ class SecureCollector:
             receipt_digest=hashlib.sha256(result.receipt).hexdigest(),
             num_examples=result.side.num_examples,
             metrics=metrics,
+            undefined=undefined,
             tables=tables,
+            evaluation_rows=int(result.side.totals.get(round_metrics.ROWS, 0)),
+            failed_evaluations=int(result.side.totals.get(round_metrics.FAILED, 0)),
+            is_idle=result.side.totals.get(round_metrics.IDLE) == len(result.survivors),
             next_clips=next_clips,
             clipped=result.side.clipped,
             size_bytes=session.config.length * session.config.ring.dtype.itemsize,
@@ -287,11 +287,10 @@ class SecureCollector:
         """Journal how the sum differs from an unmasked one. This precedes the sum, so that a crash loses no warning."""
         section = self.section
         state = self.journal.state
-        withheld = self._withheld.difference(self.config.evaluation.metrics or (), section.metrics)
         keys = self._broadcast.range_keys
         is_uniform = self._broadcast.is_uniform
         warnings = _clipping.of_sum(
-            number, result, section, session.config, layout, self._ranges, keys, withheld, is_uniform=is_uniform
+            number, result, section, session.config, layout, self._ranges, keys, is_uniform=is_uniform
         )
         if self.config.round.work == "equal_time" and number > 1:
             warnings.append(
@@ -313,15 +312,16 @@ class SecureCollector:
             self.exchange.warn(warning)
 
     def _side_names(self, number: int) -> tuple[str, ...]:
-        """Return the names of a round's side values: metrics, non-finite flags, and the sums behind pooled metrics."""
-        names = self.section.metrics
-        requested_metrics = self.config.evaluation.metrics
+        """Return the names of a round's side values."""
+        metrics = masked_metrics.of_run(self.config, self.exchange.metric_names)
+        names = round_metrics.training_names(metrics)
         if self._evaluates(number):
-            names += tuple(EVALUATION + name for name in names)
-        names += tuple(NOT_FINITE + name for name in names)
-        if requested_metrics and self._evaluates(number):
-            names += tuple(EVALUATION + name for name in pooled.masked_names(requested_metrics, self._classes))
-        return _clipping.with_flags(names, self.section.metrics)
+            names += round_metrics.evaluation_names(metrics, self._listed, self._classes)
+        return *dict.fromkeys(names), round_metrics.IDLE, round_metrics.WITHHELD, *_flags.NAMES
+
+    @property
+    def _listed(self) -> tuple[str, ...]:
+        return self.config.evaluation.metrics or ()
 
     @property
     def _classes(self) -> int:
@@ -329,36 +329,16 @@ class SecureCollector:
         counted = self.journal.state.classes
         return len(counted.counts) if counted else 0
 
-    def _pooled_metrics(self, side: SideSum) -> tuple[dict[str, float], Tables | None]:
-        """Return the metrics and tables pooled over all sites. A metric is NaN if it is not finite at any site."""
-        non_finite = {
-            name.removeprefix(NOT_FINITE) for name, share in side.metrics.items() if share and NOT_FINITE in name
-        }
-        requested_metrics = self.config.evaluation.metrics or ()
-        sums: dict[str, float] = {}
-        metrics: dict[str, float] = {}
-        for name, value in side.metrics.items():
-            if name in self.section.metrics or name.removeprefix(EVALUATION) in self.section.metrics:
-                metrics[name] = value
-            elif name.startswith(EVALUATION):
-                sums[name.removeprefix(EVALUATION)] = value
-        tables = None
-        if sums:
-            totals = pooled.unmasked(sums, side.num_examples)
-            pooled_metrics = pooled.values(requested_metrics, totals)
-            tables = pooled.tables(requested_metrics, totals)
-            metrics |= {EVALUATION + name: value for name, value in pooled_metrics.items()}
-        return metrics | dict.fromkeys(sorted(non_finite), math.nan), tables or None
-
     def _evaluates(self, number: int) -> bool:
         """Return whether sites also evaluate the global model that they receive in this round."""
         interval = 0 if self.terms else self.config.evaluation.sites_every  # a private sum always includes this
-        return number > 1 and bool(interval) and (number - 1) % interval == 0
+        is_due = number > 1 and bool(interval) and (number - 1) % interval == 0
+        return is_due and "sites" not in self.journal.state.round(number - 1).evaluated
 
     def _record_evaluation(self, sum_event: events.SumLanded) -> None:
         """Journal the evaluation metrics in a round's sum as the evaluation of the previous round."""
         number = sum_event.round - 1
-        if not self._evaluates(sum_event.round) or "sites" in self.journal.state.round(number).evaluated:
+        if not self._evaluates(sum_event.round):
             return
         metrics = {
             name.removeprefix(EVALUATION): value
@@ -369,11 +349,11 @@ class SecureCollector:
             events.Evaluated(
                 round=number,
                 at="sites",
-                num_examples=sum_event.num_examples,
-                sites=len(sum_event.survivors),
+                num_examples=sum_event.evaluation_rows,
+                sites=len(sum_event.survivors) - sum_event.failed_evaluations,
                 metrics=metrics,
                 tables=sum_event.tables,
-                undefined=undefined_in(metrics, self.config.evaluation.metrics or ()),
+                undefined=sum_event.undefined,
             )
         )
 
@@ -425,7 +405,6 @@ class _Attempt(SessionCallbacks):
             if reply.failure:
                 self._collector._record_failure(reply, self._with_cause(reply.failure), waited_s)
             else:
-                self._collector._withheld.update(_flags.metric_names(reply.report.get(_flags.WITHHELD)))
                 self._reply = reply, waited_s
                 self._own_s[reply.site] = round(waited_s - window.queued_s(reply.site), 3)
                 if reply.report.get(IS_RESUMED):

@@ -105,7 +105,7 @@ def main(grid: Grid, context: Context) -> None:
             evaluate_centre=_centre_evaluation(config, directory, base_folder),
             credentials=_credentials(config, str(run_config.get("secagg", ""))),
         )
-        engine.exchange._has_own_training = outline.has_own_training
+        engine.exchange.metric_names = outline.metric_names
         if project and project.requirements:
             engine.preflight = partial(project_requirements.check, engine.exchange, config, project)
         engine.run()

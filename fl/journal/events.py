@@ -248,6 +248,14 @@ class SumLanded(Event):
     waited_s: float
     tables: Tables | None = None
     next_clips: dict[str, float] = dataclasses.field(default_factory=dict)
+    evaluation_rows: int = 0
+    """The examples on which the survivors have evaluated the previous round's model."""
+    failed_evaluations: int = 0
+    """The number of survivors whose task failed in that evaluation."""
+    undefined: dict[str, str] = dataclasses.field(default_factory=dict)
+    """As in ``Evaluated``."""
+    is_idle: bool = False
+    """Whether the training has changed nothing at any survivor."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -15,8 +15,6 @@ _PROBLEMS = ("unreadable", "refused")
 def texts_of(reply: Reply) -> list[str]:
     """Return the texts of a reply, each once."""
     problems = [text for key in _PROBLEMS for text in reply.report.get(key, ())]
-    if withheld := reply.report.get("withheld_metrics"):
-        problems.append(f"withheld metrics: {', '.join(withheld)}")
     return list(dict.fromkeys([*([reply.failure.reason] if reply.failure else []), *problems, *reply.warnings]))
 
 

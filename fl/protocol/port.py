@@ -16,9 +16,6 @@ from fl.protocol.release import Release
 from fl.secagg.sidevector import EVALUATION as EVALUATION
 from fl.secagg.vectors import Pieces
 
-NOT_FINITE = "not finite "
-"""Prefix of the masked metric that gives the fraction of examples with a non-finite value, which a sum cannot hold."""
-
 Phase = Literal["initialise", "train", "evaluate", "secagg", "measure"]
 
 

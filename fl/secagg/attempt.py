@@ -54,6 +54,7 @@ from fl.secagg.session import (
     session_model_id,
     sharers_hash,
 )
+from fl.secagg.sidevector import unrequested
 from fl.secagg.site_state import SiteState
 from fl.secagg.vectors import gather, vector_digest
 from fl.system.text import counted
@@ -209,7 +210,7 @@ class Attempt:
         message = MaskedInput(site=site, digest=digest, side=masker.side, sharers=sharers_hash(sharers)).signed(
             self.identity, session_model_id(cohort.sid, state.model)
         )
-        withheld = tuple(sorted(update.metrics.keys() - config.metrics))
+        withheld = unrequested(config.metrics, update.metrics)
         return Reply(payload=message.encode(), vector=masked, withheld=withheld)
 
     def _read_headers(self, cohort: Cohort, request: Masking) -> dict[str, SharesHeader]:

@@ -4,21 +4,20 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import math
 from collections.abc import Sequence
 
 import numpy as np
 
-from fl import seeding
+from fl import disclosure, seeding
 from fl.analyses import Analysis
 from fl.config import load, to_dict
 from fl.data import _people, data_warnings
-from fl.errors import ConfigError
+from fl.errors import ConfigError, FaultError, StorageError
 from fl.metrics import pooled
 from fl.policy import analysis_checks, minimums, request_checks
-from fl.protocol import operations
+from fl.protocol import operations, round_metrics
 from fl.protocol.operations import MAX_EFFORT, MIN_EFFORT, Train, operation_of
-from fl.protocol.port import EVALUATION, NOT_FINITE, Request
+from fl.protocol.port import Request
 from fl.queries import Readiness
 from fl.queries.suppression import _counting_people, _People, suppress_evaluation, suppress_sums
 from fl.secagg._flags import MAX_CLIP
@@ -254,23 +253,16 @@ def _train(job: Job, operation: Train) -> Result:
     requested_effort = float(operation.effort.get(job.site.id, 1.0))
     effort = min(MAX_EFFORT, max(MIN_EFFORT, requested_effort))
     seed = seeding.derive(job.request.seed, job.site.id)
-    evaluated = None
+    evaluation: dict[str, float] = {}
     withheld = ""
     with _data_parallel(job, training) as rank:  # before the evaluation, which would initialise CUDA
         if is_evaluated and rank == 0:
-            evaluated, withheld = _allowed_evaluation(job)
+            evaluation, withheld = _masked_evaluation(job, operation)
         trained = train(job.task, job.model, job.site, training, seed=seed, effort=effort, hooks=hooks)
     rows = trained.num_drawn or minimums.examples_per_epoch(training, trained.num_examples, effort)
     minimums.check(job, "training", trained.num_examples, rows)
     weight = trained.weight or trained.num_examples
-    metrics = dict(trained.metrics)
-    if evaluated:
-        metrics |= {EVALUATION + name: value for name, value in evaluated.metrics.items()}
-    if job.is_masked:  # a sum of integers cannot carry NaN, so each metric gets a flag
-        metrics |= {NOT_FINITE + name: float(not math.isfinite(value)) for name, value in metrics.items()}
-    if evaluated and (names := job.training.metrics):
-        sums = pooled.masked(names, operation.classes, evaluated.sums, weight)
-        metrics |= {EVALUATION + name: value for name, value in sums.items()}
+    metrics = trained.metrics | evaluation
     report = dataclasses.asdict(trained.report)
     return Result(
         num_examples=weight,
@@ -281,6 +273,21 @@ def _train(job: Job, operation: Train) -> Result:
         rows=rows,
         withheld=withheld,
     )
+
+
+def _masked_evaluation(job: Job, operation: Train) -> tuple[dict[str, float], str]:
+    """Return the side values of the evaluation, and why anything is withheld. A failure does not cost the update."""
+    try:
+        evaluated, withheld = _allowed_evaluation(job)
+    except (FaultError, PolicyError, StorageError):
+        raise
+    except Exception as err:  # a user's task may raise anything
+        problem = f"the evaluation failed, so the metrics omit this site: {disclosure.redact_error(err)}"
+        data_warnings.warn(problem, public=problem)
+        return {round_metrics.FAILED: 1}, ""
+    listed = job.training.metrics or ()
+    rows = evaluated.num_examples
+    return round_metrics.of_evaluation(rows, evaluated.metrics, evaluated.sums, listed, operation.classes), withheld
 
 
 def _data_parallel(job: Job, training: TrainingConfig) -> contextlib.AbstractContextManager[int]:

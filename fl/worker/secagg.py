@@ -19,12 +19,11 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from fl.arrays import Arrays, Layout, named_blocks
+from fl.data import data_warnings
 from fl.policy.owner_policy import OwnerPolicy
 from fl.privacy.terms import Terms
-from fl.protocol.operations import asks_for_update
-from fl.protocol.port import EVALUATION, NOT_FINITE, Failure, Reply, Request
+from fl.protocol.port import EVALUATION, Failure, Reply, Request
 from fl.protocol.release import Release
-from fl.secagg import _flags
 from fl.secagg._vector_file import VectorFile
 from fl.secagg.config import RoundConfig, schema_hash
 from fl.secagg.driver import SiteFiles, answer
@@ -155,10 +154,10 @@ def answer_securely(
     if reply.receipt:
         _store_receipt(directory / "receipts", request, reply.receipt)
     refusal = Release(request="", refusal=reply.refused.message) if reply.refused else None
-    withheld = sorted({name.removeprefix(EVALUATION) for name in reply.withheld if not name.startswith(NOT_FINITE)})
-    reports_withheld = withheld and terms is None and asks_for_update(request)
-    report = {_flags.WITHHELD: _flags.metric_names(withheld)} if reports_withheld else {}
-    return Reply(site=site, request=request, payload=reply.payload, vector=reply.vector, release=refusal, report=report)
+    if reply.withheld:
+        names = ", ".join(dict.fromkeys(name.removeprefix(EVALUATION) for name in reply.withheld))
+        data_warnings.log_once(f"site {site}: the run does not ask for these metrics: {names:.500}")
+    return Reply(site=site, request=request, payload=reply.payload, vector=reply.vector, release=refusal)
 
 
 def _model_digest(arrays: Arrays, algorithm: Algorithm) -> bytes:

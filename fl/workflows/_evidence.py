@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from fl.aggregation import masked_metrics
 from fl.aggregation.exchange import Exchange
 from fl.aggregation.transport import list_reasons
 from fl.errors import TooFewSitesError
@@ -67,7 +68,7 @@ def _from_sums(exchange: Exchange, config: RunConfig, credentials: Credentials |
         classes = queries._count_classes(credentials)
         queries.find_ready(answers, None)
         # A secure run has this sum in its journal already.
-        queries.evaluate(file, _mean_metrics(config, state), answers, classes=classes)
+        queries.evaluate(file, _mean_metrics(exchange, config), answers, classes=classes)
     except TooFewSitesError as err:
         return _without_sums(config, state, f"the last model was not evaluated: {err.message}")
     (model,) = queries._evaluated
@@ -84,10 +85,11 @@ def _from_sums(exchange: Exchange, config: RunConfig, credentials: Credentials |
     return evidence if may_be_of_few_sites else _with_curves(evidence, model.sums)
 
 
-def _mean_metrics(config: RunConfig, state: RunState) -> tuple[str, ...]:
+def _mean_metrics(exchange: Exchange, config: RunConfig) -> tuple[str, ...]:
     """Return the names of the task's own metrics, as far as the run shows them."""
     if config.secagg:
-        return config.secagg.metrics
+        return masked_metrics.for_query(config, exchange.metric_names)
+    state = exchange.journal.state
     last = state.round(state.committed_rounds)
     reports = [event.metrics for event in (*last.evaluated.values(), last.committed) if event]
     names = dict.fromkeys(name for metrics in (pooled.MEAN_METRICS, *reports) for name in metrics)

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 import numpy as np
 
 from fl import seeding
+from fl.aggregation import masked_metrics
 from fl.aggregation.exchange import Exchange
 from fl.aggregation.overrides import site_options
 from fl.aggregation.transport import list_reasons
@@ -208,7 +209,8 @@ class FinalStep:
         answers, classes = analytics.Participation(), len(self._state.classes.counts) if self._state.classes else 0
         try:
             runner.find_ready(answers, None, event.survivors)
-            found = runner.evaluate(self._model, self._config.secagg.metrics, answers, classes=classes)
+            names = masked_metrics.for_query(self._config, self._exchange.metric_names)
+            found = runner.evaluate(self._model, names, answers, classes=classes)
         except TooFewSitesError as err:  # the models are still valid
             self._exchange.warn(f"the personalised models were not evaluated: {err.message}")
             return event

@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fl import seeding
-from fl.aggregation import _history, cohort, data_checks
+from fl.aggregation import _history, cohort, data_checks, masked_metrics
 from fl.aggregation._outages import is_interruption
 from fl.aggregation._reply_window import BUSY, ReplyWindow
 from fl.aggregation.overrides import strategy_options
@@ -70,7 +70,6 @@ from fl.workflows import (
 )
 from fl.workflows._engine import BaseEngine
 from fl.workflows._engine import CentreEvaluation as CentreEvaluation
-from fl.workflows._stall import check_progress
 from fl.workflows._value_checks import ValueChecks
 from fl.workflows.modes import mode_for
 
@@ -345,7 +344,6 @@ class Engine(BaseEngine):
         strategy_options(self.strategy, self.journal, self.config, number)  # if the run resumed after the round closed
         metrics = self.mode.close(number, self._record_evaluation)
         checkpoint.commit(self.journal, number, self.strategy, metrics)
-        check_progress(self.exchange, self.config, number)
         committed = self.state.round(number).committed
         assert committed
         log.info("round %d committed: %s", number, _format_metrics(committed.metrics))
@@ -616,7 +614,8 @@ class Engine(BaseEngine):
         assert self.config.secagg
         runner = analytics.Analytics(self.exchange, self.config, self.credentials, linger_s=self.config.round.linger_s)
         classes = len(self.state.classes.counts) if self.state.classes else 0
-        file, names = checkpoint.model_path(self.journal.directory, number), self.config.secagg.metrics
+        file = checkpoint.model_path(self.journal.directory, number)
+        names = masked_metrics.for_query(self.config, self.exchange.metric_names)
         while True:
             answers = analytics.Participation()
             asked: Sequence[str] = ()

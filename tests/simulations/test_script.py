@@ -76,7 +76,7 @@ def test_masked_metrics_of_classes_are_those_of_the_sites_that_have_a_test_set(t
 
 def test_a_secure_run_whose_metrics_are_all_withheld_names_the_key(tmp_path, capsys):
     source = SCRIPT.replace('{"loss": np.mean(errors(test) ** 2),', '{"error": np.mean(errors(test) ** 2),')
-    overrides = ["--set", "secagg={}", "--set", "run.rounds=1", "--set", "evaluation.intervals=true"]
+    overrides = ["--set", 'secagg.metrics=["loss"]', "--set", "run.rounds=1", "--set", "evaluation.intervals=true"]
     assert cli.run(["sim", "run", str(project(tmp_path, source)), "--out", str(tmp_path / "journal"), *overrides]) == 0
     assert f"note: {NO_METRICS}" in " ".join(capsys.readouterr().out.split())
     assert result_format.undefined_notes({"models": [{"rows": 15, "metrics": {}}]}) == [NO_METRICS]

@@ -21,7 +21,7 @@ import numpy.typing as npt
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
 
-from fl.aggregation import _clipping, _ranges, private
+from fl.aggregation import _clipping, _ranges, masked_metrics, private
 from fl.aggregation.credentials import Credentials
 from fl.aggregation.masking import NOT_IN_ROSTER, SecureAggregator
 from fl.arrays import F32, F64, Layout, vector_of
@@ -33,12 +33,13 @@ from fl.flower.apps.grid import POLL_S, AppGrid, Observation, SecureSum
 from fl.flower.direct.grid import DirectGrid
 from fl.flower.grid import site_id
 from fl.flower.node import STEP
+from fl.flower.secagg import app_metrics
 from fl.flower.secagg._buffers import buffers_of
 from fl.flower.secagg.resumable import RUN_PREFIX, SUM, Counters, Progress, RoundSettings, decode_sum, encode_sum
 from fl.flower.secagg.wire import RECORD, TERMS, VECTOR, float32, is_training, model_of
 from fl.privacy.section import PrivacySection
 from fl.privacy.terms import Terms
-from fl.protocol import private_sum
+from fl.protocol import private_sum, round_metrics
 from fl.runfile import SecAggSection
 from fl.secagg import _flags
 from fl.secagg.aggregator import AggregatorSession
@@ -84,7 +85,8 @@ class SecAggWorkflow:
         learning_rate: float = 0.5,
         buffers: Sequence[str] = (),
     ) -> None:
-        self._buffers, self._ranges, self._withheld = tuple(buffers), _ranges.Ranges(), set[str]()
+        self._buffers, self._ranges = tuple(buffers), _ranges.Ranges()
+        self._metric_names = () if privacy else self._names_in_code()
         self.terms, self._learning_rate = _terms(privacy, rounds), learning_rate
         self._answers, self._spent = 0, ""
         self.grid, self._masking, self.section = grid, SecureAggregator(credentials), section or SecAggSection()
@@ -98,6 +100,9 @@ class SecAggWorkflow:
         self._timeout_s = 0.0
         if isinstance(grid, AppGrid):
             grid.observe(Observation(kind="masked"))
+
+    def _names_in_code(self) -> tuple[str, ...]:
+        return app_metrics.of_caller()
 
     @property
     def credentials(self) -> Credentials:
@@ -151,6 +156,7 @@ class SecAggWorkflow:
             timeout_s=float(timeout_s) if math.isfinite(timeout_s) else None,
             counters=self.counters,
             buffers=self._buffers or None,
+            metric_names=self._metric_names or None,
         )
         self._masking.roster()
         summed = run_round(grid, messages, settings, self.credentials)
@@ -191,9 +197,7 @@ class SecAggWorkflow:
         keys = "secagg.clip"
         if not self._ranges.limited_by and set(_ranges.possible_buffers(self._layout)).difference(self._ranges.wide):
             keys += ", and name any running statistics in SecureGrid(…, buffers=[…])"
-        warnings = _clipping.of_sum(
-            number, result, section, self._config, self._layout, self._ranges, keys, self._withheld
-        )
+        warnings = _clipping.of_sum(number, result, section, self._config, self._layout, self._ranges, keys)
         for warning in _clipping.unreported(warnings, reported):
             reported += (f"{warning} (an app sets these keys in its SecAggSection)",)
             log.warning("%s", reported[-1])
@@ -234,7 +238,9 @@ class SecAggWorkflow:
         """Create the session for one attempt, with this object as its ``Transport``."""
         self._attempt = attempt
         _, model = model_of(self._messages[sites[0]].content, "the message to a site")
-        self._ranges, arrays, names = self._negotiate(model, sites), float32(model), self.section.metrics
+        self._ranges, arrays = self._negotiate(model, sites), float32(model)
+        metrics = masked_metrics.revealed(self.section, self._metric_names)
+        names = (*round_metrics.training_names(metrics), round_metrics.WITHHELD, *_flags.NAMES)
         self._layout = Layout.of(arrays)
         session = self.credentials.session(
             self.section,
@@ -244,7 +250,7 @@ class SecAggWorkflow:
             round=self._round,
             attempt=attempt,
             sites=sites,
-            metrics=private_sum.side_names(self._layout) if self.terms else _clipping.with_flags(names, names),
+            metrics=private_sum.side_names(self._layout) if self.terms else names,
             task=CUSTOM_APP if self.terms else "",
             terms=self.terms,
             clips=self._ranges.clips(self._layout),
@@ -268,7 +274,6 @@ class SecAggWorkflow:
         for message_id, reply in _replies(self.grid, list(waiting), timeout_s, excuses_queue=stage != "mask"):
             site, record = waiting.pop(message_id), _stage_record(reply)
             if (answer := _answer(reply, site)) is not None:
-                self._withheld.update(_flags.metric_names(record.get(_flags.WITHHELD)))
                 yield (site, *answer)
             elif record.get("code") == private_sum.BUDGET_SPENT:
                 self._spent = str(record.get("failure"))[:256] or self._spent
@@ -346,6 +351,7 @@ class _ResumableWorkflow(SecAggWorkflow):
         interrupted = self._progress.read()
         self.terms, self.counters = settings.terms, interrupted or settings.counters
         self._buffers = settings.buffers or ()
+        self._metric_names = settings.metric_names or ()
         self._timeout_s = math.inf if settings.timeout_s is None else settings.timeout_s
         self._run, self._answers = self.counters.run or self._run, self.counters.answers
         self._round = self.counters.round + (interrupted is None or interrupted.unmasking)
@@ -354,6 +360,10 @@ class _ResumableWorkflow(SecAggWorkflow):
         self._survivors: tuple[str, ...] = ()
         self._asked: set[str] = set()
         self._size_bytes = 0
+
+    def _names_in_code(self) -> tuple[str, ...]:
+        """Return none, because this process may not be the app's. The settings have them."""
+        return ()
 
     def run(self, messages: Sequence[Message]) -> SecureSum:
         """Run the round."""

@@ -23,7 +23,7 @@ from fl.policy.request_checks import NO_KEYS
 from fl.privacy.ledger import note_unprotected
 from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.release import Release
-from fl.secagg._flags import LIST, MAX_CLIP
+from fl.secagg._flags import MAX_CLIP
 from fl.secagg.errors import PolicyError, SecAggError, UpdateError
 from fl.secagg.local import LocalUpdate
 from fl.worker import releases
@@ -157,7 +157,7 @@ def _train(message: Message, context: Context, call_next: ClientAppCallable) -> 
         vector_P=np.concatenate(parts).astype(np.float32),
         num_examples=int(metrics.pop(records.NUM_EXAMPLES)),
         metrics={name: float(value) for name, value in metrics.items() if isinstance(value, int | float)}
-        | {name + LIST: math.nan for name, value in metrics.items() if isinstance(value, list)},
+        | {f"{name} (list)": math.nan for name, value in metrics.items() if isinstance(value, list)},
         tensors=[(before[name], after[name]) for name in before],
     )
 

@@ -87,6 +87,8 @@ class RoundSettings:
     """The workflow's counters before the round."""
     buffers: tuple[str, ...] | None = None
     """The arrays that the app declares as buffers."""
+    metric_names: tuple[str, ...] | None = None
+    """The names under which the app's code may report metrics."""
 
     def to_json(self) -> str:
         """Serialise the settings."""
@@ -119,7 +121,7 @@ class Progress:
     def __init__(self, directory: Path | None, settings: RoundSettings) -> None:
         # A timeout may be derived from the clock, and the release that began the round may not know ``clip_grows``.
         section = dataclasses.replace(settings.section, clip_grows=None)
-        identity = dataclasses.replace(settings, timeout_s=None, section=section).to_json()
+        identity = dataclasses.replace(settings, timeout_s=None, section=section, metric_names=None).to_json()
         self._path = directory and directory / f"secure-{hashlib.sha256(identity.encode()).hexdigest()[:32]}.json"
 
     def read(self) -> Counters | None:

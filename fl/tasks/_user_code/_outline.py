@@ -16,6 +16,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from fl.config._project import imports, script
 from fl.config._task_specs import TASKS
 from fl.config.names import printable
+from fl.metrics import candidates
 from fl.tasks._user_code.code import OWN_PACKAGES as OWN_PACKAGES
 from fl.tasks._user_code.code import definitions as definitions
 from fl.tasks._user_code.code import names_in as names_in
@@ -64,11 +65,8 @@ class Outline:
     """It reads its two sets separately, and does not identify their records."""
     script_settings: frozenset[str] | None = None
     """For a script: the names that it passes to ``setting``. ``*`` stands for a name that it computes."""
-
-    @property
-    def has_own_training(self) -> bool:
-        """Whether its own code takes a round's steps."""
-        return self.script_settings is not None or not self.members.isdisjoint(("fit", "_fedfleet_trainer"))
+    metric_names: tuple[str, ...] = ()
+    """The names under which it may report metrics."""
 
 
 def custom_classes(task: Task) -> list[type]:
@@ -98,7 +96,20 @@ def of_task(task: Task, *methods: str) -> Outline:
         has_data_module = any(_VALIDATION_LOADER in vars(cls) for cls in reached)
         sets_may_overlap = has_data_module or "evaluation" in getattr(task, "_parts", ())
         outline = dataclasses.replace(outline, sets_may_overlap=sets_may_overlap)
-    return dataclasses.replace(outline, is_inline=is_inline, optimiser_class=optimiser_class)
+    metric_names = candidates.select(_constants(members))
+    return dataclasses.replace(outline, is_inline=is_inline, optimiser_class=optimiser_class, metric_names=metric_names)
+
+
+def _constants(members: Sequence[tuple[str, object]]) -> Iterator[candidates.Found]:
+    """Yield the constants in a task's code, and the entries of its short tables of functions or names."""
+    roots = [member for _, member in members]
+    functions = list(filter(inspect.isfunction, definitions(roots)))
+    tables = [*members, *((function.__name__, value) for function in functions for value in referenced(function))]
+    for function in functions:
+        yield from candidates.in_code(function.__code__)
+    for name, table in tables:
+        if isinstance(table, dict | list | tuple) and len(table) <= candidates.MAX_NAMES:
+            yield from ((name, entry) for entry in table)
 
 
 def of_source(name: str, files: Mapping[str, bytes]) -> Outline:
@@ -139,6 +150,7 @@ def of_source(name: str, files: Mapping[str, bytes]) -> Outline:
         outline = dataclasses.replace(outline, sets_may_overlap=True)
     return dataclasses.replace(
         outline,
+        metric_names=candidates.in_source(trees.values()),
         holds_data=holds_data,
         may_hold_data=may_hold_data,
         is_inline=bool(calls),
@@ -154,7 +166,8 @@ def _of_script(files: Mapping[str, bytes]) -> Outline:
     for call in (node for node in nodes if isinstance(node, ast.Call) and _called(node) in {"setting", *aliases}):
         name = call.args[0] if call.args else None
         settings.add(str(name.value) if isinstance(name, ast.Constant) else "*")
-    return Outline(attributes=frozenset(settings), script_settings=frozenset(settings))
+    metric_names = candidates.in_source(trees)
+    return Outline(attributes=frozenset(settings), script_settings=frozenset(settings), metric_names=metric_names)
 
 
 def _is_reassigned(variable: str, trees: Mapping[str, ast.Module]) -> bool:

@@ -248,9 +248,8 @@ def test_a_stored_run_file_records_whether_clip_was_written(secagg, grows):
         ({"secagg": {"weight_cap": 0}}, ["secagg.weight_cap"]),
         ({"secagg": {"l2_clip": 0.05}}, ["secagg.l2_clip", "1 site"]),
         ({"secagg": {"clip": 1e9}, "rounds": 1}, ["secagg.clip", "rounded"]),
-        ({"target": 1e6, "rate": 1e-7}, ["secagg.metrics", "clipped the metric loss"]),
         ({"round": {"work": "equal_time"}}, ["round.work"]),
-        ({"task": "WithMetric"}, ['secagg.metrics = ["loss", "accuracy", "bias"]']),
+        ({"task": "WithMetric", "secagg": {"metrics": ["loss"]}}, ["secagg.metrics", "3 sites"]),
     ],
 )
 def test_each_difference_from_the_unmasked_run_is_reported_once_with_its_key(tmp_path, options, parts):

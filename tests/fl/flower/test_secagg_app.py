@@ -405,13 +405,13 @@ def test_the_buffers_of_an_app_are_not_clipped(tmp_path, names, declared):
 
 def test_an_app_is_warned_once_about_clipping_and_withheld_metrics_and_its_range_grows(tmp_path, caplog):
     changes = {"w": np.float32([3.0])}
-    sites = Sites(client(moving(changes, {"train_loss": 0.5})), tmp_path / "keys")
+    sites = Sites(client(moving(changes, {f"loss_{2 + 3}": 0.5})), tmp_path / "keys")
     grid = SecureGrid(sites, sites.credentials)
     assert train_from_zero(grid, changes, rounds=3)["w"].numpy() == pytest.approx(1 + 9 + 9)
     clipping, withheld = (record.message for record in caplog.records if record.name.startswith("fl."))
     assert "4 values" in clipping
     assert "secagg.clip" in clipping
-    assert '"train_loss"]' in withheld
+    assert "secagg.metrics" in withheld
     assert "buffers=" in clipping
 
 
@@ -444,4 +444,4 @@ def test_a_requested_metric_that_is_a_list_is_reported_as_withheld(tmp_path):
     grid = SecureGrid(sites, sites.credentials, SecAggSection(metrics=("recall",)))
     train_from_zero(grid, changes)
     (warning,) = grid.workflow.counters.warnings
-    assert "withholds recall (list)" in warning
+    assert "4 sites have a list" in warning

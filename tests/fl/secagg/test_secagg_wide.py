@@ -33,7 +33,7 @@ def test_values_from_a_millionth_to_a_billion_keep_the_precision_of_float32(prof
 
 @pytest.mark.parametrize("count", [3, 4, 7])
 def test_values_beyond_the_range_are_counted_and_do_not_carry_into_their_neighbours(count):
-    only_wide = {"clips": (_WIDE_CLIP,), "wide": (0,), "weight_cap": 0, "metrics": _flags.names([])}
+    only_wide = {"clips": (_WIDE_CLIP,), "wide": (0,), "weight_cap": 0, "metrics": _flags.NAMES}
     federation = Federation(count, parameters=4, settings=only_wide)
     for update in federation.updates.values():
         update[:] = 1e20, 0, -1e20, 0

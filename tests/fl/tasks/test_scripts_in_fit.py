@@ -18,9 +18,9 @@ from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer._first_step import OTHER_WEIGHTS
 from fl.tasks.trainer.loop import initial_arrays
 from fl.worker.worker import Worker
-from fl.workflows._stall import STALLED
 from tests.support import training_scripts as scripts
 
+STALLED = "changed no parameter"
 DATA = scripts.examples("any", 30)
 
 

@@ -19,7 +19,8 @@ from fl.errors import FLError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal.event_log import Journal
 from fl.journal.state import RunState
-from fl.protocol.port import EVALUATION, Failure, Reply, Request
+from fl.protocol import round_metrics
+from fl.protocol.port import Failure, Reply, Request
 from fl.runfile import RunConfig
 from fl.secagg.local import LocalUpdate
 from fl.worker.secagg import SecureSite, answer_securely
@@ -112,7 +113,9 @@ class SecureSimulator(SiteSimulator):
         site.trained.append(request)
         update = site.update(name, request, arrays)
         loss = float(np.mean([np.square(array).mean() for array in arrays.values()]))
-        metrics = {"loss": loss} | ({EVALUATION + "loss": 2 * loss} if request.options.get("evaluate") else {})
+        metrics = {"loss": loss}
+        if request.options.get("evaluate"):
+            metrics |= round_metrics.of_evaluation(site.num_examples, {"loss": 2 * loss}, {}, (), 0)
         return LocalUpdate(vector_P=vector_of(update), num_examples=site.num_examples, metrics=metrics)
 
     @staticmethod

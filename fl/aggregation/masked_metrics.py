@@ -1,0 +1,46 @@
+"""Chooses the metrics that a masked sum reveals: by default those that the same run reports without masks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from fl.metrics import _PERSONALISED, pooled
+from fl.runfile import RunConfig, SecAggSection
+from fl.secagg.sidevector import WITHHELD, SideSum
+from fl.system.text import counted
+
+SITE_MEAN = "_site_mean"
+
+
+def revealed(section: SecAggSection, in_code: Iterable[str]) -> tuple[str, ...]:
+    """Return the names in ``secagg.metrics``. Its default also stands for those in the code."""
+    if tuple(section.metrics) != SecAggSection().metrics:
+        return section.metrics
+    return tuple(dict.fromkeys((*section.metrics, *pooled.MEAN_METRICS, *in_code)))
+
+
+def of_run(config: RunConfig, in_code: Iterable[str]) -> tuple[str, ...]:
+    """Return the task's metrics that a secure run asks for. They include the one that chooses its best round."""
+    assert config.secagg
+    evaluation = config.evaluation
+    names = list(revealed(config.secagg, (*(evaluation.directions or ()), *in_code)))
+    if evaluation.best_by or evaluation.patience:
+        names.append((evaluation.best_by or "loss").removeprefix(_PERSONALISED))
+    if ":" in config.task["name"]:
+        names += [name + SITE_MEAN for name in names if not name.endswith(SITE_MEAN)]
+    return tuple(dict.fromkeys(names))
+
+
+def for_query(config: RunConfig, in_code: Iterable[str]) -> tuple[str, ...]:
+    """Return those of them that an ``Evaluation`` query does not compute from ``evaluation.metrics``."""
+    return tuple(name for name in of_run(config, in_code) if name not in (config.evaluation.metrics or ()))
+
+
+def warnings(side: SideSum) -> Sequence[str]:
+    """Return the warning about the metrics that the sum omits, if there are any."""
+    if not (sites := int(side.totals.get(WITHHELD, 0))):
+        return []
+    return [
+        f"secure aggregation withholds some metrics: {counted(sites, 'site has', 'sites have')} a list, or a name that "
+        "is computed or not in secagg.metrics; report single numbers, and list all their names there"
+    ]
