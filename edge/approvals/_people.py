@@ -223,10 +223,11 @@ class _Source:
             raise TaskError(_ONLY_IN_PODS, public=True)
         access = dataset.access(self.policy)
         columns = None if access.columns is None else (*access.columns, *(scope.columns or ()))
+        mapping = dataset.task if scope.mapping is None else load(SiteTask, scope.mapping)
         return Site(
             self.home.site().id,
             dataset.path,
-            task=dataset.task if scope.mapping is None else load(SiteTask, scope.mapping),
+            task=dataclasses.replace(mapping, encoding=dataset.task.encoding),
             split=load(Holdout, scope.holdout or {}).as_split(),
             access=dataclasses.replace(
                 access, columns=columns, id_column=access.id_column or self.policy.privacy.group, row_rule=rule

@@ -183,7 +183,7 @@ def _bound(scope: Scope, request: SiteRequest, dataset: Dataset) -> Scope:
     selections = _selections.selections_of(request.job.task, request.split)
     return dataclasses.replace(
         scope,
-        mapping=to_dict(dataset.task),
+        mapping=to_dict(dataclasses.replace(dataset.task, encoding=None)),  # it changes no value's meaning
         holdout=next((it.value for it in selections if it.key == _selections.HOLDOUT), None),
         min_cell=request.min_cell or (1 if is_fit_request(request.job.request) else None),
     )

@@ -14,7 +14,7 @@ import typer
 
 from edge.commands.options import HomeOption, KeyOption, home_of, upgraded_home_of
 from fl import console
-from fl.commands._options import AsJson, PasswordFile
+from fl.commands._options import AsJson, Encoding, PasswordFile
 from fl.commands._output import print_rows
 from fl.config import to_dict, unknown
 from fl.config.names import printable
@@ -56,6 +56,7 @@ def add(
     mapping: Annotated[
         Path | None, typer.Option(help="TOML file whose task table maps columns, units and codes, as in site.toml.")
     ] = None,
+    encoding: Encoding = None,
     other_people: Annotated[
         bool, typer.Option("--other-people", help="Allow a new population for a name or path that had another one.")
     ] = False,
@@ -93,6 +94,7 @@ def add(
         "id_column": id_column,
         "projects": _names(projects),
         "population": population,
+        "encoding": encoding,
         "task": {setting: value for setting, value in task.items() if value} or None,
     }
     state, signer, proposes = upgraded_home_of(home), owner_files.read_key(key, password_file), accept

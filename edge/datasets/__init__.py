@@ -29,6 +29,7 @@ from fl.policy import _selections, reloading, signatures
 from fl.policy.loader import Policy
 from fl.protocol.study import DEFAULT_DATASET, check_dataset_name
 from fl.system import state_directory
+from fl.system.encodings import check_encoding
 from fl.system.files import write_atomic
 
 log = logging.getLogger(__name__)
@@ -68,6 +69,10 @@ class Dataset:
     """Datasets with the same population share a privacy budget; unset uses the site's common budget. Give two datasets
     different populations only if no person is in both."""
 
+    encoding: str | None = None
+    """The encoding of the dataset's text tables, such as `cp1250`, unless they have a byte order mark; unset:
+    `task.encoding`, or else UTF-8."""
+
     task: SiteTask = dataclasses.field(default_factory=SiteTask, hash=False)
     """The dataset's column mapping, with the keys of `[task]` in `site.toml`."""
 
@@ -75,6 +80,9 @@ class Dataset:
     """The codes and categories that runs may use without an approval."""
 
     def __post_init__(self) -> None:
+        check_encoding("encoding", self.encoding)
+        if self.encoding:
+            object.__setattr__(self, "task", dataclasses.replace(self.task, encoding=self.encoding))
         if not self.name:
             return
         check_dataset_name(self.name)

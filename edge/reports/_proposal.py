@@ -80,7 +80,8 @@ def _read(proposal: Proposal, dataset: Dataset, path: Path, policy: Policy) -> N
     names = access.columns
     if names is None:
         renamed = {dataset.task.of(name)[0]: name for name in dataset.task.rename}
-        names = tuple(renamed.get(it, it) for it in dataset.task.header or dataset_check._header(files[0]) if it)
+        header = dataset.task.header or dataset_check._header(files[0], dataset.task.encoding)
+        names = tuple(renamed.get(it, it) for it in header if it)
     if not names or (access.columns is None and any(words.number(name) is not None for name in names)):
         raise TaskError(
             f"the columns of {files[0].name} are unknown",

@@ -148,7 +148,7 @@ def _check_content(
             raise
         yield "data", "skipped", "no table and no images; check a custom format with fl data inspect"
         return
-    if not (columns := declared or list(dataset.task.header or _header(file))):
+    if not (columns := declared or list(dataset.task.header or _header(file, dataset.task.encoding))):
         yield "data", "skipped", f"declare the columns of {file.name} to check it, or use fl data inspect"
         return
     table = tables.Reader(columns=columns, verbatim=[id_column] if id_column else []).open(file, dataset.task)
@@ -190,7 +190,7 @@ def _ids(table: Table, column: str) -> list[str]:
     return [str(value) for value in table.texts(column).take(first_rows).to_pylist()]
 
 
-def _header(file: Path) -> list[str]:
+def _header(file: Path, encoding: str | None) -> list[str]:
     """Return the names in the first row of a text or Parquet file. Any other header needs a name to look for."""
     from fl.data.tables import csv_format, files
     from fl.system.extras import require
@@ -198,7 +198,9 @@ def _header(file: Path) -> list[str]:
     require("pyarrow")
     try:
         if file.name.lower().endswith(files.TEXTS):
-            names = max((csv_format.detect_format(file, (), sign, ()).names for sign in csv_format.SEPARATORS), key=len)
+            decoding = csv_format.scan(file, encoding)
+            forms = (csv_format.detect_format(file, (), sign, decoding) for sign in csv_format.SEPARATORS)
+            names = max((form.names for form in forms), key=len)
         elif file.name.lower().endswith(files.PARQUET):
             from pyarrow import parquet
 

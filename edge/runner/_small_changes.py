@@ -112,7 +112,8 @@ class ChangeCheck:
                 history.expire()
                 raise RefusedError(
                     f"the site cannot read its whole table, which {KEY} requires",
-                    hint="its owner must save it with a header row and a usual separator; see the site's runner.log",
+                    hint="its owner must save it with a header row and a usual separator, as UTF-8 or with the "
+                    "dataset's encoding; see the site's runner.log",
                     code="data_not_compared",
                 )
             history.note_answer()

@@ -12,6 +12,9 @@ Overrides = Annotated[
     list[str] | None, typer.Option("--set", metavar="KEY=VALUE", help="Override a dotted key; repeatable.")
 ]
 OpenBrowser = Annotated[bool, typer.Option("--open", help="Open the page in the browser.")]
+Encoding = Annotated[
+    str | None, typer.Option(metavar="NAME", help="The encoding of text files that are not UTF-8, such as cp1250.")
+]
 PasswordFile = Annotated[Path | None, typer.Option("--password-file", help="File with the key's password.")]
 
 

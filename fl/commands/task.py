@@ -14,7 +14,7 @@ import typer
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 
 from fl import console
-from fl.commands._options import AsJson, PasswordFile
+from fl.commands._options import AsJson, Encoding, PasswordFile
 from fl.config import load
 from fl.config.toml import read_toml
 from fl.data import data_warnings
@@ -25,6 +25,7 @@ from fl.queries.evaluation import SelfEvaluating
 from fl.report import formatting
 from fl.runfile import RunConfig, _tables, options
 from fl.system import _user_packages
+from fl.system.encodings import check_encoding
 from fl.system.files import check_exists
 from fl.system.text import counted
 from fl.tasks import Site, Task, TrainingConfig, available, create, hub
@@ -62,12 +63,13 @@ def train(
     seed: Annotated[int, typer.Option(min=0, help="Random seed.")] = 1,
     device: Annotated[str | None, typer.Option(help="cuda, xpu, mps or cpu; default: the first available.")] = None,
     as_json: AsJson = False,
+    encoding: Encoding = None,
 ) -> None:
     """Train and evaluate a task locally, without a federation.
 
     Use it to check a task before a federated run. fl sim baselines compares local, federated and pooled training.
     """
-    task_instance, training, local = _read(task)
+    task_instance, training, local = _read(task, encoding)
     if isinstance(task_instance, SelfEvaluating):
         raise ConfigError(
             f"{task} is an analysis, which is fitted from sums and not trained in epochs",
@@ -125,13 +127,14 @@ def inspect_data(
         Path | None,
         typer.Option("--mapping", metavar="site.toml", help="Apply this file's column mapping (task.rename)."),
     ] = None,
+    encoding: Encoding = None,
     as_json: AsJson = False,
 ) -> None:
     """Validate a site's data as a run would, without training.
 
     The output contains data values and is not sent anywhere. Exits with status 2 if a run would refuse the data.
     """
-    task_instance, training, local = _read(task, used_table="" if data else "population")
+    task_instance, training, local = _read(task, encoding, used_table="" if data else "population")
     check_exists(data)
     if training.personalisation:
         from fl.tasks.personalisation.site import initial_arrays
@@ -139,6 +142,7 @@ def inspect_data(
         with use_site(dataclasses.replace(local, data_dir=data)):
             initial_arrays(task_instance, training.personalisation, 0)  # refuses a method that does not suit the model
     site_options = load(SiteTask, read_toml(site).get("task", {}), table="task") if site else SiteTask()
+    site_options = dataclasses.replace(site_options, encoding=encoding or site_options.encoding)
     natural, num_sites = ([], 0) if data else _natural_sites(task, task_instance, local)
     by_site = {it.id: check_data(task_instance, it) for it in natural}
     if any(it.data_dir or site_names(task_instance) for it in natural):
@@ -254,15 +258,21 @@ def _short(value: Any) -> str:
     return f"{value:.12g}" if isinstance(value, float) else str(value)
 
 
-def _read(name: str, used_table: str = "") -> tuple[Task, TrainingConfig, Site]:
+def _read(name: str, encoding: str | None, used_table: str = "") -> tuple[Task, TrainingConfig, Site]:
     """The task, ``[training]`` and a site with the split method of a run file or scenario; for a name, the defaults."""
+    check_encoding("--encoding", encoding)
+    site = Site("local", task=SiteTask(encoding=encoding))
     path = Path(name)
     _user_packages.add_project(path.parent)
     if not name.endswith(".toml") and "/" not in name:
-        return _checked(create(name, {}, search_path=Path.cwd())), TrainingConfig(), Site("local")
+        return _checked(create(name, {}, search_path=Path.cwd())), TrainingConfig(), site
     config = RunConfig.from_dict({key: table for key, table in read_toml(path).items() if key != used_table})
-    site = Site("local", split=config.holdout.as_split() if config.holdout else config.evaluation.split or "hash")
+    site = dataclasses.replace(
+        site, split=config.holdout.as_split() if config.holdout else config.evaluation.split or "hash"
+    )
     table = hub.with_downloaded_models(config.task, path.parent)
+    if encoding and ":" not in table["name"] and table["name"] != "digits":  # also for task.path and population.data
+        table = {**table, "encoding": encoding}
     return _checked(create(table["name"], options(table), search_path=path.parent)), config.training, site
 
 

@@ -1,18 +1,18 @@
 """Reads configuration files as editors save them, and parses TOML. ``fl.config.yaml`` parses YAML.
 
-A byte order mark, UTF-16 and all line endings are accepted. Errors give the location and the cause. Input that would
+A file is UTF-8, unless it has a byte order mark. Errors give the location and the cause. Input that would
 take a parser too long is refused before parsing, by the limits below.
 """
 
 from __future__ import annotations
 
-import codecs
 import re
 import tomllib
 from pathlib import Path
 from typing import Any, Self
 
 from fl.errors import ConfigError
+from fl.system.encodings import file_encoding
 
 MAX_BYTES = 4 * 1024 * 1024
 """Maximum file size; a fleet file with 20,000 sites needs half of it."""
@@ -37,7 +37,7 @@ LOOKALIKES = {
 
 
 def read_text(path: Path) -> str:
-    """Read a text file in UTF-8, or UTF-16 with a byte order mark, and normalise its line endings.
+    """Read a text file in UTF-8 or the encoding of its byte order mark, and normalise its line endings.
 
     Raises:
         ConfigError: If the file is missing, unreadable, too large, or in another encoding.
@@ -51,11 +51,13 @@ def read_text(path: Path) -> str:
         raise ConfigError(f"cannot read {path}: {err.strerror}") from err
     if len(data) > MAX_BYTES:
         raise ConfigError(f"{path} exceeds {MAX_BYTES // 1024 // 1024} MiB, the limit for a configuration file")
-    return _decoded(data, path)
+    return decode_text(data, path)
 
 
-def _decoded(data: bytes, path: Path) -> str:
-    is_wide = data.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+def decode_text(data: bytes, path: Path) -> str:
+    """Decode the content of a file as ``read_text`` does."""
+    encoding = file_encoding(data)
+    is_wide = not encoding.startswith("utf-8")
     if data and not data.strip(b"\0"):
         raise ConfigError(
             f"{path} contains only zero bytes, so it was not fully written", hint="write it again", code="zero_bytes"
@@ -63,13 +65,13 @@ def _decoded(data: bytes, path: Path) -> str:
     if b"\0" in data and not is_wide:
         raise ConfigError(f"{path} is binary, or UTF-16 without a byte order mark", hint="save it as UTF-8")
     try:
-        text = data.decode("utf-16" if is_wide else "utf-8-sig")
+        text = data.decode(encoding)
     except UnicodeDecodeError as err:
         if is_wide:
-            raise ConfigError(f"{path} is not valid UTF-16: {err.reason}", hint="save it as UTF-8") from err
-        line = data.count(b"\n", 0, err.start) + 1
+            raise ConfigError(f"{path} is not valid {encoding.upper()}: {err.reason}", hint="save it as UTF-8") from err
+        line = err.object.count(b"\n", 0, err.start) + 1
         raise ConfigError(
-            f"cannot read {path}: byte 0x{data[err.start]:02x} in line {line} is not UTF-8",
+            f"cannot read {path}: byte 0x{err.object[err.start]:02x} in line {line} is not UTF-8",
             hint="save it as UTF-8",
             code="not_utf8",
         ) from err

@@ -12,6 +12,7 @@ from typing import Any
 
 from fl.config import check_range, load, located, read_toml, to_dict
 from fl.errors import ConfigError
+from fl.system.encodings import check_encoding
 
 
 class OwnColumn(str):
@@ -53,7 +54,12 @@ class SiteTask:
     header: tuple[str, ...] | None = None
     """The names of all columns, in order, if the site's table has no header row."""
 
+    encoding: str | None = None
+    """The encoding of the site's text tables, such as `cp1250`, unless they have a byte order mark; unset: that of the
+    run file, or else UTF-8."""
+
     def __post_init__(self) -> None:
+        check_encoding("task.encoding", self.encoding)
         check_settings(self.header, self.missing_values, self.value_map)
         for column in self.rename:
             _ = self.of(column)

@@ -149,6 +149,7 @@ SELECTING: Mapping[str, Rule] = {
     "year_cutoff": Rule(is_noised=True),
     "decimal": Rule(is_noised=True),
     "separator": Rule(harmless=(",", ";", "\t", "|")),
+    "encoding": Rule(harmless=("utf-8",)),
     "header": Rule(),
     "totals_row": Rule(harmless=("keep",)),
     "group": Rule(),  # decides the test set
@@ -210,7 +211,7 @@ def of_task(task: Task, split: str) -> tuple[Selection, ...]:
     found = list(of_split(split, uses_all_rows=isinstance(task, Analysis)))
     bases = {f"{base.__module__}:{base.__name__}" for base in type(task).__mro__}
     if isinstance(task, Analysis) or any(spec.path in bases for spec in TASKS.values()):
-        options = to_dict(task) | {key: built_in_option(task, key) for key in ("filter", "formula")}
+        options = to_dict(task) | {key: built_in_option(task, key) for key in ("filter", "formula", "encoding")}
         columns = [name for name in task.used_columns() or () if name != options.get("group")]
         found += _of_options(options, columns)
         if isinstance(task, Analysis):

@@ -8,6 +8,7 @@ from typing import Literal
 
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError
+from fl.system.encodings import check_encoding
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -26,7 +27,11 @@ class ReadOptions:
     date_order: Literal["day-first", "month-first"] | None = None
     """The order in dates such as 01/03/2024."""
 
+    encoding: str | None = None
+    """The encoding of text files without a byte order mark, such as ``cp1250``. Unset: the mapping's, or else UTF-8."""
+
     def __post_init__(self) -> None:
+        check_encoding("encoding", self.encoding)
         if self.decimal not in (None, ".", ","):
             raise ConfigError(f"the decimal separator is {self.decimal!r}, must be '.' or ','")
         if self.date_order not in (None, "day-first", "month-first"):

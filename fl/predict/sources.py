@@ -5,7 +5,6 @@ from __future__ import annotations
 import collections
 import dataclasses
 import functools
-import io
 import itertools
 import json
 import os
@@ -22,8 +21,7 @@ from fl.data.column_mapping import OwnColumn
 from fl.data.images import checks, decoding, folders
 from fl.data.tables import Table, files, header, words
 from fl.data.tables.batches import BATCH_ROWS, Batch, Selection, read_batches
-from fl.data.tables.csv_format import detect_format
-from fl.data.tables.encodings import encoding_of
+from fl.data.tables.csv_format import detect_format, scan
 from fl.data.tables.features import read_feature
 from fl.data.tables.row_reader import RowReader
 from fl.data.tables.rules import ColumnRules, Request
@@ -66,6 +64,7 @@ class Sources:
 
     def __init__(self, schema: Schema, encoder: Encoder, options: ReadOptions) -> None:
         self._schema, self._encoder, self._options = schema, encoder, options
+        self._encoding = options.encoding or options.mapping.encoding
         self._kinds = [spec.kind for spec in schema.inputs]
         self._wanted = [OwnColumn(options.mapping.of(name)[0], name) for name in schema.names]
         recodable = [name for name in schema.names if name not in schema.reader.verbatim]
@@ -129,7 +128,7 @@ class Sources:
             numbers=self._schema.reader.numbers,
             separator=settings.separator,
             decimal=self._options.decimal or settings.decimal,
-            words=[str(words.as_text(value)) for spec in self._schema.inputs for value in spec.values],
+            encoding=self._encoding,
             header=self._options.mapping.header or settings.header,
             rules=self._rules,
         )
@@ -213,8 +212,8 @@ class Sources:
 
     def _json(self, path: Path) -> Iterator[Rows]:
         """Read tensors from an object of columns, or from rows that are objects or, for one input, nested lists."""
+        text = _read_text(path, self._encoding)
         try:
-            text = path.read_text("utf-8-sig")
             is_lines = path.suffix.lower() != ".json"
             found = [json.loads(line) for line in text.split("\n") if line.strip()] if is_lines else json.loads(text)
         except (ValueError, RecursionError):
@@ -267,7 +266,7 @@ class Sources:
         self._check_nothing_kept(folder)
         for start in range(0, len(names), _SLOW_BATCH_ROWS):
             part = names[start : start + _SLOW_BATCH_ROWS]
-            texts = np.array([_read_document(folder / name) for name in part], object)
+            texts = np.array([_read_document(folder / name, self._encoding) for name in part], object)
             yield Rows(
                 inputs={self._schema.names[0]: texts},
                 kept={"file": [_printable(name) for name in part]},
@@ -279,20 +278,17 @@ class Sources:
         """Whether a file is a ``.txt`` file whose first line does not name the model's column."""
         if path.suffix.lower() != ".txt" or not path.is_file() or self._request().header:
             return False
-        form = detect_format(path, self._wanted, ",", ())
+        form = detect_format(path, self._wanted, ",", scan(path, self._encoding))
         return form.title_rows > 0 or not header.is_header(form.names, self._wanted)
 
     def _lines(self, path: Path) -> Iterator[Rows]:
         self._check_nothing_kept(path)
-        with path.open("rb") as file:
-            encoding, _ = encoding_of(file, ())
-            file.seek(0)
-            with io.TextIOWrapper(file, encoding, errors="replace") as lines:
-                numbered = ((number, line.rstrip("\n")) for number, line in enumerate(lines, start=1) if line.strip())
-                while part := list(itertools.islice(numbered, _SLOW_BATCH_ROWS)):
-                    texts = np.array([normalise_text(line) for _, line in part], object)
-                    numbers, done = np.array([number for number, _ in part]), file.tell() / path.stat().st_size
-                    yield Rows(inputs={self._schema.names[0]: texts}, kept={}, numbers=numbers, done=done)
+        with path.open("rb") as file, scan(path, self._encoding).open(file, newline=None) as lines:
+            numbered = ((number, line.rstrip("\n")) for number, line in enumerate(lines, start=1) if line.strip())
+            while part := list(itertools.islice(numbered, _SLOW_BATCH_ROWS)):
+                texts = np.array([normalise_text(line) for _, line in part], object)
+                numbers, done = np.array([number for number, _ in part]), file.tell() / path.stat().st_size
+                yield Rows(inputs={self._schema.names[0]: texts}, kept={}, numbers=numbers, done=done)
 
     def _check_nothing_kept(self, path: Path) -> None:
         if self._options.keep:
@@ -337,11 +333,14 @@ def _cells(values: Any) -> Any:
     return list(values)
 
 
-def _read_document(path: Path) -> str:
+def _read_text(path: Path, encoding: str | None) -> str:
+    return scan(path, encoding).decode(path.read_bytes())
+
+
+def _read_document(path: Path, encoding: str | None) -> str:
     if path.stat().st_size > MAX_TEXT_BYTES:
         raise TaskError(f"{path} is larger than {MAX_TEXT_BYTES >> 20} MiB", hint="split it, or remove it")
-    content = path.read_bytes()
-    text = normalise_text(content.decode(encoding_of(io.BytesIO(content), ())[0], errors="replace"))
+    text = normalise_text(_read_text(path, encoding))
     if not text.strip():
         raise TaskError(f"{path} is empty", hint="fill it, or remove it")
     return text

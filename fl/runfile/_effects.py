@@ -351,7 +351,7 @@ ALWAYS = {
     "scale missing base text prompt prompt_template chat max_tokens rank alpha lora_factors target_modules dtype "
     "ridge weights trials firth entry times complete_cases robust stratified family offset exposure site_effects by "
     "step until time event trees depth learning_rate bins contrasts by_site min_leaf l2 growth filter formula strata "
-    "ties ph_test truncate tools_column keep_head",
+    "ties ph_test truncate encoding tools_column keep_head",
 }
 """By table, the keys that are used wherever loading accepts them, although their effect may depend on the data."""
 

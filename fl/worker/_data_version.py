@@ -50,7 +50,7 @@ def _stamp(order: Order, site: Site) -> str:
             tick_s = TICK_S if status.st_ctime_ns % 10**9 else COARSE_TICK_S
             wait_s = max(wait_s, tick_s - abs(time.time() - status.st_ctime))
     time.sleep(wait_s)  # a second write within the same tick would not change the stamp
-    settings = digests.FORMAT, order.key, order.id_column, order.columns, site.task.header
+    settings = digests.FORMAT, order.key, order.id_column, order.columns, site.task.header, site.task.encoding
     return hashlib.sha256(ascii((settings, metadata)).encode()).hexdigest()
 
 
@@ -63,7 +63,7 @@ def _write_digests(store: DirectoryStore, order: Order, site: Site) -> list[str]
     for path in _table_files(site):
         try:
             with data_warnings.collect(), files.reading(path):
-                sheets = reading.read(path, declared, site.task.header)
+                sheets = reading.read(path, declared, site.task.header, site.task.encoding)
                 found = [table for sheet in sheets if (table := hashing.digest_table(sheet, key, order.id_column))]
         except FLError as err:
             log.warning("%s is not compared with earlier versions: %s", path, err.message)

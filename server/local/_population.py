@@ -11,7 +11,7 @@ from fl.config import load
 from fl.config.names import SITE
 from fl.data.partitioning import SplitConfig
 from fl.data.site_naming import site_names
-from fl.errors import ConfigError
+from fl.errors import ConfigError, FaultError
 from fl.runfile._population import Population, PopulationConfig, site_paths
 from fl.system.text import counted
 from fl.tasks.base import Site
@@ -138,5 +138,7 @@ def _holds_sites(dataset: SharedDataset, is_custom: bool, say: Callable[[str], N
 def _is_readable(dataset: SharedDataset) -> bool:
     try:
         return len(dataset.labels()) > 0
+    except FaultError:  # the layout fits, and the run reports the fault
+        return True
     except Exception:  # a custom task may raise anything for a layout that it does not expect
         return False

@@ -36,6 +36,7 @@ CAUSES = {
     "task.censored": "how it reads values beyond a detection limit",
     "task.year_cutoff": "how it reads two-digit years",
     "task.decimal": "how it reads decimal marks",
+    "task.encoding": "how it decodes the file's text",
     "task.separator": "how it divides the file into columns",
     "task.header": "how it reads the file's header",
     "task.totals_row": "how it reads a row of totals",

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import codecs
 import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from fl.config.toml import read_toml
+from fl.config.toml import decode_text, read_toml
 from fl.errors import ConfigError
 from fl.system._file_errors import reading
 
@@ -115,9 +114,7 @@ def _read_text(path: Path) -> str:
         content = file.read(MAX_FILE_BYTES + 1)
     if len(content) > MAX_FILE_BYTES:
         raise ConfigError(f"{path} has more than {MAX_FILE_BYTES >> 20} MiB", hint=_AS_LIST)
-    # Windows PowerShell saves the output of pip freeze as UTF-16. Only comments have characters outside ASCII.
-    is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return content.decode("utf-16" if is_wide else "utf-8-sig", errors="replace")
+    return decode_text(content, path)
 
 
 def _logical_lines(text: str) -> Iterator[tuple[int, str]]:

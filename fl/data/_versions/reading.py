@@ -11,7 +11,8 @@ from pathlib import Path
 from fl.data.access import is_inside
 from fl.data.tables import batches, files, header, words
 from fl.data.tables.batches import Batch, Selection
-from fl.data.tables.csv_format import SEPARATORS, CsvFormat, detect_format
+from fl.data.tables.csv_format import SEPARATORS, CsvFormat, detect_format, scan
+from fl.data.tables.encodings import Decoding
 from fl.data.tables.rules import Request
 from fl.errors import TaskError
 from fl.system.extras import require
@@ -30,13 +31,16 @@ def table_files(root: Path) -> list[Path]:
     return sorted({path for path in paths if is_inside(root, path)})
 
 
-def read(path: Path, declared: Sequence[str], given: Sequence[str] | None) -> Iterator[Iterator[Batch]]:
+def read(
+    path: Path, declared: Sequence[str], given: Sequence[str] | None, encoding: str | None = None
+) -> Iterator[Iterator[Batch]]:
     """Yield the batches of a file's table, or of each sheet. All columns are in ``Batch.kept``.
 
     Args:
         path: The file.
         declared: The columns that the owner has named, which identify the header row.
         given: The owner's names for a table without a header row.
+        encoding: The encoding that the owner has declared.
 
     Raises:
         TaskError: Only if the batches are read within ``files.reading``.
@@ -45,27 +49,27 @@ def read(path: Path, declared: Sequence[str], given: Sequence[str] | None) -> It
     if name.endswith(files.WORKBOOKS):
         yield from _sheets(path, declared, given)
     elif name.endswith(files.TEXTS):
-        form = _csv_format(path, declared, given)
+        form = _csv_format(path, scan(path, encoding), declared, given)
         yield batches._csv_batches(path, form, Selection.of(path, form.names, (), None))
     else:
-        request = Request(columns=(), numbers=(), separator=",", decimal=None, words=(), header=None, rules={})
+        request = Request(columns=(), numbers=(), separator=",", decimal=None, encoding=encoding, header=None, rules={})
         yield batches.read_batches(path, request, None)
 
 
-def _csv_format(path: Path, declared: Sequence[str], given: Sequence[str] | None) -> CsvFormat:
+def _csv_format(path: Path, decoding: Decoding, declared: Sequence[str], given: Sequence[str] | None) -> CsvFormat:
     if given or declared:
-        form = detect_format(path, declared or given or (), ",", (), given=given)
+        form = detect_format(path, declared or given or (), ",", decoding, given=given)
         if given or header.best([(0, form.names)], declared)[2]:
             return form
-    form = max((detect_format(path, (), separator, ()) for separator in SEPARATORS), key=_usual_width)
+    form = max((detect_format(path, (), separator, decoding) for separator in SEPARATORS), key=_usual_width)
     rows = [form.names, *form.rows]
     names = rows[_first_full_row(rows)]
     if _are_values(names):
         numbered = _numbered(names)
-        return detect_format(path, numbered, form.separator, (), given=numbered)
+        return detect_format(path, numbered, form.separator, decoding, given=numbered)
     if len(names) == 1:  # with an unknown separator, each line is one cell, and the first may be a record
         return dataclasses.replace(form, names=_numbered(names), lines_above=0)
-    return detect_format(path, names, form.separator, ())
+    return detect_format(path, names, form.separator, decoding)
 
 
 def _sheets(path: Path, declared: Sequence[str], given: Sequence[str] | None) -> Iterator[Iterator[Batch]]:

@@ -25,7 +25,7 @@ from fl.data.tables import csv_format, holdout_rows, words
 from fl.data.tables.concatenated import ConcatenatedTable
 from fl.data.tables.header import HEADER_HINT
 from fl.data.tables.reader import Reader
-from fl.errors import ConfigError, TaskError
+from fl.errors import ConfigError, FaultError, TaskError
 from fl.system.extras import require
 
 SHARD_TABLE = "fedfleet-labels.parquet"
@@ -50,6 +50,7 @@ class Columns:
     file: str | None = None
     label: str | None = None
     group: str | None = None
+    encoding: str | None = None
     extra: str | None = None
     """A column to read as ``ImageListing.extra``, such as the one that names the sites."""
     holdout: Holdout = DEFAULT
@@ -187,9 +188,9 @@ def find(
     )
 
 
-def warn_of_patient_column(path: Path) -> None:
+def warn_of_patient_column(path: Path, columns: Columns, own: SiteTask) -> None:
     """Warn if a table has a column that looks like a patient ID; for a run that sets no group."""
-    for name in _usual(_header(path, Columns()), _GROUP_COLUMNS)[:1]:
+    for name in _usual(_header(path, columns, own), _GROUP_COLUMNS)[:1]:
         risk = "so one patient's images may be used for both training and evaluation"
         data_warnings.warn(
             f'{path} has a column {name} that is not used, {risk}; set task.group = "{name}"',
@@ -228,7 +229,7 @@ def _open(path: Path, columns: Columns, own: SiteTask, classes: Sequence[str]) -
         access = dataclasses.replace(access, columns=None, id_column=None)  # it has only these three columns
         named, own = _Named("file", "label", columns.group and "group"), SiteTask()
     else:
-        header = [] if columns.file and columns.label else _header(path, columns)
+        header = [] if columns.file and columns.label else _header(path, columns, own)
         file = columns.file or ("file" if "file" in own.rename else next(iter(_usual(header, _FILE_COLUMNS)), "file"))
         labels = [columns.label] if columns.label else [] if "label" in own.rename else _usual(header, _LABEL_COLUMNS)
         if len(labels) > 1:
@@ -241,11 +242,20 @@ def _open(path: Path, columns: Columns, own: SiteTask, classes: Sequence[str]) -
     wanted = [name for name in dict.fromkeys(dataclasses.astuple(named)) if name]
     verbatim = [name for name in wanted if name != named.label]
     try:
-        reader = Reader(columns=wanted, verbatim=verbatim, keys=verbatim, listed={named.label: classes}, access=access)
+        reader = Reader(
+            columns=wanted,
+            verbatim=verbatim,
+            keys=verbatim,
+            listed={named.label: classes},
+            encoding=columns.encoding,
+            access=access,
+        )
         if columns.extra == named.label:
             raise ConfigError(f"the column {columns.extra} is the label, so it cannot name the sites or the test set")
         reader = holdout_rows.with_verbatim(reader, [columns.extra] if columns.extra else [])
         return holdout_rows.with_column(reader, columns.holdout).open(path, own), named
+    except FaultError:
+        raise
     except TaskError as err:
         settings = "task.label_file, task.file_column, task.label_column and task.group describe the label table"
         hint = f"{err.hint}; {settings}" if err.hint else settings
@@ -254,13 +264,14 @@ def _open(path: Path, columns: Columns, own: SiteTask, classes: Sequence[str]) -
         raise TaskError(err.message, hint=hint, public=public) from err
 
 
-def _header(path: Path, columns: Columns) -> list[str]:
+def _header(path: Path, columns: Columns, own: SiteTask) -> list[str]:
     """Return a CSV file's column names, or none for other formats, which default to ``file`` and ``label``."""
     if not path.name.lower().endswith((".csv", ".tsv", ".txt", ".gz")):
         return []
     expected = [*filter(None, (columns.file, columns.label, columns.group)), *_FILE_COLUMNS, *_LABEL_COLUMNS]
     try:
-        return csv_format.detect_format(path, expected, ",", ()).names
+        decoding = csv_format.scan(path, own.encoding or columns.encoding, is_lenient=columns.access.is_lenient)
+        return csv_format.detect_format(path, expected, ",", decoding).names
     except (OSError, EOFError):
         return []  # ``tables.open_table`` reports it
 

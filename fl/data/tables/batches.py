@@ -1,6 +1,6 @@
 """Reads a table in batches of raw cells, for prediction; ``row_reader`` converts them.
 
-The format, encoding, separator and header are detected as in training. CSV, Parquet and JSON Lines are streamed in
+The format, separator and header are detected as in training. CSV, Parquet and JSON Lines are streamed in
 constant memory. The libraries for workbooks, JSON arrays and statistics files load a whole file.
 """
 
@@ -20,7 +20,8 @@ import numpy as np
 from fl.arrays import I64
 from fl.data import data_warnings
 from fl.data.tables import _padded, files, header, json_records, notation, ragged_rows, readstat, words, workbook
-from fl.data.tables.csv_format import CsvFormat, detect_format, is_gzip, open_bytes
+from fl.data.tables.csv_format import CsvFormat, detect_format, is_gzip, open_bytes, scan
+from fl.data.tables.encodings import Decoding
 from fl.data.tables.rules import Request
 from fl.errors import TaskError
 
@@ -161,25 +162,26 @@ def _workbook(path: Path, request: Request, keep: Sequence[str] | None) -> Itera
 
 
 def _json(path: Path, request: Request, keep: Sequence[str] | None) -> Iterator[Batch]:
+    decoding = scan(path, request.encoding)
     # A first pass collects the columns, because an object may omit the keys of its missing values.
     names: dict[str, Any] = {}
     count = 0
     try:
-        for record in _json_lines(path):
+        for record in _json_lines(path, decoding):
             names |= record
             count += 1
     except (ValueError, RecursionError):
         count = 0
-    records: Iterable[dict[str, Any]] = _json_lines(path)
-    if count < 2:  # one document, or another encoding; this also reports syntax errors
-        records, _ = json_records.read_rows(path)
+    records: Iterable[dict[str, Any]] = _json_lines(path, decoding)
+    if count < 2:  # one document; this also reports syntax errors
+        records, _ = json_records.read_rows(path, decoding)
         names, count = dict.fromkeys(name for record in records for name in record), len(records)
     rows = ([record.get(name) for name in names] for record in records)
     return _from_rows(Selection.of(path, list(names), request.columns, keep), rows, count, usual=".")
 
 
-def _json_lines(path: Path) -> Iterator[dict[str, Any]]:
-    with path.open(encoding="utf-8-sig") as lines:
+def _json_lines(path: Path, decoding: Decoding) -> Iterator[dict[str, Any]]:
+    with path.open("rb") as file, decoding.open(file) as lines:
         for line in filter(str.strip, lines):
             if not isinstance(record := json.loads(line), dict):
                 raise ValueError("not an object")
@@ -195,7 +197,7 @@ def _from_rows(selection: Selection, rows: Iterable[Sequence[Any]], count: int, 
 
 
 def _csv(path: Path, request: Request, keep: Sequence[str] | None) -> Iterator[Batch]:
-    form = detect_format(path, request.columns, request.separator, request.words, given=request.header)
+    form = detect_format(path, request.columns, request.separator, scan(path, request.encoding), given=request.header)
     if len(form.names) == 1 and request.decimal == ",":  # a single column does not show its separator
         form = dataclasses.replace(form, separator=";")
     return _csv_batches(path, form, Selection.of(path, form.names, request.columns, keep))
@@ -205,7 +207,8 @@ def _csv_batches(path: Path, form: CsvFormat, selection: Selection) -> Iterator[
     import pyarrow as pa
 
     usual, start = "." if form.separator == "," else None, 0
-    for parse in (_parse_with_arrow, _parse_with_python):
+    parsers = (_parse_with_arrow, _parse_with_python) if form.decoding.is_valid else (_parse_with_python,)
+    for parse in parsers:
         try:
             for by_place, done in parse(path, form, selection, start):
                 batch = selection.batch(by_place, start, done=min(done, 1.0), usual=usual)
@@ -238,12 +241,12 @@ def _parse_with_arrow(
                 block_size=BLOCK_BYTES,
                 skip_rows=form.lines_above,
                 column_names=[str(place) for place in range(len(form.names))],
-                encoding="utf-8" if form.encoding.startswith("utf-8") else form.encoding,
+                encoding="utf-8" if form.decoding.is_utf8 else form.decoding.encoding,
             ),
             parse_options=arrow.ParseOptions(
                 delimiter=form.separator,
-                quote_char='"' if form.has_quotes else False,
-                newlines_in_values=form.has_quotes,
+                quote_char='"' if form.decoding.has_quotes else False,
+                newlines_in_values=form.decoding.has_quotes,
                 ignore_empty_lines=len(form.names) > 1,  # in a single column, an empty line is a row
                 invalid_row_handler=lambda row: "skip" if _is_skipped(row.text, form) else "error",
             ),
@@ -262,7 +265,7 @@ def _parse_with_python(
 
     width, last, size_bytes = len(form.names), max(selection.columns.values(), default=-1), path.stat().st_size
     csv.field_size_limit(max(csv.field_size_limit(), 1 << 26))
-    with open_bytes(path) as file, io.TextIOWrapper(file, encoding=form.encoding, newline="") as lines:
+    with open_bytes(path) as file, form.decoding.open(file) as lines:
         parsed = csv.reader(itertools.islice(lines, form.lines_above, None), delimiter=form.separator)
         padded = (row or [""] for row in parsed)
         records = (row for row in padded if len(row) == width or not _is_skipped("".join(row), form))

@@ -1,4 +1,4 @@
-"""Detects the format of a CSV file for ``text``: its encoding, separator and header row.
+"""Detects the format of a CSV file for ``text``: its separator and header row.
 
 The chosen separator and header row are those that reveal the most columns that the run file names.
 """
@@ -14,8 +14,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import IO
 
-from fl.data.tables import header
-from fl.data.tables.encodings import encoding_of
+from fl.data.tables import encodings, header
 from fl.data.tables.words import normalise
 
 SEPARATORS = {",": "comma", ";": "semicolon", "\t": "tab", "|": "bar"}
@@ -32,9 +31,8 @@ _LINE_END = re.compile(r"\r\n|\n|\r")
 class CsvFormat:
     """The detected format of a CSV file."""
 
-    encoding: str
+    decoding: encodings.Decoding
     separator: str
-    has_quotes: bool
     lines_above: int
     """Number of lines before the first data row, including the header."""
     title_rows: int
@@ -57,8 +55,19 @@ def open_bytes(path: Path) -> IO[bytes]:
     return opened
 
 
+def scan(path: Path, encoding: str | None, *, is_lenient: bool = False) -> encodings.Decoding:
+    """Apply ``encodings.scan`` to a file that may be compressed."""
+    with open_bytes(path) as file:
+        return encodings.scan(path, file, encoding, is_lenient=is_lenient)
+
+
 def detect_format(
-    path: Path, columns: Sequence[str], separator: str, words: Sequence[str], *, given: Sequence[str] | None = None
+    path: Path,
+    columns: Sequence[str],
+    separator: str,
+    decoding: encodings.Decoding,
+    *,
+    given: Sequence[str] | None = None,
 ) -> CsvFormat:
     """Detect the format of a CSV file.
 
@@ -66,19 +75,17 @@ def detect_format(
         path: The file.
         columns: The columns to look for.
         separator: The separator to try first.
-        words: Words that may occur in the file, used to choose between ambiguous encodings.
+        decoding: The result of ``scan``.
         given: The names of all columns, used if the file has no header row.
 
     Raises:
         TaskError: If its first line is too long, it holds only zeros, or ``task.header`` does not match it.
     """
     with open_bytes(path) as file:
-        encoding, has_quotes = encoding_of(file, [*columns, *words])
-    with open_bytes(path) as file:
         start = file.read(_HEAD // 32)
-        if start.decode(encoding, errors="ignore").count("\n") <= _SAMPLE_ROWS + header.TITLE_ROWS:
+        if decoding.decode(start, is_whole=False).count("\n") <= _SAMPLE_ROWS + header.TITLE_ROWS:
             start += file.read(_HEAD - len(start))
-    text = start.decode(encoding, errors="ignore")
+    text = decoding.decode(start, is_whole=False)
     lines = _LINE_END.split(text, maxsplit=_SAMPLE_ROWS + header.TITLE_ROWS)
     if len(lines) == 1 and len(start) == _HEAD:
         raise header.too_many_columns_error(path, f"more than {max(text.count(mark) for mark in SEPARATORS):,}")
@@ -100,7 +107,7 @@ def detect_format(
         record.next()
     below = number + record.lines
     rows, titles = _rows(record), _count_titles(lines[:number])
-    return CsvFormat(encoding, mark, has_quotes, below, titles, _fitted(list(names), rows), rows, has_header)
+    return CsvFormat(decoding, mark, below, titles, _fitted(list(names), rows), rows, has_header)
 
 
 def _without_header(path: Path, lines: Sequence[str], names: Sequence[str], separator: str) -> tuple[str, int]:

@@ -1,69 +1,127 @@
-"""Detects the encoding of a text table from its byte order mark or its content, for ``csv_format``."""
+"""Checks that a text table is valid in its encoding, and decodes it.
+
+Where records are hidden, no record may cause a refusal. Invalid bytes then become ``UNDECODABLE``, and the readers
+treat a cell that contains it as missing.
+"""
 
 from __future__ import annotations
 
 import codecs
-import re
-from collections.abc import Iterable, Sequence
+import dataclasses
+import functools
+import io
+import itertools
+from collections.abc import Iterator
+from pathlib import Path
 from typing import IO
 
-BYTE_ORDER_MARKS = {
-    codecs.BOM_UTF8: "utf-8-sig",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
+from fl.data import data_warnings
+from fl.errors import FaultError
+from fl.system.encodings import file_encoding
 
-LEGACY = ("cp1252", "mac_roman", "cp850", "cp1250", "cp1251")
-"""Encodings that spreadsheets used before UTF-8: Windows, Macintosh, DOS, and eastern European Windows."""
+UNDECODABLE = "\ufffd\uffff\ufffd"
+"""A single U+FFFD would not do, because valid files contain it. U+FFFF is a noncharacter."""
 
-_WESTERN = re.compile("[\\x00-\\x7f\u00c0-\u00ff\u00a0°µ²³§€‚„“”‘’–—…·×±½¼Œœ«»]*")
-"""The characters of western European text. Decoding with the wrong encoding usually produces others."""
+HINT = 'save it as "CSV UTF-8", or set encoding for the dataset (task.encoding) or the command (--encoding)'
+CODE = "undecodable"
 
-_CHUNK = 1 << 18
+_CHUNK_BYTES = 1 << 18
+_MARK_ERRORS = "fedfleet.mark"
 
 
-def encoding_of(file: IO[bytes], words: Sequence[str]) -> tuple[str, bool]:
-    """Return the encoding of a file, and whether it contains a quotation mark.
+def _mark(error: UnicodeError) -> tuple[str, int]:
+    assert isinstance(error, UnicodeDecodeError)
+    return UNDECODABLE, error.end
+
+
+codecs.register_error(_MARK_ERRORS, _mark)
+
+
+@dataclasses.dataclass(frozen=True)
+class Decoding:
+    """How a file's bytes become text."""
+
+    encoding: str
+    has_quotes: bool
+    """False only for valid UTF-8 without a quotation mark, which can be cut at any line feed."""
+    is_valid: bool = True
+
+    @property
+    def is_utf8(self) -> bool:
+        """Whether the bytes need no conversion."""
+        return self.is_valid and self.encoding.startswith("utf-8")
+
+    def decode(self, content: bytes, *, is_whole: bool = True) -> str:
+        """Decode a file's content, or its start."""
+        return codecs.getincrementaldecoder(self.encoding)(_MARK_ERRORS).decode(content, is_whole)
+
+    def open(self, file: IO[bytes], newline: str | None = "") -> io.TextIOWrapper:
+        """Wrap a binary file."""
+        return io.TextIOWrapper(file, self.encoding, _MARK_ERRORS, newline)
+
+
+def scan(path: Path, file: IO[bytes], declared: str | None, *, is_lenient: bool = False) -> Decoding:
+    """Read a whole file, and return how to decode it.
 
     Args:
-        file: Positioned at its start.
-        words: Words that may occur in the file. If the bytes are ambiguous, an encoding that yields one of them wins.
+        path: The file's name in messages.
+        file: Its bytes, from the start.
+        declared: Its encoding, unless it has a byte order mark.
+        is_lenient: Accept invalid bytes, as where records are hidden, and only tell the site's owner.
+
+    Raises:
+        FaultError: If the file is not valid in its encoding.
     """
-    chunk = file.read(_CHUNK)
-    marked = next((name for mark, name in BYTE_ORDER_MARKS.items() if chunk.startswith(mark)), None)
-    if marked == "utf-16":
-        return marked, True
-    zeros, even = chunk[:1000].count(0), chunk[:1000:2].count(0)
-    if zeros > len(chunk[:1000]) / 4:  # in UTF-16, every second byte of Latin text is zero
-        return ("utf-16-be" if even > zeros / 2 else "utf-16-le"), True
-    decoder = codecs.getincrementaldecoder("utf-8")()
-    is_utf8, has_quotes, non_ascii = True, False, bytearray()
-    while chunk:
-        has_quotes = has_quotes or b'"' in chunk
-        if not chunk.isascii() or decoder.getstate()[0]:
-            try:
-                decoder.decode(chunk)
-            except UnicodeDecodeError:
-                is_utf8 = False
-            if len(non_ascii) < 1 << 16:
-                non_ascii += b"\n".join(line for line in chunk.splitlines() if not line.isascii())[: 1 << 16]
-        if not is_utf8 and len(non_ascii) >= 1 << 16 and has_quotes:
-            break
-        chunk = file.read(_CHUNK)
-    if is_utf8 and not decoder.getstate()[0]:
-        return marked or "utf-8", has_quotes
-    return _legacy(bytes(non_ascii), words), has_quotes
+    first = file.read(_CHUNK_BYTES)
+    encoding = file_encoding(first, declared)
+    _check_width(path, first, encoding)
+    chunks = itertools.chain([first], iter(functools.partial(file.read, _CHUNK_BYTES), b""), [b""])
+    is_utf8 = encoding.startswith("utf-8")
+    decoder = codecs.getincrementaldecoder("utf-8" if is_utf8 else encoding)()
+    has_quotes = not is_utf8
+    try:
+        for chunk in chunks:
+            has_quotes = has_quotes or b'"' in chunk
+            if not (is_utf8 and chunk.isascii()) or decoder.getstate()[0]:
+                decoder.decode(chunk, not chunk)
+    except UnicodeDecodeError:
+        decoding = Decoding(encoding, has_quotes=True, is_valid=False)
+        file.seek(0)
+        name = "UTF-8" if is_utf8 else encoding
+        message = f"{path} is not {name} in line {_first_invalid_line(file, decoding)}"
+        if not (is_lenient or data_warnings.hides_records()):
+            raise undecodable_error(message) from None
+        data_warnings.log_once(f"{message}; under differential privacy, such cells are read as missing; {HINT}")
+        return decoding
+    if not is_utf8 and _looks_like_utf8(first):
+        what = 'seems to be UTF-8, but another encoding is declared; if so, set task.encoding = "utf-8"'
+        data_warnings.warn(f"{path} {what}", public=f"the table {what}")
+    return Decoding(encoding, has_quotes)
 
 
-def _legacy(sample: bytes, words: Iterable[str]) -> str:
-    decoded = {name: sample.decode(name, errors="replace") for name in LEGACY}
-    distinctive = [word for word in words if not word.isascii()]
-    for name, text in decoded.items():
-        if any(word in text for word in distinctive):
-            return name
-    if _WESTERN.fullmatch(decoded["cp1252"]):
-        return "cp1252"
-    import charset_normalizer
+def undecodable_error(message: str) -> FaultError:
+    """Return the error for a file that is not valid in its encoding."""
+    public = f"a text file is neither UTF-8 nor in a declared encoding; {HINT}"
+    return FaultError(message, hint=HINT, public=public, key="task.encoding", code=CODE)
 
-    guess = charset_normalizer.from_bytes(sample).best()
-    return guess.encoding if guess else "cp1252"
+
+def _check_width(path: Path, start: bytes, encoding: str) -> None:
+    """Refuse UTF-16 whose byte order is unknown. Its Latin letters would pass as UTF-8 with zeros between them."""
+    has_zeros = b"\0" in start[:4] and bool(start[:4].strip(b"\0"))
+    is_wide = encoding.startswith(("utf-16", "utf-32"))
+    lacks_order = encoding in ("utf-16", "utf-32") and file_encoding(start) != encoding
+    if lacks_order or (has_zeros and not is_wide):
+        raise undecodable_error(f"{path} is binary, or UTF-16 without a byte order mark, such as utf-16-le")
+
+
+def _first_invalid_line(file: IO[bytes], decoding: Decoding) -> int:
+    text = decoding.open(file, newline=None)
+    numbers: Iterator[int] = (number for number, line in enumerate(text, 1) if UNDECODABLE in line)
+    number = next(numbers, 1)
+    text.detach()  # the caller closes the file
+    return number
+
+
+def _looks_like_utf8(start: bytes) -> bool:
+    """Whether the start of a file has characters outside ASCII, all of which are valid UTF-8."""
+    return not start.isascii() and UNDECODABLE not in Decoding("utf-8", True).decode(start, is_whole=False)

@@ -115,7 +115,7 @@ def open_table(
     numbers: Sequence[str] = (),
     separator: str = ",",
     decimal: notation.Mark | None = None,
-    words: Sequence[str] = (),
+    encoding: str | None = None,
     header: Sequence[str] | None = None,
     rules: Mapping[str, ColumnRules] | None = None,
     is_lenient: bool = False,
@@ -129,7 +129,7 @@ def open_table(
         numbers: Those of the columns that are numeric.
         separator: The CSV separator to try first.
         decimal: The decimal separator to use if the file's numbers are ambiguous.
-        words: Words that may occur in the table, used to choose between ambiguous encodings.
+        encoding: The encoding of a text file without a byte order mark; by default UTF-8.
         header: The names of all columns, used if a text file or workbook has no header row.
         rules: How the values of each column are recoded and checked.
         is_lenient: See ``Table``.
@@ -144,7 +144,7 @@ def open_table(
         numbers=numbers,
         separator=separator,
         decimal=decimal,
-        words=words,
+        encoding=encoding,
         header=header,
         rules=rules or {},
         is_lenient=is_lenient,

@@ -9,6 +9,7 @@ from pathlib import Path
 from fl.config import unknown
 from fl.config._keys import closest
 from fl.data.column_mapping import wanted as wanted_name
+from fl.data.tables import encodings
 from fl.data.tables.words import normalise
 from fl.errors import TaskError
 from fl.system.text import counted
@@ -71,6 +72,8 @@ def locate(path: Path, wanted: Sequence[str], header: Sequence[str]) -> dict[str
                 public=f"{len(found)} columns are called {wanted_name(column)}",
             )
         indices[wanted_name(column)] = found[0]
+    if missing and any(encodings.UNDECODABLE in name for name in header):
+        raise encodings.undecodable_error(f"{path} has a header that cannot be decoded, and no column {missing[0]}")
     if missing:
         raise _no_column(path, missing, header, has_some=bool(indices))
     return indices

@@ -11,6 +11,8 @@ from pathlib import Path
 from typing import Any
 
 from fl.data.tables import cells, header
+from fl.data.tables.csv_format import scan
+from fl.data.tables.encodings import UNDECODABLE, Decoding
 from fl.data.tables.rules import Request
 from fl.data.tables.table import Table
 from fl.errors import TaskError
@@ -28,14 +30,15 @@ def read(path: Path, request: Request) -> Table:
     import pyarrow as pa
     from pyarrow import json as arrow
 
+    decoding = scan(path, request.encoding, is_lenient=request.is_lenient)
     with path.open("rb") as file:
         is_array = file.read(4096).removeprefix(codecs.BOM_UTF8).lstrip().startswith(b"[")
     nested = [column for column, rules in request.rules.items() if rules.is_nested]
     has_texts = any(map(request._is_text, request.columns))
     options = arrow.ReadOptions(block_size=1 << 24)  # a line has to fit into a block
-    literal_rows = functools.cache(lambda: read_rows(path, nested, _parse_number=str)[0])
+    literal_rows = functools.cache(lambda: read_rows(path, decoding, nested, _parse_number=str)[0])
     lines = None
-    if not is_array:
+    if decoding.is_utf8 and not is_array:
         with contextlib.suppress(pa.ArrowInvalid):  # such as a column of numbers and texts
             lines = arrow.read_json(path, options)
     if lines is not None and lines.num_rows > 1:
@@ -51,11 +54,13 @@ def read(path: Path, request: Request) -> Table:
                     literals = [row.get(lines.column_names[at]) for row in literal_rows()]
                     found[name] = cells.to_arrow(literals, is_number=False, is_text=True)
             return Table.of(path, found, request, ["JSON Lines"], usual=".")
-    rows, form = read_rows(path, nested)
+    rows, form = read_rows(path, decoding, nested)
     names = list(dict.fromkeys(name for row in rows for name in row))
     found = {}
     for column, place in header.locate(path, request.columns, names).items():
         values = [row.get(names[place]) for row in rows]
+        if not decoding.is_valid:
+            values = [None if UNDECODABLE in json.dumps(cell, ensure_ascii=False) else cell for cell in values]
         if request._is_text(column):
             for at, cell in enumerate(values):
                 if type(cell) in (int, float):
@@ -85,11 +90,10 @@ def unwrap(cell: Any) -> Any:
 
 
 def read_rows(
-    path: Path, nested: Sequence[str] = (), *, _parse_number: type[str] | None = None
+    path: Path, decoding: Decoding, nested: Sequence[str] = (), *, _parse_number: type[str] | None = None
 ) -> tuple[list[dict[str, Any]], str]:
     """Return the rows and the name of the format. A list in a ``nested`` column is a cell, not the list of rows."""
-    content = path.read_bytes()
-    text = content.decode(json.detect_encoding(content))
+    text = decoding.decode(path.read_bytes())
     decoder = json.JSONDecoder(parse_int=_parse_number, parse_float=_parse_number)
     documents, position = [], 0
     try:

@@ -29,7 +29,7 @@ def columns(path: Path, form: CsvFormat, places: Sequence[int], *, is_lenient: b
     width, last = len(form.names), max(places)
     with (
         open_bytes(path) as file,
-        io.TextIOWrapper(file, encoding=form.encoding, newline="") as lines,
+        form.decoding.open(file) as lines,
         io.TextIOWrapper(copy, encoding="utf-8", newline="", write_through=True) as text,
     ):
         writer = csv.writer(text)

@@ -21,6 +21,7 @@ from fl.data.tables.header import HEADER_HINT
 from fl.data.tables.rules import Censored, ColumnRules, Request
 from fl.data.tables.table import Table
 from fl.errors import ConfigError, TaskError
+from fl.system.encodings import check_encoding
 
 log = logging.getLogger(__name__)
 
@@ -47,6 +48,7 @@ class Reader:
     yes_no: Sequence[str] = ()
     listed: Mapping[str, Sequence[words.Value]] = dataclasses.field(default_factory=dict)
     """The categories or classes of a column."""
+    encoding: str | None = None
     separator: str = ","
     decimal: notation.Mark | None = None
     header: Sequence[str] | None = None
@@ -63,6 +65,7 @@ class Reader:
 
     def __post_init__(self) -> None:
         column_mapping.check_settings(self.header, self.missing_values, self.value_map)
+        check_encoding("task.encoding", self.encoding)
         check_bounds(self, "task.")
         recodable = [name for name in self.columns if name not in self.verbatim]
         for key, table in (("missing_values", self.missing_values), ("value_map", self.value_map)):
@@ -156,7 +159,7 @@ class Reader:
             "numbers": self.numbers,
             "separator": self.separator,
             "decimal": self.decimal,
-            "words": [str(words.as_text(value)) for values in self.listed.values() for value in values],
+            "encoding": site.encoding or self.encoding,
             "header": site.header or (None if ignores_header else self.header),
             "rules": {name: self.rules(name, site) for name in columns if name not in self.verbatim}
             | dict.fromkeys(self.texts, ColumnRules(is_text=True))

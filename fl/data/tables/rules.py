@@ -160,9 +160,7 @@ class Request:
     numbers: Sequence[str]
     separator: str
     decimal: notation.Mark | None
-    words: Sequence[str]
-    """Words expected in the table, used to choose between ambiguous text encodings."""
-
+    encoding: str | None
     header: Sequence[str] | None
     rules: Mapping[str, ColumnRules]
     keeps_empty: bool = dataclasses.field(default=False, kw_only=True)

@@ -16,7 +16,8 @@ import numpy as np
 
 from fl.arrays import F64
 from fl.data.tables import header, notation, ragged_rows
-from fl.data.tables.csv_format import SEPARATORS, CsvFormat, detect_format, is_gzip
+from fl.data.tables.csv_format import SEPARATORS, CsvFormat, detect_format, is_gzip, open_bytes, scan
+from fl.data.tables.encodings import UNDECODABLE
 from fl.data.tables.rules import Request
 from fl.data.tables.table import MARKS, Table
 from fl.data.tables.words import MISSING
@@ -33,7 +34,8 @@ def read(path: Path, request: Request) -> Table:
     Raises:
         TaskError: If a column is missing, or a row has more or fewer fields than the header.
     """
-    form = detect_format(path, request.columns, request.separator, request.words, given=request.header)
+    decoding = scan(path, request.encoding, is_lenient=request.is_lenient)
+    form = detect_format(path, request.columns, request.separator, decoding, given=request.header)
     places = header.locate(path, request.columns, form.names)
     numbers = [name for name in request.numbers if request.parses_as_number(name)]
     # In a comma-separated file, a decimal comma can occur only inside quotes.
@@ -50,13 +52,24 @@ def read(path: Path, request: Request) -> Table:
     description = [SEPARATORS.get(form.separator, repr(form.separator))]
     if plain_numbers and mark:
         description.append(MARKS[mark])
-    description.append("utf-8 with BOM" if form.encoding == "utf-8-sig" else form.encoding)
+    description.append("utf-8 with BOM" if decoding.encoding == "utf-8-sig" else decoding.encoding)
     if not form.has_header:
         description.append("no header row")
     table = plain_numbers or parser.parse({})
+    if not decoding.is_valid:
+        table = {name: _without_undecodable(values) for name, values in table.items()}
     skipped = {"title row": form.title_rows, "comment line": parser.comments}
     left_out = [f"{number} {what}{'s' * (number > 1)}" for what, number in skipped.items() if number]
     return Table.of(path, table, request, description, left_out=left_out, usual=usual)
+
+
+def _without_undecodable(values: Any) -> Any:
+    import pyarrow as pa
+    from pyarrow import compute
+
+    if not pa.types.is_string(values.type):
+        return values
+    return compute.if_else(compute.match_substring(values, UNDECODABLE), "", values)
 
 
 def _plain_numbers(
@@ -114,10 +127,10 @@ class _Parser:
 
         form = self._form
         widest = max((sum(map(len, row)) + len(row) for row in form.rows), default=0)
-        has_quotes = form.has_quotes or self._padded_copy is not None
+        has_quotes = form.decoding.has_quotes or self._padded_copy is not None
         if self._padded_copy is None:
             self.comments, places, lines_above = 0, list(range(len(form.names))), form.lines_above
-            encoding = "utf-8" if form.encoding.startswith("utf-8") else form.encoding
+            encoding = "utf-8" if form.decoding.is_utf8 or not form.decoding.is_valid else form.decoding.encoding
         else:
             places, lines_above, encoding = list(self._places.values()), 0, "utf-8"
 
@@ -149,6 +162,10 @@ class _Parser:
 
         if self._padded_copy is not None:
             return parse_stream(pa.BufferReader(self._padded_copy))
+        if not form.decoding.is_valid:  # pyarrow has no handler for invalid bytes
+            with open_bytes(self._path) as file:
+                content = form.decoding.decode(file.read()).encode()
+            return parse_stream(pa.BufferReader(content), use_threads=True)
         if not has_quotes and not is_gzip(self._path) and self._path.stat().st_size > CHUNK_BYTES:
             return parse(self._path, parse_stream)
         with pa.input_stream(str(self._path), compression="gzip" if is_gzip(self._path) else None) as source:

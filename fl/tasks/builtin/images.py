@@ -27,11 +27,13 @@ from fl.data.images.folders import ImageListing
 from fl.data.images.pixels import Window
 from fl.data.tables import BLANK, holdout_rows
 from fl.errors import ConfigError, TaskError
+from fl.system.encodings import check_encoding
 from fl.system.extras import require
 from fl.system.files import _convert_paths
 from fl.system.text import counted
 from fl.tasks import hub, shards
 from fl.tasks.base import Site, Task
+from fl.tasks.builtin._filter import built_in_option
 from fl.tasks.data._loading.worker_settings import DecodedCache
 from fl.tasks.data.summary import DataSummary, summarise
 
@@ -127,6 +129,10 @@ class Images(Task):
     fine_tune: bool | None = None
     """Whether to train and upload all of ``base``. Unset: it is frozen, and only a new linear head is trained."""
 
+    encoding: str | None = None
+    """The encoding of the label table, such as ``cp1250``; unset: UTF-8. A byte order mark takes precedence, and
+    then a site's own setting."""
+
     @property
     def HUB_OPTIONS(self) -> tuple[str, ...]:  # noqa: N802
         """The options that may name a model on the Hugging Face Hub."""
@@ -149,6 +155,7 @@ class Images(Task):
             object.__setattr__(self, "is_shared", self._is_trained)
         _convert_paths(self, "path", "centre")
         check_bounds(self, "task.")
+        check_encoding("task.encoding", built_in_option(self, "encoding"))
         if self.width % 8:
             raise ConfigError(f"task.width is {self.width}, must be a multiple of 8")
         if isinstance(self.window, tuple | list) and (len(self.window) != 2 or not self.window[0] < self.window[1]):
@@ -362,6 +369,7 @@ class Images(Task):
             file=self.file_column,
             label=self.label_column,
             group=group,
+            encoding=built_in_option(self, "encoding"),
             holdout=holdout_of(site.split),
             access=site.access,
         )
@@ -410,7 +418,7 @@ class Images(Task):
             columns = dataclasses.replace(self._columns(site), extra=extra)
             found = label_table.find(directory, table, classes, columns, exclude=exclude, own=site.task, test=test)
             if not site.id_column(self.group):
-                label_table.warn_of_patient_column(table)
+                label_table.warn_of_patient_column(table, columns, site.task)
         elif not (self.classes or site.data_dir or has_class_folders) and directory.parent == self.path:
             problem = "task.path holds the training and the test folder, which would be taken for the classes"
             raise TaskError(problem, hint="set task.path to the training folder, or set task.classes", public=True)

@@ -98,6 +98,10 @@ class TableOptions(Task):
     They may name columns outside ``columns``. The result counts the rows that each criterion excluded.
     """
 
+    encoding: str | None = None
+    """The encoding of text tables, such as ``cp1250``; unset: UTF-8. A byte order mark takes precedence, and
+    then a site's own setting."""
+
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
         _filter.refuse_redefined_options(cls)
@@ -216,6 +220,7 @@ class TabularData(TableOptions):
             numbers=self._numbers(),
             yes_no=self.yes_no,
             listed={self.target: self.classes, **self.categories},
+            encoding=_filter.built_in_option(self, "encoding"),
             separator=self.separator,
             decimal=self.decimal,
             header=self.header,

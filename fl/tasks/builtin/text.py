@@ -25,7 +25,7 @@ from fl.system.files import _convert_paths
 from fl.system.text import counted
 from fl.tasks import hub, shards
 from fl.tasks.base import Site, Task, weighted_cross_entropy
-from fl.tasks.builtin._filter import refuse_redefined_options
+from fl.tasks.builtin._filter import built_in_option, refuse_redefined_options
 from fl.tasks.builtin._truncation import Truncation
 from fl.tasks.builtin.tabular_split import of_group
 from fl.tasks.data.summary import DataSummary, format_error
@@ -125,6 +125,10 @@ class Text(Task):
 
     missing_target: Literal["refuse", "skip"] | None = None
     """What to do with a row without a class: refuse the table (the default), or skip and count the row."""
+
+    encoding: str | None = None
+    """The encoding of text tables, such as ``cp1250``; unset: UTF-8. A byte order mark takes precedence, and
+    then a site's own setting."""
 
     # Helper methods with two leading underscores cannot collide with those of a custom subclass.
     def __init_subclass__(cls, **options: Any) -> None:
@@ -389,6 +393,7 @@ class Text(Task):
             texts=[name for name in values if name not in listed],
             nested=[*self.__message_columns(), *filter(None, [self.tools_column])],
             listed=listed,
+            encoding=built_in_option(self, "encoding"),
             header=self.header,
             missing_values=self.missing_values,
             value_map=self.value_map,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import json
 import os
 import re
 import sys
@@ -24,6 +23,7 @@ from fl.link.identity import GATEWAY_NAME
 from fl.system import _login
 from fl.system._file_errors import reading, writing
 from fl.system._login import Login
+from fl.system.encodings import file_encoding
 from fl.system.files import read_secret
 from server.commands import connect
 from server.commands._options import Centre
@@ -182,7 +182,7 @@ def _read_login(url: str | None, token_file: Path | None) -> Login:
         text = read_secret(token_file).removeprefix("\ufeff")
     elif not sys.stdin.isatty():
         data = sys.stdin.buffer.read(MAX_INPUT_BYTES)
-        text = data.decode(json.detect_encoding(data), errors="replace").strip()
+        text = data.decode(file_encoding(data), errors="replace").strip()
     elif url is not None:
         text = typer.prompt("Access token", hide_input=True, err=True).strip()
     else:

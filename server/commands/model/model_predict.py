@@ -9,6 +9,7 @@ from typing import Annotated, Any
 import typer
 
 from fl import console
+from fl.commands._options import Encoding
 from fl.system.files import check_exists
 from fl.system.text import counted
 
@@ -38,6 +39,7 @@ def predict(
     ] = None,
     decimal: Annotated[str | None, typer.Option(help="The decimal separator of numbers such as 11.250.")] = None,
     date_order: Annotated[DateOrder | None, typer.Option(help="The order in dates such as 01/03/2024.")] = None,
+    encoding: Encoding = None,
     threads: Annotated[int, typer.Option(min=0, max=1024, help="Inference threads; 0 for one per core.")] = 0,
 ) -> None:
     """Predict with an exported model.
@@ -50,7 +52,7 @@ def predict(
 
     check_exists(model, source, mapping)
     out = None if out == Path("-") else out
-    notation: dict[str, Any] = {"decimal": decimal, "date_order": date_order}
+    notation: dict[str, Any] = {"decimal": decimal, "date_order": date_order, "encoding": encoding}
     options = ReadOptions(keep=keep or None, mapping=SiteTask.from_file(mapping) if mapping else SiteTask(), **notation)
     with data_warnings.collect() as warnings, console.busy("loading the model") as update:
         predictor = load(model, threads=threads)

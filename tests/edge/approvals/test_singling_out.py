@@ -65,7 +65,7 @@ RUNS = {name: {"task": {"name": name, **task}, "analysis": {"min_cell": 1}} for 
     },
 }
 TABLE_RUNS = [kind for kind in RUNS if kind != "images"]
-READER_KEYS = ("dates", "censored", "year_cutoff", "decimal", "separator", "header", "totals_row")
+READER_KEYS = ("dates", "censored", "year_cutoff", "decimal", "separator", "header", "totals_row", "encoding")
 """All tasks pass these to the same reader, so two kinds of run are drawn for each."""
 
 
@@ -120,6 +120,7 @@ def changes(rng, task, guess):
         "year_cutoff": ([{"year_cutoff": 1900 + age}], []),
         "decimal": ([{"decimal": rng.choice(".,")}], []),
         "separator": ([{"separator": str(age)[1]}], [{"separator": rng.choice(",;|")}]),
+        "encoding": ([{"encoding": "ascii"}], [{"encoding": "utf-8"}]),
         "header": ([{"header": rng.sample(COLUMNS, len(COLUMNS))}], []),
         "totals_row": ([{"totals_row": "skip"}], [{"totals_row": "keep"}]),
         "group": ([{"group": rng.choice(["dx", "age"])}], [{"group": "id"}]),

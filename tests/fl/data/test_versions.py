@@ -92,7 +92,7 @@ SAVED_AGAIN = {
     "15 digits": lambda to, rows: as_csv(to, rows, cell=numbers_as("{:+.14E}".format)),
     "NA": lambda to, rows: as_csv(to, rows, cell=lambda value: "NA" if value is None else value),
     "German": lambda to, rows: as_csv(
-        to, rows, encoding="cp1252", delimiter=";", cell=numbers_as(lambda value: str(value).replace(".", ","))
+        to, rows, encoding="utf-16", delimiter=";", cell=numbers_as(lambda value: str(value).replace(".", ","))
     ),
     "title and padding": lambda to, rows: as_csv(to, [*rows, dict.fromkeys(rows[0])], title="Export\n\n"),
     "gzip": lambda to, rows: as_csv(to, rows, name="other.tsv.gz", delimiter="\t"),

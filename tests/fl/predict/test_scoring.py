@@ -61,7 +61,9 @@ def as_bytes(write):
 
 FILES = {
     "plain.csv": lambda: PLAIN.encode(),
-    "excel.csv": lambda: "Export;;\r\nid;Age ;ward\r\n007;61,5;Surgery\r\nZoë;20;medicine\r\n;;\r\n".encode("cp1252"),
+    "excel.csv": lambda: "Export;;\r\nid;Age ;ward\r\n007;61,5;Surgery\r\nZoë;20;medicine\r\n;;\r\n".encode(
+        "utf-8-sig"
+    ),
     "unicode.txt": lambda: PLAIN.replace(",", "\t").encode("utf-16"),
     "marked.csv": lambda: PLAIN.replace("\nZ", "\n\n# a comment\nZ").encode("utf-8-sig"),
     "packed.csv.gz": lambda: gzip.compress(PLAIN.encode()),
@@ -83,6 +85,25 @@ def test_every_format_gives_the_same_predictions_and_keeps_the_ids(model, name):
     assert result["id"].tolist() == ["007", "Zoë"]
     assert result["label"].tolist() == [1, 0]
     np.testing.assert_allclose(result["probability_1"], expected([61.5, 20], [0, 1])[:, 1], rtol=1e-6)
+
+
+def test_a_table_in_another_encoding_is_refused_until_it_is_declared(model):
+    path = model.with_name("visits.csv")
+    path.write_bytes("id,age,ward\nŁódź,61.5,surgery\n".encode("cp1250"))
+    with pytest.raises(InputError, match=r"visits\.csv is not UTF-8 in line 2"):
+        load(model).predict(path)
+    for options in (ReadOptions(encoding="cp1250"), ReadOptions(mapping=SiteTask(encoding="cp1250"))):
+        assert load(model).predict(path, options)["id"].tolist() == ["Łódź"]
+
+
+@pytest.mark.parametrize("name", ["notes", "notes/a.txt"])
+def test_a_text_in_another_encoding_is_refused_until_it_is_declared(tmp_path, name):
+    predictor = load(text_artifact(tmp_path / "model.onnx"))
+    (tmp_path / "notes").mkdir()
+    (tmp_path / "notes/a.txt").write_text("café", encoding="cp1252")
+    with pytest.raises(InputError, match=r"a\.txt is not UTF-8"):
+        predictor.predict(tmp_path / name)
+    assert predictor.predict(tmp_path / name, ReadOptions(encoding="cp1252"))["value"].tolist() == [3]
 
 
 def test_an_spss_file_is_read_with_its_value_labels(model):
@@ -276,7 +297,7 @@ def test_texts_come_from_a_table_a_folder_or_lines(tmp_path):
     predictor = load(text_artifact(tmp_path / "model.onnx"))
     (tmp_path / "notes").mkdir()
     (tmp_path / "notes/a.txt").write_text("good\nbad", encoding="utf-8-sig")
-    (tmp_path / "notes/b.txt").write_text("café", encoding="cp1252")
+    (tmp_path / "notes/b.txt").write_text("café", encoding="utf-16")
     (tmp_path / "notes.csv").write_text('label,text\nx,"good\nbad"\ny,café\n')
     (tmp_path / "notes.txt").write_bytes("good bad\r\n\r\ncafé\r\n".encode())
     for name, key, ids in (

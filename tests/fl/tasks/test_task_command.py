@@ -148,7 +148,7 @@ patient_id;age;ward;since;ill
 def table_run(tmp_path):
     (tmp_path / "table.toml").write_text(TABLE_RUN)
     (tmp_path / "ward").mkdir()
-    (tmp_path / "ward" / "böses.csv").write_bytes(TABLE.encode("cp1252"))
+    (tmp_path / "ward" / "böses.csv").write_bytes(TABLE.encode())
     return tmp_path / "table.toml"
 
 
