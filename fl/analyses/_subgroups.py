@@ -134,18 +134,36 @@ def combine(
         counts = {"rows": result["rows"], "events": result["summary"].get("events")}
         return {"subgroup": by, "level": level, **counts, **own[term], "p_interaction": None}
 
+    variables = dict.fromkeys(it.by for it, _ in fits)
+    spanned = [by for by in variables if _may_span(overall, [result for it, result in fits if it.by == by])]
     table = []
     for term in (term for term in terms_of(overall) if term not in references):
         table.append(row_of(overall, term))
-        for by in dict.fromkeys(it.by for it, _ in fits):
+        for by in variables:
             rows = [row_of(result, term, by, it.level) for it, result in fits if it.by == by]
-            table += [row | {"p_interaction": _interaction(rows)} for row in rows]
+            table += [row | {"p_interaction": None if by in spanned else _interaction(rows)} for row in rows]
     notes = list(overall["notes"])
     if any(result for _, result in fits):
         notes.append(_NOTE)
+    if spanned:
+        notes.append(
+            f"There is no p-value for interaction with {', '.join(spanned)}, because a cluster may have rows in "
+            "several subgroups. Test the interaction in a formula instead."
+        )
     for by in dict.fromkeys(it.by for it, result in fits if result is None):
         notes.append(_explain(by, is_withheld=by in withheld))
     return overall | {"tables": overall["tables"] | {"subgroups": table}, "notes": notes}
+
+
+def _may_span(overall: Mapping[str, Any], levels: Sequence[Mapping[str, Any] | None]) -> bool:
+    """Whether the counts of clusters allow one to have rows at several levels, whose fits are then dependent."""
+    fitted = [result for result in levels if result]
+    if "clusters" not in overall["summary"] or len(fitted) < len(levels):
+        return False
+    if overall["summary"]["clusters"] == overall["rows"]:
+        return False
+    clusters = sum(result["summary"].get("clusters", result["rows"]) for result in fitted)
+    return bool(clusters > overall["summary"]["clusters"] or sum(result["rows"] for result in fitted) < overall["rows"])
 
 
 def _explain(by: str, *, is_withheld: bool) -> str:

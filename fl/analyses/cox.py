@@ -17,11 +17,13 @@ from typing import Any, ClassVar, Literal
 import numpy as np
 import numpy.typing as npt
 
+from fl.analyses import dependence
 from fl.analyses._cells import ALL, Cell, of_columns, where
 from fl.analyses._errors import TermError
 from fl.analyses._formulas.reading import UNSET
 from fl.analyses.base import Scope
 from fl.analyses.codec import Field, Integers, Moments, Reals
+from fl.analyses.dependence import Dependence
 from fl.analyses.estimates import Estimates
 from fl.analyses.regression import _by_site, _inference, newton
 from fl.analyses.regression.design import Basis, check_cell, is_constant, read_vector
@@ -71,8 +73,11 @@ class Cox(_inference.Regression, TimeToEvent):
     ridge: NonNegative = 0.0
     """The penalty ``ridge * sum(b**2) / 2`` on the standardised coefficients. There are no intervals or tests then."""
 
-    robust: bool = False
-    """Whether standard errors are sandwich estimates (Lin and Wei), clustered by ``group`` if that is set."""
+    robust: bool | None = None
+    """Whether standard errors are sandwich estimates (Lin and Wei), clustered by patient.
+
+    Unset: if a patient has several rows, or a weight is not a whole number.
+    """
 
     stratified: bool = True
     """Whether each site has its own baseline hazard. Only ``true`` is supported."""
@@ -84,7 +89,7 @@ class Cox(_inference.Regression, TimeToEvent):
     """Columns whose combinations of values each have their own baseline hazard within each site."""
 
     weights: str | None = None
-    """The column with each row's weight, above 0. Weights that are not whole numbers need ``robust``."""
+    """The column with each row's weight, above 0. Whole-number sampling weights need ``robust``."""
 
     ties: Literal["efron", "breslow"] | None = None
     """The approximation for tied times. Unset: ``efron``, as in R. SAS and Stata use ``breslow``."""
@@ -139,9 +144,6 @@ class Cox(_inference.Regression, TimeToEvent):
             refuse(entry_N >= time_N, f"{self.entry} has a time that is not before {self.time}", fix)
         if self.weights:
             refuse(rows[self.weights] <= 0, f"{self.weights} has a weight that is not above 0", fix)
-            if not (self.robust or self.ridge):
-                hint = "set task.robust = true, because other standard errors treat a weight as a number of rows"
-                refuse(rows[self.weights] % 1 > 0, f"{self.weights} has a weight that is not a whole number", hint)
         if self.ph_test == "log":
             is_at_zero_N = (rows[self.time] == 0) & (rows[self.event] > 0)
             refuse(is_at_zero_N, f"{self.time} has an event at 0, without a logarithm", 'set task.ph_test = "identity"')
@@ -177,7 +179,8 @@ class Cox(_inference.Regression, TimeToEvent):
         design = self.design
         if step.name == MOMENTS:
             more = {name: Moments(1) for name, is_set in [("times", self.ph_test), ("weights", self.weights)] if is_set}
-            return design.fields() | {"events": Integers(1), **more} | _inference.level_fields(self, step)
+            counts = _inference.level_fields(self, step) | dependence.fields(step)
+            return design.fields() | {"events": Integers(1), **more} | counts
         if self._reveals_site() and step.name in _by_site.STEPS:
             return _by_site.fields(self, step)
         if step.name not in (LIKELIHOOD, DIAGNOSTICS):
@@ -185,8 +188,16 @@ class Cox(_inference.Regression, TimeToEvent):
         terms = len(design.basis(step))
         if step.name == LIKELIHOOD:
             return newton.fields(terms)
-        sandwich = {"scores": Reals(terms * (terms + 1) // 2), "clusters": Integers(1)} if self.robust else {}
-        return {"pairs": Reals(2), **sandwich, **(_proportional_hazards.fields(terms) if self.ph_test else {})}
+        fields: dict[str, Field] = {"pairs": Reals(2)}
+        if self.robust or self._is_dependent(step):
+            fields |= {"scores": Reals(terms * (terms + 1) // 2), "clusters": Integers(1)}
+        if self.ph_test:
+            fields |= _proportional_hazards.fields(terms, is_robust=self._is_dependent(step))
+        return fields
+
+    def _is_dependent(self, step: Step) -> bool:
+        """Whether the centre asks for the diagnostics of rows that are not independent."""
+        return self.robust is not False and bool(step.arguments.get(dependence.KEY))
 
     def _fit_answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:
         """See ``Analysis``. A site without events has no risk sets, so only its moments are not 0."""
@@ -199,20 +210,22 @@ class Cox(_inference.Regression, TimeToEvent):
                 values["times"] = self._transform(time_N[event_N > 0, None])
             if self.weights:
                 values["weights"] = rows[self.weights][:, None]
-            values |= _inference.count_levels(self, step, rows)
+            values |= _inference.count_levels(self, step, rows) | dependence.answer(step, rows, self.weights)
             return design.answer(rows) | {"events": [np.count_nonzero(event_N)]} | values
         basis = design.basis(step)
         coefficients_T = read_vector(step, "coefficients", len(basis))
-        if step.name == LIKELIHOOD or self.robust:
+        if step.name == LIKELIHOOD or self.robust or self._is_dependent(step):
             likelihood = self._likelihood(rows, basis.matrix(rows), coefficients_T)
             if step.name == LIKELIHOOD:
                 return newton.answer(-likelihood.log_likelihood(), -likelihood.score(), likelihood.information())
-            scores_CT = _sum_by_cluster(likelihood.score_residuals(), rows)
+            scores_CT = dependence.sum_by_cluster(likelihood.score_residuals(), rows._cluster_keys())
             values = {"scores": (scores_CT.T @ scores_CT)[np.triu_indices(len(basis))], "clusters": [len(scores_CT)]}
         if self.ph_test:
             sets, (centre, scale) = self._intervals(rows), read_vector(step, "times", 2)
             tested = IntervalLikelihood(sets, basis.matrix(rows), coefficients_T, is_efron=self.ties != "breslow")
-            values |= _proportional_hazards.answer(tested, (self._transform(time_N[sets.events_E]) - centre) / scale)
+            time_E = (self._transform(time_N[sets.events_E]) - centre) / scale
+            cluster_N = rows._cluster_keys() if self._is_dependent(step) else None
+            values |= _proportional_hazards.answer(tested, time_E, cluster_N)
         risk_N = basis.model(coefficients_T).margin(rows.matrix(basis.design.columns))
         return values | {"pairs": np.divide(self._pairs(rows, risk_N), _PAIRS_UNIT)}
 
@@ -240,7 +253,7 @@ class Cox(_inference.Regression, TimeToEvent):
 
     def _fit(self, options: FitOptions) -> Fit[Estimates]:
         """See ``Analysis``."""
-        total = yield _inference.first_step()
+        total = yield _inference.first_step(options, robust=self.robust, ridge=self.ridge)
         events = int(total["events"][0])
         if not events:
             raise RunError(
@@ -254,6 +267,9 @@ class Cox(_inference.Regression, TimeToEvent):
                 f"the mean of the weights in {self.weights} is below {_MIN_MEAN_WEIGHT}, too small for accurate sums",
                 hint="multiply them by the same number at all sites, so that their mean is near 1",
             )
+        dependent = dependence.read(total, self.group, self.weights)
+        if dependent and self._reveals_site():
+            dependent.refuse("by_site")
         arguments = basis.arguments()
         if self.ph_test:
             _, centre, scale = total["times"][:, 0].tolist()
@@ -276,8 +292,9 @@ class Cox(_inference.Regression, TimeToEvent):
                 "no term can be estimated: none varies among the rows of one site that are at risk at an event",
                 hint="use columns that vary within sites and strata, because each has its own baseline hazard",
             )
-        diagnostics = yield step_at(DIAGNOSTICS, solution.coefficients_P)
-        found = self._estimates(basis, solution, diagnostics, events, options)
+        step = step_at(DIAGNOSTICS, solution.coefficients_P)
+        diagnostics = yield Step(step.name, {**step.arguments, dependence.KEY: True}) if dependent else step
+        found = self._estimates(basis, solution, diagnostics, events, options, dependent)
         found = _inference.with_levels(found, self, total, options.min_cell)
         return (yield from _by_site.extend(found, self, solution, step_at, options))
 
@@ -296,7 +313,13 @@ class Cox(_inference.Regression, TimeToEvent):
         return {"c_index": self._pairs(rows, predictions_N)}
 
     def _estimates(
-        self, basis: Basis, solution: newton.Solution, diagnostics: Total, events: int, options: FitOptions
+        self,
+        basis: Basis,
+        solution: newton.Solution,
+        diagnostics: Total,
+        events: int,
+        options: FitOptions,
+        dependent: Dependence,
     ) -> Estimates:
         concordant, comparable = diagnostics["pairs"]
         summary: dict[str, Any] = {"events": events, "log_likelihood": -solution.loss}
@@ -310,29 +333,35 @@ class Cox(_inference.Regression, TimeToEvent):
         if self.entry:
             notes.append(f"A row is at risk after {self.entry}, up to and including {self.time}.")
         if self.weights:
+            notes.append(f"Rows are weighted by {self.weights}. The numbers of rows and events are not.")
+        if self.weights and not dependent:
             notes.append(
-                f"Rows are weighted by {self.weights}. The numbers of rows and events are not. Tests that are not "
-                "robust treat a weight as a number of rows, so they are invalid for sampling or propensity weights."
+                "Tests that are not robust treat a weight as a number of rows, so they are invalid for sampling or "
+                "propensity weights."
             )
         checks = {}
         if self.ph_test:
             labels = [term.label for term in basis.terms]
+            kind = " This test is robust." if dependent else " This test is not robust." * bool(self.robust)
             checks["proportional_hazards"] = _proportional_hazards.table(diagnostics, solution, labels)
             notes.append(
                 f"Proportional hazards are tested against a trend in {'log ' * (self.ph_test == 'log')}time. A small "
-                f"p-value suggests that a hazard ratio changes over time.{' This test is not robust.' * self.robust}"
+                f"p-value suggests that a hazard ratio changes over time.{kind}"
             )
         variances_T, covariance_TT = None, None
         if self.ridge:
             notes.append(f"The ridge penalty {self.ridge:g} biases the estimates, so there are no intervals or tests.")
         else:
-            statistic = max(0.0, 2 * (solution.first.loss - solution.loss))
-            p_value = _distributions.chi_squared_sf(statistic, solution.rank)
-            summary |= {"likelihood_ratio": statistic, "df": solution.rank, "p_value": p_value}
-            summary["aic"] = 2 * (solution.loss + solution.rank)
-            covariance_TT = _sandwich(solution, diagnostics) if self.robust else solution.covariance_PP
+            covariance_TT = _sandwich(solution, diagnostics) if self.robust or dependent else solution.covariance_PP
             variances_T = np.diag(covariance_TT)
-            notes += self._inference_notes(solution, diagnostics, events)
+            summary["likelihood_ratio"] = statistic = max(0.0, 2 * (solution.first.loss - solution.loss))
+            if dependent:  # the likelihood ratio then has no chi-squared distribution
+                summary["wald"] = statistic = _wald(solution, covariance_TT)
+            p_value = math.nan if math.isnan(statistic) else _distributions.chi_squared_sf(statistic, solution.rank)
+            summary |= {"df": solution.rank, "p_value": p_value, "aic": 2 * (solution.loss + solution.rank)}
+            summary |= {"clusters": dependent.clusters} if dependent.clusters else {}
+            summary |= {"robust": True} if dependent else {}
+            notes += self._inference_notes(solution, diagnostics, events, dependent)
         found = Estimates(
             title=f"Cox regression of the time to {self.event}, stratified by {strata}",
             tables={"coefficients": basis.table(solution, variances_T, options.confidence), **checks},
@@ -343,28 +372,37 @@ class Cox(_inference.Regression, TimeToEvent):
         )
         return _inference.with_tests(found, self, basis, covariance_TT, options.confidence)
 
-    def _inference_notes(self, solution: newton.Solution, diagnostics: Total, events: int) -> list[str]:
+    def _inference_notes(
+        self, solution: newton.Solution, diagnostics: Total, events: int, dependent: Dependence
+    ) -> list[str]:
         notes = []
-        if self.robust:
-            clusters = int(diagnostics["clusters"][0])
-            clustered = f", with {counted(clusters, 'cluster')} by {self.group}" if self.group else ""
-            notes.append(f"Standard errors are robust{clustered}. The likelihood ratio test is not.")
+        if self.robust or dependent:
+            clusters, unit = int(diagnostics["clusters"][0]), self.group or dependent.unit
+            clustered = f", with {counted(clusters, 'cluster')} by {unit}" if unit else ""
+            test = (
+                "The model's p-value is that of the robust Wald test"
+                if dependent
+                else "The likelihood ratio test is not"
+            )
+            notes.append(f"Standard errors are robust{clustered}. {test}.")
+            if not self.robust:
+                notes.append(f"They are robust because {dependent.cause}; task.robust = false gives the model's own.")
             if clusters < MIN_CLUSTERS:
                 notes.append(f"With fewer than {MIN_CLUSTERS} clusters, robust standard errors tend to be too small.")
-        elif self.group:
+        elif self.group and not dependent.is_checked:
             notes.append(f"Rows with the same {self.group} are treated as independent; task.robust clusters them.")
         if events < MIN_EVENTS_PER_TERM * solution.rank:
             notes.append(f"With fewer than {MIN_EVENTS_PER_TERM} events per term, the intervals may be unreliable.")
         return notes
 
 
-def _sum_by_cluster(values_NT: F64, rows: Rows) -> F64:
-    if rows.groups is None:
-        return values_NT
-    keys_C, places_N = np.unique(rows.groups, return_inverse=True)
-    sums_CT = np.zeros((len(keys_C), values_NT.shape[1]))
-    np.add.at(sums_CT, places_N, values_NT)
-    return sums_CT
+def _wald(solution: newton.Solution, covariance_TT: F64) -> float:
+    """Return the statistic of the test that all coefficients are 0; NaN if their covariance is singular."""
+    kept = np.flatnonzero(~solution.is_aliased_P)
+    values, vectors = np.linalg.eigh(covariance_TT[np.ix_(kept, kept)])
+    if values[0] <= 1e-14 * values[-1]:
+        return math.nan
+    return float((solution.coefficients_P[kept] @ vectors) ** 2 @ (1 / values))
 
 
 def _sandwich(solution: newton.Solution, diagnostics: Total) -> F64:
@@ -376,7 +414,7 @@ def _sandwich(solution: newton.Solution, diagnostics: Total) -> F64:
     if diagnostics["clusters"][0] <= solution.rank:
         raise RunError(
             f"robust standard errors need more clusters than the {counted(solution.rank, 'term')}",
-            hint="use fewer columns or another task.group, or unset task.robust",
+            hint="use fewer columns or another task.group, or set task.robust = false",
         )
     scores_TT, upper = np.zeros_like(solution.covariance_PP), np.triu_indices(len(solution.covariance_PP))
     scores_TT[upper] = scores_TT[upper[::-1]] = diagnostics["scores"]

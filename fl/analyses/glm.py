@@ -20,7 +20,7 @@ from typing import ClassVar, NoReturn
 import numpy as np
 import numpy.typing as npt
 
-from fl.analyses import evaluation
+from fl.analyses import dependence, evaluation
 from fl.analyses._cells import ALL, Cell, of_columns, where
 from fl.analyses.base import Scope
 from fl.analyses.codec import Field, Integers, Moments, Reals, unpack_float64
@@ -99,7 +99,7 @@ class GLM(GLMOptions):
         self._check_name(step)
         if step.name == "moments":
             fields = self.design.fields() | {"outcome": Moments(2), "counts": Integers(3), "saturated": Reals(1)}
-            fields |= _inference.level_fields(self, step)
+            fields |= _inference.level_fields(self, step) | dependence.fields(step)
             return fields | ({"weighted": Moments(7)} if self._is_weighted else {})
         parameters = len(self.design.basis(step)) + (not self.site_effects)
         if step.name == "likelihood":
@@ -114,7 +114,8 @@ class GLM(GLMOptions):
             return _by_site.answer(self, step, rows)
         self._check_name(step)
         if step.name == "moments":
-            return self.design.answer(rows) | self._describe_outcome(rows) | _inference.count_levels(self, step, rows)
+            counts = _inference.count_levels(self, step, rows) | dependence.answer(step, rows, self.weights)
+            return self.design.answer(rows) | self._describe_outcome(rows) | counts
         local = self._evaluate(step, rows)
         if step.name in ("sandwich", "firth"):
             tensor = (step.arrays or {}).get("bread")
@@ -153,7 +154,8 @@ class GLM(GLMOptions):
         return {"poisson_deviance": (evaluation.poisson_deviance(predictions_N, rows[self.target]), len(rows))}
 
     def _check_name(self, step: Step) -> None:
-        if step.name not in ("moments", "likelihood", *["sandwich"] * self.robust, *["firth"] * bool(self.firth)):
+        has_sandwich = self.robust is not False and not (self.ridge or self.firth)
+        if step.name not in ("moments", "likelihood", *["sandwich"] * has_sandwich, *["firth"] * bool(self.firth)):
             raise TaskError("the analysis glm has no such step with these options", public=True)
 
     def _offsets(self, rows: Rows) -> F64:
@@ -259,7 +261,7 @@ class _LocalFit:
     def sandwich(self, bread_PP: F64) -> dict[str, npt.ArrayLike]:
         """Return ``bread @ meat @ bread.T``, and the number of clusters that contribute to it."""
         covariance_PP, open_P = np.zeros_like(bread_PP), np.zeros(self.parameters)
-        groups_N = np.arange(len(self.rows)) if self.rows.groups is None else self.rows.groups
+        groups_N = self.rows._cluster_keys()
         order_N = np.argsort(groups_N, kind="stable")
         is_first_N = np.ones(len(order_N), np.bool_)
         is_first_N[1:] = groups_N[order_N[1:]] != groups_N[order_N[:-1]]

@@ -1,5 +1,7 @@
 """The built-in task ``kaplan_meier``: survival curves and log-rank tests from one sum.
 
+If a patient has several rows, a second sum gives their variances; see ``survival.clustered``.
+
 Shape letters: N rows, G groups, T grid times, K named times.
 """
 
@@ -12,6 +14,7 @@ from typing import Any, ClassVar
 import numpy as np
 import numpy.typing as npt
 
+from fl.analyses import dependence
 from fl.analyses._cells import SHARES, Cell
 from fl.analyses._formulas.reading import UNSET, WithFormula
 from fl.analyses.base import Scope
@@ -20,7 +23,7 @@ from fl.analyses.estimates import Estimates
 from fl.analyses.regression.design import check_cell
 from fl.analyses.rows import Rows, TableSource
 from fl.analyses.steps import Fit, FitOptions, Step
-from fl.analyses.survival import log_rank, private_survival
+from fl.analyses.survival import clustered, log_rank, private_survival
 from fl.analyses.survival.survival_curve import Curve, count_at_risk, estimate_curve
 from fl.analyses.survival.time_grid import TimeGrid, _merge_ties
 from fl.analyses.survival.time_to_event import TimeToEvent
@@ -39,9 +42,15 @@ from fl.tasks.data.survey import Survey
 from fl.tasks.interface.training import TrainingConfig
 
 COUNTS = "counts"
-"""The name of the only step."""
+"""The name of the first step."""
 
 _MAX_TIMES = 50
+
+MIN_CLUSTERS = 30
+"""Below this, the result has a note that its robust bands may be too narrow."""
+
+MAX_ENTRY_BIAS = 0.01
+"""A fit fails if rounding the entry times down raises a survival by more than about this."""
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
@@ -81,6 +90,9 @@ class KaplanMeier(WithFormula, TimeToEvent):
 
     times: tuple[float, ...] | None = None
     """Multiples of ``step`` at which to report survival and the number at risk, such as ``[0, 365, 730]``."""
+
+    robust: bool | None = None
+    """Whether bands and tests are clustered by patient if one has several rows, in one more sum. Unset: they are."""
 
     def __post_init__(self) -> None:
         if self.columns:
@@ -176,9 +188,11 @@ class KaplanMeier(WithFormula, TimeToEvent):
 
     def fields(self, step: Step) -> Mapping[str, Field]:
         """The counts of all cells, and the sums of the log-rank test within each site."""
-        if step.name != COUNTS or step.arguments or step.arrays:
-            raise TaskError(f"the task {self.kind} has only the step {COUNTS}, without arguments", public=True)
         groups = len(self.group_names())
+        if step.name == clustered.STEP and built_in_option(self, "robust") is not False:
+            return clustered.fields(groups, self.grid().shape[2])
+        if step.name != COUNTS or step.arguments.keys() - {dependence.KEY} or step.arrays:
+            raise TaskError(f"the task {self.kind} has no such step with these options", public=True)
         pairs = groups * (groups - 1) // 2
         fields = {"counts": Integers(self.grid().size), "excess": Reals(groups), "covariances": Reals(pairs)}
         if self.entry:
@@ -188,14 +202,17 @@ class KaplanMeier(WithFormula, TimeToEvent):
             fields["at_risk"] = Integers(len(self._named()) * 2 * groups)
         if self._cells():
             fields["rows in cells"] = Integers(len(self._cells()))
-        return fields
+        return fields | dependence.fields(step)
 
     def answer(self, step: Step, rows: Rows) -> Mapping[str, npt.ArrayLike]:
         """See ``fields``."""
         grid, (time_N, event_N, group_N) = self.grid(), self.outcomes(rows.values)
         is_event_N = (event_N == 1) & (grid.indices(time_N) < grid.shape[2])
         entry_N = rows[self.entry] if self.entry else None
-        excess_G, covariances = log_rank.sums_of_rows(time_N, is_event_N, group_N, grid.groups, entry_N=entry_N)
+        exact = log_rank.Spells.of(time_N, is_event_N, group_N, entry_N)
+        if step.name == clustered.STEP:
+            return self._answer_by_cluster(step, rows, exact)
+        excess_G, covariances = log_rank.sums_of_counts(*exact.counts(grid.groups))
         counts = np.bincount(grid.cells(time_N, event_N, group_N), minlength=grid.size)
         found: dict[str, Any] = {"counts": counts, "excess": excess_G, "covariances": covariances}
         first_N, index_N, slots = self._entries(rows), group_N.astype(np.int64), grid.shape[2] + 1
@@ -211,7 +228,17 @@ class KaplanMeier(WithFormula, TimeToEvent):
             ]
         if self._cells():
             found["rows in cells"] = [np.count_nonzero(cell.select(rows)) for cell in self._cells()]
-        return found
+        return found | dependence.answer(step, rows)
+
+    def _answer_by_cluster(self, step: Step, rows: Rows, exact: log_rank.Spells) -> dict[str, npt.ArrayLike]:
+        grid, cluster_N = self.grid(), rows._cluster_keys()
+        _, groups, times = grid.shape
+        last_N = np.minimum(grid.indices(rows[self.time]), times - 1)
+        rounded = dataclasses.replace(exact, first_N=self._entries(rows), last_N=last_N)
+        is_observed_N = rounded.first_N < times
+        periods = clustered.Periods.read(step, groups, times)
+        found = clustered.answer(periods, rounded.select(is_observed_N), cluster_N[is_observed_N])
+        return found | {"stratified": log_rank.robust_covariances(exact, cluster_N, *exact.counts(groups))}
 
     def _share_field(self, step: Step) -> Field | None:
         return Integers(self.grid().size, 50) if step.name == COUNTS else None
@@ -228,7 +255,7 @@ class KaplanMeier(WithFormula, TimeToEvent):
 
     def workflow(self, options: FitOptions) -> Fit[Estimates]:
         """See ``Analysis``."""
-        total = yield Step(COUNTS)
+        total = yield Step(COUNTS, dependence.arguments(built_in_option(self, "robust"), options))
         grid, names = self.grid(), self.group_names()
         if total["counts"].min() < 0 or total["counts"].sum() != total.rows:
             raise RunError("the counts do not add up to the number of rows", hint="check each site's release and log")
@@ -248,19 +275,34 @@ class KaplanMeier(WithFormula, TimeToEvent):
             shares = list(total[SHARES].reshape(grid.shape).swapaxes(0, 1))
             people_G, affected_G = total[SHARES].reshape(grid.shape).sum(axis=2) // _people.PERSON
             self._check_totals(people_G, affected_G, options.min_cell, ("people", "people who have an event"))
-        curves = [
-            estimate_curve(
-                events_T,
-                censored_T,
-                grid,
-                options.confidence,
-                options.min_cell,
-                shares=own,
-                waiting_T=waiting_T,
-                named=self._named(),
-            )
-            for events_T, censored_T, own, waiting_T in zip(events_GT, censored_GT, shares, waiting_GT, strict=True)
-        ]
+        if self.entry and total["is_rounded"].any():
+            self._check_rounded_entries(events_GT, at_risk_GT, waiting_GT)
+
+        def estimate(variances_GT: F64 | None = None) -> list[Curve]:
+            return [
+                estimate_curve(
+                    events_GT[group],
+                    censored_GT[group],
+                    grid,
+                    options.confidence,
+                    options.min_cell,
+                    shares=shares[group],
+                    waiting_T=waiting_GT[group],
+                    named=self._named(),
+                    variance_T=None if variances_GT is None else variances_GT[group],
+                )
+                for group in range(len(names))
+            ]
+
+        curves = estimate()
+        excess_G, pooled_Q = log_rank.sums_of_counts(events_GT, at_risk_GT)
+        stratified_Q = total["covariances"]
+        if dependent := dependence.read(total, self.group):
+            ends = [curve._ends for curve in curves]
+            periods = clustered.Periods.of(ends, events_GT, events_GT + censored_GT, at_risk_GT, options.min_cell)
+            by_cluster = yield periods.step()
+            curves = estimate(periods.variances(by_cluster, events_GT, at_risk_GT))
+            pooled_Q, stratified_Q = periods.covariances(by_cluster, pooled_Q), by_cluster["stratified"]
         found = {
             "survival": [
                 {"group": name} | row for name, curve in zip(names, curves, strict=True) for row in curve.rows
@@ -278,16 +320,6 @@ class KaplanMeier(WithFormula, TimeToEvent):
         if censored_GT[:, -1].any() and not censored_GT[:, :-1].any():
             notes.append(f"No row is censored before {self.until:.15g}.")
         notes += [*self._group_notes(rows_G, events_G), *self._entry_notes(at_risk_GT, events_GT)]
-        if self.entry and total["is_rounded"].any():
-            notes.insert(
-                0,
-                with_cause(
-                    f"Warning: survival may be overstated and the unstratified log-rank test biased. {self.entry} has "
-                    f"values between multiples of {self.step:.15g}, and those rows count as at risk before they enter. "
-                    "Lower task.step to the precision of the data, or until the estimates no longer change.",
-                    Cause.ROUNDED_ENTRIES,
-                ),
-            )
         if self.times:
             found["survival_at"] = list(self._at_named_times(curves, total["at_risk"], options.min_cell))
             if any(row["note"] for row in found["survival_at"]):
@@ -311,8 +343,8 @@ class KaplanMeier(WithFormula, TimeToEvent):
             if any(abs(row["survival"] - 0.5) <= 1e-12 for row in curve.rows)
         ]
         if len(names) > 1:
-            pooled = log_rank.chi_squared_test(*log_rank.sums_of_counts(events_GT, at_risk_GT))
-            stratified = log_rank.chi_squared_test(total["excess"], total["covariances"])
+            pooled = log_rank.chi_squared_test(excess_G, pooled_Q)
+            stratified = log_rank.chi_squared_test(total["excess"], stratified_Q)
             found["tests"] = [{"test": "log-rank"} | pooled, {"test": "log-rank, stratified by site"} | stratified]
             notes.append("The log-rank test uses the rounded times, and the stratified test the exact times.")
             if min(pooled["df"], stratified["df"]) < np.count_nonzero(rows_G) - 1:
@@ -320,10 +352,33 @@ class KaplanMeier(WithFormula, TimeToEvent):
                     "A test has fewer degrees of freedom or is undefined, because some groups are never at risk "
                     "together when an event occurs (for the stratified test: at the same site)."
                 )
-        if self.group:
-            notes.append(f"Bands and tests treat rows as independent, also those with the same {self.group}.")
+        notes += self._cluster_notes(dependent)
         summary = {"events": events_G.sum()} | ({"late_entries": True} if self.entry else {})
+        summary |= {"clusters": dependent.clusters, "robust": True} if dependent else {}
         return Estimates(title=self._title(), tables=found, summary=summary, notes=notes)
+
+    def _cluster_notes(self, dependent: dependence.Dependence) -> Iterator[str]:
+        if dependent.clusters:
+            yield f"Bands and tests are robust, with {counted(dependent.clusters, 'cluster')} by {dependent.unit}."
+            if dependent.clusters < MIN_CLUSTERS:
+                yield f"With fewer than {MIN_CLUSTERS} clusters, robust bands tend to be too narrow."
+        elif self.group and not dependent.is_checked:
+            yield f"Bands and tests treat rows as independent, also those with the same {self.group}."
+
+    def _check_rounded_entries(self, events_GT: I64, at_risk_GT: I64, waiting_GT: I64) -> None:
+        """Compare with the life table in which a row is at risk for half of the interval in which it enters."""
+        entering_GT = -np.diff(waiting_GT, prepend=waiting_GT[:, :1])
+        exposed_GT = np.maximum(at_risk_GT - entering_GT / 2, events_GT)
+        rounded_GT, halved_GT = (
+            np.cumprod(1 - events_GT / np.maximum(it, 1), axis=1) for it in (at_risk_GT, exposed_GT)
+        )
+        if (rounded_GT - halved_GT).max() > MAX_ENTRY_BIAS:
+            raise RunError(
+                f"{self.entry} has values between multiples of {self.step:.15g}, and rounding them down would "
+                f"overstate survival by more than {MAX_ENTRY_BIAS}",
+                hint="lower task.step, at most to the precision of the data",
+                key="task.step",
+            )
 
     def _at_named_times(self, curves: list[Curve], at_risk: I64, min_cell: int) -> Iterator[dict[str, Any]]:
         by_group = at_risk.reshape(-1, 2, len(curves)).T

@@ -59,6 +59,10 @@ class Rows:
         """Return each row's key in the owner's ``id_column``; without one, each row is a person."""
         return np.arange(len(self)) if self._persons is None else self._persons
 
+    def _cluster_keys(self) -> I64:
+        """Return each row's key in ``task.group``, or else as ``_person_keys``."""
+        return self._person_keys() if self.groups is None else self.groups
+
     def __len__(self) -> int:
         return len(next(iter(self.values.values())))
 

@@ -68,6 +68,8 @@ class FitOptions:
     """The sites that may take part."""
     _is_in_study: bool = False
     """Whether other analyses of the same rows are published with this one."""
+    _checks_dependence: bool = True
+    """Whether the data can select robust standard errors; see ``fl.analyses.dependence``."""
 
 
 Fit: TypeAlias = Generator[Step, Total, T]

@@ -209,7 +209,7 @@ class Compiler:
         name = node.function
         if name == "cluster":
             column = next(iter(node.columns), "id")
-            hint = f'leave it out; in glm and cox, set group = "{column}" and robust = true in [task]'
+            hint = f'leave it out, and set group = "{column}" in [task]'
             raise ConfigError(f"{node} is not available as a term", hint=hint)
         if name not in _FUNCTIONS.split():
             raise ConfigError(f"the function {name} is not available here", hint=f"use {_FUNCTIONS.replace(' ', ', ')}")

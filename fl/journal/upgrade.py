@@ -58,6 +58,11 @@ def refuses_ambiguous_values(release: str) -> bool:
     return not release.startswith(("0.1.", "0.2."))
 
 
+def fit_control(stored: dict[str, Any]) -> dict[str, Any]:
+    """Complete the settings of an interrupted fit. Up to 0.5.0, only ``task.robust`` selected robust errors."""
+    return {"checks_dependence": False} | stored
+
+
 def site_state_directory(current: Path) -> Path:
     """Return where a simulation's journal has its sites' state. Release 0.1.0 kept the same files in ``rounding``."""
     earlier = current.with_name("rounding")

@@ -9,6 +9,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from fl.analyses.cox import Cox
+from fl.analyses.glm import GLM
 from fl.analyses.query import AnalysisQuery
 from fl.arrays import I64
 from fl.config import to_dict
@@ -36,7 +38,10 @@ def record(job: DecodedRequest, answer_P: I64, path: Path) -> None:
     task, site, query = job.task, job.site, job.query
     assert isinstance(query, AnalysisQuery)
     name = stored_name(type(task))
-    specification = _digest(task=name, options=to_dict(task), split=site.split, dataset=site.access.dataset)
+    options = to_dict(task)
+    if isinstance(task, GLM | Cox):  # the digests in ledgers always have this key
+        options.setdefault("robust", False)
+    specification = _digest(task=name, options=options, split=site.split, dataset=site.access.dataset)
     key, rows = _digest(fit=query.fit), _digest(**query.read(answer_P))
     step = _digest(step=query.step, arguments=query.arguments, arrays=query.arrays)
     max_sums = analysis_checks.max_sums(job)

@@ -35,7 +35,7 @@ from fl.config import load, to_dict
 from fl.data import _logarithms, _row_rule
 from fl.data.holdout import holdout_of
 from fl.errors import FLError, RunError, TooFewSitesError
-from fl.journal import checkpoint, events, spool
+from fl.journal import checkpoint, events, spool, upgrade
 from fl.protocol.operations import OUTPUT_CONTROL
 from fl.protocol.port import Reply
 from fl.runfile import RunConfig, options
@@ -326,7 +326,12 @@ def _fit_with_output_control(
     path, asked = exchange.journal.directory / spool.SUMS / "control.json", workflow.options
 
     def apply(control: Mapping[str, Any]) -> None:
-        workflow.options = dataclasses.replace(asked, min_cell=control["min_cell"], _sites=tuple(control["sites"]))
+        workflow.options = dataclasses.replace(
+            asked,
+            min_cell=control["min_cell"],
+            _sites=tuple(control["sites"]),
+            _checks_dependence=control["checks_dependence"],
+        )
         workflow._counts_people = control["counts_people"]
         workflow._checks_recoded = control["checks_recoded"]
         workflow._omission = load(Omission, control.get("omission", {}))
@@ -342,6 +347,7 @@ def _fit_with_output_control(
             "min_cell": min_cell,
             "counts_people": bool(minimums),
             "checks_recoded": checks_recoded,
+            "checks_dependence": True,
             "sites": sorted(check.site for check in checks),
         }
         if isinstance(workflow.analysis, Study):
@@ -355,7 +361,7 @@ def _fit_with_output_control(
         write_atomic(path, json.dumps(stored).encode(), mode=0o600)
 
     if path.exists():
-        apply(json.loads(path.read_bytes()))
+        apply(upgrade.fit_control(json.loads(path.read_bytes())))
     if isinstance(workflow.analysis, Study):
         return runner.fit(_FitStudy(workflow.analysis, workflow), prepare=prepare)
     return runner.fit(workflow, prepare=prepare)

@@ -14,13 +14,14 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from fl.analyses import dependence
 from fl.analyses._formulas.task import FormulaAnalysis
 from fl.analyses.codec import Field, Integers
 from fl.analyses.estimates import Estimates
 from fl.analyses.regression.design import INTERCEPT, Basis, Design, Term, _estimate_row
 from fl.analyses.regression.linear import NUMERIC
 from fl.analyses.rows import Rows
-from fl.analyses.steps import Step, Total
+from fl.analyses.steps import FitOptions, Step, Total
 from fl.arrays import F64
 from fl.config import unknown
 from fl.data._formula import respelled
@@ -77,9 +78,9 @@ def _known_name(key: str, kind: str, name: str, known: list[str]) -> str:
     return name
 
 
-def first_step() -> Step:
-    """Return the first step, which also counts by level."""
-    return Step("moments", {_BY_LEVEL: True})
+def first_step(options: FitOptions, *, robust: bool | None, ridge: float) -> Step:
+    """Return the first step, which also counts by level. A penalised fit has no errors that dependence could affect."""
+    return Step("moments", {_BY_LEVEL: True} | dependence.arguments(False if ridge else robust, options))
 
 
 def level_fields(task: Regression, step: Step) -> dict[str, Field]:

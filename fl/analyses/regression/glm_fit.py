@@ -15,7 +15,9 @@ from typing import Any
 
 import numpy as np
 
+from fl.analyses import dependence
 from fl.analyses.codec import pack_float64
+from fl.analyses.dependence import Dependence
 from fl.analyses.estimates import Estimates
 from fl.analyses.regression import _by_site, _firth, _inference, newton
 from fl.analyses.regression.design import Basis, check_binary, check_cell, is_constant
@@ -27,6 +29,9 @@ from fl.data import tables
 from fl.errors import RunError
 from fl.metrics import _distributions
 from fl.system.text import counted
+
+MAX_DISPERSION, DISPERSION_P_VALUE = 1.5, 0.001
+"""Counts are overdispersed if Pearson's dispersion is above the first, and its p-value below the second."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -43,6 +48,7 @@ class _Problem:
         saturated: The log likelihood of the saturated binomial or Poisson model, or the Gaussian weights' part.
         trials: The number of binomial trials; otherwise of rows.
         weight: The mean of ``task.weights``.
+        dependence: Why the model's own standard errors do not apply.
     """
 
     task: GLMOptions
@@ -57,6 +63,7 @@ class _Problem:
     saturated: float
     trials: int
     weight: float
+    dependence: Dependence
 
     def step(self, name: str, coefficients_P: F64) -> Step:
         arguments = self.basis.arguments() | {"coefficients": coefficients_P.tolist(), "unit": [self.unit]}
@@ -65,6 +72,10 @@ class _Problem:
     @property
     def is_gaussian(self) -> bool:
         return self.task.family == "gaussian"
+
+    @property
+    def is_robust(self) -> bool:
+        return bool(self.task.robust or self.dependence)
 
     @property
     def has_dispersion(self) -> bool:
@@ -122,17 +133,21 @@ class _Problem:
 
 def fit(task: GLMOptions, options: FitOptions) -> Fit[Estimates]:
     """See ``Analysis.workflow``."""
-    first = yield _inference.first_step()
+    first = yield _inference.first_step(options, robust=task.robust, ridge=task.ridge)
     problem = _read_problem(task, first, options.min_cell)
+    _check_robust_form(problem)
     basis, family = problem.basis, FAMILIES[task.family]
     solution = yield from _solve(problem)
+    if problem.dependence.is_checked and not problem.is_robust and _is_overdispersed(problem, solution):
+        problem = dataclasses.replace(problem, dependence=Dependence(cause="the counts are overdispersed"))
+        _check_robust_form(problem)
     df = problem.residual_df(solution) if problem.has_dispersion and not task.ridge else math.inf
     variances_P, covariance_PP, clusters = None, None, None
     if not task.ridge and not problem.is_perfect(solution):
         variances_P = basis.variances(solution.covariance_PP) * problem.dispersion(solution)
         contrasts_PP = basis.contrasts(len(variances_P))
         covariance_PP = contrasts_PP @ solution.covariance_PP @ contrasts_PP.T
-        if task.robust:
+        if problem.is_robust:
             variances_P, covariance_PP, clusters = yield from _sandwich(problem, solution, variances_P, options)
             df = clusters - 1 if problem.has_dispersion and clusters else df
     coefficients_P = solution.coefficients_P * problem.scale
@@ -147,6 +162,8 @@ def fit(task: GLMOptions, options: FitOptions) -> Fit[Estimates]:
         unit=problem.scale,
     )
     summary = _summarise(problem, solution) | ({"clusters": clusters} if clusters else {})
+    if problem.dependence and variances_P is not None:
+        summary["robust"] = True
     notes = [*_describe_model(problem), *basis.notes(solution), *_describe_inference(problem, solution, summary, df)]
     if variances_P is not None and np.isnan(variances_P[~solution.is_aliased_P]).any():
         notes.append("A robust standard error is left out where it is 0, as for a level with only a single cluster.")
@@ -227,7 +244,23 @@ def _read_problem(task: GLMOptions, total: Total, min_cell: int) -> _Problem:
         saturated=float(total["saturated"][0]),
         trials=trials,
         weight=weight,
+        dependence=dependence.read(total, task.group, task.weights),
     )
+
+
+def _check_robust_form(problem: _Problem) -> None:
+    if problem.dependence and problem.task.firth:
+        problem.dependence.refuse("firth")
+    if problem.dependence and problem.task._reveals_site():
+        problem.dependence.refuse("by_site")
+
+
+def _is_overdispersed(problem: _Problem, solution: newton.Solution) -> bool:
+    """Whether counts vary clearly more than a Poisson or binomial model allows. Weights count as frequencies."""
+    if problem.task.family != "poisson" and not problem.task.trials:
+        return False
+    statistic, df = _pearson(solution.last.total) / problem.weight, problem.residual_df(solution)
+    return statistic > MAX_DISPERSION * df and _distributions.chi_squared_sf(statistic, df) < DISPERSION_P_VALUE
 
 
 def _solve(problem: _Problem) -> Fit[newton.Solution]:
@@ -263,12 +296,13 @@ def _sandwich(
     step = problem.step("sandwich", solution.coefficients_P)
     arguments = {**step.arguments, "pairs": True}
     total = yield Step(step.name, arguments, {"bread": pack_float64(bread_PP)})
-    clusters = int(total["clusters"][0]) if problem.task.group else None
+    unit = problem.task.group or problem.dependence.unit
+    clusters = int(total["clusters"][0]) if unit else None
     if clusters is not None and clusters <= solution.rank:
         raise RunError(
             f"robust standard errors need more clusters than the {counted(solution.rank, 'coefficient')}, but "
-            f"{problem.task.group} has {clusters}",
-            hint="use a finer task.group or fewer columns, or leave task.robust out",
+            f"{unit} has {clusters}",
+            hint="use a finer task.group or fewer columns, or set task.robust = false",
         )
     scaled_PP = np.diag(total["variances"])
     upper = np.triu_indices(len(errors_P), 1)
@@ -313,7 +347,7 @@ def _compare_with_null(problem: _Problem, solution: newton.Solution, df: int, df
         return {}
     unexplained, slopes = max(solution.loss, 0.0) / solution.first.loss, df_null - df
     found = {"adjusted_r_squared": 1 - unexplained * df_null / df}
-    if slopes and not (problem.task.robust or problem.is_perfect(solution)):
+    if slopes and not (problem.is_robust or problem.is_perfect(solution)):
         statistic = max(0.0, 1 / unexplained - 1) * df / slopes
         found |= {"f_statistic": statistic, "df": slopes, "p_value": _distributions._f_sf(statistic, slopes, df)}
     return found
@@ -374,19 +408,22 @@ def _describe_inference(
         return
     distribution = f"t distribution with {counted(df, 'degree')} of freedom" if problem.has_dispersion else ""
     yield f"Intervals and p-values are Wald's, from the {distribution or 'normal distribution'}."
-    if task.robust:
-        clustering = f", clustered by {task.group} within each site" if task.group else ""
+    if problem.is_robust:
+        unit = task.group or problem.dependence.unit
+        clustering = f", clustered by {unit} within each site" if unit else ""
         yield f"Standard errors are robust (HC0){clustering}, without a small-sample correction."
+        if not task.robust:
+            yield f"They are robust because {problem.dependence.cause}; task.robust = false gives the model's own."
         if summary.get("clusters", problem.rows) < 50:
-            yield f"With fewer than 50 {'clusters' if task.group else 'rows'}, they tend to be too small."
-    elif task.group:
+            yield f"With fewer than 50 {'clusters' if unit else 'rows'}, they tend to be too small."
+    elif task.group and not problem.dependence.is_checked:
         yield f"Standard errors assume independent rows; task.robust would cluster them by {task.group}."
-    if task.weights and not task.robust:
+    if task.weights and not problem.is_robust:
         meaning = "inverse variances" if problem.has_dispersion else "frequencies"
         yield f"Standard errors treat the weights as {meaning}; sampling or propensity weights need task.robust."
-    if task.family == "quasipoisson" and not task.robust:
+    if task.family == "quasipoisson" and not problem.is_robust:
         yield "Variances are multiplied by the dispersion, which is estimated from the Pearson residuals."
-    if not (problem.has_dispersion or task.robust) and summary.get("dispersion", 0) > 1.5 * problem.weight:
+    if not problem.is_robust and _is_overdispersed(problem, solution):
         yield "The counts are overdispersed (dispersion above 1.5), so the intervals are too narrow; set task.robust."
     if task.firth:
         yield "Estimates have Firth's correction. Wald intervals are only rough for a term that separates the outcomes."

@@ -46,11 +46,14 @@ class GLMOptions(Regression):
     Penalised estimates have no standard errors, intervals or p-values.
     """
 
-    robust: bool = False
-    """Use sandwich standard errors (HC0), clustered by ``group`` if that is set. It costs one more sum."""
+    robust: bool | None = None
+    """Whether standard errors are sandwich estimates (HC0), clustered by patient, which cost one more sum.
+
+    Unset: if a patient has several rows, a weight is not a whole number, or counts are overdispersed.
+    """
 
     weights: str | None = None
-    """A column of positive weights, as in R's ``glm``. Sampling and propensity weights also need ``robust``."""
+    """A column of positive weights, as in R's ``glm``. Whole-number sampling weights need ``robust``."""
 
     trials: str | None = None
     """For ``binomial``: a column with each row's number of trials. ``target`` then counts the events among them."""

@@ -97,11 +97,12 @@ class IntervalLikelihood:
         weights_E, terms_NK, expected_EK = factors_E * self._mean_weights_E, self._terms_NK, self._expected_EK
         return terms_NK.T * self._spread(weights_E) @ terms_NK - expected_EK.T * weights_E @ expected_EK
 
-    def score_residuals(self) -> F64:
-        residuals_NK = -self._terms_NK * self._spread(self._mean_weights_E)[:, None]
+    def score_residuals(self, factors_E: F64 | float = 1.0) -> F64:
+        weights_E = factors_E * self._mean_weights_E
+        residuals_NK = -self._terms_NK * self._spread(weights_E)[:, None]
         for term, expected_E in enumerate(self._expected_EK.T):
-            residuals_NK[:, term] += self._spread(self._mean_weights_E * expected_E)
-        residuals_NK[self._sets.events_E] += self._weights_E[:, None] * self._schoenfeld_EK
+            residuals_NK[:, term] += self._spread(weights_E * expected_E)
+        residuals_NK[self._sets.events_E] += (factors_E * self._weights_E)[:, None] * self._schoenfeld_EK
         return residuals_NK
 
     def _mean_of_ties(self, values_E: F64) -> F64:

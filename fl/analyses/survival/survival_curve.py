@@ -43,6 +43,8 @@ class Curve:
     median_from: float | None = None
     _named: dict[int, dict[str, float]] = dataclasses.field(default_factory=dict, kw_only=True)
     """Survival and its band at the named grid indices that output control allows."""
+    _ends: tuple[int, ...] = dataclasses.field(default=(), kw_only=True)
+    """The grid index of each of ``rows``."""
 
 
 def count_at_risk(leaving: I64) -> I64:
@@ -60,17 +62,21 @@ def estimate_curve(
     shares: I64 | None = None,
     waiting_T: I64 | int = 0,
     named: Sequence[int] = (),
+    variance_T: F64 | None = None,
 ) -> Curve:
     """Return a group's curve. Its events and its rows must each number 0 or at least ``min_cell``.
 
     With the ``shares`` of people among its rows and among its events, shape ``(2, T)``, the minimum counts people.
     ``waiting_T`` counts the rows that have yet to enter. Periods end at the ``named`` grid indices where possible.
+    ``variance_T`` replaces Greenwood's variance of the log survival.
     """
     remaining_T, min_cell = count_at_risk(events_T + censored_T), max(min_cell, 1)
     at_risk_T = remaining_T - waiting_T
     if not remaining_T[0]:
         return Curve([], dict.fromkeys(("median", "median_lower", "median_upper")))
-    survival_T, lower_T, upper_T = _product_limit(events_T, at_risk_T, confidence)
+    if variance_T is None:
+        variance_T = greenwood(events_T, at_risk_T)
+    survival_T, lower_T, upper_T = _product_limit(events_T, at_risk_T, variance_T, confidence)
     counts_T = events_T if min_cell > 1 else events_T + censored_T
     if shares is not None and min_cell > 1:
         remaining_T, counts_T, min_cell = count_at_risk(shares[0]), shares[1], min_cell * PERSON
@@ -115,17 +121,22 @@ def estimate_curve(
     is_merged = np.flatnonzero(events_T + censored_T).tolist() != sorted(ends)
     median_from = None if median + 1 in cuts else crossing(survival_T, rounds_down=True)
     exact = {it: {"survival": survival_T[it], "lower": lower_T[it], "upper": upper_T[it]} for it in allowed}
-    return Curve(rows, medians, is_merged, median_from, _named=exact)
+    return Curve(rows, medians, is_merged, median_from, _named=exact, _ends=tuple(ends_R.tolist()))
 
 
-def _product_limit(events_T: I64, at_risk_T: I64, confidence: float) -> tuple[F64, F64, F64]:
+def greenwood(events: I64, at_risk: I64) -> F64:
+    """Return the variance of the log survival of independent rows, for counts with the times on the last axis."""
+    with np.errstate(divide="ignore", invalid="ignore"):
+        return np.cumsum(np.where(events > 0, events / np.maximum(at_risk, 1) / (at_risk - events), 0.0), axis=-1)
+
+
+def _product_limit(events_T: I64, at_risk_T: I64, variance_T: F64, confidence: float) -> tuple[F64, F64, F64]:
     """Return the survival and its band. The band is NaN where the survival is 0 or 1, as its variance is undefined."""
     hazard_T = events_T / np.maximum(at_risk_T, 1)
     survival_T = np.cumprod(1 - hazard_T, dtype=np.float64)
     with np.errstate(divide="ignore", invalid="ignore"):
         log_survival_T = np.cumsum(np.log1p(-hazard_T))
-        greenwood_T = np.cumsum(np.where(events_T > 0, hazard_T / (at_risk_T - events_T), 0.0))
-        factor_T = np.exp(-normal_isf((1 - confidence) / 2) * np.sqrt(greenwood_T) / log_survival_T)
+        factor_T = np.exp(-normal_isf((1 - confidence) / 2) * np.sqrt(variance_T) / log_survival_T)
     is_defined = (survival_T > 0) & (survival_T < 1)
     lower_T, upper_T = (np.where(is_defined, survival_T**power, math.nan) for power in (factor_T, 1 / factor_T))
     return survival_T, lower_T, upper_T

@@ -71,7 +71,12 @@ def _analysis(found: Row) -> Iterator[str]:
         )
         if not found.get("privacy"):
             tested = ", and groups were compared with the log-rank test" * ("tests" in tables)
-            yield f"Intervals used Greenwood's variance on the log-log scale{tested}."
+            variance = "Greenwood's variance"
+            if found["summary"].get("robust"):
+                variance = "the infinitesimal jackknife variance"
+            yield f"Intervals used {variance} on the log-log scale{tested}."
+            if found["summary"].get("robust"):
+                yield f"Variances were robust{_clustering(found)}."
     else:
         yield from _regression(found, size)
     yield from option_sentences(task, lambda value: joined(map(names.term, listed(value))))
@@ -84,11 +89,17 @@ def _regression(found: Row, size: str) -> Iterator[str]:
     yield f"{title({**found, 'labels': {'columns': names.given('columns')}})} {size} was fitted with {terms}."
     if found["ratio"] == "hazard ratio":
         yield f"Tied times were handled with {task.get('ties', 'efron').capitalize()}'s method."
-    if task.get("robust"):
-        clusters = f", clustered by {names.column(task['group'])}" if task.get("group") else ""
-        yield f"Standard errors were sandwich estimates{clusters}."
+    if task.get("robust") or found["summary"].get("robust"):
+        yield f"Standard errors were sandwich estimates{_clustering(found)}."
     if not task.get("ridge"):
         yield "Intervals and tests of coefficients were of the Wald type."
     if "proportional_hazards" in found["tables"]:
         scale = "the logarithm of time" if task.get("ph_test") == "log" else "time"
-        yield f"Proportional hazards were checked with the Grambsch-Therneau score test against {scale}."
+        robust = ", with a robust variance" if found["summary"].get("robust") else ""
+        yield f"Proportional hazards were checked with the Grambsch-Therneau score test against {scale}{robust}."
+
+
+def _clustering(found: Row) -> str:
+    if group := found["task"].get("group"):
+        return f", clustered by {Names(found).column(group)}"
+    return ", clustered by patient" if found["summary"].get("clusters") else ""

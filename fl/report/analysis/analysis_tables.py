@@ -61,7 +61,9 @@ LABELS = {
     "p_value": "p",
     "proportional_hazards": "test of proportional hazards",
     "r_squared": "R-squared",
+    "robust": "robust errors",
     "survival_at": "survival at named times",
+    "wald": "robust Wald chi-squared",
 }
 
 

@@ -16,7 +16,7 @@ _WORKAROUNDS = {
     ),
     "strata stratify": "cox has task.strata and kaplan_meier has task.by; otherwise adjust for the column",
     "subset where": 'select rows with task.filter, such as filter = "age >= 18"',
-    "cluster cluster_col": "in glm and cox, task.group with task.robust gives clustered standard errors",
+    "cluster cluster_col": "task.group gives clustered standard errors",
     "link": "glm always uses the canonical link of task.family; leave the key out",
     "reference ref": "the reference is the first value in task.categories",
 }

@@ -1,5 +1,6 @@
 """Entry times, strata, weights, ties and the test of proportional hazards, against ``references/cox.R``."""
 
+import dataclasses
 import json
 from types import SimpleNamespace
 
@@ -38,29 +39,44 @@ def cox(columns=("age", "treated", "stage"), **options):
 
 
 def assert_agrees(found, name, transform):
+    assert_estimates_agree(found, name)
+    assert_tests_agree(found, name, transform)
+
+
+def assert_estimates_agree(found, name):
     expected, table = reference("cox")[name], found.tables["coefficients"]
     assert max(abs(column(table, "coefficient", note="") - expected["estimate"]) / expected["std_error"]) < 1e-6
     np.testing.assert_allclose(column(table, "std_error", note=""), expected["std_error"], rtol=1e-6)
     for key in ("log_likelihood", "likelihood_ratio", "c_index"):
         assert found.summary[key] == pytest.approx(expected[key], rel=1e-6), key
+
+
+def assert_tests_agree(found, name, transform):
+    """R's ``cox.zph`` is never robust."""
     tests = found.tables["proportional_hazards"]
     assert [row["term"] for row in tests] == ["age", "treated", "stage", "GLOBAL"]
     numbers = [[row[key] for key in ("statistic", "df", "p_value")] for row in tests]
-    np.testing.assert_allclose(numbers, expected["zph"][transform], rtol=1e-6)
+    np.testing.assert_allclose(numbers, reference("cox")[name]["zph"][transform], rtol=1e-6)
 
 
 @pytest.mark.parametrize("transform", ["log", "identity"])
 @pytest.mark.parametrize("name", MODELS)
 def test_each_option_agrees_with_r(name, transform):
     task = cox(**MODELS[name], ph_test=transform)
-    assert_agrees(fit(task, sites(group=task.group, copies=np.ceil(DATA["weight"])))[0], name, transform)
+    rows = sites(group=task.group, copies=np.ceil(DATA["weight"]))
+    assert_estimates_agree(fit(task, rows)[0], name)
+    assert_tests_agree(fit(dataclasses.replace(task, robust=False), rows)[0], name, transform)
 
 
 def test_aliased_terms_rounding_errors_and_sites_without_events_change_nothing():
     rounded = sites(group="family", time=(DATA["age"] + DATA["time"] / 12) - DATA["age"], entry=DATA["entry"] / 12)
     idle = divide(DATA | {"died": 0 * DATA["died"]}, [0, sum(SIZES)], DATA["family"])
     task = cox(("age", "sex", "treated", "stage"), **ALL, ph_test="log")
-    assert_agrees(fit(task, rounded + idle)[0], "all_efron", "log")
+    found = fit(task, rounded + idle)[0]
+    assert_estimates_agree(found, "all_efron")
+    expected = fit(cox(**ALL, ph_test="log"), sites(group="family"))[0].tables["proportional_hazards"]
+    assert found.tables["proportional_hazards"] == [pytest.approx(row) for row in expected]
+    assert_tests_agree(fit(dataclasses.replace(task, robust=False), rounded + idle)[0], "all_efron", "log")
 
 
 def test_splitting_the_follow_up_into_two_rows_changes_nothing():
@@ -100,7 +116,6 @@ def test_output_control_counts_only_events_that_are_compared_with_another_row():
         ({"entry": "entry"}, {"entry": DATA["time"] - 1e-12}, TaskError, "not before"),
         ({"entry": "entry"}, {"entry": DATA["entry"] - 1}, TaskError, "negative"),
         ({"weights": "ill"}, {}, TaskError, "not above 0"),
-        ({"weights": "weight"}, {}, TaskError, "whole number"),
         ({"ph_test": "log"}, {"time": DATA["time"] - 1}, TaskError, "logarithm"),
         (MODELS["weights"], {"weight": DATA["weight"] / 1e6}, RunError, "too small"),
         ({"entry": "entry"}, {"treated": DATA["died"]}, RunError, "monotone"),
@@ -118,7 +133,10 @@ def test_a_secure_run_on_files_agrees_with_r_and_exports_only_the_covariates(tmp
     task |= MODELS["all_breslow"] | {"categories": CATEGORIES, "ph_test": "log"}
     (tmp_path / "run.toml").write_text(tomli_w.dumps({"task": task, "population": {"column": "site"}, "secagg": {}}))
     simulate(Scenario.from_file(tmp_path / "run.toml"), tmp_path / "out")
-    assert_agrees(SimpleNamespace(**json.loads((tmp_path / "out/measured.json").read_text())), "all_breslow", "log")
+    result = SimpleNamespace(**json.loads((tmp_path / "out/measured.json").read_text()))
+    assert_estimates_agree(result, "all_breslow")
+    expected = fit(cox(**MODELS["all_breslow"], ph_test="log"), sites(group="family"))[0].tables
+    assert result.tables["proportional_hazards"] == [pytest.approx(row) for row in expected["proportional_hazards"]]
     export.export(export.from_journal(tmp_path / "out"), tmp_path / "model.onnx", export.ExportOptions())
     found = predict.load(tmp_path / "model.onnx").predict({"age": [60, 60], "treated": [0, 1], "stage": ["I", "I"]})
     assert np.diff(found["log_hazard_ratio"]) == pytest.approx([reference("cox")["all_breslow"]["estimate"][1]])

@@ -4,7 +4,7 @@ import numpy as np
 import pytest
 
 from fl.analyses.kaplan_meier import KaplanMeier
-from fl.errors import ConfigError, TaskError
+from fl.errors import ConfigError, RunError, TaskError
 from fl.runfile import RunConfig
 from tests.support import r_references
 from tests.support.analyses import divide, fit
@@ -34,7 +34,8 @@ def test_close_times_reveal_no_small_number_of_events():
 
 def test_numbers_at_risk_are_exact_on_a_coarse_grid_and_later_entries_are_in_no_curve():
     entry, time = (r_references.cohort()[name] for name in ("entry", "time"))
-    tables = fit(curve(step=6, until=24, times=(0, 12, 24), entry="entry"), r_references.sites())[0].tables
+    entry = entry // 6 * 6
+    tables = fit(curve(step=6, until=24, times=(0, 12, 24), entry="entry"), r_references.sites(entry=entry))[0].tables
     assert [row["at_risk"] for row in tables["survival_at"]] == [sum((entry < t) & (t <= time)) for t in (0.5, 12, 24)]
     assert tables["groups"][0]["rows"] == sum(entry < 24) < len(entry)
 
@@ -63,7 +64,15 @@ def test_a_named_time_must_be_on_the_grid(time):
         curve(times=(time,))
 
 
-@pytest.mark.parametrize(("step", "warns"), [(1, False), (2, True)])
-def test_entries_off_the_grid_have_a_warning(step, warns):
-    notes = fit(curve(step=step, entry="entry"), r_references.sites())[0].notes
-    assert ("overstated" in notes[0]) == warns
+def test_entries_off_the_grid_fail_the_fit_only_if_they_bias_the_curve():
+    rng = np.random.default_rng(0)
+    time, entry = rng.exponential(10, 4000), rng.uniform(0, 10, 4000)
+    time, entry = time[entry < time], entry[entry < time]
+    entry[:200] = 0
+    sites = divide({"time": time, "entry": entry, "died": np.ones(len(time))}, [len(time)])
+    with pytest.raises(RunError, match="overstate survival") as raised:
+        fit(curve(step=2, until=10, entry="entry"), sites)
+    assert raised.value.key == "task.step"
+    found = fit(curve(step=0.05, until=10, entry="entry"), sites)[0].tables["survival"][-1]["survival"]
+    exact = np.prod([1 - 1 / sum((entry < it) & (it <= time)) for it in time[time <= 10]])
+    assert found == pytest.approx(exact, abs=0.01)

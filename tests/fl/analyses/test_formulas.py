@@ -51,7 +51,7 @@ def test_estimates_and_exported_predictions_agree_with_r(wanted, sites, tmp_path
     task = create(wanted["formula"], wanted["family"])
     assert dataclasses.replace(task) == task
     assert str(parse(task.formula, "")) == task.formula
-    found = estimate(task, sites)
+    found = estimate(dataclasses.replace(task, robust=False), sites)
     rows = [row for row in found.tables["coefficients"] if row["note"] != "reference"]
     assert [re.sub(r"[][]", "", row["term"]) for row in rows] == [re.sub(r"[][]", "", it) for it in wanted["names"]]
     for row, coefficient, error in zip(rows, wanted["coefficients"], wanted["errors"], strict=True):

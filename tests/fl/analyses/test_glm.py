@@ -192,7 +192,7 @@ def test_robust_errors_need_enough_clusters_and_are_never_zero():
 
 def test_notes_warn_of_overdispersion_ignored_groups_and_few_events():
     values = generate("poisson")
-    notes = " ".join(fit_glm(glm("poisson", group="patient"), values | {"y": values["y"] * 3}).notes)
+    notes = " ".join(fit_glm(glm("poisson", group="patient", robust=False), values | {"y": values["y"] * 3}).notes)
     assert "overdispersed" in notes
     assert "would cluster them by patient" in notes
     assert "overdispersed" not in " ".join(fit_glm(glm("poisson", exposure="years"), values).notes)

@@ -119,7 +119,7 @@ def test_one_extreme_cell_gives_the_optimum_or_names_the_column(family, seed, va
         assert "extreme value" in caught.value.hint
         return
     # In the columns' own units the score equations and the information are well conditioned.
-    estimates = fit_glm(glm(family), values)
+    estimates = fit_glm(glm(family, robust=False), values)
     matrix = np.column_stack([np.ones(240), values["age"], values["smoker"], values["ward"] == 1, values["ward"] == 2])
     odds = np.exp(matrix @ column(estimates, "coefficient"))
     means, weights = (odds, odds) if family == "poisson" else (odds / (1 + odds), odds / (1 + odds) ** 2)

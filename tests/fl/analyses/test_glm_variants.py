@@ -38,7 +38,7 @@ MODELS = {
 
 def model(options):
     defaults = {"target": "ill", "columns": ("age", "treated", "stage"), "categories": {"stage": CATEGORIES["stage"]}}
-    return GLM(**defaults | options)
+    return GLM(**defaults | {"robust": False} | options)
 
 
 def estimate(options, **columns):

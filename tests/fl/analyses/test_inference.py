@@ -113,7 +113,7 @@ def test_few_people_with_one_outcome_hide_the_events_of_the_whole_factor(rare):
         ("sparse", COX, {"died": DATA["died"] * (1 - (DATA["site"] == 1) * DATA["treated"])}),
         ("partial", COX, {"treated": DATA["treated"] * (DATA["site"] != 1)}),
         ("logistic", LOGISTIC | WITHIN, {}),
-        ("poisson", POISSON | WITHIN, {}),
+        ("poisson", POISSON | WITHIN | {"robust": False}, {}),
         ("factor", LINEAR | WITHIN | {"by_site": "stage"}, {}),
     ],
 )

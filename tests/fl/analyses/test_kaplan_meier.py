@@ -124,7 +124,7 @@ def test_a_site_refuses_other_steps_and_the_centre_refuses_impossible_counts():
     task = KaplanMeier(**OPTIONS)
     assert task.scope().time_step == 1
     for step in (Step("rows"), Step("counts", {"step": 0.001})):
-        with pytest.raises(TaskError, match="only the step counts"):
+        with pytest.raises(TaskError, match="no such step"):
             task.fields(step)
     workflow = task.workflow(FitOptions())
     total = total_of(task, next(workflow), divide(patients(), SIZES))

@@ -62,7 +62,7 @@ def glm(formula, **keys):
         (glm("y ~ factor(race)"), "factor(race, levels = "),
         (glm("y ~ as.factor(race)"), "factor(race, levels = "),
         (glm("y ~ factor(ward, labels = 1:3)", **WARDS), "in the order of the labels"),
-        (glm("y ~ x + cluster(id)"), 'group = "id" and robust = true'),
+        (glm("y ~ x + cluster(id)"), 'group = "id" in'),
         (glm("log(y) ~ x"), "another task.family"),
         (glm("y ~ x", filter="x %in% 1:1e12"), "compare with the ends"),
         (glm("y ~ 1", site_effects=True), "for the overall estimate"),
