@@ -129,6 +129,8 @@ class ModelInitialised(Event):
     """The number of tensors that stay local. With any, every evaluation is that of the personalised models."""
     weight_cap: int = 0
     """The cap that ``secagg.count_rows`` has chosen for all rounds; 0 if ``secagg.weight_cap`` applies."""
+    guarantee: dict[str, Any] | None = None
+    """In a private run: this model's ``fl.privacy.guarantee.Guarantee``, which is that of its ancestors."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -260,10 +262,7 @@ class SumLanded(Event):
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class PrivacyPaid(Event):
-    """A private attempt is about to start: its zCDP cost, and the centre's total ε. The sites' ledgers are binding.
-
-    For a Flower app it follows the attempt, and has only ε.
-    """
+    """A private attempt is about to start: its zCDP cost, and the centre's total ε. The sites' ledgers are binding."""
 
     round: int
     attempt: int

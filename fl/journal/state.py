@@ -147,6 +147,8 @@ class RunState:
         resume_disabled: Why a Flower app's run cannot be resumed; empty if it can.
         final_model: Set when a Flower app's final model is on disk.
         epsilon: The server's latest account of the privacy loss, if the run is private.
+        charged_rho: The sum of the zCDP costs of all attempts.
+        charged_rounds: The rounds with a private attempt.
         personalised_sites: The sites that have stored their personalised model.
         personalised: Set when the final step of a personalised run has finished.
         training: Which sites have contributed to the training rounds, and which are absent.
@@ -192,6 +194,8 @@ class RunState:
     stopped: events._StoppedEarly | None = dataclasses.field(default=None, kw_only=True)
     baseline_rounds: int = dataclasses.field(default=0, kw_only=True)
     evidence: Evidence | None = dataclasses.field(default=None, kw_only=True)
+    charged_rho: float = dataclasses.field(default=0.0, kw_only=True)
+    charged_rounds: set[int] = dataclasses.field(default_factory=set, kw_only=True)
     _opened_at: datetime.datetime | None = dataclasses.field(default=None, compare=False, repr=False)
     _critical_path: CriticalPath = dataclasses.field(default_factory=CriticalPath, compare=False, repr=False)
     _is_attempt_charged: bool = dataclasses.field(default=False, compare=False, repr=False, kw_only=True)
@@ -222,6 +226,8 @@ class RunState:
                 self.planned_rounds = event.rounds
             case events.PrivacyPaid() as event:
                 self.epsilon = event.epsilon
+                self.charged_rho += event.rho
+                self.charged_rounds.add(event.round)
                 self._is_attempt_charged = True
             case events.RoundsDiscarded() as event:
                 self._discard(event)

@@ -66,6 +66,23 @@ class SecureSum:
     warnings: tuple[str, ...] = ()
 
 
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Charge:
+    """The privacy cost of an attempt at a private secure round.
+
+    Attributes:
+        attempt: Its number within the round.
+        rho: Its zCDP cost; 0 if the sites have already given all the answers that the budget allows.
+        delta: The δ that the app has set.
+        epsilon: The privacy loss of its ``SecureGrid`` so far, including this attempt. An app may have several.
+    """
+
+    attempt: int
+    rho: float
+    delta: float
+    epsilon: float
+
+
 SecureRound = Callable[[Grid, Sequence[Message]], SecureSum]
 """Runs the protocol for the app's train messages on a Grid that records nothing."""
 
@@ -120,6 +137,9 @@ class AppGrid(Grid):
     def secure_round(self, messages: Sequence[Message], run: SecureRound) -> SecureSum:
         """Run a round of secure aggregation as one call, so that no layer sees or stores the protocol's messages."""
         return run(self, messages)
+
+    def charge(self, charge: Charge) -> None:
+        """Record the cost of an attempt during ``secure_round``, before any site is asked to train."""
 
     def secure_directory(self) -> Path | None:
         """Return an existing directory for the counters of an unfinished secure round, if the run can resume."""
@@ -186,6 +206,10 @@ class GridLayer(AppGrid):
     def secure_round(self, messages: Sequence[Message], run: SecureRound) -> SecureSum:
         """See ``AppGrid``."""
         return self.inner.secure_round(messages, run)
+
+    def charge(self, charge: Charge) -> None:
+        """See ``AppGrid``."""
+        self.inner.charge(charge)
 
     def secure_directory(self) -> Path | None:
         """See ``AppGrid``."""

@@ -19,7 +19,7 @@ from fl.errors import RunError, StorageError
 from fl.flower.apps import contents
 from fl.flower.apps._waiting import Waiting
 from fl.flower.apps.final_model import AppModel
-from fl.flower.apps.grid import AppGrid, GridLayer, Observation, SecureRound, SecureSum
+from fl.flower.apps.grid import AppGrid, Charge, GridLayer, Observation, SecureRound, SecureSum
 from fl.flower.apps.rounds import Request, Rounds
 from fl.journal import events
 from fl.journal.checkpoint import MODEL, model_path
@@ -122,6 +122,11 @@ class Recorder(GridLayer):
         with self._recording() as rounds:
             rounds.close_secure_round(result)
         return result
+
+    def charge(self, charge: Charge) -> None:
+        """See ``AppGrid``."""
+        with self._recording() as rounds:
+            rounds.charge(charge)
 
     def observe(self, observation: Observation) -> None:
         """See ``AppGrid``."""

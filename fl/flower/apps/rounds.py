@@ -28,11 +28,12 @@ from flwr.app import Message
 
 from fl.flower.apps import contents
 from fl.flower.apps.contents import Measurements
-from fl.flower.apps.grid import SecureSum
+from fl.flower.apps.grid import Charge, SecureSum
 from fl.flower.gateway_client import GatewayClient
 from fl.journal import events
 from fl.journal.event_log import Journal, read
 from fl.metrics import weighted_mean
+from fl.privacy.cost import epsilon_of
 from fl.protocol import revocation
 from fl.protocol._causes import Cause, with_cause
 from fl.protocol.approval import is_pending
@@ -191,12 +192,20 @@ class Rounds:
         """Record the start of a round of ``SecureGrid``."""
         self._open("secagg", requests, model_digest)
 
+    def charge(self, charge: Charge) -> None:
+        """Journal an attempt's cost, and the ε of all attempts of the run. A replay makes no attempt."""
+        state = self.journal.state
+        epsilon = max(charge.epsilon, epsilon_of(state.charged_rho + charge.rho, charge.delta))
+        number = self.position.round
+        self.journal.append(events.PrivacyPaid(round=number, attempt=charge.attempt, rho=charge.rho, epsilon=epsilon))
+
     def close_secure_round(self, result: SecureSum) -> None:
         """Record the result of a round of ``SecureGrid``."""
         if (batch := self.position.training) is None:
             return
-        if result.epsilon is not None:
-            self.emit(events.PrivacyPaid(round=batch.round, attempt=1, rho=0.0, epsilon=result.epsilon))
+        if result.epsilon is not None and result.epsilon > (self.journal.state.epsilon or 0.0):
+            # The round is replayed, and the journal lacks its attempts.
+            self.journal.append(events.PrivacyPaid(round=batch.round, attempt=1, rho=0.0, epsilon=result.epsilon))
         if result.content is not None:
             found = self._limit("training", contents.measure(result.content.metric_records.get("metrics", {})))
             batch.survivors, batch.masked_bytes = list(result.survivors), result.size_bytes

@@ -12,7 +12,7 @@ import logging
 import math
 import secrets
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +29,7 @@ from fl.config import check_range
 from fl.errors import BudgetError, ConfigError, TooFewSitesError
 from fl.flower import records
 from fl.flower.apps.delivery import Delivery
-from fl.flower.apps.grid import POLL_S, AppGrid, Observation, SecureSum
+from fl.flower.apps.grid import POLL_S, AppGrid, Charge, Observation, SecureSum
 from fl.flower.direct.grid import DirectGrid
 from fl.flower.grid import site_id
 from fl.flower.node import STEP
@@ -317,7 +317,7 @@ def run_round(
         StorageError: If the round's counters cannot be stored.
     """
     progress = Progress(grid.secure_directory(), settings)
-    summed = grid.secure_round(messages, RoundRunner(settings, credentials, progress))
+    summed = grid.secure_round(messages, RoundRunner(settings, credentials, progress, grid.charge))
     progress.clear()
     return summed
 
@@ -329,6 +329,7 @@ class RoundRunner:
     settings: RoundSettings
     credentials: Credentials
     progress: Progress
+    charge: Callable[[Charge], None]
 
     def __call__(self, grid: Grid, messages: Sequence[Message]) -> SecureSum:
         """Run the protocol on a Grid that records nothing."""
@@ -348,6 +349,7 @@ class _ResumableWorkflow(SecAggWorkflow):
         super().__init__(
             grid, runner.credentials, settings.section, attempts=settings.attempts, learning_rate=settings.learning_rate
         )
+        self._charge = runner.charge
         interrupted = self._progress.read()
         self.terms, self.counters = settings.terms, interrupted or settings.counters
         self._buffers = settings.buffers or ()
@@ -429,7 +431,15 @@ class _ResumableWorkflow(SecAggWorkflow):
                 )
         if stage in ("advertise", "mask", "unmask"):
             self._save(answers=self._answers + (stage == "mask"), unmasking=stage == "unmask")
+        if stage == "mask" and self.terms:
+            self._charge_attempt(self.terms)
         return super().exchange(stage, payloads)
+
+    def _charge_attempt(self, terms: Terms) -> None:
+        answers = self._answers + 1
+        rho = terms.cost.each if answers <= terms.answers else 0.0
+        epsilon = terms.epsilon_after(min(answers, terms.answers))
+        self._charge(Charge(attempt=self._attempt, rho=rho, delta=terms.delta, epsilon=epsilon))
 
     def forget(self, sites: Sequence[str]) -> None:
         """See ``SecAggWorkflow``. A failed attempt has no sum, so the next one may have other survivors."""
