@@ -11,12 +11,14 @@ from html import escape
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fl.aggregation import ancestry
 from fl.arrays import ArrayFile
 from fl.errors import ConfigError, FLError
 from fl.journal.event_log import load_config, read
 from fl.journal.events import RoundCommitted
 from fl.journal.state import Record, RunState
 from fl.metrics.thresholds import Interval
+from fl.privacy.guarantee import Guarantee
 from fl.protocol.port import EVALUATION
 from fl.report import _history, formatting
 from fl.report._kinds import RESULT_FORMATS
@@ -69,17 +71,21 @@ class SimulatedRun(RunState):
     directory: Path
     _task: Task | Callable[[], Task] | None = None
     _site_warnings: frozenset[str] = frozenset()
+    _guarantee: Guarantee | None = None
 
     @classmethod
     def in_directory(cls, state: RunState, directory: Path | str) -> SimulatedRun:
         """Return a state with its journal's directory."""
         directory = Path(directory)
         site_warnings = []
+        guarantee = None
         with contextlib.suppress(FLError):  # the journal may have been deleted
-            site_warnings = summarise(state, load_config(directory), directory)._site_warnings()
+            summary = summarise(state, load_config(directory), directory)
+            site_warnings = summary._site_warnings()
+            guarantee = summary.guarantee
         fields = {field.name: getattr(state, field.name) for field in _STATE_FIELDS}
         fields["warnings"] = [*state._run_warnings, *site_warnings]
-        return cls(**fields, directory=directory, _site_warnings=frozenset(site_warnings))
+        return cls(**fields, directory=directory, _site_warnings=frozenset(site_warnings), _guarantee=guarantee)
 
     @property
     def _run_warnings(self) -> list[str]:
@@ -91,15 +97,17 @@ class SimulatedRun(RunState):
 
         A metric that no evaluation measured has the prefix ``training_``, and one of the sites' personalised models
         ``personalised_``. A private run evaluates at the sites one round late, so those are the previous model's.
+        Its ``epsilon`` covers the model's ancestors.
         """
         if self.measured and not self.planned_rounds:
             return RESULT_FORMATS[self._config().kind].figures(self.query_result())
         personalised = self.personalised.metrics if self.personalised else {}
-        return {
+        metrics = {
             f"training_{name}" if place == "training" and name != "epsilon" else name: value
             for name, (place, value) in _last_metrics(self).items()
             if not name.startswith(EVALUATION)
         } | {PERSONALISED + name: value for name, value in personalised.items()}
+        return ancestry.with_model_epsilon(metrics, self._guarantee)
 
     def history(self) -> pd.DataFrame:
         """Return the metrics as a data frame indexed by round, with columns such as ``loss`` and ``training_loss``.
@@ -282,6 +290,7 @@ class Outcome:
         figures = result.figures if result else figures_of(read(directory), is_timed=scenario.is_timed)
         if state.measured and not (result or scenario.config.kind.has_rounds):
             figures |= RESULT_FORMATS[scenario.config.kind].figures(read_result(directory, state))
+        figures = ancestry.with_model_epsilon(figures, ancestry.inherited_guarantee(state, config))
         expected = tuple(
             Expected(figure, bound, figures.get(figure)) for figure, bound in scenario.scenario.expect.items()
         )

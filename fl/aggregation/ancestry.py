@@ -98,6 +98,14 @@ def of_round(state: RunState, config: Mapping[str, Any], number: int, depth: int
     return start.after_epsilon(entry.committed.metrics["epsilon"], untrained(config).protects)
 
 
+def inherited_guarantee(state: RunState, config: Mapping[str, Any]) -> Guarantee | None:
+    """Return the guarantee of a run's last model, if it has ancestors."""
+    if state.is_app or not config.get("run", {}).get("initial_model"):
+        return None
+    guarantee = of_round(state, config, state.committed_rounds)
+    return guarantee if guarantee and guarantee.is_inherited else None
+
+
 def of_model(model: Path, depth: int = 0) -> Guarantee | None:
     """Return the guarantee of a model file; ``None`` if it was trained without noise, or that is unknown."""
     try:
@@ -123,7 +131,7 @@ def epsilon_of_app(state: RunState) -> float | None:
 
 
 def with_model_epsilon(metrics: Mapping[str, float], guarantee: Guarantee | None) -> dict[str, float]:
-    """Return a round's training metrics as those of its model, whose ``epsilon`` is not only that of its run."""
+    """Return a model's metrics with its own ``epsilon``, or none, in place of what its run has spent."""
     if not (guarantee and guarantee.is_inherited and "epsilon" in metrics):
         return dict(metrics)
     others = {name: value for name, value in metrics.items() if name != "epsilon"}

@@ -11,11 +11,14 @@ import json
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 
+from fl.aggregation import ancestry
 from fl.arrays import ArrayFile
+from fl.config import to_dict
 from fl.data.holdout import Holdout, holdout_of, parse_split
 from fl.errors import ConfigError, FLError, JournalError
 from fl.journal.event_log import EVENTS, load_state
 from fl.journal.upgrade import POSITION_FINGERPRINT
+from fl.privacy.guarantee import Guarantee
 from fl.system import state_directory
 from fl.system.files import write_atomic
 from fl.tasks.data.fingerprints import CONTENT, MARKED, STABLE, UNCHECKED
@@ -30,9 +33,6 @@ ANALYSIS_HEADER = "fedfleet.analysis"
 HASH, POSITION, PRIVATE_HASH = "hash", "position", "private-hash"
 """Split methods. The last is ``hash`` under differential privacy, where each site keys the hash with its own secret.
 A run's ``[holdout]`` follows the name of the method; see ``fl.data.holdout.Holdout.as_split``."""
-
-MAX_ANCESTORS = 100
-"""How many warm starts are followed back."""
 
 OVERLAP = "so the evaluation set may contain training examples"
 REMEDY = "identify examples with task.group (custom tasks: keys in divide), and train a new model"
@@ -85,16 +85,9 @@ def of_model(path: str | Path | None, *, assume_pretrained: bool | None = None) 
     _adapters.refuse_peft_folder(Path(path))
     with ArrayFile(Path(path)) as model:
         is_pretrained = _weight_files.HEADER in model.metadata and HEADER not in model.metadata
-        if assume_pretrained and not _is_from_run(model):
+        if assume_pretrained and not ancestry.is_from_run(model):
             return None
         return None if is_pretrained else method_of(model)
-
-
-def _is_from_run(model: ArrayFile) -> bool:
-    """Whether a model has one of fedfleet's header fields, or is in a journal or the registry."""
-    has_header = any(key.startswith("fedfleet.") for key in model.metadata)
-    path = Path(model.path)
-    return has_header or path.match("rounds/*/model.safetensors") or _sidecar(path).is_file()
 
 
 def check_initial_model(path: str | Path) -> None:
@@ -165,9 +158,11 @@ class Lineage:
         """Load a model's lineage from its journal and its ancestors', or from the file that ``save`` wrote."""
         lineage = cls()
         try:
-            for _ in range(MAX_ANCESTORS):
-                if _sidecar(model).is_file():
-                    saved = cls(**json.loads(_sidecar(model).read_bytes()))
+            for _ in range(ancestry.MAX_ANCESTORS):
+                if ancestry.sidecar(model).is_file():
+                    fields = json.loads(ancestry.sidecar(model).read_bytes())
+                    fields.pop("guarantee", None)
+                    saved = cls(**fields)
                     lineage._add(saved.fingerprints)
                     lineage.is_complete = saved.is_complete
                     return lineage
@@ -187,9 +182,10 @@ class Lineage:
         lineage.is_complete = False
         return lineage
 
-    def save(self, model: Path) -> None:
-        """Store the lineage next to a copy of the model outside its journal."""
-        write_atomic(_sidecar(model), json.dumps(dataclasses.asdict(self), sort_keys=True))
+    def save(self, model: Path, guarantee: Guarantee | None = None) -> None:
+        """Store the lineage and the privacy guarantee next to a model, so that they outlast its ancestors' journals."""
+        fields = dataclasses.asdict(self) | ({"guarantee": to_dict(guarantee)} if guarantee else {})
+        write_atomic(ancestry.sidecar(model), json.dumps(fields, sort_keys=True))
 
     def _add(self, fingerprints: Mapping[str, list[str]]) -> None:
         for site, found in fingerprints.items():
@@ -248,7 +244,3 @@ def format_warnings(general: Iterable[str], by_site: Mapping[str, Iterable[str]]
         more = f" and {len(sites) - 3:,} more sites" if len(sites) > 4 else ""
         lines.append(f"{', '.join(sites[:3] if more else sites)}{more}: {warning}")
     return lines
-
-
-def _sidecar(model: Path) -> Path:
-    return model.with_suffix(".lineage.json")

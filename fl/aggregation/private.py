@@ -87,13 +87,18 @@ def run_option(terms: Terms | None, state: RunState) -> dict[str, Any] | None:
 
 
 def epsilon_so_far(terms: Terms, state: RunState, number: int) -> float:
-    """Return an upper bound on the ε spent by the end of a round. Every attempt counts."""
+    """Return an upper bound on the ε that the run has spent by the end of a round."""
+    return round(terms.epsilon_after(answers_so_far(terms, state, number)), 6)
+
+
+def answers_so_far(terms: Terms, state: RunState, number: int) -> int:
+    """Return the most answers that can depend on one record by the end of a round. Every attempt counts."""
     if state.round_offset:  # the attempts after the backup are unknown, but no site answers more often than this
-        return round(terms.epsilon_after(terms.answers), 6)
+        return terms.answers
     attempts_per_partition = Counter[int]()
     for round_number in range(1, number + 1):
         attempts_per_partition[terms.turn(round_number)] += len(state.round(round_number).opened)
-    return round(terms.epsilon_after(min(max(attempts_per_partition.values(), default=0), terms.answers)), 6)
+    return min(max(attempts_per_partition.values(), default=0), terms.answers)
 
 
 def charge_event(terms: Terms, state: RunState, opened: events.RoundOpened) -> events.PrivacyPaid:

@@ -19,6 +19,7 @@ from fl.system.text import counted
 if TYPE_CHECKING:
     from fl.privacy.plan import Plan
     from fl.privacy.section import PrivacySection
+    from fl.privacy.terms import Terms
     from fl.runfile import RunConfig
 
 FEW_SITES = 100
@@ -97,6 +98,8 @@ def plan(
         "initial_model_is_outside": config.run.initial_model is not None,
         "warnings": warnings,
     }
+    if config.run.initial_model:
+        facts |= _about_ancestors(config, file.resolve().parent / config.run.initial_model, terms)
     if trial:
         from fl.simulation.privacy import simulate_noise_impact
 
@@ -201,6 +204,8 @@ def _rows(facts: dict[str, Any], estimate: Plan, local_estimate: Plan | None, ev
     rows.append(("noise ratio", f"{estimate.ratio:.2f} for {estimate.parameters:,} parameters{local}"))
     for name, error in facts["metric_errors"].items():
         rows.append((f"{name} per round", f"standard error {error:.2g} ({evaluated:,} evaluation {unit}s)"))
+    if "model" in facts:
+        rows.append(("the model", facts["model"]))
     if facts["initial_model_is_outside"]:
         rows.append(("not protected", "the training data of run.initial_model"))
     if trial_result := facts.get("tried"):
@@ -291,11 +296,27 @@ def audit(
         )
 
 
+def _about_ancestors(config: RunConfig, parent: Path, terms: Terms) -> dict[str, Any]:
+    """Return the facts of a plan that continues the model of another run; nothing for any other initial model."""
+    from fl.aggregation import ancestry
+
+    if not parent.is_file() or parent.suffix != ".safetensors" or ancestry.is_outside(parent):
+        return {}
+    start = ancestry.untrained(config.to_dict()).continuing(ancestry.of_model(parent))
+    model = start.after(terms.cost.rho, terms.protects)
+    return {
+        "initial_model_is_outside": model.has_outside_weights,
+        "model_epsilon": model.epsilon,
+        "model": model.in_words(),
+    }
+
+
 def budget(directory: JournalDirectory, as_json: AsJson = False) -> None:
     """Show the privacy budget that a run has spent.
 
     This is the centre's accounting. The privacy ledgers of the sites are authoritative.
     """
+    from fl.aggregation import ancestry
     from fl.aggregation.private import epsilon_so_far, terms_of
     from fl.journal.event_log import load_config, load_state
     from fl.runfile import RunConfig
@@ -331,6 +352,9 @@ def budget(directory: JournalDirectory, as_json: AsJson = False) -> None:
         (f"each {terms.protects}", f"ε = {epsilon:.2f} of {terms.epsilon:g} at δ = {_short(terms.delta)}"),
         *([("rounds", f"{state.committed_rounds} of {config.run.rounds}")] if config.kind.has_rounds else []),
     ]
+    if model := ancestry.inherited_guarantee(state, load_config(directory)):
+        facts["model_epsilon"] = model.epsilon
+        cells.append(("its model", model.in_words()))
     print_rows(facts, ("", ""), cells, as_json=as_json)
 
 

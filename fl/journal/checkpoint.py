@@ -85,7 +85,12 @@ def strategy_of(aggregator: BlockAggregator) -> Strategy | None:
 
 
 def commit(
-    journal: Journal, number: int, strategy: BlockAggregator, metrics: Mapping[str, float] | None = None
+    journal: Journal,
+    number: int,
+    strategy: BlockAggregator,
+    metrics: Mapping[str, float] | None = None,
+    *,
+    header: Mapping[str, str] | None = None,
 ) -> None:
     """Aggregate the updates of a closed round's survivors and commit the new model.
 
@@ -97,6 +102,7 @@ def commit(
         number: The round number.
         strategy: Computes the next model and state.
         metrics: The round's metrics; by default the weighted means of the sites' training metrics.
+        header: The fields of the model's header that differ from those of the previous model.
 
     Raises:
         StorageError: If the disk is full or a write fails.
@@ -143,7 +149,7 @@ def commit(
                     writer = ArrayWriter(
                         path,
                         model.layout,
-                        metadata=model.metadata if name == MODEL else None,
+                        metadata={**model.metadata, **(header or {})} if name == MODEL else None,
                         durable=journal.durable,
                         second_digest=blake3 if name == MODEL else None,
                     )

@@ -68,7 +68,7 @@ _TEXT_FIELDS = ("reason", "source")
 
 OPTIONAL_FIELDS = (
     "sums", "open_until_s", "late_from", "work", "effort", "each_s", "agreed", "base", "base_bytes",
-    "split", "undefined", "phase", "sent_bytes", "received_bytes", "origin", "num_parameters", "tables",
+    "split", "guarantee", "undefined", "phase", "sent_bytes", "received_bytes", "origin", "num_parameters", "tables",
     "local_tensors", "next_clips", "weight_cap", "transfer_s", "evaluation_rows", "failed_evaluations", "is_idle",
 )  # fmt: skip
 """Event fields that are omitted from a line when they are empty or zero."""

@@ -19,6 +19,7 @@ from fl.errors import RunError
 from fl.metrics import _guessed_direction
 from fl.metrics._estimates import Evidence
 from fl.metrics.diagnostic import Tables
+from fl.privacy.guarantee import Guarantee
 from fl.report import formatting
 from fl.report._round_time import RoundTime, round_time
 from fl.report.personalisation import Personalisation, personalisation
@@ -126,6 +127,8 @@ class RunSummary:
     """After which round the run has stopped early, and why."""
     baseline_progress: str = ""
     """How far the sites have trained their local baselines, until that step has finished."""
+    guarantee: Guarantee | None = None
+    """The last model's differential privacy, if it has ancestors, so that the run's own ε does not hold for it."""
 
     def as_dict(self) -> dict[str, Any]:
         """Return the summary as a dictionary."""
@@ -134,7 +137,7 @@ class RunSummary:
             del found["best"]["guessed_direction"]
         if self.best and not self.best.caveat:
             del found["best"]["caveat"]
-        for key in ("evidence", "methods", "selection_note", "early_stop", "baseline_progress"):
+        for key in ("evidence", "methods", "selection_note", "early_stop", "baseline_progress", "guarantee"):
             if not found[key]:
                 del found[key]
         return found
@@ -156,6 +159,8 @@ class RunSummary:
         rows = self.personalisation.rows() if self.personalisation else []
         if self.early_stop:
             rows.append(("stopped early", "; ".join(filter(None, [self.early_stop, self.selection_note]))))
+        if self.guarantee:
+            rows.append(("model's privacy", self.guarantee.in_words()))
         if best := self.best:
             kept = str(journal / best.model) if journal else f"kept at the centre, as {best.model} of the journal"
             rows += [("best round", f"{best.round}: {best}")]
@@ -242,6 +247,7 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
         config: The resolved run file.
         journal: The journal's directory, used to check whether the best model still exists.
     """
+    from fl.aggregation import ancestry
     from fl.journal.best_round import best_round
     from fl.journal.checkpoint import model_path
     from fl.report import _comparability
@@ -293,6 +299,7 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
         tables={place: event.tables for place, event in last.items() if event.tables},
         sums=sums_done(state) if kind_of(config).step == "sum" and not state.is_app else None,
         round_time=round_time(state, config),
+        guarantee=ancestry.inherited_guarantee(state, config),
         **_about_evidence(state, config),
     )
 

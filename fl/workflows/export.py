@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from fl.aggregation import ancestry
 from fl.analyses import Analysis
 from fl.arrays import ArrayFile, Arrays
 from fl.config._task_specs import ANALYSES
@@ -16,6 +17,7 @@ from fl.config.toml import read_toml
 from fl.errors import ConfigError, JournalError, TaskError
 from fl.journal import checkpoint
 from fl.journal.event_log import load_config, load_state
+from fl.privacy.guarantee import Guarantee
 from fl.runfile import RunConfig
 from fl.runfile import options as task_options
 from fl.runfile._tables import respelled
@@ -59,14 +61,16 @@ class TrainedModel:
     Attributes:
         path: The safetensors file.
         config: The resolved run file; ``None`` for a Flower app.
-        epsilon: The privacy loss up to the model's round, if the run is private.
+        epsilon: The privacy loss of the model and its ancestors, if they have one.
         lineage: The fields of the manifest's lineage that identify the run and the file.
+        guarantee: The terms of that ε, if a run file has trained the model privately.
     """
 
     path: Path
     config: Mapping[str, Any] | None
     epsilon: float | None
     lineage: Mapping[str, Any]
+    guarantee: Guarantee | None = None
 
 
 def from_journal(directory: Path) -> TrainedModel:
@@ -87,10 +91,13 @@ def from_journal(directory: Path) -> TrainedModel:
     path = checkpoint.model_path(directory, number)
     if not is_intact(path, state.model_digest):
         raise JournalError(f"{path} does not match its digest in the journal", hint="restore it from a backup")
+    guarantee = ancestry.of_model(path)
+    app_epsilon = ancestry.epsilon_of_app(state) if state.is_app else None
     return TrainedModel(
         path=path,
         config=None if state.is_app else load_config(directory),
-        epsilon=state.epsilon,
+        epsilon=guarantee.epsilon if guarantee else app_epsilon,
+        guarantee=guarantee,
         lineage={"run": state.created.run, "round": number, "parameters_digest": state.model_digest},
     )
 
@@ -195,7 +202,10 @@ def _app_arrays(task: Task, arrays: Arrays) -> Arrays:
 def _lineage(trained: TrainedModel) -> dict[str, Any]:
     config = trained.config or {}
     privacy = {key: value for key, value in config.get("privacy", {}).items() if key in ("delta", "protects")}
-    # The ε of a warm start does not cover the training of its initial model.
+    if guarantee := trained.guarantee:
+        privacy["protects"] = guarantee.protects
+        if guarantee.has_outside_weights:
+            privacy["has_outside_weights"] = True
     warm_start = {"is_warm_start": True} if config.get("run", {}).get("initial_model") else {}
     # A simulation derives its noise from the run's seed, so its ε is not a guarantee.
     simulation = {"is_simulated": True} if config.get("simulation") is not None else {}

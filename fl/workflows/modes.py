@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from fl.aggregation import cohort, data_checks, private
+from fl.aggregation import ancestry, cohort, data_checks, private
 from fl.aggregation.exchange import Exchange
 from fl.aggregation.overrides import site_options, strategy_options
 from fl.aggregation.plain import Collector, PlainCollector
@@ -73,6 +73,10 @@ class Mode:
         """Record any evaluation that came with a round's updates; return metrics that replace those of training."""
         return None
 
+    def header(self, number: int) -> dict[str, str]:
+        """Return the fields of the model's header that a round changes."""
+        return {}
+
     def check_model(self, evaluate_centre: object) -> None:
         """After the last round, journal any warnings about the model."""
 
@@ -129,6 +133,14 @@ class PrivateMode(Mode):
             sites = len(entry.sum.survivors) if entry.sum else len(replies)
             record(number - 1, "sites", sum(examples for examples, _ in replies), sites, metrics, undefined)
         return {"epsilon": private.epsilon_so_far(self.terms, state, number)}
+
+    def header(self, number: int) -> dict[str, str]:  # noqa: D102
+        state = self.journal.state
+        assert self.terms
+        assert state.initialised
+        start = ancestry.parse(state.initialised.guarantee)
+        rho = private.answers_so_far(self.terms, state, number) * self.terms.cost.each
+        return ancestry.as_header(start and start.after(rho, self.terms.protects))
 
     def check_model(self, evaluate_centre: object) -> None:
         """See ``Mode``. Clipping and class weights bias predicted risks, which neither accuracy nor AUROC shows."""

@@ -22,6 +22,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import logging
 import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
@@ -30,7 +31,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fl import seeding
-from fl.aggregation import _history, cohort, data_checks, masked_metrics
+from fl.aggregation import _history, ancestry, cohort, data_checks, masked_metrics
 from fl.aggregation._outages import is_interruption
 from fl.aggregation._reply_window import BUSY, ReplyWindow
 from fl.aggregation.overrides import strategy_options
@@ -38,16 +39,17 @@ from fl.aggregation.plain import PlainCollector
 from fl.aggregation.transport import list_reasons
 from fl.aggregation.variables import Broadcast, check_variables
 from fl.arrays import ArrayFile, Arrays, FileArrays, Layout
-from fl.config import load, share_or_count
+from fl.config import load, share_or_count, to_dict
 from fl.data.holdout import holdout_of
 from fl.errors import RunError, TooFewSitesError
 from fl.journal import _live, checkpoint, events, spool
 from fl.journal.best_round import best_round
 from fl.journal.checkpoint import BlockAggregator
-from fl.journal.event_log import Journal
+from fl.journal.event_log import Journal, load_config
 from fl.journal.state import RoundState
 from fl.metrics import _PERSONALISED, _guessed_direction, pooled, undefined_in, weighted_mean
 from fl.metrics.diagnostic import Tables
+from fl.privacy.guarantee import Guarantee
 from fl.protocol import _time_parts
 from fl.protocol._activity import ReportsActivity
 from fl.protocol._causes import Cause, with_cause
@@ -279,6 +281,8 @@ class Engine(BaseEngine):
         split = "" if self.exchange.split == data_checks.POSITION else self.exchange.split
         event = events.ModelInitialised(source=source, digest=digest, parameters=layout.size, split=split)
         event = dataclasses.replace(event, local_tensors=len(local_names(names)))
+        if self._initial_guarantee:
+            event = dataclasses.replace(event, guarantee=to_dict(self._initial_guarantee))
         if (base := base_of(names)) and base.size_bytes:
             event = dataclasses.replace(event, base=base.digest, base_bytes=base.size_bytes)
         if not Broadcast(self.journal, self.strategy).is_uniform:
@@ -287,9 +291,17 @@ class Engine(BaseEngine):
             )
         self.journal.append(event)
 
+    @functools.cached_property
+    def _initial_guarantee(self) -> Guarantee | None:
+        if not self.terms:
+            return None
+        simulation = load_config(self.journal.directory).get("simulation")  # only the journal marks every simulation
+        return ancestry.at_start({**self.config.to_dict(), "simulation": simulation})
+
     def _spool_model(self, path: Path, arrays: Arrays) -> tuple[Layout, str]:
         header = standardisation.as_header(self.exchange.agreed) | data_checks.as_header(self.exchange.split)
         header |= _adapters.as_header(self.config.task, Layout.of(arrays))
+        header |= ancestry.as_header(self._initial_guarantee)
         return spool.spool(path, arrays, None, metadata=header)
 
     def _fetch_initial_model(self, path: Path) -> tuple[Layout, str, str]:
@@ -343,7 +355,7 @@ class Engine(BaseEngine):
             self._collect_updates(number)
         strategy_options(self.strategy, self.journal, self.config, number)  # if the run resumed after the round closed
         metrics = self.mode.close(number, self._record_evaluation)
-        checkpoint.commit(self.journal, number, self.strategy, metrics)
+        checkpoint.commit(self.journal, number, self.strategy, metrics, header=self.mode.header(number))
         committed = self.state.round(number).committed
         assert committed
         log.info("round %d committed: %s", number, _format_metrics(committed.metrics))

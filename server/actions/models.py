@@ -7,6 +7,7 @@ from pathlib import Path
 
 from sqlalchemy.orm import Session
 
+from fl.aggregation import ancestry
 from fl.aggregation.data_checks import Lineage
 from fl.config import names
 from fl.errors import AliasMovedError, ConfigError
@@ -118,7 +119,7 @@ class ModelActions:
         try:
             folder.mkdir(mode=0o700, exist_ok=True)
             shutil.copyfile(source, part)
-            Lineage.of(source).save(target)
+            Lineage.of(source).save(target, ancestry.of_model(source))
             part.replace(target)
         except OSError as err:
             part.unlink(missing_ok=True)

@@ -187,8 +187,6 @@ def _warm_start_warnings(config: PipelineConfig, run: RunConfig, parent: Trained
             f"warm_start: {parent.label} ({config.warm_start}) was trained with another "
             f"{names([f'task.{key}' for key in keys])}; training fails if its parameters no longer fit"
         )
-    if config.warm_start and run.privacy:
-        yield "warm_start: a model's ε is the sum of its own and that of every model that it continues from"
 
 
 def _written_task(model: TrainedModel) -> dict[str, Any]:

@@ -10,6 +10,7 @@ import shutil
 from collections.abc import Collection, Iterable
 from pathlib import Path
 
+from fl.aggregation import ancestry
 from fl.aggregation.data_checks import Lineage
 from fl.journal import snapshot
 from fl.journal.checkpoint import MODEL, model_path
@@ -53,7 +54,7 @@ def keep_models(home: Home, run: str, models: Collection[Model]) -> None:
     for model in models:
         source, target = model_path(journal, model.round), model_copy(home, model.number)
         if source.is_file() and not (target.is_file() and is_intact(target, model.digest)):
-            Lineage.of(source).save(target)
+            Lineage.of(source).save(target, ancestry.of_model(source))
             _link(source, target)
         if target.is_file():
             with target.open("rb") as file:
@@ -73,7 +74,7 @@ def keep_lineage(home: Home, runs: Iterable[str]) -> None:
         lineage = None
         for checkpoint in (home.runs / run).glob(f"rounds/*/{MODEL}"):
             lineage = lineage or Lineage.of(checkpoint)
-            lineage.save(checkpoint)
+            lineage.save(checkpoint, ancestry.of_model(checkpoint))
 
 
 def _link(source: Path, target: Path) -> None:

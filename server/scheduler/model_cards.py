@@ -17,11 +17,14 @@ from typing import Any
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
+from fl.aggregation import ancestry
 from fl.arrays import ArrayFile
+from fl.config import to_dict
 from fl.errors import FLError
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import load_state
 from fl.journal.events import RoundCommitted
+from fl.privacy.guarantee import Guarantee
 from fl.workflows import standardisation
 from server import journals
 from server.store import _ancestry
@@ -45,6 +48,8 @@ def record(session: Session, run: Run, journal: Path, committed: RoundCommitted 
         total = committed.num_examples if committed else None
         classes = _agreed_classes(model_path(journal, model.round))
         facts = {"sites": sites, "examples": total or None, "classes": classes}
+        if guarantee := run.run_file.get("privacy") and _guarantee(session, run, model, journal):
+            facts["guarantee"] = to_dict(guarantee)
         if not model.round:
             facts |= _fit_facts(run, journal)
         model.provenance = json.dumps(facts | {"earlier": _earlier_evaluation(session, model)})
@@ -53,6 +58,16 @@ def record(session: Session, run: Run, journal: Path, committed: RoundCommitted 
     if measure.get("models") and run.state == "completed":
         _record_results(session, run, journal, measure)
     session.flush()
+
+
+def _guarantee(session: Session, run: Run, model: Model, journal: Path) -> Guarantee | None:
+    """Return a private run's guarantee for a model. Without a record of its ancestors, a warm start has no ε."""
+    guarantee = ancestry.of_model(model_path(journal, model.round))
+    # A download of a Flower app's model has no header, so only the store can tell it from pretrained weights.
+    is_unrecorded = guarantee is None or (not guarantee.is_inherited and _ancestry.parent_on_card(session, run))
+    if is_unrecorded and _ancestry.initial_path(run):
+        return ancestry.untrained(run.run_file).continuing(None)
+    return guarantee
 
 
 def _record_parent(session: Session, run: Run, journal: Path) -> None:

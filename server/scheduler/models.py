@@ -11,6 +11,7 @@ from pathlib import Path
 from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
+from fl.aggregation import ancestry
 from fl.aggregation.data_checks import Lineage
 from fl.errors import FLError
 from fl.journal.app_run import AppRun
@@ -54,7 +55,7 @@ def _detach(model: Model, journal: Path) -> None:
         return
     try:
         folder.mkdir(mode=0o700, exist_ok=True)
-        Lineage.of(source).save(target)
+        Lineage.of(source).save(target, ancestry.of_model(source))
         try:
             target.hardlink_to(source)
         except OSError:  # another file system, or one without hard links
@@ -91,7 +92,8 @@ def _record_lineage(session: Session, run: Run, journal: Path) -> None:
         RoundReply.run == run.number, RoundReply.phase.in_(("train", "secagg")), RoundReply.outcome == "landed"
     )
     sites = sorted(session.scalars(replied.distinct()))
-    run.update_app_summary(lineage={"run_config": app.run_config if app else {}, "sites": sites})
+    epsilon = ancestry.epsilon_of_app(load_state(journal))
+    run.update_app_summary(lineage={"run_config": app.run_config if app else {}, "sites": sites, "epsilon": epsilon})
 
 
 def _register_round(

@@ -10,10 +10,13 @@ from typing import Any
 
 import numpy as np
 
+from fl.aggregation import ancestry
 from fl.config import load
 from fl.journal.event_log import read
 from fl.journal.events import Personalised
+from fl.journal.state import RunState
 from fl.metrics import Metrics, _declared_directions
+from fl.privacy.guarantee import Guarantee
 from fl.report.facts import Answer, Facts, Place, Round
 from fl.report.facts.gather import gather
 from fl.report.formatting import is_better_higher
@@ -228,14 +231,18 @@ def read_trial(directory: Path) -> Trial:
     records = read(directory)
     facts = gather(directory, records)
     tables = facts.config.get(SIMULATION) or {}
-    figures = figures_of(records, is_timed=_is_timed(tables))
+    figures = ancestry.with_model_epsilon(figures_of(records, is_timed=_is_timed(tables)), facts.summary.guarantee)
+    points = tuple(_points(facts.rounds))
+    if facts.summary.guarantee:
+        state = RunState.of(records)
+        points = tuple(_with_ancestors(point, ancestry.of_round(state, facts.config, point.round)) for point in points)
     answers = [answer for entry in facts.rounds for answer in entry.answers]
     sessions = facts.run.sessions
     evaluations = [entry.measured["sites"] for entry in facts.rounds if "sites" in entry.measured]
     trial = Trial(
         directory=directory,
         facts=dataclasses.replace(facts, rounds=(), sites=(), initialisation=()),
-        points=tuple(_points(facts.rounds)),
+        points=points,
         at_sites={entry.number: found for entry in facts.rounds if (found := _at_sites(entry.answers))},
         hostile=_hostile(tables, answers, _seed(facts)),
         expected=tuple(Expected(name, bound, figures.get(name)) for name, bound in _expect(tables).items()),
@@ -245,6 +252,11 @@ def read_trial(directory: Path) -> Trial:
     )
     event = next((record.event for record in reversed(records) if isinstance(record.event, Personalised)), None)
     return _with_personalised(trial, event.metrics, event.site_metrics) if event else trial
+
+
+def _with_ancestors(point: Point, guarantee: Guarantee | None) -> Point:
+    training = ancestry.with_model_epsilon(point.metrics.get("training", {}), guarantee)
+    return dataclasses.replace(point, metrics={**point.metrics, "training": training})
 
 
 def _seed(facts: Facts) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
+from fl.aggregation import ancestry
 from fl.metrics._estimates import Evidence
 from fl.report.analysis._sentences import joined
 from fl.system.text import counted
@@ -53,7 +54,10 @@ def _training(state: RunState, config: Mapping[str, Any]) -> Iterator[str]:
         yield "With secure aggregation, the coordinating centre received only sums over the sites."
     if privacy := config.get("privacy"):
         terms = f"ε = {privacy['epsilon']:g} and δ = {privacy['delta']:g} for each {privacy['protects']}"
-        yield f"Training was differentially private, with {terms}."
+        if guarantee := ancestry.inherited_guarantee(state, config):
+            yield f"This training was differentially private, with {terms}; the model has {guarantee.in_words()}."
+        else:
+            yield f"Training was differentially private, with {terms}."
     if stopped := state.stopped:
         place = "the same evaluation sets as below" if stopped.at == "sites" else "the centre's own data"
         evaluations = counted(stopped.patience, "evaluation")

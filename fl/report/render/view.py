@@ -162,9 +162,15 @@ def _privacy(facts: Facts) -> list[Tile]:
         return [] if facts.run.epsilon is None else [Tile("privacy", f"ε = {facts.run.epsilon:.2f}", "so far")]
     epsilon = max((entry.metric("training", "epsilon") or 0.0 for entry in facts.rounds), default=0.0)
     epsilon = max(epsilon, facts.run.epsilon or 0.0)  # includes the attempts after the last committed round
-    return (
-        [Tile("privacy", f"ε = {epsilon:.2f}", f"of {budget}")] if (budget := describe_guarantee(facts.config)) else []
-    )
+    if not (budget := describe_guarantee(facts.config)):
+        return []
+    if not (model := facts.summary.guarantee):
+        return [Tile("privacy", f"ε = {epsilon:.2f}", f"of {budget}")]
+    value = "no ε" if model.epsilon is None else f"ε = {model.epsilon:.2f}"
+    return [
+        Tile("model's privacy", value, model.obstacle or f"for each {model.protects}, including its ancestors"),
+        Tile("spent by this run", f"ε = {epsilon:.2f}", f"of {budget}"),
+    ]
 
 
 def _prices(prices: Prices) -> str:

@@ -133,6 +133,7 @@ def _download(client: Client, reference: str, project: str | None, path: Path) -
         path=path,
         config=None if model.app else run_file(client, model),
         epsilon=model.app.epsilon if model.app else model.metrics.get("training", {}).get("epsilon"),
+        guarantee=model.guarantee,
         lineage={"model": model.number, "run": model.run, "round": model.round, "parameters_digest": model.digest},
     )
 

@@ -82,12 +82,12 @@ class EarlierMetrics:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Privacy:
-    """The differential privacy of a model's training run."""
+    """The differential privacy of a model."""
 
     epsilon: float | None
-    """Spent until the model's round; null if it was not recorded."""
+    """Spent by its ancestors, and by its run until its round; null if an ancestor has none, or it was not recorded."""
     budget: float | None
-    """The run's limit of ε. This and the other terms are unknown for a Flower app."""
+    """The run's limit of ε; null if the model has ancestors. This and δ are unknown for a Flower app."""
     delta: float | None
     words: str
 
@@ -174,7 +174,9 @@ class ModelCard:
         if self.privacy is None:
             own = "; noise that the app adds itself is not accounted" if self.model.app else ""
             return f"no differential privacy{own}"
-        inherited = "; this does not cover the training of the initial model" if self.is_warm_started else ""
+        guarantee = self.model.guarantee
+        is_partial = guarantee is not None and guarantee.has_outside_weights
+        inherited = "; this does not cover the training of the pretrained weights" if is_partial else ""
         return self.privacy.words + inherited
 
     def describe_aggregation(self) -> str:
@@ -237,9 +239,13 @@ def _privacy(config: Mapping[str, Any], row: ModelRow) -> Privacy | None:
         if row.app.epsilon is None:
             return None
         words = f"ε {row.app.epsilon:.2f} in the private secure rounds, at the δ that the app set"
+        words += "; this does not cover the training of the app's initial model"
         return Privacy(epsilon=row.app.epsilon, budget=None, delta=None, words=words)
     if not (section := config.get("privacy")):
         return None
+    if row.guarantee and row.guarantee.is_inherited:
+        words = row.guarantee.in_words()
+        return Privacy(epsilon=row.guarantee.epsilon, budget=None, delta=row.guarantee.delta, words=words)
     spent, guarantee = row.metrics.get("training", {}).get("epsilon"), describe_guarantee(config)
     words = guarantee if spent is None else f"ε {spent:.2f} spent, of {guarantee}"
     return Privacy(epsilon=spent, budget=section.get("epsilon"), delta=section.get("delta"), words=words)

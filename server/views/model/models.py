@@ -14,8 +14,10 @@ from typing import Any
 from sqlalchemy import Row, Select, bindparam, case, func, select
 from sqlalchemy.orm import Session
 
+from fl.aggregation import ancestry
 from fl.config.names import MODEL
 from fl.errors import ConfigError
+from fl.privacy.guarantee import Guarantee
 from server.home import Home
 from server.scheduler.states import DELETED
 from server.store import _erased
@@ -73,7 +75,8 @@ class AppLineage:
     is_secure: bool
     """Whether it used secure aggregation."""
     epsilon: float | None
-    """The privacy loss of its private secure rounds. ``None`` without them; an app's own noise is not accounted."""
+    """The privacy loss of its private secure rounds. ``None`` without them, or if sites also trained in another round.
+    An app's own noise is not accounted."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -100,7 +103,7 @@ class ModelRow:
     aliases: tuple[str, ...]
     """Aliases that currently point at the model."""
     metrics: Mapping[str, Mapping[str, float | None]] = dataclasses.field(hash=False)
-    """Metrics of the model's round, by place and name."""
+    """Metrics of the model's round, by place and name. The ``epsilon`` of ``training`` covers its ancestors."""
     base: str = ""
     """SHA-256 of the frozen base model, which the file does not contain; empty for a complete model."""
     local_tensors: int = 0
@@ -110,6 +113,8 @@ class ModelRow:
     is_run_deleted: bool = False
     erased: _erased.Erased | None = None
     """Set if an admin has erased the weights. No file is at ``path`` then."""
+    guarantee: Guarantee | None = None
+    """The differential privacy of the model with its ancestors, if a run file with `[privacy]` has trained it."""
 
     def describe_origin(self) -> str:
         """Name the run, and the round if there is one."""
@@ -465,9 +470,13 @@ def _row(
     for place, name, value in points:
         if value is not None:
             metrics.setdefault(place, {})[name] = value
-    if not stored.round and (tested := json.loads(stored.provenance or "{}").get("metrics")):
+    provenance = json.loads(stored.provenance or "{}")
+    if not stored.round and (tested := provenance.get("metrics")):
         metrics["sites"] = tested
     is_app = stored.app_summary is not None
+    guarantee = ancestry.parse(provenance.get("guarantee"))
+    if "training" in metrics:
+        metrics["training"] = ancestry.with_model_epsilon(metrics["training"], guarantee)
     return from_row(
         ModelRow,
         stored,
@@ -478,6 +487,7 @@ def _row(
         app=_app_lineage(stored.title, json.loads(stored.app_summary or "{}")) if is_app else None,
         is_run_deleted=stored.state == DELETED,
         erased=_erased.read(stored.provenance),
+        guarantee=guarantee,
     )
 
 
@@ -488,5 +498,5 @@ def _app_lineage(name: str, summary: Mapping[str, Any]) -> AppLineage:
         run_config=lineage.get("run_config", {}),
         sites=tuple(lineage.get("sites", ())),
         is_secure=summary.get("is_secure", False),
-        epsilon=summary.get("epsilon"),
+        epsilon=lineage.get("epsilon", summary.get("epsilon")),
     )

@@ -13,6 +13,7 @@ from flwr.serverapp.strategy import FedAvg
 
 from edge.home import Home
 from edge.spool import studies
+from fl.aggregation.ancestry import epsilon_of_app
 from fl.errors import ConfigError, RunError
 from fl.flower.apps.grid import AppGrid
 from fl.flower.apps.recorder import Recorder
@@ -47,7 +48,8 @@ class Centre(AppGrid):
         self.sites, self.run_id, self.crash_at, self.stages = sites, run_id, crash_at, []
 
     def push_messages(self, messages):
-        messages = list(messages)
+        if not (messages := list(messages)):
+            return []
         self.stages.append(messages[0].content["fedfleet.secagg"]["stage"])
         ids = self.sites.push_messages(messages)
         if self.crash_at and self.stages.count(self.crash_at[0]) == self.crash_at[1]:
@@ -180,6 +182,39 @@ def test_the_journal_counts_a_lost_attempt_that_spent_the_last_of_the_budget(tmp
     assert list(result.train_metrics_clientapp) == [1, 2]
     spent = [Ledger(path, unit="site").epsilon_spent() for path in (tmp_path / "sites").rglob(FILE)]
     assert spent == pytest.approx([run.journal.state.epsilon] * len(NAMES), rel=1e-3)
+
+
+def private_run(directory, **options):
+    app = ClientApp(mods=[privacy_mod])
+    app.train()(train)
+    run = Run(directory, app, privacy=PrivacySection(epsilon=8, protects="site"), **options)
+    run.is_recorded = True
+    return run
+
+
+def spent_at_sites(directory):
+    return [Ledger(path, unit="site").epsilon_spent() for path in (directory / "sites").rglob(FILE)]
+
+
+def test_the_journal_has_an_interrupted_attempt_before_the_run_resumes(tmp_path):
+    run = private_run(tmp_path, rounds=ROUNDS)
+    run.crash("unmask", 2)
+    assert spent_at_sites(tmp_path) == pytest.approx([run.journal.state.epsilon] * len(NAMES), rel=1e-3)
+    run.start()
+    assert spent_at_sites(tmp_path) == pytest.approx([epsilon_of_app(run.journal.state)] * len(NAMES), rel=1e-3)
+
+
+@pytest.mark.parametrize("has_noise", [True, False])
+def test_the_epsilon_of_an_apps_model_covers_all_its_secure_grids(tmp_path, has_noise):
+    run = private_run(tmp_path, rounds=1)
+    top = Recorder(Centre(run.sites, 1, None), run.journal)
+    for options in (run.options, run.options if has_noise else {}):
+        if not options:
+            run.sites.app = client()
+        grid = SecureGrid(top, run.sites.credentials, run.section, **options)
+        start(FedAvg(fraction_evaluate=0.0), grid, [np.zeros(3, np.float32)], 1)
+    assert spent_at_sites(tmp_path) == pytest.approx([run.journal.state.epsilon] * len(NAMES), rel=1e-3)
+    assert epsilon_of_app(run.journal.state) == (run.journal.state.epsilon if has_noise else None)
 
 
 def test_a_spent_budget_is_replayed_without_asking_the_sites(tmp_path):
