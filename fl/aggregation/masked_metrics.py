@@ -4,12 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from fl.metrics import _PERSONALISED, pooled
+from fl.metrics import _PERSONALISED, combining, pooled
 from fl.runfile import RunConfig, SecAggSection
 from fl.secagg.sidevector import WITHHELD, SideSum
 from fl.system.text import counted
-
-SITE_MEAN = "_site_mean"
 
 
 def revealed(section: SecAggSection, in_code: Iterable[str]) -> tuple[str, ...]:
@@ -26,9 +24,7 @@ def of_run(config: RunConfig, in_code: Iterable[str]) -> tuple[str, ...]:
     names = list(revealed(config.secagg, (*(evaluation.directions or ()), *in_code)))
     if evaluation.best_by or evaluation.patience:
         names.append((evaluation.best_by or "loss").removeprefix(_PERSONALISED))
-    if ":" in config.task["name"]:
-        names += [name + SITE_MEAN for name in names if not name.endswith(SITE_MEAN)]
-    return tuple(dict.fromkeys(names))
+    return tuple(combining.own_names(names))
 
 
 def for_query(config: RunConfig, in_code: Iterable[str]) -> tuple[str, ...]:

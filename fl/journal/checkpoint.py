@@ -19,7 +19,7 @@ from fl.arrays import F32, ArrayFile, ArrayWriter, Layout, write_arrays
 from fl.errors import JournalError, RunError
 from fl.journal import _finite, events, spool
 from fl.journal.event_log import Journal, round_directory
-from fl.metrics import weighted_mean
+from fl.metrics.combining import mean_of_sites
 from fl.protocol._causes import Cause, with_cause
 from fl.strategies.base import Strategy, Update
 from fl.strategies.blockwise import AggregatedBlock, aggregate
@@ -159,7 +159,7 @@ def commit(
                 mapped.release()  # so that the old model is not resident together with the new one
         digests = {name: writer.finish() for name, writer in writers.items()}
     if metrics is None:
-        metrics = weighted_mean((update.num_examples, update.metrics) for update in received)
+        metrics = mean_of_sites((update.num_examples, update.metrics) for update in received)
     model_digest = digests.pop(MODEL)
     journal._blake3_of = {model_digest: blake3.hexdigest()} if blake3 else {}
     journal.append(

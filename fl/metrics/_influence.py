@@ -17,11 +17,13 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.arrays import F64, I64
-from fl.metrics import pooled
+from fl.metrics import combining, pooled
 from fl.metrics.diagnostic import MAX_MATRIX_CLASSES
 
 OF_HISTOGRAMS = ("auroc", "brier")
 OF_CONFUSION = ("sensitivity", "specificity", "balanced_accuracy", "f1")
+
+NO_METHOD = "it is neither a mean, a ratio of sums nor the AUROC"
 
 MAX_CLASSES = MAX_MATRIX_CLASSES
 """The pooled counts of each class are sent to the sites, so their number is limited."""
@@ -82,7 +84,7 @@ def totals_of(metrics: Mapping[str, float | None], sums: pooled.Sums, rows: int,
     """Return an evaluation's sums, in which each finite mean is a ratio too."""
     totals = {name: float(value) for name, value in sums.items() if not name.startswith("cell")}
     for name, value in metrics.items():
-        if name not in asked and value is not None and math.isfinite(value):
+        if name not in asked and f"{name}/below" not in totals and value is not None and math.isfinite(value):
             totals[f"{name}/above"] = value * rows
             totals[f"{name}/below"] = float(rows)
     return totals
@@ -90,10 +92,12 @@ def totals_of(metrics: Mapping[str, float | None], sums: pooled.Sums, rows: int,
 
 def obstacle(name: str, asked: Sequence[str], totals: pooled.Sums) -> str:
     """Return why there is no method for a metric; empty if there is one."""
-    if name not in pooled.of_classes(asked):
+    if name.endswith(combining.SITE_MEAN) or totals.get(f"{name}/site_mean"):
+        return NO_METHOD
+    if name not in pooled.of_classes(asked, totals):
         return ""
     if name not in (*OF_HISTOGRAMS, *OF_CONFUSION):
-        return "it is neither a mean, a ratio of sums nor the AUROC"
+        return NO_METHOD
     num_classes = len(pooled.histograms(totals) if name in OF_HISTOGRAMS else pooled._by_class(totals, "there"))
     return f"there are more than {MAX_CLASSES} classes" if num_classes > MAX_CLASSES else ""
 
@@ -116,7 +120,7 @@ def rarest_class_rows(totals: pooled.Sums) -> int:
 
 
 def _terms(name: str, asked: Sequence[str], rows: Rows, totals: pooled.Sums) -> Iterator[_Term]:
-    if name in pooled.of_classes(asked):
+    if name in pooled.of_classes(asked, totals):
         if not rows.cells or obstacle(name, asked, totals):
             return
         if name == "auroc":

@@ -19,8 +19,8 @@ from fl.arrays import F64
 MATRIX, CURVE = "confusion_matrix", "calibration_curve"
 
 TABLE_OF = {"sensitivity": MATRIX, "specificity": MATRIX, "calibration_error": CURVE, "brier": CURVE}
-"""The table behind each metric. A metric is built in only if ``evaluation.metrics`` also names its table, because a
-custom task may define a ratio metric with the same name."""
+"""The table behind each metric. Unless ``evaluation.metrics`` also names the table, a custom task's ratio metric
+of the same name takes precedence."""
 
 MAX_MATRIX_CLASSES = 30
 """A model with more classes has a sensitivity and a specificity, but no confusion matrix."""

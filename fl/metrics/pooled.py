@@ -34,16 +34,22 @@ from fl.system.text import counted
 CLASSIFICATION_METRICS, REGRESSION_METRICS = ("balanced_accuracy", "f1", "auroc", "auprc"), ("rmse", "r2")
 """The classification and regression metrics that a run file can request, besides those of ``diagnostic``."""
 
+RANKING_METRICS = ("auroc", "auprc")
+"""The metrics that depend only on the order of the scores."""
+
 MEAN_METRICS = ("loss", "accuracy", "mae")
 """The metrics that built-in tasks report without ``evaluation.metrics``, as far as they apply."""
 
-NEED_COUNTS, NEED_HISTOGRAMS = {"balanced_accuracy", "f1", MATRIX}, {"auroc", "auprc", CURVE}
+NEED_COUNTS = {"balanced_accuracy", "f1", "sensitivity", "specificity", MATRIX}
+NEED_HISTOGRAMS = {"auroc", "auprc", "brier", "calibration_error", CURVE}
 
 Sums = Mapping[str, float]
 """Sums over examples, by name; a missing sum is 0."""
 
 BAD = "bad"
 """The name of the sum that counts examples with non-finite model outputs."""
+
+NO_DENOMINATOR = "its denominator is 0 on the evaluation set"
 
 BINS, BINS_PER_UNIT = 2048, 128
 """Histogram bins in total, and per unit of ``asinh(log odds)``. A bin is 1/128 wide near even odds, and 1/27 at odds of
@@ -86,11 +92,26 @@ def with_tables(names: Sequence[str], task: Mapping[str, Any] | None = None) -> 
     return tuple(dict.fromkeys([*names, *(TABLE_OF[name] for name in names if name in TABLE_OF)]))
 
 
-def of_classes(names: Iterable[str]) -> list[str]:
-    """Return the built-in classification metrics and tables among ``names``."""
+def of_classes(names: Iterable[str], sums: Sums | None = None) -> list[str]:
+    """Return the built-in classification metrics and tables among ``names``.
+
+    With an evaluation's ``sums``, they include the ``derivable`` ones that the sites have derived.
+    """
     names = list(names)
     known = (*CLASSIFICATION_METRICS, MATRIX, CURVE)
-    return [name for name in names if name in known or TABLE_OF.get(name) in names]
+    derived = [name for name in derivable(names) if sums and _num_classes(sums) and not sums.get(f"{name}/below")]
+    return [name for name in names if name in known or TABLE_OF.get(name) in names or name in derived]
+
+
+def derivable(names: Iterable[str]) -> list[str]:
+    """Return the metrics that a site derives from labels and logits, unless the task has a ratio of that name.
+
+    Example:
+        >>> derivable(["auroc", "sensitivity", "brier", "calibration_curve"])
+        ['sensitivity']
+    """
+    names = list(names)
+    return [name for name in names if name in TABLE_OF and TABLE_OF[name] not in names]
 
 
 def defaults(task: Mapping[str, Any]) -> tuple[str, ...]:
@@ -205,12 +226,12 @@ def classification_sums(names: Iterable[str], scores_NC: F64, targets_N: I64) ->
     if examples := _examples.current():
         cells["predicted"] = scores_NC.argmax(1)
         examples.cells.append(cells)
+    if MATRIX in wanted or derivable(wanted):
+        found[f"model{num_classes}"] = len(targets_N)
     if wanted & NEED_COUNTS:
         predicted_N = scores_NC.argmax(1)
         for key, classes in (("hit", targets_N[predicted_N == targets_N]), ("there", targets_N), ("said", predicted_N)):
             found |= _nonzero_counts(key, np.bincount(classes, minlength=num_classes))
-        if MATRIX in wanted:
-            found[f"model{num_classes}"] = len(targets_N)
         if MATRIX in wanted and num_classes <= diagnostic.MAX_MATRIX_CLASSES:
             found |= _nonzero_counts("cell", np.bincount(targets_N * num_classes + predicted_N))
     if wanted & NEED_HISTOGRAMS:
@@ -319,10 +340,12 @@ def undefined_causes(names: Iterable[str], sums: Sums) -> dict[str, str]:
 def _cause(name: str, sums: Sums, names: Sequence[str]) -> str:
     if name == "c_index":
         return "no site's evaluation set has an event that precedes another row's time"
-    if name not in (*of_classes(names), *REGRESSION_METRICS):
-        return "its denominator is 0 on the evaluation set"
+    if name not in (*of_classes(names, sums), *REGRESSION_METRICS):
+        return NO_DENOMINATOR
     if TABLE_OF.get(name) == MATRIX and _by_class(sums, "there"):
         return f"the evaluation set has no {'positive' if name == 'sensitivity' else 'negative'} case"
+    if TABLE_OF.get(name) == CURVE and _lacks_curves(sums):
+        return f"with more than two classes, evaluation.metrics must also have {CURVE}"
     curves = histograms(sums) if name in ("auroc", "auprc") else {}
     if len(curves) > 1:
         return "all examples of the evaluation set have the same class"
@@ -333,7 +356,9 @@ def _cause(name: str, sums: Sums, names: Sequence[str]) -> str:
 
 
 def _value(name: str, sums: Sums, names: Sequence[str]) -> float:
-    table = TABLE_OF.get(name) if TABLE_OF.get(name) in names else None
+    table = TABLE_OF[name] if name in TABLE_OF and name in of_classes(names, sums) else None
+    if table == CURVE and _lacks_curves(sums):
+        return math.nan
     if table == CURVE:
         return (diagnostic.brier if name == "brier" else diagnostic.calibration_error)(*_risk_curves(sums))
     if table == MATRIX or name in ("balanced_accuracy", "f1"):
@@ -362,6 +387,11 @@ def _value(name: str, sums: Sums, names: Sequence[str]) -> float:
         return 1 - error2 / spread if spread > 0 else float(error2 == 0)
     below = sums.get(f"{name}/below", 0.0)
     return sums.get(f"{name}/above", 0.0) / below if below else math.nan
+
+
+def _lacks_curves(sums: Sums) -> bool:
+    """Whether the masked sum had room for only two classes; see ``masked_names``."""
+    return _num_classes(sums) > 2 and len(histograms(sums)) == 1
 
 
 def _num_classes(sums: Sums) -> int:
@@ -435,7 +465,7 @@ def histograms(sums: Sums) -> dict[int, tuple[F64, F64]]:
     for name, value in sums.items():
         key, dot, place = name.partition(".")
         for part, begins in enumerate(("of", "not")):
-            if dot and key.startswith(begins):
+            if dot and _is_count(key, begins) and place.isdecimal():
                 found[int(key[len(begins) :])][part][int(place)] = value
     return found
 
@@ -448,20 +478,22 @@ def masked_names(names: Sequence[str], classes: int) -> tuple[str, ...]:
 
     Args:
         names: The metrics.
-        classes: The model's number of classes; 0 for regression.
+        classes: The model's number of classes; 0 for regression, or if it is unknown.
     """
     return tuple(_masked_names(names, classes)) if names else ()
 
 
 def _masked_names(names: Sequence[str], classes: int) -> Iterator[str]:
     yield BAD
+    possible = [classes] if classes else range(2, MAX_CLASSES + 1)  # they are not counted for derivable metrics
     if NEED_COUNTS & {*names}:
-        yield from (f"{key}{label}" for key in ("hit", "there", "said") for label in range(classes))
+        yield from (f"{key}{label}" for key in ("hit", "there", "said") for label in range(max(possible)))
+    if MATRIX in names or derivable(names):
+        yield from (f"model{number}" for number in possible)
     if MATRIX in names:
-        yield f"model{classes}"
         yield from (f"cell{place}" for place in range(classes**2 if classes <= diagnostic.MAX_MATRIX_CLASSES else 0))
     if NEED_HISTOGRAMS & {*names}:
-        for label in _classes_with_curves(classes):
+        for label in _classes_with_curves(min(possible)):
             yield from (f"{key}{label}.{place}" for key in ("of", "not") for place in range(BINS))
     yield from (f"{key}~{digit}" for key in _unbounded(names) for digit in range(DIGITS))
 

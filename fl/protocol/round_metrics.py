@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 
-from fl.metrics import pooled
+from fl.metrics import combining, pooled
 from fl.metrics.diagnostic import Tables
 from fl.secagg.sidevector import COUNT, EVALUATION, RATIO, SUM, SideSum
 from fl.secagg.sidevector import WITHHELD as WITHHELD
@@ -21,15 +21,30 @@ IDLE = COUNT + "idle"
 """Counts the sites whose training has changed nothing; see ``TrainResult.is_idle``."""
 
 
+_MARKERS = ("site_mean", "of_batches", "sites")
+"""The counts of sites that ``fl.metrics.combining`` needs for each metric, besides its ratio."""
+
+
 def training_names(metrics: Sequence[str]) -> tuple[str, ...]:
     """Return the side vector's names for the training's metrics."""
-    return tuple(RATIO + name for name in metrics)
+    return *(RATIO + name for name in metrics), *(f"{COUNT}{name}/site_mean" for name in metrics)
+
+
+def of_training(metrics: Mapping[str, float]) -> dict[str, float]:
+    """Return a site's values for ``training_names``."""
+    values = {}
+    for name, value in combining.named(metrics).items():
+        own_name = name.removesuffix(combining.SITE_MEAN)
+        values[own_name] = value
+        values[f"{COUNT}{own_name}/site_mean"] = float(own_name != name)
+    return values
 
 
 def evaluation_names(metrics: Sequence[str], listed: Sequence[str], classes: int) -> tuple[str, ...]:
     """Return those for the evaluation: of the task's ``metrics``, and of the sums behind the ``listed`` ones."""
-    ratios = (RATIO + EVALUATION + name for name in metrics if name not in listed)
-    return ROWS, FAILED, *ratios, *_sum_names(listed, classes).values()
+    own = [EVALUATION + name for name in metrics if name not in listed]
+    markers = (f"{COUNT}{name}/{marker}" for name in own for marker in _MARKERS)
+    return ROWS, FAILED, *(RATIO + name for name in own), *markers, *_sum_names(listed, classes).values()
 
 
 def of_evaluation(
@@ -37,12 +52,13 @@ def of_evaluation(
 ) -> dict[str, float]:
     """Return a site's values for ``evaluation_names``."""
     values: dict[str, float] = {ROWS: rows}
-    for name, mean in metrics.items():
-        if name not in listed:
-            values[EVALUATION + name] = mean
-            values[f"{SUM}{EVALUATION}{name}/above"] = float(mean) * rows
-            values[f"{SUM}{EVALUATION}{name}/below"] = rows
-    values |= {SUM + EVALUATION + name: value for name, value in sums.items() if name.endswith(("/above", "/below"))}
+    own = [name for name in combining.reported_by(metrics, sums) if name not in listed]
+    parts = combining.to_sums(own, rows, metrics, sums)
+    for name in own:
+        values[EVALUATION + name] = metrics.get(name, math.nan)
+        values[f"{SUM}{EVALUATION}{name}/above"] = math.nan if parts[f"{name}/not_finite"] else parts[f"{name}/above"]
+        values[f"{SUM}{EVALUATION}{name}/below"] = parts[f"{name}/below"]
+        values |= {f"{COUNT}{EVALUATION}{name}/{marker}": parts[f"{name}/{marker}"] for marker in _MARKERS}
     return values | {side: sums[name] for name, side in _sum_names(listed, classes).items() if name in sums}
 
 
@@ -51,12 +67,22 @@ def read(side: SideSum, listed: Sequence[str], classes: int) -> tuple[dict[str, 
 
     The names of the evaluation's metrics start with ``EVALUATION``.
     """
-    metrics = dict(sorted(side.metrics.items()))
+    counts = {name.removeprefix(COUNT): count for name, count in side.totals.items() if name.startswith(COUNT)}
+    reported = {name.removesuffix("/sites") for name in counts if name.endswith("/sites")}
+    metrics = {}
+    undefined = {}
+    for name in sorted(reported.union(side.metrics)):
+        if f"{name}/of_batches" in counts:
+            continue
+        full_name = name + combining.SITE_MEAN if f"{name}/site_mean" in counts else name
+        metrics[full_name] = side.metrics.get(name, math.nan)
+        if name not in side.metrics:
+            undefined[full_name.removeprefix(EVALUATION)] = pooled.NO_DENOMINATOR
     if not (listed and side.totals.get(ROWS)):
-        return metrics, {}, None
+        return metrics, undefined, None
     sums = {name: side.totals[key] for name, key in _sum_names(listed, classes).items() if key in side.totals}
     metrics |= {EVALUATION + name: value for name, value in pooled.values(listed, sums).items()}
-    undefined = pooled.undefined_causes(listed, sums) if all(map(math.isfinite, sums.values())) else {}
+    undefined |= pooled.undefined_causes(listed, sums) if all(map(math.isfinite, sums.values())) else {}
     return metrics, undefined, pooled.tables(listed, sums) or None
 
 

@@ -214,4 +214,4 @@ def _withheld_metrics(asked: Sequence[str], sums: pooled.Sums, people: suppressi
         withheld.update(_influence.OF_HISTOGRAMS)
     if not any(map(suppression._CONFUSION.fullmatch, sent)):
         withheld.update(_influence.OF_CONFUSION)
-    return withheld.intersection(pooled.of_classes(asked))
+    return withheld.intersection(pooled.of_classes(asked, sums))

@@ -6,7 +6,6 @@ import abc
 import dataclasses
 import math
 from collections.abc import Mapping, Sequence
-from fractions import Fraction
 from typing import TYPE_CHECKING, Any, ClassVar
 
 import numpy as np
@@ -14,7 +13,7 @@ import numpy as np
 from fl.arrays import I64, Arrays, vector_of
 from fl.config import to_dict
 from fl.errors import RunError, TaskError
-from fl.metrics import pooled
+from fl.metrics import combining, pooled
 from fl.queries import suppression
 from fl.queries.base import HEAD, Query
 from fl.queries.limbs import COUNT_DIGITS, FLOAT_SUM, FLOAT_UNIT, digits_of, fixed_point, number_of
@@ -25,6 +24,10 @@ from fl.tasks.interface.training import TrainingConfig
 
 if TYPE_CHECKING:
     from fl.tasks.trainer.loop import EvaluationResult
+
+
+Layout = dict[str, bool]
+"""The sums of an answer in their order, and whether each is a count."""
 
 
 class SelfEvaluating(abc.ABC):
@@ -42,14 +45,14 @@ class Evaluation(Query):
     model: str
     """SHA-256 of its parameters, so that all sites evaluate the same one."""
     metrics: tuple[str, ...]
-    """The metrics that are means over examples; those that a task does not have are omitted."""
+    """The task's own metrics; those that a task does not have are omitted."""
     asked: tuple[str, ...] = ()
     """The metrics that are not means; see ``fl.metrics.pooled``."""
     classes: int = 0
     """The model's number of classes, if the ``asked`` metrics depend on it."""
     personalised: bool | None = None
     """Whether each site evaluates the personalised model that it built from this one."""
-    version: int = 2
+    version: int = 3
 
     kind: ClassVar[str] = "evaluation"
     is_short: ClassVar[bool] = True
@@ -57,7 +60,7 @@ class Evaluation(Query):
     @property
     def size(self) -> int:
         """See ``Query``."""
-        return HEAD + self._metric_size * len(self.metrics) + self._sums_size
+        return HEAD + _size(self._own_layout) + _size(self._pooled_layout)
 
     @property
     def subjects(self) -> tuple[str, ...]:
@@ -65,22 +68,14 @@ class Evaluation(Query):
         return (f"{'personalised ' * bool(self.personalised)}model {self.model[:16]}",)
 
     @property
-    def _names(self) -> tuple[str, ...]:
-        return pooled.masked_names(self.asked, self.classes)
+    def _own_layout(self) -> Layout:
+        names = combining.sum_names(name for name in combining.own_names(self.metrics) if name not in self.asked)
+        return {name: not name.endswith(("/above", "/below")) for name in names}
 
     @property
-    def _metric_size(self) -> int:
-        """Integers per metric: the examples with a finite value, those without, and the sum."""
-        return 2 * COUNT_DIGITS + FLOAT_SUM
-
-    @property
-    def _is_count(self) -> dict[str, bool]:
+    def _pooled_layout(self) -> Layout:
         """The sums behind the ``asked`` metrics. ``masked_names`` lists each digit of a sum that is not a count."""
-        return {name.partition("~")[0]: "~" not in name for name in self._names}
-
-    @property
-    def _sums_size(self) -> int:
-        return sum(COUNT_DIGITS if is_count else FLOAT_SUM for is_count in self._is_count.values())
+        return {name.partition("~")[0]: "~" not in name for name in pooled.masked_names(self.asked, self.classes)}
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         """See ``Query``."""
@@ -94,62 +89,58 @@ class Evaluation(Query):
                 found, self.asked, min_cell, is_masked=site.access.is_masked, people=people
             )
         number = found.num_examples
-        numbers = self.head(number, None)
-        for name in self.metrics:
-            value = found.metrics.get(name)
-            is_good = value is not None and math.isfinite(value)
-            total = round(Fraction(value) * number * 2**FLOAT_UNIT) if value is not None and is_good else 0
-            numbers += digits_of(number if is_good else 0, COUNT_DIGITS)
-            numbers += digits_of(number if value is not None and not is_good else 0, COUNT_DIGITS)
-            numbers += digits_of(total, FLOAT_SUM)
-        if self.asked:
-            numbers += self._encode_sums(found.sums, number)
+        own = combining.to_sums(self.metrics, number, found.metrics, found.sums)
+        finite = {name: value for name, value in found.sums.items() if math.isfinite(value)}
+        if not (found.sums.keys() - finite.keys()).isdisjoint(self._pooled_layout):
+            finite[pooled.BAD] = number
+        numbers = [*self.head(number, None), *_encode(self._own_layout, own), *_encode(self._pooled_layout, finite)]
         return np.array(numbers, np.int64)
 
     def read(self, sum_P: I64) -> dict[str, Any]:
         """See ``Query``; a metric that is undefined, or not finite at a site, is ``None``."""
-        (rows, _), rest = self.examples(sum_P), sum_P[HEAD:]
-        metrics: dict[str, float | None] = {}
-        for name in self.metrics:
-            *parts, rest = np.split(rest, (COUNT_DIGITS, 2 * COUNT_DIGITS, self._metric_size))
-            good, bad, total = map(number_of, parts)
-            if good or bad:
-                metrics[name] = _quotient(total, good << FLOAT_UNIT, name) if good and not bad else None
-        result = {"rows": rows, "metrics": metrics}
+        rows = self.examples(sum_P)[0]
+        own = _decode(self._own_layout, sum_P[HEAD:])
+        metrics = combining.from_sums(own)
+        undefined = combining.undefined_ratios(own)
+        result: dict[str, Any] = {"rows": rows}
         if self.asked and rows > 0:
             sums = self._pooled_sums(sum_P)
-            for name, value in pooled.values(self.asked, sums).items():
-                metrics[name] = value if math.isfinite(value) else None
-            if undefined := pooled.undefined_causes(self.asked, sums):
-                result["undefined"] = undefined
+            metrics |= pooled.values(self.asked, sums)
+            undefined |= pooled.undefined_causes(self.asked, sums)
             if tables := pooled.tables(self.asked, sums):
                 result["tables"] = to_dict(tables)
-        return result
+        result["metrics"] = {name: value if math.isfinite(value) else None for name, value in metrics.items()}
+        return result | ({"undefined": undefined} if undefined else {})
 
     def _pooled_sums(self, sum_P: I64) -> dict[str, float]:
-        """Return the sums behind the ``asked`` metrics."""
-        rows = self.examples(sum_P)[0]
-        start = HEAD + self._metric_size * len(self.metrics)
-        return self._decode_sums(sum_P[start:]) if self.asked and rows > 0 else {}
+        """Return the sums behind the ``asked`` metrics, and those of the task's own."""
+        own = _decode(self._own_layout, sum_P[HEAD:])
+        ratios = {name: value for name, value in own.items() if name.endswith(("/above", "/below"))}
+        return ratios | _decode(self._pooled_layout, sum_P[HEAD + _size(self._own_layout) :])
 
-    def _encode_sums(self, sums: Mapping[str, float], rows: int) -> list[int]:
-        finite = {name: value for name, value in sums.items() if math.isfinite(value)}
-        if len(finite) < len(sums):
-            finite[pooled.BAD] = rows
-        numbers = []
-        for name, is_count in self._is_count.items():
-            value = float(finite.get(name, 0))
-            numbers += digits_of(round(value), COUNT_DIGITS) if is_count else digits_of(fixed_point(value), FLOAT_SUM)
-        return numbers
 
-    def _decode_sums(self, numbers: I64) -> dict[str, float]:
-        sums, start = {}, 0
-        for name, is_count in self._is_count.items():
-            end = start + (COUNT_DIGITS if is_count else FLOAT_SUM)
-            if total := number_of(numbers[start:end]):
-                sums[name] = total if is_count else _quotient(total, 1 << FLOAT_UNIT, name)
-            start = end
-        return sums
+def _size(layout: Layout) -> int:
+    return sum(COUNT_DIGITS if is_count else FLOAT_SUM for is_count in layout.values())
+
+
+def _encode(layout: Layout, sums: Mapping[str, float]) -> list[int]:
+    numbers = []
+    for name, is_count in layout.items():
+        value = float(sums.get(name, 0))
+        numbers += digits_of(round(value), COUNT_DIGITS) if is_count else digits_of(fixed_point(value), FLOAT_SUM)
+    return numbers
+
+
+def _decode(layout: Layout, numbers: I64) -> dict[str, float]:
+    """Return the sums that are not 0."""
+    sums: dict[str, float] = {}
+    start = 0
+    for name, is_count in layout.items():
+        end = start + (COUNT_DIGITS if is_count else FLOAT_SUM)
+        if total := number_of(numbers[start:end]):
+            sums[name] = total if is_count else _quotient(total, 1 << FLOAT_UNIT, name)
+        start = end
+    return sums
 
 
 def _quotient(total: int, divisor: int, name: str) -> float:

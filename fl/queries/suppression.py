@@ -219,7 +219,7 @@ def suppress_evaluation(
     if min_cell <= 1:
         return evaluated
     sums = suppress_sums(evaluated.sums, min_cell, is_masked=is_masked, people=people)
-    counted = pooled.values(pooled.of_classes(names), sums)
+    counted = pooled.values(pooled.of_classes(names, sums), sums)
     metrics = {name: counted.get(name, value) for name, value in evaluated.metrics.items()}
     return dataclasses.replace(evaluated, sums=sums, metrics=metrics)
 

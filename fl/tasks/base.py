@@ -431,9 +431,9 @@ class Task(abc.ABC):
         """Return custom metrics that are ratios, each as a numerator and a denominator summed over a batch.
 
         Both are added over all batches and sites before dividing. For a Dice score, return twice the overlap and the
-        total size of both masks. Only the metrics that ``evaluation.metrics`` lists are computed.
+        total size of both masks. Every evaluation reports all of them.
 
-        Both must be sums over single examples. A count of pairs, as in a C-index, depends on the batch size. To warn of
+        Both must be sums over single examples. A count of pairs, as in a C-index, depends on the batch size. To detect
         that, the method is also called on the halves of the first batches.
 
         Args:

@@ -213,17 +213,17 @@ def _with_metrics(
                 differences_U = influences[name].values_U - local.influences[name].values_U
                 variance = Variance.of(float(differences_U @ differences_U), num_units, class_rows)
                 difference = _estimates.of_difference(federated - own, variance, magnitude=abs(federated))
-            cells[name] = _cells(name, asked, num_units, (facts, local.facts))
+            cells[name] = _cells(name, pooled.of_classes(asked, totals), num_units, (facts, local.facts))
         metrics[name] = LocalComparison(federated=federated, local=own, difference=difference, num_sites=1)
     return dataclasses.replace(
         stored, initial_model=local.facts["initial_model"], rounds=local.facts["rounds"], metrics=metrics, cells=cells
     )
 
 
-def _cells(name: str, asked: Sequence[str], num_units: int, models: Sequence[Mapping[str, Any]]) -> Cells:
+def _cells(name: str, of_classes: Sequence[str], num_units: int, models: Sequence[Mapping[str, Any]]) -> Cells:
     people = num_units
     errors = num_units
-    if name in pooled.of_classes(asked):
+    if name in of_classes:
         people = min(people, *(facts["smallest_class"] for facts in models))
         errors = people
         if name in _influence.OF_CONFUSION:

@@ -13,7 +13,7 @@ from fl.analyses import Analysis
 from fl.config import load, to_dict
 from fl.data import _people, data_warnings
 from fl.errors import ConfigError, FaultError, StorageError
-from fl.metrics import pooled
+from fl.metrics import combining, pooled
 from fl.policy import analysis_checks, minimums, request_checks
 from fl.protocol import operations, round_metrics
 from fl.protocol.operations import MAX_EFFORT, MIN_EFFORT, Train, operation_of
@@ -215,7 +215,8 @@ def _evaluate(job: Job) -> Result:
     undefined = pooled.undefined(job.training.metrics or (), evaluated.sums)
     metrics = {name: value for name, value in evaluated.metrics.items() if name not in undefined}
     num_examples = evaluated.num_examples
-    return Result(num_examples=num_examples, metrics=metrics, sums=evaluated.sums, rows=num_examples, withheld=withheld)
+    sums = evaluated.sums if request_checks.allows_sums(job) else combining.without_ratios(evaluated.sums)
+    return Result(num_examples=num_examples, metrics=metrics, sums=sums, rows=num_examples, withheld=withheld)
 
 
 def _allowed_evaluation(job: Job) -> tuple[EvaluationResult, str]:
@@ -262,7 +263,7 @@ def _train(job: Job, operation: Train) -> Result:
     rows = trained.num_drawn or minimums.examples_per_epoch(training, trained.num_examples, effort)
     minimums.check(job, "training", trained.num_examples, rows)
     weight = trained.weight or trained.num_examples
-    metrics = trained.metrics | evaluation
+    metrics = round_metrics.of_training(trained.metrics) | evaluation if job.is_masked else dict(trained.metrics)
     report = dataclasses.asdict(trained.report)
     return Result(
         num_examples=weight,

@@ -42,7 +42,7 @@ class Evaluated:
     @property
     def lacks_rows(self) -> bool:
         """Whether a site has withheld its counts for a metric of classes."""
-        wanted = set(pooled.of_classes(self.asked))
+        wanted = set(pooled.of_classes(self.asked, self.sums))
         curves = list(pooled.histograms(self.sums).values())[:1]
         in_histograms = sum(counts_K.sum() for curve in curves for counts_K in curve)
         in_confusion = sum(pooled._by_class(self.sums, "there").values())
@@ -210,7 +210,7 @@ def _cause(name: str, model: Evaluated, answer: Mapping[str, Any]) -> str:
     if cause := model.cause(name):
         return cause
     sums = answer["metrics"]
-    if name == "brier" and name in model.asked and answer["merging_sites"]:
+    if name == "brier" and name in pooled.of_classes(model.asked, model.sums) and answer["merging_sites"]:
         return _estimates.MERGED
     if sums[name]["sites_without_values"]:
         return _estimates.NOT_BY_EXAMPLE

@@ -25,7 +25,7 @@ from fl.config import load
 from fl.errors import RunError, TooFewSitesError
 from fl.journal import checkpoint, events
 from fl.journal.state import RunState
-from fl.metrics import pooled, weighted_mean
+from fl.metrics import combining
 from fl.metrics.diagnostic import Tables
 from fl.protocol.operations import EvaluatePersonalised, Personalise
 from fl.protocol.port import Reply
@@ -186,18 +186,13 @@ class FinalStep:
     ) -> events.Personalised:
         """Return the event with the sites' own metrics, and with those of all their examples."""
         results = sorted((result for result in results if result.num_examples > 0), key=lambda result: result.site)
-        metrics = weighted_mean((result.num_examples, result.metrics) for result in results)
-        undefined, tables = dict[str, str](), None
-        if (names := self._config.evaluation.metrics) and results:
-            sums = pooled.add_sums(result.sums for result in results)
-            metrics |= pooled.values(names, sums)
-            undefined, tables = pooled.undefined_causes(names, sums), pooled.tables(names, sums)
+        combined = combining.combine(self._config.evaluation.metrics or (), results)
         return dataclasses.replace(
             event,
             num_examples=sum(result.num_examples for result in results),
-            metrics=metrics,
-            undefined=undefined,
-            tables=tables or None,
+            metrics=combined.metrics,
+            undefined=combined.undefined,
+            tables=combined.tables or None,
             site_metrics={result.site: dict(result.metrics) for result in results},
         )
 

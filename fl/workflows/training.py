@@ -47,7 +47,7 @@ from fl.journal.best_round import best_round
 from fl.journal.checkpoint import BlockAggregator
 from fl.journal.event_log import Journal, load_config
 from fl.journal.state import RoundState
-from fl.metrics import _PERSONALISED, _guessed_direction, pooled, undefined_in, weighted_mean
+from fl.metrics import _PERSONALISED, _guessed_direction, combining, undefined_in
 from fl.metrics.diagnostic import Tables
 from fl.privacy.guarantee import Guarantee
 from fl.protocol import _time_parts
@@ -176,6 +176,7 @@ class Engine(BaseEngine):
         reports = [event.metrics for entry in rounds for event in entry.evaluated.values()]
         reports += [entry.committed.metrics for entry in rounds if entry.committed]
         known = {"loss", "accuracy", *(config.evaluation.metrics or ())}.union(*reports)
+        known.update(combining.own_names(known))
         named = dict.fromkeys(config.secagg.metrics if config.secagg else (), "secagg.metrics")
         directions = config.evaluation.directions or {}
         # They include those of a custom task, which may declare more than this run measures.
@@ -588,18 +589,16 @@ class Engine(BaseEngine):
             if evaluation.landed or not self.exchange.await_hours(f"evaluation {number}", pending, max_wait):
                 break  # one reply is enough; do not wait a day for other training windows
         landed = [evaluation.landed[site] for site in sorted(evaluation.landed)]
-        metrics = weighted_mean((entry.num_examples, entry.metrics) for entry in landed)
-        num_examples, undefined, tables = sum(entry.num_examples for entry in landed), {}, None
-        if (names := self.config.evaluation.metrics) and num_examples:
-            sums = pooled.add_sums(entry.sums for entry in landed)
-            metrics |= pooled.values(names, sums)
-            undefined, tables = pooled.undefined_causes(names, sums), pooled.tables(names, sums)
+        combined = combining.combine(self.config.evaluation.metrics or (), landed)
+        num_examples = sum(entry.num_examples for entry in landed)
         if landed and not num_examples:
             self.exchange.warn(
                 "no site has an evaluation example that its policy lets it report on, so the model is not evaluated; "
                 "see the sites' warnings, or add examples"
             )
-        self._record_evaluation(number, "sites", num_examples, len(landed), metrics, undefined, tables)
+        self._record_evaluation(
+            number, "sites", num_examples, len(landed), combined.metrics, combined.undefined, combined.tables
+        )
 
     def _allow_head_start(self, evaluation: Request) -> contextlib.AbstractContextManager[_head_start.OnPoll]:
         def open_round(online: Sequence[str]) -> events.RoundOpened:

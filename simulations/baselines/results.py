@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from fl.metrics import pooled, weighted_mean
+from fl.metrics import combining, pooled, weighted_mean
 from fl.metrics.diagnostic import Tables
 from fl.tasks.builtin.tabular_data import TabularData
 from fl.tasks.trainer.loop import EvaluationResult
@@ -207,9 +207,5 @@ def _by_test_set(tests: Tests, sites: Sequence[str], names: Sequence[str]) -> di
 
 def _metrics(results: Iterable[EvaluationResult], names: Sequence[str]) -> dict[str, float]:
     """Return the metrics of these examples together, without those that are undefined on them."""
-    results = list(results)
-    sums = pooled.add_sums(result.sums for result in results)
-    means = weighted_mean((result.num_examples, result.metrics) for result in results)
-    values = {name: value for name, value in means.items() if name not in names} | pooled.values(names, sums)
-    undefined = pooled.undefined(names, sums)
-    return {name: value for name, value in values.items() if name not in undefined}
+    combined = combining.combine(names, results)
+    return {name: value for name, value in combined.metrics.items() if name not in combined.undefined}

@@ -32,7 +32,7 @@ from fl.flower.apps.grid import Charge, SecureSum
 from fl.flower.gateway_client import GatewayClient
 from fl.journal import events
 from fl.journal.event_log import Journal, read
-from fl.metrics import weighted_mean
+from fl.metrics.combining import SITE_MEAN, mean_of_sites, named
 from fl.privacy.cost import epsilon_of
 from fl.protocol import revocation
 from fl.protocol._causes import Cause, with_cause
@@ -597,7 +597,7 @@ class Rounds:
                 digest="",
                 receipt_digest=hashlib.sha256(receipt).hexdigest() if receipt else "",
                 num_examples=num_examples,
-                metrics=metrics,
+                metrics=named(metrics),
                 clipped=clipped,
                 size_bytes=batch.masked_bytes,
                 waited_s=self._since(batch.opened_s),
@@ -629,12 +629,13 @@ class Rounds:
         found = contents.measure(values or {})
         if split := {name.partition(".")[0] for name in found.metrics if "." in name}.difference(found.metrics):
             # A metric that the app splits by group, such as accuracy.MNIST, also needs one value.
-            overall = {name: value for name, value in weighted_mean(weighted).items() if name in split}
+            means = mean_of_sites(weighted)
+            overall = {name: value for name, value in means.items() if name.removesuffix(SITE_MEAN) in split}
             found = dataclasses.replace(found, metrics=overall | found.metrics)
         if not found.metrics:
-            means = weighted_mean(weighted)
+            means = mean_of_sites(weighted)
             # The most frequent names first, so that one site's names cannot displace those of the others.
-            frequency = Counter(name for _, _, metrics in results for name in metrics)
+            frequency = Counter(name for _, _, metrics in results for name in named(metrics))
             found = Measurements(0, dict(sorted(means.items(), key=lambda item: -frequency[item[0]])))
         return Measurements(total, self._limit(place, found).metrics)
 

@@ -5,13 +5,13 @@ Shape letters: N examples, C classes.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import numpy as np
 
 from fl.arrays import F64
-from fl.errors import TaskError
+from fl.errors import FaultError, TaskError
 from fl.metrics import _examples, pooled
 from fl.tasks._script.messages import Array, Message, malformed
 from fl.tasks.interface import _opt_in
@@ -23,7 +23,8 @@ SMALLEST_PROBABILITY = 1e-300
 SUM_TOLERANCE = 0.02
 """How far the probabilities of an example may be from a sum of 1. It allows for bfloat16."""
 
-_OUTPUTS = ("logits", "probabilities", "predictions")
+_OF_CLASSES = ("logits", "probabilities", "scores")
+_OUTPUTS = (*_OF_CLASSES, "predictions")
 _CLASS_ENTRIES = '"labels", and "logits" or "probabilities"'
 
 
@@ -65,15 +66,21 @@ def result_of(message: Message, names: Sequence[str]) -> EvaluationResult:
     num_examples = _count(metrics.pop("examples", None), message.arrays)
     if not num_examples:
         return EvaluationResult(0, {})
-    classification = pooled.of_classes(names)
+    returned = metrics | _values_of(message)
+    own_metrics, own_sums = _opt_in.split_metrics(returned, num_examples, names)
+    derived = [name for name in pooled.derivable(names) if f"{name}/above" not in own_sums]
+    classification = [*pooled.of_classes(names), *derived]
     regression = [name for name in names if name in pooled.REGRESSION_METRICS]
     arrays = message.arrays
     means: dict[str, float] = {}
     sums: dict[str, float] = {}
-    if "logits" in arrays or "probabilities" in arrays:
+    if _has_classes(arrays):
         scores_NC = _logits(arrays)
         labels_N = _classes(arrays["labels"], scores_NC.shape[1])
-        means |= _classification_means(scores_NC, labels_N)
+        if "scores" in arrays:
+            _check_ranking(classification)
+        else:
+            means |= _classification_means(scores_NC, labels_N, returned.keys())
         if classification:
             sums |= pooled.classification_sums(classification, scores_NC, labels_N)
     elif classification:
@@ -81,13 +88,13 @@ def result_of(message: Message, names: Sequence[str]) -> EvaluationResult:
     if "predictions" in arrays:
         predictions_N = _vector(arrays["predictions"], "predictions")
         targets_N = _vector(arrays["labels"], "labels")
-        means["mae"] = _examples.mean_of("mae", np.abs(predictions_N - targets_N))
+        if "mae" not in returned:
+            means["mae"] = _examples.mean_of("mae", np.abs(predictions_N - targets_N))
         if regression:
             sums |= pooled.regression_sums(predictions_N, targets_N)
     elif regression:
         raise _lacks_input(regression[0], '"labels" and "predictions"')
-    own_means, own_sums = _opt_in.split_metrics(metrics | _values_of(message), num_examples, names)
-    means |= own_means
+    means |= own_metrics
     sums |= own_sums
     for name in names:
         if name not in (*classification, *regression) and f"{name}/above" not in sums:
@@ -100,9 +107,21 @@ def num_classes(message: Message) -> int:
     arrays = message.arrays
     if not _count(metrics_of(message).get("examples"), arrays):
         return 0
-    if "logits" not in arrays and "probabilities" not in arrays:
+    if not _has_classes(arrays):
         raise _lacks_input("a metric of classes", _CLASS_ENTRIES)
     return int(_logits(arrays).shape[1])
+
+
+def _has_classes(arrays: Mapping[str, Array]) -> bool:
+    return any(name in arrays for name in _OF_CLASSES)
+
+
+def _check_ranking(names: Sequence[str]) -> None:
+    """Refuse the metrics that need a threshold or a probability, which scores of any scale do not have."""
+    if other := next((name for name in names if name not in pooled.RANKING_METRICS), None):
+        problem = f"evaluation.metrics has {other}, but the script's scores give only auroc and auprc"
+        hint = 'return "logits" instead, such as the scores minus their threshold'
+        raise FaultError(problem, hint=hint, public=True, key="evaluation.metrics")
 
 
 def _count(stated: Any, arrays: Mapping[str, Array]) -> int:
@@ -126,19 +145,22 @@ def _count(stated: Any, arrays: Mapping[str, Array]) -> int:
 
 def _logits(arrays: Mapping[str, Array]) -> F64:
     """Return a logit for each class. A single value is that of the second of two classes."""
-    name = "logits" if "logits" in arrays else "probabilities"
+    name = next(name for name in _OF_CLASSES if name in arrays)
     values: F64 = arrays[name].astype(np.float64)
     if values.ndim > 2 or not values.size:
         hint = "for a segmentation, return sums such as those of the Dice score"
         raise TaskError(f"the script's {name} have more axes than examples and classes", hint=hint, public=True)
     values_NC = values.reshape(len(values), -1)
     is_single = values_NC.shape[1] == 1
-    if name == "logits":
+    if name == "scores" and not is_single:
+        hint = 'return one for each example, which is higher for the label 1, or name them "logits"'
+        raise TaskError("the script's scores have several values for an example", hint=hint, public=True)
+    if name != "probabilities":
         return np.hstack([np.zeros_like(values_NC), values_NC]) if is_single else values_NC
     if is_single:
         values_NC = np.hstack([1 - values_NC, values_NC])
     if (values_NC < 0).any() or (np.abs(values_NC.sum(1) - 1) > SUM_TOLERANCE).any():
-        hint = 'if they are logits, name them "logits"'
+        hint = 'if they are logits, name them "logits", or else "scores"'
         raise TaskError("the script's probabilities are not distributions over classes", hint=hint, public=True)
     logits_NC: F64 = np.log(np.maximum(values_NC, SMALLEST_PROBABILITY))
     return logits_NC
@@ -159,13 +181,15 @@ def _vector(values: Array, name: str) -> F64:
     return values.astype(np.float64).reshape(-1)
 
 
-def _classification_means(scores_NC: F64, labels_N: Array) -> dict[str, float]:
+def _classification_means(scores_NC: F64, labels_N: Array, own: Collection[str]) -> dict[str, float]:
+    """Return the loss and the accuracy, unless the script has its ``own``."""
     with np.errstate(invalid="ignore"):
         losses_N = np.logaddexp.reduce(scores_NC, axis=1) - scores_NC[np.arange(len(labels_N)), labels_N]
     hits_N = np.where(np.isnan(scores_NC).any(1), np.nan, scores_NC.argmax(1) == labels_N)
-    return {"loss": _examples.mean_of("loss", losses_N), "accuracy": _examples.mean_of("accuracy", hits_N)}
+    values = {"loss": losses_N, "accuracy": hits_N}
+    return {name: _examples.mean_of(name, values_N) for name, values_N in values.items() if name not in own}
 
 
 def _lacks_input(metric: str, entries: str) -> TaskError:
     problem = f"evaluation.metrics has {metric}, but the script's evaluate does not return what it needs"
-    return TaskError(problem, hint=f"add {entries} to its result", public=True)
+    return FaultError(problem, hint=f"add {entries} to its result", public=True, key="evaluation.metrics")

@@ -13,10 +13,8 @@ from typing import Any
 import numpy as np
 
 from fl.arrays import F64
-from fl.data import data_warnings
-from fl.errors import TaskError
-from fl.metrics import _examples, pooled
-from fl.tasks.interface.site import _current
+from fl.errors import FaultError, TaskError
+from fl.metrics import _examples, combining, pooled
 
 ARGUMENTS = {"evaluate": ("model", "data"), "site_weight": ("data",)}
 
@@ -81,7 +79,7 @@ def weight(task: Any, data: Any) -> int | None:
 def evaluate(
     task: Any, model: Any, data: Any, num_examples: int, names: Sequence[str]
 ) -> tuple[dict[str, float], dict[str, float]]:
-    """Call a task's ``evaluate``. Return its means, and the sums of the metrics that ``names`` asks to pool."""
+    """Call a task's ``evaluate``. Return its metrics and their sums; ``names`` are those of ``evaluation.metrics``."""
     if isinstance(data, Mapping):
         problem = "the evaluation data is a dictionary, whose examples cannot be counted"
         raise TaskError(problem, hint="return a dataset, a DataLoader, or a tuple of arrays", public=True)
@@ -91,22 +89,30 @@ def evaluate(
 def split_metrics(
     returned: Mapping[str, Any], num_examples: int, names: Sequence[str]
 ) -> tuple[dict[str, float], dict[str, float]]:
-    """Divide a user's means and pairs of sums into means, and the sums of the metrics that ``names`` asks to pool."""
-    built_in = (*pooled.of_classes(names), *pooled.REGRESSION_METRICS)
-    means: dict[str, float] = {}
+    """Return the site's value of each of a user's metrics, and the sums that ``fl.metrics.combining`` needs."""
+    built_in = (*pooled.of_classes(names), *(name for name in names if name in pooled.REGRESSION_METRICS))
+    ratios = _as_ratios(returned, num_examples)
+    values = {str(name): value for name, value in returned.items()}
+    metrics: dict[str, float] = {}
     sums: dict[str, float] = {}
-    for name, (above, below) in _as_ratios(returned, num_examples).items():
-        if name in names and name not in built_in:
-            sums |= {f"{name}/above": above, f"{name}/below": below}
+    for name, (above, below) in ratios.items():
+        if name in built_in:
             continue
+        is_pair = isinstance(values[name], tuple)
+        is_number = not (is_pair or _has_one_for_each(values[name], num_examples))
+        if is_number and combining.is_known_non_mean(name):
+            if name in names and name not in pooled.derivable(names):
+                problem = f"evaluation.metrics has {name}, but evaluate returns a number, which cannot be pooled"
+                hint = "return a pair of sums (numerator, denominator), or leave it out of evaluation.metrics"
+                raise FaultError(problem, hint=hint, public=True, key="evaluation.metrics")
+            if name in names:  # it is computed from the model's outputs instead
+                continue
+            sums |= combining.markers([name])
+        elif name in names or below != num_examples:
+            sums |= {f"{name}/above": above, f"{name}/below": below}
         if below:
-            means[name] = above / below
-        if below != num_examples and name not in names and _current.get():
-            is_reserved = name in (*pooled.MEAN_METRICS, *pooled.CLASSIFICATION_METRICS, *pooled.REGRESSION_METRICS)
-            fix = "return it under a name that is not built in, and list that" if is_reserved else "list it"
-            warning = f"the metric {name} is a mean of sites; to pool its sums, {fix} in evaluation.metrics"
-            data_warnings.warn(warning, public=warning)
-    return means, sums
+            metrics[name] = above / below
+    return metrics, sums
 
 
 def _as_given(data: Any) -> Any:

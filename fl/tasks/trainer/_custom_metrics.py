@@ -1,7 +1,8 @@
 """Calls a task's own ``metrics``, and computes those that are not means over examples on the whole set.
 
 The outputs and targets are kept, up to a limit. A metric is a mean if its value on some joined batches is the weighted
-mean of its values on each. Only the others, such as AUROC or F1, are computed again.
+mean of its values on each. Only the others, such as AUROC or F1, are computed again. If that is impossible, they
+have no value.
 """
 
 from __future__ import annotations
@@ -19,14 +20,13 @@ import numpy as np
 from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.metrics import weighted_mean
+from fl.metrics.combining import POOLING_HINT, is_known_non_mean
+from fl.metrics.pooled import MEAN_METRICS
 from fl.tasks.data import batches
-from fl.tasks.interface.site import _current
 from fl.tasks.runtime import memory
 
 MAX_KEPT_VALUES = 1 << 24
 NUM_PROBED_BATCHES = 8
-
-POOLING_HINT = "for the pooled value, use evaluation.metrics, or return sums from ratio_metrics or an evaluate method"
 
 Metrics = Callable[[Any, Any], Mapping[str, Any]]
 
@@ -58,6 +58,17 @@ class Examples:
 
     count: int
     pair: Any
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class Corrections:
+    """How the metrics of a whole set differ from the means of its batches."""
+
+    values: Mapping[str, float] = dataclasses.field(default_factory=dict)
+    not_means: Collection[str] = ()
+    """The metrics that are not means over examples."""
+    of_batches: Collection[str] = ()
+    """The metrics that have no value for the whole set."""
 
 
 class CustomMetrics:
@@ -92,33 +103,39 @@ class CustomMetrics:
         if self._num_values <= MAX_KEPT_VALUES or not self._kept:
             self._kept.append(Examples(examples.count, copied(examples.pair)))
 
-    def corrections(self, by_batch: Sequence[Mapping[str, float]], *, is_training: bool) -> dict[str, float]:
-        """Return the whole set's value of each metric that is not a mean, given the values of all batches."""
+    def corrections(self, by_batch: Sequence[Mapping[str, float]], *, is_training: bool) -> Corrections:
+        """Find the metrics that are not means, given the values of all batches, and compute them on the whole set."""
         if not by_batch:
-            return {}
+            return Corrections()
         names = {name for values in by_batch for name in values} - {"loss"}
-        suspects = {name for name in names if any(name not in values for values in by_batch)}
+        incomplete = {name for name in names if any(name not in values for values in by_batch)}
+        not_means = set(filter(is_known_non_mean, names))
         with warnings.catch_warnings(action="ignore"), contextlib.suppress(Exception):  # it may need a whole batch
-            suspects |= self._not_means(by_batch, names)
+            not_means |= self._not_means(by_batch, names)
+        needs_whole = incomplete or not_means or self._error
+        whole = self._of_whole_set(len(by_batch)) if needs_whole else None
         if not is_training:
-            _warn_of_nan(by_batch, names.difference(suspects, self._pooled))
-        if not (suspects or self._error):
-            return {}
-        whole = self._of_whole_set(len(by_batch))
+            _warn_of_nan(by_batch, whole or {}, names.difference(self._pooled))
+        if not needs_whole:
+            return Corrections()
         if whole is None and self._error and not names:
             if not (is_training and isinstance(self._error, ValueError | ArithmeticError)):
                 raise self._error
             warning = f"training reports only its loss, because the task's metrics raise {type(self._error).__name__}"
             data_warnings.warn(f"{warning}: {self._error}", public=warning)
-            return {}
-        if self._error:  # one failing metric takes the others of its batch with it
-            self._warn(
-                f"the metrics ({', '.join(sorted(whole or names))}) fail on some batches", is_whole=whole is not None
-            )
-            return whole or {}
-        for name in sorted(suspects.difference(self._pooled)):
-            self._warn(f"the metric {name} is not a mean over examples", is_whole=whole is not None)
-        return {name: value for name, value in (whole or {}).items() if name in suspects}
+            return Corrections()
+        if whole is None:
+            lacking = incomplete | not_means
+            for name in () if is_training else sorted(lacking.difference(self._pooled)):
+                cause = "it is not a mean over examples, and a site cannot compute it on its whole set"
+                warning = f"the metric {name} is not reported, because {cause}; {POOLING_HINT}"
+                data_warnings.warn(warning, public=warning)
+            return Corrections(of_batches=lacking)
+        # One failing metric takes the others of its batch with it, so a plain accuracy can be among the incomplete.
+        incomplete |= whole.keys() - names
+        not_means |= {name for name in incomplete if name not in MEAN_METRICS}
+        values = {name: value for name, value in whole.items() if name in incomplete | not_means}
+        return Corrections(values=values, not_means=not_means & values.keys(), of_batches=incomplete - values.keys())
 
     def _not_means(self, by_batch: Sequence[Mapping[str, float]], names: Collection[str]) -> set[str]:
         """Probe evenly spaced batches, and those in which a metric is extreme or undefined."""
@@ -142,6 +159,8 @@ class CustomMetrics:
 
     def _of_whole_set(self, num_batches: int) -> dict[str, float] | None:
         with contextlib.suppress(Exception):  # it is undefined, or needs too much memory
+            if num_batches == 1:
+                return self._values(self._kept[0])[0]
             if len(self._kept) == num_batches and (whole := _join(self._kept)):
                 return self._values(whole)[0]
         return None
@@ -150,19 +169,12 @@ class CustomMetrics:
         measured = batches._to_host([self._function(*copied(part.pair)) for part in parts])
         return [{name: float(value) for name, value in values.items() if name != "loss"} for values in measured]
 
-    def _warn(self, cause: str, *, is_whole: bool) -> None:
-        if is_whole and _current.get() is None:  # the centre's value is exact
-            return
-        effect = "a mean of sites, each on its whole set" if is_whole else "a mean of batches, which cannot be joined"
-        warning = f"{cause}, so the reported value is {effect}; {POOLING_HINT}"
-        data_warnings.warn(warning, public=warning)
 
-
-def _warn_of_nan(by_batch: Sequence[Mapping[str, float]], names: Collection[str]) -> None:
+def _warn_of_nan(by_batch: Sequence[Mapping[str, float]], whole: Mapping[str, float], names: Collection[str]) -> None:
     if not all(math.isfinite(values["loss"]) for values in by_batch):  # the model has diverged
         return
     for name in sorted(names):
-        if any(math.isnan(values[name]) for values in by_batch):
+        if any(math.isnan(values.get(name, 0.0)) for values in ([whole] if whole else by_batch)):
             warning = f"the metric {name} is NaN, as when a site has only one class; {POOLING_HINT}"
             data_warnings.warn(warning, public=warning)
 

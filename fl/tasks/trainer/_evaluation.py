@@ -14,7 +14,8 @@ import numpy as np
 
 from fl import disclosure
 from fl.data import data_warnings
-from fl.metrics import _examples
+from fl.errors import FaultError
+from fl.metrics import _examples, combining
 from fl.tasks._user_code import code
 from fl.tasks.base import Task, _uses_training_step
 from fl.tasks.data import batches
@@ -22,7 +23,7 @@ from fl.tasks.data._loading import dtypes, loaders
 from fl.tasks.interface import _opt_in
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.runtime import memory
-from fl.tasks.trainer import _lightning, _loops, _own_loss
+from fl.tasks.trainer import _lightning, _loops
 from fl.tasks.trainer._workers.torch_workers import torch_workers_allowed
 from fl.tasks.trainer.measurements import LossAndMetrics, Measurement
 
@@ -31,12 +32,12 @@ if TYPE_CHECKING:
     from torch import nn
 
 SUMMED_LOSS = (
-    "the loss is a sum over a batch, so its reported value depends on the batch size, and so do gradients from "
-    'micro-batches or several GPUs; use reduction="mean", or report sums with evaluation.metrics'
+    "the loss is a sum over a batch, so evaluations divide it by the number of examples; training does not, and its "
+    'gradients differ with micro-batches or several GPUs; use reduction="mean"'
 )
 
 Measured = tuple[dict[str, float], dict[str, float]]
-"""Means over the examples, and the sums for ``evaluation.metrics``."""
+"""The metrics of the examples, and the sums from which ``fl.metrics.combining`` computes those of all sites."""
 
 
 class Evaluation:
@@ -66,7 +67,9 @@ class Evaluation:
         with torch_workers_allowed():
             means, sums = _opt_in.evaluate(self._task, self._model.eval(), source, len(dataset), names)
         if missing := [name for name in names if f"{name}/above" not in sums]:
-            sums |= self._built_in(missing)[1]
+            # The markers and other ratios belong to metrics that ``evaluate`` replaces.
+            added = self._built_in(missing)[1]
+            sums |= {key: value for key, value in added.items() if key.rpartition("/")[0] in ("", *missing)}
         return means, sums
 
     def _built_in(self, names: Sequence[str]) -> Measured:
@@ -75,18 +78,19 @@ class Evaluation:
         try:
             return self._with_steps(names)
         except Exception as err:  # a module that is written for the Trainer in fit may need anything of it
-            if not self._steps_may_fail:
+            if not self._steps_may_fail or memory.is_out_of_memory(err) or isinstance(err, FaultError):
                 raise
-            warning = (
-                "the LightningModule is evaluated with cross entropy, because its steps fail without a Trainer; "
-                f"give the task an evaluate method ({disclosure.redact_error(err)})"
-            )
-            data_warnings.warn(warning, public=warning)
-        return self._with_loss(_own_loss.default_loss, names)
+            raise FaultError(
+                f"the LightningModule cannot be evaluated without a Trainer ({disclosure.redact_error(err)})",
+                hint="give the task an evaluate method",
+                public=True,
+            ) from err
 
     def _measured(self, names: Sequence[str]) -> LossAndMetrics:
         precision = "bfloat16" if self._training.precision == "bfloat16" else "float32"
-        return LossAndMetrics(self._task, self._model.eval(), self._device, precision, names=names)
+        model = self._model.eval()
+        is_replaced = _opt_in.uses(self._task, "evaluate")
+        return LossAndMetrics(self._task, model, self._device, precision, names=names, with_all_ratios=not is_replaced)
 
     def _with_steps(self, names: Sequence[str]) -> Measured:
         measured = self._measured(names)
@@ -97,11 +101,14 @@ class Evaluation:
             first = next(loader)
             steps.validate(itertools.chain([first], loader))
         means, sums = measured.result()
+        logged = steps.evaluation(first)
         if _mentions_sum(self._task, self._model):
             with steps.attached("validate"):
                 if _is_sum(functools.partial(steps.loss_of, first), batches.size(first)):
                     data_warnings.warn(SUMMED_LOSS, public=SUMMED_LOSS)
-        return means | steps.logged, sums
+                    means["loss"] = measured.loss_per_example()
+        means = {name: value for name, value in (means | logged.values).items() if name not in logged.of_batches}
+        return means, sums | combining.markers(logged.not_means, logged.of_batches)
 
     def _with_loss(self, function: Callable[..., Any], names: Sequence[str]) -> Measured:
         measured = self._measured(names)
@@ -128,11 +135,12 @@ class Evaluation:
             for batch in loader:
                 first = first or batch
                 measured.record(measure(batch))
-        result = measured.result()
+        means, sums = measured.result()
         count = min(batches.size(first), self._micro_batches.size)
         if _mentions_sum(self._task, self._model) and _is_sum(functools.partial(loss, first), count):
             data_warnings.warn(SUMMED_LOSS, public=SUMMED_LOSS)
-        return result
+            means["loss"] = measured.loss_per_example()
+        return means, sums
 
 
 def _note_order(examples: _examples.Examples, dataset: loaders.Batched, *, has_own_evaluation: bool) -> None:

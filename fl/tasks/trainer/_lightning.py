@@ -7,6 +7,7 @@ so schedulers are first advanced over the earlier rounds. That needs no state at
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import dis
 import functools
 import inspect
@@ -15,11 +16,13 @@ import re
 import sys
 import types
 import warnings
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from fl.data import data_warnings
-from fl.errors import TaskError
+from fl.errors import FaultError, TaskError
+from fl.metrics import weighted_mean
+from fl.metrics.combining import POOLING_HINT, SITE_MEAN, is_known_non_mean
 from fl.tasks.base import Task, _offers_training_step, _uses_training_step, has_fit, overrides
 from fl.tasks.data import batches
 from fl.tasks.data._loading import batch_keys, dtypes, structure
@@ -27,7 +30,7 @@ from fl.tasks.interface import _opt_in
 from fl.tasks.interface.hooks import trainable
 from fl.tasks.interface.site import _current
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.trainer._custom_metrics import POOLING_HINT
+from fl.tasks.trainer._custom_metrics import Corrections
 from fl.tasks.trainer._own_loss import (
     LIGHTNING,
     LOSS_HINT,
@@ -57,11 +60,8 @@ _OPTIMISER_KEYS = ("optimiser", "learning_rate", "momentum", "weight_decay", "sc
 _TRAINING_HOOK = re.compile(r"on_(fit|train|before|after)_|(setup|backward|optimizer_step|transfer_batch_to_device)$")
 _VALIDATION_LOSS = re.compile(r"(e?val[a-z]*[_/ -])?loss([_/]val[a-z]*)?", re.IGNORECASE)
 _MEAN_CLASS = re.compile(r"Mean(Metric|\w+Error)|\w+(Accuracy|HammingDistance)")
-_NOT_A_MEAN = re.compile(
-    r"(?<![a-z])(auc|auroc|auprc|f1|precision|recall|sensitivity|specificity|r2|rmse|c_?index|kappa|mcc|"
-    r"m?ap|m?iou|jaccard|dice|pearson|spearman|bleu|perplexity|ppl)(?![a-z])",
-    re.IGNORECASE,
-)
+_OVERLAP = re.compile(r"(?<![a-z])(iou|jaccard|dice)(?![a-z])(?!.*loss)", re.IGNORECASE)
+"""Such a score is computed for each image about as often as for a whole batch."""
 
 
 def _unsupported(what: str, hint: str = "train it in the task's fit method") -> TaskError:
@@ -89,18 +89,16 @@ def possible_module(task: Task) -> Any:
     return task.model() if is_imported and is_custom else None
 
 
-def warn_if_ignored(task: Task, model: Any) -> None:
-    """Warn if a module's ``training_step`` is unused although its task has not chosen that."""
+def refuse_if_ignored(task: Task, model: Any) -> None:
+    """Raise a ``FaultError`` if a module's ``training_step`` is unused although its task has not chosen that."""
     is_ignored = _offers_training_step(task, model) and not _uses_training_step(task, model)
     is_replaced = has_fit(task) and _opt_in.uses(task, "evaluate")
     if is_ignored and not is_replaced and not hasattr(task, "_is_lightning"):
-        problem = "trains with cross entropy, not with its training_step and configure_optimizers"
+        problem = "would train with cross entropy, not with its training_step and configure_optimizers"
         if has_fit(task):
-            problem = "is evaluated with cross entropy, not with its own steps"
-        _warn(
-            f"the LightningModule {problem}; "
-            f"write `class {type(task).__name__}(fl.Task, lightning=True)` to use them, or lightning=False to keep this"
-        )
+            problem = "would be evaluated with cross entropy, not with its own steps"
+        hint = f"write `class {type(task).__name__}(fl.Task, lightning=True)` to use them, or else lightning=False"
+        raise FaultError(f"the LightningModule {problem}", hint=hint, public=True)
 
 
 def _stops_early(method: Any) -> bool:
@@ -130,7 +128,7 @@ def _tests_one_epoch(method: Any) -> bool:
 def _is_mean(name: str, value: Any) -> bool:
     """Whether a logged value is a mean over examples, as far as its class in torchmetrics or else its name shows."""
     if not type(value).__module__.startswith("torchmetrics."):
-        return not _NOT_A_MEAN.search(name)
+        return not is_known_non_mean(name)
     kind = type(value).__name__
     if kind.startswith("Multiclass"):
         return getattr(value, "average", None) == "micro" and "Jaccard" not in kind
@@ -202,7 +200,7 @@ class Steps:
     """One local training or evaluation of a module.
 
     Attributes:
-        logged: The result of ``self.log`` for the last completed epoch.
+        logged: The result of ``self.log`` for the last completed epoch of a training.
         is_warming_up: Whether a scheduler starts the run at the rate 0, and raises it later.
     """
 
@@ -221,6 +219,8 @@ class Steps:
             _check_supported(model)
         self._task, self._model, self._training, self._device, self._measured = task, model, training, device, measured
         self.logged: dict[str, float] = {}
+        self._epoch = Corrections()
+        self._per_batch: set[str] = set()
         self._trainer: Any = _Trainer(
             model=model, lightning_module=model, lengths={}, reads_length=False, callback_metrics={}
         )
@@ -353,6 +353,39 @@ class Steps:
             self._end_epoch(model.on_validation_epoch_end)
             model.on_validation_end()
 
+    def evaluation(self, batch: Any) -> Corrections:
+        """Return what ``validate`` has logged. One of its batches shows whether a score of overlap is a mean."""
+        of_batches = set(self._epoch.of_batches)
+        if doubtful := {name for name in self._per_batch - of_batches if _OVERLAP.search(name)}:
+            of_batches |= self._not_means(doubtful, batch)
+        for name in sorted(of_batches.difference(self._training.metrics or ())):
+            _warn(
+                f"the logged {name} is not reported, because it would be a mean of batches; "
+                f"log a torchmetrics.Metric, or {POOLING_HINT}"
+            )
+        return dataclasses.replace(self._epoch, of_batches=sorted(of_batches))
+
+    def _not_means(self, names: Collection[str], batch: Any) -> set[str]:
+        """Return the logged values that differ between a batch and the mean of its halves."""
+
+        def logged(start: int, stop: int) -> dict[str, float]:
+            self._values = {}
+            self.loss_of(batch, start, stop)
+            return {name: float(total / count) for name, (total, count) in self._values.items() if name in names}
+
+        size = batches.size(batch)
+        middle = size // 2
+        if not middle:
+            return set()
+        with (
+            contextlib.suppress(Exception),
+            self.attached("validate"),
+        ):  # a step that needs its batch may raise anything
+            whole = logged(0, size)
+            apart = weighted_mean([(middle, logged(0, middle)), (size - middle, logged(middle, size))])
+            return {name for name in names if abs(whole[name] - apart[name]) > 1e-4}
+        return set(names)
+
     def loss_of(self, batch: Any, start: int, stop: int) -> Any:
         """Return the validation loss of a part of a batch."""
         return self._loss(self._validation_loss, self._transfer(batches.slice_batch(batch, start, stop)))
@@ -421,11 +454,21 @@ class Steps:
         self._trainer.callback_metrics |= results()
         per_batch = {name for name, (_, count) in self._values.items() if count}
         hook()
-        self.logged = {name: float(value) for name, value in results().items() if name != "loss"}
-        for name, (metric, count) in self._values.items():
-            if self._trainer.validating and _current.get() and not _is_mean(name, metric):
-                parts = "batches" if name in per_batch else "sites"
-                _warn(f"the logged {name} is reported as a mean of {parts}, which can be far off; {POOLING_HINT}")
+        values = {name: float(value) for name, value in results().items() if name != "loss"}
+        not_means = {
+            name for name, (metric, _) in self._values.items() if name in values and not _is_mean(name, metric)
+        }
+        not_means |= set(filter(_OVERLAP.search, values.keys() - per_batch))
+        self._per_batch = per_batch
+        self._epoch = Corrections(
+            values=values, not_means=sorted(not_means - per_batch), of_batches=not_means & per_batch
+        )
+        self.logged = {
+            name + SITE_MEAN if name in not_means else name: value
+            for name, value in values.items()
+            if name not in self._epoch.of_batches
+        }
+        for metric, count in self._values.values():
             if not count:
                 metric.reset()
         self._values, self._index = {}, 0

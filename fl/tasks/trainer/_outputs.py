@@ -6,10 +6,8 @@ from typing import Any
 
 from fl.tasks.data import batches
 
-AMBIGUOUS = (
-    "the loss calls the model several times, but never with the batch's own inputs, so metrics use the last call; "
-    "compute them in an evaluate method instead"
-)
+CALLS = "the loss calls the model several times, but never with the batch's own inputs"
+AMBIGUOUS = f"{CALLS}, so the task's metrics get the last call's outputs; for others, write an evaluate method"
 
 
 class Outputs:

@@ -63,7 +63,7 @@ class TorchTrainer(Trainer):
         with deterministic(seed, choose("cpu"), cpu_threads=1):
             is_whole = with_frozen and not assigns_roles(task)
             arrays = parameters.get(model) if is_whole else parameters.shared_arrays(task, model, seed)
-            _lightning.warn_if_ignored(task, model)
+            _lightning.refuse_if_ignored(task, model)
             _loops.select(task, model).check_model(task, model)
             return arrays
 

@@ -12,15 +12,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from fl.data import data_warnings
-from fl.errors import TaskError
-from fl.metrics import _examples, pooled, weighted_mean
-from fl.metrics.diagnostic import TABLE_OF
+from fl.errors import FaultError, TaskError
+from fl.metrics import _examples, combining, pooled, weighted_mean
 from fl.tasks._user_code import code
 from fl.tasks.base import Task, _uses_training_step, overrides
 from fl.tasks.data import batches
 from fl.tasks.data._loading import structure
 from fl.tasks.trainer import _outputs, _own_loss
-from fl.tasks.trainer._custom_metrics import CustomMetrics, Examples, OnEitherDevice, halves
+from fl.tasks.trainer._custom_metrics import Corrections, CustomMetrics, Examples, OnEitherDevice, halves
 from fl.tasks.trainer._example_values import ExampleValues
 
 if TYPE_CHECKING:
@@ -55,7 +54,7 @@ class LossAndMetrics:
         precision: ``bfloat16`` for automatic mixed precision.
         weights: The class weights.
         names: The pooled metrics (``fl.metrics.pooled``) and ratio metrics to compute.
-        pooled_later: In training, the metrics that evaluations pool.
+        with_all_ratios: Whether to compute the task's other ratio metrics too.
     """
 
     def __init__(
@@ -67,7 +66,7 @@ class LossAndMetrics:
         weights: Tensor | None = None,
         names: Sequence[str] = (),
         *,
-        pooled_later: Sequence[str] = (),
+        with_all_ratios: bool = False,
     ) -> None:
         self._task, self._model, self._weights = task, model, weights
         self._device_type, self._is_bfloat16 = device.type, precision == "bfloat16"
@@ -79,7 +78,11 @@ class LossAndMetrics:
         self._of_classes = pooled.of_classes(names)
         self._of_numbers = [name for name in names if name in pooled.REGRESSION_METRICS]
         self._ratios = [name for name in names if name not in (*self._of_classes, *self._of_numbers)]
-        self._needs_outputs = overrides(task, "metrics") or bool(names)
+        self._derivable = pooled.derivable(names)
+        self._has_all_ratios = with_all_ratios and not code.is_built_in(task.ratio_metrics)
+        self._has_ratios = self._has_all_ratios or bool(self._ratios)
+        self._needs_outputs = overrides(task, "metrics") or bool(names) or self._has_ratios
+        self._not_additive: set[str] = set()
         self._checks_left = ADDITIVITY_CHECKS
         self._pending: list[Measurement] = []
         self._pending_values = 0
@@ -92,10 +95,10 @@ class LossAndMetrics:
         self._ratio_metrics = OnEitherDevice(task.ratio_metrics, device.type)
         self._custom = None
         if not code.is_built_in(task.metrics):
-            self._custom = CustomMetrics(OnEitherDevice(task.metrics, device.type), (*names, *pooled_later))
+            self._custom = CustomMetrics(OnEitherDevice(task.metrics, device.type), names)
         self._example_values = None
         if _examples.for_values():
-            ratios = self._ratio_parts if self._ratios else None
+            ratios = self._ratio_parts if self._has_ratios else None
             self._example_values = ExampleValues(task, OnEitherDevice(task.metrics, device.type), ratios)
 
     def loss(self, batch: tuple[Any, Any], *, compute: Callable[[], Tensor] | None = None) -> Tensor:
@@ -146,11 +149,12 @@ class LossAndMetrics:
         """
         outputs = self._last_outputs()
         targets = self._targets_of(count)
-        is_reported = self._is_ambiguous and not self._model.training
-        if is_reported and (self._needs_outputs or self._task.metrics(outputs, targets)):
+        if self._is_ambiguous and self._needs_outputs and not self._model.training:
             data_warnings.warn(_outputs.AMBIGUOUS, public=_outputs.AMBIGUOUS)
         means: Mapping[str, Any]
-        if self._uses_record_metrics:
+        if self._is_ambiguous and not self._custom:  # the accuracy of the last call need not be the batch's
+            means = {}
+        elif self._uses_record_metrics:
             means = {name: values.mean() for name, values in self._task.record_metrics(outputs, targets).items()}
         elif self._custom:
             means = self._custom.of_batch(outputs, targets)
@@ -161,13 +165,13 @@ class LossAndMetrics:
             measurement["examples"] = Examples(count, (outputs, targets))
         if self._may_be_regression:
             measurement |= self._scalars({"has_accuracy": "accuracy" in means and _are_labels(outputs, targets)})
-        if self._of_classes or self._of_numbers:
-            measurement["predictions"] = self._predictions(outputs, targets)
-        if self._ratios:
+        if self._has_ratios:
             measurement["ratios"] = self._scalars(self._ratio_parts(outputs, targets))
             if self._checks_left and count > 1:
                 self._checks_left -= 1
                 measurement["halves"] = self._ratio_parts_of_halves(outputs, targets, count)
+        if self._of_classes or self._of_numbers:
+            measurement["predictions"] = self._predictions(outputs, targets)
         if self._example_values:
             measurement["values"] = self._example_values.of_batch(
                 measurement["means"], (outputs, targets), count, loss_of
@@ -197,11 +201,37 @@ class LossAndMetrics:
         means = {name: averaged[name] for _, values in self._means for name in values}  # in the task's order
         if not self._has_accuracy:
             means.pop("accuracy", None)
-        if self._custom:
-            means |= self._custom.corrections([values for _, values in self._means], is_training=self._model.training)
         if self._example_values and (examples := _examples.for_values()):
             self._example_values.add_to(examples)
-        return means, pooled.add_sums(self._sums)
+        sums = pooled.add_sums(self._sums)
+        corrections = Corrections()
+        if self._custom:
+            by_batch = [values for _, values in self._means]
+            corrections = self._custom.corrections(by_batch, is_training=self._model.training)
+        return self._corrected(means, sums, corrections)
+
+    def loss_per_example(self) -> float:
+        """Return the loss of all recorded examples, if each batch's loss is a sum."""
+        return math.fsum(values["loss"] for _, values in self._means) / sum(count for count, _ in self._means)
+
+    def _corrected(
+        self, means: Mapping[str, float], sums: Mapping[str, float], corrections: Corrections
+    ) -> tuple[dict[str, float], dict[str, float]]:
+        """Apply the corrections, and add the ratio metrics, which replace other metrics of the same name."""
+        values = {**means, **corrections.values}
+        values = {name: value for name, value in values.items() if name not in corrections.of_batches}
+        if self._model.training:  # its reply has no sums
+            renamed = {name: name + combining.SITE_MEAN for name in corrections.not_means}
+            return {renamed.get(name, name): value for name, value in values.items()}, {}
+        ratios = [key.removesuffix("/below") for key in sums if key.endswith("/below")]
+        for name in ratios:
+            values.pop(name, None)
+            if sums[f"{name}/below"] and name not in self._not_additive:
+                values[name] = sums[f"{name}/above"] / sums[f"{name}/below"]
+        sums = {key: value for key, value in sums.items() if key.rpartition("/")[0] not in self._not_additive}
+        not_means = set(corrections.not_means).difference(ratios)
+        of_batches = set(corrections.of_batches).difference(ratios) | self._not_additive
+        return values, sums | combining.markers(sorted(not_means), sorted(of_batches))
 
     def _scalars(self, values: Mapping[str, Any]) -> dict[str, Any]:
         """Convert values to floats, except tensors on a CUDA device."""
@@ -254,25 +284,35 @@ class LossAndMetrics:
     def _check_additivity(self, whole: Mapping[str, float], first: Mapping[str, Any], last: Mapping[str, Any]) -> None:
         for key in first:
             one, other = float(first[key]), float(last[key])
-            if abs(whole[key] - one - other) > ADDITIVITY_TOLERANCE * (abs(one) + abs(other)) + 1e-6:
-                warning = (
-                    f"the metric {key.rpartition('/')[0]} depends on the batch size, because ratio_metrics does not "
-                    "return sums over single examples; for pairs, use auroc or the c_index of the task cox"
-                )
+            if not abs(whole[key] - one - other) > ADDITIVITY_TOLERANCE * (abs(one) + abs(other)) + 1e-6:
+                continue
+            name = key.rpartition("/")[0]
+            self._not_additive.add(name)
+            problem = f"the metric {name} depends on the batch size, because ratio_metrics does not return plain sums"
+            hint = "return sums over single examples, without a constant; for pairs, use auroc or the task cox"
+            if name in self._ratios:
+                data_warnings.refuse(problem, public=problem, hint=hint, key="evaluation.metrics")
+            else:
+                warning = f"{problem}, so it is not reported; {hint}"
                 data_warnings.warn(warning, public=warning)
 
     def _ratio_parts(self, outputs: Any, targets: Any) -> dict[str, Any]:
-        quotients, parts = self._ratio_metrics(outputs, targets), {}
-        for name in self._ratios:
-            if name not in quotients:
-                table = TABLE_OF.get(name)
-                built_in = f'add "{table}" to evaluation.metrics for the built-in one, or ' if table else ""
-                raise TaskError(
+        quotients = self._ratio_metrics(outputs, targets)
+        for name in [name for name in self._ratios if name not in quotients]:
+            if name not in self._derivable:
+                raise FaultError(
                     f"evaluation.metrics names {name}, which the task {type(self._task).__name__} does not compute",
-                    hint=f"{built_in}return it from the task's ratio_metrics or evaluate method",
+                    hint="return it from the task's ratio_metrics or evaluate method",
                     public=True,
+                    key="evaluation.metrics",
                 )
-            parts[f"{name}/above"], parts[f"{name}/below"] = quotients[name]
+            self._ratios.remove(name)
+            self._of_classes.append(name)
+        built_in = (*self._of_classes, *self._of_numbers)
+        parts = {}
+        for name in quotients if self._has_all_ratios else self._ratios:
+            if name not in built_in:
+                parts[f"{name}/above"], parts[f"{name}/below"] = quotients[name]
         return parts
 
     def _last_outputs(self) -> Any:
@@ -306,6 +346,13 @@ class LossAndMetrics:
         return labels if getattr(labels, "shape", ())[:1] == (count,) else self._targets
 
     def _predictions(self, outputs: Any, targets: Any) -> list[Tensor]:
+        if self._is_ambiguous and not overrides(self._task, "predictions"):
+            raise FaultError(
+                f"{(self._of_classes or self._of_numbers)[0]} has no outputs to use, because {_outputs.CALLS}",
+                hint="call the model with the batch's inputs too, or compute sums in an evaluate method",
+                public=True,
+                key="evaluation.metrics",
+            )
         if self._has_token_classes and not overrides(self._task, "predictions"):
             is_labelled = targets != -100
             outputs = outputs["logits"][is_labelled]

@@ -107,7 +107,6 @@ FEATURES = (MODELS, DATASETS, LOADERS, LOSSES, METRICS)
 WARNINGS = {
     "counter": "training changed calls",
     "sum": "the loss is a sum",
-    **{name: f"the metric {name} is not a mean" for name in ("largest", "area", "harmonic")},
 }
 
 
@@ -167,7 +166,7 @@ def test_a_task_equals_a_plain_loop_or_has_a_warning(seed):
     whole_sets = [next(iter(DataLoader(it, 90))) for it in tests.values()]
     with torch.no_grad():
         torch.testing.assert_close(result.model()(whole_sets[0][0]), model(whole_sets[0][0]), atol=1e-4, rtol=0)
-        expected = {names[-1]: np.mean([metric(model(inputs), targets) for inputs, targets in whole_sets])}
-        if "sum" not in names:
-            expected["loss"] = np.mean([loss(model, *pair).item() for pair in whole_sets])
+        name = names[-1] if names[-1] in ("accuracy", "margin") else f"{names[-1]}_site_mean"
+        expected = {name: np.mean([metric(model(inputs), targets) for inputs, targets in whole_sets])}
+        expected["loss"] = np.mean([loss(model, *pair).item() for pair in whole_sets]) / (90 if "sum" in names else 1)
     assert {name: result.metrics[name] for name in expected} == pytest.approx(expected, abs=1e-4), names

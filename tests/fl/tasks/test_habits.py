@@ -247,6 +247,9 @@ class Windows(Plain):
     def loss(self, model, inputs, targets):
         return functional.cross_entropy(model(inputs + 1) + model(inputs - 1), targets)
 
+    def metrics(self, outputs, targets):
+        return {"size": outputs.abs().mean()}
+
 
 def summed(outputs, targets):
     return functional.cross_entropy(outputs, targets, reduction="sum")
@@ -269,7 +272,7 @@ def averaged():
         (with_fit(lambda model: model.update_parameters(model.module), averaged), {}, "training changed n_averaged"),
         (inline(loss=nn.CrossEntropyLoss(reduction="sum")), {}, "the loss is a sum"),
         (inline(loss=summed), {}, "the loss is a sum"),
-        (Windows(), {}, "metrics use the last call"),
+        (Windows(), {}, "metrics get the last call's outputs"),
         (inline(optimiser=lambda it: torch.optim.Adadelta(it)), {"training__schedule": "cosine"}, "schedule has no"),
         (OwnOptimiser(), {"training__warmup_rounds": 1}, "warmup_rounds has no effect"),
         (inline(optimiser=torch.optim.Adam), {}, "Adam gets the default rate of SGD"),
@@ -333,8 +336,9 @@ def by_class(site):
 def test_a_metric_that_is_not_a_mean_covers_each_sites_whole_set(metric, batch_size):
     result = simulated(inline(evaluation=by_class, metrics={"own": metric}), 1, training__batch_size=batch_size)
     expected = [metric(result.model()(inputs).detach(), targets) for inputs, targets in TEST_SETS]
-    assert result.metrics["own"] == pytest.approx(np.mean(expected))
-    assert all(text in warned(result) for text in ("own", "a mean of sites", "evaluation.metrics"))
+    assert result.metrics["own_site_mean"] == pytest.approx(np.mean(expected))
+    assert "own" not in result.metrics
+    assert not result.warnings
 
 
 def test_a_pooled_metric_replaces_the_tasks_own_without_a_warning():

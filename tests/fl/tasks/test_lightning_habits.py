@@ -1,9 +1,11 @@
 """Ordinary Lightning habits give the result of its ``Trainer`` in a simulation, or a warning."""
 
 import lightning
+import numpy as np
 import pytest
 import torch
 import torchmetrics
+from sklearn.metrics import accuracy_score, roc_auc_score
 from torch import nn
 from torch.nn import functional
 from torch.utils.data import DataLoader
@@ -11,7 +13,7 @@ from torch.utils.data import DataLoader
 from fl.errors import FLError
 from fl.tasks import Site, TrainingConfig, load_model
 from fl.tasks.trainer import _lightning, loop
-from tests.fl.tasks.test_habits import X, Y, inline, simulated, warned
+from tests.fl.tasks.test_habits import TEST_SETS, X, Y, inline, simulated, warned
 from tests.fl.tasks.trainer import test_own_loss as reference
 from tests.support import habits
 
@@ -62,14 +64,13 @@ def test_a_module_that_fit_trains_is_evaluated_with_its_validation_step():
     assert not result.warnings
 
 
-def test_a_validation_step_that_needs_the_trainer_of_fit_gives_a_warning():
+def test_a_validation_step_that_needs_the_trainer_of_fit_is_refused():
     class Module(Regression):
         def validation_step(self, batch):
             return self.trainer.datamodule
 
-    result = simulated(type("Own", (WithTrainer,), {"model": lambda _: Module()})(), 1)
-    assert result.metrics["loss"] == pytest.approx(functional.cross_entropy(result.model()(X), Y).item())
-    assert "evaluated with cross entropy" in warned(result)
+    with pytest.raises(FLError, match="cannot be evaluated without a Trainer"):
+        simulated(type("Own", (WithTrainer,), {"model": lambda _: Module()})(), 1)
 
 
 def test_a_schedule_that_reads_the_trainers_length_spans_the_run():
@@ -91,7 +92,7 @@ def test_a_schedule_that_reads_the_trainers_length_spans_the_run():
     )
 
 
-def test_a_logged_auroc_is_labelled_but_an_accuracy_is_not():
+def test_a_logged_auroc_is_renamed_but_an_accuracy_is_not():
     class Module(Regression):
         def __init__(self):
             super().__init__()
@@ -103,8 +104,13 @@ def test_a_logged_auroc_is_labelled_but_an_accuracy_is_not():
             self.hits.update(self(batch[0]), batch[1])
             self.log_dict({"area": self.area, "hits": self.hits})
 
-    (warning,) = simulated(inline(Module), 1).warnings
-    assert all(text in warning for text in ("the logged area", "mean of sites", "evaluation.metrics"))
+    result = simulated(inline(Module), 1)
+    model = result.model()
+    areas = [roc_auc_score(targets, model(inputs)[:, 1].detach()) for inputs, targets in TEST_SETS]
+    assert result.metrics["area_site_mean"] == pytest.approx(np.mean(areas), abs=1e-3)
+    assert result.metrics["hits"] == pytest.approx(accuracy_score(Y, model(X).argmax(1)))
+    assert "area" not in result.metrics
+    assert not result.warnings
 
 
 @pytest.mark.extended
@@ -130,15 +136,20 @@ def test_unfreezing_in_one_epoch_names_the_form_that_works():
     assert not result.warnings
 
 
-def test_values_that_are_logged_for_each_batch_are_labelled_as_that():
+def test_a_mean_of_batches_is_not_reported():
     class Module(Regression):
         def validation_step(self, batch):
             self.log("val_loss", functional.cross_entropy(self(batch[0]), batch[1], reduction="sum"))
             self.log("val_iou", torchmetrics.functional.jaccard_index(self(batch[0]).argmax(1), batch[1], "binary"))
+            self.log("val_rmse", self(batch[0]).square().mean().sqrt())
+            self.log("val_dice", self(batch[0]).sigmoid().mean())
 
-    warnings = warned(simulated(inline(Module), 1))
-    assert "val_iou is reported as a mean of batches" in warnings
-    assert "the loss is a sum" in warnings
+    result = simulated(inline(Module), 1)
+    outputs = result.model()(X).detach()
+    assert not any(name.startswith(("val_iou", "val_rmse")) for name in result.metrics)
+    assert result.metrics["val_dice"] == pytest.approx(outputs.sigmoid().mean().item())
+    assert result.metrics["loss"] == pytest.approx(functional.cross_entropy(outputs, Y).item())
+    assert "val_iou is not reported" in warned(result)
 
 
 def test_a_private_sum_refuses_a_hook_that_is_not_a_plain_function():

@@ -47,10 +47,6 @@ def test_means_and_sums_equal_those_of_the_pooled_examples(mode):
     )
 
 
-def test_sums_that_the_run_does_not_list_are_labelled():
-    assert "found is a mean of sites" in warned(simulated(inline(evaluate=evaluate), 1))
-
-
 def test_a_model_without_forward_needs_only_fit_and_evaluate():
     class Pair(Plain, evaluate=True):
         def model(self):

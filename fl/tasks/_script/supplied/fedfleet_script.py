@@ -30,7 +30,7 @@ _SOCKET_VARIABLE = "FEDFLEET_SCRIPT_SOCKET"
 _SETTINGS_VARIABLE = "FEDFLEET_SCRIPT_SETTINGS"
 _LENGTH = struct.Struct("<Q")
 _MAX_SOCKET_PATH_BYTES = 100
-_PER_EXAMPLE_KEYS = ("logits", "probabilities", "predictions", "labels")
+_PER_EXAMPLE_KEYS = ("logits", "probabilities", "scores", "predictions", "labels")
 
 _PROBLEMS = {
     "model": "rounds needs a torch module, a built Keras model, or a dictionary of floating-point arrays",
@@ -44,7 +44,6 @@ _PROBLEMS = {
     "changed": "keep has other objects than in an earlier round; build the same ones at each start",
     "evaluate": 'evaluate must return a dictionary, such as {"loss": loss, "examples": len(dataset)}',
     "metric": "a metric is neither a number nor a pair of sums; return each number under a name of its own",
-    "scores": 'evaluate returns "scores"; name them "logits", "probabilities" or "predictions"',
     "setting": "setting got a name that is not a key of [training]",
     "fit": "fit needs a Trainer of Hugging Face or Lightning, or a compiled Keras model",
     "validation": "fit cannot count the validation data; pass evaluate=, a function that also returns the examples",
@@ -768,8 +767,6 @@ class _Loop:
             return {}, {}
         if not hasattr(returned, "items"):
             raise _UsageError("evaluate", f"it returned {type(returned).__name__}")
-        if "scores" in returned:
-            raise _UsageError("scores")
         metrics: dict[str, Any] = {}
         blocks = {}
         for name, value in returned.items():

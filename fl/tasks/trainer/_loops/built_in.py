@@ -75,13 +75,11 @@ class BuiltInLoop(Loop):
         training = work.training
         weights = class_weights(training, device)
         self._pin_memory = work.pin_memory
-        self._measured = LossAndMetrics(
-            task, model, device, self.precision, weights, pooled_later=training.metrics or ()
-        )
+        self._measured = LossAndMetrics(task, model, device, self.precision, weights)
         self._optimiser = task.optimiser(_Parameters(model), training)
         self._convert = dtypes.Converter(model)
         self._trained = trainable(model)
-        _lightning.warn_if_ignored(task, model)
+        _lightning.refuse_if_ignored(task, model)
 
     @classmethod
     def obstacles(cls, task: Task, model: nn.Module | None) -> dict[Feature, Obstacle]:

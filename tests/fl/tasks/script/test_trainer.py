@@ -316,7 +316,7 @@ def test_predictions_give_the_metrics_of_a_regression(make_site):
     [
         (0.9, "must return a dictionary"),
         ({"loss": 0.2}, "does not state its number of examples"),
-        ({"scores": [0.1], "labels": [0]}, 'name them "logits"'),
+        ({"scores": [[0.1, 0.2]], "labels": [0]}, 'name them "logits"'),
         ({"logits": [0.1, 0.2], "labels": [0]}, "no single, whole number"),
         ({"logits": [0.1]}, "does not pair its labels"),
         ({"logits": [0.1, 0.3], "labels": [1, 2]}, "not the numbers of its model's classes"),

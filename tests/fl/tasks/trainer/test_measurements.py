@@ -1,10 +1,11 @@
-"""A ratio metric that depends on the batch size gives a warning."""
+"""A ratio metric that depends on the batch size is refused, or not reported."""
 
 import dataclasses
 
 import pytest
 
 from fl.data import data_warnings
+from fl.errors import FaultError
 from fl.tasks import Site, TrainingConfig
 from fl.tasks.trainer.loop import evaluate, initial_arrays
 from tests.support.tasks import Largest
@@ -28,19 +29,27 @@ class WholeBatches(Largest):
         return {"share": (outputs.reshape(10, -1).abs().sum(), len(targets))}
 
 
-def warnings_of(task, name):
+def evaluated(task, name):
     training = TrainingConfig(device="cpu", batch_size=10, metrics=(name,))
     with data_warnings.collect() as warnings:
-        evaluate(task, initial_arrays(task, 1), task.train_data(Site("a")), training)
-    return [warning.public for warning in warnings]
+        result = evaluate(task, initial_arrays(task, 1), task.train_data(Site("a")), training)
+    return result.metrics, " ".join(warning.public for warning in warnings)
 
 
 @pytest.mark.parametrize("name", ["pairs", "mean"])
-def test_a_ratio_that_is_not_a_sum_over_examples_gives_one_warning(name):
-    (warning,) = warnings_of(Ratios(), name)
-    assert warning.startswith(f"the metric {name} depends on the batch size")
+def test_a_listed_ratio_that_is_not_a_sum_over_examples_is_refused(name):
+    with pytest.raises(FaultError, match=f"the metric {name} depends on the batch size"):
+        evaluated(Ratios(), name)
 
 
-@pytest.mark.parametrize(("task", "name"), [(Ratios(), "share"), (Ratios(), "margin"), (WholeBatches(), "share")])
-def test_a_sum_gives_no_warning_even_if_it_is_rounded_or_fails_on_half_a_batch(task, name):
-    assert warnings_of(task, name) == []
+def test_such_a_ratio_that_is_not_listed_has_no_value():
+    metrics, warnings = evaluated(Ratios(), "share")
+    assert metrics.keys() & {"share", "margin", "pairs", "mean"} == {"share", "margin"}
+    assert "the metric pairs depends on the batch size" in warnings
+    assert "margin" not in warnings
+
+
+def test_a_sum_that_fails_on_half_a_batch_is_reported():
+    metrics, warnings = evaluated(WholeBatches(), "share")
+    assert metrics["share"] > 0
+    assert not warnings

@@ -176,15 +176,14 @@ def test_an_unsupported_feature_is_refused_before_the_first_round(members, name)
         initial_arrays(task_of(module(**members)), 1)
 
 
-@pytest.mark.parametrize("choice", [None, False])
-def test_a_task_of_an_earlier_release_keeps_cross_entropy(choice):
+def test_a_class_must_choose_between_the_modules_steps_and_cross_entropy():
     model = module(forward=lambda self, x: self.net(x), automatic_optimization=False)
     training = dataclasses.replace(CPU, class_weights=(1.0, 3.0))
     expected = federated(task_of(lambda: model().net), training=training)[0]
-    with data_warnings.collect() as warned:
-        found = federated(task_of(model, choice=choice), training=training)[0]
+    found = federated(task_of(model, choice=False), training=training)[0]
     torch.testing.assert_close(list(found.values()), list(expected.values()))
-    assert any("lightning=True" in it.public for it in warned) == (choice is None)
+    with pytest.raises(TaskError, match="would train with cross entropy"):
+        federated(task_of(model, choice=None), training=training)
 
 
 def test_a_module_without_forward_needs_no_declaration():
