@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
+from fl.config import plugins
 from fl.config._fields import field_values
 from fl.config._task_specs import spec_of
-from fl.runfile import _effects, privacy_defaults
+from fl.runfile import RunConfig, _effects, privacy_defaults
 from fl.runfile._effects import Context, Rule
 from fl.runfile._written import written_of
 from fl.tasks._user_code import _outline
 from fl.tasks.base import Task
 from fl.tasks.registry import _naming
-from simulations.scenario import Scenario
+from simulations.scenario import Scenario, Variant
 from simulations.world.population import read_fleet
 from simulations.world.simulated import SimulatedWorld
 
@@ -177,11 +179,34 @@ ALWAYS = {
 
 def warnings(scenario: Scenario, task: Task, *, is_on_ray: bool = False) -> list[str]:
     """Return all warnings about a scenario's settings and its task's class."""
-    tables = {**field_values(scenario), "is_timed": scenario.is_timed, "is_on_ray": is_on_ray}
-    tables |= {"task_sites": len(_naming.site_names(task)), "task_split": getattr(task, "_held_split", None)}
+    facts = {"task_sites": len(_naming.site_names(task)), "task_split": getattr(task, "_held_split", None)}
+    return _warnings(scenario, _outline.of_task(task), facts | {"is_on_ray": is_on_ray})
+
+
+def check_sweep(variants: Sequence[Variant], directory: Path, *, is_on_ray: bool = False) -> None:
+    """Refuse a sweep over a key that has no effect. It reads the task's source, and imports nothing."""
+    if not variants[0].settings:
+        return
+    found = []
+    for variant in variants:
+        scenario = variant.scenario.with_resolved_paths(directory)
+        name = scenario.config.task["name"]
+        task = _outline.of_source(name, plugins._task_files(name, directory, scenario.config.code))
+        # Only a task object shows whether it divides its data at random.
+        tables = {"task_sites": 0, "task_split": ":" in name, "is_on_ray": is_on_ray}
+        found.append((variant.settings, _warnings(scenario, task, tables)))
+    _effects.check_sweep(found)
+
+
+def _warnings(scenario: Scenario, task: _outline.Outline, facts: Mapping[str, Any]) -> list[str]:
+    tables = {**field_values(scenario), "is_timed": scenario.is_timed, **facts}
     tables["has_owners"] = any(device.hours for device in scenario.devices)
-    written = written_of(scenario.defaulted)
-    return _effects.warnings(scenario.config, _outline.of_task(task), written, tables=tables, rules=RULES)
+    return _effects.warnings(scenario.config, task, written_of(scenario.defaulted), tables=tables, rules=RULES)
+
+
+def check_strategy(config: RunConfig, task: Task) -> None:
+    """Refuse a strategy that the task's own ``fit`` would ignore."""
+    _effects.check_strategy(config, _outline.of_task(task))
 
 
 def about_sites(scenario: Scenario, world: SimulatedWorld) -> list[str]:

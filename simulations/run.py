@@ -212,6 +212,8 @@ def _run(
         is_batched = private_cohort.is_one_batch(scenario, aggregator, is_timed=world.is_timed, exact=exact)
         _check_private_run(config, site_task.task, world, is_batched=is_batched, noise=noise)
     _site_count.check(config, aggregator, site_names)
+    if not (directory / EVENTS).exists():  # an interrupted run continues
+        _effects.check_strategy(config, own_task)
 
     inputs = Inputs.of(scenario, own_task, search_path, noise=noise)
     warnings = [*_effects.warnings(scenario, own_task, is_on_ray=bool(ray)), *inputs.warnings]

@@ -104,39 +104,25 @@ def site_table(result: Mapping[str, Any]) -> Table:
 
 
 def with_margin(name: str, result: Mapping[str, Any]) -> str:
-    """Format a metric of one model's evaluation, with its margin of error if that is known."""
+    """Format a metric of one model's evaluation, with the margin of its privacy noise."""
     margin = margins(result).get(name)
     return _value(name, result) + (f" ± {margin:.3f}" if margin else "")
 
 
 def margins(result: Mapping[str, Any]) -> dict[str, float]:
-    """Return the half-widths of the 95 % confidence intervals of one model's evaluation: sampling error and noise."""
-    found, accuracy, rows = {}, result["metrics"].get("accuracy"), result["rows"]
-    if result.get("has_intervals"):  # which count patients, unlike the margin below
-        return {}
-    if accuracy is not None and 0 <= accuracy <= 1:  # a fraction, not a percentage
-        share = (accuracy * rows + 2) / (rows + 4)  # Agresti and Coull 1998
-        found["accuracy"] = 1.96 * math.sqrt(share * (1 - share) / (rows + 4))
-    for name, noise in result.get("noise", {}).items():
-        found[name] = math.hypot(found.get(name, 0.0), 1.96 * noise)
-    return found
+    """Return the half-widths of the 95 % intervals for the privacy noise in one model's evaluation.
+
+    Sampling error needs the patients as its unit, so only ``evaluation.intervals`` gives it.
+    """
+    return {name: 1.96 * noise for name, noise in result.get("noise", {}).items()}
 
 
 def _margin_notes(found: Mapping[str, Any]) -> list[str]:
     """Say what each ± of an evaluation covers."""
-    names = {name for result in found["models"] for name, margin in margins(result).items() if margin}
-    sampled = {name for result in found["models"] for name in margins({**result, "noise": {}})}
-    notes = []
-    if sampled:
-        is_noised = any(result.get("noise", {}).get("accuracy") for result in found["models"])
-        covered = "sampling error and privacy noise" if is_noised else "sampling error"
-        notes.append(
-            f"± of accuracy is a 95 % interval for {covered}. It assumes independent rows, "
-            "and is too narrow if a patient or machine has several"
-        )
-    if noised := sorted(names - sampled):
-        notes.append(f"± of {', '.join(noised)} is a 95 % interval for the privacy noise only, without sampling error")
-    return notes
+    names = sorted({name for result in found["models"] for name, margin in margins(result).items() if margin})
+    if not names:
+        return []
+    return [f"± of {', '.join(names)} is a 95 % interval for the privacy noise only, without sampling error"]
 
 
 def _intervals_of(found: Mapping[str, Any]) -> Intervals | None:

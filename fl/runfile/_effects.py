@@ -8,12 +8,13 @@ configuration that has all keys, if it differs from its default.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
 from fl.config import DOCUMENTED_KEYS
 from fl.config._fields import default_of, field_values
 from fl.config._task_specs import analysis_spec, spec_of
+from fl.errors import ConfigError
 from fl.metrics import _guess_warning, pooled
 from fl.privacy._overlap import epsilon_if_shared
 from fl.runfile import RunConfig, defaults
@@ -71,16 +72,17 @@ class Rule:
     fix: str = "leave it out"
 
 
-def _unread(method: str, keys: str, *readers: str) -> Iterator[Rule]:
+def _unread(method: str, keys: str, *readers: str, table: str = "training") -> Iterator[Rule]:
     """Yield the rules for keys of ``[training]`` that a task must read itself once it overrides a method."""
     for key in keys.split():
 
         def applies(c: Context, key: str = key) -> bool:
             # A task that calls the inherited method, or passes the whole table on, may use any key.
             may_read = c.task.attributes & {key, method, *readers, "asdict", "to_dict"}
-            return method in c.task.members and not may_read and c["privacy.protects"] in (None, "site")
+            is_called = table == "baseline" or c["privacy.protects"] in (None, "site")
+            return method in c.task.members and not may_read and is_called
 
-        yield Rule(f"training.{key}", applies, f"the task has its own {method} method", "read the key there")
+        yield Rule(f"{table}.{key}", applies, f"the task has its own {method} method", "read the key there")
 
 
 def _unread_by_script(keys: str, name: str | None = None, *, table: str = "training") -> Iterator[Rule]:
@@ -117,6 +119,9 @@ RULES = (
         "with [privacy], custom code gets a new process for each request",
     ),
     *_unread_by_script("batch_size learning_rate weight_decay", table="baseline"),
+    *_unread("optimiser", "learning_rate weight_decay", table="baseline"),
+    *_unread("fit", "learning_rate weight_decay", "optimiser", table="baseline"),
+    *_unread("fit", "epochs", table="baseline"),
     # [training]
     *_unread_by_script("batch_size learning_rate momentum weight_decay optimiser device precision"),
     *_unread_by_script("max_batches max_gradient_norm"),
@@ -161,15 +166,6 @@ RULES = (
         lambda c: c["run.rounds"] - (c["training.warmup_rounds"] or 0) <= (c["training.decay_rounds"] or 1),
         "the run ends before the learning rate first decays",
         "raise run.rounds",
-    ),
-    # [strategy]
-    Rule(
-        "strategy.proximal_mu",
-        lambda c: (
-            c["strategy.name"] == "fedprox" and "fit" in c.task.members and "proximal_mu" not in c.task.attributes
-        ),
-        "the task has its own fit method",
-        "read training.proximal_mu there",
     ),
     # [round]
     Rule(
@@ -333,7 +329,7 @@ ALWAYS = {
     "training": "metrics personalisation",
     "personalisation": "method",
     "round": "deadline_grows cohort min_online quorum attempts wait_s owner_wait_s outage_wait_s work encoding sites",
-    "baseline": "rounds epochs",
+    "baseline": "rounds",
     "evaluation": "centre_every directions split intervals",
     "holdout": "fraction column values since file folder folds fold",
     "secagg": "profile suite clip_grows l2_clip max_dropout_fraction",
@@ -345,7 +341,8 @@ ALWAYS = {
     "labels": "title analyses columns units levels terms",
     "measure": "question models metrics cohort quorum model_options wait_for_sites counts count_sites selected_sites",
     "strategy": "server_learning_rate server_momentum tau second_moment_start beta_1 beta_2 bias_correction "
-    "trimmed_fraction control_clip num_malicious_sites num_selected_sites max_iterations smoothing weighted",
+    "trimmed_fraction control_clip num_malicious_sites num_selected_sites max_iterations smoothing weighted "
+    "proximal_mu",
     "task": "network centred classes size channels window ground group frames exclude label_file analyses "
     "file_column label_column columns categories dates yes_no separator decimal header value_map censored totals_row "
     "scale missing base text prompt prompt_template chat max_tokens rank alpha lora_factors target_modules dtype "
@@ -425,6 +422,37 @@ def warnings(
     if evaluation.best_by and (guess := _guess_warning(evaluation.best_by, evaluation.directions)):
         found.append(f"evaluation.best_by: {guess}")
     return found
+
+
+def check_sweep(variants: Sequence[tuple[Mapping[str, Any], Iterable[str]]]) -> None:
+    """Refuse a sweep over a key that has no effect in any variant, given each one's swept values and warnings.
+
+    Its runs would differ only by chance, and be ranked by that key.
+    """
+    for key in variants[0][0]:
+        # A key that is off or automatic never has a warning.
+        where_set = [own for settings, own in variants if settings[key] and settings[key] != "auto"]
+        found = [keys_without_effect(own).get(key, "") for own in where_set]
+        if found and all(found):
+            cause, _, fix = found[0].partition("; ")
+            raise ConfigError(f"the sweep varies {key}, which has no effect: {cause}", hint=fix, key=f"sweep.{key}")
+
+
+def keys_without_effect(found: Iterable[str]) -> dict[str, str]:
+    """Return the keys that a run's warnings name as having no effect, each with the cause and the fix."""
+    parts = (warning.partition(NO_EFFECT) for warning in found)
+    return {key: cause for key, _, cause in parts if cause}
+
+
+def check_strategy(config: RunConfig, task: Outline) -> None:
+    """Refuse FedProx for a ``fit`` that ignores its term, because the results would be FedAvg's under another name."""
+    (rule,) = _unread("fit", "proximal_mu")
+    if config.strategy["name"] == "fedprox" and rule.applies(Context(field_values(config), task)):
+        raise ConfigError(
+            "strategy.name is fedprox, but the task's own fit method does not read training.proximal_mu",
+            hint='add the proximal term there, or use "fedavg"',
+            key="strategy.name",
+        )
 
 
 def _is_set(context: Context, written: Mapping[str, Any] | None, key: str) -> bool:

@@ -134,8 +134,6 @@ def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | No
             is_paired = len(files) == 2 and not obstacles
             intervals = analytics._estimate_intervals(answers.sites, is_paired=is_paired)
             result["intervals"] = to_dict(intervals)
-            for model in models:
-                model["has_intervals"] = intervals.units is not None
     elif section.question == "vote":
         result = analytics.vote(Path(section.models[0]), answers)
     else:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 from fl.aggregation import ancestry
 from fl.analyses import Analysis
 from fl.arrays import ArrayFile, Arrays
+from fl.config._project.script import is_script
 from fl.config._task_specs import ANALYSES
 from fl.config.toml import read_toml
 from fl.errors import ConfigError, JournalError, TaskError
@@ -177,6 +178,11 @@ def _task_table(trained: TrainedModel, options: ExportOptions) -> tuple[dict[str
     if options.task_file:
         raise ConfigError("--task is for the model of a Flower app, but this run has a task", hint="leave it out")
     table = dict(trained.config["task"])
+    if is_script(table["name"]):
+        raise TaskError(
+            "cannot export this model: a training script has no network that fedfleet can convert",
+            hint="fl model download gives the weights, which load(model, path) puts into the script's model",
+        )
     if ":" in table["name"] and "analysis" in trained.config:
         raise TaskError(
             f"cannot export this model: the custom analysis {table['name']} predicts with Python code, not a graph",

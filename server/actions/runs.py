@@ -31,7 +31,7 @@ from fl.journal.event_log import load_config
 from fl.protocol import handshake
 from fl.protocol.study import DEFAULT_DATASET, check_study
 from fl.runfile import RunConfig
-from fl.runfile._effects import check_methods, with_resolved_overlap, with_task_directions
+from fl.runfile._effects import check_methods, check_strategy, with_resolved_overlap, with_task_directions
 from fl.runfile._site_minimum import check_listed
 from fl.system import state_directory
 from fl.system._file_errors import writing
@@ -134,6 +134,7 @@ class RunActions:
         if outline.holds_data:
             raise not_deployable()
         check_methods(config, outline)
+        check_strategy(config, outline)
         config = with_task_directions(config, outline)
         config = with_resolved_overlap(config, outline)
         with self._new_directory(config.run.name) as journal:

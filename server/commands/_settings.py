@@ -9,13 +9,19 @@ from fl.config import plugins
 from fl.config._fields import field_values
 from fl.runfile import RunConfig, _effects, defaults, privacy_defaults
 from fl.runfile._written import written_of
-from fl.tasks._user_code._outline import of_source
+from fl.tasks._user_code._outline import Outline, of_source
+
+
+def outline(config: RunConfig, path: Path) -> Outline:
+    """Read the task of the run file at ``path`` without importing it."""
+    name = config.task["name"]
+    return of_source(name, plugins._task_files(name, path.resolve().parent, config.code))
 
 
 def review(config: RunConfig, path: Path, *, explains_defaults: bool = False) -> list[str]:
     """Print the notes and warnings about a run file as it was loaded, and return the printed lines."""
-    name, written = config.task["name"], written_of(config)
-    task = of_source(name, plugins._task_files(name, path.resolve().parent, config.code))
+    task, written = outline(config, path), written_of(config)
+    _effects.check_strategy(config, task)
     lines = [f"note: {note}"] if (note := privacy_defaults._describe(config.to_dict(), written)) else []
     if explains_defaults:
         lines += [f"note: {note}" for note in defaults.notes(field_values(config), written)]

@@ -11,6 +11,7 @@ import tomli_w
 
 from fl import console
 from fl.commands._output import print_result, print_rows
+from fl.config._project.script import is_script
 from fl.config._task_specs import spec_of
 from fl.config.names import printable
 from fl.data.scaling import is_constant
@@ -46,6 +47,12 @@ def query_config(
         ConfigError: If the run file cannot be used.
     """
     config = journals.with_study(journals.read_run_file(file, is_local=is_local, overrides=overrides), dataset, purpose)
+    if what == "statistics" and is_script(config.task["name"]):
+        raise ConfigError(
+            "a script reads its data itself, so its run file has no columns to describe",
+            hint='describe a file whose [task] has name = "tabular" and lists them; fl data check counts the examples',
+            key="task.name",
+        )
     measure = dataclasses.replace(config.measure or MeasureSection(question=what), question=what, models=())
     name = f"{what}-{config.run.name}"[:128]
     return as_query(config, name, measure, sites=parse_sites(sites) or config.round.sites, secagg=secagg)

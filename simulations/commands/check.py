@@ -21,6 +21,7 @@ from simulations.world.simulated import build
 def check_scenario(source: Source) -> dict[str, Any]:
     """Validate every variant of a scenario, print their warnings, and return the facts of the run."""
     variants, lines = source.scenario.variants(), dict[str, list[str]]()
+    _effects.check_sweep(variants, source.directory)
     for variant in variants:
         scenario = variant.scenario.with_resolved_paths(source.directory)  # also checks the strategy
         task = registry.create(
@@ -30,6 +31,7 @@ def check_scenario(source: Source) -> dict[str, Any]:
             world, _ = build(scenario, task)
         aggregator = create_aggregator(scenario.config.strategy, source.directory)
         _site_count.check(scenario.config, aggregator, world.population.names)
+        _effects.check_strategy(scenario.config, task)
         note = _effects.privacy_note(scenario)
         warnings = [*_effects.warnings(scenario, task), *Inputs.of(scenario, task, source.directory).warnings]
         warnings += _effects.about_sites(scenario, world)

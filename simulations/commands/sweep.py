@@ -18,7 +18,7 @@ from fl.report.summary import MAX_MESSAGES, group_by_message
 from fl.runfile._sweep import parse_seeds as parse_seeds
 from fl.system import _nvml_check
 from fl.system.files import timestamped_path
-from simulations import sources
+from simulations import _effects, sources
 from simulations._sweep import run_variants
 from simulations._sweep.pool import Failed
 from simulations.commands._options import Overrides, Source
@@ -79,6 +79,7 @@ def sweep(
         dataclasses.replace(variant, scenario=variant.scenario._with_converted_model())
         for variant in scenario.variants()
     ]
+    _effects.check_sweep(variants, source.directory, is_on_ray=bool(ray))
     try:
         results = run_variants(variants, directory, source.directory, jobs=jobs, ray=ray, quiet=as_json)
     except (KeyboardInterrupt, UnreachableError) as err:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from fl.aggregation import ancestry
+from fl.config._project.script import is_script
 from fl.metrics._estimates import Evidence
 from fl.report.analysis._sentences import joined
+from fl.runfile._effects import keys_without_effect
 from fl.system.text import counted
 
 if TYPE_CHECKING:
@@ -27,25 +29,19 @@ def paragraph(state: RunState, config: Mapping[str, Any]) -> str:
     sentences = [
         *_training(state, config),
         *_evaluation(state, config, state.evidence),
-        *_baseline(config, state.evidence),
+        *_baseline(config, state.evidence, keys_without_effect(state.warnings)),
     ]
     return " ".join(sentences)
 
 
 def _training(state: RunState, config: Mapping[str, Any]) -> Iterator[str]:
     assert state.created
-    training = config["training"]
     yield (
         f"A model (task {config['task']['name']}) was trained at {counted(len(state.trained), 'site')} with fedfleet "
         f"{state.created.fedfleet}, without pooling the records, by {config['strategy']['name']} over "
         f"{counted(state.committed_rounds, 'round')} with seed {config['run']['seed']}."
     )
-    settings = [counted(training["epochs"], "local epoch")]
-    if ":" not in config["task"]["name"] and not config.get("privacy"):  # custom code may use settings of its own
-        schedule = f" ({training['schedule']} schedule)" if training.get("schedule") else ""
-        settings.append(f"batches of {training['batch_size']}")
-        settings.append(f"{training['optimiser']} at a learning rate of {training['learning_rate']:g}{schedule}")
-    if not config.get("privacy"):
+    if settings := _local_settings(config, keys_without_effect(state.warnings)):
         yield f"Each round used {joined(settings)}."
     if state.measured and "scale" in state.measured.agreed:
         local = ", and for the local models with each site's own" if config.get("baseline") is not None else ""
@@ -62,6 +58,27 @@ def _training(state: RunState, config: Mapping[str, Any]) -> Iterator[str]:
         place = "the same evaluation sets as below" if stopped.at == "sites" else "the centre's own data"
         evaluations = counted(stopped.patience, "evaluation")
         yield f"Training stopped when {stopped.metric} on {place} had not improved in {evaluations}."
+
+
+def _local_settings(config: Mapping[str, Any], unused: Collection[str]) -> list[str]:
+    """Describe the keys of ``[training]`` that are known to have had an effect."""
+    training, name = config["training"], config["task"]["name"]
+    if config.get("privacy"):
+        return []
+    is_built_in = ":" not in name
+    settings = []
+    # A task's own fit may ignore the epochs, and a run warns of that only if they are not the default.
+    has_epochs = is_built_in or is_script(name) or training["epochs"] > 1
+    if has_epochs and "training.epochs" not in unused:
+        is_capped = training.get("max_batches") and "training.max_batches" not in unused
+        may_stop = is_capped or config.get("round", {}).get("work") == "equal_time"
+        settings.append(("up to " if may_stop else "") + counted(training["epochs"], "local epoch"))
+    if is_built_in:  # custom code may use settings of its own
+        has_schedule = training.get("schedule") and "training.schedule" not in unused
+        schedule = f" ({training['schedule']} schedule)" if has_schedule else ""
+        settings.append(f"batches of {training['batch_size']}")
+        settings.append(f"{training['optimiser']} at a learning rate of {training['learning_rate']:g}{schedule}")
+    return settings
 
 
 def _evaluation(state: RunState, config: Mapping[str, Any], evidence: Evidence) -> Iterator[str]:
@@ -94,11 +111,12 @@ def _test_set(config: Mapping[str, Any]) -> str:
     return "each site's held-out examples"
 
 
-def _baseline(config: Mapping[str, Any], evidence: Evidence) -> Iterator[str]:
+def _baseline(config: Mapping[str, Any], evidence: Evidence, unused: Collection[str]) -> Iterator[str]:
     baseline = evidence.baseline
     if baseline is None:
         return
-    own = [f"{key.replace('_', ' ')} {value:g}" for key, value in config["baseline"].items() if key != "rounds"]
+    used = {key: value for key, value in config["baseline"].items() if f"baseline.{key}" not in unused}
+    own = [f"{key.replace('_', ' ')} {value:g}" for key, value in used.items() if key != "rounds"]
     settings = f"with {joined(own)}" if own else "with the same local training settings"
     yield (
         "For comparison, each site trained a model on its own data alone, from the same initial parameters, "

@@ -9,17 +9,11 @@ def printed(capsys, metrics, **more):
     return " ".join("".join(capsys.readouterr()).split())
 
 
-def test_the_interval_of_the_accuracy_states_its_assumption(capsys):
-    output = printed(capsys, {"accuracy": 0.9, "loss": 0.3})
-    assert "± of accuracy is a 95 % interval for sampling error. It assumes independent rows" in output
-    assert "noise" not in output
-
-
-def test_the_two_meanings_under_privacy_are_distinguished(capsys):
+def test_a_margin_is_that_of_the_privacy_noise_alone(capsys):
     output = printed(capsys, {"accuracy": 0.9, "loss": 0.3}, noise={"accuracy": 0.01, "loss": 0.02})
-    assert "for sampling error and privacy noise" in output
-    assert "± of loss is a 95 % interval for the privacy noise only" in output
+    assert "0.9000 ± 0.020" in output
+    assert "± of accuracy, loss is a 95 % interval for the privacy noise only" in output
 
 
-def test_a_result_without_an_interval_has_no_note(capsys):
-    assert "±" not in printed(capsys, {"loss": 0.3})
+def test_no_margin_assumes_independent_rows(capsys):
+    assert "±" not in printed(capsys, {"accuracy": 0.9, "loss": 0.3})

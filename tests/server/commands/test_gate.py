@@ -106,4 +106,4 @@ def test_the_worst_tenth_is_shown_for_many_sites(client, capsys):
     one = a_result(0.5, **{f"site-{number}": number / 100 for number in range(30, 0, -1)})
     found = {"models": [one], "secure": False, "rows": 100, "sites": list(one["sites"]), "without": {}}
     model_client.show([client.model(plain_model(client))], found)
-    assert capsys.readouterr().out.split()[-7:] == ["accuracy", "0.5000", "±", "0.096", "0.0200", "0.0100,", "site-1"]
+    assert capsys.readouterr().out.split()[-5:] == ["accuracy", "0.5000", "0.0200", "0.0100,", "site-1"]

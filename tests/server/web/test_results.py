@@ -159,7 +159,7 @@ def test_a_querys_result_is_in_the_api_the_page_and_the_command(centre, capsys, 
         columns = standalone[standalone.index('<div class="columns">') : standalone.index("</main>")].strip()
         assert columns in html_of(centre, f"/runs/{name}")
     elif question == "evaluation":
-        expected = ["model 1", f"{found['models'][0]['metrics']['accuracy']:.4f} ±", f"{found['rows']} examples of 3"]
+        expected = ["model 1", f"{found['models'][0]['metrics']['accuracy']:.4f}", f"{found['rows']} examples of 3"]
     else:
         expected = ["model 1", "3 of 3 vote yes"]
     for text in expected + ["ε ≤ 1"] * name.endswith("private"):

@@ -11,8 +11,9 @@ from fl import console
 from fl.config import located, read_toml
 from fl.errors import ConfigError
 from fl.privacy.cost import ROUNDING_SHARE, epsilon_of
-from fl.runfile import RunConfig, _tables
+from fl.runfile import RunConfig, _effects, _tables
 from fl.runfile._sweep import SEED_KEY, SEEDS, Sweep
+from fl.runfile._written import written_of
 from fl.system.text import counted
 from server import journals
 from server.commands import _settings
@@ -50,6 +51,7 @@ def variants(file: Path, overrides: Mapping[str, Any], seeds: Sequence[int] | No
         console.say(f"note: {note}")
     tables = _tables.deployed(tables)
     found: list[Variant] = []
+    effects = []
     for point in sweep.points():
         if len(found) == MAX_RUNS:
             raise ConfigError(f"the sweep has more than {MAX_RUNS} runs", hint="narrow it down with fl sim sweep first")
@@ -59,6 +61,9 @@ def variants(file: Path, overrides: Mapping[str, Any], seeds: Sequence[int] | No
         if not config.kind.has_rounds:
             raise ConfigError(f"{file} is {config.kind.noun}, but a sweep needs rounds", hint="use fl run start")
         found.append(Variant(name=point.name, config=config))
+        warnings = _effects.warnings(config, _settings.outline(config, file), written_of(config))
+        effects.append((point.settings, warnings))
+    _effects.check_sweep(effects)
     _check_cohorts([variant.config for variant in found if variant.config.secagg])
     return found
 
