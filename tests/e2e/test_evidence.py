@@ -78,7 +78,7 @@ def study(tmp_path_factory):
 def test_the_tutorial_ends_with_the_table_of_three_sites_aurocs(study):
     assert "data.intervals is not set" in study.review
     assert "also trains a model on its own data alone" in study.review
-    assert re.search(r"auroc +3 of 4 .* to ", study.table)
+    assert re.search(r"auroc_site_mean +3 of 4 .* to ", study.table)
     assert "The comparison by AUROC is unavailable" in study.own
 
     frames = {site: pd.read_csv(study.directory / f"examples/heart/hospitals/{site}.csv") for site in SITES}
@@ -89,7 +89,7 @@ def test_the_tutorial_ends_with_the_table_of_three_sites_aurocs(study):
     weighted = sum(len(rows) * roc_auc_score(rows["disease"] == "yes", rows[COLUMNS] @ slopes) for rows in tests)
     exported = pd.read_csv(study.directory / "paper/report-baseline.csv")
     assert exported["site"].isna().all()
-    auroc = exported.set_index("metric")["federated"]["auroc"]
+    auroc = exported.set_index("metric")["federated"]["auroc_site_mean"]
     assert auroc == pytest.approx(weighted / sum(map(len, tests)), abs=0.01)
 
 

@@ -9,6 +9,8 @@ from fl import console
 from fl.config.names import printable
 from fl.console import Table
 from fl.metrics._estimates import NO_METRICS, Baseline, Evidence, Intervals, LocalComparison, MetricEstimate
+from fl.metrics.combining import SITE_MEAN
+from fl.metrics.pooled import MEAN_METRICS
 from fl.report import formatting
 from fl.report.analysis.analysis_tables import p_value
 from fl.report.csv_format import table_csv
@@ -99,7 +101,7 @@ def comparison_table(metrics: Mapping[str, LocalComparison], *, num_sites: int =
     for name in names or ordered(metrics):
         comparison = metrics[name]
         rows.append((
-            printable(name),
+            printable(_of_mean(name) if num_sites else name),
             f"{comparison.num_sites} of {num_sites}",
             number(comparison.federated),
             number(comparison.local),
@@ -108,6 +110,12 @@ def comparison_table(metrics: Mapping[str, LocalComparison], *, num_sites: int =
         ))  # fmt: skip
     table = Table(columns, rows)
     return table if num_sites else table.select([0, 2, 3, 4, 5])
+
+
+def _of_mean(name: str) -> str:
+    """Name the sites' mean of a metric. It equals the pooled metric only if that is a mean over rows."""
+    is_pooled = name in (*MEAN_METRICS, "brier") or name.endswith(SITE_MEAN)
+    return name if is_pooled else name + SITE_MEAN
 
 
 def comparison_causes(metrics: Mapping[str, LocalComparison]) -> list[str]:
@@ -176,7 +184,7 @@ def baseline_csv(baseline: Baseline) -> str:
         for name in ordered(metrics):
             it = metrics[name]
             difference = [getattr(it.difference, key) for key in _ESTIMATE_KEYS]
-            rows.append([site, name, it.num_sites, it.federated, it.local, *difference])
+            rows.append([site, name if site else _of_mean(name), it.num_sites, it.federated, it.local, *difference])
     columns = ["site", "metric", "sites", "federated", "local", "difference", *_ESTIMATE_KEYS[1:]]
     return table_csv(columns, rows, is_exact=True)
 

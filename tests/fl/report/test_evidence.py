@@ -26,7 +26,9 @@ def export(federation, out, *formats):
 def test_each_sites_row_of_the_forest_plot_is_what_its_owner_sees(federation, tmp_path):
     export(federation, tmp_path, "csv", "html", "json", "txt")
     with (tmp_path / "report-baseline.csv").open() as file:
-        rows = [row for row in csv.DictReader(file) if row["site"]]
+        lines = list(csv.DictReader(file))
+    assert [row["metric"] for row in lines if not row["site"]] == ["auroc_site_mean", "accuracy", "loss"]
+    rows = [row for row in lines if row["site"]]
     assert len(rows) == 9
     for row in rows:
         own = federation.comparison(row["site"]).metrics[row["metric"]].difference
