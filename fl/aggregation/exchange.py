@@ -15,7 +15,7 @@ from fl.aggregation._waiting import MIN_RETRY_S, Waiter
 from fl.aggregation._waiting import SUSPEND_OFFLINE_AFTER_S as SUSPEND_OFFLINE_AFTER_S
 from fl.aggregation._window import Window as Window
 from fl.aggregation.approvals import PROBE
-from fl.data.holdout import parse_split
+from fl.data.holdout import BY_KEYS, parse_split
 from fl.errors import ConfigError, RunError, StorageError
 from fl.journal import _live, events
 from fl.journal.event_log import Journal
@@ -65,15 +65,18 @@ class Exchange(Waiter):
         """The train/evaluation split method."""
         self.metric_names: tuple[str, ...] = ()
         """The names under which a custom task's code may report metrics; see ``fl.metrics.candidates``."""
+        self.splits_by_content = True
+        """See ``fl.aggregation.content_split``."""
         self.is_fitting = False
         """Whether the run fits an analysis, whose sums are its training."""
         self._lineage: data_checks.Lineage | None = None
         self._late_failures: dict[str, bool] = {}
         """Whether each site's latest late reply was a failure, which the journal does not record."""
 
-    def use_split(self, method: str, lineage: data_checks.Lineage | None) -> None:
+    def use_split(self, method: str, lineage: data_checks.Lineage | None, *, is_by_content: bool = True) -> None:
         """Set the sites' split method, and the lineage of the model that their data is compared with."""
         self.split, self._lineage = method, lineage
+        self.splits_by_content = is_by_content
         name, holdout = parse_split(method)
         if name == data_checks.PRIVATE_HASH and (holdout.column or holdout.entry):
             raise RunError(
@@ -81,7 +84,8 @@ class Exchange(Waiter):
                 hint="set holdout.fraction; the evaluation set may then contain training examples",
             )
         if isinstance(self.sites, SplitAware):
-            self.sites.use_split("position" if method == data_checks.POSITION else holdout.as_split())
+            site_method = BY_KEYS if name == data_checks.HASH and not is_by_content else data_checks.HASH
+            self.sites.use_split("position" if method == data_checks.POSITION else holdout.as_split(site_method))
         elif not holdout.is_default:
             raise RunError(f"{type(self.sites).__name__} cannot send [holdout] to sites", hint="give it a use_split")
         elif method == data_checks.POSITION:

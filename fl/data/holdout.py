@@ -19,6 +19,9 @@ from fl.errors import ConfigError
 DEFAULT_FRACTION = 0.2
 """The fraction of a site's examples that is held out in a run without ``[holdout]``."""
 
+BY_KEYS = "keys"
+"""A site's split method: ``hash``, except that ``Task.from_datasets`` splits examples without a group by position."""
+
 MAX_FOLDS, MAX_VALUES, MAX_NAME_LENGTH = 100, 100, 200
 
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from types import ModuleType
 from typing import Any, Literal, cast
 
@@ -120,7 +120,14 @@ class FlowerAggregator:
             logger.disabled = was_disabled
 
     def fold(
-        self, layout: Layout, model_P: F32, updates: Sequence[Update], state: Mapping[str, F32], *, round: int
+        self,
+        layout: Layout,
+        model_P: F32,
+        updates: Sequence[Update],
+        state: Mapping[str, F32],
+        *,
+        round: int,
+        integers: Collection[str] = (),
     ) -> Iterator[AggregatedBlock]:
         """Let the strategy aggregate the round's replies.
 
@@ -143,13 +150,16 @@ class FlowerAggregator:
         if difference := layout.difference(Layout.of(model)):
             raise RunError(f"round {round}: the model of {type(self.strategy).__name__}: {difference}")
         next_P = strategy_state.flatten(model.values())
-        if isinstance(self.strategy, OPTIMISERS) and (found := find_running_statistics(layout)):
+        if isinstance(self.strategy, OPTIMISERS) and (found := find_running_statistics(layout, integers)):
             mean_P = np.zeros_like(model_P)
             for update, share in zip(updates, example_shares(updates), strict=True):
                 for statistic in found:
                     mean_P[statistic.where] += np.float32(share) * update.vector_P[statistic.where]
             for where, values in next_running_statistics(found, slice(0, len(model_P)), model_P, mean_P):
                 next_P[where] = values
+        for name, array in layout.split(next_P).items() if integers else ():
+            if name in integers:
+                np.rint(array, out=array)
         self._save_values(round)
         yield AggregatedBlock(0, next_P, strategy_state.vectors(self.strategy, layout))
 

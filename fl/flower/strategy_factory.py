@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -63,7 +63,14 @@ class CustomStrategyAggregator(StreamingAggregator):
     """Wraps a custom strategy, so that its exceptions fail the run with a readable error."""
 
     def fold(
-        self, layout: Layout, model_P: F32, updates: Sequence[Update], state: Mapping[str, F32], *, round: int
+        self,
+        layout: Layout,
+        model_P: F32,
+        updates: Sequence[Update],
+        state: Mapping[str, F32],
+        *,
+        round: int,
+        integers: Collection[str] = (),
     ) -> Iterator[AggregatedBlock]:
         """Aggregate the updates block by block.
 
@@ -71,7 +78,7 @@ class CustomStrategyAggregator(StreamingAggregator):
             RunError: If the strategy raises anything.
         """
         try:
-            yield from super().fold(layout, model_P, updates, state, round=round)
+            yield from super().fold(layout, model_P, updates, state, round=round, integers=integers)
         except FLError:
             raise
         except Exception as err:

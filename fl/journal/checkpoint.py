@@ -9,7 +9,7 @@ import contextlib
 import dataclasses
 import os
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Literal, Protocol
 
@@ -27,6 +27,7 @@ from fl.strategies.statistics import find_running_statistics
 from fl.strategies.variables import initial_values, next_values
 from fl.system._hashes import MIN_BLAKE3_BYTES
 from fl.system.digests import DIGESTS, is_intact
+from fl.tasks.weights import integer_header
 from fl.updates.variables import Variable, layout_of
 
 MODEL = "model.safetensors"
@@ -55,9 +56,19 @@ class BlockAggregator(Protocol):
         ...
 
     def fold(
-        self, layout: Layout, model_P: F32, updates: Sequence[Update], state: Mapping[str, F32], *, round: int
+        self,
+        layout: Layout,
+        model_P: F32,
+        updates: Sequence[Update],
+        state: Mapping[str, F32],
+        *,
+        round: int,
+        integers: Collection[str] = (),
     ) -> Iterator[AggregatedBlock]:
-        """Yield the next model and state in consecutive blocks; every block has the same state vector names."""
+        """Yield the next model and state in consecutive blocks; every block has the same state vector names.
+
+        The arrays that ``integers`` names get whole values.
+        """
         ...
 
 
@@ -71,11 +82,18 @@ class StreamingAggregator:
         self.site_options = strategy.site_options
 
     def fold(
-        self, layout: Layout, model_P: F32, updates: Sequence[Update], state: Mapping[str, F32], *, round: int
+        self,
+        layout: Layout,
+        model_P: F32,
+        updates: Sequence[Update],
+        state: Mapping[str, F32],
+        *,
+        round: int,
+        integers: Collection[str] = (),
     ) -> Iterator[AggregatedBlock]:
         """See ``fl.strategies.aggregate``."""
         return aggregate(
-            self.strategy, model_P, updates, state, round=round, statistics=find_running_statistics(layout)
+            self.strategy, model_P, updates, state, round=round, statistics=find_running_statistics(layout, integers)
         )
 
 
@@ -133,6 +151,7 @@ def commit(
             updates,
             {name: file.vector_P for name, file in state.items()},
             round=number,
+            integers=integer_header.names_in(model.metadata),
         )
         for block in blocks:
             for name, part in {MODEL: block.model, **block.state}.items():

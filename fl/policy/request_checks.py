@@ -11,7 +11,7 @@ import dataclasses
 from collections.abc import Mapping
 
 from fl.analyses import Analysis
-from fl.data.holdout import holdout_of, parse_split
+from fl.data.holdout import BY_KEYS, holdout_of, parse_split
 from fl.errors import ConfigError, TaskError
 from fl.policy import _selections, analysis_checks, minimums
 from fl.policy._request import Counts, DecodedRequest
@@ -241,7 +241,7 @@ def _check_holdout(job: DecodedRequest) -> None:
         PolicyError: Naming the column.
     """
     method, holdout = parse_split(job.site.split)
-    if method != "hash" and job.site.split != "position":
+    if method not in ("hash", BY_KEYS) and job.site.split != "position":
         raise ConfigError(f"the site does not know the split method {method[:40]!r}", public=True)
     if holdout.is_default:
         return

@@ -21,6 +21,8 @@ EVALUATE, CLASSES, WORK, EFFORT, PRIVACY = "evaluate", "classes", "work", "effor
 PERSONALISE, PERSONALISED = "personalise", "personalised"
 BASE, FROZEN, COUNT, QUESTION, NUMBERS, KNOWN = "base", "frozen", "count", "question", "numbers", "known"
 VARIABLES, METHOD, _BUFFERS, _PROTECTS = "variables", "method", "buffers", "protects"
+INTEGERS = "integers"
+"""In the report of an initial model: the names of its integer and Boolean buffers."""
 """The keys of ``Request.options``. Any other key of a request to train overrides a key of ``[training]``."""
 
 ANALYSIS = "analysis"

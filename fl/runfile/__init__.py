@@ -142,6 +142,8 @@ class RunConfig(_written.RemembersKeys):
         object.__setattr__(self, "task", script.normalised(self.task))
         object.__setattr__(self, "code", _script_rules.code_for(self.task, self.code))
         _script_rules.check(field_values(self))
+        if self.training.own_rate and self.training.learning_rate != TrainingConfig().learning_rate:
+            object.__setattr__(self, "training", dataclasses.replace(self.training, own_rate=None))  # after an override
         if self.measure:
             object.__setattr__(self, "analysis", None)
             object.__setattr__(self, "labels", None)

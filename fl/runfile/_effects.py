@@ -326,7 +326,7 @@ RULES = (
 
 ALWAYS = {
     "run": "name rounds seed initial_model send_frozen send_base purpose site_state",
-    "training": "metrics personalisation",
+    "training": "metrics personalisation own_rate",
     "personalisation": "method",
     "round": "deadline_grows cohort min_online quorum attempts wait_s owner_wait_s outage_wait_s work encoding sites",
     "baseline": "rounds",
@@ -408,9 +408,7 @@ def warnings(
         selected = defaults.selected(loaded, written)
         found = [warning for warning in found if warning.partition(NO_EFFECT)[0] not in selected]
     found += task.warnings
-    if task.script_settings is None:
-        found += _about_default_rate(Context(loaded, task), written)
-    elif written is not None:
+    if task.script_settings is not None and written is not None:
         found += _about_script_defaults(Context(loaded, task), written)
     if loaded.get("has_owners", True):  # a scenario may have neither approvals nor training windows
         found += Timeouts.of(config.round).warnings()
@@ -458,17 +456,6 @@ def check_strategy(config: RunConfig, task: Outline) -> None:
 def _is_set(context: Context, written: Mapping[str, Any] | None, key: str) -> bool:
     table, _, name = key.partition(".")
     return key in (written or {}) or _is_changed(context[table], name)
-
-
-def _about_default_rate(context: Context, written: Mapping[str, Any] | None) -> list[str]:
-    """Warn if another optimiser gets the default rate, which is chosen for SGD, in place of its own."""
-    name = context.task.optimiser_class
-    if not name and not _sets_own_rate(context):
-        name = {"adam": "Adam", "adamw": "AdamW"}.get(context["training.optimiser"], "")
-    if _is_set(context, written, "training.learning_rate") or name in ("", "SGD") or context.takes_one_step:
-        return []
-    rate = context["training.learning_rate"]
-    return [f"{name} gets the default rate of SGD, {rate}, and not its own; set training.learning_rate"]
 
 
 def _about_script_defaults(context: Context, written: Mapping[str, Any]) -> list[str]:

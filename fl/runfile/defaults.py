@@ -44,6 +44,7 @@ KEYS = (
     "secagg.weight_cap",
     "task.keep_head",
     "task.truncate",
+    "training.own_rate",
 )
 """The tables and keys whose absence matters. A table precedes its keys."""
 
@@ -162,6 +163,8 @@ def _for_any_run(config: Sections) -> _Settings:
 def _for_training(config: Sections, written: Collection[str]) -> _Settings:
     if config["training"].optimiser in ("adam", "adamw"):
         yield "training.learning_rate", ADAM_LEARNING_RATE
+    elif _may_have_optimiser_class(config) and "training.learning_rate" not in written:
+        yield "training.own_rate", True
     has_own_weights = config["privacy"] or config["strategy"]["name"] == "scaffold" or "secagg.weight_cap" in written
     if config["secagg"] and not has_own_weights:
         yield "secagg.count_rows", True
@@ -173,6 +176,12 @@ def _for_training(config: Sections, written: Collection[str]) -> _Settings:
         yield "journal.keep_best", True
     if config["run"].initial_model and config["evaluation"].split != "position":
         yield "evaluation.assume_pretrained", True
+
+
+def _may_have_optimiser_class(config: Sections) -> bool:
+    name = config["task"]["name"]
+    uses_optimiser = not config["privacy"] or config["privacy"].protects == "site"
+    return ":" in name and not is_script(name) and uses_optimiser
 
 
 def _for_tables(config: Sections, written: Collection[str]) -> _Settings:

@@ -2,7 +2,8 @@
 
 They are sent with the parameters, but are not trained by gradient descent. FedAdam moves each element by about its
 learning rate regardless of the update, so within a few rounds it would make a variance negative, and the model would
-then output only NaN. ``blockwise`` uses this module to exempt them from ``Strategy.step``.
+then output only NaN. ``blockwise`` uses this module to exempt them from ``Strategy.step``. Integer buffers are
+exempt too, and are rounded.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ from __future__ import annotations
 import dataclasses
 import itertools
 import math
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 
 import numpy as np
 
@@ -26,10 +27,11 @@ class RunningStatistic:
 
     where: slice
     is_variance: bool
+    is_integer: bool = False
 
 
-def find_running_statistics(layout: Layout) -> tuple[RunningStatistic, ...]:
-    """Find the running statistics in a model's layout, in order.
+def find_running_statistics(layout: Layout, integers: Collection[str] = ()) -> tuple[RunningStatistic, ...]:
+    """Find the running statistics in a model's layout, and the named integer buffers, in order.
 
     Examples:
         >>> layout = Layout((("0.weight", (2, 2)), ("1.running_mean", (2,)), ("1.running_var", (2,))))
@@ -39,9 +41,9 @@ def find_running_statistics(layout: Layout) -> tuple[RunningStatistic, ...]:
     ends = list(itertools.accumulate((math.prod(shape) for _, shape in layout.entries), initial=0))
     named = zip(layout.entries, itertools.pairwise(ends), strict=True)
     return tuple(
-        RunningStatistic(slice(*place), last == VARIANCE)
+        RunningStatistic(slice(*place), last == VARIANCE, name in integers)
         for (name, _), place in named
-        if (last := name.rpartition(".")[2]) in (MEAN, VARIANCE)
+        if (last := name.rpartition(".")[2]) in (MEAN, VARIANCE) or name in integers
     )
 
 
@@ -61,5 +63,7 @@ def next_running_statistics(
         if start < stop:
             inside = slice(start - tile.start, stop - tile.start)
             values = model_T[inside] + update_T[inside]
+            if statistic.is_integer:
+                values = np.rint(values)
             # Quantisation and privacy noise must not make a near-zero variance negative.
             yield inside, np.maximum(values, np.float32(0)) if statistic.is_variance else values

@@ -37,7 +37,7 @@ methods have defaults for classification. Sites call them through ``fl.tasks.tra
   dictionary, a longer tuple that ends with the target, or only an input.
 * ``loss`` is a mean over the examples of the batch, so that a batch can be split into micro-batches.
 * ``model`` and the readers may draw from the global generators of torch, NumPy and Python, which are seeded.
-* Only the floating-point tensors of ``state_dict()`` whose ``role`` is ``shared`` leave the site; data never does.
+* Only the tensors of ``state_dict()`` whose ``role`` is ``shared`` leave the site; data never does.
 * Methods raise ``TaskError`` for invalid data, naming the path and the offending column or value.
 """
 
@@ -140,6 +140,7 @@ class Task(abc.ABC):
         evaluate: Callable[[Any, Any], Mapping[str, Any]] | None = None,
         site_weight: Callable[[Any], int] | None = None,
         batch_keys: Sequence[str] | None = None,
+        group: Any = None,
     ) -> Task:
         """Make a task from a model and data: a ``Dataset``, a ``DataLoader``, arrays ``(X, y)`` or a data frame.
 
@@ -149,16 +150,18 @@ class Task(abc.ABC):
             model: A class or function that builds a new model without arguments.
             train: Each site's data by name, one dataset for all sites, or a function of a ``Site`` that reads its data.
                 Only a task with a function can be deployed.
-            evaluation: As ``train``; one dataset is divided equally. By default each site holds out a fifth.
+            evaluation: As ``train``; one dataset is divided equally. By default each site holds out about a
+                fifth: of the groups, of the distinct rows of arrays and data frames, or else of the examples.
             split: How one dataset is divided: a kind or table of ``[split]``, a column, or each example's site.
             target: The target column or columns of a data frame.
             columns: Its input columns; by default all others. Required if a function returns the data frame.
-            classes: The labels, in the order of the model's outputs.
+            classes: The labels, in the order of the model's outputs. They renumber a dataset with ``class_to_idx``.
             loss: A function of outputs and targets that returns the mean loss; by default ``Task.loss``.
             metrics: Functions of outputs and targets by name; by default the accuracy.
             metric_directions: As ``Task.metric_directions``.
-            optimiser: A class, or a function of the parameters. A class, and a function with the required argument
-                ``lr``, also get the round's learning rate. ``parameters.named()`` has the names.
+            optimiser: A class, or a function of the parameters. A function with the required argument ``lr`` also gets
+                the round's learning rate; a class keeps its own unless the run sets ``training.learning_rate``.
+                ``parameters.named()`` has the names.
             optimizer: Another spelling of ``optimiser``.
             collate: A function that makes a batch from a list of examples.
             example: One input without a batch axis, whose shape and type describe the exported model.
@@ -167,6 +170,8 @@ class Task(abc.ABC):
                 returns, by name, means over the examples or pairs of sums ``(numerator, denominator)``.
             site_weight: A function of a site's training data that returns its weight; by default the examples count.
             batch_keys: For dictionary batches, the key of each input and then that of the target: ``("img", "seg")``.
+            group: Whom each example belongs to, such as its patient: a data frame's column, a function of a site's
+                data that returns one value for each example, or these values for one dataset. No group is in both sets.
 
         Raises:
             TaskError, ConfigError: If an argument or the data is invalid.
@@ -176,7 +181,7 @@ class Task(abc.ABC):
         if optimiser is not None and optimizer is not None:
             raise TaskError("optimiser and optimizer are the same argument", hint="pass one of them")
         members = methods.members(model, loss, metrics, optimiser or optimizer, collate, example)
-        members |= sources.members(train, evaluation, split, target, columns, classes)
+        members |= sources.members(train, evaluation, split, target, columns, classes, group)
         members |= {"metric_directions": metric_directions or {}, "_is_independent": independent}
         members["__module__"] = sys._getframe(1).f_globals.get("__name__", "__main__")
         keywords: dict[str, Any] = {"lightning": True, "batch_keys": batch_keys}
@@ -243,7 +248,7 @@ class Task(abc.ABC):
 
         Args:
             name: The tensor's key in ``state_dict()``.
-            tensor: A floating-point parameter or buffer of a fresh model.
+            tensor: A floating-point parameter, or a persistent buffer, of a fresh model.
         """
         return "shared" if self.is_shared(name, tensor) else "frozen"
 

@@ -151,7 +151,8 @@ def _initialise(job: Job, operation: operations.Initialise, trainer: Trainer) ->
     trainer_weights_classes = job.training.class_weights and operation.protects in ("", "site")
     if trainer_weights_classes and (obstacle := trainer.obstacle(Feature.CLASS_WEIGHTS)):
         raise obstacle.as_error()
-    return Result(arrays=arrays, rows=rows)
+    integers = trainer.integer_names(arrays, job.request.seed)
+    return Result(arrays=arrays, rows=rows, report={operations.INTEGERS: integers} if integers else {})
 
 
 def _check_data(job: Job, with_counts: bool) -> Result:

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from fl import seeding
-from fl.aggregation import cohort, data_checks, private
+from fl.aggregation import cohort, content_split, data_checks, private
 from fl.aggregation.aggregator import LINGER_S, Aggregator
 from fl.aggregation.exchange import Exchange, Window
 from fl.aggregation.transport import list_reasons
@@ -563,7 +563,8 @@ class Analytics:
                 method = self._split_for(trained)
                 if data_checks.may_overlap(trained, method):
                     self._exchange.warn(data_checks.mismatch(trained, method))
-                self._exchange.use_split(method, data_checks.Lineage.of(file))
+                is_by_content = content_split.applies(self._config.task, file)
+                self._exchange.use_split(method, data_checks.Lineage.of(file), is_by_content=is_by_content)
             arrays = complete_model.trained_arrays(model)
             return vector_digest(model.vector_P if arrays is None else vector_of(arrays)).hex()
 

@@ -198,10 +198,14 @@ def _task_table(trained: TrainedModel, options: ExportOptions) -> tuple[dict[str
 
 def _app_arrays(task: Task, arrays: Arrays) -> Arrays:
     """Match a Flower app's arrays to the task's model: by name, or by position if the app sent a list."""
-    tensors = task.model().state_dict()
+    from fl.tasks.trainer import integer_buffers
+
+    model = task.model()
+    tensors = model.state_dict()
     positions = [str(index) for index in range(len(tensors))]
     names = dict(zip(positions, tensors, strict=True)) if set(arrays) == set(positions) else {it: it for it in arrays}
     counters = {name for name, tensor in tensors.items() if not tensor.is_floating_point()}
+    counters -= integer_buffers.exact(model).keys()
     return {name: arrays[key] for key, name in names.items() if name not in counters}
 
 

@@ -31,7 +31,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fl import seeding
-from fl.aggregation import _history, ancestry, cohort, data_checks, masked_metrics
+from fl.aggregation import _history, ancestry, cohort, content_split, data_checks, masked_metrics
 from fl.aggregation._outages import is_interruption
 from fl.aggregation._reply_window import BUSY, ReplyWindow
 from fl.aggregation.overrides import strategy_options
@@ -53,11 +53,11 @@ from fl.privacy.guarantee import Guarantee
 from fl.protocol import _time_parts
 from fl.protocol._activity import ReportsActivity
 from fl.protocol._causes import Cause, with_cause
-from fl.protocol.operations import Evaluate, Initialise
+from fl.protocol.operations import INTEGERS, Evaluate, Initialise
 from fl.protocol.port import Amendable, Reply, Request, Sites
 from fl.runfile import RunConfig
 from fl.system.text import counted
-from fl.tasks.weights import _adapters
+from fl.tasks.weights import _adapters, integer_header
 from fl.tasks.weights.frozen import base_of, local_names
 from fl.workflows import (
     _early_stopping,
@@ -223,7 +223,11 @@ class Engine(BaseEngine):
                 self.exchange.warn(data_checks.mismatch(inherited, method))
             elif inherited == data_checks.POSITION and not chosen:
                 self.exchange.warn(data_checks.BY_POSITION)
-        self.exchange.use_split(method, data_checks.Lineage.of(Path(parent)) if parent else None)
+        model = Path(parent) if parent else None
+        lineage = data_checks.Lineage.of(model) if model else None
+        if self.state.initialised:
+            model = checkpoint.model_path(self.journal.directory, self.state.committed_rounds)
+        self.exchange.use_split(method, lineage, is_by_content=content_split.applies(self.config.task, model))
 
     def _standardise(self) -> None:
         """Apply global standardisation at the sites and the centre: the existing model's, or as ``[data]`` asks."""
@@ -268,7 +272,7 @@ class Engine(BaseEngine):
                     local = local_names(dict(self._fetch_initial_model(path)[0].entries))
                     if local or local_names(arrays):
                         arrays = personalisation.warm_start(self.exchange, arrays, local)
-                layout, digest = self._spool_model(path, arrays)
+                layout, digest = self._spool_model(path, arrays, integer_header.names_in(initial.file.metadata))
                 del arrays
             source = self.config.run.initial_model
         else:
@@ -299,9 +303,11 @@ class Engine(BaseEngine):
         simulation = load_config(self.journal.directory).get("simulation")  # only the journal marks every simulation
         return ancestry.at_start({**self.config.to_dict(), "simulation": simulation})
 
-    def _spool_model(self, path: Path, arrays: Arrays) -> tuple[Layout, str]:
+    def _spool_model(self, path: Path, arrays: Arrays, integers: object) -> tuple[Layout, str]:
         header = standardisation.as_header(self.exchange.agreed) | data_checks.as_header(self.exchange.split)
         header |= _adapters.as_header(self.config.task, Layout.of(arrays))
+        header |= content_split.as_header(self.config.task, is_by_content=self.exchange.splits_by_content)
+        header |= integer_header.as_header(integers)
         header |= ancestry.as_header(self._initial_guarantee)
         return spool.spool(path, arrays, None, metadata=header)
 
@@ -335,7 +341,9 @@ class Engine(BaseEngine):
             self.exchange.sites.ask([site], request, None)
             for reply, waited_s in ReplyWindow(self.exchange, self._deadline_s(0)).replies(request, {site}):
                 spooled = self.exchange.process_reply(
-                    reply, waited_s, lambda reply: self._spool_model(path, reply.arrays or {})
+                    reply,
+                    waited_s,
+                    lambda reply: self._spool_model(path, reply.arrays or {}, reply.report.get(INTEGERS)),
                 )
                 if spooled:
                     is_agreed = any(spooled[0] == layout for layout, _, _ in candidates)

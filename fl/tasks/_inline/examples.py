@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from collections.abc import Mapping
 from typing import Any
@@ -21,7 +22,7 @@ from torch.utils.data import (
 
 from fl.arrays import I64
 from fl.errors import TaskError
-from fl.tasks.data._loading import loaders, structure, worker_settings
+from fl.tasks.data._loading import class_names, loaders, structure, worker_settings
 
 NUM_QUANTILES = 10
 """A non-IID split of numeric targets treats this many quantiles as classes."""
@@ -44,11 +45,17 @@ def dataset_of(data: Any) -> Any:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Reader:
-    """Validates data, and converts arrays and data frames. The fields are arguments of ``Task.from_datasets``."""
+    """Validates data, and converts arrays and data frames, as the arguments of ``Task.from_datasets`` say."""
 
     target: tuple[Any, ...]
     columns: tuple[Any, ...]
     classes: tuple[Any, ...]
+    # The digest of the task's code covers this object's ``repr``, and the groups separately.
+    group: Any = dataclasses.field(default=None, repr=False)
+    inputs: tuple[Any, ...] = dataclasses.field(default=(), repr=False)
+    """The ``columns`` that the caller has named."""
+    patient_column: str = dataclasses.field(default="", repr=False)
+    """A column of the training data in memory that should be the ``group``."""
 
     def read(self, data: Any, where: str) -> Any:
         """Return a dataset or a loader.
@@ -84,6 +91,14 @@ class Reader:
                 hint="pass a Dataset, a DataLoader, (X, y) or a data frame",
                 public=True,
             )
+        return self._renumbered(data)
+
+    def _renumbered(self, data: Any) -> Any:
+        """Number a dataset's labels by ``classes``. If that is impossible, the site refuses the data."""
+        dataset = class_names.renumbered(dataset_of(data), self.classes)
+        if dataset is not dataset_of(data):
+            with contextlib.suppress(TaskError):
+                return like(data, dataset)
         return data
 
     def _inputs(self, data: Any, where: str) -> torch.Tensor:

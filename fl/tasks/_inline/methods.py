@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from fl.data import data_warnings
-from fl.errors import TaskError
+from fl.errors import FaultError, TaskError
 from fl.tasks.data import batches
 from fl.tasks.data._loading import structure
 from fl.tasks.export.serving import ServingModule
@@ -178,7 +178,17 @@ def _optimiser(task: Any, parameters: Iterable[nn.Parameter], training: Training
 
 
 def _optimiser_of_class(task: Any, parameters: Iterable[nn.Parameter], training: TrainingConfig) -> Any:
-    return task._optimiser(parameters, lr=training.learning_rate)
+    if not training.own_rate or _needs_rate(task._optimiser):
+        return task._optimiser(parameters, lr=training.learning_rate)
+    if training.final_learning_rate:
+        problem = "training.final_learning_rate is set, but the first rate is the optimiser's own"
+        raise FaultError(problem, hint="set training.learning_rate too", public=True, key="training.learning_rate")
+    optimiser = task._optimiser(parameters)
+    scheduled_share = training.learning_rate / TrainingConfig().learning_rate
+    if scheduled_share != 1:
+        for group in optimiser.param_groups:
+            group["lr"] *= scheduled_share
+    return optimiser
 
 
 def _serving_module(task: Any, model: nn.Module) -> ServingModule:

@@ -59,8 +59,6 @@ class Outline:
     """The methods of ``fl.tasks.interface._opt_in`` that it uses."""
     is_inline: bool = False
     """It comes from ``from_datasets``."""
-    optimiser_class: str = ""
-    """The name of the class that ``from_datasets`` gets as its optimiser."""
     sets_may_overlap: bool = False
     """It reads its two sets separately, and does not identify their records."""
     script_settings: frozenset[str] | None = None
@@ -89,15 +87,13 @@ def of_task(task: Task, *methods: str) -> Outline:
     names = [vars(cls).keys() - options for cls in classes]
     outline = _outline(names, used, task.metric_directions, _opt_in.methods_of(task))
     is_inline = hasattr(task, "_held_data")
-    optimiser = getattr(task, "_optimiser", None) if is_inline else None
-    optimiser_class = optimiser.__name__ if isinstance(optimiser, type) else ""
     if is_inline:  # its ``source_rows`` only numbers the examples
         reached = filter(inspect.isclass, definitions([getattr(task, "_read_training", None)]))
         has_data_module = any(_VALIDATION_LOADER in vars(cls) for cls in reached)
         sets_may_overlap = has_data_module or "evaluation" in getattr(task, "_parts", ())
         outline = dataclasses.replace(outline, sets_may_overlap=sets_may_overlap)
     metric_names = candidates.select(_constants(members))
-    return dataclasses.replace(outline, is_inline=is_inline, optimiser_class=optimiser_class, metric_names=metric_names)
+    return dataclasses.replace(outline, is_inline=is_inline, metric_names=metric_names)
 
 
 def _constants(members: Sequence[tuple[str, object]]) -> Iterator[candidates.Found]:
@@ -138,7 +134,6 @@ def of_source(name: str, files: Mapping[str, bytes]) -> Outline:
     optimiser = calls[0].get("optimiser") if calls else None
     if calls and not (isinstance(optimiser, ast.Lambda) and len(optimiser.args.args) == 1):
         used.add("learning_rate")  # a class gets it
-    optimiser_name = getattr(optimiser, "attr", getattr(optimiser, "id", ""))
     holds_data = any(_is_data(call.get(name), trees) for call in calls for name in _READERS)
     may_hold_data = _may_hold_data(class_name, nodes, trees)
     outline = _outline(classes, used, directions, _opted_in(nodes))
@@ -154,7 +149,6 @@ def of_source(name: str, files: Mapping[str, bytes]) -> Outline:
         holds_data=holds_data,
         may_hold_data=may_hold_data,
         is_inline=bool(calls),
-        optimiser_class=optimiser_name if optimiser_name[:1].isupper() else "",
     )
 
 

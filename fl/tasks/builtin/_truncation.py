@@ -14,7 +14,7 @@ Encoded = tuple[list[int], list[bool]]
 """All tokens of an example, and whether each is part of an answer."""
 
 ROW_SHARE = 0.05
-"""The share of truncated prompts or conversations from which a site warns."""
+"""The share of prompts that may lose their start."""
 
 TOKEN_SHARE = 0.1
 """The share of lost tokens from which a site warns of other texts, whose ends matter less."""
@@ -57,20 +57,32 @@ class Truncation:
         if self.lost_tokens > TOKEN_SHARE * (kept_tokens + self.lost_tokens) or self.cut_rows > self.rows / 2:
             self._warn(path, 'raise it, or accept this with task.truncate = "ends"')
 
-    def warn_of_prompts(self, path: Path, rule: str | None) -> None:
-        """Warn of truncated prompts and answers; with a ``rule``, only of losses that the rule does not ask for."""
-        affected_rows = max(self.cut_answers, self.lost_starts) if rule else self.cut_rows
-        if affected_rows > ROW_SHARE * self.rows:
-            alternative = ', or set task.truncate = "middle" to keep instructions and role markers'
-            self._warn(path, "raise it" if rule == "middle" else f"raise it{alternative}")
+    def check_prompts(self, path: Path, rule: str | None) -> None:
+        """Report every loss of an answer's tokens, and refuse a lost answer unless the rule ``ends`` accepts it.
+
+        Raises:
+            FaultError: Also if many prompts lose their start.
+        """
+        loses_context = self.lost_starts > ROW_SHARE * self.rows
+        if rule != "ends" and (self.lost_answers or loses_context):
+            data_warnings.refuse(
+                self._finding(path),
+                public="task.max_tokens removes a whole answer, or the start of many prompts",
+                hint='raise it, or accept this with task.truncate = "ends"',
+                key="task.max_tokens",
+            )
+        elif rule is None and self.cut_rows > ROW_SHARE * self.rows:
+            self._warn(path, 'raise it, or set task.truncate = "middle" to keep instructions and role markers')
+        elif self.cut_answers or self.lost_starts:
+            self._warn(path, "raise it")
 
     def _warn(self, path: Path, fix: str) -> None:
-        exact = self._describe(lambda count: f"{count:,} of {self.rows:,} rows ({count / self.rows:.0%})")
         coarse = self._describe(lambda count: "most rows" if count > self.rows / 2 else "some rows")
-        data_warnings.warn(
-            f"{path}: the longest row has {counted(self.longest, 'token')}, and {exact}; {fix}",
-            public=f"{coarse}; {fix}",
-        )
+        data_warnings.warn(f"{self._finding(path)}; {fix}", public=f"{coarse}; {fix}")
+
+    def _finding(self, path: Path) -> str:
+        exact = self._describe(lambda count: f"{count:,} of {self.rows:,} rows ({count / self.rows:.0%})")
+        return f"{path}: the longest row has {counted(self.longest, 'token')}, and {exact}"
 
     def _describe(self, share: Callable[[int], str]) -> str:
         findings = [f"task.max_tokens truncates {share(self.cut_rows)}"]

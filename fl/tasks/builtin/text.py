@@ -103,7 +103,7 @@ class Text(Task):
 
     keep_head: bool | None = None
     """For classification: whether the head starts from those of the base model's weights that fit, which are then sent
-    to the centre. Unset: the head is new, with a warning if there are such weights."""
+    to the centre. Unset: a site refuses the run if there are such weights."""
 
     dtype: Literal["float32", "bfloat16"] = "float32"
     """The dtype of the frozen base model; ``bfloat16`` halves its memory. Trained parameters are always float32."""
@@ -469,15 +469,15 @@ class Text(Task):
         if table.is_lenient:
             targets[torch.from_numpy(self._are_blank(table, rows))] = lora.IGNORE_INDEX
             return inputs, targets, truncation
-        self.__warn_of_raw_messages(examples, prompts)
+        self.__check_raw_messages(examples, prompts)
         rule = self.truncate
         if self.prompt or not all(isinstance(example, str) for example in examples):
-            truncation.warn_of_prompts(table.path, rule)
+            truncation.check_prompts(table.path, rule)
         elif rule is None:
             truncation.warn_of_texts(table.path, int((inputs >= 0).sum()))
         return inputs, targets, truncation
 
-    def __warn_of_raw_messages(self, examples: Sequence[Conversation | str], prompts: Sequence[Sequence[str]]) -> None:
+    def __check_raw_messages(self, examples: Sequence[Conversation | str], prompts: Sequence[Sequence[str]]) -> None:
         if self.classes or self.chat is False or (self.chat and self.prompt_template is not None):
             return
         columns = {self.text: examples}
@@ -487,10 +487,13 @@ class Text(Task):
         if self.chat:
             fix = "store prompt and answer as JSON lists of messages, or set task.prompt_template if that is intended"
         for column, cells in columns.items():
-            if any(map(conversations._looks_like_messages, cells)):
-                effect = "write their JSON, including the user's words" if column == self.text else "read their JSON"
-                advice = f"column {column} holds conversations as text, so the model is trained to {effect}; {fix}"
-                data_warnings.warn(advice, public=advice)
+            num_conversations = sum(map(conversations._looks_like_messages, cells))
+            effect = "write their JSON, including the user's words" if column == self.text else "read their JSON"
+            problem = f"column {column} holds conversations as text, so the model is trained to {effect}"
+            if 2 * num_conversations > len(cells):
+                data_warnings.refuse(problem, public=problem, hint=fix, key="task.chat")
+            elif num_conversations:  # a text may quote one
+                data_warnings.warn(f"{problem}; {fix}", public=f"{problem}; {fix}")
 
     def _examples(self, table: tables.Table, rows: I64) -> Sequence[Conversation | str]:
         if not self.__message_columns():

@@ -36,4 +36,6 @@ class BaselineSection:
     def apply(self, training: TrainingConfig) -> TrainingConfig:
         """Return the settings of the local training. It has no global model for a proximal term to refer to."""
         own = {key: value for key, value in field_values(self).items() if key != "rounds" and value is not None}
+        if self.learning_rate:
+            own["own_rate"] = None
         return dataclasses.replace(training, proximal_mu=0.0, **own)

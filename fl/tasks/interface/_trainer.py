@@ -142,6 +142,10 @@ class Trainer(abc.ABC):
         """Return the arrays that are running statistics, for which secure aggregation needs a wider range."""
         return []
 
+    def integer_names(self, arrays: Arrays, seed: int) -> list[str]:
+        """Return the initial arrays that stand for integer or Boolean buffers, whose mean the centre rounds."""
+        return []
+
     def private_names(self, site: Site, arrays: Arrays | None = None) -> tuple[str, ...] | None:
         """For site-level privacy, return the arrays that get noise; ``None`` if the worker can inspect ``Task.model``.
 

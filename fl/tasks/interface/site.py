@@ -48,8 +48,8 @@ class Site:
     """Under differential privacy, a key that only the site knows, for the train/evaluation split; otherwise 0."""
 
     split: str = "hash"
-    """The run's train/evaluation split, which ``fl.tasks.shards.divide`` applies: ``hash``, ``position``, or the result
-    of ``fl.data.holdout.Holdout.as_split``."""
+    """The run's train/evaluation split, which ``fl.tasks.shards.divide`` applies: ``hash``, ``keys``, ``position``,
+    or the result of ``fl.data.holdout.Holdout.as_split``."""
 
     access: DataAccess = dataclasses.field(default_factory=DataAccess, repr=False)
     """What the owner has declared about the dataset in ``data_dir``."""

@@ -92,6 +92,10 @@ class TrainingConfig:
     With ``[privacy]`` the weights must be listed, and only their ratios matter.
     """
 
+    own_rate: bool | None = None
+    """Whether an optimiser class of ``Task.from_datasets`` keeps its own default rate, which any schedule then scales.
+    Unset: true for a custom task, unless ``learning_rate`` is set."""
+
     metrics: tuple[str, ...] | None = None
     """Internal: pooled metrics to compute in evaluations. Set ``evaluation.metrics`` instead."""
 

@@ -10,7 +10,7 @@ from fl.arrays import F32, Arrays
 from fl.tasks.base import Site, Task
 from fl.tasks.interface.hooks import TrainingHook
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.trainer import loop, parameters
+from fl.tasks.trainer import integer_buffers, loop, parameters
 
 if TYPE_CHECKING:
     from torch import nn
@@ -60,6 +60,8 @@ class LocalTraining:
         assert config
         epochs, learning_rate = config.epochs or training.epochs, config.learning_rate or training.learning_rate
         training = dataclasses.replace(training, epochs=epochs, learning_rate=learning_rate, proximal_mu=0.0)
+        if config.learning_rate:
+            training = dataclasses.replace(training, own_rate=None)
         return dataclasses.replace(self, training=training)
 
 
@@ -97,5 +99,7 @@ class _Snapshot(TrainingHook):
         self.arrays: dict[str, F32] = {}
 
     def after_training(self, model: nn.Module, steps: int) -> None:
-        names = parameters.trained_tensors(self._task, model) if self._names is None else self._names
+        names = self._names
+        if names is None:
+            names = [*parameters.trained_tensors(self._task, model), *integer_buffers.shared(self._task, model)]
         self.arrays = parameters.snapshot(model, names)

@@ -12,7 +12,8 @@ from fl.errors import TaskError
 from fl.system._formatting import join_names
 from fl.tasks._user_code import code
 from fl.tasks.base import Task
-from fl.tasks.trainer import _unsent, parameters
+from fl.tasks.interface._trainer import Work
+from fl.tasks.trainer import _unsent, integer_buffers, parameters
 from fl.tasks.weights.frozen import local_names
 
 if TYPE_CHECKING:
@@ -25,12 +26,14 @@ NO_CHANGE = (
 
 
 @contextlib.contextmanager
-def checked(task: Task, model: nn.Module, arrays: Arrays) -> Iterator[None]:
-    """Enclose a training. Remove the wrappers that it puts around layers, and warn of changes that are not sent.
+def checked(task: Task, model: nn.Module, work: Work) -> Iterator[None]:
+    """Enclose a training. Remove the wrappers that it puts around layers, and report changes that are not sent.
 
     Raises:
         TaskError: If it renames a trained tensor in another way, or changes a frozen one.
+        FaultError: If it adds a trainable parameter, or changes a persistent buffer that the run does not share.
     """
+    arrays = work.arrays
     children = [(parent, *pair) for parent in model.modules() for pair in parent._modules.items()]
     before = parameters._tensors(model)
     unsent = {} if code.is_built_in(task.model) else _unsent.digests(model)
@@ -50,19 +53,44 @@ def checked(task: Task, model: nn.Module, arrays: Arrays) -> Iterator[None]:
             )
     known = {id(after[name]) for name in before}
     if lost := [name for name, tensor in trained.items() if id(tensor) not in known and name not in before]:
-        _warn(f"training added {join_names(lost)} to the model, which is not sent; create all tensors in model()")
+        _report_added(lost, is_trained=any(trained[name].requires_grad for name in lost))
     if unsent and (changed := _changed(model, unsent, arrays)):
-        _warn(
-            f"training changed {join_names(changed)}, which is not sent, and is reset in each round and in the final "
-            "model; keep such state in a floating-point buffer, with register_buffer"
-        )
+        _report_changed(task, changed, model, work)
+
+
+def _report_added(names: list[str], *, is_trained: bool) -> None:
+    """Refuse a new parameter. A new buffer or frozen layer is as often a cache or a teacher."""
+    problem = f"training added {join_names(names)} to the model, which is not sent"
+    hint = "create all tensors in model()"
+    if is_trained:
+        data_warnings.refuse(problem, public=problem, hint=hint)
+    else:
+        _warn(f"{problem}; {hint}")
+
+
+def _report_changed(task: Task, names: list[str], model: nn.Module, work: Work) -> None:
+    """Refuse a change of the model's saved state. Any other tensor is as often a cache, or a batch's hidden state."""
+    saved = [name for name in integer_buffers.of(model) if name in names]
+    problem = (
+        f"training changed {join_names(saved or names)}, which is not sent, and is reset in each round and in the "
+        "final model"
+    )
+    if not saved:
+        _warn(f"{problem}; keep such state in a persistent buffer, with register_buffer")
+        return
+    hint = "share it: is_shared must allow that, a run.initial_model must have it, and its values must be below 2**24"
+    is_under_way = work.site.round > 1 and set(saved) <= set(integer_buffers.shared(task, model))
+    if is_under_way:  # a run whose model lacks the buffer continues as it began
+        _warn(f"{problem}; {hint}")
+    else:
+        data_warnings.refuse(problem, public=problem, hint=hint)
 
 
 def _changed(model: nn.Module, before: dict[str, tuple[tuple[int, ...] | None, bytes]], arrays: Arrays) -> list[str]:
     """Return the unsent tensors with new values. One with a new shape is a cache, and a local layer keeps its own."""
     after = _unsent.digests(model)
     same_shape = [name for name in before if name in after and after[name][0] == before[name][0]]
-    changed = [name for name in same_shape if after[name] != before[name]]
+    changed = [name for name in same_shape if after[name] != before[name] and name not in arrays]
     if not changed:  # a snapshot copies all local tensors
         return []
     kept = parameters.snapshot(model, local_names(arrays))

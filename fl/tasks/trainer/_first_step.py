@@ -1,4 +1,4 @@
-"""Warns if a task's ``fit`` takes its first step from other weights than it was given.
+"""Refuses a task's ``fit`` that takes its first step from other weights than it was given.
 
 Tensors are matched by their shapes and a sample of their values, so ``fit`` may train a copy of the model. It may also
 train other models, or replace some layers: one optimiser that starts with half of its tensors as given is enough.
@@ -20,9 +20,10 @@ from fl.tasks.interface import _evidence
 if TYPE_CHECKING:
     from torch import Tensor, nn
 
-OTHER_WEIGHTS = (
-    "fit took its first step from other weights than the global model's, so the sites do not train together; do not "
-    "resume from a checkpoint or build a new model there, and keep an optimiser's state in fl.current_site().state"
+OTHER_WEIGHTS = "fit took its first step from other weights than the global model's, so the sites do not train together"
+_HINT = (
+    "do not resume from a checkpoint or build a new model there, and keep an optimiser's state in "
+    "fl.current_site().state"
 )
 
 SAMPLE_SIZE = 32
@@ -73,7 +74,7 @@ class _Watch:
 
 @contextlib.contextmanager
 def watched(model: nn.Module) -> Iterator[None]:
-    """Enclose a training."""
+    """Enclose a training, and raise a ``FaultError`` at its end if no optimiser started from the given weights."""
     from torch.optim.optimizer import register_optimizer_step_pre_hook
 
     from fl.tasks.trainer.optimisers import _step_pre_hooks
@@ -91,7 +92,7 @@ def watched(model: nn.Module) -> Iterator[None]:
     finally:
         _step_pre_hooks.remove(watch.before_step)
     if watch.has_other_start:
-        data_warnings.warn(OTHER_WEIGHTS, public=OTHER_WEIGHTS)
+        data_warnings.refuse(OTHER_WEIGHTS, public=OTHER_WEIGHTS, hint=_HINT)
     if evidence := _evidence.wanted():
         evidence.starts_from_given |= watch.has_given_start
 

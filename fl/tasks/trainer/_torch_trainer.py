@@ -28,7 +28,7 @@ from fl.tasks.runtime import memory
 from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.runtime.device import choose
 from fl.tasks.runtime.meter import Meter
-from fl.tasks.trainer import _changes, _first_step, _lightning, _loops, _ranks, _unsent, parameters
+from fl.tasks.trainer import _changes, _first_step, _lightning, _loops, _ranks, _unsent, integer_buffers, parameters
 from fl.tasks.trainer._epochs import epoch_examples, evaluation_epoch, num_steps, with_batch_size_of
 from fl.tasks.trainer._evaluation import Evaluation
 from fl.tasks.trainer.measurements import AutocastError
@@ -69,6 +69,12 @@ class TorchTrainer(Trainer):
 
     def buffer_names(self, seed: int) -> list[str]:
         return parameters._buffer_names(self.task, seed)
+
+    def integer_names(self, arrays: Arrays, seed: int) -> list[str]:
+        if not integer_buffers.may_be_among(arrays):
+            return []
+        with deterministic(seed, choose("cpu"), cpu_threads=1):
+            return [name for name in integer_buffers.of(self.task.model()) if name in arrays]
 
     def whole_model(self, base_entry: str) -> dict[str, F32] | None:
         return parameters.whole_model(self.task, base_entry)
@@ -154,7 +160,7 @@ def _train(task: Task, read: Callable[[], Dataset[Any]], work: Work) -> TrainRes
         evidence = _evidence.wanted()
         is_watched = loop.may_replace_weights or evidence is not None
         watch = _first_step.watched(model) if is_watched else contextlib.nullcontext()
-        with _changes.checked(task, model, work.arrays), own_generators, watch, Meter(device) as epochs_meter:
+        with _changes.checked(task, model, work), own_generators, watch, Meter(device) as epochs_meter:
             metrics = loop.run(dataset, num_examples, work.progress)
         if evidence:
             evidence.note_generators(seeds.global_states())

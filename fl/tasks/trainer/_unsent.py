@@ -1,4 +1,4 @@
-"""The tensors of a model that are not sent: integer and non-persistent buffers, and plain attributes.
+"""The tensors of a model that a run's arrays may lack: integer and non-persistent buffers, and plain attributes.
 
 They have the values that ``Task.model`` gives them, in every request. A model without a frozen base does not record its
 run's seed, so every process builds it from ``MODEL_SEED``. A model whose unsent tensors are random also starts from
@@ -13,12 +13,13 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fl import seeding
-from fl.data import data_warnings
+from fl.errors import FaultError
 from fl.tasks._user_code import code
 from fl.tasks.base import Task
 from fl.tasks.data import fingerprints
 from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.runtime.device import choose
+from fl.tasks.trainer import integer_buffers
 from fl.tasks.trainer._dry_run import build
 from fl.tasks.trainer._own_loss import _derives_from
 
@@ -29,7 +30,11 @@ MODEL_SEED = seeding.derive(0, "unsent tensors")
 
 
 def initial_model(task: Task, run_seed: int) -> tuple[nn.Module, int]:
-    """Return the model with which a run starts, and the seed that it was built from."""
+    """Return the model with which a run starts, and the seed that it was built from.
+
+    Raises:
+        FaultError: If every site would have other values in a tensor that is not sent.
+    """
 
     def build_from(seed: int) -> nn.Module:
         with deterministic(seed, choose("cpu"), cpu_threads=1):
@@ -45,12 +50,14 @@ def initial_model(task: Task, run_seed: int) -> tuple[nn.Module, int]:
     if fixed != first:
         seed = MODEL_SEED
     model = build_from(seed)
-    if name := next((name for name, digest in digests(model).items() if digest != fixed.get(name)), None):
-        warning = (
-            f"{name} is not sent, and differs each time that the model is built, so a model that depends on it is "
-            "wrong; draw it from a global or a seeded generator"
-        )
-        data_warnings.warn(warning, public=warning)
+    shared = integer_buffers.shared(task, model)
+    for name, digest in digests(model).items():
+        if digest != fixed.get(name) and name not in shared:
+            raise FaultError(
+                f"{name} is not sent, and differs each time that the model is built, so the sites' models would differ",
+                hint="draw it from a global or a seeded generator, or make it a buffer with register_buffer",
+                public=True,
+            )
     return model, seed
 
 

@@ -1,8 +1,8 @@
-"""Converts between torch models and the arrays that are sent: the floating-point ``state_dict()`` tensors, as float32.
+"""Converts between torch models and the arrays that are sent: the ``state_dict()`` tensors, as float32.
 
-Integer buffers, such as a batch counter, stay at the site, because their mean is meaningless. Arrays that identify a
-base (``fl.tasks.weights.frozen``) hold only the tensors whose ``Task.role`` is ``shared``; each site builds the frozen
-ones and checks their digest. Arrays without a base include the frozen tensors. Marker entries stand for local tensors.
+Arrays that identify a base (``fl.tasks.weights.frozen``) hold only the tensors whose ``Task.role`` is ``shared``; each
+site builds the frozen ones and checks their digest. Arrays without a base include the frozen tensors. Marker entries
+stand for local tensors. Integer buffers (``integer_buffers``) are optional: one that the arrays lack keeps its value.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from fl.tasks.base import Task, assigns_roles
 from fl.tasks.interface import _kept
 from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.runtime.device import choose
+from fl.tasks.trainer import integer_buffers
 from fl.tasks.trainer._dry_run import build
 from fl.tasks.trainer._unsent import MODEL_SEED
 from fl.tasks.trainer.frozen_statistics import freeze_statistics
@@ -41,14 +42,15 @@ _MAPPED_BYTES = 16 << 20
 
 
 def get(model: nn.Module, like: Container[str] | None = None) -> dict[str, F32]:
-    """Copy a model's parameters and floating-point buffers; with ``like``, only those that it names.
+    """Copy a model's parameters and persistent buffers; with ``like``, only those that it names.
 
     Raises:
         TaskError: If one is complex, which no strategy can average as float32.
     """
+    integers = integer_buffers.exact(model) if like is None else integer_buffers.of(model)
     return {
         name: np.array(tensor.detach().float().cpu().numpy(), dtype=np.float32)
-        for name, tensor in _floating(model).items()
+        for name, tensor in (_floating(model) | integers).items()
         if like is None or name in like
     }
 
@@ -82,16 +84,17 @@ def shared_arrays(task: Task, model: nn.Module, seed: int, local: Collection[str
     Raises:
         TaskError: If no tensor is shared, or a tied tensor would be both local and shared.
     """
-    _adapters.warn_of_new_head(model)
+    _adapters.check_head(model)
     assigned = roles(task, model) | dict.fromkeys(local, "local")
-    arrays = get(model, {name for name, role in assigned.items() if role == "shared"})
+    shared = [name for name, role in assigned.items() if role == "shared"]
     kept = [name for name, role in assigned.items() if role == "local"]
-    frozen = _frozen(model, {*arrays, *kept})
+    arrays = get(model, {*shared, *integer_buffers.shared(task, model, kept)})
+    frozen = _frozen(model, {*shared, *kept})
     if not (frozen or kept):
         return arrays
     if kept:
-        _check_local(model, arrays, kept)
-    if not arrays:
+        _check_local(model, shared, kept)
+    if not shared:
         raise TaskError("all of the model is frozen", hint="set requires_grad on at least one parameter", public=True)
     size_bytes = sum({tensor.data_ptr(): tensor.nbytes for tensor in frozen.values()}.values())  # tied ones once
     markers = [*(LOCAL + name for name in kept), FrozenBase(_digest(frozen), size_bytes, seed).entry]
@@ -137,7 +140,8 @@ def _buffer_names(task: Task, seed: int) -> list[str]:
     from torch import nn
 
     with deterministic(seed, choose("cpu"), cpu_threads=1):
-        tensors = _floating(task.model())
+        model = task.model()
+    tensors = _floating(model) | integer_buffers.exact(model)
     buffers = {name: tensor for name, tensor in tensors.items() if not isinstance(tensor, nn.Parameter)}
     return [name for name, tensor in buffers.items() if task.role(name, tensor) == "shared"]
 
@@ -150,8 +154,11 @@ def update(model: nn.Module, arrays: Arrays) -> dict[str, F32]:
     Raises:
         TaskError: If a tensor has changed its shape.
     """
-    tensors = _floating(model)
     layout = Layout.of(arrays)  # a file that another program wrote has another order than the model
+    shapes = dict(layout.entries)
+    # An integer buffer with a new shape is a cache, such as one of positions.
+    integers = {name: buffer for name, buffer in integer_buffers.of(model).items() if buffer.shape == shapes.get(name)}
+    tensors = _floating(model) | integers
     moved = layout.split(np.empty(layout.size, np.float32))
     for name, before in _releasing(arrays):
         if name not in tensors:
@@ -252,7 +259,7 @@ def _fill(task: Task, model: nn.Module, arrays: Arrays, local: Arrays | None, ba
         tensor = chosen.pop(name, None)
         if tensor is not None:  # otherwise the entry is reported as unexpected
             chosen[LOCAL + name] = tensor if arrays[LOCAL + name].size else tensor.new_empty(0)
-    _load_into(chosen, arrays, base)
+    _load_into(chosen | _integers_in(model, arrays), arrays, base)
     if local:
         restore(model, local)
 
@@ -300,7 +307,7 @@ def set(model: nn.Module, arrays: Arrays) -> None:  # noqa: A001  (parameters.se
     if base := base_of(arrays):
         tensors = {name: tensors[name] for name in arrays if name in tensors}
         _check_base(model, tensors, base)
-    _load_into(tensors, arrays, base)
+    _load_into(tensors | _integers_in(model, arrays), arrays, base)
 
 
 @contextlib.contextmanager
@@ -350,7 +357,11 @@ def _load_into(tensors: Mapping[str, Tensor], arrays: Arrays, base: FrozenBase |
         )
     with torch.no_grad(), warnings.catch_warnings(action="ignore", category=UserWarning):  # about read-only maps
         for name, tensor in tensors.items():
-            tensor.copy_(torch.from_numpy(np.asarray(arrays[name], order="C")))
+            values = torch.from_numpy(np.asarray(arrays[name], order="C"))
+            if tensor.is_floating_point():
+                tensor.copy_(values)
+            elif not torch.equal(tensor.float().cpu(), values):  # an expanded constant cannot be written to
+                tensor.copy_(values.round())
     if isinstance(arrays, FileArrays):
         arrays.file.release()
 
@@ -368,6 +379,13 @@ def _floating(model: nn.Module) -> dict[str, Tensor]:
         if tensor.is_complex():
             raise TaskError(f"the parameter {name} is complex, only real ones can be averaged", public=True)
     return {name: tensor for name, tensor in tensors.items() if tensor.is_floating_point()}
+
+
+def _integers_in(model: nn.Module, arrays: Arrays) -> dict[str, Tensor]:
+    """Return the integer tensors that the arrays have values for."""
+    return {
+        name: tensor for name, tensor in _tensors(model).items() if not tensor.is_floating_point() and name in arrays
+    }
 
 
 def trained_tensors(task: Task, model: nn.Module) -> dict[str, Tensor]:

@@ -14,16 +14,12 @@ from typing import Any
 
 from fl.arrays import ArrayFile, Arrays, Layout
 from fl.config._task_specs import spec_of
-from fl.data import data_warnings
-from fl.errors import ConfigError, JournalError, TaskError
+from fl.errors import ConfigError, FaultError, JournalError, TaskError
 
 HEADER = "fedfleet.lora"
 """Key in the header of a model file: ``task`` and ``alpha`` as JSON. ``alpha`` is null for a subclass's default."""
 
-NEW_HEAD = (
-    "the head of task.base has pretrained layers that fit this task, but they start from random weights; "
-    "set task.keep_head = true to keep them, which sends them to the centre, or false to silence this warning"
-)
+NEW_HEAD = "the head of task.base has pretrained layers that fit this task, but they would start from random weights"
 
 _PEFT_HINT = "merge it into its base model with peft's merge_and_unload(), save that, and name the folder in task.base"
 
@@ -44,10 +40,15 @@ def as_header(table: Mapping[str, Any], layout: Layout) -> dict[str, str]:
     return {HEADER: json.dumps({"task": table["name"], "alpha": table.get("alpha") or default})}
 
 
-def warn_of_new_head(model: Any) -> None:
-    """Warn if a run's initial model has discarded a pretrained head. Later models load the run's own head."""
+def check_head(model: Any) -> None:
+    """Raise a ``FaultError`` if an initial model has discarded a pretrained head. Later models load the run's own."""
     if getattr(model, "_has_discarded_head", False):
-        data_warnings.warn(NEW_HEAD, public=NEW_HEAD)
+        raise FaultError(
+            NEW_HEAD,
+            hint="set task.keep_head = true to keep them, which sends them to the centre, or false for a new head",
+            public=True,
+            key="task.keep_head",
+        )
 
 
 def refuse_peft_folder(path: Path) -> None:

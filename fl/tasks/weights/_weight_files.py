@@ -22,7 +22,7 @@ from fl.system import extras
 from fl.system._file_errors import reading
 from fl.system._formatting import join_names
 from fl.system.digests import file_digest
-from fl.tasks.weights import _user_cache
+from fl.tasks.weights import _user_cache, integer_header
 
 if TYPE_CHECKING:
     from torch import Tensor
@@ -34,6 +34,9 @@ HEADER = "fedfleet.converted"
 MODEL_KEYS = ("state_dict", "model_state_dict", "model_state", "model", "net", "network", "network_weights", "module")
 """The entries under which training scripts save the model, beside the optimiser's state and averaged copies."""
 MAX_DEPTH = 3
+
+_OMITTED = ("num_batches_tracked", "position_ids")
+"""Integer buffers that a new model replaces. Only some versions of transformers save the constant ``position_ids``."""
 
 _SAVE_HINT = 'save only the weights, with torch.save(model.state_dict(), "weights.pt")'
 
@@ -99,7 +102,8 @@ def converted(path: Path) -> Path:
         extras.import_torch()
         warnings: list[str] = []
         tensors, metadata = read(path, warnings)
-        weights = _floating(path, tensors, warnings)
+        weights = _exchanged(path, tensors, warnings)
+        metadata |= integer_header.as_header([name for name in weights if not weights[name].is_floating_point()])
         _write(target, weights, {**metadata, HEADER: json.dumps(warnings)})
     with ArrayFile(target) as file:
         for warning in json.loads(file.metadata[HEADER]):
@@ -173,7 +177,7 @@ def _without_wrappers(tensors: dict[str, Tensor]) -> dict[str, Tensor]:
     return tensors
 
 
-def _floating(path: Path, tensors: Mapping[str, Tensor], warnings: list[str]) -> dict[str, Tensor]:
+def _exchanged(path: Path, tensors: Mapping[str, Tensor], warnings: list[str]) -> dict[str, Tensor]:
     """Select the tensors that a run exchanges; see ``fl.tasks.trainer.parameters``."""
     import torch
 
@@ -184,10 +188,11 @@ def _floating(path: Path, tensors: Mapping[str, Tensor], warnings: list[str]) ->
     weights = {name: tensor for name, tensor in tensors.items() if tensor.is_floating_point()}
     if not weights:
         raise _refusal(path, "has no floating-point tensors", _SAVE_HINT)
-    omitted = [name for name in tensors if name not in weights and not name.endswith("num_batches_tracked")]
-    if omitted:
-        warnings.append(f"has integer or Boolean tensors ({join_names(omitted)}); sites use those of a new model")
-    return weights
+    integers = {name: it for name, it in tensors.items() if name not in weights and not name.endswith(_OMITTED)}
+    large = [name for name, tensor in integers.items() if (tensor.double().abs() > integer_header.MAX_EXACT).any()]
+    if large:
+        warnings.append(f"has integers above 2**24 ({join_names(large)}); sites use those of a new model")
+    return weights | {name: tensor for name, tensor in integers.items() if name not in large}
 
 
 def _write(target: Path, weights: Mapping[str, Tensor], metadata: Mapping[str, str]) -> None:

@@ -10,7 +10,7 @@ from pathlib import Path
 import numpy as np
 
 from fl.arrays import ArrayFile
-from fl.tasks.data._loading.training_set import OVERLAP
+from fl.tasks.data._loading.training_set import OVERLAP, OVERLAP_HINT
 from fl.tasks.interface._evidence import Sets
 from server.commands._rehearsal.messages import Training
 
@@ -155,7 +155,10 @@ def about_sets(first: Sets | None, second: Sets | None, *, may_resample: bool) -
         stable = _required(False, _UNSTABLE.format("training"))
     else:
         stable = Answer(True, "except that the training set is resampled" if has_resampled else "")
-    return {"stable_sets": stable, "disjoint_sets": _required(not (first.do_overlap or second.do_overlap), OVERLAP)}
+    return {
+        "stable_sets": stable,
+        "disjoint_sets": _required(not (first.do_overlap or second.do_overlap), f"{OVERLAP}; {OVERLAP_HINT}"),
+    }
 
 
 def _distance(one: Path, other: Path | None) -> float:

@@ -1,6 +1,7 @@
 """``Task.from_datasets``, and task objects in run files."""
 
 import dataclasses
+import re
 import sys
 
 import numpy as np
@@ -80,7 +81,8 @@ class Handwritten(Task):
 
 def test_every_form_of_data_trains_like_a_handwritten_task():
     def weights(task):
-        return fl.simulate(task, rounds=2, exact=True, overrides={"training.batch_size": 4}).model().weight
+        overrides = {"training.batch_size": 4, "evaluation.split": "position"}
+        return fl.simulate(task, rounds=2, exact=True, overrides=overrides).model().weight
 
     expected = weights(Handwritten())
     for task in (
@@ -106,7 +108,8 @@ def test_a_column_names_the_sites_and_labels_become_classes():
     sites = Population(PopulationConfig(), None, task, 0)
     assert {name: sites.examples_of(name) for name in sites.names} == {"graz": 20, "ulm": 40}
     inputs, targets = task.train_data(sites.site("ulm")).tensors
-    assert (inputs.shape, targets.unique().tolist()) == ((32, 2), [1])
+    held_out = task.evaluation_data(sites.site("ulm"))
+    assert (inputs.shape, targets.unique().tolist()) == ((40 - len(held_out), 2), [1])
     with pytest.raises(ConfigError, match="one per site"):
         fl.simulate(task, overrides={"split.kind": "iid"})
 
@@ -131,7 +134,7 @@ def test_another_loss_or_other_data_makes_a_stored_result_stale(tmp_path):
 
 
 def test_privacy_needs_the_authors_declaration_and_gets_metrics_per_record():
-    site = Site("ulm", access=DataAccess(owner_defines_people=True))
+    site = Site("ulm", secret=1, access=DataAccess(owner_defines_people=True))
     with pytest.raises(TaskError, match="does not declare"):
         Records.of(regression(lambda site: (X, Y)), site, "training")
     task = regression(lambda site: (X, Y), independent=True, metrics={"miss": functional.l1_loss})
@@ -193,7 +196,8 @@ def test_a_variable_is_named_and_outlined_like_a_class(module, tmp_path):
 def test_data_in_memory_can_be_checked_but_not_sent(module, tmp_path, train, capsys):
     module(train)
     commands.inspect_data("gauges:task")
-    assert "16 examples for training, 4 for evaluation" in capsys.readouterr().out
+    counts = re.search(r"(\d+) examples for training, (\d+) for evaluation", capsys.readouterr().out)
+    assert sum(map(int, counts.groups())) == 20
     with pytest.raises(TaskError, match="in memory"):
         _naming.check_module("gauges:task", tmp_path)
     with pytest.raises(TaskError, match="in memory"):
@@ -210,3 +214,29 @@ def test_a_regression_with_its_own_metric_has_an_rmse_and_trains_with_default_pr
 def test_a_single_logit_has_an_auroc():
     task = regression((X, Y > 0), loss=nn.BCEWithLogitsLoss(), optimiser=lambda it: torch.optim.SGD(it, 10))
     assert fl.simulate(task, rounds=2, overrides={"evaluation.metrics": ["auroc"]}).metrics["auroc"] > 0.9
+
+
+@pytest.mark.parametrize(
+    ("optimiser", "overrides", "rates"),
+    [
+        (torch.optim.Adam, {}, [0.001, 0.001]),
+        (torch.optim.RMSprop, {}, [0.01, 0.01]),
+        (torch.optim.Adam, {"training.learning_rate": 0.05}, [0.05, 0.05]),
+        (torch.optim.Adam, {"training.schedule": "linear"}, [0.001, 0.0005]),
+        (lambda parameters, lr: torch.optim.Adam(parameters, lr), {}, [0.05, 0.05]),
+    ],
+)
+def test_an_optimiser_class_keeps_its_own_rate_unless_the_run_sets_one(optimiser, overrides, rates):
+    def model():
+        nn.init.zeros_((made := nn.Linear(2, 1, bias=False)).weight)
+        return made
+
+    task = regression({"ulm": (X[:30], Y[:30])}, model=model, evaluation={"ulm": (X[30:], Y[30:])}, optimiser=optimiser)
+    expected = model()
+    for rate in rates:
+        step = optimiser(expected.parameters(), lr=rate)
+        step.zero_grad()
+        functional.mse_loss(expected(X[:30])[:, 0], Y[:30]).backward()
+        step.step()
+    result = fl.simulate(task, rounds=2, overrides={"round.min_online": 1, **overrides})
+    torch.testing.assert_close(result.model().weight, expected.weight)

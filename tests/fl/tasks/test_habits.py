@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, Subset, TensorDataset
 
 import fl
 from fl.data import data_warnings
-from fl.errors import FLError
+from fl.errors import FaultError, FLError
 from fl.tasks import Site
 from fl.tasks._user_code import seeds
 from fl.tasks.data import class_counts
@@ -140,8 +140,13 @@ def synthetic(site):
     ids=["no seed", "a slice", "oversampled", "equal by chance", "only shuffled", "generated", "large", "samples"],
 )
 def test_examples_in_both_sets_are_detected(train, evaluation, expected):
+    task = inline(train=train, evaluation=evaluation)
+    if expected == [training_set.OVERLAP]:
+        with pytest.raises(FaultError, match=training_set.OVERLAP):
+            training_set.read(task, Site("a", round=1), 1)
+        return
     with data_warnings.collect() as found:
-        training_set.read(inline(train=train, evaluation=evaluation), Site("a", round=1), 1)
+        training_set.read(task, Site("a", round=1), 1)
     assert [warning.public for warning in found] == expected
 
 
@@ -223,19 +228,14 @@ def test_a_layer_that_training_wraps_keeps_its_training():
     assert result.metrics == simulated(with_fit(lambda _: None)).metrics
 
 
+def test_a_layer_that_training_adds_is_refused_by_name():
+    with pytest.raises(FLError, match=r"training added 1\.weight"):
+        simulated(with_fit(lambda model: model.append(nn.Linear(2, 2))))
+
+
 def test_a_pruned_weight_is_refused_by_name():
     with pytest.raises(FLError, match=r"renamed or removed 0\.weight"):
         simulated(with_fit(lambda model: prune.l1_unstructured(model[0], "weight", 0.2)))
-
-
-class Initialising(nn.Linear):
-    def __init__(self):
-        super().__init__(6, 2)
-        self.register_buffer("ready", torch.zeros((), dtype=torch.uint8))
-
-    def forward(self, inputs):
-        self.ready.fill_(1)
-        return super().forward(inputs)
 
 
 class OwnOptimiser(Plain):
@@ -255,27 +255,19 @@ def summed(outputs, targets):
     return functional.cross_entropy(outputs, targets, reduction="sum")
 
 
-def averaged():
-    return torch.optim.swa_utils.AveragedModel(nn.Linear(6, 2))
-
-
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("task", "overrides", "warning"),
     [
         (with_fit(copy.deepcopy), {}, "the update is zero"),
         (inline(optimiser=lambda _: torch.optim.SGD(nn.Linear(6, 2).parameters())), {}, "the update is zero"),
-        (with_fit(lambda model: model.append(nn.Linear(2, 2))), {}, "training added 1.weight"),
         (with_fit(lambda model: model.register_buffer("mu", torch.ones(6))), {}, "training added mu"),
         (inline(metrics={"auc": lambda *_: float("nan")}), {}, "auc is NaN"),
-        (inline(Initialising), {}, "training changed ready"),
-        (with_fit(lambda model: model.update_parameters(model.module), averaged), {}, "training changed n_averaged"),
         (inline(loss=nn.CrossEntropyLoss(reduction="sum")), {}, "the loss is a sum"),
         (inline(loss=summed), {}, "the loss is a sum"),
         (Windows(), {}, "metrics get the last call's outputs"),
         (inline(optimiser=lambda it: torch.optim.Adadelta(it)), {"training__schedule": "cosine"}, "schedule has no"),
         (OwnOptimiser(), {"training__warmup_rounds": 1}, "warmup_rounds has no effect"),
-        (inline(optimiser=torch.optim.Adam), {}, "Adam gets the default rate of SGD"),
     ],
 )
 def test_a_result_that_would_mislead_has_one_warning(task, overrides, warning):

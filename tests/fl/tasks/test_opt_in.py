@@ -155,5 +155,5 @@ def test_arrays_reach_both_functions_as_a_pair():
         return len(data[0])
 
     task = inline(train=(X, Y), evaluation=None, site_weight=count, evaluate=lambda _, data: {"rows": count(data)})
-    result = simulated(task, 1)
+    result = fl.simulate(task, rounds=1, overrides={"evaluation.split": "position"})
     assert (result.round(1).committed.num_examples, result.metrics["rows"]) == (3 * 96, 24)

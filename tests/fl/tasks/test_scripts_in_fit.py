@@ -1,19 +1,21 @@
-"""A run warns of a ``fit`` that is not federated, and of data that it cannot count or whose classes differ."""
+"""A site refuses a ``fit`` that is not federated, and data that it cannot count."""
 
-import dataclasses
 from pathlib import Path
 
 import pandas as pd
 import pytest
 import torch
-from torch.utils.data import DataLoader, Subset
+from torch.utils.data import DataLoader
 
 import fl
 from edge.egress.export import TABLE_COLUMNS, table_row
+from fl.data import data_warnings
+from fl.errors import RunError
 from fl.policy.owner_policy import OPEN
-from fl.protocol.operations import Evaluate, Train
+from fl.protocol._causes import Cause, has_cause
+from fl.protocol.operations import Train
 from fl.tasks import Site
-from fl.tasks.data._loading import class_names, uncounted
+from fl.tasks.data._loading import loaders, uncounted
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer._first_step import OTHER_WEIGHTS
 from fl.tasks.trainer.loop import initial_arrays
@@ -41,21 +43,22 @@ def answer(task, operation=Train):
 
 @pytest.mark.parametrize("optimiser", [None, pytest.param(torch.optim.AdamW, marks=pytest.mark.extended)])
 @pytest.mark.parametrize(
-    ("name", "expected"),
+    ("name", "is_refused"),
     [
-        ("Resuming", [OTHER_WEIGHTS]),
-        ("Finished", [STALLED]),
-        ("OwnModel", [OTHER_WEIGHTS, STALLED]),
-        *((name, []) for name in ("Script", "BestOfRound", "HalfCopy", "TeacherFirst", "NewHead")),
+        *((name, True) for name in ("Resuming", "OwnModel")),
+        *((name, False) for name in ("Script", "BestOfRound", "HalfCopy", "TeacherFirst", "NewHead")),
     ],
 )
-def test_a_run_warns_only_of_a_fit_that_ignores_the_global_model(name, expected, optimiser):
+def test_only_a_fit_that_ignores_the_global_model_is_refused(name, is_refused, optimiser):
     class Variant(getattr(scripts, name)):
         def optimiser(self, parameters, training):
             return optimiser(parameters) if optimiser else super().optimiser(parameters, training)
 
-    found = warnings_of(Variant())
-    assert [warning for warning in (OTHER_WEIGHTS, STALLED) if warning in found] == expected
+    if is_refused:
+        with pytest.raises(RunError, match=OTHER_WEIGHTS):
+            warnings_of(Variant())
+    else:
+        assert OTHER_WEIGHTS not in warnings_of(Variant())
 
 
 def test_manual_weight_decay_before_the_first_step_is_no_other_start():
@@ -68,10 +71,9 @@ def test_manual_weight_decay_before_the_first_step_is_no_other_start():
     assert OTHER_WEIGHTS not in warnings_of(Decaying(), 1)
 
 
-def test_a_secure_run_has_both_warnings():
-    found = warnings_of(scripts.OwnModel(), 2, secagg={})
-    assert OTHER_WEIGHTS in found
-    assert STALLED in found
+def test_a_secure_run_is_refused_too():
+    with pytest.raises(RunError, match=OTHER_WEIGHTS):
+        warnings_of(scripts.OwnModel(), 2, secagg={})
 
 
 @pytest.mark.extended
@@ -150,21 +152,26 @@ UNCOUNTABLE = {
 
 
 @pytest.mark.parametrize("source", UNCOUNTABLE.values(), ids=UNCOUNTABLE)
-def test_a_length_that_is_no_count_gives_a_warning_and_is_not_logged(source):
-    reply = answer(returning(source))
-    assert (reply.warnings, reply.num_examples) == ((uncounted.TRAINING,), len(source))
+def test_a_length_that_is_no_count_is_refused_unless_the_task_states_its_weight(source):
+    reason = answer(returning(source)).failure.reason
+    assert has_cause(reason, Cause.FAULT)
+    assert uncounted.TRAINING in reason
+    assert "site_weight" in reason
     stated = answer(returning(source, states_weight=True))
     assert (stated.warnings, stated.num_examples) == ((), 30)
-    assert (reply.release.protection, reply.release.rows, stated.release.rows) == ("plain", None, None)
+    assert (stated.release.protection, stated.release.rows) == ("plain", None)
 
 
 @pytest.mark.parametrize("kind", ["path", "loaders"])
-def test_such_data_is_not_compared_between_sets_or_sites(kind):
-    task = returning(UNCOUNTABLE[kind])
-    training, evaluation = sorted(warnings_of(task, 1).splitlines(), reverse=True)
-    assert uncounted.TRAINING in training
-    assert uncounted.EVALUATION in evaluation
-    assert answer(task, Evaluate).release.rows is None
+def test_such_data_cannot_weight_metrics(kind):
+    with pytest.raises(RunError, match=uncounted.EVALUATION):
+        warnings_of(returning(UNCOUNTABLE[kind], states_weight=True), 1)
+
+
+def test_no_length_is_refused_where_records_are_hidden():
+    source = UNCOUNTABLE["path"]
+    with data_warnings.hiding_records(is_hidden=True):
+        assert len(loaders.read(returning(source), Site("a"))) == len(source)
 
 
 @pytest.mark.parametrize(("claimed", "shown"), [("masked", "unknown"), ("none", "")])
@@ -182,40 +189,3 @@ def test_a_path_object_needs_a_stated_weight():
 def test_two_examples_are_counted(source):
     reply = answer(returning(source))
     assert (reply.warnings, reply.release.rows) == ((), 2)
-
-
-def folder(site, names, **attributes):
-    """Has the attributes of torchvision's ``ImageFolder``."""
-    dataset = scripts.examples(site.id)
-    vars(dataset).update(classes=names, class_to_idx={name: index for index, name in enumerate(names)})
-    vars(dataset).update(attributes)
-    return dataset
-
-
-@pytest.mark.parametrize("is_inline", [False, True])
-@pytest.mark.parametrize(
-    ("names", "attributes", "differ"),
-    [
-        (["dent", "ok"], {}, True),
-        (["crack", "dent", "patient-ida"], {}, True),
-        (["crack", "dent", "ok"], {}, False),
-        (["crack", "dent"], {}, False),
-        (["dent", "ok"], {"class_to_idx": {"dent": 1, "ok": 2}}, False),
-        (["dent", "ok"], {"target_transform": lambda label: label + 1}, False),
-    ],
-)
-def test_classes_that_differ_from_the_tasks_give_a_warning_that_names_none(names, attributes, differ, is_inline):
-    @dataclasses.dataclass(frozen=True)
-    class Defects(scripts.Plain):
-        classes: tuple[str, ...] = ("crack", "dent", "ok")
-
-        def train_data(self, site):
-            return DataLoader(Subset(folder(site, names, **attributes), range(100)), 50)
-
-    task = Defects()
-    if is_inline:
-        task = fl.Task.from_datasets(task.model, task.train_data, classes=task.classes)
-    reply = answer(task)
-    assert reply.failure is None
-    assert reply.warnings == (class_names.DIFFERENT,) * differ
-    assert "patient-ida" not in repr(reply)

@@ -127,12 +127,13 @@ def test_a_function_that_a_checkpoint_names_is_not_called(file):
 
 
 def test_what_is_left_out_is_reported_also_from_the_cache(file, capsys):
-    torch.save({"ema": {"w": torch.zeros(1)}, "model": {"w": torch.ones(1), "order": torch.arange(2)}}, file)
+    integers = {"steps": torch.tensor(7), "prime": torch.tensor(2**31 - 1), "position_ids": torch.arange(2)}
+    torch.save({"ema": {"w": torch.zeros(1)}, "model": {"w": torch.ones(1), **integers}}, file)
     for _ in range(2):
-        assert safetensors.torch.load_file(_weight_files.converted(file)) == {"w": 1}
+        assert safetensors.torch.load_file(_weight_files.converted(file)) == {"w": 1, "steps": 7}
         printed = " ".join(capsys.readouterr().err.split())
         assert "the run uses model" in printed
-        assert "Boolean tensors (order)" in printed
+        assert "integers above 2**24 (prime)" in printed
 
 
 def test_a_changed_file_or_a_truncated_conversion_is_converted_again(file):

@@ -21,6 +21,12 @@ MAX_LOADED_EXAMPLES = 64
 MAX_BYTES = 64 << 20
 """The comparison uses so many of a set's first examples: of a list or ``TensorDataset``, of others, and bytes."""
 
+MIN_REPEATED_EXAMPLES = 30
+"""Two sets that list so many equal examples in the same order are one set, however few their values."""
+
+MIN_AGREEMENT = 0.9
+"""The share of equal inputs that must have one target to count as copies."""
+
 Digest = tuple[int, bytes]
 """The size of an example's inputs in bytes, and their hash."""
 
@@ -85,33 +91,57 @@ def _contents(dataset: Any, rows: Sequence[int]) -> Iterator[bytes]:
 
 
 def overlaps(training: Any, evaluation: Any, *, scale: int = 1) -> bool:
-    """Whether more evaluation examples have a training example's inputs than chance explains."""
+    """Whether evaluation examples are provably training examples, and not only equal to them by chance."""
     evaluated = inputs(evaluation, seed=1, scale=scale)
     if len(evaluated) < 3:  # one graph can hold both sets
         return False
-    trained = collections.Counter(inputs(training, scale=scale))
+    trained = inputs(training, scale=scale)
     if not trained:
         return False
     dataset, training_rows = selection(training)
     other_dataset, evaluation_rows = selection(evaluation)
     if dataset is other_dataset and not set(training_rows).isdisjoint(evaluation_rows):
         return True
+    counts = collections.Counter(trained)
+    distinct = set(evaluated)
+    matches = distinct & counts.keys()
     # Distinct records can be equal. The share of repeated training examples estimates how often (Good and Turing).
-    chance = sum(count for count in trained.values() if count > 1) / trained.total()
-    if _is_continuous(dataset, training_rows):  # the repetitions are copies, as after oversampling
-        chance = min(chance, 0.01)
-    expected = chance * len(evaluated)
-    variance = expected * (1 - chance) * (1 + 2 * len(evaluated) / trained.total())
-    return sum(digest in trained for digest in evaluated) > expected + 4 * math.sqrt(variance) + 2
+    chance = sum(count for count in counts.values() if count > 1) / counts.total()
+    if chance > 0.01 and matches and _is_continuous(dataset, training_rows):  # copies, as after oversampling
+        chance = 0.01
+    expected = chance * len(distinct)
+    variance = expected * (1 - chance) * (1 + 2 * len(distinct) / counts.total())
+    max_by_chance = expected + 4 * math.sqrt(variance) + 2
+    is_repetition = trained == evaluated and len(distinct) > 2 and len(evaluated) >= MIN_REPEATED_EXAMPLES
+    if not is_repetition and len(matches) <= max_by_chance:
+        return False
+    trained_targets = _target_list(training, len(trained))
+    evaluated_targets = _target_list(evaluation, len(evaluated))
+    if is_repetition and trained_targets == evaluated_targets:
+        return True
+    # Records that only share their inputs, such as a district's indicators or a design's levels, differ in the target.
+    pairs = {*zip(trained, trained_targets, strict=True), *zip(evaluated, evaluated_targets, strict=True)}
+    num_targets = collections.Counter(digest for digest, _ in pairs)
+    num_copies = sum(num_targets[digest] == 1 for digest in matches)
+    return num_copies > max(max_by_chance, MIN_AGREEMENT * len(matches))
+
+
+def _target_list(data: Any, count: int) -> list[bytes]:
+    """Digest the targets of the examples that ``inputs`` has digested."""
+    dataset, rows = selection(data)
+    with unreported(), seeds.seeded(0), seeds.own_generators([dataset], 0):
+        targets = (structure.split(dataset[row])[1] for row in sorted(rows)[:count])
+        return [hashlib.sha256(b"".join(fingerprints._contents(target))).digest() for target in targets]
 
 
 def _is_continuous(dataset: Any, rows: Sequence[int]) -> bool:
-    """Whether the rows of a ``TensorDataset`` have so many distinct values that no two are equal by chance."""
+    """Whether the inputs have so many distinct values that no two are equal by chance."""
     import torch
 
-    if type(dataset) is not torch.utils.data.TensorDataset or not torch.is_tensor(values := dataset.tensors[0]):
-        return False
-    if values.ndim != 2 or values.layout != torch.strided or not values.is_floating_point():
-        return False
-    distinct = torch.unique(values[list(rows[:1000]), :100].nan_to_num(), dim=0)
-    return len(distinct) >= 30 and len(distinct.unique()) > 2 * len(distinct)
+    limit = 1000 if is_held(dataset) else MAX_LOADED_EXAMPLES
+    with unreported(), seeds.seeded(0), seeds.own_generators([dataset], 0), contextlib.suppress(Exception):
+        examples = (torch.as_tensor(structure.split(dataset[row])[0]) for row in rows[:limit])
+        values = torch.stack([example.flatten()[:: max(1, example.numel() // 100)][:100] for example in examples])
+        distinct = torch.unique(values.nan_to_num(), dim=0)
+        return values.is_floating_point() and len(distinct) >= 30 and len(distinct.unique()) > 2 * len(distinct)
+    return False  # an input is not one array

@@ -33,14 +33,15 @@ FIXED_SAMPLE = (
 )
 UNSTABLE = "evaluation_data returns other examples in each call, so they may have been trained on; seed its generator"
 IN_PLACE = "evaluation_data changes an array in place that the training set may use; change a copy"
-OVERLAP = (
-    "the evaluation set contains training examples, so its metrics are too good; "
-    "split before any oversampling, with fl.divide or a seeded generator"
+OVERLAP = "the evaluation set contains training examples, so its metrics would be too good"
+OVERLAP_HINT = (
+    "split before any oversampling, with fl.divide or a seeded generator; "
+    "to keep the copies of an example together, pass group= to from_datasets, or groups= to fl.divide"
 )
 
 
 def read(task: Any, site: Site, round_seed: int, *, is_centralised: bool = False) -> Any:
-    """Return a site's training set for one round. The first round also warns of examples that are in both sets."""
+    """Return a site's training set for one round. The first round also refuses examples that are in both sets."""
     with timed("loading"):
         training = _read(task, site, round_seed, is_first=site.round == 1 or is_centralised)
     _kept.before_training(task)
@@ -77,7 +78,7 @@ def _read(task: Any, site: Site, round_seed: int, *, is_first: bool) -> Any:
     elif is_fixed_sample:
         data_warnings.warn(FIXED_SAMPLE, public=FIXED_SAMPLE)
     if is_first and comparison.overlaps(training, evaluation):
-        data_warnings.warn(OVERLAP, public=OVERLAP)
+        data_warnings.refuse(OVERLAP, public=OVERLAP, hint=OVERLAP_HINT)
     elif is_first and _is_unstable(task, site, training, evaluation):
         data_warnings.warn(UNSTABLE, public=UNSTABLE)
     return training

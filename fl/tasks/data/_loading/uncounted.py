@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from fl.data import data_warnings
-from fl.errors import TaskError
+from fl.errors import FaultError
 from fl.tasks.interface import _opt_in
 
 MAX_PARTS = 8
@@ -19,12 +19,10 @@ MAX_PARTS = 8
 TABLE_SUFFIXES = (".csv", ".csv.gz", ".tsv", ".parquet", ".jsonl", ".xlsx")
 
 _FIX = "declare the class with site_weight=True, and return that number from site_weight(self, data)"
-TRAINING = (
-    f"the site's weight is the length of the object that train_data returns, and not its number of examples; {_FIX}"
-)
+TRAINING = "the site's weight would be the length of the object that train_data returns, not its number of examples"
 EVALUATION = (
-    "the site's metrics are weighted by the length of the object that evaluation_data returns, and not by its number "
-    "of examples; return a list with one item for each example, such as its file"
+    "the site's metrics would be weighted by the length of the object that evaluation_data returns, not by its number "
+    "of examples"
 )
 
 _measured: contextvars.ContextVar[set[str]] = contextvars.ContextVar("uncounted parts")
@@ -96,10 +94,10 @@ def _is_table(part: Any) -> bool:
 
 
 def wrap(task: Any, source: Any, part: str, cause: str) -> Uncounted:
-    """Count an object by the task's ``site_weight``, or else by its length, with a warning.
+    """Count an object by the task's ``site_weight``, or else, where records are hidden, by its length.
 
     Raises:
-        TaskError: If training data has neither.
+        FaultError: If there is no count.
     """
     if part == "training" and (stated := _opt_in.weight(task, source)):
         return Uncounted(source, part, stated)
@@ -108,8 +106,9 @@ def wrap(task: Any, source: Any, part: str, cause: str) -> Uncounted:
     except TypeError as err:
         if part == "training":
             problem = "the training data has no length, so its number of examples is unknown"
-            raise TaskError(problem, hint=_FIX, public=True) from err
+            raise FaultError(problem, hint=_FIX, public=True) from err
         length = 1
-    warning = TRAINING if part == "training" else EVALUATION
-    data_warnings.warn(f"{warning} ({cause})", public=warning)
+    problem = TRAINING if part == "training" else EVALUATION
+    hint = _FIX if part == "training" else "return a list with one item for each example, such as its file"
+    data_warnings.refuse(f"{problem} ({cause})", public=problem, hint=hint)
     return Uncounted(source, part, length)

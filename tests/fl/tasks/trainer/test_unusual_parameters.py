@@ -95,14 +95,15 @@ def test_extra_state_that_is_not_a_tensor_is_not_sent():
     assert list(initialise(task_of(lambda: versioned(5, 2)), protects="record").arrays) == ["weight"]
 
 
-def test_an_integer_buffer_that_no_seed_controls_gives_a_warning():
-    def model():
-        (made := nn.Embedding(5, 2)).register_buffer("order", torch.tensor(np.random.default_rng().permutation(20)))
+def test_a_buffer_that_no_seed_controls_is_shared_or_refused():
+    def model(*, persistent):
+        order = torch.tensor(np.random.default_rng().permutation(20))
+        (made := nn.Embedding(5, 2)).register_buffer("order", order, persistent)
         return made
 
-    reply = initialise(task_of(model))
-    assert list(reply.arrays) == ["weight"]
-    assert "order is not sent, and differs" in reply.warnings[0]
+    reply = initialise(task_of(lambda: model(persistent=True)))
+    assert (list(reply.arrays), reply.warnings) == (["weight", "order"], ())
+    assert "order is not sent, and differs" in initialise(task_of(lambda: model(persistent=False))).failure.reason
 
 
 def test_a_site_refuses_to_initialise_a_private_run_whose_gradients_it_cannot_compute():
