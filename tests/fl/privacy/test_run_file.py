@@ -68,9 +68,11 @@ def test_a_private_run_has_its_own_defaults_which_the_journal_stores(task, rate,
     assert RunConfig.from_dict(config.to_dict()) == config
 
 
-def test_a_file_with_its_own_strategy_or_learning_rate_keeps_the_general_optimiser_defaults():
-    assert steps(load(strategy={"name": "fedavgm"}, run={"rounds": 7})) == (7, {"name": "fedavgm"}, 0.05, 0.5)
-    assert steps(load(training={"learning_rate": 0.05}, run={"rounds": 10})) == (10, {"name": "fedavg"}, 0.05, 0.5)
+def test_one_written_key_keeps_the_other_tuned_defaults_or_is_refused():
+    tuned = {"name": "fedavgm", "server_learning_rate": 0.125}
+    assert steps(load(strategy={"name": "fedavgm"}, run={"rounds": 7})) == (7, tuned, 1, 4)
+    with pytest.raises(ConfigError, match=r"no default for strategy\.name and privacy\.clip"):
+        load(training={"learning_rate": 0.02})
     assert steps(load(privacy={"clip": 0.5}))[2:] == (1, 0.5)
 
 
@@ -79,7 +81,7 @@ def test_other_runs_and_the_journals_of_earlier_releases_keep_the_general_defaul
     constructed = RunConfig(task=TABLE, secagg=SecAggSection(), privacy=PrivacySection(epsilon=4.0))
     assert steps(constructed) == steps(RunConfig.from_dict(constructed.to_dict())) == general
     assert steps(load(privacy={"protects": "site"})) == steps(load(measure={"question": "statistics"})) == general
-    assert RunConfig.from_dict({"task": TABLE}) == RunConfig(task=TABLE)
+    assert RunConfig.from_dict({"task": TABLE}) == RunConfig(task=TABLE).as_new_run()
 
 
 def test_a_private_regression_does_not_ask_for_accuracy():

@@ -78,7 +78,9 @@ def test_a_metric_without_evaluation_is_labelled_as_a_training_metric(fl, tmp_pa
 @pytest.mark.parametrize("keep", [False, True])
 def test_the_best_round_is_named_with_its_model_or_the_setting_that_keeps_it(fl, tmp_path, keep):
     """All sites send the opposite of their updates, so every round is worse than the one before."""
-    file = study(tmp_path, '[[hostile]]\nkind = "sign_flip"\nshare = 1.0\n' + "[journal]\nkeep_best = true\n" * keep)
+    file = study(
+        tmp_path, '[[hostile]]\nkind = "sign_flip"\nshare = 1.0\n' + "[journal]\nkeep_best = false\n" * (not keep)
+    )
     _, out, _ = fl("sim", "run", file, "--out", "a")
     losses = [entry.evaluated["sites"].metrics["loss"] for entry in load_state(Path("a")).rounds.values()]
     assert losses[0] == min(losses)
@@ -90,8 +92,8 @@ def test_the_best_round_is_named_with_its_model_or_the_setting_that_keeps_it(fl,
 
 def test_per_site_scaling_is_warned_about_and_labels_the_comparison(fl, tmp_path):
     file = study(tmp_path)
-    assert SCALING in fl("sim", "run", file, "--out", "a")[2].splitlines()[0]
-    assert SCALING not in fl("sim", "run", file, "--out", "b", "--set", "data.scale=all")[2]
+    assert SCALING in fl("sim", "run", file, "--out", "a", "--set", "data.scale=site")[2].splitlines()[0]
+    assert SCALING not in fl("sim", "run", file, "--out", "b")[2]
     variants = json.loads(fl("sim", "compare", "a", "b", "--json")[1])["variants"]
     assert [variant["variant"] for variant in variants] == ["scale site", "scale all"]
     assert SCALING not in fl("sim", "run", file, "--set", "run.initial_model=b/rounds/0004/model.safetensors")[2]
@@ -102,7 +104,7 @@ def test_a_single_site_or_fixed_scaling_needs_no_warning(fl, tmp_path):
     for arguments in ([alone], [study(tmp_path), "--set", "task.scale={age = [50, 17]}"]):
         status, _, err = fl("sim", "run", *arguments)
         assert (status, "warning" in err) == (0, False)
-        assert ("cannot be exported" in err) == (arguments == [alone])
+        assert "cannot be exported" not in err
 
 
 def test_runs_with_different_split_methods_are_different_variants_and_are_warned_about(fl, tmp_path):

@@ -38,7 +38,10 @@ def plan(file, capsys, examples=1150):
         (DIGITS + PRIVATE + 'protects = "patient"', "does not identify the patient"),
         (DIGITS + PRIVATE + "clip = 1e-8", "privacy.clip is 1e-08"),
         (DIGITS + PRIVATE + "rounds_each = 1\n[run]\nrounds = 400", "too few records for 400 partitions"),
-        (DIGITS + PRIVATE + '[strategy]\nname = "median"', "needs each site's update"),
+        (
+            DIGITS + PRIVATE + 'clip = 1\n[training]\nlearning_rate = 1\n[strategy]\nname = "median"',
+            "needs each site's update",
+        ),
         (DIGITS + PRIVATE + '[strategy]\nname = "fedadam"\nbeta = 1', "unknown key strategy.beta"),
         (DIGITS + PRIVATE + "[round]\ncohort = 9", "round.cohort is 9"),
         (DIGITS + PRIVATE + "[round]\nquorum = 9\nwait_s = 0", "9"),
