@@ -204,6 +204,8 @@ def _selector(key: str, differing: Collection[str]) -> str | None:
     """The differing setting that decides whether a key applies: ``strategy.name`` for ``strategy.tau``."""
     if key == "training.metrics" and "evaluation.metrics" in differing:  # a copy of it
         return "evaluation.metrics"
+    if key in ("data.optional", "data.training_only") and "data.scale" in differing:
+        return "data.scale"
     if _last(key) in SELF_DESCRIBING_KEYS or key == "personalisation.method":
         return None
     if key.startswith("personalisation.") and "personalisation.method" in differing:
