@@ -1,4 +1,4 @@
-"""Warnings about every way in which a masked sum differs from the mean of the same updates without masks.
+"""Warnings about every way in which a run's written settings make a masked sum differ from an unmasked mean.
 
 They are derived from the revealed sum. The text before a warning's first colon identifies its cause, so that a run
 reports each cause once.
@@ -57,25 +57,18 @@ def _of_values(number: int, result: RoundSum, section: SecAggSection, ranges: Ra
     """Yield the warnings about clipped updates; ``keys`` names the settings of the ranges."""
     side, effect = result.side, "so the model differs from that of an unmasked run"
     if side.clipped:
-        fix = f"raise {keys}"
-        if sites := ranges.limited_by:
+        fix = f"raise {keys}, or leave it out"
+        if (sites := ranges.limited_by) and not section.clip_grows:
             fix += (
-                f"; for wider ranges without that key, {', '.join(sites[:5])}{' and others' * (len(sites) > 5)} must "
+                f"; for the wide encoding of buffers, {', '.join(sites[:5])}{' and others' * (len(sites) > 5)} must "
                 f"have a secagg.max_clip of at least {_WIDE_CLIP:.2g} in the policy"
             )
-        elif section.clip_grows:
-            fix = f"the default range grows in later rounds; to clip nothing, {fix}"
         yield (
             with_cause(
-                f"secure aggregation clipped updates: {counted(side.clipped, 'value')} in round {number}, with "
-                f"secagg.clip = {section.clip:g}, {effect}; {fix}",
+                f"secure aggregation clipped updates: {counted(side.clipped, 'value')} in round {number}, "
+                f"{effect}; {fix}",
                 Cause.CLIPPED,
             )
-        )
-    if count := side.flags.get(_flags.WIDE):
-        yield (
-            f"secure aggregation clipped buffers: at {counted(count, 'site')} in round {number}, one changed by more "
-            f"than {_WIDE_CLIP:.2g}, {effect}; scale the inputs, because secagg.clip does not apply to buffers"
         )
     if count := side.flags.get(_flags.NORM):
         yield (
@@ -95,8 +88,8 @@ def _of_weights(number: int, result: RoundSum, cap: int) -> Iterator[str]:
     elif (excess := round(total - result.side.weight * cap)) > 0:
         yield (
             f"secure aggregation clipped weights: {excess:,} of {total:,} examples in round {number} exceed "
-            f"secagg.weight_cap = {cap}, so the largest sites can count less than in an unmasked run; raise it to the "
-            f"size of the largest site, at most {cap + excess}"
+            f"secagg.weight_cap = {cap}, so the largest sites can count less than in an unmasked run; leave it out, "
+            f"or raise it to the size of the largest site, at most {cap + excess}"
         )
 
 

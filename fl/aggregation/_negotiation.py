@@ -5,7 +5,7 @@ A site is asked once per server process, and only if the model may have buffers 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from fl.aggregation import _history, _ranges
 from fl.aggregation._reply_window import ReplyWindow
@@ -30,10 +30,12 @@ class Negotiation:
         """``None`` for an unreachable site. It is unlikely to take part, so it does not restrict the others."""
         self._buffers: list[str] | None = None
 
-    def ranges(self, opened: RoundOpened, layout: Layout, wanted: Mapping[str, float]) -> _ranges.Ranges:
-        """Return the ranges of an attempt, given those that the previous sum calls for."""
+    def ranges(
+        self, opened: RoundOpened, layout: Layout, wanted: Mapping[str, float], *, level: int, fixed: Collection[str]
+    ) -> _ranges.Ranges:
+        """Return the ranges of an attempt; see ``_ranges.choose`` for the arguments."""
         candidates = _ranges.possible_buffers(layout)
-        if not (wanted or (candidates and self._buffers != [])):
+        if not (level or wanted or (candidates and self._buffers != [])):
             return _ranges.Ranges()
         self._ask_for_limits(opened)
         limits = {site: limit for site in opened.cohort if (limit := self._limits[site]) is not None}
@@ -41,7 +43,7 @@ class Negotiation:
         if self._buffers is None and statistics != candidates:
             self._ask_for_buffers(opened, [site for site in limits if limits[site]], statistics)
         buffers = _ranges.select_wide(layout, statistics, self._buffers or ())
-        return _ranges.choose(self._section.clip, buffers, wanted, limits)
+        return _ranges.choose(self._section, layout, buffers, wanted, limits, level=level, fixed=fixed)
 
     def forget(self, site: str) -> None:
         """Ask a site again before its next attempt, because its policy may have changed."""

@@ -1,8 +1,8 @@
 """Chooses the quantisation range of each tensor of a masked update, for run files and for ``SecureGrid``.
 
-Buffers get the wide encoding. The other tensors start at ``secagg.clip``; unless that key is written, their ranges
-grow with the revealed means. A round is never repeated with a larger range, because that would reveal two sums of one
-update. Both need every site of the cohort to have announced a ``max_clip`` that allows them.
+Buffers get the wide encoding. The other tensors start at ``secagg.clip``. Unless that key is written, their ranges grow
+with the revealed means, and an attempt that follows a decline (``fl.aggregation.declines``) has much wider ones. All of
+this needs every site of the cohort to have announced a ``max_clip`` that allows it.
 
 Shape letters: P parameters.
 """
@@ -15,15 +15,22 @@ import re
 from collections.abc import Collection, Mapping
 
 from fl.arrays import F32, Layout
+from fl.runfile import SecAggSection
 from fl.secagg.profiles import _WIDE_CLIP
 from fl.strategies.statistics import MEAN, VARIANCE
 from fl.updates.variables import PREFIX
 
-HEADROOM, HEADROOM_AFTER_CLIPPING = 4, 16
+HEADROOM, HEADROOM_AFTER_DECLINE = 4, 16
 """The next range, as a multiple of the largest element of the mean. One site's update can far exceed the mean."""
 
 WIDE_FRACTION, MIN_WIDE_ELEMENTS = 0.01, 1 << 16
-"""The room for buffers other than running statistics. Larger ones are mostly constant, such as attention masks."""
+"""The usual room for the wide encoding, besides running statistics. Larger buffers are mostly constant."""
+
+WIDE_FROM = 16.0
+"""From this range on, a tensor has the wide encoding if there is room, so that its small elements stay precise."""
+
+WIDENINGS = ((1, 0), (16, 0), (4096, 1 << 22))
+"""By level: the factor of the ranges that stay narrow, and the least room for the wide encoding, in elements."""
 
 _PARAMETER = re.compile(r"(.*\.)?((in|q|k|v)_proj_)?(weight|bias)(_(ih|hh|hr)(_l\d+)?(_reverse)?)?")
 
@@ -38,10 +45,20 @@ class Ranges:
     """The ranges that have grown, by ``group_of``."""
     limited_by: tuple[str, ...] = ()
     """The sites whose policy prevented either."""
+    widened: tuple[str, ...] | None = None
+    """Those of ``wide`` that are not buffers."""
 
     def clips(self, layout: Layout) -> dict[str, float]:
         """Return the grown ranges by tensor."""
         return {name: self.grown[group] for name, _ in layout.entries if (group := group_of(name)) in self.grown}
+
+    def strict(self, section: SecAggSection, layout: Layout, fixed: Collection[str] = ()) -> list[str]:
+        """Return the tensors whose range the user did not write; ``fixed`` are the groups with one of their own."""
+        return _default_ranged(layout, fixed) if section.clip_grows else list(self.wide)
+
+
+def _default_ranged(layout: Layout, fixed: Collection[str]) -> list[str]:
+    return [name for name, shape in layout.entries if math.prod(shape) and group_of(name) not in fixed]
 
 
 def group_of(name: str) -> str:
@@ -60,10 +77,11 @@ def possible_buffers(layout: Layout) -> list[str]:
     return [name for name in names if not _PARAMETER.fullmatch(name)]
 
 
-def select_wide(layout: Layout, always: Collection[str], others: Collection[str]) -> tuple[str, ...]:
+def select_wide(layout: Layout, always: Collection[str], others: Collection[str], room: int = 0) -> tuple[str, ...]:
     """Return the tensors ``always``, and as many of the ``others`` as there is room for, the smallest first."""
     sizes = {name: size for name, shape in layout.entries if (size := math.prod(shape))}
-    chosen, room = set(always), max(MIN_WIDE_ELEMENTS, WIDE_FRACTION * layout.size)
+    chosen = set(always)
+    room = max(room, MIN_WIDE_ELEMENTS, int(WIDE_FRACTION * layout.size))
     for size, name in sorted((sizes[name], name) for name in sizes.keys() & set(others) - chosen):
         if (room := room - size) >= 0:
             chosen.add(name)
@@ -75,38 +93,79 @@ def announced(value: object) -> float:
     return float(min(value, _WIDE_CLIP)) if isinstance(value, int | float) and value > 0 else 0.0
 
 
-def choose(clip: float, buffers: tuple[str, ...], wanted: Mapping[str, float], limits: Mapping[str, float]) -> Ranges:
-    """Return as much of the wide encoding and of the ``wanted`` ranges as the sites' ``announced`` limits allow."""
+def choose(
+    section: SecAggSection,
+    layout: Layout,
+    buffers: tuple[str, ...],
+    wanted: Mapping[str, float],
+    limits: Mapping[str, float],
+    *,
+    level: int = 0,
+    fixed: Collection[str] = (),
+) -> Ranges:
+    """Return as much of the wide encoding and of the wanted ranges as the sites allow.
+
+    Args:
+        section: The ``[secagg]`` table.
+        layout: The tensors of the sum.
+        buffers: Those that need the wide encoding in any case.
+        wanted: The result of ``grow`` for the previous sum.
+        limits: The sites' ``announced`` limits.
+        level: An index of ``WIDENINGS``; 0 unless a site has declined the ranges in this round.
+        fixed: The groups that have a written range of their own.
+    """
+    clip = section.clip
     limits = {site: limit for site, limit in limits.items() if not 0 < limit < clip}  # the others refuse in any case
-    limit, needed = min(limits.values(), default=0.0), _WIDE_CLIP if buffers else max(wanted.values(), default=0.0)
+    limit = min(limits.values(), default=0.0)
+    factor, room = WIDENINGS[level]
+    names = _default_ranged(layout, fixed) if section.clip_grows else []
+    ranges = {name: factor * wanted.get(group_of(name), clip) for name in names}
+    large = [name for name in names if level or ranges[name] >= WIDE_FROM]
+    if section.l2_clip:  # the wide encoding would escape this bound, which no element exceeds
+        large = []
+        ranges = dict.fromkeys(names, max(clip, 2 * section.l2_clip)) if level else ranges
+    wide = select_wide(layout, buffers, large, room) if limit >= _WIDE_CLIP else ()
+    for name in wide:
+        ranges.pop(name, None)
+    needed = _WIDE_CLIP if buffers or large else max(ranges.values(), default=0.0)
     return Ranges(
-        wide=buffers if limit >= _WIDE_CLIP else (),
-        grown={group: min(value, limit) for group, value in wanted.items() if limit > clip},
+        wide=wide,
+        grown={group_of(name): min(value, limit) for name, value in ranges.items() if min(value, limit) > clip},
         limited_by=tuple(sorted(site for site in limits if limits[site] < needed)),
+        widened=tuple(name for name in wide if name not in buffers) or None,
     )
 
 
 def grow(
-    clip: float, used: Ranges, layout: Layout, mean_P: F32, *, was_clipped: bool, fixed: Collection[str] = ()
+    clip: float,
+    wanted: Mapping[str, float],
+    used: Ranges,
+    layout: Layout,
+    mean_P: F32,
+    *,
+    was_declined: bool,
+    fixed: Collection[str] = (),
 ) -> dict[str, float]:
     """Return the ranges above ``clip`` that the next round should have; each is a power of two or unchanged.
 
     Args:
         clip: The initial range.
+        wanted: This function's result for the previous round.
         used: The ranges of the round that has ended.
         layout: The tensors of its sum.
         mean_P: The revealed mean.
-        was_clipped: Whether the revealed count of clipped values is not zero.
+        was_declined: Whether a site declined the ranges of an attempt at the round.
         fixed: The groups that have a written range of their own.
     """
-    peaks, skipped = dict[str, float](), {*used.wide, *fixed}
+    skipped = {*fixed, *set(used.wide).difference(used.widened or ())}
+    peaks: dict[str, float] = {}
     for name, mean in layout.split(mean_P).items():
         if mean.size and (group := group_of(name)) not in skipped:
             peaks[group] = max(peaks.get(group, 0.0), float(mean.max()), -float(mean.min()))
-    ranges = {group: used.grown.get(group, clip) for group in peaks}
-    headroom = HEADROOM_AFTER_CLIPPING if was_clipped else HEADROOM
+    ranges = {group: wanted.get(group, clip) for group in peaks}
+    headroom = HEADROOM_AFTER_DECLINE if was_declined else HEADROOM
     needed = {group: headroom * peak for group, peak in peaks.items() if headroom * peak > ranges[group]}
-    if was_clipped and not needed and not fixed:  # the mean hides a site with little weight, or updates that cancel
+    if was_declined and not needed:  # the mean hides a site with little weight, or updates that cancel
         needed = {group: HEADROOM * value for group, value in ranges.items()}
     ranges |= {group: min(2.0 ** math.ceil(math.log2(value)), _WIDE_CLIP) for group, value in needed.items()}
     return {group: value for group, value in ranges.items() if value > clip}

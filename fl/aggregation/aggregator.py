@@ -195,7 +195,8 @@ class Aggregator:
             self._open_session = session
             result = self.masking.attempt(session, transport, sites)
         except SecAggError as err:
-            raise TooFewSitesError(with_cause(f"too few sites replied: {err.message}", Cause.UNAVAILABLE)) from err
+            message = f"too few sites replied: {err.message}{list_reasons(failures)}"
+            raise TooFewSitesError(with_cause(message, Cause.UNAVAILABLE)) from err
         finally:
             path.unlink()
         num_examples = result.side.num_examples

@@ -91,6 +91,8 @@ class Credentials:
         terms: Terms | None = None,
         clips: Mapping[str, float] | None = None,
         wide: Collection[str] = (),
+        strict: Collection[str] = (),
+        is_cap_strict: bool = False,
         uses_blake3: bool = False,
     ) -> AggregatorSession:
         """Create the session for one attempt at one round.
@@ -109,6 +111,8 @@ class Credentials:
             terms: The privacy terms, if the sum is differentially private.
             clips: The quantisation ranges of the arrays that do not use ``section.clip``, by name.
             wide: The names of the arrays in the wide encoding.
+            strict: The names of the arrays that a site declines to clip.
+            is_cap_strict: Whether a site declines if it has more examples than ``section.weight_cap``.
             uses_blake3: Whether vectors are hashed with BLAKE3, which every site must support.
 
         Raises:
@@ -116,6 +120,7 @@ class Credentials:
         """
         sizes = tuple(int(np.prod(shape)) for _, shape in layout.entries)
         wide = set(wide)
+        strict = set(strict)
         clips = {**(clips or {}), **dict.fromkeys(wide, _WIDE_CLIP)}
         ranges = tuple(clips.get(name, section.clip) for name, _ in layout.entries)
         private: dict[str, Any] = {}
@@ -141,6 +146,8 @@ class Credentials:
             suite=section.suite,
             task=task,
             wide=tuple(index for index, (name, _) in enumerate(layout.entries) if name in wide) or None,
+            strict=tuple(index for index, (name, _) in enumerate(layout.entries) if name in strict) or None,
+            strict_cap=True if is_cap_strict else None,
             digest="blake3" if uses_blake3 else None,
             **private,
         )

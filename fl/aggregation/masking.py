@@ -16,7 +16,7 @@ from fl.aggregation.transport import Transport, list_reasons
 from fl.errors import TooFewSitesError
 from fl.secagg.aggregator import AggregatorSession
 from fl.secagg.driver import SessionCallbacks, drive
-from fl.secagg.errors import RestartError, SecAggError
+from fl.secagg.errors import DeclinedError, RestartError, SecAggError
 from fl.secagg.masked_sum import RoundSum
 from fl.secagg.parameters import MIN_SITES
 from fl.system.files import write_atomic
@@ -89,6 +89,7 @@ class SecureAggregator:
 
         Raises:
             TooFewSitesError: If too few sites are left, or no attempt succeeds.
+            DeclinedError: If a site needs wider ranges or a higher cap.
         """
         cause = ""
         for attempt in range(1, attempts + 1):
@@ -106,6 +107,8 @@ class SecureAggregator:
             session, transport = begin(attempt, remaining_sites)
             try:
                 result = self.attempt(session, transport, remaining_sites)
+            except DeclinedError:
+                raise
             except SecAggError as err:
                 cause = err.message
                 log.warning("attempt %d failed: %s", attempt, cause)

@@ -11,7 +11,8 @@ round.
 
 An attempt that is abandoned after its unmask messages were sent is therefore *spent*: the next attempt uses a later
 round number towards the sites, and a different seed. Receipts use the sites' round numbers. The same applies
-to a run that was restored from a backup, whose later rounds the sites may already have unmasked.
+to a run that was restored from a backup, whose later rounds the sites may already have unmasked. A training may give
+the same update with any seed, so the round's later attempts also keep the spent attempt's ranges and weight cap.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ import logging
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 
-from fl.aggregation import _clipping, _history, _ranges, masked_metrics, private
+from fl.aggregation import _clipping, _history, _ranges, declines, masked_metrics, private
 from fl.aggregation._negotiation import Negotiation
 from fl.aggregation._reply_window import ReplyWindow
 from fl.aggregation.aggregator import digest_of
@@ -46,7 +47,7 @@ from fl.runfile import RunConfig
 from fl.secagg import _flags
 from fl.secagg.aggregator import AggregatorSession
 from fl.secagg.driver import SessionCallbacks
-from fl.secagg.errors import RestartError, SecAggError, TooFewSurvivorsError
+from fl.secagg.errors import DeclinedError, RestartError, SecAggError, TooFewSurvivorsError
 from fl.secagg.masked_sum import Fault, RoundSum
 from fl.secagg.parameters import MIN_SITES
 from fl.secagg.storage import ROSTER
@@ -137,7 +138,6 @@ class SecureCollector:
             self._uses_blake3 = store._uses_blake3
         else:
             self._negotiate(opened)
-        self._broadcast.use_ranges(self._ranges.grown)
         session = self._session(opened)
         attempt = _Attempt(self, opened, session, store, is_resumed=resumed)
         open_model = self._broadcast.open
@@ -147,6 +147,9 @@ class SecureCollector:
                 if resumed:
                     store.restore(session)
             result = self.masking.attempt(session, transport, opened.cohort, attempt)
+        except DeclinedError as err:
+            self._check_repeatable(opened, err)
+            return Collected(declines.reason_of(err), (), answered=len(attempt._latency_s), stage=attempt.stage)
         except SecAggError as err:
             if isinstance(err, RestartError):
                 for site in err.missing:
@@ -163,15 +166,36 @@ class SecureCollector:
         self._uses_blake3 = layout.size_bytes >= MIN_BLAKE3_BYTES
         if self.terms:
             return
-        previous = self.journal.state.rounds.get(opened.round - 1)
-        next_clips = previous.sum.next_clips if previous and previous.sum else {}
-        self._ranges = self._negotiation.ranges(opened, layout, next_clips)
+        entry = self.journal.state.round(opened.round)
+        spent = SessionStore(self.journal.round_directory(opened.round), entry.spent_attempt)
+        self._ranges = spent.ranges() if spent.exists else self._ranges_after(opened, layout, entry.declines)
+
+    def _ranges_after(self, opened: events.RoundOpened, layout: Layout, declined: Sequence[str]) -> _ranges.Ranges:
+        """Return the ranges of an attempt that follows these declines."""
+        wanted = self._wanted_ranges(opened.round)
+        level = declines.level_of(declined)
+        return self._negotiation.ranges(opened, layout, wanted, level=level, fixed=self._broadcast.fixed_ranges)
+
+    def _wanted_ranges(self, number: int) -> Mapping[str, float]:
+        """Return the ranges that the previous round's sum calls for."""
+        previous = self.journal.state.rounds.get(number - 1)
+        return previous.sum.next_clips if previous and previous.sum else {}
+
+    def _check_repeatable(self, opened: events.RoundOpened, declined: DeclinedError) -> None:
+        """Raise a ``RunError`` unless another attempt can accommodate the sites that have declined."""
+        entry = self.journal.state.round(opened.round)
+        with self._broadcast.open() as model:
+            layout = model.layout
+        wider = self._ranges_after(opened, layout, [*entry.declines, declines.reason_of(declined)])
+        is_pinned = bool(entry.spent_attempt)
+        declines.check_repeatable(opened.round, declined, entry.declines, self._ranges, wider, is_pinned=is_pinned)
 
     def _record_failure(self, reply: Reply, failure: Failure, waited_s: float) -> None:
         """Journal a site's failure. One that refuses only what was negotiated takes part in the next attempt."""
         if reply.request.stage == "advertise" and (self._ranges.wide or self._ranges.grown):
             self._negotiation.forget(reply.site)
-            is_about_ranges = has_cause(failure.reason, Cause.RANGES) and reply.request.attempt == 1
+            is_first = reply.request.attempt == 1 + len(self.journal.state.round(reply.request.round).declines)
+            is_about_ranges = has_cause(failure.reason, Cause.RANGES) and is_first
             if is_about_ranges and failure.code == "refused":
                 failure = dataclasses.replace(failure, code="ranges_refused")
         self.exchange.record_failure(reply, failure, waited_s)
@@ -185,6 +209,7 @@ class SecureCollector:
         state = self.journal.state
         names = self._side_names(opened.round)
         with self._broadcast.open() as model:
+            strict = self._ranges.strict(self.section, model.layout, self._broadcast.fixed_ranges)
             try:
                 return self.masking.credentials.session(
                     self._broadcast.secagg_section(),
@@ -200,6 +225,8 @@ class SecureCollector:
                     terms=self.terms,
                     clips=self._ranges.clips(model.layout) | self._broadcast.clips(),
                     wide=self._ranges.wide,
+                    strict=() if self.terms else strict,
+                    is_cap_strict=not self.terms and bool(self._broadcast.counted_cap),
                     uses_blake3=self._uses_blake3,
                 )
             except (SecAggError, ConfigError) as err:
@@ -250,10 +277,14 @@ class SecureCollector:
             metrics, undefined, tables = round_metrics.read(result.side, self._listed, self._classes)
             self._warn(opened.round, session, result, layout)
             if self.section.clip_grows:
-                was_clipped = bool(result.side.clipped)
-                fixed = self._broadcast.fixed_ranges
                 next_clips = _ranges.grow(
-                    self.section.clip, self._ranges, layout, mean_P, was_clipped=was_clipped, fixed=fixed
+                    self.section.clip,
+                    self._wanted_ranges(opened.round),
+                    self._ranges,
+                    layout,
+                    mean_P,
+                    was_declined=bool(declines.level_of(self.journal.state.round(opened.round).declines)),
+                    fixed=self._broadcast.fixed_ranges,
                 )
         sum_path = spool.update_path(self.journal.directory, opened.round, spool.SUM)
         try:
@@ -461,7 +492,7 @@ class _Attempt(SessionCallbacks):
         reply, waited_s = self._reply
         if fault is None:
             self._latency_s[reply.site] = waited_s
-        else:
+        elif not self._session.is_decline(fault):  # which ends the attempt, and excludes no site
             failure = Failure(code="refused" if fault.refused else fault.error, reason=fault.reason)
             self._collector._record_failure(reply, failure, waited_s)
         self._store.append_events(self._session, sync=False)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
 
+from fl.aggregation import weight_cap
 from fl.arrays import ArrayFile
 from fl.config import to_dict
 from fl.errors import ConfigError
@@ -66,27 +66,25 @@ class Broadcast:
         self._written_after: int | None = None
         self._declared = list(self._strategy.site_variables() if self._strategy else ())
         self._variables: list[Variable] = self._declared
-        self.use_ranges({})
-
-    def use_ranges(self, grown: Mapping[str, float]) -> None:
-        """Give each variable without a ``clip`` of its own its grown range, or else ``secagg.clip``."""
-        if secagg := self._secagg:
+        if secagg and not secagg.clip_grows:  # a site must know what is clipped, to keep its state consistent
             self._variables = [
-                dataclasses.replace(variable, clip=variable.clip or grown.get(PREFIX + variable.name, secagg.clip))
-                for variable in self._declared
+                dataclasses.replace(variable, clip=variable.clip or secagg.clip) for variable in self._declared
             ]
 
     @property
     def fixed_ranges(self) -> list[str]:
         """The array prefixes of the variables that have a ``clip`` of their own."""
-        return [PREFIX + variable.name for variable in self._declared if variable.clip and not variable.read_only]
+        return [PREFIX + variable.name for variable in self._declared if variable.clip]
 
     @property
     def range_keys(self) -> str:
         """The settings that determine the ranges, for messages."""
-        if self._strategy and self._strategy.site_method == "scaffold":
-            return "strategy.control_clip for the control variates, or secagg.clip"
-        return "the clip of the strategy's variables, or secagg.clip" if self._declared else "secagg.clip"
+        assert self._secagg
+        if not self._declared:
+            return "secagg.clip"
+        is_scaffold = self._strategy is not None and self._strategy.site_method == "scaffold"
+        own = "strategy.control_clip for the control variates" if is_scaffold else "the clip of the strategy's variables"
+        return own if self._secagg.clip_grows else f"{own}, or secagg.clip"
 
     @property
     def is_uniform(self) -> bool:
@@ -117,10 +115,18 @@ class Broadcast:
         assert self._secagg
         if self.is_uniform:
             return dataclasses.replace(self._secagg, weight_cap=0)
-        initialised = self._journal.state.initialised
-        if initialised and initialised.weight_cap:
-            return dataclasses.replace(self._secagg, weight_cap=initialised.weight_cap)
-        return self._secagg
+        cap = self.counted_cap
+        return dataclasses.replace(self._secagg, weight_cap=cap) if cap else self._secagg
+
+    @property
+    def counted_cap(self) -> int:
+        """The cap from the count of rows, raised for each time that sites have declined it; 0 without a count."""
+        assert self._secagg
+        state = self._journal.state
+        counted = state.initialised.weight_cap if state.initialised else 0
+        if not counted and self._secagg.count_rows and not self.is_uniform:  # the count has left the default
+            counted = self._secagg.weight_cap
+        return weight_cap.raised(self._secagg, counted, state.declined_caps)
 
     def clips(self) -> dict[str, float]:
         """Return the quantisation range of each array of the variables."""

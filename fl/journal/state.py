@@ -69,6 +69,8 @@ class RoundState:
         evaluation: The federated evaluation, once it has been opened.
         evaluated: Finished evaluations by location, ``"sites"`` or ``"centre"``.
         strategy_values: The numbers and texts in a Flower strategy's state after the round.
+        declines: The reasons of the attempts that sites declined; see ``fl.aggregation.declines``.
+        spent_attempt: The latest attempt that was abandoned after unmasking may have been requested; 0 if none.
     """
 
     number: int
@@ -85,6 +87,8 @@ class RoundState:
     evaluation: EvaluationState | None = None
     evaluated: dict[str, events.Evaluated] = dataclasses.field(default_factory=dict)
     strategy_values: dict[str, Any] = dataclasses.field(default_factory=dict)
+    declines: list[str] = dataclasses.field(default_factory=list)
+    spent_attempt: int = 0
 
     def extend(self, event: events.CohortExtended) -> None:
         """Add sites to the cohort of the current attempt or of the evaluation."""
@@ -124,6 +128,7 @@ class RunState:
         initialised: Set when the initial model is on disk.
         rounds: The state of each round, by number.
         spent: The number of secure aggregation attempts that were abandoned after unmasking may have been requested.
+        declined_caps: The number of attempts that sites declined because of the counted weight cap.
         committed_rounds: The number of the latest committed round; all earlier rounds are committed too.
         ended: Set when the run has ended, unless it has been resumed since.
         suspended: Set while the run is suspended.
@@ -192,6 +197,7 @@ class RunState:
     queries: Participation = dataclasses.field(default_factory=Participation)
     failures: int = 0
     stopped: events._StoppedEarly | None = dataclasses.field(default=None, kw_only=True)
+    declined_caps: int = dataclasses.field(default=0, kw_only=True)
     baseline_rounds: int = dataclasses.field(default=0, kw_only=True)
     evidence: Evidence | None = dataclasses.field(default=None, kw_only=True)
     charged_rho: float = dataclasses.field(default=0.0, kw_only=True)
@@ -331,9 +337,7 @@ class RunState:
                     if site not in self.trained:
                         self.never_trained.setdefault(site, "did not reply before the round closed")
             case events.RoundAbandoned() as event:
-                entry = self.round(event.round)
-                entry.abandoned = True
-                self.spent += any(closed.stage == "agree" for closed in entry.stages)
+                self._abandon(event)
             case events.RoundCommitted() as event:
                 self.round(event.round).committed = event
                 self.committed_rounds = max(self.committed_rounds, event.round)
@@ -348,6 +352,16 @@ class RunState:
 
     def _participation(self, number: int) -> Participation:
         return self.queries if self.round(number).phase == "query" else self.training
+
+    def _abandon(self, event: events.RoundAbandoned) -> None:
+        entry = self.round(event.round)
+        entry.abandoned = True
+        if any(closed.stage == "agree" for closed in entry.stages):
+            self.spent += 1
+            entry.spent_attempt = event.attempt
+        if has_cause(event.because, Cause.OUT_OF_RANGE, Cause.OVER_CAP):
+            entry.declines.append(event.because)
+            self.declined_caps += has_cause(event.because, Cause.OVER_CAP)
 
     def _close(self, event: events.RoundClosed) -> None:
         entry = self.round(event.round)

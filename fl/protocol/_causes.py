@@ -45,6 +45,10 @@ class Cause(enum.StrEnum):
     ALL_SETTLED = enum.auto()
     """Each message of a Flower app was answered or timed out."""
     BUDGET_SPENT = enum.auto()
+    OUT_OF_RANGE = enum.auto()
+    """A site declined a masked sum whose ranges would clip its update."""
+    OVER_CAP = enum.auto()
+    """A site declined a masked sum whose cap would clip its weight."""
 
     # The failure of a run
     UNAVAILABLE = enum.auto()
@@ -94,6 +98,8 @@ _WORDING = {
     Cause.LINGERED: r"^the quorum had answered$",
     Cause.ALL_SETTLED: r"^every site replied$",
     Cause.BUDGET_SPENT: r"^the privacy budget is spent$",
+    Cause.OUT_OF_RANGE: r"exceeds the proposed ranges",
+    Cause.OVER_CAP: r"exceeds the counted cap",
     Cause.UNAVAILABLE: r"online|training window|approval|needed sites|too few sites|crashed \d+ times",
     Cause.NEEDS_UPGRADE: r" needs? an upgrade$",
     Cause.UNWRITABLE: r"cannot write",

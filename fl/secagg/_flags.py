@@ -7,9 +7,9 @@ examples of the one site that sets it.
 from __future__ import annotations
 
 PREFIX = "__flag__/"
-NORM, WIDE = PREFIX + "norm", PREFIX + "wide"
-"""The update's norm, or an element in the wide encoding, was clipped."""
-NAMES = NORM, WIDE
+NORM = PREFIX + "norm"
+"""The update's norm was clipped."""
+NAMES = (NORM,)
 
 MAX_CLIP = "max_clip"
 """The key under which a site announces the wide encoding with its limit."""

@@ -15,13 +15,13 @@ import numpy as np
 from fl.arrays import F32
 from fl.secagg import _flags, _wide
 from fl.secagg.config import RoundConfig
-from fl.secagg.errors import UpdateError
+from fl.secagg.errors import RangeError, UpdateError, WeightError
 from fl.secagg.keystream import Stream, add_streams
 from fl.secagg.profiles import _WIDE_CLIP, Vector
 from fl.secagg.quantise import masked_form
 from fl.secagg.shamir import Random
 from fl.secagg.sidevector import encode_side
-from fl.updates import InvalidUpdateError, LocalUpdate, Quantise, Step, at_site
+from fl.updates import ClipNorm, InvalidUpdateError, LocalUpdate, Quantise, Step, at_site
 
 CHUNK = 1 << 21
 """C. Each chunk costs a new cipher for each mask, and its offset must be a multiple of 64 bytes."""
@@ -54,8 +54,11 @@ class Masker:
 
         Raises:
             UpdateError: If the update is invalid. The earlier chunks must then be discarded.
+            RangeError, WeightError: If something would be clipped that must not be. The same applies.
         """
         config = self.config
+        if config.strict_cap and update.num_examples > config.weight_cap:
+            raise WeightError(f"the site's weight exceeds the counted cap of {config.weight_cap}")
         parts, wide_W, values_W = _wide.split(config, update)
         added = [Stream(seed, "vector", config.suite) for seed in self.plus]
         subtracted = [Stream(seed, "vector", config.suite) for seed in self.minus]
@@ -68,7 +71,9 @@ class Masker:
         wide = np.empty(0, config.ring.dtype)
         if config.wide:
             wide = _wide.encode(config, wide_W, sent.weight, self.random, values_W).copy()
-        flags = {_flags.NORM: sent.is_norm_clipped, _flags.WIDE: (np.abs(wide_W) > _WIDE_CLIP).any()}
+        # Only after the whole pass, so that the reply's time does not show which element is too large.
+        if config.strict and (sent.clipped or (np.abs(wide_W) > _WIDE_CLIP).any()):
+            _check_ranges(config, update, parts)
         side = encode_side(
             config.metrics,
             update.metrics,
@@ -76,7 +81,7 @@ class Masker:
             weight=sent.weight,
             clipped=sent.clipped,
             n_max=config.n_max,
-            flags=[name for name, is_set in flags.items() if is_set],
+            flags=[_flags.NORM] if sent.is_norm_clipped else [],
         )
         _wide.mask_rest(config, wide, side, self.plus, self.minus)
         self.side = side.astype("<u8").tobytes()
@@ -109,6 +114,23 @@ class Masker:
             else:
                 sent = _apply([*first_steps, step], chunk)
             yield sent
+
+
+def _check_ranges(config: RoundConfig, update: LocalUpdate, parts: Sequence[F32]) -> None:
+    """Raise a ``RangeError`` if a tensor in ``config.strict`` exceeds its range."""
+    vector_P = update.vector_P
+    narrow = ClipNorm(config.l2_clip).at_site(_wide.narrow_update(config, update, parts)) if config.l2_clip else None
+    wide = set(config.wide or ())
+    strict = set(config.strict or ())
+    start = narrow_start = 0
+    for index, (size, clip) in enumerate(zip(config.sizes, config.clips, strict=True)):
+        tensor = vector_P[start : start + size]
+        start += size
+        if narrow and index not in wide:
+            tensor = narrow.vector_P[narrow_start : narrow_start + size]
+            narrow_start += size
+        if index in strict and size and max(tensor.max(), -tensor.min()) > clip:
+            raise RangeError("the site's update exceeds the proposed ranges")
 
 
 def _apply(steps: Sequence[Step], update: LocalUpdate) -> LocalUpdate:

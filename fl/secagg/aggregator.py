@@ -16,13 +16,16 @@ from fl.secagg.encoding import PROTOCOL, check_length, enc, hash_pieces, pieces,
 from fl.secagg.errors import (
     CohortError,
     ConsistencyError,
+    DeclinedError,
     DuplicateError,
     MessageError,
+    RangeError,
     RestartError,
     SecAggError,
     StageError,
     TooFewSurvivorsError,
     VectorError,
+    WeightError,
 )
 from fl.secagg.identity import Identity
 from fl.secagg.keys import CIPHERTEXT_BYTES
@@ -282,11 +285,13 @@ class AggregatorSession:
         Raises:
             TooFewSurvivorsError: If too few sites replied; the session is over and can never be unmasked.
             RestartError: If the sparse mask graph needs a new attempt without the sites that dropped out.
+            DeclinedError: If a site's update or weight does not fit the proposal.
             UnmaskError: If secrets cannot be reconstructed, or the sum's check values are wrong.
         """
         answered = sorted(self._replies)
         closings = (self._close_advertise, self._close_share, self._close_mask, self._close_agree, self._close_unmask)
         try:
+            self._check_declines()
             closings[self._stage](answered)
         except SecAggError:
             self.abort()
@@ -299,6 +304,19 @@ class AggregatorSession:
         """End the session. The received vectors can never be unmasked, because no site reveals shares for them."""
         self._stage = len(STAGES)
         self._sum, self._shares, self._dealt = MaskedSum(self.config), None, {}
+
+    def is_decline(self, fault: Fault) -> bool:
+        """Return whether a site's fault makes ``close_stage`` raise a ``DeclinedError``."""
+        is_possible = self.config.may_be_declined and fault.stage in ("advertise", "mask")
+        return is_possible and fault.error in (RangeError.__name__, WeightError.__name__)
+
+    def _check_declines(self) -> None:
+        errors = {site: fault.error for site, fault in sorted(self.faults.items()) if self.is_decline(fault)}
+        if errors:
+            raise DeclinedError(
+                out_of_range=tuple(site for site, error in errors.items() if error == RangeError.__name__),
+                over_cap=tuple(site for site, error in errors.items() if error == WeightError.__name__),
+            )
 
     def _close_advertise(self, answered: list[str]) -> None:
         self._keys = tuple(self._replies[site] for site in answered)

@@ -98,6 +98,12 @@ class RoundConfig:
     digest: Literal["blake3"] | None = None
     """Hashes the model, the masked vectors and the mean in place of SHA-256."""
 
+    strict: tuple[int, ...] | None = None
+    """The positions of the tensors that must not be clipped. A site declines if one exceeds its range."""
+
+    strict_cap: Literal[True] | None = None
+    """Whether a site declines if it has more examples than ``weight_cap``."""
+
     def __post_init__(self) -> None:
         check_bounds(self)
         check_range("n_max", self.n_max, at_least=self.n_min)
@@ -125,12 +131,21 @@ class RoundConfig:
                 raise ConfigError(
                     f"wide must list tensors with the range {_WIDE_CLIP:g} in order, and excludes privacy"
                 )
+        if self.strict is not None and not (self.strict and set(self.strict) <= set(range(len(self.sizes)))):
+            raise ConfigError("strict must list positions of tensors")
+        if self.terms and self.may_be_declined:
+            raise ConfigError("a private sum cannot be declined, because that would reveal a bit without noise")
         self.ring.q_max(self.n_max)  # refuse too many sites before any training
 
     @property
     def ring(self) -> Profile:
         """The profile that ``profile`` names."""
         return profile_named(self.profile)
+
+    @property
+    def may_be_declined(self) -> bool:
+        """Whether a site's reply reveals if its update or its weight fits."""
+        return bool(self.strict or self.strict_cap)
 
     @property
     def _algorithm(self) -> Literal["sha256", "blake3"]:

@@ -73,6 +73,7 @@ def drive(
     Raises:
         TooFewSurvivorsError: If too few sites are left; the engine may begin another attempt.
         RestartError: If the sparse graph needs an attempt without the sites that it names.
+        DeclinedError: If a site needs an attempt with wider ranges or a higher cap.
         UnmaskError: If the sum cannot be unmasked.
     """
     course = course or SessionCallbacks()
@@ -180,7 +181,12 @@ def answer(
         reply = session.answer(payload, model=dataclasses.replace(model, train=train) if model else None)
         if not trained:
             save_ledger(files.ledger, ledger)
-        return reply, session.seal(state_key)
+    if trained and reply.is_declined:
+        with lock_ledger(files.ledger):  # other runs may have written it during the training
+            ledger = load_ledger(files.ledger)
+            ledger.decline(session.config)
+            save_ledger(files.ledger, ledger)
+    return reply, session.seal(state_key)
 
 
 @contextlib.contextmanager

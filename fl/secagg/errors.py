@@ -18,6 +18,9 @@
     ├── VectorError                    a masked vector is late, or has the wrong length or content
     ├── UnmaskError                    the unmasked sum has the wrong check values
     ├── RestartError                   the sparse mask graph needs a new attempt without some sites
+    ├── RangeError                     a site's update exceeds a range that may not clip it
+    ├── WeightError                    a site's weight exceeds a cap that may not clip it
+    ├── DeclinedError                  sites reported one of these two, so the attempt has no sum
     ├── SealError                      the stored session state cannot be decrypted
     ├── PolicyError                 2  the site's policy forbids the server's proposal
     ├── RingError                   2  the sum of this many sites could overflow
@@ -108,6 +111,28 @@ class RestartError(SecAggError):
     def __init__(self, message: str, *, missing: tuple[str, ...], hint: str | None = None) -> None:
         super().__init__(message, hint=hint)
         self.missing = missing
+
+
+class RangeError(SecAggError):
+    """A site declines an attempt, because its update exceeds a range in ``RoundConfig.strict``."""
+
+
+class WeightError(SecAggError):
+    """A site declines an attempt, because its weight exceeds a ``RoundConfig.strict_cap``."""
+
+
+class DeclinedError(SecAggError):
+    """Sites have declined an attempt. A sum without them would be biased, so the attempt ends.
+
+    Attributes:
+        out_of_range: The sites that reported a ``RangeError``.
+        over_cap: The sites that reported a ``WeightError``.
+    """
+
+    def __init__(self, *, out_of_range: tuple[str, ...], over_cap: tuple[str, ...]) -> None:
+        super().__init__(f"the attempt was declined by {', '.join(sorted(out_of_range + over_cap))}")
+        self.out_of_range = out_of_range
+        self.over_cap = over_cap
 
 
 class SealError(SecAggError):

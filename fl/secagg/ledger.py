@@ -13,7 +13,8 @@ from typing import Any
 
 from fl.config._fields import field_values
 from fl.secagg.config import RoundConfig
-from fl.secagg.errors import AttemptError, PolicyError, SecAggError
+from fl.secagg.errors import AttemptError, PolicyError, RangeError, SecAggError
+from fl.secagg.parameters import MAX_DECLINES
 
 FORMAT = "fl-secagg-ledger/v1"
 
@@ -45,6 +46,9 @@ class RunEntry:
 
     subjects: tuple[str, ...] = ()
     """``Query.subjects``, if the sum answers a query."""
+
+    declines: int = 0
+    """The number of attempts at the round that the site has declined."""
 
 
 @dataclasses.dataclass(slots=True)
@@ -83,6 +87,7 @@ class Ledger:
 
         Raises:
             AttemptError: If this or a later attempt has already started, or shares of this round were revealed.
+            RangeError: If the site may have to decline it, and has done so ``MAX_DECLINES`` times in this round.
         """
         entry = self.runs.setdefault(config.run_id, RunEntry())
         where = f"round {config.round} of run {config.run_id}"
@@ -95,7 +100,15 @@ class Ledger:
                 )
             if config.attempt <= entry.attempt:
                 raise AttemptError(f"attempt {config.attempt} at {where} was already used", code="attempt_used")
+            if config.may_be_declined and entry.declines >= MAX_DECLINES:
+                raise RangeError(f"this site has declined {where} {MAX_DECLINES} times", code="declines_used")
+        else:
+            entry.declines = 0
         entry.round, entry.attempt, entry.stage, entry.revealed = config.round, config.attempt, 0, False
+
+    def decline(self, config: RoundConfig) -> None:
+        """Record that the site declines an attempt."""
+        self.runs[config.run_id].declines += 1
 
     def enter(self, config: RoundConfig, stage: int) -> None:
         """Record a later stage of an attempt, so that an old copy of the session cannot answer that stage again.
@@ -180,6 +193,7 @@ class Ledger:
                     revealed=bool(entry["revealed"]),
                     survivors=tuple(entry["survivors"]),
                     subjects=tuple(entry.get("subjects", ())),
+                    declines=int(entry.get("declines", 0)),
                 )
                 for run, entry in document["runs"].items()
             }

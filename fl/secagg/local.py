@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from fl.privacy.terms import Terms
 from fl.secagg._vector_file import VectorFile
 from fl.secagg.config import RoundConfig
-from fl.secagg.errors import SecAggError
+from fl.secagg.errors import RangeError, SecAggError, WeightError
 from fl.secagg.profiles import Vector
 from fl.system.digests import Algorithm
 from fl.updates import LocalUpdate
@@ -65,3 +65,8 @@ class Reply:
     receipt: bytes | None = None
     refused: SecAggError | None = None
     withheld: tuple[str, ...] = ()
+
+    @property
+    def is_declined(self) -> bool:
+        """Whether the site refuses only because its update or its weight does not fit."""
+        return isinstance(self.refused, RangeError | WeightError)

@@ -15,6 +15,9 @@ from fl.system.text import counted
 MIN_SITES = 3
 """With two, each site subtracts its own update from the sum and has the other's."""
 
+MAX_DECLINES = 3
+"""How many attempts at one round a site declines. Each reveals one bit about its update or its weight."""
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Thresholds:

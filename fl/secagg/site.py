@@ -11,6 +11,7 @@ from typing import Any
 
 from fl.errors import FLError
 from fl.secagg.attempt import Attempt
+from fl.secagg.config import RoundConfig
 from fl.secagg.encoding import printable
 from fl.secagg.errors import PolicyError, SecAggError, StageError
 from fl.secagg.identity import Identity
@@ -77,6 +78,11 @@ class SiteSession:
         """The stage whose message comes next; ``over`` when there is none."""
         number = self._attempt.state.stage
         return STAGES[number] if number < len(STAGES) else "over"
+
+    @property
+    def config(self) -> RoundConfig:
+        """The proposal, once it has been accepted."""
+        return self._attempt.config
 
     def seal(self, key: bytes) -> bytes:
         """Serialise the session and encrypt it with a 32-byte key that is stored elsewhere."""

@@ -30,7 +30,7 @@ from fl.policy import analysis_checks, request_checks
 from fl.policy.owner_policy import OwnerPolicy
 from fl.policy.request_checks import Rule
 from fl.privacy.ledger import note_unprotected
-from fl.protocol._causes import Cause, with_cause
+from fl.protocol._causes import Cause, has_cause, with_cause
 from fl.protocol._texts import redacted
 from fl.protocol._time_parts import IS_RESUMED
 from fl.protocol.operations import _BASELINE_OPERATIONS, CheckData, Operation, computes, operation_of, privacy_terms
@@ -262,8 +262,9 @@ class Worker:
                 on_accepted=kept.accept if kept else None,
                 write_vector=self.write_vector,
             )
-        if kept and reply.release and reply.release.refusal:  # the update itself may be the cause
-            kept.erase()
+        refusal = reply.release.refusal if reply.release else ""
+        if kept and refusal and not has_cause(refusal, Cause.OUT_OF_RANGE, Cause.OVER_CAP):
+            kept.erase()  # the update itself may be the cause
         elif kept and kept.is_reused:
             reply = dataclasses.replace(reply, report={**reply.report, IS_RESUMED: True})
         return reply

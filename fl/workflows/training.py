@@ -52,7 +52,7 @@ from fl.metrics.diagnostic import Tables
 from fl.privacy.guarantee import Guarantee
 from fl.protocol import _time_parts
 from fl.protocol._activity import ReportsActivity
-from fl.protocol._causes import Cause, with_cause
+from fl.protocol._causes import Cause, has_cause, with_cause
 from fl.protocol.operations import INTEGERS, Evaluate, Initialise
 from fl.protocol.port import Amendable, Reply, Request, Sites
 from fl.runfile import RunConfig
@@ -405,6 +405,9 @@ class Engine(BaseEngine):
                     quorum=opened.quorum,
                 )
             )
+            if has_cause(reason, Cause.OUT_OF_RANGE, Cause.OVER_CAP):  # the collector limits these attempts
+                log.info("round %d is masked again, because %s", number, reason)
+                continue
             if self._would_fail_again(entry, opened):
                 break
             log.warning("round %d attempt %d abandoned: %s", number, opened.attempt, reason)
@@ -479,7 +482,7 @@ class Engine(BaseEngine):
             self.config.round,
             online,
             entry.landed,
-            seed=seeding.derive(self.config.run.seed, "cohort", number, attempt),
+            seed=seeding.derive(self.config.run.seed, "cohort", number, attempt - len(entry.declines)),
             minimum=self.exchange.minimum,
         )
         is_equal_time = self.config.round.work == "equal_time"
