@@ -6,7 +6,7 @@ the reply is logged and sent.
 After a crash, a request has therefore either no effect, or a reply that can be sent again.
 
 Secure aggregation is different. Its session stays in the source's context, and its replies (masked vectors and
-shares) are never stored, because the server redoes an interrupted round with fresh keys. The app then trains again,
+shares) are never stored, because the server redoes an interrupted round with fresh keys. The app then starts again
 from the state that it had before that round. So it does for a repeated request that it had answered with an error,
 because the cause may have been fixed before the run was resumed.
 """
@@ -160,7 +160,7 @@ def without_stored_state(context: bytes) -> bytes:
 
 def _is_transient(name: str, keys: Collection[str]) -> bool:
     """Whether a record is one that fedfleet's mods keep in ``context.state``, and that must not outlive the run."""
-    return name == node.RELEASE or (name == node.RECORD and SESSION_KEYS.issuperset(keys))
+    return name in (node.RELEASE, node.KEPT) or (name == node.RECORD and SESSION_KEYS.issuperset(keys))
 
 
 def _digest(value: object) -> str:

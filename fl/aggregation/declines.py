@@ -36,8 +36,6 @@ def level_of(declines: Sequence[str]) -> int:
     return min(len(declines), len(WIDENINGS) - 1) if is_needed else 0
 
 
-
-
 def check_repeatable(
     number: int, declined: DeclinedError, earlier: Sequence[str], used: Ranges, wider: Ranges, *, is_pinned: bool
 ) -> None:

@@ -83,7 +83,9 @@ class Broadcast:
         if not self._declared:
             return "secagg.clip"
         is_scaffold = self._strategy is not None and self._strategy.site_method == "scaffold"
-        own = "strategy.control_clip for the control variates" if is_scaffold else "the clip of the strategy's variables"
+        own = (
+            "strategy.control_clip for the control variates" if is_scaffold else "the clip of the strategy's variables"
+        )
         return own if self._secagg.clip_grows else f"{own}, or secagg.clip"
 
     @property

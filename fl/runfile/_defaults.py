@@ -13,9 +13,13 @@ class Default(float):
     """The value of a key that the run file does not have."""
 
 
+class DefaultInt(int):
+    """The same for an integer."""
+
+
 def is_written(value: float) -> bool:
     """Return whether a value comes from a run file, a stored run or a program."""
-    return not isinstance(value, Default)
+    return not isinstance(value, Default | DefaultInt)
 
 
 def without_unwritten_deadline(tables: Mapping[str, Any]) -> dict[str, Any]:

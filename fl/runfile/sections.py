@@ -18,7 +18,7 @@ from fl.config._bounds import (
 )
 from fl.errors import ConfigError
 from fl.protocol.study import check_study
-from fl.runfile._defaults import UNWRITTEN_DEADLINE, Default
+from fl.runfile._defaults import UNWRITTEN_DEADLINE, Default, DefaultInt
 from fl.secagg.profiles import AES_SUITE, SUITES, profile_named
 
 ModelPath: TypeAlias = Annotated[str, "path of a model file"]
@@ -230,7 +230,7 @@ class SecAggSection:
     clip: Annotated[float, Range(above=0, at_most=1e30)] = Default(1.0)
     """Maximum absolute change of a parameter at one site in one round. Larger values are clipped, with a warning.
 
-    Unset: the range is 1 in the first round, and a tensor's range then grows with its updates.
+    Unset: nothing is clipped. Each tensor's range starts at 1, and is widened when its updates need that.
     """
 
     clip_grows: bool | None = None
@@ -239,11 +239,14 @@ class SecAggSection:
     l2_clip: NonNegative = 0.0
     """Bound on the L2 norm of one site's update, applied before ``clip``; 0 disables it."""
 
-    weight_cap: Annotated[int, Range(at_least=0, at_most=2**31)] = 10_000
-    """Number of examples at which a site's weight is capped; below it, weights are proportional. 0: equal weights."""
+    weight_cap: Annotated[int, Range(at_least=0, at_most=2**31)] = DefaultInt(10_000)
+    """Number of examples at which a site's weight is capped; below it, weights are proportional. 0: equal weights.
+
+    Unset: the sites' total, so that no weight is capped; see ``count_rows``.
+    """
 
     count_rows: bool | None = None
-    """Count the sites' rows with a masked query before round 1, and raise ``weight_cap`` to their total. Unset:
+    """Count the sites' rows with a masked query before round 1, and use their total as ``weight_cap``. Unset:
     true, unless ``weight_cap`` is set."""
 
     metrics: tuple[str, ...] = ("loss", "accuracy")

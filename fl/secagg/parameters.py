@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+from collections.abc import Collection
 
 from fl.secagg.errors import TooFewSurvivorsError
 from fl.system.text import counted
@@ -75,3 +76,18 @@ def thresholds(n: int, *, max_dropout_fraction: float = 1.0, most_dropouts: int 
         max_dropouts=allowed if most_dropouts is None else min(allowed, most_dropouts),
         min_aggregate=max(MIN_SITES, corrupt + 2, threshold),
     )
+
+
+def exclude_each_other(first: Collection[str], second: Collection[str]) -> bool:
+    """Return whether two attempts at a round with these cohorts cannot both be unmasked.
+
+    That holds if any two sets of sites that reach the thresholds share an honest site, which reveals shares only once.
+
+    Example:
+        >>> exclude_each_other("abcde", "abc"), exclude_each_other("abcd", "aef")
+        (True, False)
+    """
+    of_first = thresholds(len(first))
+    of_second = thresholds(len(second))
+    num_shared = of_first.threshold + of_second.threshold - len({*first, *second})
+    return num_shared > max(of_first.corrupt, of_second.corrupt)

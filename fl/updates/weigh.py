@@ -27,3 +27,8 @@ def site_weight(num_examples: int, cap: int) -> float:
     if not cap:
         return 1.0
     return math.ceil(min(num_examples, cap) / cap * WEIGHT_UNIT) / WEIGHT_UNIT
+
+
+def rounded_up(num_examples: int) -> int:
+    """Return a site's part of the count of rows: a power of two, so that two counts do not reveal a site's size."""
+    return 1 << (num_examples - 1).bit_length() if num_examples > 0 else 0

@@ -29,7 +29,7 @@ from fl.config import to_dict
 from fl.data import data_warnings
 from fl.errors import StorageError, TaskError
 from fl.secagg.config import RoundConfig
-from fl.secagg.parameters import thresholds
+from fl.secagg.parameters import exclude_each_other
 from fl.secagg.site_state import NONCE_BYTES
 from fl.system._handles import Closing
 from fl.tasks.data import fingerprints
@@ -49,21 +49,6 @@ _TAG_BYTES = 16
 _BLOCK_BYTES = 1 << 20
 _RESULT_FIELDS = ("num_examples", "metrics", "effort", "rows", "is_counted", "withheld")
 _STAGED = "staged:"
-
-
-def exclude_each_other(first: Collection[str], second: Collection[str]) -> bool:
-    """Return whether two attempts at a round with these cohorts cannot both be unmasked.
-
-    That holds if any two sets of sites that reach the thresholds share an honest site, which reveals shares only once.
-
-    Example:
-        >>> exclude_each_other("abcde", "abc"), exclude_each_other("abcd", "aef")
-        (True, False)
-    """
-    of_first = thresholds(len(first))
-    of_second = thresholds(len(second))
-    num_shared = of_first.threshold + of_second.threshold - len({*first, *second})
-    return num_shared > max(of_first.corrupt, of_second.corrupt)
 
 
 class KeptUpdate(Closing):

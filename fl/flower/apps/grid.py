@@ -26,7 +26,7 @@ class Observation:
         kind: ``planned``: a strategy starts, with the initial model. ``trained`` and ``evaluated``: it aggregated a
             round's replies. ``evaluated_centrally``: it evaluated the model itself. ``finished``: it returned a model.
             ``masked``: the app uses secure aggregation, so nothing about one site's data may be recorded.
-            ``compared``: a strategy that needs more than the example-weighted mean was given a single reply.
+            ``compared``: a strategy that needs more than the example-weighted mean gets a single reply.
             ``waiting``: a strategy waits until there are ``round`` nodes; 0 if it has stopped waiting.
         round: The strategy's own round number; for ``planned``, its number of rounds.
         metrics: The aggregated or computed metrics, if any.

@@ -49,7 +49,7 @@ def observing(grid: AppGrid) -> Iterator[None]:
     wrappers: dict[type, dict[str, Callable[[Method], Method]]] = {
         Strategy: {
             "start": hooks.start,
-            "configure_train": hooks.step(),
+            "configure_train": hooks.configure_train,
             "configure_evaluate": hooks.step(),
             "aggregate_train": hooks.aggregate_train,
             "aggregate_evaluate": hooks.step("evaluated"),
@@ -114,15 +114,26 @@ class _Hooks:
 
         return wrap
 
+    def configure_train(self, method: Method) -> Method:
+        """Wrap ``Strategy.configure_train``, and report before any training if a ``SecureGrid`` would not do for it."""
+        step = self.step()(method)
+
+        def wrapper(strategy: object, *args: Any, **kwargs: Any) -> Any:
+            grid = next(iter(args[3:]), kwargs.get("grid"))
+            if getattr(grid, "replies_with_mean", False) and _needs_each_update(strategy):
+                self._grid.observe(Observation(kind="compared"))
+            return step(strategy, *args, **kwargs)
+
+        return wrapper
+
     def aggregate_train(self, method: Method) -> Method:
         """Wrap ``Strategy.aggregate_train``, and report if the one reply of a ``SecureGrid`` would not do for it."""
         step = self.step("trained", _second, _record)(method)
 
         def wrapper(strategy: object, *args: Any, **kwargs: Any) -> Any:
             replies = next(iter(args[1:]), kwargs.get("replies"))
-            has_own_weights = getattr(strategy, "weighted_by_key", NUM_EXAMPLES) != NUM_EXAMPLES
             is_single = isinstance(replies, list) and len(replies) == 1
-            if is_single and (has_own_weights or isinstance(strategy, _NEED_EACH_UPDATE)):
+            if is_single and _needs_each_update(strategy):
                 self._grid.observe(Observation(kind="compared"))
             return step(strategy, *args, **kwargs)
 
@@ -175,6 +186,11 @@ class _Hooks:
 
     def _finish(self, arrays: object) -> None:
         self._grid.observe(Observation(kind="finished", arrays=_record(arrays)))
+
+
+def _needs_each_update(strategy: object) -> bool:
+    has_own_weights = getattr(strategy, "weighted_by_key", NUM_EXAMPLES) != NUM_EXAMPLES
+    return has_own_weights or isinstance(strategy, _NEED_EACH_UPDATE)
 
 
 def _wrap_hierarchy(stack: contextlib.ExitStack, base: type, methods: Mapping[str, Callable[[Method], Method]]) -> None:

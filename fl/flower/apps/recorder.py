@@ -140,10 +140,10 @@ class Recorder(GridLayer):
                 self._waiting.needs(observation.round)
             elif observation.kind == "compared":
                 if position.is_masked:
-                    rounds.warn(
+                    raise RunError(
                         "secure aggregation hides the updates that the strategy needs: it gets only their mean, "
-                        "weighted by num-examples, so the model differs from that of an unmasked run; use a strategy "
-                        "that only averages, such as FedAvg or FedAdam, with the default weighted_by_key"
+                        "weighted by num-examples",
+                        hint="use a strategy that only averages, such as FedAvg or FedAdam, without weighted_by_key",
                     )
             elif observation.kind == "planned":
                 rounds.start_strategy(observation.round)

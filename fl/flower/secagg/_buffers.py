@@ -7,8 +7,8 @@ from collections.abc import Sequence
 from flwr.app import ArrayRecord
 
 from fl.aggregation._ranges import is_statistic, possible_buffers, select_wide
-from fl.arrays import Layout
 from fl.config import unknown
+from fl.flower.secagg.wire import layout_of
 
 
 def buffers_of(model: ArrayRecord, declared: Sequence[str], *, may_guess: bool) -> tuple[str, ...]:
@@ -22,7 +22,7 @@ def buffers_of(model: ArrayRecord, declared: Sequence[str], *, may_guess: bool) 
     for name in declared:
         if name not in model:
             raise unknown("buffer", name, model)
-    layout = Layout(tuple((name, tuple(array.shape)) for name, array in model.items()))
+    layout = layout_of(model)
     always = [*declared, *filter(is_statistic, model)]
     others = {name for name, array in model.items() if "int" in array.dtype}
     for (mean, shape), (variance, same), (counter, scalar) in zip(

@@ -21,7 +21,8 @@ import numpy.typing as npt
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
 from flwr.serverapp import Grid
 
-from fl.aggregation import _clipping, _ranges, masked_metrics, private
+from fl.aggregation import _clipping, _ranges, declines, masked_metrics, private, weight_cap
+from fl.aggregation.aggregator import PLACEHOLDER_LAYOUT
 from fl.aggregation.credentials import Credentials
 from fl.aggregation.masking import NOT_IN_ROSTER, SecureAggregator
 from fl.arrays import F32, F64, Layout, vector_of
@@ -35,19 +36,20 @@ from fl.flower.grid import site_id
 from fl.flower.node import STEP
 from fl.flower.secagg import app_metrics
 from fl.flower.secagg._buffers import buffers_of
+from fl.flower.secagg.replies import answer_of, replies_to, stage_record_of
 from fl.flower.secagg.resumable import RUN_PREFIX, SUM, Counters, Progress, RoundSettings, decode_sum, encode_sum
-from fl.flower.secagg.wire import RECORD, TERMS, VECTOR, float32, is_training, model_of
+from fl.flower.secagg.wire import COUNT, RECORD, TERMS, float32, is_training, layout_of, model_of
 from fl.privacy.section import PrivacySection
 from fl.privacy.terms import Terms
 from fl.protocol import private_sum, round_metrics
 from fl.runfile import SecAggSection
+from fl.runfile._defaults import is_written
 from fl.secagg import _flags
 from fl.secagg.aggregator import AggregatorSession
 from fl.secagg.config import CUSTOM_APP
-from fl.secagg.errors import TooFewSurvivorsError
+from fl.secagg.errors import DeclinedError, TooFewSurvivorsError
 from fl.secagg.masked_sum import RoundSum
 from fl.secagg.vectors import Pieces
-from fl.system._formatting import one_line
 from fl.system.text import counted
 
 log = logging.getLogger(__name__)
@@ -89,7 +91,10 @@ class SecAggWorkflow:
         self._metric_names = () if privacy else self._names_in_code()
         self.terms, self._learning_rate = _terms(privacy, rounds), learning_rate
         self._answers, self._spent = 0, ""
-        self.grid, self._masking, self.section = grid, SecureAggregator(credentials), section or SecAggSection()
+        self.grid, self._masking = grid, SecureAggregator(credentials)
+        self.section = section or SecAggSection()
+        if self.section.count_rows is None and not is_written(self.section.weight_cap):
+            self.section = dataclasses.replace(self.section, count_rows=True)
         self.attempts, self.receipts = attempts, None if receipts is None else Path(receipts)
         self.results: list[RoundSum] = []
         # A run may have several workflows, and each counts its own rounds.
@@ -135,8 +140,10 @@ class SecAggWorkflow:
             content, result = self._train_recorded(self.grid, messages, timeout_s)
         else:
             self._round += 1
+            self._attempt = 0
+            self._step = f"{self._run} {self._round}"
             content, result = self._sum(messages, timeout_s)
-            self.counters = dataclasses.replace(self.counters, sums=self.counters.sums + 1)
+            self.counters = dataclasses.replace(self.counters, sums=self.counters.sums + 1, ranges=None, declines=None)
         log.info("the sum of %d sites: %s", len(result.survivors), ", ".join(result.survivors))
         self.results.append(result)
         if self.receipts:
@@ -177,7 +184,9 @@ class SecAggWorkflow:
         self._messages = {name: m for m in messages if (name := sites.get(m.metadata.dst_node_id)) is not None}
         self._spent, self._timeout_s = "", timeout_s
         try:
-            result = self._masking.sum(sorted(self._messages), self._begin, attempts=self.attempts, excluded={})
+            if self._needs_count:
+                self._count_rows()
+            result = self._sum_updates()
             name, model = model_of(self._messages[result.survivors[0]].content, "the message to a site")
         except TooFewSitesError as err:
             if not self._spent:
@@ -191,6 +200,71 @@ class SecAggWorkflow:
         arrays = _apply_update(model, update_P, self._ranges.wide, result.wide_W)
         return RecordDict({name: arrays, "metrics": metrics}), result
 
+    @property
+    def _is_pinned(self) -> bool:
+        """Whether an attempt at this round may have been unmasked, so that its ranges and its cap must stay."""
+        return self.counters.ranges is not None or bool(self.counters.survivors)
+
+    @property
+    def _needs_count(self) -> bool:
+        is_wanted = bool(self.section.count_rows and self.section.weight_cap) and not self.terms
+        return is_wanted and not self.counters.weight_cap and not self._is_pinned
+
+    def _count_rows(self) -> None:
+        """Set the weight cap from a masked sum of the sites' numbers of examples.
+
+        An app states its number only when it trains. The sites keep that training for the round.
+        """
+        sites = sorted(self._messages)
+        try:
+            total = self._masking.sum(sites, self._begin_count, attempts=self.attempts, excluded={})
+        except TooFewSitesError as err:
+            message = f"counting the rows for secagg.weight_cap: {err.message}"
+            raise TooFewSitesError(message, hint=err.hint or weight_cap.HINT) from err
+        cap = weight_cap.of_total(
+            self.section, total.side.num_examples, num_counted=len(total.survivors), cohort_size=len(sites)
+        )
+        self.counters = dataclasses.replace(self.counters, weight_cap=cap)
+
+    def _begin_count(self, attempt: int, sites: Sequence[str]) -> tuple[AggregatorSession, _CountTransport]:
+        session = self.credentials.session(
+            self.section,
+            PLACEHOLDER_LAYOUT,
+            np.zeros(1, np.float32),
+            run_id=f"{self._run} rows {secrets.token_hex(4)}",  # sites reveal shares once per id
+            round=1,
+            attempt=attempt,
+            sites=sites,
+            metrics=(),
+        )
+        return session, _CountTransport(self)
+
+    def _sum_updates(self) -> RoundSum:
+        """Make attempts until one has a sum. An attempt that sites decline does not count."""
+        excluded: dict[str, str] = {}
+        while True:
+            try:
+                return self._masking.sum(sorted(self._messages), self._begin, attempts=self.attempts, excluded=excluded)
+            except DeclinedError as err:
+                self._accommodate(err, [site for site in sorted(self._messages) if site not in excluded])
+
+    def _accommodate(self, declined: DeclinedError, sites: Sequence[str]) -> None:
+        """Give the next attempt wider ranges or a higher cap.
+
+        Raises:
+            RunError: If that is not possible.
+        """
+        number = self.counters.sums + 1
+        earlier = self.counters.declines or ()
+        reason = declines.reason_of(declined)
+        wider = self._negotiate(sites, (*earlier, reason))
+        declines.check_repeatable(number, declined, earlier, self._ranges, wider, is_pinned=self._is_pinned)
+        log.info("round %d is masked again, because %s", number, reason)
+        cap = self.counters.weight_cap
+        if cap and declined.over_cap:
+            cap = weight_cap.raised(self.section, cap)
+        self.counters = dataclasses.replace(self.counters, declines=(*earlier, reason), weight_cap=cap)
+
     def _review(self, result: RoundSum) -> None:
         """Add to the counters how a sum differs from an unmasked one, and the ranges that it calls for."""
         number, section, reported = self.counters.sums + 1, self.section, self.counters.warnings or ()
@@ -201,23 +275,32 @@ class SecAggWorkflow:
         for warning in _clipping.unreported(warnings, reported):
             reported += (f"{warning} (an app sets these keys in its SecAggSection)",)
             log.warning("%s", reported[-1])
-        was_clipped, next_clips = bool(result.side.clipped), None
+        next_clips = None
         if section.clip_grows:
-            next_clips = _ranges.grow(section.clip, self._ranges, self._layout, result.mean_P, was_clipped=was_clipped)
+            wanted = self.counters.next_clips or {}
+            was_declined = bool(declines.level_of(self.counters.declines or ()))
+            next_clips = _ranges.grow(
+                section.clip, wanted, self._ranges, self._layout, result.mean_P, was_declined=was_declined
+            )
         self.counters = dataclasses.replace(self.counters, next_clips=next_clips or None, warnings=reported or None)
 
-    def _negotiate(self, model: ArrayRecord, sites: Sequence[str]) -> _ranges.Ranges:
-        """Return the ranges of an attempt. Sites announce their limits in the reply to ``forget``."""
+    def _negotiate(self, sites: Sequence[str], declined: Sequence[str]) -> _ranges.Ranges:
+        """Return the ranges of an attempt after these declines. Sites announce their limits in reply to ``forget``."""
+        if self._is_pinned:
+            return self.counters.ranges or _ranges.Ranges()
+        _, model = model_of(self._messages[sites[0]].content, "the message to a site")
+        level = declines.level_of(declined)
+        wanted = self.counters.next_clips or {}
         may_guess = bool(self.section.clip_grows) and not self.section.l2_clip  # no parameter escapes a written bound
         buffers = buffers_of(model, self._buffers, may_guess=may_guess)
-        if self.terms or not (buffers or self.counters.next_clips):
+        if self.terms or not (buffers or wanted or level):
             return _ranges.Ranges()
         asked, limits = self._push("forget", dict.fromkeys(sites, b"")), {}
         timeout_s = min(self._timeout_s, self.section.stage_deadline_s)
-        for message_id, reply in _replies(self.grid, list(asked), timeout_s, excuses_queue=True):
-            if "payload" in (record := _stage_record(reply)):
+        for message_id, reply in replies_to(self.grid, list(asked), timeout_s, excuses_queue=True):
+            if "payload" in (record := stage_record_of(reply)):
                 limits[asked[message_id]] = _ranges.announced(record.get(_flags.MAX_CLIP))
-        return _ranges.choose(self.section.clip, buffers, self.counters.next_clips or {}, limits)
+        return _ranges.choose(self.section, layout_of(model), buffers, wanted, limits, level=level)
 
     def _read(self, model: ArrayRecord, result: RoundSum) -> tuple[F32, MetricRecord]:
         """Return the mean update and the metrics from an unmasked sum."""
@@ -236,25 +319,30 @@ class SecAggWorkflow:
 
     def _begin(self, attempt: int, sites: Sequence[str]) -> tuple[AggregatorSession, SecAggWorkflow]:
         """Create the session for one attempt, with this object as its ``Transport``."""
-        self._attempt = attempt
+        del attempt  # which starts again after a decline or a crash
+        self._attempt += 1
         _, model = model_of(self._messages[sites[0]].content, "the message to a site")
-        self._ranges, arrays = self._negotiate(model, sites), float32(model)
+        arrays = float32(model)
+        self._ranges = self._negotiate(sites, self.counters.declines or ())
+        cap = self.counters.weight_cap
         metrics = masked_metrics.revealed(self.section, self._metric_names)
         names = (*round_metrics.training_names(metrics), round_metrics.WITHHELD, *_flags.NAMES)
         self._layout = Layout.of(arrays)
         session = self.credentials.session(
-            self.section,
+            dataclasses.replace(self.section, weight_cap=cap) if cap else self.section,
             self._layout,
             vector_of(arrays),
             run_id=self._run,
             round=self._round,
-            attempt=attempt,
+            attempt=self._attempt,
             sites=sites,
             metrics=private_sum.side_names(self._layout) if self.terms else names,
             task=CUSTOM_APP if self.terms else "",
             terms=self.terms,
             clips=self._ranges.clips(self._layout),
             wide=self._ranges.wide,
+            strict=() if self.terms else self._ranges.strict(self.section, self._layout),
+            is_cap_strict=bool(cap),
         )
         self._config = session.config
         return session, self
@@ -264,23 +352,29 @@ class SecAggWorkflow:
         self._push("forget", dict.fromkeys(sites, b""))
         if self._stage == "unmask":  # sites never reveal shares twice for one round
             self._round += 1
+            self.counters = dataclasses.replace(self.counters, ranges=None if self.terms else self._ranges)
 
     def exchange(self, stage: str, payloads: Mapping[str, bytes]) -> Iterator[tuple[str, bytes, Pieces | None]]:
         """Run one stage, yielding replies as they arrive. A site that fails is logged and skipped."""
-        self._stage, timeout_s = stage, self._timeout_s
+        self._stage = stage
         self._answers += stage == "mask"
-        waiting = self._push(stage, payloads)
-        timeout_s = timeout_s if stage == "mask" else min(timeout_s, self.section.stage_deadline_s)
-        for message_id, reply in _replies(self.grid, list(waiting), timeout_s, excuses_queue=stage != "mask"):
-            site, record = waiting.pop(message_id), _stage_record(reply)
-            if (answer := _answer(reply, site)) is not None:
+        return self._exchange(stage, payloads, is_count=False)
+
+    def _exchange(
+        self, stage: str, payloads: Mapping[str, bytes], *, is_count: bool
+    ) -> Iterator[tuple[str, bytes, Pieces | None]]:
+        waiting = self._push(stage, payloads, is_count=is_count)
+        timeout_s = self._timeout_s if stage == "mask" else min(self._timeout_s, self.section.stage_deadline_s)
+        for message_id, reply in replies_to(self.grid, list(waiting), timeout_s, excuses_queue=stage != "mask"):
+            site, record = waiting.pop(message_id), stage_record_of(reply)
+            if (answer := answer_of(reply, site)) is not None:
                 yield (site, *answer)
             elif record.get("code") == private_sum.BUDGET_SPENT:
                 self._spent = str(record.get("failure"))[:256] or self._spent
         if waiting:
             log.warning("stage %s: no reply from: %s", stage, ", ".join(sorted(waiting.values())))
 
-    def _push(self, stage: str, payloads: Mapping[str, bytes]) -> dict[str, str]:
+    def _push(self, stage: str, payloads: Mapping[str, bytes], *, is_count: bool = False) -> dict[str, str]:
         """Send a stage's messages, and return the sites by message id. Only ``mask`` includes the app's records."""
         messages = []
         for site, payload in payloads.items():
@@ -288,8 +382,10 @@ class SecAggWorkflow:
             stage_record = ConfigRecord(
                 {"round": self._round, "attempt": self._attempt, "stage": stage, "payload": payload}
             )
-            if self._step:
-                stage_record[STEP] = self._step
+            stage_record[STEP] = self._step
+            if is_count:  # it belongs to the attempt that follows
+                stage_record["attempt"] = self._attempt + 1
+                stage_record[COUNT] = True
             if self.terms:
                 stage_record[TERMS] = json.dumps(private.option(self.terms, self._run))
             content = RecordDict(dict(message.content) if stage == "mask" else {})
@@ -305,6 +401,19 @@ class SecAggWorkflow:
         else:
             ids = self.grid.push_messages(messages)
         return {message_id: site for message_id, site in zip(ids, payloads, strict=True) if message_id}
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _CountTransport:
+    """The ``Transport`` of a workflow's count of rows, which is not among the round's attempts."""
+
+    workflow: SecAggWorkflow
+
+    def exchange(self, stage: str, payloads: Mapping[str, bytes]) -> Iterator[tuple[str, bytes, Pieces | None]]:
+        return self.workflow._exchange(stage, payloads, is_count=True)
+
+    def forget(self, sites: Sequence[str]) -> None:
+        self.workflow._push("forget", dict.fromkeys(sites, b""))
 
 
 def run_round(
@@ -395,12 +504,10 @@ class _ResumableWorkflow(SecAggWorkflow):
     def _state(self, sums: int, spent: str = "") -> str:
         counters = Counters(run=self._run, sums=sums, round=self._round, answers=self._answers, spent=spent)
         kept = self.counters
-        return dataclasses.replace(counters, next_clips=kept.next_clips, warnings=kept.warnings).to_json()
-
-    def _negotiate(self, model: ArrayRecord, sites: Sequence[str]) -> _ranges.Ranges:
-        if self._required_sites:  # sums of the same updates with different ranges would reveal the clipped values
-            return self.counters.ranges or _ranges.Ranges()
-        return super()._negotiate(model, sites)
+        carried = dataclasses.replace(
+            counters, next_clips=kept.next_clips, weight_cap=kept.weight_cap, warnings=kept.warnings
+        )
+        return carried.to_json()
 
     def _await_nodes(self, node_ids: set[int]) -> None:
         """Wait for the sampled nodes, which reconnect one by one after a restart of the centre."""
@@ -415,7 +522,7 @@ class _ResumableWorkflow(SecAggWorkflow):
                 hint="resume the run when they are back",
             )
         self._asked |= set(sites)
-        session, _ = super()._begin(self._attempt + 1, sites)
+        session, _ = super()._begin(attempt, sites)
         self._size_bytes = session.config.length * session.config.ring.dtype.itemsize
         return session, self
 
@@ -458,7 +565,9 @@ class _ResumableWorkflow(SecAggWorkflow):
                 answers=answers,
                 unmasking=unmasking,
                 survivors=survivors,
-                ranges=self._ranges if survivors else None,
+                ranges=self._ranges if survivors else self.counters.ranges,
+                declines=self.counters.declines,
+                weight_cap=self.counters.weight_cap,
                 next_clips=self.counters.next_clips,
                 warnings=self.counters.warnings,
             )
@@ -482,6 +591,9 @@ class SecureGrid(Grid):
         learning_rate: Step size for the mean per-example gradient.
         buffers: Further arrays that need the wide encoding; see ``SecAggWorkflow``.
     """
+
+    replies_with_mean = True
+    """Lets ``fl.flower.apps.hooks`` refuse a strategy that needs more."""
 
     def __init__(
         self,
@@ -569,25 +681,6 @@ class SecureGrid(Grid):
         return self.grid.pull_messages(message_ids)
 
 
-def _replies(
-    grid: Grid, message_ids: list[str], timeout_s: float, *, excuses_queue: bool = False
-) -> Iterator[tuple[str, Message]]:
-    """Yield message ids with their replies as they arrive, one at a time, because each may hold a masked vector."""
-    if isinstance(grid, Delivery | DirectGrid):
-        replies = grid.wait(message_ids, timeout_s, excuses_queue=excuses_queue)
-        yield from ((reply.metadata.reply_to_message_id, reply) for reply in replies)
-        return
-    deadline, waiting, timed_out = time.monotonic() + timeout_s, dict.fromkeys(message_ids), False
-    while waiting and not timed_out:
-        timed_out, before = time.monotonic() >= deadline, len(waiting)  # poll once more, so that late replies count
-        for message_id in list(waiting):
-            for reply in grid.pull_messages([message_id]):
-                del waiting[message_id]
-                yield message_id, reply
-        if len(waiting) == before and not timed_out:
-            time.sleep(min(POLL_S, max(0.0, deadline - time.monotonic())))
-
-
 def _terms(privacy: PrivacySection | None, rounds: int | None) -> Terms | None:
     if privacy is None:
         return None
@@ -597,25 +690,6 @@ def _terms(privacy: PrivacySection | None, rounds: int | None) -> Terms | None:
     if privacy.mode == "central" or privacy.rounds_each:
         raise ConfigError('privacy.rounds_each and the mode "central" are for run files', hint="leave them out")
     return dataclasses.replace(privacy.terms(rounds), limits={})
-
-
-def _stage_record(reply: Message) -> Mapping[str, Any]:
-    """Return a reply's record for the protocol; empty if it has none."""
-    return {} if reply.has_error() else reply.content.config_records.get(RECORD) or {}
-
-
-def _answer(reply: Message, site: str) -> tuple[bytes, Pieces | None] | None:
-    """Return a reply's protocol message and masked vector. If the site failed, log why and return ``None``."""
-    reason = "its reply is not from secagg_mod"
-    if reply.has_error():
-        reason = one_line(str(reply.error.reason), 256)
-    elif (record := reply.content.config_records.get(RECORD)) is not None:
-        payload, vector = record.get("payload"), reply.content.array_records.get(VECTOR)
-        if isinstance(payload, bytes):
-            return payload, records.without_header([vector["vector"].data]) if vector else None
-        reason = str(record.get("failure", reason))[:256]
-    log.warning("%s dropped out: %s", site, reason)
-    return None
 
 
 def _apply_update(model: ArrayRecord, mean_P: F32, wide: Sequence[str], wide_W: F64 | None) -> ArrayRecord:

@@ -11,12 +11,14 @@ import numpy as np
 from flwr.app import ArrayRecord, ConfigRecord, Context, Message, RecordDict
 
 from fl import disclosure
+from fl.aggregation.aggregator import PLACEHOLDER_LAYOUT
 from fl.arrays import Arrays, Layout
 from fl.errors import ConfigError, FLError
 from fl.flower import records
 from fl.flower._error_location import with_allowed_location
-from fl.flower.node import run_of, secure_site_of, site_of, store_release
-from fl.flower.secagg.wire import RECORD, TERMS, VECTOR, float32, is_training, model_of
+from fl.flower.node import STEP, run_of, secure_site_of, site_of, store_release
+from fl.flower.secagg import kept_training
+from fl.flower.secagg.wire import COUNT, RECORD, TERMS, VECTOR, float32, is_training, model_of
 from fl.policy.app_checks import _check_unmasked, check_minimums
 from fl.policy.owner_policy import OwnerPolicy
 from fl.policy.request_checks import NO_KEYS
@@ -26,6 +28,7 @@ from fl.protocol.release import Release
 from fl.secagg._flags import MAX_CLIP
 from fl.secagg.errors import PolicyError, SecAggError, UpdateError
 from fl.secagg.local import LocalUpdate
+from fl.updates.weigh import rounded_up
 from fl.worker import releases
 from fl.worker.secagg import SecureSite, answer_securely
 
@@ -51,22 +54,33 @@ def secagg_mod(message: Message, context: Context, call_next: ClientAppCallable)
         raise refuse(
             message, context, SecAggError("the centre asks for noise, which secagg_mod does not add", hint=hint)
         )
+    stage_record = dict(message.content.config_records.get(RECORD, {}))
     secure, request, payload, arrays = stage_of(message, context)
     site, release = site_of(context), releases.of_request(request)
+    is_count = COUNT in stage_record
+    kept = kept_training.KeptTraining(context, str(stage_record.get(STEP)), is_count=is_count)
+    if is_count:
+        arrays = PLACEHOLDER_LAYOUT.split(np.zeros(1, np.float32))
+    elif request.stage == "agree":
+        kept_training.erase(context)
 
     def train(arrays: Arrays) -> LocalUpdate:
         nonlocal release
-        update = _train(message, context, call_next)
+        update = _train(message, context, call_next, kept)
         check_minimums(policy, update.num_examples)
         note_unprotected(secure.directory, site.access.budget, run_of(context), release.request)
         release = dataclasses.replace(release, protection="masked", rows=update.num_examples)
+        if is_count:
+            return LocalUpdate(vector_P=np.zeros(1, np.float32), num_examples=rounded_up(update.num_examples))
         return update
 
     try:
         policy = OwnerPolicy.read(secure.directory)
         if request.stage == "advertise":
             policy.check_non_private()
-        reply = answer_securely(site.id, secure, request, payload, arrays, train, policy=policy.secagg)
+        reply = answer_securely(
+            site.id, secure, request, payload, arrays, train, policy=policy.secagg, on_accepted=kept.accept
+        )
         if request.stage == "forget":  # the one stage that every release answers outside a session
             reply = dataclasses.replace(reply, report={MAX_CLIP: policy.secagg.max_clip})
     except FLError as err:
@@ -85,7 +99,7 @@ def _answer_unmasked(message: Message, context: Context, call_next: ClientAppCal
         policy = OwnerPolicy.read(secure.directory)
         _check_unmasked(policy, kind)
         reply = call_next(message, context)
-        rows = None if reply.has_error() else _metrics_of(reply).get(records.NUM_EXAMPLES)
+        rows = None if reply.has_error() else _metrics_of(reply.content).get(records.NUM_EXAMPLES)
         rows = int(rows) if isinstance(rows, int | float) else None
         if not reply.has_error():
             check_minimums(policy, rows)
@@ -138,17 +152,24 @@ def stage_of(message: Message, context: Context) -> tuple[SecureSite, Request, b
     return secure, request, payload, arrays
 
 
-def _train(message: Message, context: Context, call_next: ClientAppCallable) -> LocalUpdate:
+def _train(
+    message: Message, context: Context, call_next: ClientAppCallable, kept: kept_training.KeptTraining
+) -> LocalUpdate:
     """Call the app's train function, and return its update to the received model."""
     before = {name: array.numpy() for name, array in model_of(message.content, "the request")[1].items()}
-    reply = call_next(message, context)
-    if reply.has_error():
-        log.error("the app failed: %s", reply.error.reason)
-        raise UpdateError("the app failed: see the site's log")
-    after = {name: array.numpy() for name, array in model_of(reply.content, "the app's reply")[1].items()}
+
+    def call_app() -> RecordDict:
+        reply = call_next(message, context)
+        if reply.has_error():
+            log.error("the app failed: %s", reply.error.reason)
+            raise UpdateError("the app failed: see the site's log")
+        return reply.content
+
+    content = kept.reply(message, call_app)
+    after = {name: array.numpy() for name, array in model_of(content, "the app's reply")[1].items()}
     if difference := Layout.of(before).difference(Layout.of(after)):
         raise UpdateError(f"the app's reply: {difference}")
-    metrics = _metrics_of(reply)
+    metrics = _metrics_of(content)
     if records.NUM_EXAMPLES not in metrics:
         raise UpdateError(f"the app's reply has no metric {records.NUM_EXAMPLES}")
     # Subtract in float64 and round afterwards, to keep the precision of the small difference.
@@ -162,8 +183,8 @@ def _train(message: Message, context: Context, call_next: ClientAppCallable) -> 
     )
 
 
-def _metrics_of(reply: Message) -> dict[str, Any]:
-    return {name: value for record in reply.content.metric_records.values() for name, value in record.items()}
+def _metrics_of(content: RecordDict) -> dict[str, Any]:
+    return {name: value for record in content.metric_records.values() for name, value in record.items()}
 
 
 def content_of(reply: Reply) -> RecordDict:

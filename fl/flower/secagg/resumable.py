@@ -54,7 +54,11 @@ class Counters:
     next_clips: dict[str, float] | None = None
     """The ranges above ``SecAggSection.clip`` that the last sum calls for."""
     ranges: Ranges | None = None
-    """The ranges of the sum over ``survivors``, if they were negotiated."""
+    """The ranges of an attempt at the unfinished round that may have been unmasked."""
+    declines: tuple[str, ...] | None = None
+    """Those of the unfinished round; see ``fl.aggregation.declines``."""
+    weight_cap: NonNegativeInt | None = None
+    """The cap from the count of rows, raised for each time that sites have declined it."""
     warnings: tuple[str, ...] | None = None
     """The warnings about the completed rounds."""
 
@@ -119,8 +123,8 @@ class Progress:
     """
 
     def __init__(self, directory: Path | None, settings: RoundSettings) -> None:
-        # A timeout may be derived from the clock, and the release that began the round may not know ``clip_grows``.
-        section = dataclasses.replace(settings.section, clip_grows=None)
+        # A timeout may be derived from the clock, and the app's code does not set these two keys.
+        section = dataclasses.replace(settings.section, clip_grows=None, count_rows=None)
         identity = dataclasses.replace(settings, timeout_s=None, section=section, metric_names=None).to_json()
         self._path = directory and directory / f"secure-{hashlib.sha256(identity.encode()).hexdigest()[:32]}.json"
 

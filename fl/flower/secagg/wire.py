@@ -5,7 +5,7 @@ from __future__ import annotations
 import numpy as np
 from flwr.app import ArrayRecord, RecordDict
 
-from fl.arrays import F32
+from fl.arrays import F32, Layout
 from fl.flower.node import STAGE_RECORD
 from fl.secagg.errors import UpdateError
 
@@ -17,6 +17,9 @@ VECTOR = "fedfleet.vector"
 
 TERMS = "privacy"
 """Key in ``RECORD`` of a private round: the run and its terms, as JSON."""
+
+COUNT = "count"
+"""Key in ``RECORD`` of a sum that reveals only the sites' total number of examples."""
 
 TRAIN = "train"
 """Prefix of the message types for training."""
@@ -37,6 +40,11 @@ def model_of(content: RecordDict, what: str) -> tuple[str, ArrayRecord]:
     if len(found) != 1:
         raise UpdateError(f"{what} has {len(found)} ArrayRecords, secure aggregation needs exactly one")
     return found[0]
+
+
+def layout_of(model: ArrayRecord) -> Layout:
+    """Return a model's names and shapes, without decoding its arrays."""
+    return Layout(tuple((name, tuple(array.shape)) for name, array in model.items()))
 
 
 def float32(model: ArrayRecord) -> dict[str, F32]:

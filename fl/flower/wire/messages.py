@@ -208,6 +208,16 @@ def context_from_bytes(content: bytes) -> Context:
     return context_from_proto(ContextProto.FromString(content))
 
 
+def records_to_bytes(records: RecordDict) -> bytes:
+    """Serialise a ``RecordDict`` in Flower's format."""
+    return context_to_bytes(Context(run_id=0, node_id=0, node_config={}, state=records, run_config={}))
+
+
+def records_from_bytes(content: bytes) -> RecordDict:
+    """Deserialise the result of ``records_to_bytes``."""
+    return context_from_bytes(content).state
+
+
 def configs_of(context: bytes) -> tuple[dict[str, Any], dict[str, Any]]:
     """Return the run config and the node config of a serialised ``Context``, without deserialising its state."""
     parsed = ContextProto.FromString(context)

@@ -155,8 +155,8 @@ def test_buffers_of_any_scale_are_those_of_the_unmasked_run(tmp_path, secagg, to
     assert variances[0] < 2e-6 < 5e8 < variances[2]
 
 
-def test_a_site_without_the_wide_encoding_takes_part_and_is_named(tmp_path):
-    config = run_file(rounds=2)
+def test_a_written_clip_applies_to_buffers_if_a_site_refuses_the_wide_encoding(tmp_path):
+    config = run_file(rounds=2, secagg={"clip": 1.0})
     sites = Workers(tmp_path / "keys", config)
     sites.set_max_clip("site-2", 1.0)
     state = run(tmp_path, config, sites)
@@ -167,7 +167,7 @@ def test_a_site_without_the_wide_encoding_takes_part_and_is_named(tmp_path):
 
 
 def test_an_owner_who_lowers_max_clip_during_a_run_costs_one_attempt(tmp_path):
-    config = run_file()
+    config = run_file(secagg={"clip": 1.0})
     sites = Workers(tmp_path / "keys", config)
     sites.before = lambda request: request.round == 2 and sites.set_max_clip("site-3", 4.0)
     state = run(tmp_path, config, sites)
@@ -193,15 +193,8 @@ def test_a_restarted_server_unmasks_with_the_ranges_of_the_interrupted_attempt(t
     assert_as_unmasked(tmp_path, config)
 
 
-def test_the_range_grows_until_nothing_is_clipped_without_repeating_a_round(tmp_path):
-    state = run(tmp_path, run_file("Level", rounds=4, target=60.0))
-    assert clipped(state) == [1, 1, 0, 0]
-    assert {len(state.rounds[number].opened) for number in range(1, 5)} == {1}
-    assert "secagg.clip" in warnings_of(state)[0]
-
-
-def test_a_resumed_run_reports_what_an_earlier_release_clipped_silently(tmp_path, monkeypatch):
-    config = run_file("Level", rounds=2, target=15.0)
+def test_a_resumed_run_reports_the_clipping_that_its_journal_has_no_warning_for(tmp_path, monkeypatch):
+    config = run_file("Level", rounds=2, target=24.0, rate=0.25, secagg={"clip": 11.5})
     sites, append = Workers(tmp_path / "keys", config), Journal.append
 
     def without_warnings(journal, event):
@@ -215,13 +208,6 @@ def test_a_resumed_run_reports_what_an_earlier_release_clipped_silently(tmp_path
             run(tmp_path, config, sites)
     (warning,) = warnings_of(run(tmp_path, config, sites))
     assert "in 1 of 2 rounds" in warning
-
-
-def test_the_range_grows_no_further_than_an_owner_allows(tmp_path):
-    config = run_file("Level", rounds=4, target=60.0)
-    sites = Workers(tmp_path / "keys", config)
-    sites.set_max_clip("site-1", 3.0)
-    assert clipped(run(tmp_path, config, sites)) == [1, 1, 1, 1]
 
 
 def test_a_loss_in_the_unit_of_a_large_target_is_exact(tmp_path):
@@ -259,14 +245,10 @@ def test_each_difference_from_the_unmasked_run_is_reported_once_with_its_key(tmp
 
 @pytest.mark.extended
 @pytest.mark.parametrize(("task", "target"), [("Sensors", None), ("Level", 0.45), ("Level", 8.0)])
-def test_scaffold_matches_its_unmasked_run_or_names_control_clip(tmp_path, caplog, task, target):
+def test_scaffold_matches_its_unmasked_run(tmp_path, caplog, task, target):
     config = run_file(task, rounds=4, target=target, strategy={"name": "scaffold"})
     state = simulate(config, tmp_path / "masked", sites=3)
     assert "min_cohort" not in caplog.text  # the simulator times unmasked training first
-    if target == 8:
-        assert "strategy.control_clip" in warnings_of(state)[0]
-        assert clipped(state)[-1] == 0
-        return
     simulate(dataclasses.replace(config, secagg=None), tmp_path / "plain", sites=3)
     assert warnings_of(state) == []
     masked = final_model(tmp_path / "masked", config)

@@ -403,12 +403,12 @@ def test_the_buffers_of_an_app_are_not_clipped(tmp_path, names, declared):
     assert grid.workflow.counters.warnings is None
 
 
-def test_an_app_is_warned_once_about_clipping_and_withheld_metrics_and_its_range_grows(tmp_path, caplog):
+def test_an_app_is_warned_once_about_a_written_clip_and_withheld_metrics(tmp_path, caplog):
     changes = {"w": np.float32([3.0])}
     sites = Sites(client(moving(changes, {f"loss_{2 + 3}": 0.5})), tmp_path / "keys")
-    grid = SecureGrid(sites, sites.credentials)
-    assert train_from_zero(grid, changes, rounds=3)["w"].numpy() == pytest.approx(1 + 9 + 9)
-    clipping, withheld = (record.message for record in caplog.records if record.name.startswith("fl."))
+    grid = SecureGrid(sites, sites.credentials, SecAggSection(clip=1.0))
+    assert train_from_zero(grid, changes, rounds=3)["w"].numpy() == pytest.approx(3)
+    clipping, withheld = (record.message for record in caplog.records if "SecAggSection" in record.message)
     assert "4 values" in clipping
     assert "secagg.clip" in clipping
     assert "secagg.metrics" in withheld

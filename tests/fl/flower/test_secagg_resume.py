@@ -95,9 +95,9 @@ class Run:
             replay.finish()
         return result
 
-    def crash(self, stage, number):
+    def crash(self, stage, number, rounds=ROUNDS):
         with pytest.raises(Crash):
-            self.start((stage, number))
+            self.start((stage, number), rounds)
 
 
 def model(result):

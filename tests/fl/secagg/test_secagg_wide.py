@@ -6,7 +6,7 @@ import numpy as np
 import pytest
 
 from fl.errors import ConfigError
-from fl.secagg import _flags, _wide
+from fl.secagg import _wide
 from fl.secagg.errors import PolicyError, UpdateError
 from fl.secagg.policy import SitePolicy
 from fl.secagg.profiles import _WIDE_CLIP
@@ -32,14 +32,13 @@ def test_values_from_a_millionth_to_a_billion_keep_the_precision_of_float32(prof
 
 
 @pytest.mark.parametrize("count", [3, 4, 7])
-def test_values_beyond_the_range_are_counted_and_do_not_carry_into_their_neighbours(count):
-    only_wide = {"clips": (_WIDE_CLIP,), "wide": (0,), "weight_cap": 0, "metrics": _flags.NAMES}
+def test_values_beyond_the_range_do_not_carry_into_their_neighbours(count):
+    only_wide = {"clips": (_WIDE_CLIP,), "wide": (0,), "weight_cap": 0}
     federation = Federation(count, parameters=4, settings=only_wide)
     for update in federation.updates.values():
         update[:] = 1e20, 0, -1e20, 0
     result = federation.run()
     np.testing.assert_allclose(result.mean_P, [_WIDE_CLIP, 0, -_WIDE_CLIP, 0], rtol=2e-7)
-    assert result.side.flags[_flags.WIDE] == count
 
 
 def test_every_word_of_a_wide_element_is_masked():

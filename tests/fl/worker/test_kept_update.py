@@ -11,10 +11,9 @@ from fl.arrays import Layout, vector_of
 from fl.protocol.operations import Train
 from fl.protocol.site_state import StateRef
 from fl.runfile import SecAggSection
-from fl.secagg.parameters import thresholds
+from fl.secagg.parameters import exclude_each_other, thresholds
 from fl.tasks import Site, Task, current_site
 from fl.tasks.interface.training import TrainingConfig
-from fl.worker._kept_update import exclude_each_other
 from fl.worker._update_slot import OFFER, UPDATE, Offer
 from fl.worker.state_store import DirectoryStore
 from fl.worker.state_versions import StateVersions
@@ -63,7 +62,8 @@ class Sites:
         number = next(self.attempts)
         model = {"weight": np.full((1, 8), weight, np.float32)}
         keys = {"run_id": run_id, "round": ledger_round, "attempt": number, "sites": list(cohort)}
-        section = SecAggSection(clip=2.0, weight_cap=20, metrics=("loss",))
+        keys["strict"] = ["weight"]
+        section = SecAggSection(clip=options.pop("clip", 2.0), weight_cap=20, metrics=("loss",))
         self.session = self.credentials.session(section, Layout.of(model), vector_of(model), **keys)
         state = options.pop("state", StateRef(run="run"))
         while True:
@@ -98,6 +98,14 @@ def test_a_repeated_attempt_sums_the_first_training_under_new_masks_and_stores_i
     state, warning = StateVersions(sites.store, "run").open(StateRef(run="run", round=1, attempt=3))
     assert (list(state.get("last")["step"]), warning) == (list(steps[0]), "")
     assert steps[0].tobytes() not in sites.store.read(UPDATE)
+
+
+def test_a_site_that_declines_keeps_its_update_for_wider_ranges(sites):
+    declined = sites.attempt(clip=1e-3)
+    assert (declined.vector, declined.release.protection) == (None, "none")
+    sites.attempt(until="over")
+    steps = [step for (step,) in STEPS.values()]
+    np.testing.assert_allclose(sites.session.result().mean_P, np.mean(steps, axis=0), atol=1e-6)
 
 
 @pytest.mark.guarantee

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 import fl
-from fl.errors import TaskError
+from fl.errors import RunError, TaskError
 from fl.tasks import create
 from fl.worker import compute
 from simulations.parity import prove
@@ -51,15 +51,15 @@ def mean_of(directory, rounds=1, **secagg):
 
 
 def test_a_counted_cap_gives_the_pooled_mean_also_in_later_rounds(tmp_path):
-    assert mean_of(tmp_path / "fixed")[0] == pytest.approx(1 / 3, abs=1e-6)
+    assert mean_of(tmp_path / "fixed", weight_cap=10_000)[0] == pytest.approx(1 / 3, abs=1e-6)
     for rounds in (1, 2):
-        assert mean_of(tmp_path / "counted", rounds, count_rows=True) == (pytest.approx(0.8, abs=1e-6), "")
+        assert mean_of(tmp_path / "counted", rounds) == (pytest.approx(0.8, abs=1e-6), "")
 
 
-def test_the_cap_stays_if_the_rounding_would_be_coarse(tmp_path):
-    mean, warnings = mean_of(tmp_path, count_rows=True, profile="packed16")
-    assert mean == pytest.approx(1 / 3, abs=1e-3)
-    assert "weight_cap stays 10000" in warnings
+def test_a_run_is_refused_if_the_counted_cap_would_round_coarsely(tmp_path):
+    with pytest.raises(RunError, match=r"secagg\.weight_cap is not set"):
+        mean_of(tmp_path / "counted", profile="packed16")
+    assert mean_of(tmp_path / "written", profile="packed16", weight_cap=80_000)[0] == pytest.approx(0.8, abs=1e-3)
 
 
 @pytest.fixture
@@ -77,26 +77,34 @@ def trained_sites(journal):
     return "".join(fl.load_state(journal).round(1).closed.survivors)
 
 
-@pytest.mark.parametrize(("refusing", "cap", "warning"), [("a", 3 * 128, "omits 1 of 4"), ("ab", 0, "stays 50")])
-def test_a_site_that_refuses_the_count_still_trains(federation, monkeypatch, refusing, cap, warning):
+def refuse_count(monkeypatch, sites):
     count = compute._rounded_weight
 
     def refuse_some(job):
-        if job.site.id in refusing:
-            raise TaskError("as an earlier release does for a regression", public=True)
+        if job.site.id in sites:
+            raise TaskError("the data cannot be counted", public=True)
         return count(job)
 
     monkeypatch.setattr(compute, "_rounded_weight", refuse_some)
-    state = federation.run(secure=True, secagg={"count_rows": True, "weight_cap": 50})
-    assert state.initialised.weight_cap == cap
-    assert any(warning in text for text in state.warnings)
+
+
+def test_a_site_that_refuses_the_count_still_trains(federation, monkeypatch):
+    refuse_count(monkeypatch, "a")
+    state = federation.run(secure=True, secagg={})
+    assert (state.initialised.weight_cap, state.warnings) == (3 * 128, [])
     assert trained_sites(federation.journal) == "abcd"
+
+
+def test_a_count_that_fails_ends_the_run_with_the_key(federation, monkeypatch):
+    refuse_count(monkeypatch, "ab")
+    with pytest.raises(RunError, match=r"secagg\.weight_cap.*a: the data cannot be counted"):
+        federation.run(secure=True, secagg={})
 
 
 def test_the_count_neither_spends_a_query_nor_blocks_the_cohort_of_other_statistics(federation):
     federation.set_policy(opened("data.queries_per_day = 2"))  # the statistics, and the last model's evaluation
     assert federation.ask(secure=True)["rows"] == 400
-    state = federation.run(at="abc", secure=True, secagg={"count_rows": True})
+    state = federation.run(at="abc", secure=True, secagg={}, data={"scale": "site"})
     assert not state.warnings
     assert federation.ask(secure=True)["rows"] == 400
 

@@ -100,14 +100,14 @@ def test_an_app_with_secure_aggregation_gets_keys_and_its_journal_has_no_sites_m
 
 
 @pytest.mark.parametrize(
-    ("strategy", "options", "count"),
-    [("FedAvg", "", 0), ("FedMedian", "", 1), ("Krum", "", 1), ("FedAvg", "weighted_by_key='loss', ", 1)],
+    ("strategy", "options"), [("FedMedian", ""), ("Krum", ""), ("FedAvg", "weighted_by_key='loss', ")]
 )
-def test_a_secure_app_is_warned_if_its_strategy_needs_more_than_the_mean(strategy, options, count, capsys):
+def test_a_secure_app_is_refused_before_training_if_its_strategy_needs_more_than_the_mean(strategy, options, capsys):
     server = Path(shutil.copytree(ROOT / "examples" / "secagg_app", "app")) / "secagg_app" / "server.py"
     server.write_text(server.read_text().replace("FedAvg(", f"FedAvg({options}").replace("FedAvg", strategy))
-    simulated(capsys, "app", "--num-sites", "3", "--workers", "1", "--out", "run")
-    assert Path("run/events.jsonl").read_text().count("hides the updates that the strategy needs") == count
+    assert cli.run(["sim", "run", "app", "--num-sites", "3", "--workers", "1", "--out", "run"]) == 1
+    assert "hides the updates that the strategy needs" in capsys.readouterr().err
+    assert "round_opened" not in Path("run/events.jsonl").read_text()
 
 
 def test_a_journal_in_the_apps_directory_is_not_part_of_its_bundle(monkeypatch, capsys):
