@@ -7,7 +7,7 @@ import math
 from collections.abc import Mapping
 
 from fl.journal.state import RunState
-from fl.metrics import is_better_higher, main_metric
+from fl.metrics import SITE_MEAN, Metrics, direction_of, main_metric
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -27,21 +27,31 @@ def best_round(
     """Return the evaluated round with the best value of a metric, by default the loss. Ties go to the later round.
 
     The sites' evaluation decides if there is one, so that the centre's data remains an independent test set. A
-    Flower app names its own metrics, so its default is whichever loss or accuracy it reports.
+    Flower app names its own metrics, so its default is whichever loss or accuracy it reports. A metric without a
+    known direction has no best round.
     """
     rounds = {number: entry for number, entry in state.rounds.items() if number or not state.is_app}
     if state.is_app and not metric:
         names = {name for entry in rounds.values() for event in entry.evaluated.values() for name in event.metrics}
-        metric = main_metric("loss", names) or main_metric("accuracy", names)
+        ranked = [name for name in names if direction_of(name)]
+        metric = main_metric("loss", ranked) or main_metric("accuracy", ranked)
     metric = metric or "loss"
-    sign = 1 if is_better_higher(metric, directions=directions) else -1
+    if not (direction := direction_of(metric, directions)):
+        return None
+    sign = 1 if direction == "higher" else -1
     for at in ("sites", "centre"):
         values = (
-            (entry.evaluated[at].metrics.get(metric, math.nan), number)
+            (value_of(metric, entry.evaluated[at].metrics), number)
             for number, entry in rounds.items()
             if at in entry.evaluated
         )
         if finite := [(sign * value, number) for value, number in values if math.isfinite(value)]:
             value, number = max(finite)
-            return BestRound(number, metric, sign * value, at)
+            name = metric if metric in rounds[number].evaluated[at].metrics else metric + SITE_MEAN
+            return BestRound(number, name, sign * value, at)
     return None
+
+
+def value_of(metric: str, metrics: Metrics) -> float:
+    """Return the value that ``best_by`` names, which may be reported as a mean over the sites; NaN if it is absent."""
+    return metrics.get(metric, metrics.get(metric + SITE_MEAN, math.nan))

@@ -38,14 +38,14 @@ def for_journal(tables: Mapping[str, Any], journal: Path) -> dict[str, Any]:
 
 
 def from_journal(tables: Mapping[str, Any], journal: Path) -> dict[str, Any]:
-    """Invert ``for_journal``, for the journal's current location."""
+    """Invert ``for_journal``, for the journal's current location and the current format."""
     directory = journal.resolve()
     root = directory.parent.parent
 
     def model(path: str) -> str:
         return os.path.normpath(directory / upgrade.model_path(path, root))
 
-    return _convert_models(expand(tables, root), model)
+    return upgrade.with_best_direction(_convert_models(expand(tables, root), model))
 
 
 def _convert(tables: Mapping[str, Any], convert: Callable[[Any], Any]) -> dict[str, Any]:

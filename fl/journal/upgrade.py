@@ -12,6 +12,8 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from fl.metrics import direction_of
+
 POSITION_FINGERPRINT = "older-release"
 """In a journal or a lineage: the fingerprint of a site of 0.1.0, which split by position in every run."""
 
@@ -19,6 +21,21 @@ _MODEL_OF_CENTRE = re.compile(r"(/[^\0]*)/(models/\d+\.safetensors|runs/[^/]+/(?
 _PINNED = "/."
 """A prefix that does not change the meaning of an absolute path, and that no earlier release wrote."""
 _MOVED_MODULES = {"fl.flower.apps.snapshots": "fl.flower.apps.resume.snapshots"}
+_LOWER_IS_BETTER = re.compile(
+    r"loss|error|perplexity|mse|mae|brier|deviance|mape|msle|entropy|hausdorff|distance"
+    r"|(?<![a-z])(err|nll|bce|ece|wer|cer|fpr|fnr|mase|crps|hd95)(?![a-z])"
+)
+
+
+def with_best_direction(tables: dict[str, Any]) -> dict[str, Any]:
+    """Declare the direction of a stored ``evaluation.best_by``, which releases up to 0.5.0 guessed from its name."""
+    evaluation = tables.get("evaluation") or {}
+    metric, declared = evaluation.get("best_by"), evaluation.get("directions") or {}
+    if not metric or direction_of(metric, declared):
+        return tables
+    is_lower = _LOWER_IS_BETTER.search(metric.lower()) and not metric.lower().endswith("accuracy")
+    directions = {**declared, metric: "lower" if is_lower else "higher"}
+    return {**tables, "evaluation": {**evaluation, "directions": directions}}
 
 
 def model_path(stored: str, root: Path) -> Path:

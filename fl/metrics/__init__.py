@@ -15,17 +15,19 @@ Metrics = Mapping[str, float]
 
 _PERSONALISED = "personalised_"
 
-_KNOWN_DIRECTIONS = {
-    **dict.fromkeys(("accuracy", "balanced_accuracy", "f1", "auroc", "auprc"), "higher"),
-    **dict.fromkeys(("sensitivity", "specificity", "r2", "c_index"), "higher"),
-    **dict.fromkeys(("loss", "mse", "rmse", "mae", "brier", "calibration_error", "perplexity", "deviance"), "lower"),
-}
-"""The metrics that fedfleet defines. The direction of any other is declared, or else guessed."""
+SITE_MEAN = "_site_mean"
+"""The suffix of a mean of the sites' own values, weighted by their examples."""
 
-_COST = re.compile(
-    r"loss|error|perplexity|mse|mae|brier|deviance|mape|msle|entropy|hausdorff|distance"
-    r"|(?<![a-z])(err|nll|bce|ece|wer|cer|fpr|fnr|mase|crps|hd95)(?![a-z])"
-)
+_KNOWN_DIRECTIONS = {
+    **dict.fromkeys(("accuracy", "acc", "balanced_accuracy", "f1", "auroc", "auc", "auprc"), "higher"),
+    **dict.fromkeys(("sensitivity", "specificity", "precision", "recall", "r2", "c_index"), "higher"),
+    **dict.fromkeys(("loss", "mse", "rmse", "mae", "brier", "calibration_error", "perplexity", "deviance"), "lower"),
+    **dict.fromkeys(("poisson_deviance", "epsilon"), "lower"),
+}
+"""The metrics whose direction is built in. That of any other is declared, or else unknown."""
+
+_DATA_PREFIX = re.compile(r"\A(train(ing)?|val(id|idation)?|eval(uation)?|test|central(i[sz]ed)?|federated)[-_/]")
+"""Names the data on which a metric was measured, as in ``val_loss``."""
 
 
 def weighted_mean(reports: Iterable[tuple[int, Metrics]]) -> dict[str, float]:
@@ -52,43 +54,38 @@ def weighted_mean(reports: Iterable[tuple[int, Metrics]]) -> dict[str, float]:
     return {name: sums[name] / weights[name] for name in sorted(sums)}
 
 
-def is_better_higher(metric: str, *, directions: Mapping[str, str] | None = None) -> bool:
-    """Whether a higher value of a metric is better: as declared, or else judged by its name.
+def direction_of(metric: str, directions: Mapping[str, str] | None = None) -> str | None:
+    """Return whether ``higher`` or ``lower`` values of a metric are better; ``None`` unless built in or declared.
 
     Args:
         metric: The metric's name.
         directions: A run's ``evaluation.directions``.
+
+    Example:
+        >>> direction_of("val_loss"), direction_of("weight_loss"), direction_of("l1_site_mean", {"l1": "lower"})
+        ('lower', None, 'lower')
     """
-    if direction := _direction(metric, directions):
-        return direction == "higher"
-    return metric.lower().endswith("accuracy") or not _COST.search(metric.lower())
+    declared = directions or {}
+    base = base_name(metric)
+    for name in (metric, metric.removeprefix(_PERSONALISED), base):
+        if name in declared:
+            return declared[name]
+    return _KNOWN_DIRECTIONS.get(_DATA_PREFIX.sub("", base))
 
 
-def _direction(metric: str, directions: Mapping[str, str] | None) -> str | None:
-    known = {**_KNOWN_DIRECTIONS, **(directions or {})}
-    return known.get(metric) or known.get(metric.removeprefix(_PERSONALISED))
+def direction_hint(metric: str) -> str:
+    """Return how to declare a metric's direction."""
+    return f'set evaluation.directions.{base_name(metric)} to "lower" or "higher"'
+
+
+def base_name(metric: str) -> str:
+    """Return the name that the task has given a metric, without what the run adds to it."""
+    return metric.removeprefix(_PERSONALISED).removesuffix(SITE_MEAN)
 
 
 def _declared_directions(config: Mapping[str, Any]) -> Mapping[str, str]:
     """Return the directions in a run's stored configuration, which include those of its task."""
     return (config.get("evaluation") or {}).get("directions") or {}
-
-
-def _guessed_direction(metric: str, directions: Mapping[str, str] | None) -> str | None:
-    """Return ``higher`` or ``lower`` if only the metric's name suggests its direction."""
-    if _direction(metric, directions) or main_metric("loss", [metric]) or main_metric("accuracy", [metric]):
-        return None
-    return "higher" if is_better_higher(metric) else "lower"
-
-
-def _guess_warning(metric: str, directions: Mapping[str, str] | None) -> str | None:
-    """Return a warning if a metric's direction is a guess."""
-    if not (guess := _guessed_direction(metric, directions)):
-        return None
-    return (
-        f"the direction of {metric} is unknown, and guessed from its name: {guess} is better; "
-        f'set evaluation.directions.{metric.removeprefix(_PERSONALISED)} to "lower" or "higher"'
-    )
 
 
 def main_metric(kind: Literal["loss", "accuracy"], names: Iterable[str]) -> str | None:

@@ -18,11 +18,9 @@ import re
 from collections.abc import Collection, Iterable, Sequence
 from typing import Protocol
 
+from fl.metrics import SITE_MEAN as SITE_MEAN
 from fl.metrics import Metrics, pooled, weighted_mean
 from fl.metrics.diagnostic import Tables
-
-SITE_MEAN = "_site_mean"
-"""The suffix of a mean of the sites' own values, weighted by their examples."""
 
 POOLING_HINT = "for the pooled value, use evaluation.metrics, or return sums from ratio_metrics or an evaluate method"
 

@@ -8,12 +8,11 @@ import shlex
 from collections.abc import Iterator, Sequence
 from typing import Literal
 
-from fl.metrics import _declared_directions
+from fl.metrics import _declared_directions, direction_of
 from fl.report.condition import remedy
 from fl.report.facts import Facts
 from fl.report.formatting import (
     PLACES,
-    is_better_higher,
     labelled,
     metric,
     names,
@@ -306,7 +305,7 @@ def _best_round_concerns(facts: Facts) -> Iterator[Concern]:
             break
     else:
         return
-    is_higher = is_better_higher(name, directions=_declared_directions(facts.config))
+    is_higher = direction_of(name, _declared_directions(facts.config)) == "higher"
     last, (choose, word) = max(curve), (max, "highest") if is_higher else (min, "lowest")
     number = choose(reversed(curve), key=curve.__getitem__)
     if abs(curve[last] - curve[number]) > DEGRADATION_THRESHOLD * abs(curve[number]):

@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 from typing import Literal
 
 from fl.console import human_bytes, human_seconds
-from fl.metrics import is_better_higher as is_better_higher
 from fl.system.text import counted
 
 Place = Literal["training", "sites", "centre"]

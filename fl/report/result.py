@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from fl.config import load
 from fl.console import Table
 from fl.errors import ConfigError, JournalError
-from fl.metrics import _guessed_direction
+from fl.metrics import direction_of
 from fl.metrics._estimates import NO_METRICS, Intervals
 from fl.report import data, formatting
 from fl.system._file_errors import reading
@@ -86,9 +86,7 @@ def evaluation_table(found: Mapping[str, Any], labels: Sequence[str]) -> Table:
                 cells.append(with_margin(name, result))
                 site, worst = worst_site(name, result["sites"], directions=directions)
                 tenth = worst_tenth(name, result["sites"], directions=directions)
-                guess = _guessed_direction(name, directions)
-                site += f" (guessing that {guess} is better)" if site and guess else ""
-                cells += [formatting.decimals(tenth)] if is_many else []
+                cells += [formatting.decimals(tenth)] if is_many and site else []
                 cells += [f"{formatting.decimals(worst)}, {site}"] if site else []
             cells += [""] * (len(columns) - len(cells))
     return Table(columns, list(rows.values()))
@@ -159,7 +157,10 @@ def privacy_note(found: Mapping[str, Any]) -> str:
 def worst_site(
     name: str, sites: Mapping[str, Mapping[str, Any]], *, directions: Mapping[str, str] | None = None
 ) -> tuple[str, float | None]:
-    """Return the site where a metric is worst, and its value. A non-finite value counts as worst."""
+    """Return the site where a metric is worst, and its value. A non-finite value counts as worst.
+
+    No site is worst by a metric without a known direction.
+    """
     return next(iter(_worst_first(name, sites, directions)), ("", None))
 
 
@@ -186,7 +187,9 @@ def _worst_first(
         for site, result in sites.items()
         if name in result["metrics"] and name not in result.get("undefined", ())
     ]
-    sign = 1 if formatting.is_better_higher(name, directions=directions) else -1
+    if not (direction := direction_of(name, directions)):
+        return []
+    sign = 1 if direction == "higher" else -1
     return sorted(values, key=lambda item: -math.inf if item[1] is None else sign * item[1])
 
 

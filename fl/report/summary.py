@@ -16,7 +16,6 @@ from typing import TYPE_CHECKING, Any
 from fl import console
 from fl.config._run_kinds import kind_of
 from fl.errors import RunError
-from fl.metrics import _guessed_direction
 from fl.metrics._estimates import Evidence
 from fl.metrics.diagnostic import Tables
 from fl.privacy.guarantee import Guarantee
@@ -46,8 +45,6 @@ class BestRound:
     """Whether its model is still on disk."""
     model: str
     """The model's file, relative to the journal; empty for a Flower app's round other than the last."""
-    guessed_direction: str | None = None
-    """``higher`` or ``lower``, if only the metric's name suggests which is better."""
     caveat: str | None = None
     """Set if the rounds that were compared were evaluated at different sites."""
 
@@ -64,9 +61,8 @@ class BestRound:
         return f"{best} That data selected it, so its value is optimistic."
 
     def __str__(self) -> str:
-        guess = f" (guessing that {self.guessed_direction} is better)" if self.guessed_direction else ""
         caveat = f" ({self.caveat})" if self.caveat else ""
-        return f"{self.metric} {formatting.metric(self.metric, self.value)} at the {self.where}{guess}{caveat}"
+        return f"{self.metric} {formatting.metric(self.metric, self.value)} at the {self.where}{caveat}"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -133,8 +129,6 @@ class RunSummary:
     def as_dict(self) -> dict[str, Any]:
         """Return the summary as a dictionary."""
         found = dataclasses.asdict(self)
-        if self.best and not self.best.guessed_direction:
-            del found["best"]["guessed_direction"]
         if self.best and not self.best.caveat:
             del found["best"]["caveat"]
         for key in ("evidence", "methods", "selection_note", "early_stop", "baseline_progress", "guarantee"):
@@ -265,7 +259,6 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
             where=found.at,
             kept=has_file and model.is_file(),
             model=str(model.relative_to(journal)) if has_file else "",
-            guessed_direction=_guessed_direction(found.metric, evaluation.get("directions")),
             caveat=_comparability.caveat(state, found),
         )
     evaluations = (event for entry in state.rounds.values() for event in entry.evaluated.values())

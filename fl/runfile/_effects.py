@@ -15,7 +15,7 @@ from fl.config import DOCUMENTED_KEYS
 from fl.config._fields import default_of, field_values
 from fl.config._task_specs import analysis_spec, spec_of
 from fl.errors import ConfigError
-from fl.metrics import _guess_warning, pooled
+from fl.metrics import direction_hint, direction_of, pooled
 from fl.privacy._overlap import epsilon_if_shared
 from fl.runfile import RunConfig, defaults
 from fl.runfile._timeouts import Timeouts
@@ -416,9 +416,6 @@ def warnings(
         found += _about_overlap(with_resolved_overlap(config, task))
     if config.labels and ":" not in config.task["name"]:
         found += config.labels.warnings(config.task)
-    evaluation = with_task_directions(config, task).evaluation
-    if evaluation.best_by and (guess := _guess_warning(evaluation.best_by, evaluation.directions)):
-        found.append(f"evaluation.best_by: {guess}")
     return found
 
 
@@ -504,8 +501,22 @@ def evaluates_at_centre(config: RunConfig) -> bool:
 
 
 def with_task_directions(config: RunConfig, task: Outline) -> RunConfig:
-    """Add the task's directions to the run file's, so that readers of the journal do not need the task."""
-    if not task.directions or config.analysis:
+    """Add the task's directions to the run file's, so that readers of the journal do not need the task.
+
+    Raises:
+        ConfigError: If ``evaluation.best_by`` names a metric whose direction is neither built in nor declared.
+    """
+    if config.analysis:
         return config
+    best_by = config.evaluation.best_by
     directions = {**task.directions, **(config.evaluation.directions or {})}
+    if best_by and config.kind.has_rounds and not direction_of(best_by, directions):
+        raise ConfigError(
+            f"evaluation.best_by is {best_by!r}, but it is not known whether lower or higher values are better",
+            hint=direction_hint(best_by),
+            code="unknown_direction",
+            key="evaluation.best_by",
+        )
+    if not task.directions:
+        return config
     return dataclasses.replace(config, evaluation=dataclasses.replace(config.evaluation, directions=directions))

@@ -192,7 +192,7 @@ class EvaluationConfig:
 
     directions: dict[str, str] | None = None
     """Whether ``"lower"`` or ``"higher"`` values of a custom metric are better, such as ``{ mape = "lower" }``. It
-    overrides the task's ``metric_directions``. Unset: the direction is guessed from the name, and shown as a guess."""
+    overrides the task's ``metric_directions``. ``best_by`` and rankings need it for any metric that is not built in."""
 
     split: Literal["hash", "position"] | None = None
     """How sites choose their evaluation examples: by a hash of each example's identity, or by position.

@@ -5,9 +5,9 @@ from __future__ import annotations
 import math
 
 from fl.journal import events
-from fl.journal.best_round import BestRound, best_round
+from fl.journal.best_round import BestRound, best_round, value_of
 from fl.journal.state import RunState
-from fl.metrics import is_better_higher
+from fl.metrics import direction_of
 from fl.runfile import RunConfig
 
 
@@ -39,13 +39,14 @@ def may_stop_next(config: RunConfig, state: RunState) -> bool:
 
 def _without_improvement(config: RunConfig, state: RunState, best: BestRound) -> int:
     """Count the evaluations since the last record of the best round's metric."""
-    sign = 1 if is_better_higher(best.metric, directions=config.evaluation.directions) else -1
+    metric = config.evaluation.best_by or best.metric
+    sign = 1 if direction_of(metric, config.evaluation.directions) == "higher" else -1
     record = -math.inf
     without_improvement = 0
     for _, entry in sorted(state.rounds.items()):
         if best.at not in entry.evaluated:
             continue
-        value = sign * entry.evaluated[best.at].metrics.get(best.metric, math.nan)
+        value = sign * value_of(metric, entry.evaluated[best.at].metrics)
         if math.isfinite(value) and value > record:  # a tie is no improvement
             record = value
             without_improvement = 0

@@ -47,7 +47,7 @@ from fl.journal.best_round import best_round
 from fl.journal.checkpoint import BlockAggregator
 from fl.journal.event_log import Journal, load_config
 from fl.journal.state import RoundState
-from fl.metrics import _PERSONALISED, _guessed_direction, combining, undefined_in
+from fl.metrics import _PERSONALISED, SITE_MEAN, combining, direction_of, undefined_in
 from fl.metrics.diagnostic import Tables
 from fl.privacy.guarantee import Guarantee
 from fl.protocol import _time_parts
@@ -180,7 +180,7 @@ class Engine(BaseEngine):
         named = dict.fromkeys(config.secagg.metrics if config.secagg else (), "secagg.metrics")
         directions = config.evaluation.directions or {}
         # They include those of a custom task, which may declare more than this run measures.
-        if ":" not in config.task["name"] or any(_guessed_direction(name, directions) for name in known):
+        if ":" not in config.task["name"] or not all(direction_of(name, directions) for name in known):
             named = dict.fromkeys(directions, "evaluation.directions") | named
         for name, key in named.items():
             if name.removeprefix(_PERSONALISED) not in known:
@@ -694,7 +694,11 @@ class Engine(BaseEngine):
                 tables=tables or None,
             )
         )
-        if (best_by := self.config.evaluation.best_by) and metrics and best_by not in metrics:
+        if (
+            (best_by := self.config.evaluation.best_by)
+            and metrics
+            and {best_by, best_by + SITE_MEAN}.isdisjoint(metrics)
+        ):
             self.exchange.warn(f"evaluation.best_by is {best_by}, but the metrics are {', '.join(metrics)}")
         log.info("round %d evaluated at the %s: %s", number, at, _format_metrics(metrics))
 

@@ -22,6 +22,7 @@ def review(config: RunConfig, path: Path, *, explains_defaults: bool = False) ->
     """Print the notes and warnings about a run file as it was loaded, and return the printed lines."""
     task, written = outline(config, path), written_of(config)
     _effects.check_strategy(config, task)
+    _effects.with_task_directions(config, task)  # refuses a best_by without a direction
     lines = [f"note: {note}"] if (note := privacy_defaults._describe(config.to_dict(), written)) else []
     if explains_defaults:
         lines += [f"note: {note}" for note in defaults.notes(field_values(config), written)]

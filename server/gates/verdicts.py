@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from fl.config import share_or_count
 from fl.errors import ConfigError, RunError
-from fl.metrics import is_better_higher
+from fl.metrics import combining
 from fl.metrics._estimates import Intervals, MetricEstimate
 from fl.metrics.thresholds import Bound
 from fl.protocol._causes import Cause, has_cause
@@ -211,16 +211,19 @@ def _verdict(
 
 
 def _worst_site(model: Mapping[str, Any], name: str, bound: Bound) -> tuple[str, float] | None:
-    """Return the worst site and its value. A bound with one end states the metric's direction."""
+    """Return the site whose value is furthest outside the bound, or else nearest to it, and that value."""
     skipped = without_value(model, name, needs_each=True)
     values = {
         site: _metric_value(one["metrics"], name, "") for site, one in model["sites"].items() if site not in skipped
     }
-    is_higher_better = bound.at_most is None or (
-        bound.at_least is not None and is_better_higher(name, directions=model.get("directions"))
-    )
-    sign = 1 if is_higher_better else -1
-    return min(values.items(), key=lambda item: sign * item[1] if math.isfinite(item[1]) else -math.inf, default=None)
+    lowest = -math.inf if bound.at_least is None else bound.at_least
+    highest = math.inf if bound.at_most is None else bound.at_most
+
+    def margin(item: tuple[str, float]) -> float:
+        _, value = item
+        return min(value - lowest, highest - value) if math.isfinite(value) else -math.inf
+
+    return min(values.items(), key=margin, default=None)
 
 
 def _with_value(
@@ -242,6 +245,6 @@ def _with_value(
 
 def _metric_value(metrics: Mapping[str, float | None], name: str, otherwise: str) -> float:
     if name not in metrics:
-        raise ConfigError(f"{name} {otherwise}")
+        raise ConfigError(combining.absence(name, metrics) or f"{name} {otherwise}")
     value = metrics[name]
     return math.nan if value is None else value

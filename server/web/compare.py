@@ -155,12 +155,10 @@ def _metric(key: str, value: str, runs: Sequence[RunRow]) -> Row:
     found = [row.metrics.get(key) for row in runs]
     numbers = [each and (each.best if value == "best" else each.last) for each in found]
     finite = {number for number in numbers if isinstance(number, float)}
-    direction = next((each.direction for each in found if each and each.direction), None)
-    winner = (
-        (max if run_list.default_order(key, direction=direction) == "desc" else min)(finite)
-        if len(finite) > 1
-        else None
-    )
+    directions = {each.direction for each in found if each and each.direction}
+    winner = None
+    if len(finite) > 1 and len(directions) == 1:
+        winner = max(finite) if directions == {"higher"} else min(finite)
     cells = [each.text(key, value) if each else formatting.NOTHING for each in found]
     marked = [winner is not None and number == winner for number in numbers]
     return Row(run_metrics.name_of(key), f"{value}, {_place(key)}", cells, marked)

@@ -23,4 +23,7 @@ Source = Annotated[
 Journals = Annotated[
     list[Path], typer.Argument(metavar="DIR...", help="Journals or sweep directories, finished or not.")
 ]
-Metric = Annotated[str | None, typer.Option(help="Metric to compare. [dim]default: accuracy, else loss[/]")]
+Metric = Annotated[str | None, typer.Option(help="Metric to compare. [dim]default: best_by, else accuracy or loss[/]")]
+Direction = Annotated[
+    str | None, typer.Option(metavar="lower|higher", help="Which values of --metric are better, if no run declares it.")
+]

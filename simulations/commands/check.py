@@ -10,7 +10,9 @@ from fl.flower.strategy_factory import _preview_warnings, create_aggregator
 from fl.report.formatting import names
 from fl.report.summary import group_by_message
 from fl.runfile import options
+from fl.runfile._effects import with_task_directions
 from fl.tasks import registry
+from fl.tasks._user_code._outline import of_task
 from simulations import _effects, _site_count
 from simulations._inputs import Inputs
 from simulations.engine import _isolation
@@ -32,6 +34,7 @@ def check_scenario(source: Source) -> dict[str, Any]:
         aggregator = create_aggregator(scenario.config.strategy, source.directory)
         _site_count.check(scenario.config, aggregator, world.population.names)
         _effects.check_strategy(scenario.config, task)
+        with_task_directions(scenario.config, of_task(task))  # refuses a best_by without a direction
         note = _effects.privacy_note(scenario)
         warnings = [*_effects.warnings(scenario, task), *Inputs.of(scenario, task, source.directory).warnings]
         warnings += _effects.about_sites(scenario, world)

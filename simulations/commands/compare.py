@@ -13,7 +13,7 @@ from fl.commands._options import AsCsv, AsJson
 from fl.config.names import printable
 from fl.errors import ConfigError
 from fl.report.csv_format import table_csv
-from simulations.commands._options import Journals, Metric
+from simulations.commands._options import Direction, Journals, Metric
 
 if TYPE_CHECKING:
     from simulations.report.comparison import Comparison
@@ -26,6 +26,7 @@ MAX_WARNINGS = 10
 def compare(
     directories: Journals,
     metric: Metric = None,
+    direction: Direction = None,
     to: Annotated[
         float | None,
         typer.Option(
@@ -56,12 +57,12 @@ def compare(
         check(plot)
     found = find(directories)
     if analyses.are_analyses(found.trials):
-        options = {"--metric": metric, "--target": to, "--plot": plot}
+        options = {"--metric": metric, "--direction": direction, "--target": to, "--plot": plot}
         if option := next((name for name, value in options.items() if value is not None), None):
             raise ConfigError(f"{option} does not apply to analyses", hint="fl run report DIR --format png plots one")
         _compare_analyses(found, as_csv=as_csv, as_json=as_json)
         return
-    comparison = compare_variants(found, metric=metric, target=to)
+    comparison = compare_variants(found, metric=metric, direction=direction, target=to)
     if as_json:
         console.print_json(as_dict(comparison))
     elif as_csv:

@@ -11,7 +11,7 @@ import typer
 from fl import console
 from fl.commands._options import OpenBrowser
 from fl.report.formatting import plural
-from simulations.commands._options import Journals, Metric
+from simulations.commands._options import Direction, Journals, Metric
 
 
 def report(
@@ -20,6 +20,7 @@ def report(
         Path | None, typer.Option(metavar="FILE|DIR", help="Output path. [dim]default: DIR/simulation.html[/]")
     ] = None,
     metric: Metric = None,
+    direction: Direction = None,
     to: Annotated[float | None, typer.Option("--target", help="Report the cost to reach this value, e.g. 0.9.")] = None,
     exports: Annotated[
         list[Path] | None,
@@ -47,7 +48,7 @@ def report(
     if mlflow is not None:
         trackers.require("mlflow")
     target = out / NAME if out is not None and out.is_dir() else out
-    page = write(directories, out=target, metric=metric, target=to)
+    page = write(directories, out=target, metric=metric, direction=direction, target=to)
     written = [page, *(export.write(directories, path) for path in exports or [])]
     runs = [] if mlflow is None else export.to_mlflow(directories, mlflow)
     if as_json:

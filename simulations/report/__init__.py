@@ -24,23 +24,29 @@ NAME = "simulation.html"
 
 
 def compare(
-    directories: Path | str | Sequence[Path | str], *, metric: str | None = None, target: float | None = None
+    directories: Path | str | Sequence[Path | str],
+    *,
+    metric: str | None = None,
+    target: float | None = None,
+    direction: str | None = None,
 ) -> Comparison:
     """Compare the variants of some runs.
 
     Args:
         directories: Journals or sweep directories. The runs may still be in progress.
-        metric: The metric to compare. Defaults to accuracy, then loss, then the first available.
+        metric: The metric to compare. Defaults to the runs' ``evaluation.best_by``, and otherwise to a metric on
+            held-out data: accuracy, then loss, then the first with a known direction.
         target: Report the cost to reach this value. Defaults to the best value that all runs reached.
+        direction: Whether ``"higher"`` or ``"lower"`` values of ``metric`` are better, if the runs do not declare it.
 
     Raises:
         JournalError: If a directory contains no journal or cannot be read.
-        ConfigError: If no run measured the metric, or the target is out of its range.
+        ConfigError: If no run measured the metric, its direction is unknown, or the target is out of its range.
     """
     from simulations.report import comparison
     from simulations.report.find import find
 
-    return comparison.compare(find(directories), metric=metric, target=target)
+    return comparison.compare(find(directories), metric=metric, target=target, direction=direction)
 
 
 def write(
@@ -49,6 +55,7 @@ def write(
     out: Path | str | None = None,
     metric: str | None = None,
     target: float | None = None,
+    direction: str | None = None,
 ) -> Path:
     """Write the report of some runs as one self-contained HTML page.
 
@@ -58,6 +65,7 @@ def write(
             several are given.
         metric: As for ``compare``.
         target: As for ``compare``.
+        direction: As for ``compare``.
 
     Returns:
         The file's path.
@@ -70,7 +78,7 @@ def write(
 
     paths = [Path(directories)] if isinstance(directories, Path | str) else list(map(Path, directories))
     path = Path(out or (paths[0] / NAME if len(paths) == 1 else NAME))
-    write_atomic(path, render(compare(paths, metric=metric, target=target), title=title_of(paths)))
+    write_atomic(path, render(compare(paths, metric=metric, target=target, direction=direction), title=title_of(paths)))
     return path
 
 

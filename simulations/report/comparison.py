@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from fl.errors import ConfigError
+from fl.metrics import SITE_MEAN, direction_hint, direction_of
 from fl.report.facts import Place
 from fl.report.formatting import is_share, labelled, names
 from fl.system._json_types import to_json_types
@@ -85,10 +86,15 @@ class Comparison:
         return labelled(metric, is_training=self.metrics.get(metric) == "training")
 
     @property
+    def direction(self) -> str | None:
+        """Whether ``higher`` or ``lower`` values of the metric are better; ``None`` unless built in or declared."""
+        return direction_of(self.metric, _directions_of(self.trials)) if self.metric else None
+
+    @property
     def best(self) -> VariantSummary | None:
-        """The variant with the best final mean; ``None`` if no variant has a finite one."""
+        """The variant with the best finite final mean; ``None`` for a training metric, or one without a direction."""
         metric = self.metric
-        if metric is None:
+        if metric is None or self.place == "training" or not self.direction:
             return None
         ranked = [line for line in self.lines if metric in line.final and math.isfinite(line.final[metric].mean)]
         directions = _directions_of(self.trials)
@@ -97,23 +103,28 @@ class Comparison:
         )
 
 
-def compare(found: Found, *, metric: str | None = None, target: float | None = None) -> Comparison:
+def compare(
+    found: Found, *, metric: str | None = None, target: float | None = None, direction: str | None = None
+) -> Comparison:
     """Compare the variants of some runs.
 
     Args:
         found: The runs.
-        metric: The metric to compare. Defaults to accuracy, then loss, then the first available.
+        metric: The metric to compare. Defaults to the runs' ``evaluation.best_by``, and otherwise to a metric on
+            held-out data: accuracy, then loss, then the first with a known direction.
         target: Report the cost to reach this value. Defaults to the best value that all runs reached.
+        direction: Whether ``"higher"`` or ``"lower"`` values of ``metric`` are better, if the runs do not declare it.
 
     Raises:
-        ConfigError: If the runs are analyses, no run measured the metric, or the target is out of its range.
+        ConfigError: If the runs are analyses, no run measured the metric, its direction is unknown, or the target is
+            out of its range.
     """
     if are_analyses(found.trials):
         raise ConfigError(
             "these runs are analyses, which have no rounds to compare",
             hint="fl sim compare shows their results side by side, and fl run report DIR writes the report of one",
         )
-    all_variants = variants(_comparable(found.trials))
+    all_variants = variants(_comparable(found.trials, _stated_direction(metric, direction)))
     trials = [trial for variant in all_variants for trial in variant.trials]
     known = metrics_of(trials)
     if metric is not None and metric not in known:
@@ -121,13 +132,21 @@ def compare(found: Found, *, metric: str | None = None, target: float | None = N
             f"no run measured {metric}", hint=f"one of: {names(known, 12)}" if known else "wait for the first round"
         )
     places = {name: place for name in known if (place := place_of(trials, name)) is not None}
+    is_asked = metric is not None or target is not None
     if metric is None:
-        metric = next(iter(places), known[0] if known else None)
+        metric = _default_metric(trials, places) or next(iter(known), None)
+    has_direction = metric is not None and direction_of(metric, _directions_of(trials)) is not None
+    if metric and is_asked and not has_direction:
+        raise ConfigError(
+            f"cannot rank by {metric}: it is not known whether lower or higher values are better",
+            hint=f"add --metric {metric} --direction lower or higher; in a run file, {direction_hint(metric)}",
+            code="unknown_direction",
+        )
     place = places.get(metric) if metric else None
     if target is not None and metric and is_share(metric) and not 0 < target <= 1:
         raise ConfigError(f"{metric} cannot reach {target:g}", hint="use a fraction: 0.9 for 90 %")
     wanted = target
-    if wanted is None and metric and place:
+    if wanted is None and metric and place and has_direction:
         wanted = best_common(trials, place, metric)
     return Comparison(
         found=found,
@@ -138,6 +157,26 @@ def compare(found: Found, *, metric: str | None = None, target: float | None = N
         is_given=target is not None,
         lines=tuple(_line(variant, places, metric, wanted) for variant in all_variants),
     )
+
+
+def _stated_direction(metric: str | None, direction: str | None) -> dict[str, str]:
+    if direction is None:
+        return {}
+    if direction not in ("lower", "higher"):
+        raise ConfigError(f'the direction is {direction!r}, must be "lower" or "higher"', code="invalid_value")
+    if metric is None:
+        raise ConfigError("a direction is given without a metric", hint="add --metric", code="conflict")
+    return {metric: direction}
+
+
+def _default_metric(trials: Sequence[Trial], places: Mapping[str, Place]) -> str | None:
+    """Return the runs' common ``best_by``, else a metric on held-out data, preferably one that can rank them."""
+    held_out = [name for name, place in places.items() if place != "training"]
+    chosen = {(trial.facts.config.get("evaluation") or {}).get("best_by") for trial in trials} - {None}
+    best_by = [name + suffix for name in chosen for suffix in ("", SITE_MEAN)] if len(chosen) == 1 else []
+    directions = _directions_of(trials)
+    ranking = [name for name in held_out if direction_of(name, directions)]
+    return next((name for name in (*best_by, *ranking, *held_out, *places) if name in (held_out or places)), None)
 
 
 def _line(variant: Variant, places: Mapping[str, Place], metric: str | None, target: float | None) -> VariantSummary:
@@ -166,6 +205,7 @@ def as_dict(comparison: Comparison) -> dict[str, Any]:
     return {
         "metric": comparison.metric,
         "place": comparison.place,
+        "best": best.variant.label if (best := comparison.best) and not folds else None,
         "places": dict(comparison.metrics),
         "target": comparison.target,
         "target_is_given": comparison.is_given,

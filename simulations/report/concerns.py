@@ -6,14 +6,14 @@ import dataclasses
 import shlex
 from collections.abc import Iterator, Sequence
 
-from fl.metrics import _guess_warning
+from fl.metrics import direction_hint
 from fl.report import formatting
 from fl.report.advice import Concern, advice, summary_concerns
 from fl.report.formatting import names, plural
 from fl.report.summary import split_warning
 from simulations.outcome import PERSONALISED
 from simulations.report.comparison import Comparison
-from simulations.report.trial import Trial, _directions_of
+from simulations.report.trial import Trial
 
 ENDED_EARLY = ("failed", "stopped")
 
@@ -39,13 +39,11 @@ def _selection(comparison: Comparison) -> Iterator[Concern]:
 
 
 def _direction(comparison: Comparison) -> Iterator[Concern]:
-    if not (metric := comparison.metric) or metric == "epsilon":
+    if not (metric := comparison.metric) or comparison.direction:
         return
-    what = f"the ranking by {metric} may be reversed"
-    if guess := _guess_warning(metric, _directions_of(comparison.trials)):
-        yield Concern(level="warning", what=what, why=guess)
-    elif {trial._directions.get(metric) for trial in comparison.found.trials} >= {"lower", "higher"}:
-        yield Concern(level="warning", what=what, why="the runs declare opposite directions, and the newest decides")
+    is_contradicted = any(metric in trial._directions for trial in comparison.found.trials)
+    cause = "the runs declare opposite directions" if is_contradicted else "its direction is unknown"
+    yield Concern(level="note", what=f"no variant is best by {metric}", why=f"{cause}; {direction_hint(metric)}")
 
 
 def _personalised(comparison: Comparison) -> Iterator[Concern]:
@@ -174,7 +172,7 @@ def _metrics(comparison: Comparison) -> Iterator[Concern]:
         yield Concern(
             level="warning",
             what=f"{comparison.metric} is a training metric: no evaluation in {_describe_runs(unevaluated, trials)}",
-            why="sites measure it while their local models change, but it is the only value that all runs have",
+            why="sites measure it on their training examples while their local models change, so no variant is best",
             do="set evaluation.centre_every or evaluation.sites_every",
         )
     planned = sorted({trial.facts.run.rounds_planned for trial in trials})
@@ -184,7 +182,8 @@ def _metrics(comparison: Comparison) -> Iterator[Concern]:
             what=f"the runs have unequal numbers of rounds: {names([str(number) for number in planned])}",
             why="the final metrics come from different rounds; the cost to reach a target is still comparable",
         )
-    if missing := [trial for trial in trials if trial.points and trial.fairness(comparison.metric) is None]:
+    missing = [trial for trial in trials if trial.points and trial.fairness(comparison.metric) is None]
+    if missing and comparison.direction:
         yield Concern(
             level="note",
             what=f"fairness is unknown for {_describe_runs(missing, trials)}",

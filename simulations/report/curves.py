@@ -10,9 +10,9 @@ from functools import partial
 import numpy as np
 
 from fl.arrays import F64
+from fl.metrics import direction_of
 from fl.report import formatting
 from fl.report.facts import Place
-from fl.report.formatting import is_better_higher
 from fl.report.render.charts import ROUNDS, Band, Chart, Series, XAxis, lines
 from simulations.report.trial import Point, _directions_of, badness
 from simulations.report.variants import Stat, Variant
@@ -73,7 +73,7 @@ class Panel:
         """Return the panel without diverged loss values, which would flatten all other curves."""
         initial_values = [next(value for value in curve.values if value is not None) for curve in self.series]
         limit = DIVERGENCE_FACTOR * float(np.median(initial_values))
-        if is_better_higher(self.metric, directions=directions) or limit <= 0:
+        if direction_of(self.metric, directions) != "lower" or limit <= 0:
             return self
         kept = [_below(curve, limit) for curve in self.series]
         truncated = [curve.name for curve, clipped in zip(self.series, kept, strict=True) if curve != clipped]
@@ -110,13 +110,19 @@ def panels(drawn: PlottedVariants, place: Place, metric: str) -> tuple[Panel, ..
 
 
 def plotted_variants(variants: Sequence[Variant], place: Place, metric: str) -> PlottedVariants:
-    """Assign colours to variants, consistently across charts. If there are too many, only the best are plotted."""
+    """Assign colours to variants, consistently across charts. If there are too many, only the best are plotted.
+
+    Without a known direction, those are the first.
+    """
     measured = [candidate for candidate in variants if any(trial.measures(place, metric) for trial in candidate.trials)]
     if len(measured) > MAX_CURVES:
 
         def rank(variant: Variant) -> float:
             last = Stat.of(trial.final(place, metric) for trial in variant.trials)
-            return badness(metric, last.mean, directions=_directions_of(variant.trials)) if last else math.inf
+            directions = _directions_of(variant.trials)
+            if not (last and direction_of(metric, directions)):
+                return math.inf
+            return badness(metric, last.mean, directions=directions)
 
         best = sorted(measured, key=rank)[:MAX_CURVES]
         measured = [candidate for candidate in measured if candidate in best]
@@ -137,13 +143,13 @@ def spread(variant: Variant, metric: str) -> Chart | None:
         [float(value) for value in column]
         for column in np.array([np.quantile(pooled[number], QUANTILES) for number in rounds]).T
     )
-    worst = p10 if is_better_higher(metric, directions=_directions_of(variant.trials)) else p90
     series = [
         Series("spread", "median site", p50, [
             Band(low, high, "at all sites"), Band(p10, p90, "at 80 % of the sites"), Band(p25, p75, "at 50 % of them"),
         ]),
-        Series("worst", "boundary of the worst decile", worst),
     ]  # fmt: skip
+    if direction := direction_of(metric, _directions_of(variant.trials)):
+        series.append(Series("worst", "boundary of the worst decile", p10 if direction == "higher" else p90))
     return lines(f"{variant.label}: {metric} across sites", rounds, series, partial(formatting.metric, metric))
 
 

@@ -151,7 +151,7 @@ def reach_tables(comparison: Comparison) -> list[tuple[str, Table]]:
     A single variant gets one table with a row per target.
     """
     metric, place = comparison.metric, comparison.place
-    if metric is None or place is None:
+    if metric is None or place is None or not comparison.direction:
         return []
     usual = THRESHOLDS if formatting.is_share(metric) else ()
     found: list[tuple[str, tuple[tuple[str, ...], ...]]] = []

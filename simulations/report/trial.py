@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -15,11 +16,10 @@ from fl.config import load
 from fl.journal.event_log import read
 from fl.journal.events import Personalised
 from fl.journal.state import RunState
-from fl.metrics import Metrics, _declared_directions
+from fl.metrics import Metrics, _declared_directions, direction_of
 from fl.privacy.guarantee import Guarantee
 from fl.report.facts import Answer, Facts, Place, Round
 from fl.report.facts.gather import gather
-from fl.report.formatting import is_better_higher
 from simulations.outcome import PERSONALISED, Expected, figures_of
 from simulations.scenario import SIMULATION, AboutSection
 from simulations.world.attacks import Attackers, HostileConfig
@@ -155,9 +155,12 @@ class Trial:
         }
 
     def fairness(self, metric: str) -> Fairness | None:
-        """Return the fairness of the last model evaluated at the sites, or ``None`` if there is none."""
+        """Return the fairness of the last model evaluated at the sites, or ``None`` if there is none.
+
+        No site is worst by a metric without a known direction.
+        """
         number = max((number for number in self.at_sites if self.spread(number, metric)), default=None)
-        if number is None:
+        if number is None or not direction_of(metric, self._directions):
             return None
         values = self.spread(number, metric)
         ranked = sorted(
@@ -175,24 +178,29 @@ class Trial:
 
 
 def badness(metric: str, value: float, *, directions: Mapping[str, str] | None = None) -> float:
-    """Return a sort key for a metric value: higher is worse, and non-finite values are worst."""
+    """Return a sort key for a metric with a known direction: higher is worse, and non-finite values are worst."""
+    direction = direction_of(metric, directions)
+    assert direction, metric
     if not math.isfinite(value):
         return math.inf
-    return -value if is_better_higher(metric, directions=directions) else value
+    return -value if direction == "higher" else value
 
 
 def _directions_of(trials: Iterable[Trial]) -> dict[str, str]:
-    """Return the directions that any of the runs declares; the newest run decides a conflict."""
-    ordered = sorted(trials, key=lambda trial: trial.facts.run.started)
-    return {name: direction for trial in ordered for name, direction in trial._directions.items()}
+    """Return the directions that any of the runs declares, without those that another run contradicts."""
+    pairs = {pair for trial in trials for pair in trial._directions.items()}
+    counts = Counter(name for name, _ in pairs)
+    return {name: direction for name, direction in sorted(pairs) if counts[name] == 1}
 
 
-def _comparable(trials: Sequence[Trial]) -> list[Trial]:
+def _comparable(trials: Sequence[Trial], stated: Mapping[str, str] | None = None) -> list[Trial]:
     """Give runs the same directions and, if any is personalised, all of them ``personalised_`` metrics.
 
     Without personalisation, each site uses the global model, so the metrics are those of its last evaluation there.
+    The ``stated`` directions replace those of the runs.
     """
-    directions, found = _directions_of(trials), []
+    directions = {**_directions_of(trials), **(stated or {})}
+    found = []
     is_personalised = any(trial.facts.summary.personalisation for trial in trials)
     for trial in trials:
         if directions != trial._directions:

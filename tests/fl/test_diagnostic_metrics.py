@@ -7,7 +7,7 @@ from sklearn import calibration, metrics
 
 import fl
 from fl.errors import ConfigError
-from fl.metrics import is_better_higher, pooled
+from fl.metrics import direction_of, pooled
 from fl.queries.suppression import suppress_sums
 from fl.report.facts import gather
 from fl.report.render import page
@@ -47,7 +47,7 @@ def test_the_pooled_metrics_and_tables_are_those_of_scikit_learn(classes):
     if classes == 2:
         assert [group.observed for group in tables.calibration_curve] == pytest.approx(observed, abs=0.02)
         assert [group.predicted for group in tables.calibration_curve] == pytest.approx(expected, abs=0.005)
-    assert not is_better_higher("brier")
+    assert direction_of("brier") == "lower"
 
 
 def test_masking_keeps_the_sums():

@@ -7,6 +7,8 @@ import pytest
 import torch
 
 from fl.data import data_warnings
+from fl.errors import ConfigError
+from fl.journal.event_log import Journal
 from fl.runfile import RunConfig
 from fl.tasks import Site, TrainingConfig, registry
 from fl.tasks._user_code import _outline
@@ -19,6 +21,7 @@ from simulations.outcome import Outcome
 from simulations.report.comparison import compare
 from simulations.report.find import find
 from simulations.report.tables import comparison_table
+from tests.support.errors import raises_error
 
 SOURCE = """
 import torch
@@ -131,18 +134,50 @@ def test_a_direction_decides_the_kept_model_and_the_worst_site(notebook, tmp_pat
     state = simulate(scenario, tmp_path / "run")
     gaps = {number: state.round(number).evaluated["sites"].metrics["gap"] for number in range(1, 5)}
     found = Outcome.of(state.directory, state, scenario).summary.best
-    assert (found.round, found.kept, found.guessed_direction) == (best(gaps, key=gaps.get), True, None)
+    assert (found.round, found.kept) == (best(gaps, key=gaps.get), True)
     assert len(list(state.directory.glob("rounds/*/model.safetensors"))) == len({found.round, 4})
     [line] = compare(find([state.directory]), metric="gap").lines
     assert line.worst_decile.mean == worst(it.metrics["gap"] for it in state.round(4).evaluation.landed.values())
     assert simulate(scenario, tmp_path / "run").warnings == []
 
 
-def test_a_guessed_direction_is_shown_as_a_guess(notebook, tmp_path):
+def test_best_by_is_refused_without_a_direction_before_a_journal_exists(notebook, tmp_path):
     del notebook["Gap"].metric_directions
-    state = simulate(scenario := scenario_of("Gap", evaluation={"best_by": "gap"}), tmp_path / "run")
-    assert "set evaluation.directions.gap" in state.warnings[0]
-    assert "guessing that higher is better" in str(Outcome.of(state.directory, state, scenario).summary.best)
+    with raises_error(ConfigError, "unknown_direction", key="evaluation.best_by"):
+        simulate(scenario_of("Gap", evaluation={"best_by": "gap", "patience": 2}), tmp_path / "run")
+    assert not (tmp_path / "run").exists()
+
+
+def test_a_run_that_was_stored_with_a_guessed_direction_keeps_it(notebook, tmp_path):
+    del notebook["Gap"].metric_directions
+    scenario = scenario_of("Gap", evaluation={"best_by": "gap"})
+    Journal.create(tmp_path / "run", scenario.run_config().to_dict()).close()
+    state = simulate(scenario, tmp_path / "run")
+    gaps = {number: state.round(number).evaluated["sites"].metrics["gap"] for number in range(1, 5)}
+    assert Outcome.of(state.directory, state, scenario).summary.best.round == max(gaps, key=gaps.get)
+
+
+def test_a_comparison_ranks_by_best_by_and_never_by_an_unknown_direction(notebook, tmp_path):
+    del notebook["Gap"].metric_directions
+
+    def sweep(name, **evaluation):
+        gaps = {}
+        for rate in (0.001, 0.1):
+            scenario = scenario_of("Gap", evaluation=evaluation, training={"learning_rate": rate})
+            gaps[rate] = simulate(scenario, tmp_path / name / str(rate)).metrics.get("gap")
+        return find([tmp_path / name]), gaps
+
+    def best_rate(comparison):
+        return comparison.best.variant.settings["training.learning_rate"]
+
+    for direction, best in (("lower", min), ("higher", max)):
+        found, gaps = sweep(direction, best_by="gap", directions={"gap": direction})
+        assert (compare(found).metric, best_rate(compare(found))) == ("gap", best(gaps, key=gaps.get))
+    found, gaps = sweep("undeclared")
+    with raises_error(ConfigError, "unknown_direction"):
+        compare(found, metric="gap")
+    assert best_rate(compare(found, metric="gap", direction="lower")) == min(gaps, key=gaps.get)
+    assert compare(sweep("unevaluated", sites_every=0)[0]).best is None
 
 
 @pytest.mark.parametrize("header", ["from .base import Careless as B", "from pack.base import Careless as B"])

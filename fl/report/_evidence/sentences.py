@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from fl.metrics import is_better_higher
+from fl.metrics import direction_of
 from fl.metrics._estimates import LocalComparison
 from fl.report._evidence import tables
 
@@ -22,5 +22,8 @@ def verdict(name: str, comparison: LocalComparison, directions: Mapping[str, str
     )
     if difference.lower <= 0 <= difference.upper:
         return f"This site's data does not show whether the federated model is better than the site's own: {numbers}."
-    is_better = (difference.value > 0) == is_better_higher(name, directions=directions)
+    if not (direction := direction_of(name, directions)):
+        side = "higher" if difference.value > 0 else "lower"
+        return f"The federated model has a {side} {label} than this site's own: {numbers}."
+    is_better = (difference.value > 0) == (direction == "higher")
     return f"The federated model is {'better' if is_better else 'worse'} than this site's own: {numbers}."

@@ -1,7 +1,7 @@
 """Completes, once, what earlier releases left in a centre's store and state directory.
 
 These steps need journals and other files, which the process that migrates the schema may lack, as during a restore.
-Revision ``0013`` therefore only lists them in the table ``backfills``, and the control plane works through that list.
+A revision therefore only lists them in the table ``backfills``, and the control plane works through that list.
 So they follow the copy of the store, never run beside an older centre or in an API replica, and are part of a backup.
 
 A step on a run deletes its row in the transaction of its changes. A step on files is idempotent, discards nothing, and
@@ -35,6 +35,7 @@ from server.home import Home
 from server.scheduler import model_cards
 from server.scheduler.states import ACTIVE, DELETED
 from server.store.database import Store
+from server.store.migrations import guarantees
 from server.store.tables import Backfill, Model, Run
 
 log = logging.getLogger(__name__)
@@ -53,6 +54,7 @@ def run_before_scheduler(store: Store, home: Home) -> None:
         except StorageError as err:
             _postpone(err)
     _run_on_runs(store, home, ("card", "parent", "results"), threading.Event())
+    _run_on_runs(store, home, ("privacy",), threading.Event())  # after every model has its parent
 
 
 def run_in_background(store: Store, home: Home, stopped: threading.Event) -> None:
@@ -84,12 +86,12 @@ def _run_on_runs(store: Store, home: Home, steps: Iterable[str], stopped: thread
             assert run is not None  # even a deleted run keeps its row
             journal = home.runs / run.name
             if not row.awaits_journal or run.state == DELETED or (journal / EVENTS).exists():
-                _run_on_run(store, row, journal, run.lines)
+                _run_on_run(store, home, row, journal, run.lines)
     except StorageError as err:
         _postpone(err)
 
 
-def _run_on_run(store: Store, due: Backfill, journal: Path, ingested_lines: int) -> None:
+def _run_on_run(store: Store, home: Home, due: Backfill, journal: Path, ingested_lines: int) -> None:
     try:
         state = load_state(journal)  # before the transaction, which blocks other writers
     except JournalError:
@@ -100,6 +102,8 @@ def _run_on_run(store: Store, due: Backfill, journal: Path, ingested_lines: int)
             if run.state in ACTIVE | {"queued"} or run.lines != ingested_lines:  # ingestion may be ahead of ``state``
                 return
             _rebuild_summary(run, journal, state)
+        elif row.step == "privacy":
+            guarantees.record(session, home, run, state)
         elif row.step == "card":
             _complete_cards(session, run, journal)
         else:

@@ -15,6 +15,7 @@ from sqlalchemy.ext.hybrid import hybrid_property
 from sqlalchemy.orm import Mapped, mapped_column, validates
 
 from fl.config._run_kinds import APP, RunKind, kind_of
+from fl.journal import upgrade
 from fl.system import state_directory
 from server.store._values import storable_text
 from server.store.tables._conditions import TAGGED, UNSUCCESSFUL, WITH_DIRECTIONS
@@ -137,7 +138,7 @@ class Run(Base):
     @property
     def run_file(self) -> dict[str, Any]:
         """The tables of the run file. Empty for a Flower app, whose run config may use the same names as keys."""
-        return {} if self.is_app else json.loads(self.config or "{}")
+        return {} if self.is_app else upgrade.with_best_direction(json.loads(self.config or "{}"))
 
     @property
     def app_summary(self) -> dict[str, Any]:

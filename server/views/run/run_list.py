@@ -15,12 +15,12 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from sqlalchemy import Row, Select, case, func, select
+from sqlalchemy import Row, Select, case, func, or_, select
 from sqlalchemy.orm import Session
 
 from fl.config._run_kinds import CATEGORY_TITLES
 from fl.errors import InputError
-from fl.metrics import _declared_directions
+from fl.metrics import _declared_directions, base_name, direction_of
 from fl.report.formatting import names
 from server.scheduler.states import FINISHED, states_named
 from server.store.tables import MetricSummary, Run
@@ -240,11 +240,8 @@ def find_metric(session: Session, metric: str, wanted: RunFilter) -> str:
 
 
 def default_order(key: str, *, direction: str | None = None) -> str:
-    """Return the order that puts the best run first, or the newest if ``key`` is empty."""
-    is_cost = key and (
-        not run_metrics.prefers_highest(key, direction=direction) or run_metrics.name_of(key) == "epsilon"
-    )
-    return "asc" if is_cost else "desc"
+    """Return the order that puts the best run first; the highest without a direction, or the newest without a key."""
+    return "asc" if (direction or direction_of(run_metrics.name_of(key))) == "lower" else "desc"
 
 
 def _best_first(session: Session, key: str, wanted: RunFilter) -> str:
@@ -254,13 +251,15 @@ def _best_first(session: Session, key: str, wanted: RunFilter) -> str:
     declaring = wanted.apply(select(Run)).where(WITH_DIRECTIONS, _declares(key, "higher") | _declares(key, "lower"))
     newest = session.scalar(declaring.order_by(Run.number.desc()).limit(1))
     declared = _declared_directions(newest.run_file) if newest else {}
-    return default_order(key, direction=declared.get(run_metrics.name_of(key)))
+    return default_order(key, direction=direction_of(run_metrics.name_of(key), declared))
 
 
 def _declares(key: str, direction: str) -> Any:
     """Match the text of the stored run file, because the two databases have different JSON operators."""
-    pair = json.dumps({run_metrics.name_of(key): direction})[1:-1]
-    return ~Run.is_app & Run.config.contains('"directions": {') & Run.config.contains(pair, autoescape=True)
+    name = run_metrics.name_of(key)
+    pairs = (json.dumps({each: direction})[1:-1] for each in dict.fromkeys((name, base_name(name))))
+    has_pair = or_(*(Run.config.contains(pair, autoescape=True) for pair in pairs))
+    return ~Run.is_app & Run.config.contains('"directions": {') & has_pair
 
 
 def _by_submission(is_descending: bool, after: str) -> Select[*tuple[Any, ...]]:
@@ -275,8 +274,9 @@ def _by_metric(key: str, value: str, is_descending: bool, after: str) -> Select[
     place, _, name = key.partition("/")
     column: Any = case((func.abs(MetricSummary.last) <= sys.float_info.max, MetricSummary.last))
     if value == "best":
-        is_highest = ~_declares(key, "lower") if run_metrics.prefers_highest(key) else _declares(key, "higher")
-        column = case((is_highest, MetricSummary.highest), else_=MetricSummary.lowest)
+        ends = {"higher": MetricSummary.highest, "lower": MetricSummary.lowest}
+        declared = ((_declares(key, direction), end) for direction, end in ends.items())
+        column = case(*declared, else_=ends.get(run_metrics.best_end(key) or ""))
     is_metric = (MetricSummary.run == Run.number) & (MetricSummary.place == place) & (MetricSummary.name == name)
     query = select(Run.number, column).outerjoin(MetricSummary, is_metric)
     query = query.order_by((column.desc() if is_descending else column.asc()).nulls_last(), Run.number.desc())
@@ -308,11 +308,13 @@ def _values(run: Run, stored: Sequence[Row[Any]]) -> dict[str, MetricValues]:
     values, declared = {}, _declared_directions(run.run_file)
     for row in stored:
         key = f"{row.place}/{row.name}"
+        direction = direction_of(row.name, declared)
+        end = run_metrics.best_end(key, direction=direction)
         values[key] = MetricValues(
             last=run_metrics.finite(row.last),
             last_round=row.round,
-            best=row.highest if run_metrics.prefers_highest(key, direction=declared.get(row.name)) else row.lowest,
-            direction=declared.get(row.name),
+            best={"higher": row.highest, "lower": row.lowest}.get(end or ""),
+            direction=direction,
             is_undefined=summary is not None and row.name in summary.undefined_in_any_round,
         )
     return {key: values[key] for key in sorted(values, key=run_metrics.display_order)}

@@ -10,7 +10,7 @@ import math
 from collections import Counter
 from collections.abc import Collection, Iterable
 
-from fl.metrics import _guessed_direction, is_better_higher, main_metric
+from fl.metrics import direction_of, main_metric
 from fl.report import formatting
 
 PLACES = ("sites", "centre", "training")
@@ -28,20 +28,18 @@ class MetricValues:
     """``None`` if it is not finite."""
     last_round: int
     best: float | None
-    """The best finite value in the sense of ``prefers_highest``; ``None`` if there is none."""
+    """The best finite value in the sense of ``best_end``; ``None`` if there is none, or the direction is unknown."""
     is_undefined: bool = False
     """Whether a value is missing because the evaluation set does not define it, and not because the model diverged."""
     direction: str | None = None
-    """``higher`` or ``lower``, if the run declares which is better."""
+    """``higher`` or ``lower``, if it is built in or the run declares which is better."""
 
     def text(self, key: str, value: str) -> str:
         """Format the ``last`` or ``best`` value of the metric ``key``."""
         number = self.best if value == "best" else self.last
         if number is not None:
-            is_guess = value == "best" and not self.direction and name_of(key) != "epsilon"
-            guess = is_guess and _guessed_direction(name_of(key), None)
-            return formatting.metric(name_of(key), number) + (f" (guess: {guess} is better)" if guess else "")
-        if self.last is not None:  # only a Flower app's initial model has been evaluated
+            return formatting.metric(name_of(key), number)
+        if self.last is not None:  # the direction is unknown, or only a Flower app's initial model was evaluated
             return formatting.NOTHING
         return formatting.UNDEFINED if self.is_undefined else formatting.NOT_FINITE
 
@@ -51,9 +49,12 @@ def name_of(key: str) -> str:
     return key.partition("/")[2]
 
 
-def prefers_highest(key: str, *, direction: str | None = None) -> bool:
-    """Return whether a metric's best value is its highest. The privacy loss accumulates, so its highest is reported."""
-    return direction == "higher" if direction else is_better_higher(name_of(key))
+def best_end(key: str, *, direction: str | None = None) -> str | None:
+    """Return whether a metric's best value is at the ``higher`` or ``lower`` end; ``None`` if that is unknown.
+
+    The privacy loss accumulates, so its highest value is reported.
+    """
+    return "higher" if name_of(key) == "epsilon" else direction or direction_of(name_of(key))
 
 
 def finite(value: float | None) -> float | None:
@@ -74,7 +75,8 @@ def resolve(metric: str, keys: Collection[str]) -> str | None:
 def display_order(key: str) -> tuple[bool, int, bool, str]:
     """Sort key for metrics: evaluations before training, scores before losses, and the privacy loss last."""
     place, _, name = key.partition("/")
-    return name == "epsilon", PLACES.index(place) if place in PLACES else len(PLACES), not is_better_higher(name), name
+    is_cost = direction_of(name) == "lower"
+    return name == "epsilon", PLACES.index(place) if place in PLACES else len(PLACES), is_cost, name
 
 
 def key_metrics(runs: Iterable[Collection[str]]) -> list[str]:

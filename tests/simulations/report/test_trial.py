@@ -14,7 +14,6 @@ from hypothesis import strategies as st
 from fl.journal import events
 from fl.journal.event_log import read
 from fl.report.facts import Place
-from fl.report.formatting import is_better_higher
 from simulations import Scenario
 from simulations.report.trial import Point, Trial, badness, read_trial
 from simulations.world.attacks import Attackers
@@ -128,10 +127,10 @@ def test_the_worst_decile_excludes_hostile_sites_and_ranks_non_finite_values_wor
         ("balanced_accuracy", True),
         ("f1", True),
         ("loss", False),
-        ("log_loss", False),
+        ("val_loss", False),
+        ("personalised_auc_site_mean", True),
         ("mse", False),
     ],
 )
-def test_a_metrics_name_determines_whether_higher_is_better(metric: str, is_higher: bool) -> None:
-    assert is_better_higher(metric) == is_higher
+def test_a_built_in_metric_has_its_direction(metric: str, is_higher: bool) -> None:
     assert (badness(metric, 1.0) < badness(metric, 0.0)) == is_higher
