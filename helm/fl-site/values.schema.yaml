@@ -24,6 +24,8 @@ properties:
       valueMap: {type: object, additionalProperties: {type: object, additionalProperties: {type: [string, number, boolean, array]}}, default: {}, description: "The site's own spellings of values, by the run file's column and value, as `sex: {male: M, female: [F, W]}`. Quote `yes` and `no`."}
       missingValues: {type: [array, object], default: [], description: "The site's codes for a missing value: `[-999]` for all columns, or `{chol: [0]}` by column."}
       header: {type: array, items: {type: string}, default: [], description: "The names of all columns, in order, if the site's table has no header row."}
+      encoding: {type: string, default: "", description: "The encoding of the site's text tables, such as `cp1250`; unset: UTF-8."}
+      totalsRow: {type: string, enum: ["", skip, keep], default: "", description: "What to do with a row that holds the sums of the other rows; unset: as the run file says."}
       threads: {type: [integer, "null"], minimum: 1, default: null, description: "Compute threads per task; unset: the node's cores, within the container's CPU limit."}
       taskSeconds: {type: [number, "null"], exclusiveMinimum: 0, default: null, description: "Time limit of one task, in seconds; unset: 12 hours, as long as Flower keeps a message."}
       taskMemoryMiB: {type: [integer, "null"], minimum: 64, default: null, description: "Memory limit of one task, in MiB; unset ends a task only near its container's limit."}
@@ -219,6 +221,8 @@ properties:
         valueMap: {type: object, description: "The dataset's spellings of values, as in `site.valueMap`."}
         missingValues: {type: [array, object], description: "The dataset's codes for a missing value, as in `site.missingValues`."}
         header: {type: array, items: {type: string}, description: "The names of all columns, in order, if the table has no header row."}
+        encoding: {type: string, description: "The encoding of the dataset's text tables, as in `site.encoding`."}
+        totalsRow: {type: string, enum: [skip, keep], description: "What to do with a row of totals, as in `site.totalsRow`."}
   storage:
     type: object
     description: Storage for the egress log, approvals, privacy ledgers, unsent replies and logs. Keys are stored in the identity Secret.

@@ -45,6 +45,10 @@ site:
   missingValues: []
   # The names of all columns, in order, if the site's table has no header row.
   header: []
+  # The encoding of the site's text tables, such as `cp1250`; unset: UTF-8.
+  encoding: ""
+  # What to do with a row that holds the sums of the other rows; unset: as the run file says.
+  totalsRow: ""
   # Compute threads per task; unset: the node's cores, within the container's CPU limit.
   threads: null
   # Time limit of one task, in seconds; unset: 12 hours, as long as Flower keeps a message.

@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Mapping
 from pathlib import PurePosixPath
-from typing import Any
+from typing import Any, Literal
 
 from fl.config._fields import field_values
 from fl.errors import ConfigError
@@ -15,9 +15,10 @@ _CHART_KEYS = {
     "id_column": "idColumn",
     "value_map": "valueMap",
     "missing_values": "missingValues",
+    "totals_row": "totalsRow",
 }
 _POD_KEYS = ("name", "volume", "sub_path", "secret")
-_MAPPING_KEYS = ("rename", "value_map", "missing_values", "header")
+_MAPPING_KEYS = ("rename", "value_map", "missing_values", "header", "encoding", "totals_row")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -62,6 +63,12 @@ class DatasetConfig:
 
     header: tuple[str, ...] | None = None
     """The names of all columns, in order, if the table has no header row."""
+
+    encoding: str | None = None
+    """The encoding of the text tables, such as ``cp1250``. Unset: UTF-8."""
+
+    totals_row: Literal["skip", "keep"] | None = None
+    """What to do with a row that holds the sums of the other rows. Unset: as the run file says."""
 
     allow: Mapping[str, Any] | None = None
     """The selections that need no approval, as in ``datasets.toml``: ``{categories: {dx: [lung, renal]}}``."""

@@ -406,7 +406,7 @@ class Site:
                     f"the volume of dataset {dataset.name} is {dataset.volume!r}, which site {self.id} does not have",
                     hint=f"add it to data, which has: {', '.join(map(str, volumes)) or 'nothing'}",
                 )
-        for key in ("rename", "valueMap", "missingValues", "header"):
+        for key in ("rename", "valueMap", "missingValues", "header", "encoding", "totalsRow"):
             if (self.values.get("site") or {}).get(key):
                 raise ConfigError(
                     f"values.site.{key} of site {self.id} does not apply to named datasets",

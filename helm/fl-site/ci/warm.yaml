@@ -22,6 +22,8 @@ datasets:
     valueMap: {sex: {male: M, female: [F, 2]}}
     missingValues: [-999]
     header: [patient, age, glu, sex]
+    encoding: cp1250
+    totalsRow: skip
 policy: {analyses: [glm, gbdt]}
 storage: {existingClaim: clinic-home}
 networkPolicy: {enabled: false}

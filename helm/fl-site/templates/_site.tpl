@@ -160,6 +160,8 @@ owner had written them, so false counts only beside this chart's defaults.
 {{- with .valueMap }}{{ $_ := set $task "value_map" . }}{{ end -}}
 {{- with .missingValues }}{{ $_ := set $task "missing_values" . }}{{ end -}}
 {{- with .header }}{{ $_ := set $task "header" . }}{{ end -}}
+{{- with .encoding }}{{ $_ := set $task "encoding" . }}{{ end -}}
+{{- with .totalsRow }}{{ $_ := set $task "totals_row" . }}{{ end -}}
 {{- toJson $task -}}
 {{- end }}
 
@@ -383,6 +385,6 @@ owner had written them, so false counts only beside this chart's defaults.
 {{- end -}}
 {{- end -}}
 {{- if and .Values.datasets (include "site.columnMapping" .Values.site | fromJson) -}}
-{{- fail "site.rename, valueMap, missingValues and header do not apply to named datasets: move them into the entries of datasets" -}}
+{{- fail "site.rename, valueMap, missingValues, header, encoding and totalsRow do not apply to named datasets: move them into the entries of datasets" -}}
 {{- end -}}
 {{- end }}
