@@ -197,7 +197,12 @@ def _read_as_site(source: TableSource, cells: Mapping[str, list[Any]]) -> _Colum
 
     table = pa.table({**dict.fromkeys(source.used_columns(), np.zeros(_ROWS)), **cells})
     reader = dataclasses.replace(source, header=None, totals_row="keep", group=None)
-    with tempfile.TemporaryDirectory() as directory, data_warnings.collect():  # warnings about synthetic data
+    # No check may refuse or report the synthetic values.
+    with (
+        tempfile.TemporaryDirectory() as directory,
+        data_warnings.collect(),
+        data_warnings.hiding_records(is_hidden=True),
+    ):
         parquet.write_table(table, Path(directory, "synthetic.parquet"))
         read, _ = reader.read_table(Site("export", Path(directory)))
         return {column: reader.read_column(read, column) for column in cells}

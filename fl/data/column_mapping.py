@@ -8,9 +8,10 @@ import datetime
 import json
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any, Literal
 
 from fl.config import check_range, load, located, read_toml, to_dict
+from fl.config._bounds import Range, check_bounds
 from fl.errors import ConfigError
 from fl.system.encodings import check_encoding
 
@@ -58,7 +59,14 @@ class SiteTask:
     """The encoding of the site's text tables, such as `cp1250`, unless they have a byte order mark; unset: that of the
     run file, or else UTF-8."""
 
+    totals_row: Literal["skip", "keep"] | None = None
+    """What to do with a row that holds the sums of the other rows; unset: as the run file says."""
+
+    year_cutoff: Annotated[int | None, Range(at_least=1000, at_most=9900)] = None
+    """The earliest year that a two-digit year can mean; unset: as the run file says."""
+
     def __post_init__(self) -> None:
+        check_bounds(self, "task.")
         check_encoding("task.encoding", self.encoding)
         check_settings(self.header, self.missing_values, self.value_map)
         for column in self.rename:

@@ -120,6 +120,11 @@ class Holdout:
             return self.fraction
         return None if self.column or self.entry else 0.0 if self.folds else DEFAULT_FRACTION
 
+    @property
+    def splits_by_hash(self) -> bool:
+        """Whether a hash divides some examples between training and evaluation."""
+        return bool(self.folds) or self.hashed_fraction not in (None, 0, 1)
+
     def all_examples(self) -> Holdout:
         """Return the holdout that evaluates on every example of a site, including both of its files or folders."""
         return Holdout(fraction=1.0, file=self.file, folder=self.folder)

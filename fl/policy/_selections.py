@@ -152,7 +152,7 @@ SELECTING: Mapping[str, Rule] = {
     "encoding": Rule(harmless=("utf-8",)),
     "header": Rule(),
     "totals_row": Rule(harmless=("keep",)),
-    "group": Rule(),  # decides the test set
+    "group": Rule(harmless=("",)),  # decides the test set
     "exclude": Rule(),
     "frames": Rule(harmless=("first",)),
     "label_file": Rule(),

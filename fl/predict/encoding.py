@@ -380,7 +380,7 @@ def _parse_image(spec: Input, settings: Settings, value: Any) -> npt.NDArray[Any
     require("PIL", extra="serving")
     try:
         source = _identify(value)
-        if settings.frames == "all" and len(decoding.list_frames(source)) > 1:
+        if settings.frames in (None, "all") and len(decoding.list_frames(source)) > 1:
             raise _InvalidValueError("has several frames, but the model scores one at a time,")
         return decode_image(spec, settings, source, decoding.choose_frame(source, settings.frames))
     except _InvalidValueError:

@@ -30,7 +30,12 @@ class ReadOptions:
     encoding: str | None = None
     """The encoding of text files without a byte order mark, such as ``cp1250``. Unset: the mapping's, or else UTF-8."""
 
+    frames: Literal["first", "middle", "all"] | None = None
+    """Which pages or frames of an image file are scored. Unset: as in training, or else several are refused."""
+
     def __post_init__(self) -> None:
+        if self.frames not in (None, "first", "middle", "all"):
+            raise ConfigError(f"frames is {self.frames!r}, must be first, middle or all")
         check_encoding("encoding", self.encoding)
         if self.decimal not in (None, ".", ","):
             raise ConfigError(f"the decimal separator is {self.decimal!r}, must be '.' or ','")

@@ -18,7 +18,7 @@ import numpy as np
 from fl.arrays import I64
 from fl.data import data_warnings
 from fl.data.column_mapping import OwnColumn
-from fl.data.images import checks, decoding, folders
+from fl.data.images import decoding, folders
 from fl.data.tables import Table, files, header, words
 from fl.data.tables.batches import BATCH_ROWS, Batch, Selection, read_batches
 from fl.data.tables.csv_format import detect_format, scan
@@ -65,6 +65,7 @@ class Sources:
     def __init__(self, schema: Schema, encoder: Encoder, options: ReadOptions) -> None:
         self._schema, self._encoder, self._options = schema, encoder, options
         self._encoding = options.encoding or options.mapping.encoding
+        self._frame_choice = options.frames or schema.settings.frames
         self._kinds = [spec.kind for spec in schema.inputs]
         self._wanted = [OwnColumn(options.mapping.of(name)[0], name) for name in schema.names]
         recodable = [name for name in schema.names if name not in schema.reader.verbatim]
@@ -170,13 +171,13 @@ class Sources:
             if isinstance(value, str | os.PathLike):
                 if len(frames := self._frames(Path(value))) > 1:
                     raise InputError(f"{value} has several frames", hint="pass its path itself for one row per frame")
-                images.append(decode_image(spec, settings, Path(value), frames[0]))
+                images.append(decode_image(spec, settings, Path(value), frames[0], _refuse_frames))
             else:
                 images += self._encoder.parse(spec, [value], first_row=row)
         return np.array(images, spec.dtype)
 
     def _frames(self, path: Path) -> Sequence[int | None]:
-        frames = self._schema.settings.frames
+        frames = self._frame_choice
         return decoding.list_frames(path) if frames == "all" else [decoding.choose_frame(path, frames)]
 
     def _images(self, path: Path) -> Iterator[Rows]:
@@ -198,17 +199,15 @@ class Sources:
             kinds = ", ".join(f"{count} {kind}" for kind, count in skipped.most_common())
             data_warnings.warn(f"{path}: skipped files that are not images: {kinds}", public="files were skipped")
         examples = ((at, frame) for at, name in enumerate(names) for frame in self._frames(folder / name))
-        start, with_pages = 0, list[Path]()
+        start = 0
         while part := list(itertools.islice(examples, _SLOW_BATCH_ROWS)):
-            images = [decode_image(spec, settings, folder / names[at], frame, with_pages.append) for at, frame in part]
+            images = [decode_image(spec, settings, folder / names[at], frame, _refuse_frames) for at, frame in part]
             kept: dict[str, list[Any]] = {"file": [_printable(names[at]) for at, _ in part]}
-            if settings.frames == "all":
+            if self._frame_choice == "all":
                 kept["frame"] = [frame for _, frame in part]
             numbers, done = np.arange(start + 1, start + 1 + len(part)), (part[-1][0] + 1) / len(names)
             yield Rows(inputs={spec.name: np.stack(images)}, kept=kept, numbers=numbers, done=done)
             start += len(part)
-        if with_pages:
-            checks.warn_of_frames(with_pages[0])
 
     def _json(self, path: Path) -> Iterator[Rows]:
         """Read tensors from an object of columns, or from rows that are objects or, for one input, nested lists."""
@@ -331,6 +330,10 @@ def _cells(values: Any) -> Any:
     if hasattr(values, "isna"):  # pandas has missing values of its own
         return [None if is_missing else cell for cell, is_missing in zip(values, values.isna(), strict=True)]
     return list(values)
+
+
+def _refuse_frames(path: Path) -> None:
+    raise InputError(f"{path} has several pages or frames", hint="choose with --frames first, middle or all")
 
 
 def _read_text(path: Path, encoding: str | None) -> str:

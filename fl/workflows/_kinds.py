@@ -17,6 +17,8 @@ class QueryEngine(BaseEngine):
     """Runs the federated analytics query of ``[measure]``."""
 
     def _execute(self) -> None:
+        if self.config.measure and not self.config.measure.models:
+            self.exchange.screen = ValueChecks(self.config, self.state)
         if not self.state.measured:
             analytics.measure(self.exchange, self.config, self.credentials)
 

@@ -1,11 +1,12 @@
-"""Keeps a new run from using a site at which its yes/no map is ambiguous; see ``fl.data.tables._yes_no``.
+"""Ends a new run if its yes/no map is ambiguous at a site; see ``fl.data.tables._yes_no``.
 
-Queries, evaluations of stored models, and runs that began without this check only get the site's warning.
+Evaluations of stored models, and runs that began without this check only get the site's warning.
 """
 
 from __future__ import annotations
 
-from fl.errors import RunError
+from fl import disclosure
+from fl.errors import FaultError, RunError
 from fl.journal import upgrade
 from fl.journal.state import RunState
 from fl.protocol._causes import Cause, has_cause
@@ -15,7 +16,7 @@ from fl.runfile import RunConfig
 
 
 class ValueChecks:
-    """The ``Exchange.screen`` of a run that trains or fits.
+    """The ``Exchange.screen`` of a run that trains, fits or describes.
 
     Raises:
         RunError: If the map of a private run is ambiguous, because its sites must not report which values they have.
@@ -40,5 +41,6 @@ class ValueChecks:
                 self._refusals[reply.site] = warning
         if reply.site not in self._refusals or isinstance(operation_of(reply.request), Ping | Initialise | FetchBase):
             return reply
-        failure = Failure(code="refused", reason=self._refusals[reply.site])
+        fault = FaultError(self._refusals[reply.site], public=True)
+        failure = Failure(code="task_failed", reason=disclosure.redact_error(fault))
         return Reply(site=reply.site, request=reply.request, failure=failure)

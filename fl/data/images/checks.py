@@ -1,4 +1,4 @@
-"""Warnings about images that are readable but probably misread: lost contrast, unread pages, masks.
+"""Refuses or reports images that are readable but misread: lost contrast, unread pages, masks.
 
 Images are decoded lazily, so these checks run when a site's images are listed. Names are checked for all files, headers
 and pixels for a bounded sample. A check never changes what is read, so that an example does not depend on other files.
@@ -11,7 +11,7 @@ import dataclasses
 import functools
 import itertools
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -40,7 +40,7 @@ _IMAGE_WORD = re.compile(r"images?|imgs?|raw|orig(?:inal)?|ground")
 _ANY_MASK_WORD = re.compile(f"{_MASK_WORD.pattern}|{_WEAK_MASK_WORD.pattern}")
 _WORD = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[a-z]+|\d+|[^\W\d_]+")
 
-_EXCLUDE = 'skip them with task.exclude, such as ["*_mask*", "masks"], or keep them with task.exclude = []'
+_EXCLUDE = 'skip them with task.exclude, such as ["*_mask*", "masks"], or keep them with [] or ["!*_mask*"]'
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -50,14 +50,15 @@ class _Header:
     is_high_depth: bool
     is_truncated: bool = False
     is_binary: bool = False
-    """A 1-bit image or a DICOM segmentation."""
+    is_segmentation: bool = False
 
 
-def check_names(names: Sequence[str], classes: Sequence[str]) -> bool:
-    """Warn of files that are named like masks or annotations, and return whether there are any.
+def check_names(names: Sequence[str], labels: Sequence[int], classes: Sequence[str]) -> bool:
+    """Refuse masks that are next to their images, report other files with such names, and return whether any exist.
 
     Args:
         names: Relative paths of the images, with ``/`` between folders.
+        labels: The class of each image.
         classes: A word of a class name, as in ``with_mask``, is expected in the names of ordinary images.
     """
     if not any(_ANY_MASK_WORD.search(name.lower()) for name in names):
@@ -74,20 +75,33 @@ def check_names(names: Sequence[str], classes: Sequence[str]) -> bool:
         if any(map(_MASK_WORD.fullmatch, marks[name] - expected))
         or (marks[name] - expected and _subject(words[name]) in originals)
     ]
+    # In another class, the same name with "mask" may be the same person wearing one.
+    labelled = {
+        (label, _subject(words[name])) for name, label in zip(names, labels, strict=True) if marks[name] <= common_words
+    }
+    suspects = set(masks)
+    paired = [
+        name
+        for name, label in zip(names, labels, strict=True)
+        if name in suspects and (label, _subject(words[name])) in labelled
+    ]
     if masks:
-        _warn_of_masks(f"{len(masks):,} of {len(names):,} images are named like masks or annotations", masks[0])
+        finding = f"{len(masks):,} of {len(names):,} images are named like masks or annotations"
+        _report_masks(finding, (paired or masks)[0], is_proven=bool(paired))
     return bool(masks)
 
 
 def check_folders(directory: Path, found: folders.ImageListing, *, inferred_classes: Sequence[str]) -> None:
-    """Warn of unused files in a directory of class folders, and of a mask folder that is treated as a class."""
-    for name in inferred_classes:
-        if _ANY_MASK_WORD.fullmatch("".join(_words(name))):
-            fix = "skip it with task.exclude, or list the classes in task.classes"
-            data_warnings.warn(
-                f"the folder {name} is treated as a class, but is named like a folder of masks; {fix}",
-                public=f"a folder that is named like a folder of masks is treated as a class; {fix}",
-            )
+    """Warn of unused files in a directory of class folders, and check for a mask folder that is treated as a class."""
+    keys = {name: "".join(_words(name)) for name in inferred_classes}
+    for name in (name for name, key in keys.items() if _ANY_MASK_WORD.fullmatch(key)):
+        fix = "skip it with task.exclude, or list the classes in task.classes"
+        finding = f"the folder {name} is treated as a class, but is named like a folder of masks"
+        public = "a folder that is named like a folder of masks is treated as a class"
+        if any(map(_IMAGE_WORD.fullmatch, keys.values())) or _annotates_others(found, inferred_classes.index(name)):
+            data_warnings.refuse(finding, public=public, hint=fix, key="task.classes")
+        elif not any(keys[name] in key for other, key in keys.items() if other != name):  # mask and no_mask
+            data_warnings.warn(f"{finding}; {fix}", public=f"{public}; {fix}")
     if found.files and (number := found.skipped[folders.WITHOUT_CLASS]):
         fix = "move them into one, or name them in task.exclude"
         data_warnings.warn(
@@ -100,14 +114,21 @@ def check_folders(directory: Path, found: folders.ImageListing, *, inferred_clas
             data_warnings.warn(f"{table} {fix}", public=f"a table that is named like a label table {fix}")
 
 
-def check_files(files: Sequence[Path], window: Window | None, *, frames: bool, masks: bool) -> bool:
-    """Warn of unreadable files and low contrast in a sample of the files.
+def _annotates_others(found: folders.ImageListing, label: int) -> bool:
+    """Whether a class has one file for each image of at least two other classes, and no others."""
+    subjects = np.array(["/".join(_subject(_words(Path(name).stem))) for name in found.names])
+    own, others = subjects[found.labels == label], subjects[found.labels != label]
+    return len(np.unique(found.labels)) > 2 and sorted(own) == sorted(others)
+
+
+def check_files(files: Sequence[Path], window: Window | None, *, frames: bool, masks: Container[Path]) -> bool:
+    """Check a sample of the files for low contrast, unread frames and masks, and warn of unreadable ones.
 
     Args:
         files: A site's images.
         window: The run file's ``task.window``.
-        frames: Also warn of files with several pages or frames.
-        masks: Also warn of binary images among others.
+        frames: Whether to refuse files with several pages or frames.
+        masks: The files that must not be segmentations or binary images among others.
 
     Returns:
         Whether the sample has a file with several pages or frames.
@@ -121,10 +142,13 @@ def check_files(files: Sequence[Path], window: Window | None, *, frames: bool, m
             errors.append(err)
     multi_frame = [path for path, header in headers.items() if len(header.frames) > 1]
     if frames and multi_frame:
-        warn_of_frames(multi_frame[0])
-    binary = [path for path, header in headers.items() if header.is_binary]
-    if masks and 0 < len(binary) < len(headers):
-        _warn_of_masks("some images are 1-bit images or DICOM segmentations, unlike the others", binary[0])
+        refuse_frames(multi_frame[0])
+    segmentations = [path for path, header in headers.items() if header.is_segmentation and path in masks]
+    binary = [path for path, header in headers.items() if header.is_binary and path in masks]
+    if 0 < len(segmentations) < len(headers):
+        _report_masks("some images are DICOM segmentations, unlike the others", segmentations[0], is_proven=True)
+    elif 0 < len(binary) < len(headers):  # scanned documents can have 1 bit too
+        _report_masks("some images are 1-bit images, unlike the others", binary[0], is_proven=False)
     contrasts: dict[Path, _Contrast] = {}
     budget = MAX_DECODED_PIXELS
     for path in [path for path, header in headers.items() if header.is_high_depth][:MAX_DECODED]:
@@ -142,21 +166,23 @@ def check_files(files: Sequence[Path], window: Window | None, *, frames: bool, m
     return bool(multi_frame)
 
 
-def warn_of_frames(path: Path) -> None:
-    """Warn that a file has several pages or frames although ``task.frames`` is not set."""
-    fix = 'set task.frames to "all", "middle" or "first"'
-    result = "such DICOM files are refused" if dicom.is_dicom(path) else "only the first of each file is read"
-    data_warnings.warn(
-        f"{path} has several pages or frames, and {result}; {fix}",
-        public=f"some image files have several pages or frames, and {result}; {fix}",
+def refuse_frames(path: Path) -> None:
+    """Refuse a file that has several pages or frames although ``task.frames`` is not set."""
+    data_warnings.refuse(
+        f"{path} has several pages or frames",
+        public="some image files have several pages or frames",
+        hint='set task.frames to "all", "middle" or "first"',
+        key="task.frames",
     )
 
 
-def _warn_of_masks(finding: str, example: object) -> None:
-    data_warnings.warn(
-        f"{finding}, such as {example}, and count as examples; {_EXCLUDE}",
-        public=f"some images look like masks or annotations, and count as examples; {_EXCLUDE}",
-    )
+def _report_masks(finding: str, example: object, *, is_proven: bool) -> None:
+    message = f"{finding}, such as {example}, and count as examples"
+    public = "some images look like masks or annotations, and count as examples"
+    if is_proven:
+        data_warnings.refuse(message, public=public, hint=_EXCLUDE, key="task.exclude")
+    else:
+        data_warnings.warn(f"{message}; {_EXCLUDE}", public=f"{public}; {_EXCLUDE}")
 
 
 def _words(name: str) -> list[str]:
@@ -197,7 +223,7 @@ def _header(path: Path, version: tuple[int, int]) -> _Header:
         if dicom.is_dicom(path):
             data = dicom.read_header(path)
             frames, bits = range(dicom.count_frames(data)), int(data.get("BitsAllocated") or 8)
-            return _Header(frames, data.Rows * data.Columns, bits > 8, is_binary=data.get("Modality") == "SEG")
+            return _Header(frames, data.Rows * data.Columns, bits > 8, is_segmentation=data.get("Modality") == "SEG")
         with Image.open(path) as image:
             return _Header(
                 decoding.list_frames(path) if getattr(image, "is_animated", False) else (0,),

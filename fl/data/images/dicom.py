@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.data.images.pixels import MAX_PIXELS, Raster, Source, readable, too_large_error
-from fl.errors import TaskError
+from fl.errors import FaultError, TaskError
 
 SUFFIXES = (".dcm", ".dic", ".dicom", ".ima")
 """Common DICOM suffixes. Many scanners and archives use no suffix, or a numeric one."""
@@ -105,7 +105,7 @@ def read(path: Source, frame: int | None, *, use_own_window: bool) -> Raster | n
     from pydicom.pixels import apply_color_lut
 
     if frame is None and count_frames(data) > 1:
-        raise TaskError(
+        raise FaultError(
             f"{path} has {count_frames(data)} frames",
             hint='set task.frames to "all", "middle" or "first"',
             public="a DICOM file has several frames, and task.frames is not set",

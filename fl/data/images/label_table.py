@@ -21,10 +21,11 @@ from fl.data.column_mapping import SiteTask
 from fl.data.holdout import DEFAULT, Holdout
 from fl.data.images import folders
 from fl.data.images.folders import ImageListing
-from fl.data.tables import csv_format, holdout_rows, words
+from fl.data.tables import batches, csv_format, holdout_rows, words
 from fl.data.tables.concatenated import ConcatenatedTable
 from fl.data.tables.header import HEADER_HINT
 from fl.data.tables.reader import Reader
+from fl.data.tables.rules import Request
 from fl.errors import ConfigError, FaultError, TaskError
 from fl.system.extras import require
 
@@ -36,7 +37,6 @@ _SUFFIXES = (".csv", ".tsv", ".csv.gz", ".tsv.gz", ".parquet", ".xlsx", ".xls", 
 
 _FILE_COLUMNS = ("file", "path", "filepath", "imagepath", "filename", "image", "imagename", "imageid", "img", "id")
 _LABEL_COLUMNS = ("label", "labels", "class", "target", "diagnosis", "dx", "category")
-_GROUP_COLUMNS = ("patient", "patientid", "subject", "subjectid", "caseid", "lesionid")
 """Usual column names, without case and separators."""
 
 _Place = tuple[str, ...]
@@ -97,8 +97,8 @@ def find_table(directory: Path, name: str | None) -> Path | None:
 
 def read_classes(path: Path, columns: Columns) -> tuple[str, ...]:
     """Return the distinct labels of a table, sorted."""
-    table, named = _open(path, columns, SiteTask(), ())
-    distinct = {words.normalise(text): text for text in sorted(set(_texts(table, named.label)), reverse=True)}
+    table, named = open_labels(path, columns, SiteTask(), ())
+    distinct = {words.normalise(text): text for text in sorted(set(texts(table, named.label)), reverse=True)}
     return tuple(sorted(text for text in distinct.values() if not words.is_missing(text)))
 
 
@@ -129,25 +129,25 @@ def find(
         TaskError: If a row has no valid label, leads out of the directory, matches several images, or contradicts
             another row; or if no row matches an image.
     """
-    table, named = _open(path, columns, own, classes)
+    table, named = open_labels(path, columns, own, classes)
     if test is not None:
         _refuse_links_out(directory, [path, test])
         same = dataclasses.replace(columns, file=named.file, label=named.label)
-        table = ConcatenatedTable(table, _open(test, same, own, classes)[0])
+        table = ConcatenatedTable(table, open_labels(test, same, own, classes)[0])
     is_test = holdout_rows.is_test(table, columns.holdout)
     extra = holdout_rows.column_values(table, columns.extra) if columns.extra else None
     labels = table.codes(named.label, classes)
     groups = [""] * table.num_rows
     if named.group:
         table.keys(named.group)  # refuses empty values
-        groups = [words.normalise(text) for text in _texts(table, named.group)]
+        groups = [words.normalise(text) for text in texts(table, named.group)]
     skipped: collections.Counter[str] = collections.Counter()
     files = dict(folders.walk(directory, (), skipped))
     rows: dict[_Place, int] = {}
     missing: list[str] = []
     excluded = {place for place in files if folders.is_excluded(place, exclude)}
     index = _Index(files, excluded, path.parent.relative_to(directory).parts)
-    for row, entry in enumerate(_texts(table, named.file)):
+    for row, entry in enumerate(texts(table, named.file)):
         try:
             place = index.resolve(entry, table, named.file, row)
         except TaskError as err:
@@ -188,14 +188,19 @@ def find(
     )
 
 
-def warn_of_patient_column(path: Path, columns: Columns, own: SiteTask) -> None:
-    """Warn if a table has a column that looks like a patient ID; for a run that sets no group."""
-    for name in _usual(_header(path, columns, own), _GROUP_COLUMNS)[:1]:
-        risk = "so one patient's images may be used for both training and evaluation"
-        data_warnings.warn(
-            f'{path} has a column {name} that is not used, {risk}; set task.group = "{name}"',
-            public=f"the label table seems to identify patients but task.group is not set, {risk}",
-        )
+def column_names(path: Path, columns: Columns, own: SiteTask) -> list[str]:
+    """Return the names of a table's columns, in any format; that of its files may be missing, and a shard has none."""
+    if path.name == SHARD_TABLE:
+        return []
+    if names := _header(path, columns, own):
+        return names
+    wanted = [own.of(columns.file or "file")[0]]
+    encoding = own.encoding or columns.encoding
+    request = Request(
+        columns=wanted, numbers=(), separator=",", decimal=None, encoding=encoding, header=own.header, rules={}
+    )
+    with data_warnings.collect():  # about the formats of columns that are not used
+        return next((list(batch.kept) for batch in batches.read_batches(path, request, None)), [])
 
 
 def write_shard_table(
@@ -221,17 +226,21 @@ class _Named:
     group: str | None
 
 
-def _open(path: Path, columns: Columns, own: SiteTask, classes: Sequence[str]) -> tuple[tables.Table, _Named]:
+def open_labels(path: Path, columns: Columns, own: SiteTask, classes: Sequence[str]) -> tuple[tables.Table, _Named]:
     """Open the table, and return it with the names of the columns that are read."""
     require("pyarrow")
     access = columns.access
     if path.name == SHARD_TABLE:
         access = dataclasses.replace(access, columns=None, id_column=None)  # it has only these three columns
-        named, own = _Named("file", "label", columns.group and "group"), SiteTask()
+        named, own = _Named("file", "label", "group" if columns.group else None), SiteTask()
     else:
         header = [] if columns.file and columns.label else _header(path, columns, own)
-        file = columns.file or ("file" if "file" in own.rename else next(iter(_usual(header, _FILE_COLUMNS)), "file"))
-        labels = [columns.label] if columns.label else [] if "label" in own.rename else _usual(header, _LABEL_COLUMNS)
+        file = columns.file or (
+            "file" if "file" in own.rename else next(iter(usual_columns(header, _FILE_COLUMNS)), "file")
+        )
+        labels = (
+            [columns.label] if columns.label else [] if "label" in own.rename else usual_columns(header, _LABEL_COLUMNS)
+        )
         if len(labels) > 1:
             raise TaskError(
                 f"{path} has several columns that could be the label: {', '.join(labels)}",
@@ -276,13 +285,14 @@ def _header(path: Path, columns: Columns, own: SiteTask) -> list[str]:
         return []  # ``tables.open_table`` reports it
 
 
-def _usual(header: Sequence[str], usual: Sequence[str]) -> list[str]:
+def usual_columns(header: Sequence[str], usual: Sequence[str]) -> list[str]:
     """Return the columns that have one of the ``usual`` names, in that order."""
     by_key = {re.sub(r"[\W_]", "", words.normalise(name)): name for name in header}
     return [by_key[key] for key in usual if key in by_key]
 
 
-def _texts(table: tables.Table, column: str) -> list[str]:
+def texts(table: tables.Table, column: str) -> list[str]:
+    """Return a column's cells as texts, which are empty if missing."""
     return [words.as_text(value) or "" for value in table.texts(column).to_pylist()]
 
 

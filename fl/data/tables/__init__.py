@@ -4,8 +4,8 @@
 ``readstat`` for SPSS, Stata and SAS) and returns the columns under the names that the run file uses. The run file
 defines each column's type for all sites; types are never inferred from a file's content.
 
-``Reader`` adds the settings of a run file and a site: ``rules`` recodes values, and ``checks`` refuses or
-reports those that are misread.
+``Reader`` adds the settings of a run file and a site: ``rules`` recodes values, and ``checks``, ``sentinels`` and
+``totals`` refuse or report those that are misread.
 
 Rows are counted from 1, excluding the header and any rows above it.
 """

@@ -1,7 +1,7 @@
 """Finds the values of a two-valued column that its value map probably leaves with the wrong meaning.
 
 A value that the map does not name keeps its usual meaning, so ``yes = [2]`` also reads 1 as yes. That reading never
-changes, because stored models were trained with it. A site reports it instead, and the centre does not use the site in
+changes, because stored models were trained with it. A site reports it instead, and the centre ends
 a new run (``fl.workflows._value_checks``).
 """
 

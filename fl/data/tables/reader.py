@@ -16,7 +16,7 @@ from fl.config._bounds import Range, check_bounds
 from fl.data import column_mapping, data_warnings
 from fl.data.access import DataAccess, check_inside
 from fl.data.column_mapping import OwnColumn, SiteTask
-from fl.data.tables import batches, checks, files, notation, words
+from fl.data.tables import batches, files, notation, totals, words
 from fl.data.tables.header import HEADER_HINT
 from fl.data.tables.rules import Censored, ColumnRules, Request
 from fl.data.tables.table import Table
@@ -80,7 +80,7 @@ class Reader:
                 self._check_mapping(column, source, replacement)
 
     def open(self, path: Path, site: SiteTask | None = None, *, without: str | None = None) -> Table:
-        """Read a table, skip the rows that the settings exclude, and warn of a totals row.
+        """Read a table, skip the rows that the settings exclude, and check for a totals row.
 
         Args:
             path: The file.
@@ -89,26 +89,29 @@ class Reader:
 
         Raises:
             TaskError: If the file is unreadable or lacks a column, or the owner does not allow a column.
+            FaultError: If its encoding is unknown, or no setting says what to do with its totals row.
         """
         site = site or SiteTask()
         columns = [name for name in self.columns if name != without]
         self.check_access(site)
         table = self._open(path, columns, site)
         table.factors = {name: factor for name in columns if (factor := site.of(name)[1]) != 1}
+        setting = site.totals_row or self.totals_row
+        numbers = [] if setting == "keep" else list(self._readable_numbers(table))
+        place = totals.find(numbers)
+        totals_row = None if place is None else table.row(place)
         # Under differential privacy no row is dropped, because the number of rows is released without noise.
         is_lenient = self.access.is_lenient
-        totals = None if self.totals_row == "keep" or is_lenient else checks.find_totals(self._readable_numbers(table))
-        totals_row = None if totals is None else table.row(totals)
-        if totals is not None and self.totals_row == "skip":
-            table.drop(np.arange(table.num_rows) == totals, "totals row{s}")
+        if place is not None and (is_lenient or self.access.is_private):
+            fix = "under differential privacy it is read as a record, so export the table without it"
+            data_warnings.log_once(f"{path}: row {totals_row} holds the sums of the other rows; {fix}")
+            place = None
+        if place is not None and setting == "skip":
+            table.drop(np.arange(table.num_rows) == place, "totals row{s}")
         if self.missing_target == "skip" and self.target and not is_lenient:
             table.drop(table.is_missing(self.target), "row{s} without a target")
-        if totals_row is not None and table.has_row(totals_row):
-            fix = 'set task.totals_row = "skip", or "keep" if it is a real record'
-            data_warnings.warn(
-                f"{path}: row {totals_row} holds the sums of the other rows; {fix}",
-                public=f"the table seems to have a totals row; {fix}",
-            )
+        if place is not None and totals_row is not None and table.has_row(totals_row):
+            totals.report(path, totals_row, is_proven=totals.is_certain(numbers, place))
         return table
 
     def open_site(self, directory: Path, site_id: str, site: SiteTask) -> Table:
@@ -189,7 +192,7 @@ class Reader:
             listed=self.listed.get(column, ()),
             is_yes_no=column in self.yes_no,
             censored=self.censored,
-            year_cutoff=self.year_cutoff,
+            year_cutoff=site.year_cutoff or self.year_cutoff,
             warns=all(setting.get(column, True) for setting in settings if isinstance(setting, Mapping)),
         )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import datetime
 import functools
 from collections import Counter
@@ -14,7 +15,7 @@ import numpy.typing as npt
 
 from fl.arrays import F64, I64
 from fl.data import data_warnings
-from fl.data.tables import _yes_no, checks, days, notation, words
+from fl.data.tables import _yes_no, checks, days, notation, sentinels, words
 from fl.data.tables.days import Order
 from fl.data.tables.rules import ColumnRules, Request
 from fl.errors import TaskError
@@ -152,8 +153,9 @@ class Table:
             )
             array = np.where(np.isinf(array), np.nan, array)
         if warns and rules.warns and column not in self._checked:
+            with self.checking():
+                sentinels.check_numbers(self.path, column, array, factor)
             self._checked.add(column)
-            checks.check_numbers(self.path, column, array, factor)
         return array
 
     def codes(self, column: str, classes: Sequence[words.Value]) -> I64:
@@ -248,6 +250,10 @@ class Table:
         if not self.is_lenient:
             raise error
         data_warnings.log_once(f"{error.message}; under differential privacy, such values are read as blank")
+
+    def checking(self) -> contextlib.AbstractContextManager[None]:
+        """Enclose a check that may call ``data_warnings.refuse``, which must not raise for a lenient table."""
+        return data_warnings.hiding_records(is_hidden=self.is_lenient or data_warnings.hides_records())
 
     def empty(self, column: str, place: int, *, hint: str | None = None) -> TaskError:
         """Return the error for a required value that is missing."""
@@ -444,7 +450,8 @@ class Table:
             for text, count in zip(texts, np.bincount(index, minlength=len(texts)).tolist(), strict=True):
                 if text is not None and not np.isnan(choice(text)):
                     counts[text] += count
-            checks.check_categories(self.path, column, listed, counts, is_number=is_number)
+            with self.checking():
+                checks.check_categories(self.path, column, listed, counts, is_number=is_number)
         if len(listed) == 2:
             self._check_map(column, choice, is_yes_no=_yes_no.are_truths(listed))
         return _map_distinct(choice, texts, index)
@@ -500,7 +507,8 @@ class Table:
                 )
                 day[is_rounded] = np.nan
         if rules.warns:
-            checks.check_days(self.path, column, day)
+            with self.checking():
+                sentinels.check_days(self.path, column, day)
         self._parsed_dates[column] = day, time_us
         return day, time_us
 
@@ -520,7 +528,8 @@ class Table:
         if rules.warns:
             missing = rules.missing_days
             kept = {text: date for text, date in parsed.items() if date.day not in missing}
-            checks.check_parsed_dates(self.path, column, kept, rules.year_cutoff)
+            with self.checking():
+                checks.check_parsed_dates(self.path, column, kept, rules.year_cutoff)
         return day, _map_distinct(lambda text: parsed[text].time_us if text in parsed else 0, texts, index)
 
     def _date_orders(self, column: str, texts: Sequence[str]) -> Mapping[str, Order | None]:

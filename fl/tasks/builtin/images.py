@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import itertools
 import logging
@@ -21,7 +22,7 @@ from fl.config._bounds import Range, check_bounds
 from fl.data import data_warnings, identities
 from fl.data.access import check_links
 from fl.data.holdout import holdout_of
-from fl.data.images import checks, decoding, dicom, folders, label_table
+from fl.data.images import checks, decoding, dicom, folders, label_table, patients
 from fl.data.images.decoding import SUFFIXES, U8, Background, decode
 from fl.data.images.folders import ImageListing
 from fl.data.images.pixels import Window
@@ -98,7 +99,7 @@ class Images(Task):
     group: str | None = None
     """Identifies the patient, so that one patient's images are never used for both training and evaluation. With class
     folders: ``folder`` for a subfolder per patient, or a regular expression that finds the patient in the image's path.
-    With a label table: the name of a column."""
+    With a label table: the name of a column, or ``""`` to split by image although the table names patients."""
 
     path: Path | None = None
     """A directory of images that is partitioned among the sites that have no data directory."""
@@ -107,11 +108,11 @@ class Images(Task):
     """A directory of images for centralised evaluation."""
 
     frames: Literal["first", "middle", "all"] | None = None
-    """Which pages or frames of a file are examples. Unset: the first, with a warning; multi-frame DICOM is refused."""
+    """Which pages or frames of a file are examples. Unset: a file with several is refused."""
 
     exclude: tuple[str, ...] | None = None
-    """Shell patterns for the names of files and folders to skip, such as ``["*_mask*", "masks"]``. An empty list also
-    turns off the warning about masks."""
+    """Shell patterns for the names of files and folders to skip, such as ``["*_mask*", "masks"]``. Masks among the
+    images are refused, unless the list is empty or has their pattern after ``!``, such as ``"!*_mask*"``."""
 
     label_file: str | None = None
     """The table with the labels, relative to the data directory. Unset: class folders, or else the only table."""
@@ -316,6 +317,7 @@ class Images(Task):
         """Link or copy images into class folders or, if their labels come from a table, next to a table of theirs."""
         extra = next(iter(columns), None)
         found, classes = self._files(self._source(source), extra=extra), self._classes()
+        self._check_patients(found.table, None, _CENTRE)  # a shard does not have the unused column
         if found.frames is not None:  # a file is written once, with all of its pages
             indices = np.array(list({found.files[index]: index for index in indices}.values()), np.int64)
         if found.table:
@@ -393,7 +395,10 @@ class Images(Task):
         if holdout.file and site.data_dir is None:
             raise TaskError(_SHARED_TEST_FILE, hint="use holdout.column or holdout.folder", public=True)
         if holdout.folder is None:
-            return self._files(directory, site)
+            found = self._files(directory, site)
+            test_table = holdout_rows.find_entries(holdout, directory, f"site {site.id}")[1] if holdout.file else None
+            self._check_patients(found.table, test_table, site)
+            return found
         if site.access.is_confined:
             check_links(directory)
         training, test = (
@@ -401,7 +406,15 @@ class Images(Task):
             if site.data_dir
             else holdout_rows.shared_entries(holdout, directory)
         )
-        return self._files(training, site).followed_by(self._files(test, site))
+        first = self._files(training, site)
+        second = self._files(test, site)
+        self._check_patients(first.table, second.table, site)
+        return first.followed_by(second)
+
+    def _check_patients(self, table: Path | None, test_table: Path | None, site: Site) -> None:
+        if table and self.group is None and not site.id_column(None):
+            with _checking(site):
+                patients.check_unused_column(table, test_table, self._columns(site), site.task)
 
     def _files(self, directory: Path, site: Site = _CENTRE, *, extra: str | None = None) -> ImageListing:
         """List the examples in a directory; other files are counted in the site's log."""
@@ -417,8 +430,6 @@ class Images(Task):
         if table:
             columns = dataclasses.replace(self._columns(site), extra=extra)
             found = label_table.find(directory, table, classes, columns, exclude=exclude, own=site.task, test=test)
-            if not site.id_column(self.group):
-                label_table.warn_of_patient_column(table, columns, site.task)
         elif not (self.classes or site.data_dir or has_class_folders) and directory.parent == self.path:
             problem = "task.path holds the training and the test folder, which would be taken for the classes"
             raise TaskError(problem, hint="set task.path to the training folder, or set task.classes", public=True)
@@ -430,7 +441,8 @@ class Images(Task):
             )
         else:
             found = folders.find(directory, classes, exclude, is_lenient=site.access.is_lenient)
-            checks.check_folders(directory, found, inferred_classes=() if self.classes else classes)
+            with _checking(site):
+                checks.check_folders(directory, found, inferred_classes=() if self.classes else classes)
         if found.skipped:
             log.info("%s: %d images; skipped: %s", directory, len(found.files), found.others)
         return found.by_frame() if self.frames == "all" else found
@@ -457,7 +469,8 @@ class Images(Task):
 
     def _at_site(self, site: Site, part: shards.Part) -> Dataset[Any]:
         found, site_indices, chosen = self._chosen(site, part)
-        return self._dataset(found, chosen, checked=site_indices, blanks=site.access.invalid_rows == "blank")
+        with _checking(site):
+            return self._dataset(found, chosen, checked=site_indices, blanks=site.access.invalid_rows == "blank")
 
     def _chosen(self, site: Site, part: shards.Part) -> tuple[ImageListing, I64, I64]:
         """Return the directory's examples, the indices that belong to the site, and the indices in ``part``."""
@@ -497,16 +510,25 @@ class Images(Task):
         require("torch", "PIL")
         files = [found.files[index] for index in checked]
         dicom.check_installed(files)
-        masks = self.exclude != ()
-        if masks and checks.check_names([found.names[index] for index in checked], self._classes()):
-            masks = False  # one warning is enough
+        kept = [pattern[1:] for pattern in self.exclude or () if pattern.startswith("!")]
+        suspects = [] if self.exclude == () else checked.tolist()
+        if kept:
+            suspects = [index for index in suspects if not folders.is_excluded(found.names[index].split("/"), kept)]
+        if checks.check_names(
+            [found.names[index] for index in suspects], found.labels[suspects].tolist(), self._classes()
+        ):
+            suspects = []  # one warning is enough
+        masks = {found.files[index] for index in suspects}
         has_pages = checks.check_files(files, self.window, frames=self.frames is None, masks=masks)
-        return _lazy_dataset(found, chosen, self, warns_of_frames=not has_pages, blanks=blanks)
+        return _lazy_dataset(found, chosen, self, checks_frames=not has_pages, blanks=blanks)
 
 
-def _lazy_dataset(
-    found: ImageListing, chosen: I64, task: Images, *, warns_of_frames: bool, blanks: bool
-) -> Dataset[Any]:
+def _checking(site: Site) -> contextlib.AbstractContextManager[None]:
+    """Enclose checks, which must not refuse a site that reads invalid records as blank."""
+    return data_warnings.hiding_records(is_hidden=site.access.is_lenient or data_warnings.hides_records())
+
+
+def _lazy_dataset(found: ImageListing, chosen: I64, task: Images, *, checks_frames: bool, blanks: bool) -> Dataset[Any]:
     """Build a dataset; with ``blanks``, an invalid image becomes NaN, whose gradient a private sum counts as zero."""
     import torch
     from torch.utils.data import Dataset
@@ -514,6 +536,7 @@ def _lazy_dataset(
     # Copies, so that the dataset of a simulated site does not keep the list of all sites' files alive.
     files, labels = [found.files[index] for index in chosen], found.labels[chosen]
     frames = None if found.frames is None else [found.frames[int(index)] for index in chosen]
+    is_hidden = data_warnings.hides_records()  # a loader's thread does not inherit it
 
     class LazyImages(Dataset[Any]):
         """Images that are decoded on first access, and then cached while there is room."""
@@ -521,7 +544,7 @@ def _lazy_dataset(
         def __init__(self) -> None:
             self.targets = labels  # as in torchvision, so that counting classes decodes no image
             self._cache = DecodedCache(KEPT_BYTES)
-            self._warns_of_frames = warns_of_frames
+            self._checks_frames = checks_frames
 
         def __len__(self) -> int:
             return len(files)
@@ -547,13 +570,14 @@ def _lazy_dataset(
                     window=task.window,
                     ground=task.ground,
                     frame=decoding.choose_frame(files[index], task.frames) if frames is None else frames[index],
-                    on_unread_frames=self._warn_once if self._warns_of_frames else None,
+                    on_unread_frames=self._refuse_frames if self._checks_frames else None,
                 )
                 self._cache.offer(index, values)
             return torch.from_numpy(values / np.float32(127.5) - 1), int(labels[index])
 
-        def _warn_once(self, path: Path) -> None:
-            self._warns_of_frames = False
-            checks.warn_of_frames(path)
+        def _refuse_frames(self, path: Path) -> None:
+            with data_warnings.hiding_records(is_hidden=is_hidden or data_warnings.hides_records()):
+                checks.refuse_frames(path)
+            self._checks_frames = False
 
     return LazyImages()

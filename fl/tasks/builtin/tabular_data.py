@@ -87,10 +87,13 @@ class TableOptions(Task):
     """
 
     totals_row: Literal["skip", "keep"] | None = None
-    """What to do with a row that holds the sums of the other rows; unset: keep it and warn."""
+    """What to do with a row that holds the sums of the other rows; unset: refuse the table."""
 
     year_cutoff: int | None = None
-    """The earliest year that a two-digit year, as in ``04-MAR-24``, can mean; unset: 1950."""
+    """The earliest year that a two-digit year, as in ``04-MAR-24``, can mean.
+
+    Unset: 1950, and a date that is then more than a year ahead is refused.
+    """
 
     filter: str | tuple[str, ...] | None = None
     """For analyses and ``fl data describe``: the criteria that a row must meet, such as ``["age >= 18", "!smoker"]``.

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from fl import seeding
-from fl.data import scaling, tables
+from fl.data import data_warnings, scaling, tables
 from fl.tasks.base import Site
 from fl.tasks.builtin.tabular_data import TabularData
 from fl.tasks.export.serving import Examples, Input, ServingModule
@@ -85,8 +85,10 @@ def _examples(task: TabularData, inputs: tuple[Input, ...], directory: Path) -> 
     parquet.write_table(pa.table({**columns, task.target: targets, **keys}), directory / "synthetic.parquet")
     reading: Any = dataclasses.replace(task, header=None, totals_row=None)
     site = Site("export", directory)
-    rows = reading.source_rows(site, "evaluation")
-    return {name: [values[row] for row in rows] for name, values in columns.items()}, reading.evaluation_data(site)
+    with data_warnings.hiding_records(is_hidden=True):  # no check may refuse the synthetic values
+        rows = reading.source_rows(site, "evaluation")
+        dataset = reading.evaluation_data(site)
+    return {name: [values[row] for row in rows] for name, values in columns.items()}, dataset
 
 
 def _column(task: TabularData, spec: Input, generator: np.random.Generator) -> list[Any]:

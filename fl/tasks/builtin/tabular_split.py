@@ -18,10 +18,7 @@ from fl.tasks import shards
 from fl.tasks.base import Site
 from fl.tasks.builtin.tabular_data import TabularData
 
-DUPLICATE_ROWS_WARNING = (
-    f"many rows have more than {COPIES} identical copies, which can be in both the training and the evaluation set; "
-    "remove the copies (training.class_weights replaces oversampling), or set task.group"
-)
+_COPIES_HINT = "remove the copies (training.class_weights replaces oversampling), or set task.group"
 
 
 def split_rows(task: TabularData, table: tables.Table, rows: I64, site: Site) -> dict[shards.Part, I64]:
@@ -84,24 +81,35 @@ def _of_values(
     )
     if task.classes:
         labels_N = task.read_targets(table)[rows]
-        if _has_copied_rows(task, table, rows, hashes_N):
-            data_warnings.warn(f"{table.path}: {DUPLICATE_ROWS_WARNING}", public=DUPLICATE_ROWS_WARNING)
     elif not task._has_target:
         labels_N = np.zeros(len(rows), np.int64)
     else:
         task.read_targets(table)  # refuses an empty target
         hashes_N = identities.combine(hashes_N, identities.hash_columns([table.numbers(task.target)[rows]], len(rows)))
         labels_N = np.zeros(len(rows), np.int64)
+    if task._has_target and holdout_of(site.split).splits_by_hash:
+        _check_copies(task, table, rows, hashes_N, labels_N, is_hidden=bool(site.secret))
     return identities.of_content(hashes_N, labels_N, private=task if site.secret else None)
 
 
-def _has_copied_rows(task: TabularData, table: tables.Table, rows: I64, hashes_N: U64) -> bool:
-    """Whether many rows repeat although the columns have too many different values for that to be chance."""
+def _check_copies(
+    task: TabularData, table: tables.Table, rows: I64, hashes_N: U64, labels_N: I64, *, is_hidden: bool
+) -> None:
+    """Refuse or report rows that repeat although the columns have too many different values for that to be chance."""
     if not identities.is_repeated(hashes_N, COPIES):
-        return False
-    _, first, counts = np.unique(hashes_N, return_index=True, return_counts=True)
+        return
+    _, first, places_N, counts = np.unique(hashes_N, return_index=True, return_inverse=True, return_counts=True)
     repeated = rows[first[counts > COPIES]]
     if len(repeated) < 10:
-        return False
-    combinations = sum(np.log(len(np.unique(task.read_column(table, name)[repeated]))) for name in task.columns)
-    return bool(combinations > np.log(1000 * len(rows)))
+        return
+    num_values = [len(np.unique(task.read_column(table, name)[repeated])) for name in task.columns]
+    if np.log(num_values).sum() <= np.log(1000 * len(rows)):
+        return
+    finding = f"many rows have more than {COPIES} identical copies, which are split between training and evaluation"
+    # Coded columns that depend on each other repeat by chance, and replicates of an experiment differ in their labels.
+    has_measurement = 2 * max(num_values) > len(repeated)
+    has_same_labels = (labels_N == labels_N[first][places_N])[counts[places_N] > COPIES].all()
+    if has_measurement and has_same_labels and not (is_hidden or table.is_lenient):
+        data_warnings.refuse(f"{table.path}: {finding}", public=finding, hint=_COPIES_HINT, key="task.group")
+    else:
+        data_warnings.warn(f"{table.path}: {finding}; {_COPIES_HINT}", public=f"{finding}; {_COPIES_HINT}")

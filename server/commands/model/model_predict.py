@@ -40,6 +40,7 @@ def predict(
     decimal: Annotated[str | None, typer.Option(help="The decimal separator of numbers such as 11.250.")] = None,
     date_order: Annotated[DateOrder | None, typer.Option(help="The order in dates such as 01/03/2024.")] = None,
     encoding: Encoding = None,
+    frames: Annotated[str | None, typer.Option(help="The pages of an image file: first, middle or all.")] = None,
     threads: Annotated[int, typer.Option(min=0, max=1024, help="Inference threads; 0 for one per core.")] = 0,
 ) -> None:
     """Predict with an exported model.
@@ -52,7 +53,7 @@ def predict(
 
     check_exists(model, source, mapping)
     out = None if out == Path("-") else out
-    notation: dict[str, Any] = {"decimal": decimal, "date_order": date_order, "encoding": encoding}
+    notation: dict[str, Any] = {"decimal": decimal, "date_order": date_order, "encoding": encoding, "frames": frames}
     options = ReadOptions(keep=keep or None, mapping=SiteTask.from_file(mapping) if mapping else SiteTask(), **notation)
     with data_warnings.collect() as warnings, console.busy("loading the model") as update:
         predictor = load(model, threads=threads)

@@ -23,6 +23,7 @@ from fl.errors import FLError, InputError
 from fl.predict import ReadOptions, load
 from fl.predict.manifest import Input
 from tests.support.artifacts import INPUTS, expected, mean_artifact, tabular_artifact, text_artifact
+from tests.support.images import pages
 from tests.support.workbooks import write_workbook
 
 NUMBER = Input(name="x", kind="number", is_optional=True)
@@ -291,6 +292,16 @@ def test_a_folder_of_images_is_scored_by_each_images_own_range(tmp_path):
     (folder / "d.png").write_text("damaged")
     with pytest.raises(InputError, match=r"cannot read the image .*d\.png"):
         predictor.predict(folder)
+
+
+def test_an_image_with_several_pages_is_refused_until_some_are_chosen(tmp_path):
+    spec = Input(name="image", kind="image", shape=(1, 8, 8), dtype="uint8")
+    predictor, path = load(mean_artifact(tmp_path / "model.onnx", spec)), pages(tmp_path / "a.tif", [10, 20, 30])
+    for source in (path, {"image": [path]}, {"image": [path.read_bytes()]}):
+        with pytest.raises(InputError, match="has several"):
+            predictor.predict(source)
+    assert predictor.predict(path, ReadOptions(frames="middle"))["value"].tolist() == [20]
+    assert predictor.predict(path, ReadOptions(frames="all"))["value"].tolist() == [10, 20, 30]
 
 
 def test_texts_come_from_a_table_a_folder_or_lines(tmp_path):

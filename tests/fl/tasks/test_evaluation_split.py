@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from PIL import Image
 
 from fl.data import data_warnings, identities
-from fl.errors import TaskError
+from fl.errors import FaultError, TaskError
 from fl.tasks.base import Site
 from fl.tasks.builtin.images import Images
 from fl.tasks.builtin.tabular import Tabular
@@ -84,10 +84,13 @@ def test_a_table_with_few_distinct_inputs_has_a_representative_evaluation_set(tm
     assert sides(tmp_path / "a", frame[::-1], **options)[1] == evaluation
 
 
-def test_oversampled_rows_are_reported(tmp_path):
+def test_oversampled_rows_are_refused(tmp_path):
     frame = patients(300).assign(z=np.arange(300))
-    with data_warnings.collect() as found:
+    with pytest.raises(FaultError, match="identical copies"):
         sides(tmp_path / "a", pd.concat([frame] * 20), columns=("x", "y", "z"))
+    replicates = pd.concat([frame] * 10 + [frame.assign(ill=1 - frame.ill)] * 10)
+    with data_warnings.collect() as found:
+        sides(tmp_path / "b", replicates, columns=("x", "y", "z"))
     assert ["identical copies" in warning.public for warning in found] == [True]
 
 

@@ -65,6 +65,12 @@ def test_a_site_with_another_coding_is_named(tmp_path, no, warning):
     assert [site for site, found in state.data_warnings.items() if warning in str(found)] == ["site-3"]
 
 
+def test_the_run_does_not_go_on_without_the_one_site_that_has_a_1(tmp_path):
+    study = study_of(tmp_path, CURVE, {"yes": [2]}, [0, 2], last=[1, 2], analysis={"quorum": 2})
+    with pytest.raises(RunError, match=f"site-3: the result would be wrong: .*{QUESTION}"):
+        study.serve()
+
+
 def test_a_site_that_cannot_report_its_values_needs_a_complete_map(tmp_path_factory):
     folder = tmp_path_factory.mktemp
     private = study_of(folder("private"), CURVE, {"yes": [2]}, [0, 2], privacy={"epsilon": 3, "mode": "local"})

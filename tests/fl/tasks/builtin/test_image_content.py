@@ -1,4 +1,4 @@
-"""Images keep their content, or a warning names the setting that preserves it."""
+"""Images keep their content, or a refusal or warning names the setting that preserves it."""
 
 import json
 import re
@@ -12,7 +12,7 @@ from fl import cli
 from fl.data import data_warnings
 from fl.data.images import checks, decoding
 from fl.data.images.decoding import load
-from fl.errors import ConfigError, TaskError
+from fl.errors import ConfigError, FaultError, TaskError
 from fl.tasks import Site, create
 from tests.support.images import examples, levels_of, pages, png16, saved, scan, tiff
 
@@ -34,6 +34,15 @@ def warned(root, **options):
         assert not re.search(rf"{re.escape(root.name)}|\.(png|tif|dcm|gif)", warning.public)
         assert "task." in warning.public
     return [warning.message for warning in found]
+
+
+def refused(root, **options):
+    """The fault of listing a site's data, which is only a warning where records are hidden."""
+    with pytest.raises(FaultError) as caught:
+        warned(root, **options)
+    with data_warnings.hiding_records(is_hidden=True):
+        assert warned(root, **options) == [caught.value.message_with_hint]
+    return caught.value.message_with_hint
 
 
 def at_centre(root, **options):
@@ -235,21 +244,20 @@ def test_each_frame_of_an_enhanced_file_has_its_own_rescale(tmp_path, syntax):
         PerFrameFunctionalGroupsSequence=rescales,
     )
     assert at_centre(tmp_path, frames="all") == [(11, 0), (41, 0), (91, 0)]
-    assert "such DICOM files are refused; set task.frames" in warned(tmp_path)[0]
+    assert "set task.frames" in refused(tmp_path)
 
 
 # ---- pages and frames ----
 
 
 @pytest.mark.parametrize("name", ["a.tif", "a.gif", "a.png", "a.webp"])
-def test_further_pages_warn_until_the_run_file_chooses(tmp_path, name):
+def test_further_pages_are_refused_until_the_run_file_chooses(tmp_path, name):
     pages(tmp_path / "ill" / name, [10, 20, 30], **{"lossless": True} if "webp" in name else {})
-    [warning] = warned(tmp_path)
-    assert "only the first of each file is read; set task.frames" in warning
-    for frames, levels in [(None, [10]), ("first", [10]), ("middle", [20]), ("all", [10, 20, 30])]:
-        options = {"frames": frames} if frames else {}
+    assert "set task.frames" in refused(tmp_path)
+    for frames, levels in [("first", [10]), ("middle", [20]), ("all", [10, 20, 30])]:
+        options = {"frames": frames}
         assert [level for level, _ in at_centre(tmp_path, **options)] == levels
-        assert bool(warned(tmp_path, **options)) == (frames is None)
+        assert warned(tmp_path, **options) == []
 
 
 def test_previews_are_not_pages(tmp_path):
@@ -299,7 +307,9 @@ def test_listing_opens_a_bounded_sample_and_reading_finds_the_rest(tmp_path, mon
     assert (len(opened), len(set(opened))) == (4 + 2, 4)
     unseen = next(path for path in (tmp_path / "ill").iterdir() if path not in opened)
     assert len(decoding.list_frames(pages(unseen, [1, 2]))) == 2
-    with data_warnings.collect() as found:
+    with pytest.raises(FaultError, match="has several pages"):
+        examples(images(), Site("a", tmp_path))
+    with data_warnings.hiding_records(is_hidden=True), data_warnings.collect() as found:
         examples(images(), Site("a", tmp_path))
     assert [f"{unseen} has several pages" in warning.message for warning in found] == [True]
 
@@ -326,13 +336,16 @@ def eight_bits(path):
         ("annotations/other{}.png", "annotations/"),
     ],
 )
-def test_masks_warn_until_they_are_excluded(tmp_path, mask, pattern):
+def test_masks_are_refused_or_reported_until_they_are_excluded(tmp_path, mask, pattern):
     for name in ("ill", "well"):
         for number in range(2):
             eight_bits(tmp_path / name / f"{number}.png")
             eight_bits(tmp_path / name / mask.format(number))
-    [warning] = warned(tmp_path)
-    assert "4 of 8 images are named like masks" in warning
+    is_paired = not mask.startswith(("{}_mask_1", "scan", "annotations"))
+    [finding] = [refused(tmp_path, exclude=["*.bak"])] if is_paired else warned(tmp_path)
+    assert "4 of 8 images are named like masks" in finding
+    assert warned(tmp_path, exclude=[f"!{pattern}"]) == []
+    assert len(images(exclude=[f"!{pattern}"]).labels(tmp_path)) == 8
     assert warned(tmp_path, exclude=[pattern]) == warned(tmp_path, exclude=[]) == []
     assert images(exclude=[pattern]).labels(tmp_path).tolist() == [0, 0, 1, 1]
 
@@ -344,6 +357,22 @@ def test_ordinary_names_are_not_taken_for_masks(tmp_path):
     for name in ("with_mask/0_mask.png", "with_mask/1.png", "bare/0.png"):
         eight_bits(tmp_path / "two" / name)
     assert warned(tmp_path / "two", classes=["with_mask", "bare"]) == []
+
+
+def test_people_who_wear_masks_are_not_refused(tmp_path):
+    for name in ("ill/0_mask.png", "well/0.png"):
+        eight_bits(tmp_path / "one" / name)
+    assert len(warned(tmp_path / "one")) == 1
+    for name in ("mask/0.png", "no_mask/0.png"):
+        eight_bits(tmp_path / "two" / name)
+    assert warned(tmp_path / "two", classes=[], path=str(tmp_path / "two")) == []
+
+
+@pytest.mark.parametrize("names", [("images/0", "masks/0"), ("ill/a", "well/b", "masks/a", "masks/b")])
+def test_a_folder_with_the_masks_of_the_others_is_refused_as_a_class(tmp_path, names):
+    for name in names:
+        eight_bits(tmp_path / f"{name}.png")
+    assert "the folder masks is treated as a class" in refused(tmp_path, classes=[], path=str(tmp_path))
 
 
 def test_binary_images_among_others_warn_whatever_their_names(tmp_path):

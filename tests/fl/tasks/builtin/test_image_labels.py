@@ -1,11 +1,13 @@
 """Image labels from a table."""
 
 import numpy as np
+import pandas as pd
 import pytest
 
 from fl.data import data_warnings
 from fl.data.column_mapping import SiteTask
-from fl.errors import ConfigError, TaskError
+from fl.data.holdout import Holdout
+from fl.errors import ConfigError, FaultError, TaskError
 from fl.simulation import Scenario, simulate
 from fl.tasks import Site, create
 from tests.support.images import examples, saved
@@ -148,14 +150,52 @@ def patients(tmp_path):
     return {"path": str(root), "label_file": "t.csv", **columns}
 
 
-def test_a_patients_images_are_on_one_side_and_an_unused_patient_column_warns(patients, tmp_path):
+def test_a_patients_images_are_on_one_side_and_an_unused_patient_column_is_refused(patients, tmp_path):
     task = images(**patients)
     training, evaluation = ({level // 20 for level, _ in part} for part in examples(task, Site("a")))
     assert evaluation
     assert sorted([*training, *evaluation]) == list(range(12))
     assert set(task.patients(Site("a"), "evaluation")) == {f"p{number}" for number in evaluation}
     del patients["group"]
-    assert ["task.group" in warning.public for warning in read(tmp_path / "all", **patients)[1]] == [True]
+    with pytest.raises(FaultError, match="would be used for both training and evaluation"):
+        read(tmp_path / "all", **patients)
+    with pytest.raises(FaultError):
+        images(**patients).write_shard(None, np.arange(4), tmp_path)
+    with data_warnings.hiding_records(is_hidden=True):
+        assert ["task.group" in warning.public for warning in read(tmp_path / "all", **patients)[1]] == [True]
+    assert read(tmp_path / "all", **patients, group="")[1] == []
+    assert len(images(**patients, centre=str(tmp_path / "all")).centre_data()) == 24
+
+
+@pytest.mark.parametrize("name", ["labels.csv", "labels.parquet"])
+@pytest.mark.parametrize(
+    ("ids", "holdout", "is_refused"),
+    [
+        (["p1", "p1", "p2", "p3"], {}, True),
+        (["p1", "p2", "", ""], {}, False),
+        (["p1", "p1", "p2", "p3"], {"fraction": 0.0}, False),
+        (["p1", "p1", "p2", "p2"], {"column": "side", "values": ("test",)}, False),
+        (["p1", "p2", "p2", "p3"], {"column": "side", "values": ("test",)}, True),
+    ],
+)
+def test_an_unused_patient_column_matters_only_if_a_patient_can_be_in_both_sets(
+    tmp_path, name, ids, holdout, is_refused
+):
+    root = listed(tmp_path, "", name=name)
+    sides = ["train", "train", "test", "test"]
+    frame = pd.DataFrame({"file": range(4), "label": CLASSES * 2, "Patient ID": ids, "side": sides})
+    (frame.to_csv if name.endswith("csv") else frame.to_parquet)(root / name, index=False)
+    with data_warnings.collect() as found:
+        problems = images().data_summary(Site("a", root, split=Holdout(**holdout).as_split())).refused
+    assert (["task.group" in problem for problem in problems], found) == ([True] * is_refused, [])
+
+
+def test_a_patient_in_the_tables_of_the_training_and_the_test_folder_is_refused(tmp_path):
+    for folder, first in (("train", 0), ("test", 3)):
+        rows = "".join(f"{row},p{first + number}\n" for number, row in enumerate(ROWS.split()))
+        listed(tmp_path / folder, "file,label,patient\n" + rows)
+    with pytest.raises(FaultError, match="column patient that is not used"):
+        images().train_data(Site("a", tmp_path, split=Holdout(folder="test").as_split()))
 
 
 def test_a_shard_is_read_like_the_same_examples_of_the_common_data(patients, tmp_path):

@@ -1,4 +1,4 @@
-"""Suspicious values in tables: read correctly, or reported with the setting that fixes them."""
+"""Suspicious values in tables: read correctly, or refused or reported with the setting that fixes them."""
 
 import datetime
 
@@ -8,10 +8,12 @@ import pytest
 from pyarrow import parquet
 from sklearn.datasets import load_breast_cancer, load_diabetes, load_wine
 
+from fl import disclosure
 from fl.config import to_dict
 from fl.data import data_warnings, tables
+from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
-from fl.errors import ConfigError, TaskError
+from fl.errors import ConfigError, FaultError, TaskError
 from fl.tasks import Site, TrainingConfig, create
 from fl.tasks.trainer.loop import centralised
 from simulations.world.population import Population, PopulationConfig
@@ -40,6 +42,19 @@ def read(path, own=None, **options):
         survey = task_of(**options).survey(Site("west", data_dir=path, task=SiteTask(**own or {})))
     assert not survey.unreadable
     return survey.values["x"], found
+
+
+def refusal(path, **options):
+    """The fault that training, the summary and the survey all find. Where records are hidden, it is only a warning."""
+    task, site = task_of(**options), Site("west", data_dir=path)
+    with pytest.raises(FaultError) as caught:
+        task.train_data(site)
+    assert task.data_summary(site).refused == (caught.value.message_with_hint,)
+    assert task.survey(site).unreadable == (disclosure.redact_error(caught.value),)
+    assert "t.csv" not in caught.value.public
+    with data_warnings.hiding_records(is_hidden=True):
+        assert [warning.public for warning in read(path, **options)[1]] == [caught.value.public]
+    return caught.value
 
 
 # ---- codes ----
@@ -88,24 +103,39 @@ def test_codes_that_are_listed_as_numbers_and_merge_are_reported(tmp_path):
 # ---- missing-value codes ----
 
 
-@pytest.mark.parametrize(
-    ("clean", "code", "options"),
-    [
-        *((AGES, code, {}) for code in (-999, 999, 9999, -99, -9, -1, 888, 998, 999.9, -32768)),
-        ([1, 2, 3, 4, 5] * 6, 9, {}),
-        ([1, 2, 3, 4, 5] * 6, 99, {}),
-        (range(0, 300_000, 10_000), -999, {}),
-        (range(180, 300, 4), 0, {}),
-        *((DAYS, code, DATES) for code in ("9999-12-31", "1900-01-01", "0001-01-01", "1899-12-30", "1970-01-01")),
-    ],
-)
-def test_a_sentinel_is_reported_until_it_is_listed(tmp_path, clean, code, options):
+PROVEN_CODES = [
+    *((AGES, code, {}) for code in (-999, 999, 9999, -99, -9, 888, 998, 999.9, -32768)),
+    ([1, 2, 3, 4, 5] * 6, 99, {}),
+    ([0, 0, 0, 0, 1, 6] * 5, 999, {}),
+    (range(-15, 15), -999, {}),
+    (range(0, 300_000, 10_000), -999, {}),
+    *((DAYS, code, DATES) for code in ("9999-12-31", "1900-01-01", "0001-01-01", "1899-12-30")),
+]
+SUSPECTED_CODES = [
+    (AGES, -1, {}),
+    ([1, 2, 3, 4, 5] * 6, 9, {}),
+    (range(180, 300, 4), 0, {}),
+    (range(100, 700, 20), 999, {}),
+    ([0] * 27 + [2174, 5178, 15024], 99999, {}),  # an amount that is capped
+    ([49, 79, 119, 149, 189] * 6, 999, {}),
+    (range(-600, 600, 40), -999, {}),
+    (DAYS, "1970-01-01", DATES),
+    ([f"{year}-01-01" for year in range(1950, 1980)], "1900-01-01", DATES),
+]
+
+
+@pytest.mark.parametrize(("clean", "code", "options"), PROVEN_CODES + SUSPECTED_CODES)
+def test_a_sentinel_is_refused_or_reported_until_it_is_listed(tmp_path, clean, code, options):
     path = write(tmp_path, [*clean, code, code, code])
-    _, (warning,) = read(path, **options)
-    assert f"task.missing_values.x = [{code}]" in warning.message.replace('"', "")
-    assert "task.missing_values" in warning.public
-    assert not any(map(str.isdigit, warning.public))
-    assert "t.csv" not in warning.public
+    if (clean, code, options) in PROVEN_CODES:
+        finding = refusal(path, **options)
+    else:
+        _, (finding,) = read(path, **options)
+    assert f"holds {code} in 3 rows" in finding.message.replace('"', "")
+    assert "task.missing_values" in finding.public
+    assert not any(map(str.isdigit, finding.public))
+    assert "t.csv" not in finding.public
+    assert read(path, {"missing_values": {"x": []}}, **options)[1] == []
     for setting in ([code], {"x": [code]}):
         for values, found in (
             read(path, missing_values=setting, **options),
@@ -115,13 +145,23 @@ def test_a_sentinel_is_reported_until_it_is_listed(tmp_path, clean, code, option
     assert read(path, missing_values={"x": []}, **options)[1] == []
 
 
-def test_training_summary_and_survey_give_the_same_warning(tmp_path):
-    task, site = task_of(), Site("west", data_dir=write(tmp_path, [*AGES, -999, 997, 999]))
-    for reading in (task.train_data, task.data_summary, task.survey):
-        with data_warnings.collect() as found:
-            reading(site)
-        (warning,) = found
-        assert "= [-999, 999, 997]" in warning.message
+def test_one_code_can_be_missing_and_another_real(tmp_path):
+    path = write(tmp_path, [*AGES, -999, 997, 999])
+    assert "holds -999 or 999 or 997" in refusal(path).message
+    assert "holds 999 or 997" in refusal(path, missing_values=[-999]).message
+    values, found = read(path, missing_values=[-999], value_map={"x": {}})
+    np.testing.assert_equal((values[-3:], found), ([np.nan, 997, 999], []))
+
+
+def test_random_tables_are_never_refused(tmp_path):
+    rng = np.random.default_rng(0)
+    for size in (4, 8, 15, 40, 200) * 8:
+        shape = (size, 10)
+        kinds = (rng.lognormal(2, 2, shape), rng.poisson(0.4, shape), rng.normal(0, 50, shape), rng.pareto(1, shape))
+        columns = {f"c{number}": values for number, values in enumerate(np.hstack(kinds).round().T)}
+        parquet.write_table(pa.table(columns), tmp_path / "t.parquet")
+        task = create("tabular", {"target": "c0", "columns": list(columns)[1:]})
+        assert not task.survey(Site("west", data_dir=tmp_path)).unreadable
 
 
 @pytest.mark.parametrize(
@@ -173,13 +213,32 @@ def test_a_code_for_all_columns_does_not_erase_a_class(tmp_path):
 # ---- value maps ----
 
 
+@pytest.mark.parametrize(
+    ("listed", "cells", "num_warnings"),
+    [
+        (["I", "II"], ["I", "III", "IIa"] * 10, 0),
+        (["A", "O"], ["AB", "O"] * 10, 0),
+        (["Nigeria", "Mali"], ["Niger", "Mali"] * 10, 1),
+        (["normal", "high"], ["no", "high"] * 10, 1),
+        (["250.1", "401"], ["250.10", "401"] * 10, 1),
+        (["sepsis"], ["other"] * 30, 1),
+        (["c0", "c1"], [f"c{number}" for number in range(50)] * 2, 1),
+        (["surgery", "medicine"], ["icu"] * 4, 1),
+    ],
+)
+def test_values_that_may_really_be_other_are_not_refused(tmp_path, listed, cells, num_warnings):
+    assert len(read(write(tmp_path, cells), categories={"x": listed})[1]) == num_warnings
+
+
 @pytest.mark.parametrize("cells", [["M", "F"], ["1", "2"], ["male", "F"]])
-def test_other_spellings_of_categories_are_reported_until_they_are_mapped(tmp_path, cells):
+def test_other_spellings_of_categories_are_refused_until_they_are_mapped(tmp_path, cells):
     path = write(tmp_path, cells * 10)
-    _, (warning,) = read(path, **SEX)
-    assert "task.value_map" in warning.public
-    assert repr(cells[1]) in warning.message
-    assert cells[1] not in warning.public
+    fault = refusal(path, **SEX)
+    assert "task.value_map.x" in fault.public
+    assert repr(cells[1]) in fault.message
+    assert cells[1] not in fault.public
+    values, found = read(path, {"value_map": {"x": {}}}, **SEX)
+    assert (values[1], found) == (2, [])
     value_map = {"x": {"male": ["m", 1], "female": ["f", 2]}}
     for values, found in (read(path, {"value_map": value_map}, **SEX), read(path, value_map=value_map, **SEX)):
         assert (values.tolist(), found) == ([0, 1] * 10, [])
@@ -276,17 +335,30 @@ def test_differential_privacy_refuses_only_settings_that_depend_on_other_records
 
 
 @pytest.mark.parametrize("row", [0, 30])
-def test_a_totals_row_is_reported_until_it_is_skipped_or_kept(tmp_path, row):
+def test_a_totals_row_is_refused_until_it_is_skipped_or_kept(tmp_path, row):
     values, costs = [*AGES], [round(1.37 * age, 2) for age in AGES]
     values.insert(row, sum(values))
     costs.insert(row, round(sum(costs)))
     path = write(tmp_path, values, costs)
-    _, (warning,) = read(path, classes=[])
-    assert f"row {row + 1} holds the sums" in warning.message
-    assert "task.totals_row" in warning.public
+    fault = refusal(path, classes=[])
+    assert f"row {row + 1} holds the sums" in fault.message
+    assert "task.totals_row" in fault.public
     for setting, expected in (("skip", AGES), ("keep", values)):
-        found, warnings = read(path, classes=[], totals_row=setting)
-        assert (found.tolist(), warnings) == (expected, [])
+        for found, warnings in (
+            read(path, classes=[], totals_row=setting),
+            read(path, {"totals_row": setting}, classes=[]),
+        ):
+            assert (found.tolist(), warnings) == (expected, [])
+
+
+def test_a_short_column_whose_last_value_is_its_sum_is_only_reported(tmp_path):
+    _, (warning,) = read(write(tmp_path, [1, 1, 2, 4, 8, 16, 32]))
+    assert "seems to have a totals row" in warning.public
+
+
+def test_under_differential_privacy_no_row_is_skipped_as_totals(tmp_path):
+    path, own = write(tmp_path, [*AGES, sum(AGES)]), SiteTask(totals_row="skip")
+    assert task_of().survey(Site("west", path, task=own, access=DataAccess(is_private=True))).rows == len(AGES) + 1
 
 
 def test_a_totals_row_without_a_target_is_skipped_with_the_other_such_rows(tmp_path):
@@ -339,10 +411,11 @@ def test_a_time_of_day_that_cannot_be_parsed_is_reported(tmp_path):
     assert "dropped" in warning.public
 
 
-def test_two_digit_years_in_the_future_are_reported_until_the_cutoff_is_set(tmp_path):
+def test_two_digit_years_in_the_future_are_refused_until_the_cutoff_is_set(tmp_path):
     path = write(tmp_path, ["04-MAR-49", "04-MAR-75"])
-    _, (warning,) = read(path, **DATES)
-    assert "task.year_cutoff" in warning.public
+    assert "task.year_cutoff" in refusal(path, **DATES).public
     values, found = read(path, year_cutoff=1925, **DATES)
     expected = [(datetime.date(year, 3, 4) - datetime.date(2021, 1, 1)).days for year in (1949, 1975)]
+    assert read(path, {"year_cutoff": 1925}, **DATES)[0].tolist() == expected
+    assert read(path, year_cutoff=1950, **DATES)[1] == []
     assert (values.tolist(), found) == (expected, [])
