@@ -20,7 +20,7 @@ from fl.arrays import I64
 from fl.config import to_dict
 from fl.data import data_warnings, tables
 from fl.data.images import folders, label_table
-from fl.data.tables import checks, words
+from fl.data.tables import sentinels, words
 from fl.errors import FLError, TaskError
 from fl.policy.loader import Policy
 
@@ -109,7 +109,7 @@ def _read(proposal: Proposal, dataset: Dataset, path: Path, policy: Policy) -> N
     if skipped:
         proposal.allow["skip_missing"] += skipped
         proposal.proposed.append(f"skip_missing: {', '.join(skipped)}")
-    if has_images and len(labels := label_table._usual(columns, label_table._LABEL_COLUMNS)) == 1:
+    if has_images and len(labels := label_table.usual_columns(columns, label_table.LABEL_COLUMNS)) == 1:
         levels, index_N = _levels(opened, labels[0])
         proposal.offer("classes", None, dict(zip(levels[1:], _count(index_N, people_N)[1:], strict=True)))
 
@@ -119,7 +119,7 @@ def _read_column(proposal: Proposal, column: str, levels: list[str], index_N: I6
     numbers = [words.number(text) for text in levels]
     values = [text if x is None else int(x) if x % 1 == 0 else x for text, x in zip(levels, numbers, strict=True)]
     counts, is_numeric = _count(index_N, people_N), sum(x is not None for x in numbers) > MAX_NUMERIC_LEVELS
-    codes = [numbers.index(code) for code in checks._find_codes(np.array(numbers, np.float64)[index_N], 1.0)]
+    codes = [numbers.index(code) for code in sentinels.find_codes(np.array(numbers, np.float64)[index_N], 1.0)]
     others = len(np.unique(people_N[~np.isin(index_N, [0, *codes])]))
     if codes and not proposal.offer("missing_values", column, {values[i]: counts[i] for i in codes}, others=others):
         codes = []

@@ -36,7 +36,7 @@ _SUFFIXES = (".csv", ".tsv", ".csv.gz", ".tsv.gz", ".parquet", ".xlsx", ".xls", 
 """Tables that are found without ``task.label_file``; text and JSON files are usually something else."""
 
 _FILE_COLUMNS = ("file", "path", "filepath", "imagepath", "filename", "image", "imagename", "imageid", "img", "id")
-_LABEL_COLUMNS = ("label", "labels", "class", "target", "diagnosis", "dx", "category")
+LABEL_COLUMNS = ("label", "labels", "class", "target", "diagnosis", "dx", "category")
 """Usual column names, without case and separators."""
 
 _Place = tuple[str, ...]
@@ -239,7 +239,7 @@ def open_labels(path: Path, columns: Columns, own: SiteTask, classes: Sequence[s
             "file" if "file" in own.rename else next(iter(usual_columns(header, _FILE_COLUMNS)), "file")
         )
         labels = (
-            [columns.label] if columns.label else [] if "label" in own.rename else usual_columns(header, _LABEL_COLUMNS)
+            [columns.label] if columns.label else [] if "label" in own.rename else usual_columns(header, LABEL_COLUMNS)
         )
         if len(labels) > 1:
             raise TaskError(
@@ -277,7 +277,7 @@ def _header(path: Path, columns: Columns, own: SiteTask) -> list[str]:
     """Return a CSV file's column names, or none for other formats, which default to ``file`` and ``label``."""
     if not path.name.lower().endswith((".csv", ".tsv", ".txt", ".gz")):
         return []
-    expected = [*filter(None, (columns.file, columns.label, columns.group)), *_FILE_COLUMNS, *_LABEL_COLUMNS]
+    expected = [*filter(None, (columns.file, columns.label, columns.group)), *_FILE_COLUMNS, *LABEL_COLUMNS]
     try:
         decoding = csv_format.scan(path, own.encoding or columns.encoding, is_lenient=columns.access.is_lenient)
         return csv_format.detect_format(path, expected, ",", decoding).names

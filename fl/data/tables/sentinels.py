@@ -34,7 +34,7 @@ _TURN_OF_YEAR = re.compile(r"(\d+)-(?:01-01|12-3[01])")
 
 def check_numbers(path: Path, column: str, values_N: F64, factor: float) -> None:
     """Refuse or report the codes in a column of numbers, which the site's ``factor`` has multiplied."""
-    codes = _find_codes(values_N, factor)
+    codes = find_codes(values_N, factor)
     if not codes:
         return
     is_code_N = np.isin(values_N, codes)
@@ -68,7 +68,8 @@ def _code_text(value: float) -> str:
     return f"{value:.10g}" if value % 1 < 1e-6 else f"{value:.7g}"
 
 
-def _find_codes(values_N: F64, factor: float) -> list[float]:
+def find_codes(values_N: F64, factor: float) -> list[float]:
+    """Return the values of a column that may be codes, whether or not that is certain."""
     codes, low, high = _strip_extremes(values_N, lambda value: bool(_SENTINEL.fullmatch(_code_text(value / factor))))
     found = []
     for code in codes:

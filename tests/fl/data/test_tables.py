@@ -229,7 +229,7 @@ REFUSED = {
     "a limit": (text(rows=with_value("<5")), "column weight holds '<5' in row 3, which is not a number"),
     "a comma among points": (text(";", rows=with_value("66,75")), "column weight holds '66,75' in row 3"),
     "another class": (text(rows=sepsis(no="0", yes="1")), "column sepsis holds '0' in row 1, which is not one of"),
-    "a total": (f"{text()}603,602,71050,\n", "column sepsis is empty in row 9"),
+    "a total": (f"{text()}603,602,71050,\n", "row 9 holds the sums of the other rows"),
     "a field too many": (text().replace("47,", "47,1,"), "row 3 has 5 fields, but the header has 4"),
     "a field too few": (text().replace("47,", ""), "row 3 has 3 fields, but the header has 4"),
     "no rows": (text(rows=[]), "site ward-3 has no examples"),

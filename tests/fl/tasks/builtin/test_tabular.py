@@ -304,7 +304,8 @@ def test_categories_dates_and_booleans_are_inputs(tmp_path):
 def test_the_encoding_of_a_column_does_not_depend_on_a_sites_data(tmp_path):
     """A site where every ward is unknown, nobody has fever and all came the same day has the same inputs."""
     write_csv(tmp_path / "a.csv", [(50 + n, "ears", "1.3.2024", "0", "ill") for n in range(10)], MIXED_HEADER)
-    inputs = create("tabular", {**OPTIONS, **KINDS}).train_data(Site("a", data_dir=tmp_path)).tensors[0].numpy()
+    task = create("tabular", {**OPTIONS, **KINDS, "value_map": {"ward": {}}})
+    inputs = task.train_data(Site("a", data_dir=tmp_path)).tensors[0].numpy()
     assert (inputs[:, 1:] == [0, 0, 1, 0, 0]).all()
 
 
