@@ -27,7 +27,7 @@ def of_total(section: SecAggSection, total: int, *, num_counted: int, cohort_siz
     is_coarse = _clipping.rounding_noise(1.0, cohort_size, steps) > _clipping.NEGLIGIBLE_NOISE
     if total > MAX_CAP or (total > section.weight_cap and is_coarse):
         raise RunError(
-            f"secagg.weight_cap is not set, and the sites' total of at most {total:,} examples would round updates "
+            f"secagg.weight_cap is not set, and the sites' total weight, at most {total:,}, would round updates "
             "too coarsely",
             hint=HINT,
             key="secagg.weight_cap",

@@ -13,7 +13,7 @@ from fl.journal.events import Event
 from fl.journal.participation import Participation
 from fl.metrics import last_not_finite
 from fl.metrics._estimates import Evidence
-from fl.protocol._causes import Cause, has_cause
+from fl.protocol._causes import DECLINED, Cause, has_cause
 from fl.protocol.approval import is_pending
 
 PROGRESS_EVENTS = (
@@ -359,7 +359,7 @@ class RunState:
         if any(closed.stage == "agree" for closed in entry.stages):
             self.spent += 1
             entry.spent_attempt = event.attempt
-        if has_cause(event.because, Cause.OUT_OF_RANGE, Cause.OVER_CAP):
+        if has_cause(event.because, *DECLINED):
             entry.declines.append(event.because)
             self.declined_caps += has_cause(event.because, Cause.OVER_CAP)
 

@@ -84,6 +84,9 @@ class Cause(enum.StrEnum):
     MERGED_TIMES = enum.auto()
 
 
+DECLINED = Cause.OUT_OF_RANGE, Cause.OVER_CAP
+"""The causes of an attempt that is repeated although nothing has failed."""
+
 _WORDING = {
     Cause.APPROVAL: r"waiting for the owner's approval",
     Cause.DECIDED: r"^the owner has decided on the study$",

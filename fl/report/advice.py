@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import Literal
 
 from fl.metrics import _declared_directions, direction_of
+from fl.protocol._causes import DECLINED, has_cause
 from fl.report.condition import remedy
 from fl.report.facts import Facts
 from fl.report.formatting import (
@@ -245,6 +246,7 @@ def _site_concerns(facts: Facts) -> Iterator[Concern]:
 
 def _round_concerns(facts: Facts) -> Iterator[Concern]:
     abandoned = [(entry.number, attempt) for entry in facts.rounds for attempt in entry.attempts if attempt.abandoned]
+    abandoned = [(number, attempt) for number, attempt in abandoned if not has_cause(attempt.because, *DECLINED)]
     if abandoned:
         number, attempt = abandoned[-1]
         yield Concern(

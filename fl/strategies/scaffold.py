@@ -35,7 +35,7 @@ class Scaffold(FedAvg):
     """η, the server learning rate."""
 
     control_clip: Annotated[float | None, Range(above=0, at_most=1e30)] = None
-    """Maximum change of an element of a site's control variate per round. Unset: ``secagg.clip``, or no limit."""
+    """Maximum change per round of an element of a site's variate. Unset: a written ``secagg.clip``, or none."""
 
     def __post_init__(self) -> None:
         check_bounds(self, "strategy.")

@@ -49,7 +49,7 @@ class Variable:
     """The weight of a site's reply in the mean: its number of examples, or the same for all sites."""
 
     clip: Annotated[float | None, Range(above=0, at_most=1e30)] = None
-    """Maximum absolute value of an element of a site's reply. Unset: ``secagg.clip``, or no limit without masking."""
+    """Maximum absolute value of an element of a site's reply. Unset: a written ``secagg.clip``, or no limit."""
 
     def __post_init__(self) -> None:
         if not re.fullmatch(r"\w{1,64}", self.name, re.ASCII):

@@ -30,7 +30,7 @@ from fl.policy import analysis_checks, request_checks
 from fl.policy.owner_policy import OwnerPolicy
 from fl.policy.request_checks import Rule
 from fl.privacy.ledger import note_unprotected
-from fl.protocol._causes import Cause, has_cause, with_cause
+from fl.protocol._causes import DECLINED, Cause, has_cause, with_cause
 from fl.protocol._texts import redacted
 from fl.protocol._time_parts import IS_RESUMED
 from fl.protocol.operations import _BASELINE_OPERATIONS, CheckData, Operation, computes, operation_of, privacy_terms
@@ -263,7 +263,7 @@ class Worker:
                 write_vector=self.write_vector,
             )
         refusal = reply.release.refusal if reply.release else ""
-        if kept and refusal and not has_cause(refusal, Cause.OUT_OF_RANGE, Cause.OVER_CAP):
+        if kept and refusal and not has_cause(refusal, *DECLINED):
             kept.erase()  # the update itself may be the cause
         elif kept and kept.is_reused:
             reply = dataclasses.replace(reply, report={**reply.report, IS_RESUMED: True})

@@ -10,7 +10,7 @@ from fl import console
 from fl.journal import events
 from fl.journal.state import Record, RoundState, RunState
 from fl.metrics import main_metric
-from fl.protocol._causes import Cause, has_cause
+from fl.protocol._causes import DECLINED, Cause, has_cause
 from fl.protocol.approval import _UNDECLARED, DECIDED, is_pending
 from fl.report import formatting
 from fl.report.summary import RunSummary
@@ -40,6 +40,8 @@ def line(record: Record) -> str | None:
                 return text
             sent, base_size = console.human_bytes(4 * event.parameters), console.human_bytes(event.base_bytes)
             return f"{text}: {sent} are exchanged, a frozen base of {base_size} is not (sha256 {event.base[:16]})"
+        case events.RoundAbandoned() as event if has_cause(event.because, *DECLINED):
+            return f"round {event.round}: masking again, because {event.because}"
         case events.RoundAbandoned() as event:
             sites = formatting.plural(event.landed, "site")
             return f"round {event.round}: {sites} answered, {event.quorum} needed; trying again"

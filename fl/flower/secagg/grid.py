@@ -231,7 +231,7 @@ class SecAggWorkflow:
             self.section,
             PLACEHOLDER_LAYOUT,
             np.zeros(1, np.float32),
-            run_id=f"{self._run} rows {secrets.token_hex(4)}",  # sites reveal shares once per id
+            run_id=f"{self._run} count {secrets.token_hex(4)}",  # sites reveal shares once per id
             round=1,
             attempt=attempt,
             sites=sites,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
-from fl.protocol._causes import Cause, has_cause
+from fl.protocol._causes import DECLINED, Cause, has_cause
 from fl.report.facts import Outcome
 
 Status = Outcome | Literal["deferred"]
@@ -39,6 +39,8 @@ class Change(NamedTuple):
 def unanswered_outcome(because: str, *, is_abandoned: bool, is_masked: bool) -> Outcome:
     """Return the outcome of the requests that had no reply when their attempt ended for this reason."""
     if has_cause(because, Cause.BUDGET_SPENT) and not is_abandoned:
+        return "spare"
+    if has_cause(because, *DECLINED):
         return "spare"
     # The reason does not record a timeout of a masked stage, or of a Flower app's message other than the last.
     has_timed_out = is_masked or has_cause(because, Cause.DEADLINE, Cause.ALL_SETTLED)

@@ -9,6 +9,7 @@ from sqlalchemy import func, select
 from sqlalchemy.orm import Session
 
 from fl.config.names import printable
+from fl.protocol._causes import DECLINED, has_cause
 from fl.report.formatting import seconds
 from server.scheduler._timing import Timing
 from server.store.tables import Round, RoundReply, Run
@@ -43,7 +44,8 @@ def _abandoned(now_s: float, run: Run, newest: Round) -> Delay | None:
     if not is_repeated:
         return None
     for attempt in reversed(Timing.of(run.summary).attempts):
-        if attempt.abandoned and attempt.ended_s and not attempt.is_postponed:
+        is_expected = attempt.is_postponed or has_cause(attempt.abandoned, *DECLINED)
+        if attempt.abandoned and attempt.ended_s and not is_expected:
             what = f"attempt {attempt.number} of round {attempt.round:,}"
             words = f"{what} was abandoned at {clock(attempt.ended_s, now_s)}: {printable(attempt.abandoned)}"
             return Delay("retrying", words, attempt.ended_s)

@@ -15,6 +15,8 @@ from fl.aggregation import _ranges
 from fl.errors import RunError
 from fl.journal import events
 from fl.journal.event_log import Journal
+from fl.report import advice
+from fl.report.facts.gather import gather
 from fl.runfile import RunConfig
 from fl.secagg.documents import text_of
 from fl.tasks import registry
@@ -252,3 +254,15 @@ def test_a_larger_site_that_joins_after_the_count_has_its_whole_weight(tmp_path,
     assert attempts(state) == [expected, 1]
     assert warnings_of(state) == []
     assert_is_fedavg(tmp_path, config)
+
+
+def test_a_simulation_of_unequal_sites_in_raw_units_reports_no_problem(tmp_path):
+    task = Means(scales=(100.0, 1e-3), sizes=(200_000, 10_000, 10_000))
+    overrides = {"secagg": {}, "evaluation.sites_every": 0}
+    result = fl.simulate(task, tmp_path, sites=3, rounds=1, overrides=overrides)
+    expected = np.average(task.values, weights=task.sizes) * np.array([task.scales]) / 2
+    np.testing.assert_allclose(result.model().weight.detach(), expected, rtol=1e-6)
+    assert not result.warnings
+    facts = gather(tmp_path)
+    assert {(answer.attempt, answer.outcome) for answer in facts.rounds[0].answers} == {(1, "spare"), (2, "answered")}
+    assert not [concern for concern in advice.concerns(facts) if "quorum" in concern.what]
