@@ -37,6 +37,7 @@ _LABELS = {
     "rows": "number of rows",
     "people": "number of people",
     "missing": "numbers of missing values",
+    "is_idle": "update is zero",
     "samples_per_s": "examples per second",
     _time_parts.TIMES: "seconds",
 }

@@ -46,10 +46,20 @@ def best_round(
             if at in entry.evaluated
         )
         if finite := [(sign * value, number) for value, number in values if math.isfinite(value)]:
-            value, number = max(finite)
+            value, number = max(finite, key=lambda pair: (comparable(pair[0]), pair[1]))
             name = metric if metric in rounds[number].evaluated[at].metrics else metric + SITE_MEAN
             return BestRound(number, name, sign * value, at)
     return None
+
+
+def comparable(value: float) -> float:
+    """Remove the error of adding up the sites' values, so that equal accuracies are a tie with and without masks.
+
+    Example:
+        >>> comparable(0.1 + 0.2) == comparable(0.3)
+        True
+    """
+    return float(f"{value:.12g}")
 
 
 def value_of(metric: str, metrics: Metrics) -> float:

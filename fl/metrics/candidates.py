@@ -15,7 +15,8 @@ MAX_NAMES = 64
 
 _NAME = re.compile(r"[^\W_][\w@%()./ +-]{0,39}")
 _MEASURES = re.compile(r"eval|valid|test|metric|score|measure|step|fit|train(?!_data)|lambda", re.IGNORECASE)
-"""The functions whose names come first, in case there are too many."""
+_USUAL = re.compile(r"loss|err|acc|au[cr]|f1|dice|iou|score|precision|recall|m[as]p?e\b|r2", re.IGNORECASE)
+"""If there are too many, the usual names of metrics come first, and then the names in functions that measure."""
 _LIBRARY_PREFIX = re.compile(r"^e?val[_/]")
 """A script's ``fit`` removes it."""
 _TAKES_KEYWORDS = ("dict", "update", "report")
@@ -47,9 +48,13 @@ def in_code(code: CodeType) -> Iterator[Found]:
 def select(found: Iterable[Found]) -> tuple[str, ...]:
     """Return the constants that can be the name of a metric, the most likely ones first."""
     texts = [(function, text) for function, text in found if isinstance(text, str) and _NAME.fullmatch(text)]
-    ranked = sorted(texts, key=lambda pair: (not _MEASURES.search(pair[0]), pair[1]))
+    ranked = sorted(texts, key=lambda pair: _rank(*pair))
     names = (name for _, text in ranked for name in (text, _LIBRARY_PREFIX.sub("", text)))
     return tuple(dict.fromkeys(filter(None, names)))[:MAX_NAMES]
+
+
+def _rank(function: str, name: str) -> tuple[bool, bool, bool, str]:
+    return " " in name, not _USUAL.search(name), not _MEASURES.search(function), name
 
 
 def _in_tree(tree: ast.AST) -> Iterator[Found]:

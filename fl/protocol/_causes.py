@@ -56,6 +56,8 @@ class Cause(enum.StrEnum):
     NEEDS_UPGRADE = enum.auto()
     UNWRITABLE = enum.auto()
     NOT_FINITE = enum.auto()
+    TRAINS_NOTHING = enum.auto()
+    LACKS_METRIC = enum.auto()
 
     # What a site's link waits for, and why it gave up a reply
     AWAITS_LIMITS = enum.auto()
@@ -78,6 +80,7 @@ class Cause(enum.StrEnum):
     CLIPPED = enum.auto()
     UNDECIDED_VALUE = enum.auto()
     NO_ACCURACY = enum.auto()
+    NOT_EVALUATED = enum.auto()
     OWN_UNITS = enum.auto()
     ROUNDED_TIMES = enum.auto()
     ROUNDED_ENTRIES = enum.auto()
@@ -107,6 +110,8 @@ _WORDING = {
     Cause.NEEDS_UPGRADE: r" needs? an upgrade$",
     Cause.UNWRITABLE: r"cannot write",
     Cause.NOT_FINITE: r"has non-finite values",
+    Cause.TRAINS_NOTHING: r"the run trains nothing: ",
+    Cause.LACKS_METRIC: r"evaluation\.best_by is .*, but the metrics are ",
     Cause.AWAITS_LIMITS: r"^the owner's limits: ",
     Cause.AWAITS_UPLOAD: r"^\d+ KiB of replies to reach the centre",
     Cause.AWAITS_SPACE: r"^disk space: ",
@@ -124,6 +129,7 @@ _WORDING = {
     Cause.CLIPPED: r"clipped updates:",
     Cause.UNDECIDED_VALUE: r"^task\.value_map does not say what ",
     Cause.NO_ACCURACY: r"^the model's outputs have no accuracy",
+    Cause.NOT_EVALUATED: r"^the evaluation failed",
     Cause.OWN_UNITS: r"^each model's loss is in units of its own target_std",
     Cause.ROUNDED_TIMES: r"are rounded up to multiples of",
     Cause.ROUNDED_ENTRIES: r"survival may be overstated",

@@ -49,6 +49,9 @@ _INTERVAL_QUERIES = (_INTERVALS, _REPORTING, _DIFFERENCES)
 """The kinds of the queries that need the owner's ``data.intervals``. The first is also the key with which a ``Ping``
 asks why the site would refuse them."""
 
+IS_IDLE = "is_idle"
+"""The key in a training's report for ``TrainResult.is_idle``."""
+
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Operation:

@@ -204,8 +204,8 @@ RULES = (
     Rule("evaluation.cohort", lambda c: not c.evaluates_at_sites, "the sites do not evaluate"),
     Rule(
         "evaluation.cohort",
-        lambda c: c["secagg"] or c["privacy"],
-        "with [secagg] or [privacy], the sites that train also evaluate",
+        lambda c: c["privacy"],
+        "with [privacy], the sites that train also evaluate",
         "set round.cohort",
     ),
     Rule(

@@ -312,7 +312,7 @@ class DataSection:
     """Leave each site's evaluation rows out of the statistics, as any ``[holdout]`` does. Unset: true."""
 
     optional: bool | None = None
-    """Use the sites that answer, however few, and train without the statistics if none can. The run then warns."""
+    """Use the sites that answer, however few, with a warning. The run fails only if none can."""
 
     def __post_init__(self) -> None:
         check_bounds(self, "data.")

@@ -16,6 +16,7 @@ from fl.errors import ConfigError, FaultError, StorageError
 from fl.metrics import combining, pooled
 from fl.policy import analysis_checks, minimums, request_checks
 from fl.protocol import operations, round_metrics
+from fl.protocol._causes import Cause, with_cause
 from fl.protocol.operations import MAX_EFFORT, MIN_EFFORT, Train, operation_of
 from fl.protocol.port import Request
 from fl.queries import Readiness
@@ -42,10 +43,6 @@ from fl.worker import _baseline
 from fl.worker.job import Job, Result
 
 DATA_MISMATCH = "the site's data does not match the run file; its owner can run `fl data inspect` for details"
-SUMS_WITHHELD = (
-    "evaluation.metrics omit this site, because its policy (data.secagg_only) sends the counts behind them only with "
-    "secure aggregation; add [secagg] to the run file"
-)
 
 
 def training_config_for(
@@ -228,7 +225,11 @@ def _allowed_evaluation(job: Job) -> tuple[EvaluationResult, str]:
     """
     training, withheld = job.training, ""
     if training.metrics and not request_checks.allows_sums(job):
-        training, withheld = dataclasses.replace(training, metrics=None), SUMS_WITHHELD
+        raise FaultError(
+            "evaluation.metrics would omit this site, whose policy (data.secagg_only) sends counts only under masks",
+            hint="add [secagg] to the run file, or leave evaluation.metrics out",
+            public=True,
+        )
     is_personalised = isinstance(job.operation, operations.EvaluatePersonalised)
     with _counting_people(job.task, job.site) as people:
         evaluated = evaluate(
@@ -266,6 +267,12 @@ def _train(job: Job, operation: Train) -> Result:
     weight = trained.weight or trained.num_examples
     metrics = round_metrics.of_training(trained.metrics) | evaluation if job.is_masked else dict(trained.metrics)
     report = dataclasses.asdict(trained.report)
+    if trained.is_idle and request_checks.hides_records(job):
+        data_warnings.log_once(f"site {job.site.id}: the training has changed no parameter")
+    elif trained.is_idle and job.is_masked:
+        metrics[round_metrics.IDLE] = 1
+    elif trained.is_idle:
+        report[operations.IS_IDLE] = True
     return Result(
         num_examples=weight,
         metrics=metrics,
@@ -285,6 +292,7 @@ def _masked_evaluation(job: Job, operation: Train) -> tuple[dict[str, float], st
         raise
     except Exception as err:  # a user's task may raise anything
         problem = f"the evaluation failed, so the metrics omit this site: {disclosure.redact_error(err)}"
+        problem = with_cause(problem, Cause.NOT_EVALUATED)
         data_warnings.warn(problem, public=problem)
         return {round_metrics.FAILED: 1}, ""
     listed = job.training.metrics or ()

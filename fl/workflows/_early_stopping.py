@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 
 from fl.journal import events
-from fl.journal.best_round import BestRound, best_round, value_of
+from fl.journal.best_round import BestRound, best_round, comparable, value_of
 from fl.journal.state import RunState
 from fl.metrics import direction_of
 from fl.runfile import RunConfig
@@ -14,7 +14,7 @@ from fl.runfile import RunConfig
 def decide(config: RunConfig, state: RunState) -> events._StoppedEarly | None:
     """Return the event that makes the latest committed round the last, if the run should stop.
 
-    With secure aggregation or differential privacy, a round's evaluation arrives with the next round's updates. An
+    With secure aggregation or differential privacy, an evaluation may arrive with the next round's updates. An
     open round may have brought one already, so it is finished first, and a resumed run stops where any other would.
     """
     evaluation = config.evaluation
@@ -46,7 +46,7 @@ def _without_improvement(config: RunConfig, state: RunState, best: BestRound) ->
     for _, entry in sorted(state.rounds.items()):
         if best.at not in entry.evaluated:
             continue
-        value = sign * value_of(metric, entry.evaluated[best.at].metrics)
+        value = sign * comparable(value_of(metric, entry.evaluated[best.at].metrics))
         if math.isfinite(value) and value > record:  # a tie is no improvement
             record = value
             without_improvement = 0

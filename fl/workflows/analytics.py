@@ -68,7 +68,7 @@ _CLASSES_HINT = 'promote the model through a gate without [against], and train w
 
 
 class _DeclinedError(RunError):
-    """Too few sites answer the query of ``[data]``, which ``data.optional`` allows."""
+    """Too few sites answer the query of ``[data]``, even for ``data.optional``."""
 
 
 @dataclasses.dataclass(slots=True)

@@ -47,7 +47,7 @@ from fl.journal.best_round import best_round
 from fl.journal.checkpoint import BlockAggregator
 from fl.journal.event_log import Journal, load_config
 from fl.journal.state import RoundState
-from fl.metrics import _PERSONALISED, SITE_MEAN, combining, direction_of, undefined_in
+from fl.metrics import _PERSONALISED, combining, direction_of, undefined_in
 from fl.metrics.diagnostic import Tables
 from fl.privacy.guarantee import Guarantee
 from fl.protocol import _time_parts
@@ -56,6 +56,7 @@ from fl.protocol._causes import Cause, has_cause, with_cause
 from fl.protocol.operations import INTEGERS, Evaluate, Initialise
 from fl.protocol.port import Amendable, Reply, Request, Sites
 from fl.runfile import RunConfig
+from fl.secagg.parameters import MIN_SITES
 from fl.system.text import counted
 from fl.tasks.weights import _adapters, integer_header
 from fl.tasks.weights.frozen import base_of, local_names
@@ -68,6 +69,7 @@ from fl.workflows import (
     class_counts,
     complete_model,
     personalisation,
+    progress_checks,
     standardisation,
 )
 from fl.workflows._engine import BaseEngine
@@ -122,7 +124,9 @@ class Engine(BaseEngine):
         number = self.state.committed_rounds or 1
         while number <= self._last_round:
             self._train(number)
+            progress_checks.check_model(self.state, number, self._last_round)
             self._evaluate(number)
+            progress_checks.check_best_by(self.config, self.state, sites_evaluate=self._sites_evaluate)
             self._stop_if_exhausted(number)
             self._prune()
             number += 1
@@ -249,10 +253,12 @@ class Engine(BaseEngine):
             try:
                 analytics.compute_standardisation(self.exchange, self.config, self.credentials)
             except analytics._DeclinedError as err:
-                self.exchange.warn(
-                    f"each site scales its columns itself, because the statistics for [data] are unavailable: "
-                    f"{err.message}; set task.scale, or the model may be worse, and cannot be exported"
-                )
+                raise RunError(
+                    f"the columns cannot be scaled, because the statistics for [data] are unavailable: {err.message}",
+                    hint='set task.scale; with data.scale = "site", a value means something else at each site',
+                    code="no_statistics",
+                    key="task.scale",
+                ) from err
         return self.state.measured.agreed if self.state.measured else {}
 
     def _initialise(self) -> None:
@@ -362,12 +368,15 @@ class Engine(BaseEngine):
             return
         if not self.state.round(number).closed:
             self._collect_updates(number)
+        progress_checks.check_updates(self.state, number)
         strategy_options(self.strategy, self.journal, self.config, number)  # if the run resumed after the round closed
         metrics = self.mode.close(number, self._record_evaluation)
         checkpoint.commit(self.journal, number, self.strategy, metrics, header=self.mode.header(number))
         committed = self.state.round(number).committed
         assert committed
         log.info("round %d committed: %s", number, _format_metrics(committed.metrics))
+        if self._sites_evaluate:
+            progress_checks.check_masked_evaluation(self.config, self.state, number)
 
     def _collect_updates(self, number: int) -> None:
         """Make attempts until one reaches its quorum. An outage or a lack of a window, approval or space is free."""
@@ -529,6 +538,12 @@ class Engine(BaseEngine):
 
     # ---- evaluate: at the sites, at the centre ----
 
+    @property
+    def _sites_evaluate(self) -> bool:
+        reports_metrics = not (self.terms and self.terms.protects == "site")
+        has_test_set = not holdout_of(self.exchange.split).is_empty
+        return bool(self.config.evaluation.sites_every) and has_test_set and reports_metrics
+
     def _evaluate(self, number: int) -> None:
         entry = self.state.round(number)
         # With site state, the request also tells the sites which round was aggregated last.
@@ -540,6 +555,9 @@ class Engine(BaseEngine):
                 self._evaluate_at_sites(number)
             elif self.mode.evaluates_last_model and number == self._last_round:
                 self._evaluate_last(number)
+            elif self.mode.evaluates_last_model and self._next_round_cannot_evaluate(number):
+                with contextlib.suppress(TooFewSitesError):  # then its sites do
+                    self._evaluate_masked(number, self._evaluation_cohort(number))
         if self._due(self.config.evaluation.centre_every, number) and "centre" not in entry.evaluated:
             assert self.evaluate_centre
             with ArrayFile(checkpoint.model_path(self.journal.directory, number)) as model:
@@ -553,20 +571,22 @@ class Engine(BaseEngine):
     def _due(self, every: int, number: int) -> bool:
         return every > 0 and (number % every == 0 or number == self._last_round)
 
+    def _evaluation_cohort(self, number: int) -> tuple[str, ...]:
+        online, closed = self.exchange.online(), self.exchange.closed()
+        if closed and not closed.keys() >= set(online):
+            online = [site for site in online if site not in closed]
+        size = share_or_count(self.config.evaluation.cohort, len(online))
+        if self.config.secagg:
+            size = max(size, min(MIN_SITES, len(online)))
+        return cohort.draw(online, size, seed=seeding.derive(self.config.run.seed, "evaluation cohort", number))
+
     def _evaluate_at_sites(self, number: int) -> None:
         entry = self.state.round(number)
         if entry.evaluation is None:
             if number == self._last_round:
                 with contextlib.suppress(TooFewSitesError):  # the summary names the sites that are missing
                     self._await_last_evaluation(number, needed=1)
-            online, closed = self.exchange.online(), self.exchange.closed()
-            if closed and not closed.keys() >= set(online):
-                online = [site for site in online if site not in closed]
-            asked_sites = cohort.draw(
-                online,
-                share_or_count(self.config.evaluation.cohort, len(online)),
-                seed=seeding.derive(self.config.run.seed, "evaluation cohort", number),
-            )
+            asked_sites = self._evaluation_cohort(number)
             self.journal.append(
                 events.EvaluationOpened(round=number, cohort=asked_sites, deadline_s=self._deadline_s(number + 1))
             )
@@ -576,9 +596,12 @@ class Engine(BaseEngine):
         request = Evaluate().request(round=number, attempt=1, seed=seed)
         max_wait = self.exchange.training_window_timeout()
         quorum = share_or_count(self.config.round.quorum, len(evaluation.opened.cohort))
+        # If the failures ended the run, its resumption asks those sites again.
+        retried = {} if any(reply.num_examples for reply in evaluation.landed.values()) else dict(evaluation.failed)
         while True:
             closed = self.exchange.closed()
             failed = [site for site, failure in evaluation.failed.items() if not is_interruption(failure)]
+            failed = [site for site in failed if evaluation.failed[site] is not retried.get(site)]
             pending = set(evaluation.opened.cohort).difference(evaluation.landed, failed)
             asked = pending - closed.keys()
             asked_at = self.journal.clock.monotonic()  # the first site downloads while the others are being asked
@@ -602,6 +625,8 @@ class Engine(BaseEngine):
         landed = [evaluation.landed[site] for site in sorted(evaluation.landed)]
         combined = combining.combine(self.config.evaluation.metrics or (), landed)
         num_examples = sum(entry.num_examples for entry in landed)
+        if not num_examples:
+            self._check_empty_evaluation(number)
         if landed and not num_examples:
             self.exchange.warn(
                 "no site has an evaluation example that its policy lets it report on, so the model is not evaluated; "
@@ -610,6 +635,19 @@ class Engine(BaseEngine):
         self._record_evaluation(
             number, "sites", num_examples, len(landed), combined.metrics, combined.undefined, combined.tables
         )
+
+    def _check_empty_evaluation(self, number: int) -> None:
+        """Judge an unmasked evaluation without examples, unless other sites or a later reply might have had some."""
+        evaluation = self.state.round(number).evaluation
+        assert evaluation
+        asked = set(evaluation.opened.cohort)
+        failed = {site: failure for site, failure in evaluation.failed.items() if site not in evaluation.landed}
+        failures = {site: failure.reason for site, failure in failed.items() if failure.code == "task_failed"}
+        is_answered = bool(asked) and asked <= {*evaluation.landed, *failures}
+        is_sample = not asked.issuperset(self.exchange.online())
+        is_first_failure = bool(failures) and not progress_checks.has_evaluated(self.state)
+        if self._sites_evaluate and is_answered and (is_first_failure or not is_sample):
+            progress_checks.check_empty_evaluation(self.config, self.state, number, failures)
 
     def _allow_head_start(self, evaluation: Request) -> contextlib.AbstractContextManager[_head_start.OnPoll]:
         def open_round(online: Sequence[str]) -> events.RoundOpened:
@@ -631,26 +669,52 @@ class Engine(BaseEngine):
         returning = self._last_survivors(number + 1)
         return self.exchange.await_sites("the last evaluation", returning=returning, needed=needed)
 
+    def _next_round_cannot_evaluate(self, number: int) -> bool:
+        """Whether an evaluation with the next masked updates would cover other sites, or stop the run too late."""
+        following = self.state.rounds.get(number + 1)
+        if following and following.opened:
+            return False
+        opened = self.state.round(number).opened[-1]
+        num_evaluating = share_or_count(self.config.evaluation.cohort, opened.online)
+        is_sampled = min(opened.wanted, num_evaluating) < opened.online
+        return is_sampled or _early_stopping.may_stop_next(self.config, self.state)
+
     def _evaluate_last(self, number: int) -> None:
         """Evaluate the last model with a masked query, because no further round carries its metrics."""
-        assert self.config.secagg
-        runner = analytics.Analytics(self.exchange, self.config, self.credentials, linger_s=self.config.round.linger_s)
-        classes = len(self.state.classes.counts) if self.state.classes else 0
-        file = checkpoint.model_path(self.journal.directory, number)
-        names = masked_metrics.for_query(self.config, self.exchange.metric_names)
         while True:
-            answers = analytics.Participation()
             asked: Sequence[str] = ()
             try:
                 self.mode.await_cohort(number, self._round_length_s(number + 1), lambda sites: {})
                 asked = self._await_last_evaluation(number, needed=self.exchange.minimum)
-                runner.find_ready(answers, None)
-                found = runner.evaluate(file, names, answers, classes=classes)
-                break
+                # The intervals reuse this sum, and cover all sites.
+                is_sampled = self.config.evaluation.cohort != 1 and not self.config._asks_for_intervals
+                self._evaluate_masked(number, self._evaluation_cohort(number) if is_sampled else None)
+                return
             except TooFewSitesError as err:
                 if not self.exchange._is_outage(asked):  # the model is still valid
                     self.exchange.warn(f"the last model was not evaluated at the sites: {err.message}")
                     return
+
+    def _evaluate_masked(self, number: int, sites: Sequence[str] | None) -> None:
+        """Evaluate a model with a masked query at some sites, or at all.
+
+        Raises:
+            TooFewSitesError: If the sum fails.
+        """
+        runner = analytics.Analytics(self.exchange, self.config, self.credentials, linger_s=self.config.round.linger_s)
+        classes = len(self.state.classes.counts) if self.state.classes else 0
+        file = checkpoint.model_path(self.journal.directory, number)
+        names = masked_metrics.for_query(self.config, self.exchange.metric_names)
+        answers = analytics.Participation()
+        runner.find_ready(answers, None, sites)
+        try:
+            found = runner.evaluate(file, names, answers, classes=classes)
+        except TooFewSitesError as err:
+            have_all_refused = bool(answers.ready) and runner.aggregator.refusals >= answers.ready.keys()
+            is_needed = progress_checks.needing_metrics(self.config) and not progress_checks.has_evaluated(self.state)
+            if have_all_refused and is_needed and number == self._last_round:
+                raise progress_checks.not_evaluated(number, f": {err.message}") from err
+            raise
         metrics = {name: math.nan if value is None else value for name, value in found["metrics"].items()}
         undefined, tables = found.get("undefined", {}), load(Tables, found.get("tables", {}))
         self._record_evaluation(number, "sites", found["rows"], len(answers.sites), metrics, undefined, tables)
@@ -694,12 +758,6 @@ class Engine(BaseEngine):
                 tables=tables or None,
             )
         )
-        if (
-            (best_by := self.config.evaluation.best_by)
-            and metrics
-            and {best_by, best_by + SITE_MEAN}.isdisjoint(metrics)
-        ):
-            self.exchange.warn(f"evaluation.best_by is {best_by}, but the metrics are {', '.join(metrics)}")
         log.info("round %d evaluated at the %s: %s", number, at, _format_metrics(metrics))
 
     # ---- earlier rounds ----

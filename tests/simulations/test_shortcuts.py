@@ -68,7 +68,13 @@ class Stuck(Plain):
         return TensorDataset(x * (site.id != "site-5"), y)
 
 
-@pytest.mark.parametrize(("task", "text"), [(Leaking, "contains training examples"), (Stuck, "the update is zero")])
+def test_the_vectorised_engine_leaves_an_update_of_zero_to_the_trainer(tmp_path):
+    fl.simulate(Stuck(), tmp_path, sites=5, rounds=1, overrides=VECTORISED)
+    updates = fl.load_state(tmp_path).round(1).landed
+    assert [site for site, update in updates.items() if update.report.get("is_idle")] == ["site-5"]
+
+
+@pytest.mark.parametrize(("task", "text"), [(Leaking, "contains training examples")])
 def test_the_vectorised_engine_warns_at_a_site_that_its_comparison_does_not_reach(tmp_path, task, text):
     result = fl.simulate(task(), tmp_path, sites=5, rounds=1, overrides=VECTORISED)
     assert '"mode": "vectorised"' in (tmp_path / "engine.json").read_text()

@@ -25,6 +25,7 @@ def examples(seed):
 class Noisy(fl.Task):
     warns_in: str = ""
     fails_until: int = 0
+    fails_at: str = "site-1"
 
     def note(self, place):
         if place == self.warns_in:
@@ -40,7 +41,7 @@ class Noisy(fl.Task):
 
     def evaluation_data(self, site):
         self.note("evaluation_data")
-        if 0 < site.round <= self.fails_until:
+        if 0 < site.round <= self.fails_until and site.id in self.fails_at:
             raise ValueError("no test file")
         return examples(10 + int(site.id[-1]))
 
@@ -69,12 +70,14 @@ def test_a_site_warning_is_in_the_result_with_every_engine(tmp_path, engine, pla
 @pytest.mark.parametrize("engine", ENGINES, ids=lambda engine: engine["mode"])
 def test_evaluation_that_always_fails_is_in_the_result(tmp_path, engine):
     [warning] = fl.simulate(scenario({"engine": engine}, fails_until=2), tmp_path).warnings
-    assert warning.startswith(f"not evaluated at {ALL}: ValueError")
+    assert warning.startswith("not evaluated at site-1: ValueError")
+    with pytest.raises(fl.errors.RunError, match=r"no site can evaluate the model of round 1.*ValueError"):
+        fl.simulate(scenario({"engine": engine}, fails_until=2, fails_at=ALL), tmp_path / "all")
 
 
 def test_evaluation_that_failed_only_in_an_earlier_round_is_in_the_result(tmp_path):
     [warning] = fl.simulate(scenario({}, fails_until=1), tmp_path).warnings
-    assert "at 3 sites in 1 earlier round" in warning
+    assert "at 1 site in 1 earlier round" in warning
     assert "round 1, site-1: ValueError" in warning
 
 
@@ -99,4 +102,4 @@ def test_a_stored_run_shows_each_warning_once_and_equals_its_journal(tmp_path, c
     assert capsys.readouterr().err.count("check train_data") == 1
     assert summary.warning_lines() == result.warnings
     on_pages = [concern.what for concern in summary_concerns(summary)]
-    assert on_pages == ["The last evaluation lacks 3 sites", f"Site warning from {ALL}"]
+    assert on_pages == ["The last evaluation lacks 1 site", f"Site warning from {ALL}"]

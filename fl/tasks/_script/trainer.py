@@ -37,9 +37,8 @@ STALE_RATE = (
     'the script reads setting("learning_rate") only before its loop, so it does not follow training.schedule; '
     "read it in each epoch"
 )
-UNCHANGED = (
-    "the script's loop did not change the model that it passed to rounds; train inside the loop, and change that "
-    "object in place"
+CONVERGED = (
+    "the script's loop has stopped changing the model; unless it has converged, it changes a copy of the model's arrays"
 )
 NO_EVALUATION = "the script has no evaluation, so the run has no metrics; pass evaluate= to rounds"
 
@@ -145,10 +144,13 @@ class ScriptTrainer(Trainer):
         if work.is_private and any(trained[name].any() for name in trained.keys() - set(description.trained)):
             hint = "make it a parameter, or register it with persistent=False"
             raise TaskError("the script changes a buffer or a frozen tensor, which [privacy] leaves out", hint=hint)
+        is_zero = not any(trained[name].any() for name in description.trained or trained)
+        has_written = result.header.get("has_written")  # unknown for a model that does not count its writes
+        may_be_right = has_written or (has_written is None and site.round > 1) or not work.training.learning_rate
         for text, applies in (
             (LACKS_KEEP, result.header.get("lacks_keep") and not work.is_private),
             (STALE_RATE, result.header.get("has_stale_rate")),
-            (UNCHANGED, not any(array.any() for array in trained.values())),
+            (CONVERGED, is_zero and site.round > 1 and has_written is None and not work.is_private),
         ):
             if applies:
                 data_warnings.warn(text, public=text)
@@ -164,7 +166,7 @@ class ScriptTrainer(Trainer):
             energy_j=None,
             cpu_s=_amount(result, "cpu_s"),
         )
-        return TrainResult(trained, description.examples, metrics, report)
+        return TrainResult(trained, description.examples, metrics, report, is_idle=is_zero and not may_be_right)
 
     def evaluate(self, arrays: Arrays, site: Site, training: TrainingConfig) -> EvaluationResult:
         with self._script(site) as script:

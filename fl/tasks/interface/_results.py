@@ -65,6 +65,9 @@ class TrainResult:
     weight: int | None = dataclasses.field(default=None, kw_only=True)
     """The result of the task's ``site_weight``, if it has one."""
 
+    is_idle: bool = dataclasses.field(default=False, kw_only=True)
+    """Whether no parameter has changed, and neither a schedule's rate of 0 nor convergence explains that."""
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class EvaluationResult:

@@ -19,11 +19,6 @@ from fl.tasks.weights.frozen import local_names
 if TYPE_CHECKING:
     from torch import nn
 
-NO_CHANGE = (
-    "training changed no parameter, so the update is zero; check the learning rate, and that the optimiser and fit "
-    "train the model that they are given, and not a copy"
-)
-
 
 @contextlib.contextmanager
 def checked(task: Task, model: nn.Module, work: Work) -> Iterator[None]:
@@ -95,13 +90,6 @@ def _changed(model: nn.Module, before: dict[str, tuple[tuple[int, ...] | None, b
         return []
     kept = parameters.snapshot(model, local_names(arrays))
     return [name for name in changed if name not in kept]
-
-
-def warn_if_zero(model: nn.Module, update: Arrays) -> None:
-    """Warn if no parameter has changed. Buffers do not count, because they change without an optimiser."""
-    names = [name for name, _ in model.named_parameters() if name in update] or list(update)
-    if not any(update[name].any() for name in names):
-        _warn(NO_CHANGE)
 
 
 def _warn(message: str) -> None:

@@ -28,7 +28,17 @@ from fl.tasks.runtime import memory
 from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.runtime.device import choose
 from fl.tasks.runtime.meter import Meter
-from fl.tasks.trainer import _changes, _first_step, _lightning, _loops, _ranks, _unsent, integer_buffers, parameters
+from fl.tasks.trainer import (
+    _changes,
+    _first_step,
+    _lightning,
+    _loops,
+    _ranks,
+    _unsent,
+    idleness,
+    integer_buffers,
+    parameters,
+)
 from fl.tasks.trainer._epochs import epoch_examples, evaluation_epoch, num_steps, with_batch_size_of
 from fl.tasks.trainer._evaluation import Evaluation
 from fl.tasks.trainer.measurements import AutocastError
@@ -160,17 +170,18 @@ def _train(task: Task, read: Callable[[], Dataset[Any]], work: Work) -> TrainRes
         evidence = _evidence.wanted()
         is_watched = loop.may_replace_weights or evidence is not None
         watch = _first_step.watched(model) if is_watched else contextlib.nullcontext()
+        activity = idleness.Watch(model)
         with _changes.checked(task, model, work), own_generators, watch, Meter(device) as epochs_meter:
             metrics = loop.run(dataset, num_examples, work.progress)
         if evidence:
             evidence.note_generators(seeds.global_states())
 
+        activity.after_training()
         model.zero_grad()  # frees gradients, which are as large as the model
         for hook in work.hooks:
             hook.after_training(model, loop.steps)
         update = parameters.update(model, work.arrays)
-        if not loop.is_warming_up:
-            _changes.warn_if_zero(model, update)
+        is_idle = activity.is_idle(update, loop, work)
     report = LoopReport(
         device=device.type,
         precision=loop.precision,
@@ -183,7 +194,9 @@ def _train(task: Task, read: Callable[[], Dataset[Any]], work: Work) -> TrainRes
         cpu_s=total_meter.cpu_s,
     )
     report = _of_all_ranks(report) if _ranks.current() else report
-    return TrainResult(update, num_examples, metrics, report, work.effort, num_drawn=loop.num_drawn, weight=weight)
+    return TrainResult(
+        update, num_examples, metrics, report, work.effort, num_drawn=loop.num_drawn, weight=weight, is_idle=is_idle
+    )
 
 
 def _with_settings(work: Work, **settings: Any) -> Work:

@@ -21,7 +21,7 @@ from fl.data import data_warnings
 from fl.data.column_mapping import SiteTask
 from fl.errors import TaskError
 from fl.policy.owner_policy import OPEN
-from fl.protocol.operations import Evaluate, Initialise, Operation, Train
+from fl.protocol.operations import IS_IDLE, Evaluate, Initialise, Operation, Train
 from fl.protocol.port import Reply, Request
 from fl.protocol.site_state import StateRef
 from fl.queries.statistics import Moments
@@ -159,6 +159,9 @@ class _Session:
         assert update is not None
         if not all(np.isfinite(array).all() for array in update.values()):
             raise TaskError("the update is not finite", hint="lower training.learning_rate, or scale the inputs")
+        if reply.report.get(IS_IDLE):
+            problem = "the update is zero, which ends a run; train the given model in place, and not a copy"
+            data_warnings.warn(problem, public=problem)
         self._write(step.name, {name: start[name] + update[name] for name in start})
         if not (models / HALFWAY).exists():
             self._write(HALFWAY, {name: start[name] + update[name] * np.float32(0.5) for name in start})

@@ -349,3 +349,18 @@ def test_every_error_has_a_status() -> None:
     for name in statuses:
         assert errors.__doc__
         assert name in errors.__doc__
+
+
+@pytest.mark.parametrize("unit", [1e-30, 1e-7, 1.0, 1e9, 1e38])
+def test_ratios_and_sums_are_exact_in_any_unit(unit) -> None:
+    names = ("=loss", "=dice", "=absent", "=diverged", "+target", "#rows")
+    counts, values = np.array([10**9, 7, 300]), unit * np.array([0.3, -41.0, 5.5])
+    total = np.zeros(side_length(names), np.uint64)
+    for count, value in zip(counts.tolist(), values.tolist(), strict=True):
+        metrics = {"loss": value, "+dice/above": value, "+dice/below": 2.0, "+target": value, "#rows": count}
+        metrics["diverged"] = np.inf if count == 7 else 1.0
+        total += encode_side(names, metrics, num_examples=count, weight=1.0, clipped=0, n_max=3)
+    side = decode_side(names, total, count=3)
+    expected = {"loss": np.average(values, weights=counts), "dice": values.sum() / 6, "diverged": np.nan}
+    assert side.metrics == pytest.approx(expected, rel=1e-14, abs=0, nan_ok=True)
+    assert side.totals == pytest.approx({"+target": values.sum(), "#rows": counts.sum()}, rel=1e-14, abs=0)

@@ -259,8 +259,6 @@ def summed(outputs, targets):
 @pytest.mark.parametrize(
     ("task", "overrides", "warning"),
     [
-        (with_fit(copy.deepcopy), {}, "the update is zero"),
-        (inline(optimiser=lambda _: torch.optim.SGD(nn.Linear(6, 2).parameters())), {}, "the update is zero"),
         (with_fit(lambda model: model.register_buffer("mu", torch.ones(6))), {}, "training added mu"),
         (inline(metrics={"auc": lambda *_: float("nan")}), {}, "auc is NaN"),
         (inline(loss=nn.CrossEntropyLoss(reduction="sum")), {}, "the loss is a sum"),

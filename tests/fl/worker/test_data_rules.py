@@ -7,7 +7,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 from fl.arrays import vector_of
 from fl.data.access import BLANK_ROWS_WARNING, DataAccess
-from fl.errors import TooFewSitesError
+from fl.errors import RunError, TooFewSitesError
 from fl.metrics import pooled
 from fl.policy import loader
 from fl.privacy.ledger import Ledger, ledger_path, ledger_paths
@@ -18,7 +18,6 @@ from fl.secagg.vectors import vector_digest
 from fl.tasks import registry
 from fl.tasks.builtin.tabular import Tabular
 from fl.tasks.trainer.loop import initial_arrays
-from fl.worker.compute import SUMS_WITHHELD
 from simulations.engine.secure import secure_federation
 from tests.support.policies import OPEN, closed
 from tests.support.policy_site import TASK, V3, PolicySite, privacy, write_table
@@ -225,15 +224,18 @@ def test_secagg_only_keeps_class_counts_and_score_histograms_at_the_site(tmp_pat
     site, lenient = PolicySite(tmp_path / "closed", V3 + policy), PolicySite(tmp_path / "open", V3)
     assert "list training.class_weights as numbers" in refusal(site.ask(CountClasses()))
     reply = site.ask(Evaluate(), metrics=("auroc", "f1"))
-    assert (set(reply.metrics), reply.sums, reply.warnings) == ({"loss", "accuracy"}, {}, (SUMS_WITHHELD,))
+    assert (reply.metrics, reply.sums) == ({}, {})
+    assert "add [secagg]" in reply.failure.reason
     assert lenient.ask(CountClasses()).sums
     assert lenient.ask(Evaluate(), metrics=("auroc",)).sums
 
 
 def test_under_secagg_only_a_plain_run_trains_and_a_masked_run_also_gets_its_counts(tmp_path):
     policy, evaluation = V3 + "[data]\nsecagg_only = true\n", {"metrics": ["auroc"]}
-    state, sites = run(tmp_path / "plain", policy, [300] * 3, evaluation=evaluation)
-    assert (state.committed_rounds, list(state.data_warnings["s0"])) == (2, [SUMS_WITHHELD])
+    with pytest.raises(RunError, match=r"evaluation\.metrics would omit this site.*data\.secagg_only"):
+        run(tmp_path / "biased", policy, [300] * 3, evaluation=evaluation)
+    state, sites = run(tmp_path / "plain", policy, [300] * 3)
+    assert state.committed_rounds == 2
     assert not any(reply.sums for reply in sites.seen)
     balanced = {"training": {"class_weights": "balanced"}, "evaluation": evaluation}
     with pytest.raises(TooFewSitesError, match=r"counting the classes.*data\.secagg_only"):

@@ -12,6 +12,7 @@ import fl
 from fl.errors import RunError, TaskError
 from fl.tasks import create
 from fl.worker import compute
+from fl.workflows.training import Engine
 from simulations.parity import prove
 from tests.fl.workflows.test_data_policy import TASK, Federation
 from tests.support.policies import closed, opened
@@ -132,15 +133,17 @@ def test_the_scale_comes_from_the_training_rows_of_the_sites_that_answer(federat
 @pytest.mark.parametrize("policy", [closed, opened])
 def test_training_moments_are_refused_if_their_difference_from_all_rows_covers_too_few(federation, policy):
     federation.set_policy(policy("data.min_rows = 40"))
-    state = federation.run(data=SCALING)
-    assert state.measured is None
-    assert any("scales its columns itself" in text and "evaluation set" in text for text in state.warnings)
-    assert trained_sites(federation.journal) == "abcd"
+    with pytest.raises(RunError, match=r"cannot be scaled.*evaluation set") as caught:
+        federation.run(data=SCALING)
+    assert caught.value.key == "task.scale"
+    state = fl.load_state(federation.journal)
+    assert (state.measured, state.initialised) == (None, None)
 
 
-def test_a_replay_does_not_repeat_a_query_that_the_sites_declined(federation, tmp_path):
-    refuse_at(federation, "abcd")
-    assert federation.run(data=SCALING, round={"wait_s": 0.1}).measured is None
+def test_a_replay_does_not_repeat_a_query_that_the_sites_declined(federation, tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:  # as in a stored run that went on without the statistics
+        patch.setattr(Engine, "_data_statistics", lambda engine: {})
+        assert federation.run(data=SCALING).measured is None
     (tmp_path / "copies").mkdir()
     for site, directory in federation.directories.items():
         (tmp_path / "copies" / site).symlink_to(directory)

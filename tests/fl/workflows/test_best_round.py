@@ -4,7 +4,7 @@ import dataclasses
 
 import pytest
 
-from fl.errors import ConfigError
+from fl.errors import ConfigError, RunError
 from fl.journal.best_round import best_round
 from fl.journal.checkpoint import model_path
 from fl.runfile import RunConfig
@@ -42,8 +42,8 @@ def test_by_default_it_is_named_but_not_kept(tmp_path):
 
 
 def test_an_unknown_metric_is_reported(tmp_path):
-    state, _ = scripted(tmp_path, evaluation={"best_by": "acuracy"})
-    assert state.warnings == ["evaluation.best_by is acuracy, but the metrics are accuracy, loss"]
+    with pytest.raises(RunError, match="best_by is acuracy, but the metrics are accuracy, loss"):
+        scripted(tmp_path, evaluation={"best_by": "acuracy"})
 
 
 def test_keeping_the_best_needs_an_evaluation():

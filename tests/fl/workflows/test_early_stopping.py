@@ -24,13 +24,13 @@ def first_exhausted(values):
     return next(count for count in range(1, len(values) + 1) if count - 1 - np.argmin(values[:count]) >= PATIENCE)
 
 
-@pytest.mark.parametrize(("tables", "delay"), [({}, 0), ({"secagg": {}}, 1)], ids=["plain", "secure"])
-def test_a_run_stops_when_its_patience_has_run_out_and_keeps_the_best_model(tmp_path, tables, delay):
+@pytest.mark.parametrize("tables", [{}, {"secagg": {}}], ids=["plain", "secure"])
+def test_a_run_stops_when_its_patience_has_run_out_and_keeps_the_best_model(tmp_path, tables):
     federation = Federation(tmp_path, **TABLES, **tables)
     state = federation.run()
     history = losses(state)
     assert state.status == "completed"
-    assert state.committed_rounds == len(history) == first_exhausted(history) + delay < 30
+    assert state.committed_rounds == len(history) == first_exhausted(history) < 30
     summary = summarise(state, federation.config.to_dict(), federation.journal)
     assert summary.best.round == np.argmin(history) + 1
     assert (federation.journal / summary.best.model).is_file()

@@ -117,7 +117,7 @@ def test_there_is_no_head_start_if_time_selects_the_updates(tmp_path, table):
 def test_no_round_begins_while_the_evaluation_could_stop_the_run(tmp_path):
     def run(name, sites):
         for site in sites.sites.values():
-            site.update = lambda site, request, model: {key: 0 * array for key, array in model.items()}
+            site.update = lambda site, request, model: {k: (request.round == 1) * v for k, v in model.items()}
         return train(tmp_path / name, sites, rounds=9, evaluation={"patience": 2})
 
     sites = Overlapping()

@@ -93,7 +93,9 @@ def odd_rows(site):
     return rows(site)
 
 def no_rows(site):
-    raise ValueError("4711")
+    if site.id == "site-1":
+        raise ValueError("4711")
+    return tuple(part / 2 for part in rows(site)[:])
 
 task = fl.Task.from_datasets(model=network, train=odd_rows, evaluation=no_rows, loss=loss)
 """

@@ -106,7 +106,14 @@ def rounds(
     if _run.has_loop:
         raise _UsageError("twice")
     _run.has_loop = True
-    return _Loop(model, examples, keep, evaluate, _first_epoch(alone)).epochs()
+    return _Loop(model, examples, keep, evaluate, _first_epoch(alone)).epochs(_replacement_check(model))
+
+
+def _replacement_check(model: Any) -> Callable[[], bool]:
+    """Return a function that tells whether the caller of ``rounds`` has put another object in its model's variable."""
+    frame = sys._getframe(2)
+    names = [name for name, value in frame.f_locals.items() if value is model]
+    return lambda: any(frame.f_locals.get(name) is not model for name in names)
 
 
 def _first_epoch(alone: Any) -> int:
@@ -382,6 +389,13 @@ class _Weights:
         tensors = [name for name in self.shared if _is_tensor(entries[name])]
         parameters = [name for name in tensors if isinstance(entries[name], sys.modules["torch"].nn.Parameter)]
         return [name for name in parameters if not entries[name].requires_grad]
+
+    def writes(self) -> list[tuple[int, int, bool]] | None:
+        """Return what changes when a training reaches the model, even to no effect; ``None`` unless it is of torch."""
+        tensors = list(self._entries().values() if self.module is None else self.module.parameters())
+        if not tensors or not all(_is_tensor(tensor) and not tensor.is_inference() for tensor in tensors):
+            return None
+        return [(id(tensor), tensor._version, tensor.is_leaf and tensor.grad is None) for tensor in tensors]
 
     def counters(self) -> dict[str, Any]:
         """Return a module's integer buffers, which stay at the site."""
@@ -686,7 +700,7 @@ class _Loop:
         self._rank, self._size = _rank_and_size()
         self._may_lack_keep = not self._kept
 
-    def epochs(self) -> Iterator[int]:
+    def epochs(self, is_replaced: Callable[[], bool]) -> Iterator[int]:
         connection = _connect()
         description = {
             "kind": "ready",
@@ -709,8 +723,11 @@ class _Loop:
             blocks.clear()
             if order["kind"] == "train":
                 first = self._first_epoch + order["earlier_epochs"]
+                writes = self._weights.writes()
                 yield from range(first, first + order["settings"]["epochs"])
                 result = self._training_result(time.process_time() - began_cpu_s)
+                if writes is not None or is_replaced():
+                    result["has_written"] = self._weights.writes() != writes
                 blocks = _prefixed("state", self._state())
             if order["kind"] == "evaluate":
                 result, blocks = self._evaluation()

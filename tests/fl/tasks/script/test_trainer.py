@@ -134,13 +134,18 @@ velocity *= 0.9
     [
         ({"before": "rate = setting('learning_rate')"}, [trainer.STALE_RATE]),
         ({"before": "rate = setting('learning_rate')", "inside": "rate = setting('learning_rate')"}, []),
-        ({"inside": "model['slopes'] = np.zeros(3)"}, [trainer.UNCHANGED]),
     ],
-    ids=["stale rate", "scheduled rate", "unchanged model"],
+    ids=["stale rate", "scheduled rate"],
 )
 def test_a_loop_that_ignores_the_run_gets_a_warning(make_site, changes, expected):
     site = make_site(script(**changes))
     assert list(site.succeed(Train(overrides={"learning_rate": 0.25}), ZEROS, number=1).warnings) == expected
+
+
+@pytest.mark.parametrize(("number", "is_idle", "warnings"), [(1, True, []), (2, False, [trainer.CONVERGED])])
+def test_arrays_that_stay_the_same_are_a_fault_in_round_1_and_later_a_suspicion(make_site, number, is_idle, warnings):
+    reply = make_site(script(inside="model['slopes'] = np.zeros(3)")).succeed(Train(), ZEROS, number=number)
+    assert (reply.report.get("is_idle", False), list(reply.warnings)) == (is_idle, warnings)
 
 
 @pytest.mark.guarantee
