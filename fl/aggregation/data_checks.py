@@ -7,21 +7,24 @@ sites' fingerprints (``fl.tasks.data.fingerprints``) are stored in the journal, 
 from __future__ import annotations
 
 import dataclasses
+import hashlib
 import json
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
+from typing import Any
 
 from fl.aggregation import ancestry
 from fl.arrays import ArrayFile
 from fl.config import to_dict
 from fl.data.holdout import Holdout, holdout_of, parse_split
-from fl.errors import ConfigError, FLError, JournalError
-from fl.journal.event_log import EVENTS, load_state
+from fl.errors import ConfigError, FLError, JournalError, RunError
+from fl.journal.event_log import EVENTS, load_config, load_state
 from fl.journal.upgrade import POSITION_FINGERPRINT
 from fl.privacy.guarantee import Guarantee
+from fl.protocol._causes import Cause, with_cause
 from fl.system import state_directory
 from fl.system.files import write_atomic
-from fl.tasks.data.fingerprints import CONTENT, MARKED, STABLE, UNCHECKED
+from fl.tasks.data.fingerprints import CONTENT, MARKED, STABLE, UNCHECKED, UNCHECKED_CONTENT, has_same_test_set
 from fl.tasks.weights import _adapters, _weight_files
 
 HEADER = "fedfleet.split"
@@ -34,8 +37,13 @@ HASH, POSITION, PRIVATE_HASH = "hash", "position", "private-hash"
 """Split methods. The last is ``hash`` under differential privacy, where each site keys the hash with its own secret.
 A run's ``[holdout]`` follows the name of the method; see ``fl.data.holdout.Holdout.as_split``."""
 
-OVERLAP = "so the evaluation set may contain training examples"
+OVERLAP = with_cause("so the evaluation set may contain training examples", Cause.OVERLAP)
 REMEDY = "identify examples with task.group (custom tasks: keys in divide), and train a new model"
+_UNSTABLE_REMEDY = f"{REMEDY}; a task with fixed sets declares has_stable_split"
+_CORRECTIONS = (
+    "added, deleted and reordered examples are safe, but an example with corrected inputs counts as a new one and may "
+    f"have been trained on; {REMEDY}"
+)
 BY_POSITION = (
     "the initial model does not record a split method, so this run splits examples by position; "
     f'any change to a site\'s data moves the split, {OVERLAP}; set evaluation.split = "hash" if the model was not '
@@ -143,6 +151,13 @@ def mismatch(trained: str, used: str) -> str:
     return f"the model was trained with the split method {trained} and this run uses {used}, {OVERLAP}"
 
 
+def source_of(config: Mapping[str, Any]) -> tuple[str, str]:
+    """Return a stored run file's dataset, and a digest of the other keys that decide which data its sites read."""
+    keys = [config.get("task"), (config.get("simulation") or {}).get("population")]
+    digest = hashlib.sha256(json.dumps(keys, sort_keys=True).encode()).hexdigest()[:16]
+    return config.get("run", {}).get("dataset") or "", digest
+
+
 @dataclasses.dataclass(slots=True)
 class Lineage:
     """The data that a model and its ancestors were trained on."""
@@ -152,6 +167,9 @@ class Lineage:
 
     is_complete: bool = True
     """False if the journal of the model or of an ancestor was not found."""
+
+    splits: dict[str, list[list[str]]] = dataclasses.field(default_factory=dict)
+    """For each site that trained: every split that it used, followed by the ``source_of`` that run."""
 
     @classmethod
     def of(cls, model: Path) -> Lineage:
@@ -164,6 +182,8 @@ class Lineage:
                     fields.pop("guarantee", None)
                     saved = cls(**fields)
                     lineage._add(saved.fingerprints)
+                    for site, splits in saved.splits.items():
+                        lineage._add_splits(site, splits)
                     lineage.is_complete = saved.is_complete
                     return lineage
                 journal = model.parent.parent.parent
@@ -173,6 +193,10 @@ class Lineage:
                     break
                 trained = state.trained or (state.measured.survivors if state.measured and state.final_model else ())
                 lineage._add({site: state.fingerprints.get(site, []) for site in trained})
+                if state.split:
+                    split = [state.split, *source_of(load_config(journal))]
+                    for site in trained:
+                        lineage._add_splits(site, [split])
                 if state.initialised is None or state.initialised.source.startswith("site "):
                     return lineage
                 root = state_directory.current() or journal.resolve().parent.parent
@@ -186,6 +210,33 @@ class Lineage:
         """Store the lineage and the privacy guarantee next to a model, so that they outlast its ancestors' journals."""
         fields = dataclasses.asdict(self) | ({"guarantee": to_dict(guarantee)} if guarantee else {})
         write_atomic(ancestry.sidecar(model), json.dumps(fields, sort_keys=True))
+
+    def check_overlap(self, site: str, fingerprint: str, method: str, source: tuple[str, str]) -> str:
+        """Return a warning if an ancestor has trained on a site's dataset with a split that overlaps ``method``.
+
+        Raises:
+            RunError: If the site still has the same examples, and the run has chosen another ``[holdout]``.
+        """
+        dataset, keys = source
+        warning = ""
+        for trained, trained_dataset, trained_keys in self.splits.get(site, ()):
+            if trained_dataset != dataset or not may_overlap(trained, method):
+                continue
+            is_same_data = trained_keys == keys if fingerprint == STABLE else fingerprint in self.fingerprints[site]
+            if is_same_data and parse_split(trained)[0] == parse_split(method)[0]:
+                raise RunError(
+                    f"{site}: the model was trained with the split {trained}, "
+                    f"so the evaluation set of {method} contains its training examples",
+                    hint="leave [holdout] out to use the model's split, or train a new model with this [holdout]",
+                    code="overlap",
+                    key="holdout",
+                )
+            warning = f"the model or an ancestor was trained here with the split {trained}, {OVERLAP}"
+        return warning
+
+    def _add_splits(self, site: str, splits: Iterable[list[str]]) -> None:
+        known = self.splits.setdefault(site, [])
+        known += [split for split in splits if split not in known]
 
     def _add(self, fingerprints: Mapping[str, list[str]]) -> None:
         for site, found in fingerprints.items():
@@ -206,26 +257,26 @@ def split_warning(site: str, fingerprint: str, method: str, lineage: Lineage | N
     seen = {*(inherited or ()), *earlier}
     if POSITION_FINGERPRINT in seen and method != POSITION:
         return f"the site split its examples by position in earlier training, {OVERLAP}"
-    has_digest = fingerprint != UNCHECKED
-    if has_digest and seen - {fingerprint, POSITION_FINGERPRINT}:
+    has_digest = fingerprint not in (UNCHECKED, UNCHECKED_CONTENT)
+    if has_digest and not all(has_same_test_set(fingerprint, other) for other in seen - {POSITION_FINGERPRINT}):
         if fingerprint.startswith(MARKED):
             return (
                 "the data has changed since training, and [holdout] takes the test set from the data; "
                 "check that no training example has been moved into the test set"
             )
         if fingerprint.startswith(CONTENT):
-            return (
-                "the data has changed since training; added, deleted and reordered examples are safe, but an example "
-                f"with corrected inputs counts as a new one and may have been trained on; {REMEDY}"
-            )
-        return f"the data has changed since training and the split is not stable, {OVERLAP}; {REMEDY}"
+            return f"the data has changed since training; {_CORRECTIONS}"
+        return f"the data has changed since training and the split is not stable, {OVERLAP}; {_UNSTABLE_REMEDY}"
     may_have_trained = lineage is not None and (inherited is not None or not lineage.is_complete)
-    if may_have_trained and fingerprint != STABLE and not (has_digest and fingerprint in (inherited or ())):
-        return (
-            "the split is not stable, and it is not known whether the data has changed since training; "
-            f"if it has, the evaluation set may contain training examples; {REMEDY}"
-        )
-    return ""
+    is_unchanged = has_digest and any(has_same_test_set(fingerprint, other) for other in inherited or ())
+    if not may_have_trained or fingerprint == STABLE or is_unchanged:
+        return ""
+    unknown = "it is not known whether the data has changed since training"
+    if fingerprint.startswith((CONTENT, UNCHECKED_CONTENT)):
+        return f"{unknown}; {_CORRECTIONS}"
+    if fingerprint.startswith(MARKED):
+        return f"{unknown}; check that no training example has been moved into the test set"
+    return f"the split is not stable, and {unknown}, {OVERLAP}; {_UNSTABLE_REMEDY}"
 
 
 def format_warnings(general: Iterable[str], by_site: Mapping[str, Iterable[str]]) -> list[str]:

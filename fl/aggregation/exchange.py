@@ -6,6 +6,7 @@ The round engine and the workflows reach the sites through one ``Exchange``. Its
 from __future__ import annotations
 
 import dataclasses
+import functools
 import logging
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, TypeVar
@@ -18,7 +19,7 @@ from fl.aggregation.approvals import PROBE
 from fl.data.holdout import BY_KEYS, parse_split
 from fl.errors import ConfigError, RunError, StorageError
 from fl.journal import _live, events
-from fl.journal.event_log import Journal
+from fl.journal.event_log import Journal, load_config
 from fl.journal.spool import UnusableError
 from fl.protocol._causes import Cause, has_cause
 from fl.protocol.approval import is_pending
@@ -29,7 +30,7 @@ from fl.runfile._timeouts import OFFLINE_WAIT_S as OFFLINE_WAIT_S
 from fl.runfile._timeouts import TRAINING_WINDOW_WAIT_S as TRAINING_WINDOW_WAIT_S
 from fl.system import disk
 from fl.system._formatting import format_utc
-from fl.tasks.data.fingerprints import STABLE, UNCHECKED
+from fl.tasks.data.fingerprints import STABLE, UNCHECKED, UNCHECKED_CONTENT
 
 T = TypeVar("T")
 
@@ -97,6 +98,10 @@ class Exchange(Waiter):
             log.warning("%s", warning, extra={"is_run_warning": True})
             self.journal.append(events.DataChecked(warnings=(warning,)))
 
+    @functools.cached_property
+    def _source(self) -> tuple[str, str]:
+        return data_checks.source_of(load_config(self.journal.directory))
+
     def _check_data(self, reply: Reply) -> None:
         """Record a reply's warnings and fingerprint, if they are new."""
         state = self.journal.state
@@ -111,10 +116,12 @@ class Exchange(Waiter):
             warnings.append(
                 data_checks.split_warning(site, fingerprint, self.split, self._lineage, earlier_fingerprints)
             )
+        if fingerprint and self._lineage:
+            warnings.append(self._lineage.check_overlap(site, fingerprint, self.split, self._source))
         is_training = state.initialised is not None or self.is_fitting
         if (
             not is_training
-            or fingerprint in (STABLE, UNCHECKED, *earlier_fingerprints)
+            or fingerprint in (STABLE, UNCHECKED, UNCHECKED_CONTENT, *earlier_fingerprints)
             or len(earlier_fingerprints) >= MAX_WARNINGS
         ):
             fingerprint = ""

@@ -85,6 +85,8 @@ class Cause(enum.StrEnum):
     ROUNDED_TIMES = enum.auto()
     ROUNDED_ENTRIES = enum.auto()
     MERGED_TIMES = enum.auto()
+    OVERLAP = enum.auto()
+    """The evaluation set may contain training examples, which fails a gate."""
 
 
 DECLINED = Cause.OUT_OF_RANGE, Cause.OVER_CAP
@@ -133,6 +135,7 @@ _WORDING = {
     Cause.OWN_UNITS: r"^each model's loss is in units of its own target_std",
     Cause.ROUNDED_TIMES: r"are rounded up to multiples of",
     Cause.ROUNDED_ENTRIES: r"survival may be overstated",
+    Cause.OVERLAP: r"the evaluation set may contain training examples",
     Cause.MERGED_TIMES: r"analysis\.min_cell",
 }
 """The standard wordings. Journals store them without a tag, so do not edit one along with a message."""

@@ -225,8 +225,8 @@ class Task(abc.ABC):
         """Whether the task guarantees that a training example never moves into ``evaluation_data``.
 
         Return true if, for example, each site keeps the two sets in separate files. It is not needed for a task that
-        passes ``keys`` or ``groups`` to ``fl.tasks.shards.divide``. Without either, evaluations warn once a site's
-        data has changed since training.
+        passes ``keys`` or ``groups`` to ``fl.tasks.shards.divide``. Without either, evaluations warn and gates
+        fail once a site's data has changed since training, and always under differential privacy.
         """
         return False
 

@@ -312,7 +312,9 @@ class Worker:
         fingerprint = recording.fingerprint if recording else ""
         if request_checks.hides_records(job):
             if recording and fingerprint != fingerprints.STABLE:
-                fingerprint = fingerprints.STABLE if self.task.has_stable_split(self.site) else fingerprints.UNCHECKED
+                fingerprint = (
+                    fingerprints.STABLE if self.task.has_stable_split(self.site) else recording.without_digest()
+                )
             return dataclasses.replace(reply, fingerprint=fingerprint)
         if recording and fingerprint:
             fingerprint = recording.keyed(self.fingerprint_key() if self.fingerprint_key else b"")

@@ -87,8 +87,10 @@ def plan(
         check_baseline(RunConfig.from_dict(model.run_file), baseline, model.label)
     if gate.votes:
         runs[VOTE] = model_query("vote", [model], sites=sites, secagg=secagg, scope=scope, unattended=unattended)
-    if gate.worst_site or gate.min_sites:  # a slow site is waited for, because it would fail every such gate
-        runs = {name: _until_deadline(query) for name, query in runs.items()}
+    for name, query in runs.items():
+        awaits_quorum = query.measure is not None and query.measure.quorum == model.quorum
+        if gate.worst_site or gate.min_sites or not awaits_quorum:  # a slow site is waited for, or the gate would fail
+            runs[name] = _until_deadline(query)
     return runs
 
 

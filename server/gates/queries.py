@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal
 
 from fl.aggregation import data_checks
+from fl.config._run_kinds import kind_of
 from fl.data.holdout import holdout_of
 from fl.errors import ConfigError
 from fl.metrics import pooled
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 
 WAIT_S = 30.0
 """How long an interactive query waits for offline sites."""
+DEFAULT_QUORUM = RoundConfig().quorum
 QUERY_PRIORITY = 100
 """Queue priority of a query: it takes only seconds, so it goes ahead of the project's other runs."""
 
@@ -47,6 +49,13 @@ class TrainedModel:
     def label(self) -> str:
         """``model 3``, or ``TITLE@ROUND`` for a checkpoint."""
         return label_of(self.row)
+
+    @property
+    def quorum(self) -> float:
+        """The fraction or the number of sites that its run needed."""
+        table = "analysis" if kind_of(self.run_file).has_estimates else "round"
+        quorum: float = (self.run_file.get(table) or {}).get("quorum", DEFAULT_QUORUM)
+        return quorum
 
     @property
     def is_secure(self) -> bool:

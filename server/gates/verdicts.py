@@ -21,7 +21,7 @@ from server.gates import _units
 from server.gates._coverage import Coverage, lacking, without_value
 from server.gates._preflight import SIGMAS
 from server.gates.plan import EVALUATION, VOTE
-from server.gates.queries import SPLIT_HINT
+from server.gates.queries import DEFAULT_QUORUM, SPLIT_HINT
 from server.settings.gate import Gate, Votes
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ class Verdict:
     holds: bool
     words: str
     warnings: tuple[str, ...] = ()
-    """Reasons to doubt the value, such as an evaluation set that may contain training examples."""
+    """Reasons to doubt the value, such as data that has changed since training."""
     missing_sites: tuple[str, ...] = ()
     """The selected sites that the value does not include."""
     noise: float | None = None
@@ -52,13 +52,16 @@ class Verdict:
         return dataclasses.asdict(self) | {"warnings": list(self.warnings), "missing_sites": list(self.missing_sites)}
 
 
-def judge(gate: Gate, model: ModelRow, results: Mapping[str, Mapping[str, Any]]) -> list[Verdict]:
+def judge(
+    gate: Gate, model: ModelRow, results: Mapping[str, Mapping[str, Any]], *, quorum: float = DEFAULT_QUORUM
+) -> list[Verdict]:
     """Return one verdict per threshold. Without a baseline, the ``[against]`` thresholds pass.
 
     Args:
         gate: The thresholds.
         model: The model.
         results: The result of each run of ``server.gates.plan.plan``, by its name.
+        quorum: That of the model's run, which pooled metrics need unless the gate has ``min_sites``.
 
     Raises:
         ConfigError: If the gate names a metric that the model lacks, or the models have no common evaluation set.
@@ -82,11 +85,13 @@ def judge(gate: Gate, model: ModelRow, results: Mapping[str, Mapping[str, Any]])
             verdict = dataclasses.replace(verdict, warnings=(*warnings, *verdict.warnings))
         if where != "centre" and verdict.words != NO_BASELINE:
             coverage = Coverage.of(found, without_value(models[0], name, needs_each=where == "worst_site"))
-            needed = coverage.needed(gate.min_sites) if gate.min_sites or where == "worst_site" else 0
-            verdict = _with_coverage(verdict, coverage, needed)
+            needed = min(coverage.needed(quorum), coverage.total)
+            if gate.min_sites or where == "worst_site":
+                needed = coverage.needed(gate.min_sites)
+            verdict = _without_overlap(_with_coverage(verdict, coverage, needed))
         verdicts.append(verdict)
     if gate.votes:
-        verdicts.append(_votes_verdict(gate.votes, results[VOTE], gate.min_sites))
+        verdicts.append(_without_overlap(_votes_verdict(gate.votes, results[VOTE], gate.min_sites)))
     return verdicts
 
 
@@ -141,6 +146,13 @@ def _with_interval(verdict: Verdict, bound: Bound, intervals: Intervals | None) 
     holds = bound.holds(estimate.lower) and bound.holds(estimate.upper)
     ends = f"{formatting.decimals(estimate.lower)} to {formatting.decimals(estimate.upper)}"
     return dataclasses.replace(verdict, holds=holds, words=f"{verdict.words} ({ends})")
+
+
+def _without_overlap(verdict: Verdict) -> Verdict:
+    """Fail a verdict whose evaluation set may contain training examples. Its warnings have the cause and the fix."""
+    if not any(has_cause(warning, Cause.OVERLAP) for warning in verdict.warnings):
+        return verdict
+    return dataclasses.replace(verdict, holds=False, wanted=f"{verdict.wanted} on examples that were not trained on")
 
 
 def _with_coverage(verdict: Verdict, coverage: Coverage, needed: int) -> Verdict:

@@ -147,8 +147,8 @@ class Stages:
         execution = self._execution
         assert execution.model is not None
         results = {role: self._result(run) for role, run in runs.items()}
-        model = plan.load_model(self._session, self._home, execution.model).row
-        found = verdicts.judge(self._gate(), model, results)
+        model = plan.load_model(self._session, self._home, execution.model)
+        found = verdicts.judge(self._gate(), model.row, results, quorum=model.quorum)
         metrics = results[plan.EVALUATION]["models"][0]["metrics"] if plan.EVALUATION in results else {}
         finite = {name: value for name, value in metrics.items() if value is not None and math.isfinite(value)}
         execution.verdict, execution.metrics = json.dumps([item.to_dict() for item in found]), json.dumps(finite)

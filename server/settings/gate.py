@@ -51,7 +51,8 @@ class Gate:
     min_sites: ShareOrCount | None = None
     """Selected sites that the evaluation and the vote must include: a fraction (``0.75``) or a count (``3``).
 
-    Unset: ``worst_site`` needs all of them, pooled metrics need one, and an offline site's vote counts as no.
+    Unset: ``worst_site`` needs all of them, pooled metrics need the quorum of the model's run, and an offline site's
+    vote counts as no.
     """
 
     def __post_init__(self) -> None:

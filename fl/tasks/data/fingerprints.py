@@ -33,10 +33,16 @@ CONTENT, POSITION = "content", "position"
 """Kinds of digest: examples are identified by their content, or the task splits them in some other way."""
 
 MARKED = "marked"
-"""Kind of digest: a column, a file or a folder marks the test set, and whoever edits the data can move an example."""
+"""Kind of digest: a column, a file or a folder marks the test set, and whoever edits the data can move an example.
+The digest of the dataset is followed by that of the test set, after a ``-``."""
 
 UNCHECKED = "unchecked"
 """The split is not stable, and differential privacy allows no digest."""
+
+UNCHECKED_CONTENT = "unchecked-content"
+"""Like ``UNCHECKED``, but examples are identified by their content, so adding and deleting examples moves none."""
+
+_AND = "-"
 
 NUM_SAMPLED_EXAMPLES = 16
 """How many evenly spaced examples represent a dataset that loads them one by one."""
@@ -50,8 +56,20 @@ class Recording:
 
     def keyed(self, key: bytes) -> str:
         """Return the keyed fingerprint, which may leave the site."""
-        kind, colon, digest = self.fingerprint.partition(":")
-        return f"{kind}:{hmac.digest(key, digest.encode(), 'sha256')[:8].hex()}" if colon else kind
+        kind, colon, digests = self.fingerprint.partition(":")
+        keyed = (hmac.digest(key, digest.encode(), "sha256")[:8].hex() for digest in digests.split(_AND))
+        return f"{kind}:{_AND.join(keyed)}" if colon else kind
+
+    def without_digest(self) -> str:
+        """Return the fingerprint of a split that is not stable, in the form that depends on no record."""
+        return UNCHECKED_CONTENT if self.fingerprint.startswith(CONTENT) else UNCHECKED
+
+
+def has_same_test_set(first: str, second: str) -> bool:
+    """Whether two keyed fingerprints show the same data, or at least the same marked test set."""
+    (kind, _, digests), (other_kind, _, others) = first.partition(":"), second.partition(":")
+    pairs = zip(digests.split(_AND), others.split(_AND), strict=False)
+    return kind == other_kind and any(digest == other for digest, other in pairs)
 
 
 _recording: contextvars.ContextVar[Recording | None] = contextvars.ContextVar("recording", default=None)
@@ -79,7 +97,8 @@ def note_marked(identities: Identities | None, is_test_N: npt.NDArray[np.bool_])
     """Record that the data marks these examples as the test set."""
     if (recording := _recording.get()) and identities is not None and identities.kind != POSITION:
         hashes_N = identities.hashes_N
-        recording.fingerprint = f"{MARKED}:{len(hashes_N)} {hashes_N.sum()} {hashes_N[is_test_N].sum()}"
+        test_sum = hashes_N[is_test_N].sum()
+        recording.fingerprint = f"{MARKED}:{len(hashes_N)} {hashes_N.sum()} {test_sum}{_AND}{test_sum}"
 
 
 def evaluation_data(task: DataSource, site: Site) -> Dataset[Any]:

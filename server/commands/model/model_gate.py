@@ -66,7 +66,7 @@ def check_gate(
         compares = baseline is not None and baseline.row.number != model.number
         _warn_before_queries(client, gate, trained, secagg=secagg, compares=compares)
     results = {name: data_client.run_query(client, config, project=scope.project) for name, config in runs.items()}
-    return gate_verdicts.judge(gate, model, results)
+    return gate_verdicts.judge(gate, model, results, quorum=trained.quorum)
 
 
 def _warn_before_queries(client: Client, gate: Gate, model: TrainedModel, *, secagg: bool, compares: bool) -> None:

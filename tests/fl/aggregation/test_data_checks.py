@@ -12,12 +12,15 @@ from torch.utils.data import TensorDataset
 from fl.aggregation import data_checks
 from fl.arrays import ArrayFile
 from fl.data import data_warnings
+from fl.errors import RunError
 from fl.flower import records
 from fl.journal.checkpoint import model_path
+from fl.protocol._causes import Cause, has_cause
 from fl.protocol.port import Reply, Request
 from fl.tasks.base import Site
 from fl.tasks.builtin.tabular import Tabular
 from fl.tasks.shards import divide
+from tests.support.errors import raises_error
 from tests.support.rounds.hospitals import answer
 from tests.support.rounds.working import measuring, serve
 
@@ -199,3 +202,43 @@ def test_a_stored_lineage_reports_a_site_that_split_by_position():
     lineage = data_checks.Lineage({"a": ["older-release"]})
     assert "by position in earlier training" in data_checks.split_warning("a", "stable", "hash", lineage, [])
     assert not data_checks.split_warning("a", "stable", "position", lineage, [])
+
+
+@pytest.mark.parametrize("task", [{}, {"group": "id"}])
+def test_a_warm_start_that_evaluates_on_its_parents_training_examples_is_refused(tmp_path, task):
+    data = write(tmp_path / "data")
+    run(tmp_path / "first", data, task=task, holdout={"folds": 5, "fold": 1})
+    start = {"rounds": 1, "initial_model": str(model(tmp_path / "first"))}
+    with raises_error(RunError, "overlap", key="holdout"):
+        run(tmp_path / "child", data, task=task, run=start, holdout={"folds": 5, "fold": 2})
+    assert not run(tmp_path / "same", data, task=task, run=start, holdout={"folds": 5, "fold": 1}).data_warnings
+    elsewhere = write(tmp_path / "others", names="xyz")
+    assert not run(tmp_path / "new", elsewhere, task=task, run=start, holdout={"folds": 5, "fold": 2}).data_warnings
+
+
+def test_the_overlap_with_an_ancestors_split_is_reported_for_its_descendants(tmp_path):
+    data = write(tmp_path / "data")
+    run(tmp_path / "first", data, evaluation={"split": "position"})
+    start = {"rounds": 1, "initial_model": str(model(tmp_path / "first"))}
+    run(tmp_path / "child", data, run=start, evaluation={"split": "hash"})
+    assert any(
+        has_cause(it, Cause.OVERLAP) for it in ask(tmp_path / "gate", data, model(tmp_path / "child"))["warnings"]
+    )
+
+
+def test_a_private_split_by_content_does_not_count_as_an_overlap(tmp_path):
+    data, task = write(tmp_path / "data"), {"scale": {name: [5, 3] for name in COLUMNS}}
+    tables = {"task": task, "secure": True, "privacy": {"epsilon": 3.0}, "training": {}}
+    run(tmp_path / "first", data, **tables)
+    (warning,) = ask(tmp_path / "gate", data, model(tmp_path / "first"), **tables)["warnings"]
+    assert not has_cause(warning, Cause.OVERLAP)
+
+
+def test_new_training_examples_beside_a_marked_test_set_are_no_reason_to_warn(tmp_path):
+    def marked(frame):
+        return frame.assign(part=["test" if row < 20 else "train" for row in range(len(frame))])
+
+    data, holdout = write(tmp_path / "data", change=marked), {"column": "part", "values": ["test"]}
+    run(tmp_path / "first", data, holdout=holdout)
+    write(tmp_path / "data", rows=80, change=marked)
+    assert "warnings" not in ask(tmp_path / "later", data, model(tmp_path / "first"))

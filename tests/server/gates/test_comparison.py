@@ -404,3 +404,15 @@ def test_an_unset_option_is_left_out_for_sites_that_do_not_know_it():
 def test_a_gate_that_cannot_apply_to_a_run_is_refused_before_the_training(gate, tables, words):
     with pytest.raises(ConfigError, match=words):
         plan.check_fit(Gate.from_dict(gate), RunConfig.from_dict({"task": TASK, **tables}))
+
+
+@pytest.mark.parametrize(("split", "holds"), [("position", False), ("hash", True)])
+def test_a_gate_fails_if_new_rows_may_have_moved_training_examples_into_the_evaluation_set(federation, split, holds):
+    gate = Gate.from_dict({"sites": {"loss": {"at_most": 10}}, "votes": {"at_least": 1}})
+    model = federation.train(evaluation={"split": split})
+    assert all(one.holds for one in verdicts.judge(gate, model.row, federation.results(gate, model, None)))
+    table = federation.directories["site-1"] / "patients.csv"
+    rows = pd.read_csv(table)
+    pd.concat([rows.head(30).assign(age=rows.age + 0.25), rows]).to_csv(table, index=False)
+    found = verdicts.judge(gate, model.row, federation.results(gate, model, None))
+    assert [one.holds for one in found] == [holds, holds]

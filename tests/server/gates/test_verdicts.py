@@ -71,6 +71,28 @@ def test_a_site_where_the_metric_is_undefined_is_missing_only_for_worst_site():
     assert (worst.holds, worst.missing_sites, pooled.holds, pooled.missing_sites) == (False, ("b",), True, ())
 
 
+@pytest.mark.parametrize(
+    ("present", "quorum", "more", "holds"),
+    [
+        ("a", 0.5, {}, False),
+        ("ab", 0.5, {}, True),
+        ("abc", 1.0, {}, False),
+        ("abcd", 9, {}, True),
+        ("a", 0.5, {"min_sites": 1}, True),
+    ],
+)
+def test_pooled_metrics_need_the_quorum_of_the_run(present, quorum, more, holds):
+    found = {"rows": 100, "models": [entry(0.9)], "sites": list(present), "without": {}, "selected": list("abcd")}
+    gate = Gate.from_dict({"sites": {"accuracy": {"at_least": 0}}} | more)
+    assert judge(gate, ROW, {"evaluation": found}, quorum=quorum)[0].holds == holds
+
+
+@pytest.mark.parametrize(("sites", "worst"), [({"a": 0.7, "b": 1.0}, "a"), ({"a": 1.0, "b": 1.3}, "b")])
+def test_a_site_beyond_either_end_of_a_bound_is_the_worst(sites, worst):
+    found = verdict({"worst_site": {"slope": {"at_least": 0.8, "at_most": 1.2}}}, entry(1.0, "slope", **sites))
+    assert (found.holds, found.found) == (False, sites[worst])
+
+
 def test_the_bound_says_which_site_is_worst():
     found = verdict({"worst_site": {"regret": {"at_most": 2}}}, entry(2, "regret", a=1, b=3))
     assert (found.holds, found.words) == (False, "3.0000, b")

@@ -19,7 +19,7 @@ from tests.support import backfills, control_planes
 
 
 @pytest.fixture
-def centre(tmp_path, store_backend):
+def centre(tmp_path):
     centre = control_planes.create(tmp_path / "centre")
     web.install(centre.app)
     centre.actions.home.runs.mkdir(exist_ok=True)
