@@ -40,6 +40,7 @@ STALE_RATE = (
 CONVERGED = (
     "the script's loop has stopped changing the model; unless it has converged, it changes a copy of the model's arrays"
 )
+CHANGED_COUNTER = "the script's training changes an integer or Boolean buffer, which the run's model would lack"
 NO_EVALUATION = "the script has no evaluation, so the run has no metrics; pass evaluate= to rounds"
 
 _DEVICES = ("cpu", "cuda", "xpu", "mps")
@@ -137,6 +138,8 @@ class ScriptTrainer(Trainer):
         gpu.check(work.training, result)
         if not all(type(value) is float for value in metrics.values()):
             raise malformed()
+        if result.header.get("has_changed_counter"):
+            _report_counter(site)
         if has_state:
             site.state.put(STATE, result.below("state"))
         for name, array in trained.items():
@@ -194,6 +197,15 @@ class ScriptTrainer(Trainer):
         """Return the directories in which the script's files outlast its process."""
         directory = kept.place_of(self.task.project).directory
         return [directory, site.work_dir.parent] if site.work_dir else [directory]
+
+
+def _report_counter(site: Site) -> None:
+    """Refuse a run that begins so. Sharing is no option, because a script may fill such a buffer from its records."""
+    hint = "make it a floating-point buffer, or register it with persistent=False if the outputs do not depend on it"
+    if site.round <= 1:
+        data_warnings.refuse(CHANGED_COUNTER, public=CHANGED_COUNTER, hint=hint)
+    else:
+        data_warnings.warn(f"{CHANGED_COUNTER}; {hint}", public=f"{CHANGED_COUNTER}; {hint}")
 
 
 def _order(

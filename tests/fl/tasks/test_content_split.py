@@ -14,6 +14,7 @@ import fl
 from fl.aggregation import content_split
 from fl.data import data_warnings
 from fl.errors import FaultError, RunError, TaskError
+from fl.journal.checkpoint import model_path
 from fl.tasks import Site
 from fl.tasks._inline import groups
 from fl.tasks.data._loading import training_set
@@ -28,6 +29,10 @@ COLUMNS = list(VISITS.columns)
 VISITS = VISITS.assign(patient_id=[f"P{number}" for number in PATIENT], y=Y[PATIENT])
 SITE = Site("a", round=1)
 MEMORISING = {"training.epochs": 10, "training.learning_rate": 0.1}
+
+
+def final_model(result):
+    return model_path(result.directory, result.committed_rounds)
 
 
 def network():
@@ -210,12 +215,12 @@ def test_a_model_that_was_split_by_position_keeps_its_evaluation_set(tmp_path, h
 
     task = fl.Task.from_datasets(network, {"a": (X, Y)}, evaluate=evaluate)
     first, by_content = total()
-    with safetensors.safe_open(first.model_path, "numpy") as file:
+    with safetensors.safe_open(final_model(first), "numpy") as file:
         header = {key: value for key, value in file.metadata().items() if key != content_split.HEADER}
     stored = tmp_path / "model.safetensors"
-    safetensors.numpy.save_file(safetensors.numpy.load_file(first.model_path), stored, header)
+    safetensors.numpy.save_file(safetensors.numpy.load_file(final_model(first)), stored, header)
     second, by_position = total(**{"run.initial_model": str(stored)})
 
     assert by_position == pytest.approx(X[fl.divide(150, Site("a"), "evaluation")].sum(), rel=1e-4)
-    assert total(**{"run.initial_model": str(second.model_path)})[1] == by_position
-    assert total(**{"run.initial_model": str(first.model_path)})[1] == by_content != by_position
+    assert total(**{"run.initial_model": str(final_model(second))})[1] == by_position
+    assert total(**{"run.initial_model": str(final_model(first))})[1] == by_content != by_position

@@ -689,6 +689,7 @@ class _Loop:
             raise _UsageError("examples")
         self._examples = int(examples)
         self._weights = _Weights(model)
+        self._counters: dict[str, Any] = {}  # as they were when the order began
         listed = keep if isinstance(keep, (list, tuple)) else [keep]
         self._kept = [_accessors(kept) for kept in listed if kept is not None]
         self._evaluate = evaluate
@@ -749,6 +750,7 @@ class _Loop:
             replace(kept_state)
         for name, counter in self._weights.counters().items():
             counter.copy_(counters[name])
+        self._counters = {name: counter.clone() for name, counter in self._weights.counters().items()}
         self._weights.write(_below("model", blocks))  # last, because an object in keep may contain the model
         for module, is_training in self._modes:
             module.training = is_training
@@ -772,8 +774,19 @@ class _Loop:
             "cpu_s": cpu_s,
             "peak_memory_bytes": peak_memory if sys.platform == "darwin" else peak_memory * 1024,
             "lacks_keep": lacks_keep,
+            "has_changed_counter": self._has_changed_counter(),
             "has_stale_rate": _run.read_rate not in (None, _run.settings["learning_rate"]),
         }
+
+    def _has_changed_counter(self) -> bool:
+        """Whether training changed an integer buffer other than a batch counter. One with a new shape is a cache."""
+        for name, counter in self._weights.counters().items():
+            before = self._counters.get(name)
+            if name.endswith("num_batches_tracked") or before is None or before.shape != counter.shape:
+                continue
+            if not counter.to_dense().equal(before.to_dense().to(counter)):
+                return True
+        return False
 
     def _evaluation(self) -> tuple[dict[str, Any], dict[str, _Block]]:
         assert self._evaluate

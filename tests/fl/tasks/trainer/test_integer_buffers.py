@@ -7,6 +7,7 @@ from torch import nn
 
 import fl
 from fl.errors import RunError
+from fl.journal.checkpoint import model_path
 from fl.tasks.trainer import parameters
 from fl.tasks.trainer.loop import initial_arrays
 from tests.support.habits import rows
@@ -27,6 +28,10 @@ class FadingIn(nn.Linear):
             self.steps += 1
             self.reached |= self.steps >= torch.tensor([1, 10, 1000])
         return super().forward(inputs) * (self.steps / 10).clamp(max=1)
+
+
+def final_model(result):
+    return model_path(result.directory, result.committed_rounds)
 
 
 def task_of(model=FadingIn):
@@ -51,7 +56,7 @@ def test_a_counter_advances_by_the_weighted_mean_of_the_steps(overrides):
     model = result.model()
     assert model.steps == 3 * (round((10 + 3 + 1) / 3) if is_uniform else STEPS_PER_ROUND)
     assert (model.reached.tolist(), model.prime) == ([True, True, False], 2**31 - 1)
-    stored = safetensors.torch.load_file(result.model_path)
+    stored = safetensors.torch.load_file(final_model(result))
     assert (stored["steps"], stored["reached"].tolist()) == (model.steps, [1, 1, 0])
     assert result.metrics["accuracy"] > 0.8
     assert not result.warnings
@@ -61,7 +66,7 @@ def test_a_checkpoints_counter_continues(tmp_path):
     (pretrained := FadingIn()).steps.fill_(100)
     torch.save({name: it for name, it in pretrained.state_dict().items() if name != "prime"}, tmp_path / "start.pt")
     result = fl.simulate(task_of(), rounds=1, overrides={"run.initial_model": str(tmp_path / "start.pt")})
-    assert safetensors.torch.load_file(result.model_path)["steps"] == 100 + STEPS_PER_ROUND
+    assert safetensors.torch.load_file(final_model(result))["steps"] == 100 + STEPS_PER_ROUND
 
 
 def test_a_model_file_without_the_buffers_loads_but_cannot_be_trained_further(tmp_path):
