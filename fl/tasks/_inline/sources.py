@@ -263,7 +263,7 @@ def _may_split_by_content(site: Site) -> bool:
 
 def _train_data(task: Any, site: Site) -> Any:
     share = _part(task, site, "training")
-    if share.keys is not None and "evaluation" in task._parts and site.round <= 1:
+    if share.keys is not None and "evaluation" in task._parts:
         groups.check_disjoint(share.keys, _patients(task, site, "evaluation"))
     return share.data
 

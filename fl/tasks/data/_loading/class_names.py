@@ -11,6 +11,7 @@ from fl.data import data_warnings
 from fl.errors import FaultError
 from fl.system._formatting import join_names
 from fl.tasks._user_code import seeds
+from fl.tasks.interface.site import Site
 
 DIFFERENT = "the dataset's classes differ from the task's, so a label may mean another class than at other sites"
 UNLISTED = "the dataset numbers the classes that it finds, so a label may mean another class than at other sites"
@@ -66,7 +67,7 @@ def renumbered(dataset: Any, classes: Sequence[Any]) -> Any:
     return dataset
 
 
-def check(task: Any, dataset: Any, round_number: int) -> None:
+def check(task: Any, dataset: Any, site: Site) -> None:
     """Refuse labels that may have other names at other sites. Only the site's log has the dataset's names.
 
     Raises:
@@ -78,8 +79,8 @@ def check(task: Any, dataset: Any, round_number: int) -> None:
     is_shared = _are_held_alike(task)
     listed = getattr(task, "classes", None) or getattr(getattr(task, "_reader", None), "classes", None)
     if not isinstance(listed, list | tuple) or not listed:
-        # The first round decides for the run, because all sites have the same code.
-        if round_number <= 1 and not (is_shared or all(numbering.is_fixed for numbering in numberings)):
+        # The first round decides, because all sites have the same code. Reading it prevents keeping the data.
+        if not (is_shared or all(numbering.is_fixed for numbering in numberings)) and site.round <= 1:
             raise FaultError(UNLISTED, hint=_LIST_HINT, public=True)
         return
     expected = {str(name): label for label, name in enumerate(listed)}

@@ -126,7 +126,7 @@ def _call_reader(task: Any, site: Any, part: str, replaced: Mapping[str, int] | 
     if data is not source:
         _check_people(task, site, part, data)
     if not code.is_built_in(task.train_data):
-        class_names.check(task, data.dataset if isinstance(data, Batched) else data, site.round)
+        class_names.check(task, data.dataset if isinstance(data, Batched) else data, site)
     return data, used
 
 
