@@ -50,6 +50,14 @@ class Fit(Digits):
             parameter.data += 0.01 * (parameter.data + seed % 7).sin()
         return {"loss": 1.0}
 
+class RawUnits(Fit):
+    def fit(self, model, data, training, seed):
+        site = fl.tasks.current_site()
+        hold(site.id, site.round)
+        for parameter in model.parameters():
+            parameter.data.fill_(1000.0)
+        return {"loss": 1.0}
+
 class BuiltInLoop(Digits):
     def train_data(self, site):
         if site.round:
@@ -253,6 +261,13 @@ def test_a_secure_round_masks_the_training_of_its_dead_attempt_again(centre, tmp
     undisturbed.release(2)
     undisturbed.finish()
     np.testing.assert_allclose(final_model(run.journal), final_model(undisturbed.journal), atol=1e-5)
+
+
+def test_sites_that_decline_the_default_range_mask_the_same_training_again(centre, tmp_path):
+    run = HeldRun(centre, tmp_path, "RawUnits", [], secagg={}, evaluation={"sites_every": 0})
+    state = run.finish()
+    assert (run.calls(), len(state.round(1).opened)) == ([[1]] * 3, 2)
+    np.testing.assert_allclose(final_model(run.journal), 1000, rtol=1e-6)
 
 
 def test_a_private_secure_round_does_not_wait_for_the_training_of_its_dead_attempt(centre, tmp_path):
