@@ -11,12 +11,10 @@ import contextlib
 import dataclasses
 import hashlib
 import inspect
-import io
 import json
 import os
 import re
 import sys
-import weakref
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 from types import CodeType, SimpleNamespace
@@ -25,29 +23,23 @@ from typing import Any
 from fl.config import plugins
 from fl.config._project import manifest
 from fl.config._project.script import Command
-from fl.data import data_warnings
-from fl.errors import ConfigError
+from fl.errors import ConfigError, JournalError
 from fl.journal.event_log import EVENTS
 from fl.queries.evaluation import SelfEvaluating
-from fl.report.formatting import names
 from fl.system.files import write_atomic
 from fl.tasks._user_code import _outline
 from fl.tasks.base import Task
 from fl.tasks.data import fingerprints
-from fl.tasks.data._loading import loaders
-from fl.tasks.interface.site import use_site
 from fl.tasks.registry import _naming
 from fl.tasks.registry._naming import MEMORY
+from simulations import _imported_code, _site_data
+from simulations._site_data import digest
 from simulations.engine import _isolation
 from simulations.engine._imports import imports_of, local_modules, module_file
-from simulations.engine.process import FORK_IS_UNSAFE, _fork_obstacle, is_fork_safe, run_in_child
 from simulations.scenario import Scenario
 from simulations.world.population import site_paths
 
 FILE = "inputs.json"
-
-MAX_SITES, MAX_EXAMPLES = 16, 256
-"""A custom task's datasets are read at this many sites; of one that loads examples one by one, this many are read."""
 
 MAX_READ_BYTES = 64 << 20
 """Beyond this many bytes of a path, a file is represented by its size and modification time."""
@@ -67,25 +59,32 @@ SUBJECTS = {
     "noise": "the argument noise",
 }
 
-_first_sources: weakref.WeakKeyDictionary[type, tuple[str, str]] = weakref.WeakKeyDictionary()
+FILES_AT_END = "files_at_end"
+"""The digest ``files`` with those that the task has added, such as a cache beside its data."""
+
+_Files = dict[str, tuple[int, object]]
+"""By relative path, a file's size and its digest or modification time."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Inputs:
-    """A run's digests by key of ``SUBJECTS``, and the warnings that computing them gave."""
+    """A run's digests by key of ``SUBJECTS``, the warnings that computing them gave, and what was read for them."""
 
     digests: Mapping[str, str]
     warnings: tuple[str, ...]
+    reading: _site_data.Reading
+    files: _DataFiles
 
     @classmethod
     def of(cls, scenario: Scenario, task: Task, search_path: Path | None, *, noise: bool = True) -> Inputs:
-        """Compute the digests, without changing the task's state."""
-        config, population, warnings = scenario.config, scenario.population, list[str]()
-        folders = site_paths(Path(population.data)) if population.data else {}
-        by_site = {site: _path_digest(path) for site, path in folders.items() if site in (population.include or [site])}
-        paths = [value for field in dataclasses.fields(task) if isinstance(value := getattr(task, field.name), Path)]
-        paths += [Path(population.fleet)] if population.fleet else []
-        digests = {"files": _digest([by_site, *map(_path_digest, paths)]), "noise": str(noise or not config.privacy)}
+        """Compute the digests, without changing the task's state.
+
+        Raises:
+            ConfigError: If the sites have the same data, or the code has changed since it was imported.
+        """
+        config = scenario.config
+        population = scenario.population
+        digests = {"noise": str(noise or not config.privacy)}
         if held := getattr(task, "_held_data", None):  # also where the datasets cannot be read in a fork
             digests["held"] = _held_digest(held)
         if config.task["name"].startswith(MEMORY):
@@ -93,64 +92,131 @@ class Inputs:
         if population.is_numbered and not _naming.site_names(task):
             digests["sites"] = str(population.sites)
         if config.run.initial_model and (model := Path(config.run.initial_model)).exists():
-            digests["initial_model"] = _path_digest(model)
+            digests["initial_model"] = _path_digest(_files_below(model))
         if config.code and search_path and not config.task["name"].startswith(MEMORY):
             digests["project"] = _project_digest(plugins._task_files(config.task["name"], search_path, config.code))
         if ":" in (strategy := config.strategy["name"]):
             module = plugins.import_module(strategy, "strategy", search_path, ConfigError)
             if isinstance(found := getattr(module, strategy.partition(":")[2], None), type):
-                digests["strategy"], digests["strategy_modules"] = _code_digests(found, warnings)
-        fix = "check population.data"
-        if _outline.custom_classes(task):
-            digests["task"], digests["task_modules"] = _code_digests(type(task), warnings)
-            with _isolation.of_run(scenario.run_config(), search_path):
-                reading = _read_datasets(scenario, task)
-            datasets = reading.digests
-            warnings += reading.warnings
-            fix = "use the argument site in train_data"
-            if reading.cache:
-                fix = f"simulated sites share {reading.cache}, unlike deployed ones, so cache by site.id, and {fix}"
-            digests |= {"datasets": _digest(datasets.items())} if datasets else {}
-            by_site = {site: trained for site, (trained, _) in datasets.items() if trained}
-            if leaking := [site for site, (_, tested) in datasets.items() if tested in by_site.values()]:
-                warnings.append(
-                    f"the evaluation set of {names(leaking, 3)} is identical to a training set, so the metrics are "
-                    "those of training data; return held-out examples from evaluation_data"
-                )
-        if isinstance(task, Command) and task.placeholders.isdisjoint(("data", "site")):
-            warnings.append("all simulated sites run the same command, and so read the same data; use {data} in it")
-        first_with: dict[str, str] = {}
-        copies = [site for site, digest in by_site.items() if first_with.setdefault(digest, site) != site]
-        if copies and not population.examples:  # sampled sites may coincide
-            same = [site for site, digest in by_site.items() if digest == by_site[copies[0]]]
-            warnings.append(f"{names(same, 3)} have identical training data; {fix}")
-        return cls(digests, tuple(dict.fromkeys(warnings)))
+                digests["strategy"], digests["strategy_modules"] = _code_digests(found)
+        reading = _site_data.Reading()
+        warnings = []
+        if is_custom := bool(_outline.custom_classes(task)):
+            digests["task"], digests["task_modules"] = _code_digests(type(task))
+            with _isolation.of_run(scenario.run_config(), search_path, task):
+                reading = _site_data.read(scenario, task)
+                warnings = _site_data.check(reading, scenario)
+            if sets := [(site, (it.training.stored, it.evaluation.stored)) for site, it in reading.sites.items()]:
+                digests["datasets"] = digest(sets)
+        files = _DataFiles.of(scenario, task)  # after the readers, which may have written their caches
+        digests["files"] = files.digest()
+        if not is_custom:
+            warnings += _check_site_files(scenario, task, files)
+        return cls(digests, tuple(dict.fromkeys(warnings)), reading, files)
 
     def record(self, directory: Path) -> None:
         """Store the digests in a journal."""
-        write_atomic(directory / FILE, json.dumps(self.digests, indent=2, sort_keys=True) + "\n")
+        _write(directory, self.digests)
 
-    def changes(self, directory: Path) -> list[str]:
-        """Return a warning if a journal's rounds were computed from other inputs, or if that is unknown."""
-        try:
-            stored = dict(json.loads((directory / FILE).read_bytes()))
-        except (OSError, ValueError, TypeError):
+    def record_added_files(self, directory: Path, scenario: Scenario, task: Task) -> None:
+        """After a run, store a second digest of the data if files were only added, which the task may have done."""
+        files = _DataFiles.of(scenario, task)
+        if files != self.files and files.includes(self.files) and (stored := _stored(directory)):
+            _write(directory, stored | {FILES_AT_END: files.digest()})
+
+    def changes(self, directory: Path) -> list[str] | None:
+        """Return the inputs that differ from those of a journal's rounds; ``None`` if that is unknown."""
+        stored = _stored(directory)
+        if stored is None:
+            return None
+        if stored.get(FILES_AT_END) == self.digests["files"]:
+            del stored["files"]
+        return list({SUBJECTS[key]: 0 for key, value in self.digests.items() if stored.get(key, value) != value})
+
+    def check_journal(self, directory: Path) -> list[str]:
+        """Return a warning if it is unknown whether a journal's rounds were computed from these inputs.
+
+        Raises:
+            JournalError: If they were not.
+        """
+        changed = self.changes(directory)
+        hint = "use a new directory, or delete this one, to run it again"
+        if changed:
+            what = f"{' and '.join(changed)} changed since this run started"
+            raise JournalError(f"the stored result in {directory} is stale: {what}", hint=hint)
+        if changed is None and "object" in self.digests:  # only the digests tell two tasks in memory apart
+            raise JournalError(f"{directory} may hold the run of another task, because it has no {FILE}", hint=hint)
+        if changed is None:
             return ["the journal has no digests of its code and data, so its stored result may be stale"]
-        changed = list({SUBJECTS[key]: 0 for key, digest in self.digests.items() if stored.get(key, digest) != digest})
-        what = f"{' and '.join(changed)} changed since this run started"
-        return [f"the stored result is stale: {what}; use a new directory to run it again"] if changed else []
+        return []
 
 
-def _digest(parts: Iterable[object]) -> str:
-    return hashlib.sha256(repr(list(parts)).encode()).hexdigest()
+def _stored(directory: Path) -> dict[str, str] | None:
+    try:
+        return dict(json.loads((directory / FILE).read_bytes()))
+    except (OSError, ValueError, TypeError):
+        return None
+
+
+def _write(directory: Path, digests: Mapping[str, str]) -> None:
+    write_atomic(directory / FILE, json.dumps(digests, indent=2, sort_keys=True) + "\n")
 
 
 # ---- data ----
 
 
-def _path_digest(root: Path) -> str:
-    """Digest a file, or a directory without its hidden entries and journals."""
-    paths, parts, left_bytes, seen = [root], list[object](), MAX_READ_BYTES, set[str]()
+@dataclasses.dataclass(frozen=True, slots=True)
+class _DataFiles:
+    """The files of each site's directory, and those of the task's paths and the fleet."""
+
+    by_site: Mapping[str, _Files]
+    others: list[_Files]
+
+    @classmethod
+    def of(cls, scenario: Scenario, task: Task) -> _DataFiles:
+        population = scenario.population
+        folders = site_paths(Path(population.data)) if population.data else {}
+        by_site = {site: _files_below(path) for site, path in folders.items() if site in (population.include or [site])}
+        paths = [value for field in dataclasses.fields(task) if isinstance(value := getattr(task, field.name), Path)]
+        paths += [Path(population.fleet)] if population.fleet else []
+        return cls(by_site, list(map(_files_below, paths)))
+
+    def site_digests(self) -> dict[str, str]:
+        return {site: _path_digest(files) for site, files in self.by_site.items()}
+
+    def digest(self) -> str:
+        return digest([self.site_digests(), *map(_path_digest, self.others)])
+
+    def includes(self, earlier: _DataFiles) -> bool:
+        if self.by_site.keys() != earlier.by_site.keys():
+            return False
+        pairs = zip([*earlier.by_site.values(), *earlier.others], [*self.by_site.values(), *self.others], strict=True)
+        return all(before.items() <= now.items() for before, now in pairs)
+
+
+def _check_site_files(scenario: Scenario, task: Task, files: _DataFiles) -> list[str]:
+    """Compare the sites of a script or a built-in task, whose data is their directory."""
+    if isinstance(task, Command) and "site" in task.placeholders:  # it may select its data by that name
+        return []
+    population = scenario.population
+    if isinstance(task, Command) and "data" not in task.placeholders:
+        if len(files.by_site or population.include or ()) == 1 or (population.is_numbered and population.sites == 1):
+            return []
+        problem = "all simulated sites would run the same command, and so read the same data"
+        raise ConfigError(problem, hint="use {data} or {site} in task.arguments", code="conflict", key="task.arguments")
+    return _site_data.check_copies(files.site_digests(), "check population.data", is_certain=True)
+
+
+def _path_digest(files: _Files) -> str:
+    return digest((name, *stamp) for name, stamp in files.items())
+
+
+def _files_below(root: Path) -> _Files:
+    """Describe a file, or a directory without its hidden entries and journals."""
+    paths = [root]
+    found: _Files = {}
+    left_bytes = MAX_READ_BYTES
+    seen = set[str]()
     for folder, folders, files in os.walk(root, followlinks=True):
         if EVENTS in files or (real := os.path.realpath(folder)) in seen:
             folders.clear()
@@ -163,104 +229,22 @@ def _path_digest(root: Path) -> str:
             status = path.stat()
             left_bytes -= status.st_size
             content = hashlib.sha256(path.read_bytes()).digest() if left_bytes >= 0 else status.st_mtime_ns
-            parts.append((str(path.relative_to(root)), status.st_size, content))
-    return _digest(parts)
-
-
-@dataclasses.dataclass(slots=True)
-class _Reading:
-    """Each site's digests of its training and evaluation sets, the loaders' warnings, and a variable that changed."""
-
-    digests: dict[str, tuple[str, str]] = dataclasses.field(default_factory=dict)
-    warnings: list[str] = dataclasses.field(default_factory=list)
-    cache: str | None = None
-
-
-def _read_datasets(scenario: Scenario, task: Task) -> _Reading:
-    """Read the first sites' data. That may change the task's state, so use a fork, or else undo the changes."""
-    if isinstance(task, SelfEvaluating) or _fork_obstacle() == FORK_IS_UNSAFE:
-        return _Reading()
-    from fl.tasks._user_code.snapshots.walk import Snapshot
-    from simulations.engine.equivalence import WRITERS
-    from simulations.engine.executors import TRIAL_COPIES_BYTES
-
-    writes_files = _outline.of_task(task, "train_data", "evaluation_data").attributes & WRITERS
-    if writes_files and not _isolation.has_directories():  # the run would find the files of this check
-        return _Reading()
-    with _isolation.trial(task):
-        if is_fork_safe():
-            try:
-                return run_in_child(lambda: _read_here(scenario, task))
-            except (EOFError, OSError, AssertionError):
-                if is_fork_safe():  # no deadlock: the task ended the child, or this process may not have one
-                    return _Reading()
-        state = Snapshot(task, "task", copies_bytes=TRIAL_COPIES_BYTES)
-        if state.iterator:  # its position could not be restored
-            return _Reading()
-        reading = _read_here(scenario, task)
-        try:
-            state.restore()
-        except ConfigError:
-            name = state.changed(thorough=True)
-            reading.warnings.append(f"the check of the sites' data has changed {name}; let the readers change a copy")
-        return reading
-
-
-def _read_here(scenario: Scenario, task: Task) -> _Reading:
-    import torch
-
-    from fl.tasks.runtime.determinism import deterministic
-    from simulations.engine._variables import Variables
-    from simulations.engine.flower.seeding import preserve_global_state
-
-    reading = _Reading()
-    with (
-        contextlib.redirect_stdout(io.StringIO()),
-        contextlib.redirect_stderr(io.StringIO()),
-        data_warnings.collect(),
-        preserve_global_state(),
-        deterministic(0, torch.device("cpu"), cpu_threads=1),
-    ):
-        population = scenario.create_population(task)
-        variables = Variables(task)
-        for name in population.names[:MAX_SITES]:
-            with contextlib.suppress(Exception), use_site(site := population.site(name)):  # the site reports it
-                data = loaders.read(task, site)
-                reading.warnings += loaders.warnings_of(task, data)
-                reading.digests[name] = _dataset_digest(data), _dataset_digest(loaders.read(task, site, "evaluation"))
-    reading.cache = variables.changed() or variables.grown_cache()
-    return reading
+            found[str(path.relative_to(root))] = status.st_size, content
+    return found
 
 
 def _held_digest(data: Any) -> str:
     from fl.tasks._inline.examples import dataset_of
 
     if isinstance(data, dict):
-        return _digest((name, _held_digest(data[name])) for name in sorted(data))
+        return digest((name, _held_digest(data[name])) for name in sorted(data))
     with contextlib.suppress(Exception):  # the site reports it
         sampler = getattr(data, "sampler", None)
         settings = [getattr(data, name, None) for name in ("batch_size", "drop_last", "collate_fn")]
         settings += [type(sampler), type(getattr(data, "batch_sampler", None))]
         drawn = fingerprints._digest([getattr(sampler, name, None) for name in ("indices", "weights", "num_samples")])
-        return _digest([_values_digest(settings), drawn, _dataset_digest(dataset_of(data))])
+        return digest([_values_digest(settings), drawn, _site_data.dataset_digest(dataset_of(data))])
     return ""
-
-
-def _dataset_digest(dataset: Any) -> str:
-    import torch
-    from torch.utils.data import Subset, TensorDataset
-
-    from fl.tasks.runtime.determinism import deterministic
-
-    if not (size := len(dataset)):
-        return ""
-    if type(dataset) is Subset and type(dataset.dataset) is TensorDataset:
-        dataset = TensorDataset(*dataset.dataset[torch.as_tensor(dataset.indices)])
-    if type(dataset) is TensorDataset:
-        return fingerprints._digest(dataset)
-    with deterministic(0, torch.device("cpu"), cpu_threads=1):  # the same random transforms for every dataset
-        indices = range(0, size, -(-size // MAX_EXAMPLES))
-        return _digest([size, *(fingerprints._digest([dataset[index]]) for index in indices)])
 
 
 # ---- code ----
@@ -275,10 +259,10 @@ def _project_digest(files: Mapping[str, bytes]) -> str:
     for path in filter(os.path.isfile, project.resources):
         with contextlib.suppress(OSError), open(path, "rb") as file:
             versions.add((path, file.read(len(files[path]) + 1)))
-    return _digest(sorted((path, hashlib.sha256(content).digest()) for path, content in versions))
+    return digest(sorted((path, hashlib.sha256(content).digest()) for path, content in versions))
 
 
-def _code_digests(cls: type, warnings: list[str]) -> tuple[str, str]:
+def _code_digests(cls: type) -> tuple[str, str]:
     """Digest the source files behind a class, and those of its definitions that a notebook or script holds.
 
     The first digest follows only import statements, and the second covers every module that may be imported. A journal
@@ -292,18 +276,13 @@ def _code_digests(cls: type, warnings: list[str]) -> tuple[str, str]:
             root = Path(file).parents[name.count(".") + file.endswith("__init__.py")]
             _add_sources(root, name, sources)
             paths |= local_modules(root, [name], skipped=_outline.OWN_PACKAGES)
-    on_disk = _digest(sorted(sources.items()))
-    all_on_disk = _digest((name, paths[name].read_bytes()) for name in sorted(paths))
-    imported, all_imported = _first_sources.setdefault(cls, (on_disk, all_on_disk))
-    if all_imported != all_on_disk:
-        warnings.append(
-            f"the code of {cls.__module__}:{cls.__name__} changed after it was imported, and Python still runs the old "
-            "code; restart Python, or use importlib.reload"
-        )
+    on_disk = digest(sorted(sources.items()))
+    all_on_disk = digest((name, paths[name].read_bytes()) for name in sorted(paths))
+    _imported_code.check(paths)
     is_built = hasattr(cls, "_held_data")  # by from_datasets, whose arguments no file determines
     in_memory = (definition for definition in definitions if is_built or definition.__module__ not in sources)
     parts = [part for definition in in_memory for part in _content(definition)]
-    return _digest([imported, on_disk, *parts]), _digest([all_imported, all_on_disk])
+    return digest([on_disk, on_disk, *parts]), digest([all_on_disk, all_on_disk])
 
 
 def _object_digest(task: Task) -> str:
@@ -317,11 +296,11 @@ def _object_digest(task: Task) -> str:
         with contextlib.suppress(Exception), deterministic(0, torch.device("cpu"), 1):  # the site reports it
             parts.append(re.sub(r" at 0x\w+", "", repr(model := task.model())))
             parts.append(fingerprints._digest([model.state_dict()]))
-    return _digest(parts)
+    return digest(parts)
 
 
 def _values_digest(values: list[Any]) -> str:
-    return _digest((_name(it), *_content(it)) for it in [*values, *_outline.definitions(values)])
+    return digest((_name(it), *_content(it)) for it in [*values, *_outline.definitions(values)])
 
 
 def _name(value: Any) -> str:

@@ -59,7 +59,7 @@ def extend(
         records = _without_ending(read(directory), state.planned_rounds)
         resumed = RunState.of(records)
         obstacle = _obstacle(config, resumed, length_attribute, is_timed=is_timed)
-        if not obstacle and state.initialised and inputs.changes(directory):
+        if not obstacle and state.initialised and inputs.changes(directory) != []:
             obstacle = "its code or data is not the same as when it started"
         if obstacle:
             change = f"from {counted(state.planned_rounds, 'round')} to {config.run.rounds}"

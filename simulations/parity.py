@@ -156,10 +156,11 @@ def prove(
     def amend(agreed: Mapping[str, Any]) -> None:
         nonlocal task
         task = create_task(config, search_path, agreed)
+        _isolation.follow(task)
 
     with contextlib.ExitStack() as stack:
         stack.enter_context(deduplicated_logs())
-        stack.enter_context(_isolation.of_run(config, search_path))
+        stack.enter_context(_isolation.of_run(config, search_path, task))
         journal = stack.enter_context(Journal.create(directory, deployed.config.to_dict(), durable=False))
         if progress:
             journal.listener = ProgressReporter(journal, progress, None)

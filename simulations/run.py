@@ -62,6 +62,7 @@ from simulations.engine.worker_spec import WorkerSpec
 from simulations.engine.worker_spec import create_task as create_task
 from simulations.outcome import SimulatedRun
 from simulations.scenario import Scenario, _with_stored_keys, is_simulation
+from simulations.world.attacks import PoisonedTask
 from simulations.world.clock import NO_DEADLINE_S, VirtualTime
 from simulations.world.pooled import PooledTask
 from simulations.world.population import PopulationConfig
@@ -78,6 +79,10 @@ _log = logging.getLogger(__name__)
 
 MAX_IN_MEMORY_BYTES = 16 << 20
 """If a round's updates total less than this, they are kept in memory and never written to disk."""
+
+SHARED_ITERATOR = (
+    "simulated sites share the iterator {}, unlike deployed ones; if training depends on it, use site.state"
+)
 
 
 class _Default(int):
@@ -134,12 +139,11 @@ def simulate(
 
     Returns:
         The run's final state, with ``metrics``, ``history()``, ``model()`` and ``export()``. Its ``warnings``, which
-        include the sites' warnings, name settings without effect, sites whose training or evaluation failed, and code
-        or data that changed since a stored run started.
+        include the sites' warnings, name settings without effect, and sites whose training or evaluation failed.
 
     Raises:
         ConfigError: If the scenario cannot be simulated.
-        JournalError: If the directory is the journal of another run, or its run cannot take more rounds.
+        JournalError: If the directory holds a run with other settings, code or data, or cannot take more rounds.
         KeyboardInterrupt: After Ctrl-C; ``fl.simulation.interrupted_run()`` then returns the finished rounds.
         UnreachableError: If the Ray cluster cannot be reached, or has no free resources.
         TooFewSitesError: With the task's exception, if it raised at too many sites.
@@ -177,7 +181,7 @@ def simulate(
         _script_rules.check_scenario(scenario, is_on_ray=bool(ray))
 
     own_task = create_task(config, search_path)
-    with _isolation.of_run(config, search_path):
+    with _isolation.of_run(config, search_path, own_task):
         return _run(
             scenario, config, own_task, directory, search_path, exact=exact, progress=progress, noise=noise, ray=ray
         )
@@ -218,6 +222,8 @@ def _run(
     inputs = Inputs.of(scenario, own_task, search_path, noise=noise)
     warnings = [*_effects.warnings(scenario, own_task, is_on_ray=bool(ray)), *inputs.warnings]
     warnings += _effects.about_sites(scenario, world)
+    if (variables := _isolation.site_variables()) and variables.iterator and len(site_names) > 1:
+        warnings.append(SHARED_ITERATOR.format(variables.iterator))
     if note := _effects.privacy_note(scenario):
         _log.warning("note: %s", note)  # Python shows no lower level by default
     result_of = partial(_result, directory, config, own_task, search_path)
@@ -240,6 +246,11 @@ def _run(
         config = _with_stored_keys(config, RunConfig.from_dict(load_config(directory)))
         _warn(journal, inputs, warnings)
         stack.enter_context(_isolation.kept_in(directory))
+        if journal.state.status != "completed":
+            first_site = site_task.spec.pooled[0] if site_task.spec.pooled else _first_site(world)
+            inputs.reading.share_caches(own_task, first_site)
+            if ":" in config.task["name"]:
+                stack.callback(inputs.record_added_files, directory, scenario, own_task)
         stack.enter_context(_keeping_finished_rounds(directory, result_of))
         _attach_progress(journal, config, progress, virtual, stack)
 
@@ -273,7 +284,7 @@ def _run(
             executors.batched_cohort = cohort
         shares_process = ":" in config.task["name"] and not is_script(config.task["name"])
         if shares_process and config.kind.has_rounds and len(site_names) > 1:
-            stack.enter_context(_watching_shared_state(site_task, search_path, engine))
+            stack.enter_context(_watching_shared_files(own_task, search_path, engine))
         state = _run_engine(engine, port, config.round.sites or site_names)
         return result_of(state)
 
@@ -317,6 +328,7 @@ class _SiteTask:
         """See ``fl.protocol.port.Amendable``."""
         self.spec = dataclasses.replace(self.spec, agreed=agreed)
         self.task = self.spec.create_task()
+        _isolation.follow(self.task.inner if isinstance(self.task, PoisonedTask | PooledTask) else self.task)
 
 
 def _build_world(
@@ -376,17 +388,17 @@ def _check_private_run(config: RunConfig, task: Task, world: SimulatedWorld, *, 
         )
 
 
-def _watching_shared_state(
-    site_task: _SiteTask, search_path: Path | None, engine: BaseEngine
+def _watching_shared_files(
+    task: Task, search_path: Path | None, engine: BaseEngine
 ) -> contextlib.AbstractContextManager[None]:
     """Files are watched only if the task's code may write any, because other programs write to these directories."""
-    from simulations.engine._shared_state import SharedStateWatch
+    from simulations.engine._shared_files import SharedFilesWatch
     from simulations.engine._variables import Variables
 
-    folders = set()
-    if Variables(site_task.task).names & WRITERS:
-        folders = {Path.cwd(), (search_path or Path.cwd()).resolve()}
-    return around_sites(SharedStateWatch(lambda: site_task.task, folders, engine.exchange.warn))
+    if not Variables(task).names & WRITERS:
+        return contextlib.nullcontext()
+    folders = {Path.cwd(), search_path or Path.cwd()}
+    return around_sites(SharedFilesWatch(folders, engine.exchange.warn, refuses=bool(_isolation.site_variables())))
 
 
 def _worker_type(config: RunConfig) -> type[Worker]:
@@ -552,10 +564,7 @@ def _warn(journal: Journal, inputs: Inputs, warnings: Sequence[str]) -> None:
     """Record or compare the inputs, and report all warnings. A completed journal is not changed."""
     state = journal.state
     if state.initialised or state.sums or state.measured:
-        changes = inputs.changes(journal.directory)
-        if changes and "object" in inputs.digests:  # only the digests tell two tasks in memory apart
-            raise JournalError(f"{journal.directory} holds the run of another task, so {changes[0]}")
-        warnings = [*warnings, *changes]
+        warnings = [*warnings, *inputs.check_journal(journal.directory)]
     else:
         inputs.record(journal.directory)
     if is_complete := state.status == "completed":

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 from collections.abc import Iterator
+from pathlib import Path
 
 LOADER_NAME = "fl-loader"
 """A loader worker's process name. The runner kills these first when memory runs out, because the task can continue."""
@@ -22,6 +23,8 @@ class TaskProcess:
     """The owner's limit for the process and its children. The container's limit applies as well."""
     cpu_s: int | None = None
     """The owner's limit on the processor time of a request."""
+    working_copy: Path | None = None
+    """The run's own copy of its project, if the task works in one."""
 
 
 _current = [TaskProcess()]  # not a context variable, because a task may load data in any thread

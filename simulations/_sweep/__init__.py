@@ -57,10 +57,10 @@ def run_variants(
 
 
 def _complete(variants: Sequence[Variant], directory: Path, search_path: Path) -> dict[str, Outcome | Failed]:
-    """Return the outcomes of the runs that have already completed, with a warning in those that are stale.
+    """Return the outcomes of the runs that have already completed.
 
     Raises:
-        JournalError: If the directory contains something other than this sweep.
+        JournalError: If the directory contains something other than this sweep, or its code or data has changed.
     """
     if directory.exists() and not directory.is_dir():
         raise JournalError(f"{directory} is not a directory", hint="pass a new directory to --out")
@@ -79,7 +79,7 @@ def _complete(variants: Sequence[Variant], directory: Path, search_path: Path) -
         state = load_state(place)
         if state.status == "completed":
             task = create_task(variant.scenario.run_config(), search_path)
-            stale = Inputs.of(variant.scenario, task, search_path).changes(place)
+            stale = Inputs.of(variant.scenario, task, search_path).check_journal(place)
             state.warnings = list(dict.fromkeys([*stale, *state.warnings]))
             found[variant.name] = Outcome.of(place, state, variant.scenario)
     return found

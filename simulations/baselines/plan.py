@@ -125,7 +125,7 @@ def plan(
     design: Design = "leave-one-site-out" if leave_one_site_out else "test set" if folds is None else "k-fold"
     scenario = scenario.unswept() if folds is None else subsets.with_fold(scenario.unswept(), 0, folds)
     task = create_task(scenario.run_config(), search_path)
-    with _isolation.of_run(scenario.run_config(), search_path), _isolation.trial(task):
+    with _isolation.of_run(scenario.run_config(), search_path, task), _isolation.trial(task):
         scenario, sites = _with_fixed_data(scenario, task)
         _check_design(scenario, task, design)
     empty = Plan(

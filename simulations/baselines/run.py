@@ -94,7 +94,7 @@ def compare_baselines(
         arms=arms,
         baseline_settings=baseline_settings,
     )
-    isolated = partial(_isolation.of_run, planned.scenario.run_config(), planned.search_path)
+    isolated = partial(_isolation.of_run, planned.scenario.run_config(), planned.search_path, planned.task)
     with data_warnings.collect(), isolated(), _isolation.trial(planned.task):  # the runs report the same warnings
         evaluation.check_data(planned, directory)
     variants = [trial.variant for trial in planned.trials]

@@ -29,7 +29,7 @@ def check_scenario(source: Source) -> dict[str, Any]:
         task = registry.create(
             scenario.config.task["name"], options(scenario.config.task), search_path=source.directory
         )
-        with _isolation.of_run(scenario.run_config(), source.directory), _isolation.trial(task):
+        with _isolation.of_run(scenario.run_config(), source.directory, task), _isolation.trial(task):
             world, _ = build(scenario, task)
         aggregator = create_aggregator(scenario.config.strategy, source.directory)
         _site_count.check(scenario.config, aggregator, world.population.names)

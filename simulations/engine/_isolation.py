@@ -1,8 +1,8 @@
-"""``engine.isolate_sites``: no command-line arguments, and a working directory for each site of a project.
+"""``engine.isolate_sites``: no command-line arguments, and each site's own variables and working directory.
 
-Every engine runs a site's code inside ``use_site``, which changes to that site's directory while ``of_run`` or
-``trial`` is active. A directory starts as a copy of the files that ``[code]`` would send. Modules are imported once,
-from the user's own directory, so sites still share their variables; ``_shared_state`` warns of that.
+Every engine runs a site's code inside ``use_site``, which changes to that site's directory and ``_site_variables``
+while ``of_run`` or ``trial`` is active. A directory starts as a copy of the files that ``[code]`` would send. As at a
+deployed site, a task does not find what its training has written there in an earlier request.
 """
 
 from __future__ import annotations
@@ -22,17 +22,21 @@ from fl.config import plugins
 from fl.config._project.script import is_script
 from fl.errors import ConfigError
 from fl.journal.event_log import EVENTS
+from fl.queries.evaluation import SelfEvaluating
 from fl.runfile import RunConfig
 from fl.system import _command_line
 from fl.system._bundle_source import causes_of
 from fl.system._file_errors import paths_in, writing
+from fl.system._trees import remove_tree
+from fl.system.extras import import_torch
 from fl.tasks.base import Site, Task
 from fl.tasks.interface._site_hooks import around_sites
 from fl.tasks.registry._naming import MEMORY
-from fl.tasks.runtime import _work_directory
+from fl.tasks.runtime import _work_directory, scratch
 
 if TYPE_CHECKING:
     from simulations.engine._scripts import ScriptSites
+    from simulations.engine._site_variables import SiteVariables
 
 DIRECTORY = "site-files"
 """The sites' working directories, inside a simulation's journal."""
@@ -70,8 +74,32 @@ class _Project:
                 self.work_directories.add(root)
             name = site.work_dir.name if site.work_dir else _work_directory.FILES  # a baseline has its own
             object.__setattr__(site, "work_dir", root / name)  # a trial has other directories
-        with self.scripts.placed(site, directory) if self.scripts else contextlib.chdir(directory):
+        with self.scripts.placed(site, directory) if self.scripts else self._request_in(directory):
             yield
+
+    @contextlib.contextmanager
+    def _request_in(self, directory: Path) -> Iterator[None]:
+        if _entered.get() == directory:
+            yield
+            return
+        token = _entered.set(directory)
+        stamps = self._stamps(directory)
+        try:
+            with scratch.request(directory), contextlib.chdir(directory):
+                yield
+        finally:
+            _entered.reset(token)
+            if self._stamps(directory) != stamps:
+                with writing(directory):
+                    plugins.write_files(self.files, directory)
+
+    def _stamps(self, directory: Path) -> list[tuple[int, int]] | None:
+        """Return the sizes and times of the project's files other than modules; ``None`` if one is missing."""
+        try:
+            statuses = [os.stat(os.path.join(directory, name)) for name in self.files if not name.endswith(".py")]
+        except OSError:
+            return None
+        return [(status.st_size, status.st_mtime_ns) for status in statuses]
 
     def copy_to(self, directory: Path) -> None:
         """Create a site's directory in one step, because another worker may do so at the same time."""
@@ -90,6 +118,8 @@ class _Project:
 
 
 _current: contextvars.ContextVar[tuple[_Project, Path] | None] = contextvars.ContextVar("directories", default=None)
+_entered: contextvars.ContextVar[Path | None] = contextvars.ContextVar("site's directory", default=None)
+_variables: contextvars.ContextVar[SiteVariables | None] = contextvars.ContextVar("site variables", default=None)
 
 
 def is_requested(config: RunConfig) -> bool:
@@ -105,17 +135,34 @@ def script_sites() -> ScriptSites | None:
     return current[0].scripts if current else None
 
 
+def site_variables() -> SiteVariables | None:
+    """Return the sites' variables, if they have their own."""
+    return _variables.get()
+
+
+def follow(task: Task) -> None:
+    """Give each site its own variables of a task that replaces the run's."""
+    if variables := site_variables():
+        variables.replace_task(task)
+
+
 def has_directories() -> bool:
     """Whether sites have their own working directories now."""
     return _current.get() is not None
 
 
 @contextlib.contextmanager
-def of_run(config: RunConfig, search_path: Path | None) -> Iterator[None]:
-    """Isolate the sites during the block, if the run asks for it. The directories are temporary; see ``kept_in``."""
+def of_run(config: RunConfig, search_path: Path | None, task: Task | None = None) -> Iterator[None]:
+    """Isolate the sites during the block, if the run asks for it. The directories are temporary; see ``kept_in``.
+
+    Without ``task``, the sites share their variables.
+    """
     name = config.task["name"]
     with contextlib.ExitStack() as stack:
         stack.enter_context(_command_line.hidden(is_requested(config)))
+        is_custom = ":" in name and not is_script(name) and not isinstance(task, SelfEvaluating)
+        if task is not None and is_custom and is_requested(config) and not site_variables():
+            stack.enter_context(_separating(task, may_stay=bool(config.run.keep_loaded) and not config.privacy))
         is_project = config.code and ":" in name and not name.startswith(MEMORY)
         if is_requested(config) and is_project and search_path and not has_directories():
             files = plugins._task_files(name, search_path, config.code)
@@ -133,8 +180,23 @@ def of_run(config: RunConfig, search_path: Path | None) -> Iterator[None]:
 
 
 @contextlib.contextmanager
+def _separating(task: Task, *, may_stay: bool) -> Iterator[None]:
+    import_torch()
+    from simulations.engine._site_variables import SiteVariables
+
+    variables = SiteVariables(task, may_stay=may_stay)
+    token = _variables.set(variables)
+    try:
+        with around_sites(variables):
+            yield
+    finally:
+        _variables.reset(token)
+        variables.close()
+
+
+@contextlib.contextmanager
 def kept_in(journal: Path) -> Iterator[None]:
-    """Keep the sites' directories in a journal, so that a resumed run finds their files."""
+    """Keep the sites' directories in a journal, where a resumed script finds its files, and a task starts anew."""
     if (current := _current.get()) is None:
         yield
         return
@@ -142,13 +204,26 @@ def kept_in(journal: Path) -> Iterator[None]:
     root = journal.absolute() / DIRECTORY
     for directory in (path for path in root.glob("*/") if path.suffix != ".work"):
         with writing(directory):
-            plugins.write_files(project.files, directory)  # the user may have corrected one
+            if project.scripts:
+                plugins.write_files(project.files, directory)  # the script may have changed one
+            else:
+                remove_tree(directory)
     with _using(project, root):
         yield
 
 
 @contextlib.contextmanager
 def trial(task: Task) -> Iterator[None]:
+    """Discard what sites do to their variables and directories during the block."""
+    with contextlib.ExitStack() as stack:
+        if variables := site_variables():
+            stack.callback(variables.part().restore)
+        stack.enter_context(_in_other_directories(task))
+        yield
+
+
+@contextlib.contextmanager
+def _in_other_directories(task: Task) -> Iterator[None]:
     """Discard the files that sites write during the block, and then also the task's caches, which may name them."""
     if (current := _current.get()) is None:
         yield

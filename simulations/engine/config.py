@@ -31,8 +31,9 @@ class EngineConfig:
     """Whether ``vectorised`` compiles its computation. If unset, it does when the run is long enough to benefit."""
 
     isolate_sites: bool | None = None
-    """As in a deployment, the task sees no command-line arguments, and each site of a ``[code]`` project works in its
-    own copy of the project's files. Unset: true for a custom task."""
+    """As in a deployment, each site of a custom task has its own variables, sees no command-line arguments, and works
+    in its own copy of a ``[code]`` project. The default for a custom task. If false, all sites share your variables and
+    directory."""
 
     def __post_init__(self) -> None:
         check_bounds(self, "engine.")

@@ -12,6 +12,7 @@ from fl.system.portable import cpu_count
 from fl.tasks.base import Task
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.runtime.device import choose, suppress_unused_gpus_warning
+from simulations.engine import _isolation
 from simulations.engine.guard import Fallback, Watched
 from simulations.engine.memory import trim_heap
 from simulations.engine.pool import Pool
@@ -109,12 +110,15 @@ class ExecutorFactory:
         return Fallback(pool, self.sequential, state) if state.has_user_code else pool
 
     def snapshot(self, *, copies_bytes: int = TRIAL_COPIES_BYTES) -> Snapshot:
-        """The task's Python-side state, with torch's global hooks."""
+        """The task's Python-side state, with torch's global hooks and the values that sites have of their own."""
         from fl.tasks._user_code.snapshots.walk import Snapshot
         from simulations.engine.vectorised.support import global_hooks
 
         task = self.task.inner if isinstance(self.task, PoisonedTask | PooledTask) else self.task
-        return Snapshot(task, "task", copies_bytes=copies_bytes, others=global_hooks())
+        others: dict[str, object] = dict(global_hooks())
+        if variables := _isolation.site_variables():
+            others["the sites' variables"] = variables.part()
+        return Snapshot(task, "task", copies_bytes=copies_bytes, others=others)
 
     def vectorised(self, width: int, is_compiled: bool) -> Vectorised:
         """Return the vectorised executor for this process.

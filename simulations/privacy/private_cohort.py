@@ -49,6 +49,7 @@ from fl.updates import LocalUpdate
 from fl.worker import privacy, site_state
 from fl.worker.compute import training_config_for
 from fl.workflows.training import Engine
+from simulations.engine import _isolation
 from simulations.engine._task_errors import COUNTS_AS_ZERO, describe, unredacted
 from simulations.engine.work import Job, Model, ReplyWithState
 from simulations.scenario import Scenario
@@ -143,6 +144,7 @@ class BatchedCohort:
                 layout, summed = model.layout, self._sum(request, model.arrays(), survivors)
             except (ConfigError, TaskError) as err:
                 raise RunError(f"round {opened.round}: {err.message}", hint=err.hint) from err
+        self._end_requests(survivors)
         if errors and self._terms.protects == "site" and len(errors) >= opened.online:  # the sum would be only noise
             message = f"round {opened.round}: the task failed at every site; {survivors[0]}: {errors[0].message}"
             raise TooFewSitesError(message, hint=errors[0].hint) from errors[0]
@@ -191,6 +193,14 @@ class BatchedCohort:
                 window.end_after(exchange.config.linger_s)
         return tuple(sorted(survivors)), window.passed_s
 
+    def _end_requests(self, sites: Sequence[str]) -> None:
+        """Drop the sites' own variables, and so also the records whose readers have set them."""
+        variables = _isolation.site_variables()
+        if variables and variables.has_site_values:
+            self._cached_read.cache_clear()
+            for name in sites:
+                variables.end_request(name)
+
     def _shares(self, asked: int) -> tuple[int, int, int]:
         """Return how many sites share the integer range, how many share the noise, and how many may drop out."""
         secagg, terms = self._config.secagg, self._terms
@@ -222,7 +232,9 @@ class BatchedCohort:
 
         site_records = [self._records(name, request.round) for name in survivors]
         by_part = list(zip(*site_records, strict=True))
-        if self._is_built_in or ("current_site" not in self._used_names and all(map(_are_alike, by_part))):
+        variables = _isolation.site_variables()
+        knows_site = "current_site" in self._used_names or bool(variables and variables.has_site_values)
+        if self._is_built_in or (not knows_site and all(map(_are_alike, by_part))):
             return sum_at(survivors[0], [_joined(part) for part in by_part], request.seed)
         total: Any = 0.0
         counted = []

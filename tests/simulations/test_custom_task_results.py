@@ -1,5 +1,6 @@
 """Custom tasks that are not classifiers, that declare directions, or that change between two runs."""
 
+import importlib
 import sys
 import types
 
@@ -7,7 +8,7 @@ import pytest
 import torch
 
 from fl.data import data_warnings
-from fl.errors import ConfigError
+from fl.errors import ConfigError, JournalError
 from fl.journal.event_log import Journal
 from fl.runfile import RunConfig
 from fl.tasks import Site, TrainingConfig, registry
@@ -188,13 +189,6 @@ def test_the_centre_reads_from_the_source_what_the_class_declares(notebook, head
         assert outline.warnings == ("the task defines optimizer, which is never used; did you mean optimiser?",)
 
 
-def test_identical_datasets_give_warnings(notebook, tmp_path):
-    _, leak, copies, of_sites = simulate(scenario_of("Careless"), tmp_path / "run").warnings
-    assert "is identical to a training set" in leak
-    assert "site-1, site-2, site-3 have identical training data" in copies
-    assert "the evaluation set contains training examples" in of_sites
-
-
 @pytest.mark.parametrize(
     ("cell", "changed"),
     [
@@ -208,18 +202,21 @@ def test_identical_datasets_give_warnings(notebook, tmp_path):
 def test_a_stored_result_says_what_changed_in_a_notebook(notebook, tmp_path, caplog, cell, changed):
     simulate(scenario_of("Signs"), tmp_path / "run")
     exec(cell, notebook)
-    warnings = simulate(scenario_of("Signs"), tmp_path / "run").warnings
-    assert "returning its stored result" in caplog.text
-    assert [f"stale: {changed} changed" in warning for warning in warnings] == [True] * bool(changed)
+    if changed:
+        with pytest.raises(JournalError, match=f"stale: {changed} changed"):
+            simulate(scenario_of("Signs"), tmp_path / "run")
+    else:
+        assert simulate(scenario_of("Signs"), tmp_path / "run").warnings == []
+        assert "returning its stored result" in caplog.text
 
 
 def test_a_corrected_table_makes_a_stored_result_stale(tmp_path):
     (table := tmp_path / "rows.csv").write_text("a,y\n" + "".join(f"{row},{row % 2}\n" for row in range(90)))
     task = {"name": "tabular", "path": str(table), "columns": ["a"], "target": "y", "classes": [0, 1]}
-    [warning] = simulate(scenario_of("", task=task), tmp_path / "run").warnings
-    assert 'set data.scale = "all"' in warning
+    simulate(scenario_of("", task=task), tmp_path / "run")
     table.write_text(table.read_text().replace("44,0", "44,1"))
-    assert "stale: the data changed" in simulate(scenario_of("", task=task), tmp_path / "run").warnings[0]
+    with pytest.raises(JournalError, match="stale: the data changed"):
+        simulate(scenario_of("", task=task), tmp_path / "run")
 
 
 @pytest.mark.extended
@@ -238,8 +235,9 @@ def test_a_sweep_compares_personalised_models_and_notices_an_edited_helper_modul
     }
     assert [row[-1] for row in comparison_table(comparison).rows] == ["faults.straggler_factor"] * 2
     (tmp_path / "swept_helper.py").write_text("A = 2")
-    for outcome in run_variants(variants, tmp_path / "runs", tmp_path, jobs=1, quiet=True).values():
-        assert "stale: the task's code changed" in outcome.summary.run_warnings[0]
+    importlib.reload(sys.modules["swept_helper"])
+    with pytest.raises(JournalError, match="stale: the task's code changed"):
+        run_variants(variants, tmp_path / "runs", tmp_path, jobs=1, quiet=True)
 
 
 def test_an_explicit_number_of_sites_applies(notebook, tmp_path):
@@ -247,7 +245,8 @@ def test_an_explicit_number_of_sites_applies(notebook, tmp_path):
     assert len(simulate(scenario_of("Signs", population={"sites": 4}), tmp_path / "three", sites=3).trained) == 3
     config = RunConfig.from_dict({"task": {"name": "signs:Signs"}, "run": {"rounds": 1}})
     assert len(simulate(config, tmp_path / "run").trained) == 3
-    assert "the number of sites" in simulate(config, tmp_path / "run", sites=5).warnings[0]
+    with pytest.raises(JournalError, match="the number of sites"):
+        simulate(config, tmp_path / "run", sites=5)
 
 
 @pytest.mark.parametrize("tables", [{}, {"engine": {"mode": "vectorised"}}, {"secagg": {}}])

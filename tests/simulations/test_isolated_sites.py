@@ -81,36 +81,52 @@ def simulate(source, settings=None, *, is_isolated=True, directory=None, rounds=
     return fl.simulate(tables, directory, sites=3, rounds=rounds, overrides=settings)
 
 
-def with_a_file_for_each_site():
-    source = OPTIMISER.format(path="current_site().id + '.pth'", save="torch.save")
-    result = simulate(source, is_isolated=False)
-    assert not result.warnings
-    return result.model().weight
+def with_a_new_optimiser_in_each_round():
+    source = """
+    class Script(Plain):
+        def fit(self, model, data, training, seed):
+            return step(model, data, torch.optim.AdamW(model.parameters(), 0.1))
+    """
+    return simulate(source).model().weight
 
 
 @pytest.mark.parametrize("save", ["torch.save", "SAVE"])
 @pytest.mark.parametrize(
     "settings", [{}, {"engine.mode": "sequential"}, {"engine.mode": "pool", "engine.workers": 2}, {"secagg": {}}]
 )
-def test_each_site_keeps_its_own_optimiser_file_and_trials_leave_none(settings, save):
+def test_a_training_does_not_find_the_file_of_an_earlier_request(settings, save):
     result = simulate(OPTIMISER.format(path="'opt.pth'", save=save), settings)
     assert os.listdir() == ["script.py"]
     assert not result.warnings
     tolerance = 1e-3 if "secagg" in settings else 0
-    torch.testing.assert_close(result.model().weight, with_a_file_for_each_site(), rtol=0, atol=tolerance)
+    torch.testing.assert_close(result.model().weight, with_a_new_optimiser_in_each_round(), rtol=0, atol=tolerance)
 
 
-def test_version_2_isolates_the_sites():
-    Path("script.py").write_text(SOURCE + OPTIMISER.format(path="'opt.pth'", save="torch.save"))
-    result = fl.simulate({"task": {"name": "script:Script"}}, "run", version=2, sites=3, rounds=1)
+def test_by_default_a_site_keeps_only_the_files_of_its_readers():
+    training = OPTIMISER.format(path="'opt.pth'", save="torch.save").replace("(Plain)", "(Script)")
+    Path("script.py").write_text(SOURCE + CACHED_FILE + training)
+    result = fl.simulate({"task": {"name": "script:Script"}}, "run", sites=3, rounds=1)
     assert not result.warnings
-    assert len(list(Path("run/site-files").glob("*/opt.pth"))) == 3
+    assert [path.name for path in Path("run/site-files").glob("*/*.pt*")] == ["cached_train.pt"] * 3
 
 
-def test_a_resumed_run_finds_its_files_and_cannot_drop_the_key():
+def test_a_project_file_that_a_training_overwrites_is_restored():
+    Path("steps.txt").write_text("1")
+    source = """
+    class Script(Plain):
+        def fit(self, model, data, training, seed):
+            assert open("steps.txt").read() == "1"
+            pathlib.Path("steps.txt").write_text("20")
+            return step(model, data, torch.optim.SGD(model.parameters(), 0.1))
+    """
+    assert not simulate(source, {"code.files": ["steps.txt"]}).warnings
+
+
+def test_a_resumed_run_has_the_same_model_and_cannot_drop_the_key():
     source = OPTIMISER.format(path="'opt.pth'", save="torch.save")
     simulate(source, directory="run", rounds=2)
-    assert torch.equal(simulate(source, directory="run").model().weight, with_a_file_for_each_site())
+    Path("run/site-files/site-1/opt.pth").write_text("left by a kill")
+    assert torch.equal(simulate(source, directory="run").model().weight, with_a_new_optimiser_in_each_round())
     with pytest.raises(JournalError):
         simulate(source, directory="run", is_isolated=False)
 
@@ -134,64 +150,21 @@ def test_a_directory_that_the_import_creates_exists_at_every_site():
     assert not simulate(source).warnings
 
 
-@pytest.mark.parametrize(
-    ("source", "is_isolated", "name"),
-    [
-        (CACHED_FILE, False, "cached_train.pt"),
-        (OPTIMISER.format(path="'opt.pth'", save="torch.save"), False, "opt.pth"),
-        (OPTIMISER.format(path="pathlib.Path(__file__).with_name('opt.pth')", save="torch.save"), True, "opt.pth"),
-    ],
-    ids=["cache", "optimiser", "beside the module"],
-)
-def test_a_shared_file_gives_a_warning(source, is_isolated, name):
-    (warning,) = simulate(source, is_isolated=is_isolated).warnings
-    assert f"{name}, {SHARED}" in warning
+def test_without_isolation_a_shared_file_gives_a_warning():
+    (warning,) = simulate(OPTIMISER.format(path="'opt.pth'", save="torch.save"), is_isolated=False).warnings
+    assert f"opt.pth, {SHARED}" in warning
 
 
-@pytest.mark.parametrize("mode", ["auto", "sequential", "pool"])
-def test_a_global_step_counter_gives_a_warning(mode):
-    source = """
-    STEPS = 0
-    class Script(Plain):
-        def fit(self, model, data, training, seed):
-            global STEPS
-            STEPS += 1
-            return step(model, data, torch.optim.SGD(model.parameters(), 1 / STEPS))
-    """
-    (warning,) = simulate(source, {"engine.mode": mode}).warnings
-    assert f"script.STEPS, {SHARED}" in warning
+def test_a_checkpoint_beside_the_module_is_refused():
+    with pytest.raises(FLError, match=r"reads and rewrites opt\.pth"):
+        simulate(OPTIMISER.format(path="pathlib.Path(__file__).with_name('opt.pth')", save="torch.save"))
 
 
-@pytest.mark.parametrize("mode", ["auto", "sequential"])
-def test_a_failure_at_the_second_site_names_the_global_optimiser(mode, caplog):
-    source = """
-    KEPT = {}
-    class Script(Plain):
-        def fit(self, model, data, training, seed):
-            optimiser = KEPT.setdefault("optimiser", torch.optim.AdamW(model.parameters()))
-            scaler = KEPT.setdefault("scaler", torch.amp.GradScaler("cpu"))
-            optimiser.zero_grad()
-            scaler.scale(model(data.tensors[0]).sum()).backward()
-            scaler.step(optimiser)
-            scaler.update()
-            return {}
-    """
-    with pytest.raises(FLError):
-        simulate(source, {"engine.mode": mode})
-    assert f"script.KEPT, {SHARED}" in caplog.text
-
-
-def test_a_global_cache_is_named_unless_it_is_by_site():
-    source = "CACHE = dict()" + READER.format("return TensorDataset(*CACHE.setdefault({}, rows(site)))")
-    (warning,) = simulate(source.format("'train'")).warnings
-    assert "simulated sites share script.CACHE" in warning
-    assert not simulate(source.format("site.id")).warnings
-
-
-def test_a_cached_function_is_named_also_if_the_reader_writes_its_file():
+def test_a_cached_function_that_reads_the_sites_own_file_is_not_shared():
     load = "@functools.cache\ndef load():\n    return TensorDataset(*torch.load('prepared.pt'))\n"
-    (warning,) = simulate(load + READER.format("torch.save(rows(site), 'prepared.pt'); return load()")).warnings
-    assert "identical training data; simulated sites share load()" in warning
+    result = simulate(load + READER.format("torch.save(rows(site), 'prepared.pt'); return load()"))
+    assert not result.warnings
+    assert torch.equal(result.model().weight, simulate(READER.format("pass")).model().weight)
 
 
 @pytest.mark.parametrize("read", ["open({}).close()", "numpy.loadtxt({})", "os.stat(os.path.abspath({}))"])

@@ -88,7 +88,11 @@ class Task:
         order = self._order
         _import_seeds.restore(self._seeded)
         description = _task_process.TaskProcess(
-            may_stay=order["may_stay"], cpus=order["cpus"], memory_mib=self._limits.memory_mib, cpu_s=self._limits.cpu_s
+            may_stay=order["may_stay"],
+            cpus=order["cpus"],
+            memory_mib=self._limits.memory_mib,
+            cpu_s=self._limits.cpu_s,
+            working_copy=Path(order["directory"]).absolute() if order["is_scratch"] else None,
         )
         with (
             _task_progress.sent_to(functools.partial(_progress.write, Path(order["progress"]))),

@@ -2,6 +2,7 @@
 
 Research code writes caches and settings beside its modules. In a shared directory, they would change the approved
 files, or reach a run on another dataset. This guards against accidents; only a task pod confines hostile code.
+A task's new process starts with only the bundle's files, as in a new pod; see ``fl.tasks.runtime.scratch``.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from pathlib import Path
 from edge.runner.clientapp import App
 from edge.status._working_copies import suffix_of
 from fl.system._trees import remove_tree
+from fl.tasks.runtime import scratch
 
 MAX_COPIES = 8
 
@@ -62,6 +64,12 @@ class WorkingCopies:
         self._copies.move_to_end(name)
         return self._copies[name].app
 
+    def reset(self, app: App) -> None:
+        """Remove what earlier processes have added to a copy that ``for_run`` has returned."""
+        if is_scratch(app):
+            own = {str(path) for file in self._copies[app.digest].stamps for path in (file, *file.parents)}
+            scratch.remove(scratch.paths_below(app.directory) - own)
+
     def release(self, run: str | None) -> None:
         """Delete a run's copy, and end the processes that use it; with ``None``, those of all runs."""
         for name in list(self._copies):
@@ -80,6 +88,11 @@ class WorkingCopies:
         self._end_processes(app, reason)
         with contextlib.suppress(OSError):
             remove_tree(app.directory)
+
+
+def is_scratch(app: App) -> bool:
+    """Return whether an app's files last only as long as they would in a pod. A script manages its own."""
+    return app.project is not None and app.project.script is None
 
 
 def _create(app: App, name: str) -> _Copy:

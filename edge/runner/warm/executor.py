@@ -27,7 +27,7 @@ from edge.runner.run_step import RunStep
 from edge.runner.task_state import TaskState
 from edge.runner.warm import _progress
 from edge.runner.warm._kept import Process, Waiting
-from edge.runner.warm._working_copies import WorkingCopies
+from edge.runner.warm._working_copies import WorkingCopies, is_scratch
 from edge.runner.warm.channel import Channel
 from edge.runner.warm.limits import Watch, _pidfd_open
 from edge.runner.warm.threads import thread_count
@@ -202,6 +202,7 @@ class Executor:
         order: dict[str, Any] = {
             "do": "task",
             "directory": str(app.directory),
+            "is_scratch": is_scratch(app),
             "reference": app.reference,
             "received": str(received),
             "answered": str(answered),
@@ -350,6 +351,7 @@ class Executor:
         check_limits: Callable[[int], None],
     ) -> Process:
         """Fork a task."""
+        self._copies.reset(app)
         began = time.monotonic()
 
         def tick(pid: int) -> None:

@@ -24,6 +24,7 @@ from fl.tasks._user_code import code, seeds
 from fl.tasks.base import Site, Task, has_fit
 from fl.tasks.interface import _kept, _opt_in
 from fl.tasks.interface.site import current_site
+from fl.tasks.runtime import scratch
 from fl.tasks.runtime._file_changes import WatchedFiles
 
 if TYPE_CHECKING:
@@ -160,7 +161,7 @@ class KeptRun:
         before = self._task_snapshot()
         self._counts[kind] += 1
         try:
-            with self._intercepting_readers():
+            with scratch.request(_task_process.current().working_copy), self._intercepting_readers():
                 yield
         finally:
             self._has_answered = True

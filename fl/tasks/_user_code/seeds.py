@@ -18,6 +18,7 @@ from fl.tasks._user_code import code, generator_states
 from fl.tasks._user_code.generator_states import comparable
 from fl.tasks.interface import _kept
 from fl.tasks.interface.site import Site
+from fl.tasks.runtime import scratch
 from fl.tasks.runtime.determinism import _one_at_a_time
 
 T = TypeVar("T")
@@ -72,9 +73,11 @@ def seeded(seed: int, replaced: Mapping[str, int] | None = None) -> Iterator[Use
         used.update({library: hash(after[library]) for library in generators if after[library] != before[library]})
 
 
-def reading(site: Site, replaced: Mapping[str, int] | None = None) -> contextlib.AbstractContextManager[Used]:
+@contextlib.contextmanager
+def reading(site: Site, replaced: Mapping[str, int] | None = None) -> Iterator[Used]:
     """As ``seeded``, for a task's methods that read a site's data. No request or run file changes the seed."""
-    return seeded(seeding.derive(site.secret, "reading", site.id), replaced)
+    with scratch.loading(), seeded(seeding.derive(site.secret, "reading", site.id), replaced) as used:
+        yield used
 
 
 def identifiers(method: Callable[[Site, Any], T], site: Site, part: str) -> T:

@@ -24,6 +24,7 @@ from fl.system._task_times import timed
 from fl.tasks._user_code import code, seeds
 from fl.tasks.base import Task, assigns_roles
 from fl.tasks.interface import _kept
+from fl.tasks.runtime import scratch
 from fl.tasks.runtime.determinism import deterministic
 from fl.tasks.runtime.device import choose
 from fl.tasks.trainer import integer_buffers
@@ -214,6 +215,7 @@ def load_model(task: Task, arrays: Arrays | Path | str, local: Arrays | None = N
     return model
 
 
+@scratch.loading()
 def _new_model(
     task: Task, arrays: Arrays, local: Arrays | None, base: FrozenBase | None
 ) -> tuple[nn.Module, Collection[str]]:

@@ -3,6 +3,7 @@
 import hashlib
 import json
 
+import numpy as np
 import pytest
 
 from edge.approvals import store
@@ -15,7 +16,7 @@ from fl.errors import NotNowError, RefusedError
 from fl.flower import records, signing
 from fl.flower.wire import bundles
 from fl.protocol.approval import is_pending
-from fl.protocol.operations import Initialise, Ping
+from fl.protocol.operations import Initialise, Ping, Train
 from fl.protocol.requirements import REPORT_KEY, Report, Unmet
 from server.flower.runs import PYPROJECT
 from tests.edge.runner.test_pod_datasets import cluster  # noqa: F401
@@ -115,6 +116,60 @@ def test_a_tasks_writes_change_neither_the_project_nor_another_run(make_site, tm
     assert shape(run_id=2) == (1, 6)
     assert shape(overwrites=True) == (2, 6)
     assert shape() == (1, 6)
+
+
+RESUMING = b"""
+import os
+import numpy, torch
+import fl
+
+class Lazy(torch.utils.data.Dataset):
+    __len__ = lambda self: 40
+    __getitem__ = lambda self, index: (torch.tensor(numpy.load("cache/rows.npy")[index]), 0)
+
+class Resuming(fl.Task):
+    def model(self):
+        return torch.nn.Linear(1, 1, bias=False)
+
+    def train_data(self, site):
+        os.makedirs("cache", exist_ok=True)
+        numpy.save("cache/rows.npy", numpy.ones((40, 1), "f4"))
+        return Lazy()
+
+    evaluation_data = lambda self, site: []
+
+    def fit(self, model, data, training, seed):
+        if os.path.exists("cache/last.npy"):
+            model.weight.data[:] = torch.tensor(numpy.load("cache/last.npy"))
+        model.weight.data += data[0][0]
+        numpy.save("cache/last.npy", model.weight.data.numpy())
+        return {}
+"""
+
+
+@pytest.mark.parametrize("keep_loaded", [True, pytest.param(False, marks=pytest.mark.extended)])
+def test_a_training_does_not_find_its_checkpoint_but_kept_data_finds_its_files(make_site, keep_loaded):
+    site = make_site(preload=("torch",))
+    bundle = signing._task_bundle({"lab.py": RESUMING, manifest.FILE: manifest.Manifest(files=("lab.py",)).encode()})
+    for number in (1, 2):
+        request = Train().request(round=number, attempt=1, seed=1)
+        job = records.Job(request=request, task={"name": "lab:Resuming"}, training={})
+        model = records.pack({"weight": np.full((1, 1), 10.0 * number, np.float32)})
+        message = site.ask(bundle, records.encode_job(job, model, keep_loaded=keep_loaded), run_id=1)
+        reply = records.decode_reply("", request, message.content)
+        assert reply.failure is None
+        assert reply.arrays["weight"].item() == 1
+
+
+def test_a_new_process_finds_only_the_projects_files(tmp_path):
+    copies = WorkingCopies(lambda copy, reason: None)
+    copy = copies.for_run(unpack(BUNDLE, tmp_path), "1")
+    own = set(copy.directory.rglob("*"))
+    (copy.directory / "src/runs").mkdir()
+    (copy.directory / "src/runs/last.pt").write_text("left by a kill")
+    (copy.directory / "data").symlink_to(tmp_path)
+    copies.reset(copy)
+    assert set(copy.directory.rglob("*")) == own
 
 
 def test_only_recent_runs_keep_a_copy_and_a_changed_copy_is_restored(tmp_path):

@@ -86,6 +86,14 @@ class Array(parts.Part):
         self._data[...] = self._copy
         if self._is_tensor:
             self._array.data = self._data
+            version = _version(self._array)  # which cannot be set back
+            self._tokens = {thorough: (version, checksum) for thorough, (_, checksum) in self._tokens.items()}
+
+    def current(self) -> parts.Part:
+        return Array(self.name, self._array, self._array.nbytes)
+
+    def changed_entries(self) -> dict[str | None, object]:
+        return {None: self._array}
 
 
 class ModelTensor:

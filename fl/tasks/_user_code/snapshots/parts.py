@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import operator
 import random
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import Any
 
 from fl.tasks._user_code import generator_states
@@ -50,6 +51,23 @@ class Part:
         """Return to the earlier value."""
         raise NotImplementedError
 
+    def current(self) -> Part:
+        """Return a part of the same object, whose ``restore`` returns to the present value."""
+        raise NotImplementedError
+
+    def changed_entries(self) -> dict[str | None, object]:
+        """Return a changed part's present value under ``None``; for a mapping, its changed values by ``repr(key)``."""
+        raise NotImplementedError
+
+    def restore_except(self, keys: Collection[str | None]) -> None:
+        """Like ``restore``, but leave these keys of ``changed_entries``."""
+        if not keys:
+            self.restore()
+
+    def name_against(self, other: Part) -> str:
+        """Return the name that this part had when ``current`` returned ``other``."""
+        return self.name
+
 
 class _Variable(Part):
     """A name that is bound to a value, or unbound."""
@@ -71,6 +89,12 @@ class _Variable(Part):
 
     def new_values(self) -> Iterable[object]:
         return (self._read(),)
+
+    def current(self) -> Part:
+        return type(self)(self.name, self._owner, self._key)
+
+    def changed_entries(self) -> dict[str | None, object]:
+        return {None: self._read()}
 
 
 class Global(_Variable):
@@ -111,7 +135,8 @@ class Container(Part):
     @property
     def name(self) -> str:  # type: ignore[override]
         """With the changed attribute; never with a dictionary's key, which may be a value of a site's data."""
-        return f"{self._name}.{next(self._changed_keys())}" if self._is_namespace else self._name
+        key = next(self._changed_keys(), None) if self._is_namespace else None
+        return f"{self._name}.{key}" if key else self._name
 
     def has_changed(self, thorough: bool) -> bool:
         now, before = self.container, self.copy
@@ -143,6 +168,30 @@ class Container(Part):
             self.container.update(self.copy)
         else:
             self.container.extend(self.copy)
+
+    def current(self) -> Part:
+        part = copy.copy(self)
+        part.copy = dict(self.container.items()) if self._is_mapping else list(self.container)
+        return part
+
+    def changed_entries(self) -> dict[str | None, object]:
+        if not self._is_mapping:
+            return {None: list(self.container)}
+        return {repr(key): self.container.get(key) for key in self._changed_keys()}
+
+    def restore_except(self, keys: Collection[str | None]) -> None:
+        if not self._is_mapping:
+            super().restore_except(keys)
+            return
+        part = copy.copy(self)
+        part.copy = self.copy | {key: value for key, value in self.container.items() if repr(key) in keys}
+        part.restore()
+
+    def name_against(self, other: Part) -> str:
+        assert isinstance(other, Container)
+        part = copy.copy(self)
+        part.container = other.copy
+        return part.name
 
     def _changed_keys(self) -> Iterator[Any]:
         now, before = self.container, self.copy
@@ -184,6 +233,12 @@ class Generator(Part):
 
     def restore(self) -> None:
         generator_states.write(self._generator, self._state)
+
+    def current(self) -> Part:
+        return Generator(self.name, self._generator)
+
+    def changed_entries(self) -> dict[str | None, object]:
+        return {None: generator_states.comparable(self._generator)}
 
 
 def is_generator(value: object) -> bool:

@@ -53,7 +53,7 @@ class Snapshot:
         root: A task or a model.
         name: The name of ``root`` in messages.
         copies_bytes: Memory for copies of arrays. An array without a copy is watched, but cannot be restored.
-        others: More objects to start from, by name.
+        others: More objects to start from, or ready parts, by name.
 
     Attributes:
         has_user_code: Whether any function outside of libraries is reachable.
@@ -94,13 +94,6 @@ class Snapshot:
                 return part.name
         return None
 
-    def grown_cache(self) -> str | None:
-        """Return the name of a cached function that has stored another result, if there is one."""
-        for cache, size in self._cache_sizes:
-            if cache.cache_info().currsize > size:
-                return _cache_name(cache)
-        return None
-
     def restore(self) -> None:
         """Undo all changes.
 
@@ -116,6 +109,9 @@ class Snapshot:
 
     def _visit(self, name: str, value: Any) -> Iterable[tuple[str, object]]:
         """Record the mutable part of an object, and return the objects that it refers to."""
+        if isinstance(value, parts.Part):  # one of ``others``
+            self._parts.append(value)
+            return ()
         if isinstance(value, types.FunctionType):
             return self._visit_function(name, value)
         if isinstance(value, type):
