@@ -3,6 +3,7 @@
 ``FEDFLEET_R_SEEDS=1000:2000`` draws other cases.
 """
 
+import dataclasses
 import collections
 import os
 import re
@@ -82,7 +83,7 @@ def compare(folder, seed):
     if len(used) < 20 or "fitted" not in expected:  # R also refuses a factor with one level
         return "same rows"
     try:
-        result = fit(task, rows, min_cell=1)[0]
+        result = fit(dataclasses.replace(task, robust=False), rows, min_cell=1)[0]
     except RunError:
         if np.isnan(expected["coefficients"]).all() or np.nanmax(expected["errors"]) > 1000:
             return "no finite estimates"
