@@ -3,8 +3,8 @@
 ``FEDFLEET_R_SEEDS=1000:2000`` draws other cases.
 """
 
-import dataclasses
 import collections
+import dataclasses
 import os
 import re
 import shutil
