@@ -11,7 +11,7 @@ from edge.enrolment.first_policy import is_enrolled
 from edge.home import Home, SiteFile
 from fl.config import load, read_toml
 from fl.config.names import printable
-from fl.config.toml import MAX_BYTES, _decoded, parse_toml
+from fl.config.toml import MAX_BYTES, decode_text, parse_toml
 from fl.errors import ConfigError
 from fl.policy.loader import Policy
 from fl.policy.signatures import PINNED, signature_path
@@ -68,7 +68,7 @@ def _check_content(home: Home, path: Path, content: bytes) -> None:
     if path not in (home.site_file, home.policy, home.datasets):
         return
     name = Path(path.name)
-    text = _decoded(content, name)
+    text = decode_text(content, name)
     if path == home.site_file:
         _check_settings(home, text)
     elif path == home.policy:

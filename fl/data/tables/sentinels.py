@@ -39,7 +39,7 @@ def check_numbers(path: Path, column: str, values_N: F64, factor: float) -> None
         return
     is_code_N = np.isin(values_N, codes)
     others_N = values_N[~(is_code_N | np.isnan(values_N))] / factor
-    is_proven = any(_is_impossible(code / factor, np.count_nonzero(values_N == code), others_N) for code in codes)
+    is_proven = any(_is_impossible(code / factor, int((values_N == code).sum()), others_N) for code in codes)
     _report(path, column, [_code_text(code / factor) for code in codes], int(is_code_N.sum()), is_proven=is_proven)
 
 

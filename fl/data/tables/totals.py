@@ -47,7 +47,7 @@ def report(path: Path, row: int, *, is_proven: bool) -> None:
 
 def is_certain(columns: Iterable[F64], row: int) -> bool:
     """Whether a row from ``find`` cannot be a record. In a short or a wide table, one sum can match by chance."""
-    num_terms = []
+    num_terms: list[int] = []
     num_ordinary = 0
     for values_N in columns:
         others_N = np.delete(values_N, row)
@@ -55,7 +55,7 @@ def is_certain(columns: Iterable[F64], row: int) -> bool:
         if np.isnan(values_N[row]) or not others_N.any():
             continue
         if np.isclose(others_N.sum(), values_N[row], rtol=_TOLERANCE, atol=0):
-            num_terms.append(np.count_nonzero(others_N))
+            num_terms.append(int(np.count_nonzero(others_N)))
         elif not np.isclose(others_N.mean(), values_N[row], rtol=0.01, atol=0):  # a totals row may have averages
             num_ordinary += 1
     if max(num_terms, default=0) >= 30:
