@@ -89,7 +89,7 @@ def check(reading: Reading, scenario: Scenario) -> list[str]:
     """Return the warnings about the sites' data.
 
     Raises:
-        ConfigError: If all sites have the same training set, or an evaluation set is a training set.
+        ConfigError: If all sites have the same training set, or one's evaluation set is another's training set.
     """
     warnings = [warning for data in reading.sites.values() for warning in data.warnings]
     if scenario.population.examples:  # sampled sites may coincide
@@ -106,10 +106,12 @@ def check(reading: Reading, scenario: Scenario) -> list[str]:
         fix = f"set engine.isolate_sites if the task caches its data, and {fix}"
     warnings += check_copies(trained, fix, is_certain=is_certain)
     leaking = [site for site, data in reading.sites.items() if data.evaluation in trained.values()]
+    if not scenario.config.privacy:  # then each site compares its own two sets
+        leaking = [site for site in leaking if reading.sites[site].evaluation != reading.sites[site].training]
     if leaking and scenario.config.evaluation.sites_every:
         problem = f"the evaluation set of {names(leaking, 3)} is identical to a training set"
         fix = "return held-out examples from evaluation_data"
-        if not may_differ:
+        if not (may_differ or scenario.config.privacy):  # whose guarantee covers such an overlap
             raise ConfigError(f"{problem}, so the metrics would be those of training data", hint=fix, code="conflict")
         warnings.append(f"{problem}; {fix}")
     return warnings

@@ -88,6 +88,8 @@ def test_an_invalid_record_stays_at_the_site(tmp_path, monkeypatch, caplog, case
     for site in SITES:
         (tmp_path / "data" / site).mkdir(parents=True)
         write_data(tmp_path / "data" / site, content)
+        if ":" not in task["name"]:  # identical directories would be refused
+            (tmp_path / "data" / site / "site.toml").write_text(f"# {site}")
     scenario = Scenario.from_dict(
         {
             "task": task,

@@ -212,7 +212,7 @@ def test_reassigning_a_name_changes_neither_a_result_nor_a_stored_run(tmp_path):
     assert simulate().model_digest == result.model_digest
     last = nn.Tanh
     assert isinstance(result.model()[1], nn.ReLU)
-    with pytest.raises(JournalError, match="another task"):
+    with pytest.raises(JournalError, match="stale: the task's code changed"):
         simulate()
     with pytest.raises(ConfigError, match="not defined in a module"):
         fl.SimulatedRun.in_directory(result, tmp_path).model()

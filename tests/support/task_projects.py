@@ -8,11 +8,12 @@ TASK = """
 import fl, torch, yaml
 from .parts import net
 
-def rows(site):
+def rows(site, scale=1.0):
     from lib.test_rows import inputs
     with open("settings/slope.yaml") as file:
         slope = yaml.safe_load(file)["slope"]
-    return torch.utils.data.TensorDataset(inputs(), slope * inputs())
+    x = inputs() * (scale - (sum(site.id.encode()) % 64 / 1000 if site else 0))
+    return torch.utils.data.TensorDataset(x, slope * x)
 
 class Slopes(fl.Task):
     def model(self):
@@ -20,7 +21,7 @@ class Slopes(fl.Task):
     def train_data(self, site):
         return rows(site)
     def evaluation_data(self, site):
-        return rows(site)
+        return rows(site, 0.9)
     def centre_data(self):
         return rows(None)
     def loss(self, model, inputs, targets):

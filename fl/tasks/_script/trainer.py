@@ -29,14 +29,8 @@ STATE = "fedfleet.script"
 TRAINED = ".fedfleet-trained"
 """Marks a directory in which the script may have saved a trained model."""
 
-LACKS_KEEP = (
-    "the script's optimiser or scheduler carries values between rounds, so a restart changes the model; "
-    "pass keep=[optimiser, scheduler] to rounds"
-)
-STALE_RATE = (
-    'the script reads setting("learning_rate") only before its loop, so it does not follow training.schedule; '
-    "read it in each epoch"
-)
+LACKS_KEEP = "the script's optimiser or scheduler carries values between rounds, which a new process would lose"
+STALE_RATE = 'the script reads setting("learning_rate") only before its loop, so it does not follow training.schedule'
 CONVERGED = (
     "the script's loop has stopped changing the model; unless it has converged, it changes a copy of the model's arrays"
 )
@@ -150,13 +144,12 @@ class ScriptTrainer(Trainer):
         is_zero = not any(trained[name].any() for name in description.trained or trained)
         has_written = result.header.get("has_written")  # unknown for a model that does not count its writes
         may_be_right = has_written or (has_written is None and site.round > 1) or not work.training.learning_rate
-        for text, applies in (
-            (LACKS_KEEP, result.header.get("lacks_keep") and not work.is_private),
-            (STALE_RATE, result.header.get("has_stale_rate")),
-            (CONVERGED, is_zero and site.round > 1 and has_written is None and not work.is_private),
-        ):
-            if applies:
-                data_warnings.warn(text, public=text)
+        if result.header.get("lacks_keep") and not work.is_private:
+            data_warnings.refuse(LACKS_KEEP, public=LACKS_KEEP, hint="pass keep=[optimiser, scheduler] to rounds")
+        if result.header.get("has_stale_rate"):
+            data_warnings.refuse(STALE_RATE, public=STALE_RATE, hint="read it in each epoch", key="training.schedule")
+        if is_zero and site.round > 1 and has_written is None and not work.is_private:
+            data_warnings.warn(CONVERGED, public=CONVERGED)
         ended = time.monotonic()
         report = LoopReport(
             device=next((device for device in _DEVICES if device == result.header.get("device")), "cpu"),

@@ -22,6 +22,7 @@ import socket
 import struct
 import sys
 import time
+import weakref
 from typing import Any, Callable, Iterable, Iterator, Mapping, NamedTuple, NoReturn
 
 __all__ = ["fit", "load", "report", "rounds", "setting"]
@@ -34,6 +35,7 @@ _PER_EXAMPLE_KEYS = ("logits", "probabilities", "scores", "predictions", "labels
 
 _PROBLEMS = {
     "model": "rounds needs a torch module, a built Keras model, or a dictionary of floating-point arrays",
+    "unbuilt": "the Keras model has no weights yet; call it once on a batch of inputs, as in model(x[:1])",
     "sharded": "rounds does not support a sharded model; use DistributedDataParallel",
     "examples": "rounds needs the number of training examples; pass examples=len(dataset)",
     "alone": "rounds needs the number of epochs for training alone; pass alone=args.epochs",
@@ -350,7 +352,10 @@ class _Weights:
         torch = sys.modules.get("torch")
         if torch and isinstance(model, torch.nn.Module) and not _is_keras(model):
             self.module = _unwrapped(model)
-        elif not (isinstance(model, dict) or (_is_keras(model) and getattr(model, "built", False))):
+        elif _is_keras(model) and hasattr(model, "built"):
+            if not (model.built and model.weights):  # build(shape) does not reach the layers of a subclass
+                raise _UsageError("unbuilt")
+        elif not isinstance(model, dict):
             raise _UsageError("model", type(model).__name__)
         entries = self._entries()
         self.shared = [name for name, value in entries.items() if _is_floating(value)]
@@ -627,18 +632,29 @@ def _has_gpu() -> bool | None:
         return False
 
 
-def _has_optimiser_state() -> bool:
-    """Return whether this process has a scheduler of torch, or an optimiser that remembers earlier steps."""
+def _optimiser_states() -> list[tuple[weakref.ref[Any], object]]:
+    """Return this process's optimisers and schedulers of torch, each with its ``_progress``."""
     optim = sys.modules.get("torch.optim")
     if optim is None:
-        return False
-    scheduler_type = getattr(optim.lr_scheduler, "LRScheduler", optim.lr_scheduler._LRScheduler)
-    for value in gc.get_objects():
-        if issubclass(type(value), scheduler_type):
-            return True
-        if issubclass(type(value), optim.Optimizer) and any(getattr(value, "state", {}).values()):
-            return True
-    return False
+        return []
+    kinds = (optim.Optimizer, getattr(optim.lr_scheduler, "LRScheduler", optim.lr_scheduler._LRScheduler))
+    return [(weakref.ref(value), _progress(value)) for value in gc.get_objects() if issubclass(type(value), kinds)]
+
+
+def _progress(holder: Any) -> object:
+    """Return a value that each step changes, unless an optimiser remembers nothing of it."""
+    values = [
+        value for state in getattr(holder, "state", {}).values() if isinstance(state, dict) for value in state.values()
+    ]
+    versions = [value._version for value in values if _is_tensor(value)]
+    counts = [value for value in values if isinstance(value, int)]
+    return getattr(holder, "last_epoch", None), versions, counts
+
+
+def _has_advanced(states: Iterable[tuple[weakref.ref[Any], object]]) -> bool:
+    """Return whether any of the ``_optimiser_states`` has taken a step since. One that the loop replaces has not."""
+    holders = [(reference(), progress) for reference, progress in states]
+    return any(holder is not None and _progress(holder) != progress for holder, progress in holders)
 
 
 # ---- the loop ----
@@ -699,7 +715,8 @@ class _Loop:
         self._modes = [(module, module.training) for module in modules]
         self._loaders = _persistent_loaders()
         self._rank, self._size = _rank_and_size()
-        self._may_lack_keep = not self._kept
+        self._searches_left = 0 if self._kept else 2  # they are slow; the second finds what the first epoch has built
+        self._unkept: list[tuple[weakref.ref[Any], object]] = []
 
     def epochs(self, is_replaced: Callable[[], bool]) -> Iterator[int]:
         connection = _connect()
@@ -723,6 +740,7 @@ class _Loop:
                 self._prepare(order, blocks)
             blocks.clear()
             if order["kind"] == "train":
+                self._find_unkept()
                 first = self._first_epoch + order["earlier_epochs"]
                 writes = self._weights.writes()
                 yield from range(first, first + order["settings"]["epochs"])
@@ -762,18 +780,20 @@ class _Loop:
         _seed(seed)
         self._weights.reset(seed)
 
+    def _find_unkept(self) -> None:
+        self._unkept = _optimiser_states() if self._searches_left else []
+        self._searches_left = max(0, self._searches_left - 1)
+
     def _training_result(self, cpu_s: float) -> dict[str, Any]:
         import resource
 
-        lacks_keep = self._may_lack_keep and _has_optimiser_state()
-        self._may_lack_keep = False  # the search is slow
         peak_memory = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         return {
             "metrics": _run.metrics,
             "device": self._weights.device(),
             "cpu_s": cpu_s,
             "peak_memory_bytes": peak_memory if sys.platform == "darwin" else peak_memory * 1024,
-            "lacks_keep": lacks_keep,
+            "lacks_keep": _has_advanced(self._unkept),
             "has_changed_counter": self._has_changed_counter(),
             "has_stale_rate": _run.read_rate not in (None, _run.settings["learning_rate"]),
         }

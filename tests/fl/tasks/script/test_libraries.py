@@ -207,10 +207,46 @@ def test_site_level_privacy_gives_a_frozen_parameter_no_noise(make_site):
     assert names == ("1.weight", "1.bias", "3.weight", "3.bias")
 
 
-def test_an_optimiser_that_is_not_kept_gives_a_warning(make_site):
+def test_an_optimiser_that_is_not_kept_is_refused(make_site):
     site = make_site(TORCH.replace("keep=[optimiser, *schedules, None], ", ""))
-    (warning,) = site.succeed(Train(), site.succeed(Initialise()).arrays, number=1).warnings
-    assert "pass keep=" in warning
+    assert "pass keep=" in site.ask(Train(), site.succeed(Initialise()).arrays, number=1).failure.reason
+
+
+def test_an_optimiser_without_memory_or_of_one_epoch_needs_no_keep(make_site):
+    loop = """
+plain = torch.optim.SGD(net.parameters(), 0.1)
+for _ in rounds(net, examples=40):
+    optimiser = torch.optim.SGD(net.parameters(), 0.1, momentum=0.9)
+    schedule = torch.optim.lr_scheduler.StepLR(optimiser, 1)
+    nn.functional.cross_entropy(net(x), y).backward()
+    optimiser.step(), schedule.step(), plain.step()
+"""
+    site = make_site(TORCH_HEAD + loop)
+    model = site.succeed(Initialise()).arrays
+    assert [site.succeed(Train(), model, number=number).warnings for number in (1, 2)] == [(), ()]
+
+
+@pytest.mark.extended
+@pytest.mark.download
+@pytest.mark.parametrize("library", ["keras on jax"])
+def test_a_subclassed_keras_model_is_told_to_take_a_batch(make_site, python):
+    source = f"""{HEAD}
+os.environ["KERAS_BACKEND"] = "jax"
+import keras
+
+class Net(keras.Model):
+    def __init__(self):
+        super().__init__()
+        self.dense = keras.layers.Dense(2)
+    def call(self, inputs):
+        return self.dense(inputs)
+
+net = Net()
+net.build((None, 3))
+for _ in rounds(net, examples=40): pass
+"""
+    site = make_site(source, environment="own")
+    assert "call it once on a batch" in site.ask(Initialise()).failure.reason
 
 
 DISTRIBUTED = f"""{HEAD}

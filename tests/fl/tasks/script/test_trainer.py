@@ -129,17 +129,12 @@ velocity *= 0.9
     np.testing.assert_allclose(model["slopes"], np.array(by_hand(site).split("finished")[1].split(), float), rtol=1e-5)
 
 
-@pytest.mark.parametrize(
-    ("changes", "expected"),
-    [
-        ({"before": "rate = setting('learning_rate')"}, [trainer.STALE_RATE]),
-        ({"before": "rate = setting('learning_rate')", "inside": "rate = setting('learning_rate')"}, []),
-    ],
-    ids=["stale rate", "scheduled rate"],
-)
-def test_a_loop_that_ignores_the_run_gets_a_warning(make_site, changes, expected):
-    site = make_site(script(**changes))
-    assert list(site.succeed(Train(overrides={"learning_rate": 0.25}), ZEROS, number=1).warnings) == expected
+@pytest.mark.parametrize("is_read_again", [False, True])
+def test_a_loop_that_ignores_the_runs_schedule_is_refused(make_site, is_read_again):
+    read = "rate = setting('learning_rate')"
+    site = make_site(script(before=read, inside=read if is_read_again else "pass"))
+    failure = site.ask(Train(overrides={"learning_rate": 0.25}), ZEROS, number=1).failure
+    assert failure is None if is_read_again else trainer.STALE_RATE in failure.reason
 
 
 @pytest.mark.parametrize(("number", "is_idle", "warnings"), [(1, True, []), (2, False, [trainer.CONVERGED])])
