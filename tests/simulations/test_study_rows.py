@@ -51,7 +51,7 @@ def test_survivors_without_a_cause_of_death_are_used(run):
     kinds = [(drug, died, cause) for drug in (0, 1) for died, cause in [(1, "heart"), (1, "other"), (0, None)]]
     table = pd.DataFrame(kinds, columns=["drug", "died", "cause"]).loc[np.repeat(range(6), [10, 10, 20, 6, 3, 31])]
     task = GLM | {"formula": 'I(died == 1 & cause == "heart") ~ drug', "categories": {"cause": ["heart", "other"]}}
-    result, warning, by_site = run(task, table, table)
+    result, warning, by_site = run(task, table, table[::-1])
     assert (result["rows"], result["rows_dropped"], by_site) == (160, 0, {})
     assert "cause" not in warning
     assert result["tables"]["coefficients"][1]["ratio"] == pytest.approx((6 / 34) / (10 / 30))
@@ -99,7 +99,7 @@ def test_a_masked_fit_counts_another_spelling_and_names_no_site(run):
 )
 def test_skipping_empty_lines_that_r_would_use_causes_a_warning(run, keys, blank, rows, warns):
     table = pd.DataFrame([(0, 0), (0, 1), (1, 0), (1, 1), (blank, blank), (blank, blank)] * 10, columns=["y", "x"])
-    result, _, by_site = run({"name": "glm", "formula": "y %in% 1 ~ I(x %in% 1)"} | keys, table, table)
+    result, _, by_site = run({"name": "glm", "formula": "y %in% 1 ~ I(x %in% 1)"} | keys, table, table[::-1])
     assert result["rows"] == rows
     assert ("entirely empty rows are skipped" in str(by_site)) == warns
 

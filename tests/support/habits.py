@@ -77,21 +77,22 @@ class Compiling(Plain, lightning=True):
 
 
 class Draws(Dataset):
-    def __init__(self):
+    def __init__(self, value=1.0):
+        self.value = value
         self.rng = np.random.default_rng(0)
 
     def __len__(self):
         return 8
 
     def __getitem__(self, place):
-        return torch.ones(6), self.rng.random()
+        return torch.full((6,), self.value), self.rng.random()
 
 
 class Augmented(Plain):
     """The training metric ``drawn`` is the mean of a round's random numbers."""
 
     def train_data(self, site):
-        return Draws()
+        return Draws(1 + site.partition_id / 8)
 
     def loss(self, model, inputs, targets):
         return model(inputs).square().mean()

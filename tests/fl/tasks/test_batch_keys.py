@@ -82,7 +82,7 @@ def test_lightning_steps_receive_the_named_keys():
 
 @pytest.mark.parametrize("model", [lambda: nn.Conv3d(1, 2, 1), lambda: nn.BatchNorm3d(1)])
 def test_unnamed_keys_are_not_guessed(model):
-    volumes = [{"img": torch.ones(1, 2, 2, 2), "seg": torch.ones(2, 2, 2).long()}] * 30
+    volumes = [{"img": torch.full((1, 2, 2, 2), n / 30), "seg": torch.ones(2, 2, 2).long()} for n in range(30)]
     with pytest.raises(FLError, match="the batch is a dictionary") as caught:
         outcome(task_of(volumes, model))
     assert "batch_keys=" in caught.value.hint
