@@ -175,8 +175,9 @@ def plant(path, preset, patient, *, is_exchanged=False):
     home = a_home(path / "home", POLICIES[preset] + f"[analyses]\nallow = {list(ANALYSES)}\n")
     words = ["site", "dataset", "add", "default", str(path / "data"), "--id-column", "id", "--home", str(home.path)]
     assert cli.run([*words, "--columns", ",".join(COLUMNS[1:]), *["--accept"] * (preset == "strict")]) == 0
-    if preset == "strict":
-        with (home.path / "datasets.toml").open("a") as file:
+    with (home.path / "datasets.toml").open("a") as file:
+        file.write("\n[datasets.default.task.value_map]\nchol = {}\n")  # a run may read the code as a value
+        if preset == "strict":
             file.write("\n[datasets.default.allow.settings]\nstep = [30]\nuntil = [360]\n")
     return home
 
@@ -192,7 +193,9 @@ class AdmittingSite(WorkingSites):
         home, worker = self.home, self.workers["berlin"]
         sent = dataclasses.replace(a_request(request, self._table), split=worker.site.split, min_cell=self.min_cell)
         admitted = admit(home, home.site(), Policy.from_file(home.policy), sent)
-        site = dataclasses.replace(worker.site, access=admitted.access, data_dir=admitted.mount)
+        site = dataclasses.replace(
+            worker.site, access=admitted.access, data_dir=admitted.mount, task=admitted.dataset.task
+        )
         self.workers["berlin"] = dataclasses.replace(worker, site=site, home=home.path, policy=None)
         super().ask(sites, request, model, payloads)
 
