@@ -208,7 +208,7 @@ class EvaluationConfig:
 
     patience: PositiveInt | None = None
     """Stop early after this many evaluations in which ``best_by`` has not improved, and keep the best model. With
-    ``[secagg]`` or ``[privacy]`` an evaluation arrives a round later, so the run trains one round more."""
+    ``[privacy]`` an evaluation arrives a round later, so the run trains one round more."""
 
     def __post_init__(self) -> None:
         check_bounds(self, "evaluation.")
@@ -250,7 +250,8 @@ class SecAggSection:
     true, unless ``weight_cap`` is set."""
 
     metrics: tuple[str, ...] = ("loss", "accuracy")
-    """Metrics whose mean over all sites is revealed. An individual site's values are never revealed."""
+    """Metrics whose mean over all sites is revealed, besides ``evaluation.best_by``. The default also stands for
+    ``mae`` and the names that are written in the task's code; any other list is complete."""
 
     max_dropout_fraction: Share = 1.0
     """Maximum fraction of sites that may drop out between the key exchange and the sum."""

@@ -53,7 +53,6 @@ SIMULATED = [
 """A context, and a setting that has no effect in it."""
 
 OTHERS = [
-    ("secagg={}", "evaluation.cohort=1"),
     (TABULAR, "task.target_std=3"),
     (TABULAR, "task.centre=test.csv"),
     (TABULAR, "data.min_count=3"),

@@ -19,6 +19,7 @@ from torch.nn import functional
 
 import fl
 from fl.flower.secagg import SecureGrid
+from fl.flower.wire.messages import ensure_identity
 from fl.journal.best_round import best_round
 from fl.journal.checkpoint import model_path
 from tests.fl.flower.test_secagg_app import Sites, client
@@ -32,7 +33,9 @@ UNITS = (1.0, 3e4, 3e-4, 100.0)
 """Of the target. The squared errors are then about 1e9 or 1e-7."""
 ROUNDS = 5
 TOLERANCE = 2e-4
-"""Relative to a metric, or to the largest value of a tensor."""
+"""Relative to a metric, or to the largest value of the model."""
+SAMPLED_TOLERANCE = 1e-2
+"""The rounding step follows the rows of all sites, so a cohort without the large one is rounded 200 times coarser."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -76,18 +79,18 @@ def both(task, directory, overrides, **options):
     return directory / "plain", directory / "masked"
 
 
-def assert_same_model(masked, plain):
+def assert_same_model(masked, plain, tolerance=TOLERANCE):
     assert masked.keys() == plain.keys()
-    scale = max(np.abs(array).max() for array in plain.values())
+    scale = max(np.abs(array).max(initial=0) for array in plain.values())
     for name, expected in plain.items():
-        np.testing.assert_allclose(masked[name], expected, atol=TOLERANCE * scale, err_msg=name)
+        np.testing.assert_allclose(masked[name], expected, atol=tolerance * scale, err_msg=name)
 
 
-def assert_same_metrics(masked, plain):
+def assert_same_metrics(masked, plain, tolerance=TOLERANCE):
     assert masked.keys() == plain.keys()
     for name, expected in plain.items():
         is_rank = name.startswith(("acc", "au", "f1", "recall"))  # rounding may move one row across a threshold
-        assert masked[name] == pytest.approx(expected, rel=TOLERANCE, abs=2e-3 * is_rank, nan_ok=True), name
+        assert masked[name] == pytest.approx(expected, rel=tolerance, abs=2e-3 * is_rank, nan_ok=True), name
 
 
 def assert_same_runs(plain_journal, masked_journal, best_by=None):
@@ -96,14 +99,17 @@ def assert_same_runs(plain_journal, masked_journal, best_by=None):
     assert masked.committed_rounds == plain.committed_rounds
     assert set(masked.warnings) <= set(plain.warnings)
     last = plain.committed_rounds
-    assert_same_model(load_file(model_path(masked_journal, last)), load_file(model_path(plain_journal, last)))
+    opened = plain.round(1).opened[0]
+    tolerance = SAMPLED_TOLERANCE if opened.wanted < opened.online else TOLERANCE
+    models = (load_file(model_path(journal, last)) for journal in (masked_journal, plain_journal))
+    assert_same_model(*models, tolerance)
     for number in range(1, last + 1):
         found, expected = masked.round(number), plain.round(number)
-        assert_same_metrics(found.committed.metrics, expected.committed.metrics)
+        assert_same_metrics(found.committed.metrics, expected.committed.metrics, tolerance)
         assert found.evaluated.keys() == expected.evaluated.keys()
         for place, evaluated in expected.evaluated.items():
             assert found.evaluated[place].num_examples == evaluated.num_examples
-            assert_same_metrics(found.evaluated[place].metrics, evaluated.metrics)
+            assert_same_metrics(found.evaluated[place].metrics, evaluated.metrics, tolerance)
     chosen, expected = best_round(masked, best_by), best_round(plain, best_by)
     tied = plain.round(chosen.round).evaluated["sites"].metrics[chosen.metric]
     assert chosen.round == expected.round or math.isclose(tied, expected.value, rel_tol=1e-6)
@@ -232,6 +238,7 @@ def test_a_flower_app(tmp_path, seed):
         content = {"arrays": ArrayRecord({"slopes": Array(slopes)}), "metrics": MetricRecord(metrics)}
         return Message(RecordDict(content), reply_to=message)
 
+    ensure_identity()
     sites = Sites(client(function), tmp_path / "keys")
     grid = SecureGrid(sites, sites.credentials)
     slopes = np.zeros(3, np.float32)
