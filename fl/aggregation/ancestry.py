@@ -19,6 +19,7 @@ from fl.errors import FLError
 from fl.journal.event_log import EVENTS, load_config, load_state
 from fl.journal.state import RunState
 from fl.privacy.guarantee import Guarantee
+from fl.system.files import write_atomic
 from fl.tasks.weights import _weight_files
 
 HEADER = "fedfleet.privacy"
@@ -33,11 +34,23 @@ def sidecar(model: Path) -> Path:
     return model.with_suffix(".lineage.json")
 
 
+def guarantee_file(model: Path) -> Path:
+    """Return the file with the guarantee of such a model, which counts if the model's header has none."""
+    return model.with_suffix(".privacy.json")
+
+
+def keep(guarantee: Guarantee | None, model: Path) -> None:
+    """Store a guarantee next to a model, so that it outlasts the journals of the model and its ancestors."""
+    if guarantee:
+        write_atomic(guarantee_file(model), as_header(guarantee)[HEADER])
+
+
 def is_from_run(model: ArrayFile) -> bool:
     """Whether a model has one of a run's header fields, or is in a journal or the registry."""
     has_header = any(key.startswith("fedfleet.") and key != _weight_files.HEADER for key in model.metadata)
     path = Path(model.path)
-    return has_header or path.match("rounds/*/model.safetensors") or sidecar(path).is_file()
+    has_record = sidecar(path).is_file() or guarantee_file(path).is_file()
+    return has_header or has_record or path.match("rounds/*/model.safetensors")
 
 
 def as_header(guarantee: Guarantee | None) -> dict[str, str]:
@@ -112,14 +125,14 @@ def of_model(model: Path, depth: int = 0) -> Guarantee | None:
         with ArrayFile(model) as file:
             if HEADER in file.metadata:
                 return parse(json.loads(file.metadata[HEADER]))
-        if sidecar(model).is_file() and (kept := parse(json.loads(sidecar(model).read_bytes()).get("guarantee"))):
-            return kept
+        if guarantee_file(model).is_file():
+            return parse(json.loads(guarantee_file(model).read_bytes()))
         journal = model.parent.parent.parent
         if depth < MAX_ANCESTORS and model.parent.parent.name == "rounds" and (journal / EVENTS).is_file():
             config = load_config(journal)
             if config.get("privacy"):
                 return of_round(load_state(journal), config, int(model.parent.name), depth)
-    except (FLError, OSError, ValueError, AttributeError):
+    except (FLError, OSError, ValueError):
         pass  # an unreadable record is treated like a missing one
     return None
 

@@ -15,12 +15,10 @@ from typing import Any
 
 from fl.aggregation import ancestry
 from fl.arrays import ArrayFile
-from fl.config import to_dict
 from fl.data.holdout import Holdout, holdout_of, parse_split
 from fl.errors import ConfigError, FLError, JournalError, RunError
 from fl.journal.event_log import EVENTS, load_config, load_state
 from fl.journal.upgrade import POSITION_FINGERPRINT
-from fl.privacy.guarantee import Guarantee
 from fl.protocol._causes import Cause, with_cause
 from fl.system import state_directory
 from fl.system.files import write_atomic
@@ -178,9 +176,7 @@ class Lineage:
         try:
             for _ in range(ancestry.MAX_ANCESTORS):
                 if ancestry.sidecar(model).is_file():
-                    fields = json.loads(ancestry.sidecar(model).read_bytes())
-                    fields.pop("guarantee", None)
-                    saved = cls(**fields)
+                    saved = cls(**json.loads(ancestry.sidecar(model).read_bytes()))
                     lineage._add(saved.fingerprints)
                     for site, splits in saved.splits.items():
                         lineage._add_splits(site, splits)
@@ -206,10 +202,9 @@ class Lineage:
         lineage.is_complete = False
         return lineage
 
-    def save(self, model: Path, guarantee: Guarantee | None = None) -> None:
-        """Store the lineage and the privacy guarantee next to a model, so that they outlast its ancestors' journals."""
-        fields = dataclasses.asdict(self) | ({"guarantee": to_dict(guarantee)} if guarantee else {})
-        write_atomic(ancestry.sidecar(model), json.dumps(fields, sort_keys=True))
+    def save(self, model: Path) -> None:
+        """Store the lineage next to a copy of the model outside its journal."""
+        write_atomic(ancestry.sidecar(model), json.dumps(dataclasses.asdict(self), sort_keys=True))
 
     def check_overlap(self, site: str, fingerprint: str, method: str, source: tuple[str, str]) -> str:
         """Return a warning if an ancestor has trained on a site's dataset with a split that overlaps ``method``.

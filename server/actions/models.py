@@ -119,7 +119,8 @@ class ModelActions:
         try:
             folder.mkdir(mode=0o700, exist_ok=True)
             shutil.copyfile(source, part)
-            Lineage.of(source).save(target, ancestry.of_model(source))
+            Lineage.of(source).save(target)
+            ancestry.keep(ancestry.of_model(source), target)
             part.replace(target)
         except OSError as err:
             part.unlink(missing_ok=True)

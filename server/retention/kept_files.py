@@ -26,8 +26,9 @@ def model_copy(home: Home, number: int) -> Path:
 
 
 def model_files(home: Home, number: int) -> list[Path]:
-    """Return the paths of a model's file in the registry and of its data lineage."""
-    return [model_copy(home, number), model_copy(home, number).with_suffix(".lineage.json")]
+    """Return the paths of a model's file in the registry, of its data lineage, and of its privacy guarantee."""
+    copy = model_copy(home, number)
+    return [copy, ancestry.sidecar(copy), ancestry.guarantee_file(copy)]
 
 
 def kept_code(home: Home, run: str) -> Path:
@@ -54,7 +55,8 @@ def keep_models(home: Home, run: str, models: Collection[Model]) -> None:
     for model in models:
         source, target = model_path(journal, model.round), model_copy(home, model.number)
         if source.is_file() and not (target.is_file() and is_intact(target, model.digest)):
-            Lineage.of(source).save(target, ancestry.of_model(source))
+            Lineage.of(source).save(target)
+            ancestry.keep(ancestry.of_model(source), target)
             _link(source, target)
         if target.is_file():
             with target.open("rb") as file:
@@ -74,7 +76,8 @@ def keep_lineage(home: Home, runs: Iterable[str]) -> None:
         lineage = None
         for checkpoint in (home.runs / run).glob(f"rounds/*/{MODEL}"):
             lineage = lineage or Lineage.of(checkpoint)
-            lineage.save(checkpoint, ancestry.of_model(checkpoint))
+            lineage.save(checkpoint)
+            ancestry.keep(ancestry.of_model(checkpoint), checkpoint)
 
 
 def _link(source: Path, target: Path) -> None:

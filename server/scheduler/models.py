@@ -55,7 +55,8 @@ def _detach(model: Model, journal: Path) -> None:
         return
     try:
         folder.mkdir(mode=0o700, exist_ok=True)
-        Lineage.of(source).save(target, ancestry.of_model(source))
+        Lineage.of(source).save(target)
+        ancestry.keep(ancestry.of_model(source), target)
         try:
             target.hardlink_to(source)
         except OSError:  # another file system, or one without hard links

@@ -92,9 +92,14 @@ class Comparison:
 
     @property
     def best(self) -> VariantSummary | None:
-        """The variant with the best finite final mean; ``None`` for a training metric, or one without a direction."""
+        """The variant with the best finite final mean.
+
+        There is none for a training metric or one without a direction, or if the runs' evaluation sets differ.
+        """
         metric = self.metric
         if metric is None or self.place == "training" or not self.direction:
+            return None
+        if self.place == "sites" and len({trial.facts.summary.split_method for trial in self.trials} - {None}) > 1:
             return None
         ranked = [line for line in self.lines if metric in line.final and math.isfinite(line.final[metric].mean)]
         directions = _directions_of(self.trials)

@@ -100,6 +100,7 @@ def test_a_model_that_splits_by_position_warns_once_the_data_has_changed(federat
     for command in (["evaluate", "old"], ["vote", "old"], ["gate", "old", tmp_path / "gate.toml"]):
         done = fl("model", *command, home=federation.home)
         assert "warning: site-1, site-2: the data has changed since training" in done.stderr
+        assert (done.returncode == 0) == (command[0] != "gate")
 
 
 def test_the_download_of_a_model_with_frozen_layers_loads_strictly(federation, tmp_path):

@@ -51,10 +51,10 @@ class AppModel:
         self._tensors = dict(sorted(tensors.items(), key=lambda item: -item[1].itemsize))
         self._metadata = {METADATA: {SERIALISED: json.dumps(serialised)}} if serialised else {}
 
-    def _first_with_nan(self) -> str | None:
-        """Return the name of an array that contains NaN. Infinity can be intended, as in an attention mask."""
+    def names_with_nan(self) -> list[str]:
+        """Return the names of the arrays that contain NaN. Infinity can be intended, as in an attention mask."""
         floating = (name for name in self.names if self._tensors[name].dtype.kind == "f")
-        return next((name for name in floating if np.isnan(self._tensors[name]).any()), None)
+        return [name for name in floating if np.isnan(self._tensors[name]).any()]
 
     def digest(self) -> str:
         """Return the SHA-256 of the model's file, without writing it."""

@@ -68,6 +68,8 @@ class Recorder(GridLayer):
         history = (record.event for record in read(journal.directory))
         self._stored_before = [event for event in history if isinstance(event, events.ModelCompleted)]
         """The models that earlier processes stored. The registry may refer to their files."""
+        self._initial_nan: list[str] | None = None
+        """The arrays in which the app's initial model has NaN, which is therefore intended."""
         self._updates_at_start = 0
         self._sent_models: dict[str, int] = {}
         """By digest, the number of training results when a model was last sent for training outside a strategy."""
@@ -198,7 +200,7 @@ class Recorder(GridLayer):
 
         Raises:
             StorageError: If a write fails, or has failed before.
-            RunError: If every reply was an error.
+            RunError: If every reply was an error, or training has made the model NaN.
         """
         with self._recording() as rounds:
             rounds._record_unread(_UNREAD_TIMEOUT_S, ("train", "query", "evaluate"))
@@ -290,6 +292,8 @@ class Recorder(GridLayer):
         return digest
 
     def _initialise(self, model: AppModel) -> None:
+        if self._initial_nan is None and model.names:
+            self._initial_nan = model.names_with_nan()
         if self._journal.state.initialised is None and model.names:
             self._journal.append(
                 events.ModelInitialised(source="app", digest=model.digest(), parameters=model.num_parameters)
@@ -327,9 +331,13 @@ class Recorder(GridLayer):
         if event != journal.state.final_model and (is_final or event not in self._stored_before):
             model.write(journal.round_directory(number) / MODEL, durable=journal.durable)
             self._replace(event)
-        if is_final and (name := model._first_with_nan()) is not None:
-            self._rounds.warn(
-                f"the app's model contains NaN in {json.dumps(name[:64])}; check its learning rates and the sites' data"
+        if is_final and (
+            diverged := [name for name in model.names_with_nan() if name not in (self._initial_nan or ())]
+        ):
+            raise RunError(
+                f"the app's model contains NaN in {json.dumps(diverged[0][:64])}",
+                hint="check its learning rates and the sites' data",
+                code="not_finite",
             )
 
     def _replace(self, event: events.ModelCompleted) -> None:

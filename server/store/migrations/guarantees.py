@@ -11,7 +11,6 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from fl.aggregation import ancestry
-from fl.aggregation.data_checks import Lineage
 from fl.config import to_dict
 from fl.journal import stored_paths
 from fl.journal.state import RunState
@@ -33,7 +32,7 @@ def record(session: Session, home: Home, run: Run, state: RunState | None) -> No
             model.provenance = json.dumps(json.loads(model.provenance or "{}") | {"guarantee": to_dict(guarantee)})
             copy = home.models / f"{model.number}.safetensors"
             if copy.is_file():
-                Lineage.of(copy).save(copy, guarantee)
+                ancestry.keep(guarantee, copy)
 
 
 def _of_round(session: Session, home: Home, run: Run, number: int) -> Guarantee | None:

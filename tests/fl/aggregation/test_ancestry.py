@@ -106,7 +106,8 @@ def test_the_journals_give_the_epsilon_of_models_whose_header_lacks_it(tmp_path,
     assert export.from_journal(second).epsilon == pytest.approx(epsilon_by_hand(rho_in(first, second)), abs=1e-4)
     kept = shutil.copy(last(second), tmp_path / "7.safetensors")
     assert ancestry.of_model(kept) is None
-    data_checks.Lineage.of(last(second)).save(kept, ancestry.of_model(last(second)))
+    data_checks.Lineage.of(last(second)).save(kept)
+    ancestry.keep(ancestry.of_model(last(second)), kept)
     third = train(tmp_path, "third", kept)
     assert export.from_journal(third).epsilon == pytest.approx(epsilon_by_hand(rho_in(first, second, third)), abs=1e-4)
     shutil.rmtree(first)

@@ -24,7 +24,7 @@ TAGS = {1: ["a_b", "keep"], 2: ["axb"], 3: ["keep", "größe"], 4: ["keeper"], 2
 
 _draw = random.Random(5)
 CURVES = {number: [_draw.choice(VALUES) for _ in range(number % 4)] for number in range(1, 21)}
-"""By run: the values of both ``sites/loss`` and ``sites/val/accuracy``, from round 0. Every fifth run is a Flower app."""
+"""By run: the values of both ``sites/loss`` and ``sites/val/f1``, from round 0. Every fifth run is a Flower app."""
 
 
 def runs_and_metrics():
@@ -36,7 +36,7 @@ def runs_and_metrics():
         facts = {"kind": "app" if is_app else "run", "state": "completed", "project": "ab"[number % 2]}
         runs.append(control_planes.a_run(f"run-{number}", number=number, config=config, **facts))
         for at, value in enumerate(CURVES.get(number, ())):
-            for name in ("loss", "val/accuracy"):
+            for name in ("loss", "val/f1"):
                 metrics.append({"run": number, "place": "sites", "name": name, "round": at, "value": value})
     metrics.append({"run": 4, "place": "training", "name": "loss", "round": 1, "value": 1.0})
     metrics.append({"run": 1, "place": "centre", "name": "only_in_b", "round": 1, "value": 1.0})
@@ -79,7 +79,7 @@ def listed(store, **wanted):
 
 @pytest.mark.parametrize("order", ["", "asc", "desc"])
 @pytest.mark.parametrize("value", ["last", "best"])
-@pytest.mark.parametrize(("metric", "best"), [("loss", min), ("val/accuracy", max)])
+@pytest.mark.parametrize(("metric", "best"), [("loss", min), ("val/f1", max)])
 def test_pages_sorted_by_a_metric_list_each_run_once_with_missing_values_last(store, metric, best, value, order):
     def position(number):
         curve = CURVES.get(number, [])
@@ -116,7 +116,7 @@ def test_facets_describe_only_the_visible_matching_runs(store):
     assert everything.tags == {"a_b": 1, "axb": 1, "größe": 1, "keep": 2, "keeper": 1}
     assert everything.key_metrics == ("sites/loss", "training/loss")
     assert own.tags == {"axb": 1, "keeper": 1}
-    assert own.metrics == ("sites/val/accuracy", "sites/loss", "training/loss")
+    assert own.metrics == ("sites/val/f1", "sites/loss", "training/loss")
 
 
 def test_a_name_alone_means_the_preferred_place_among_the_matching_runs(store):

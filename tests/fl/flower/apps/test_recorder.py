@@ -382,13 +382,22 @@ def test_hostile_metrics_are_bounded_and_the_report_shows_the_rest(tmp_path):
     assert "some metrics are not recorded" in page.render(gather(tmp_path))
 
 
-@pytest.mark.parametrize(("value", "warnings"), [(np.nan, 1), (-np.inf, 0)])
-def test_nan_in_the_final_model_is_a_warning(tmp_path, value, warnings):
+def ends_with(initial, final):
     def main(grid, context):
-        grid.send_and_receive(messages("train", model()))
-        context.state["model"] = model(value)
+        grid.send_and_receive(messages("train", model(initial)))
+        context.state["model"] = ArrayRecord({**model(final), "step": Array(np.ones(1))})
 
-    assert sum('NaN in "w"' in warning for warning in run(tmp_path, main).warnings) == warnings
+    return main
+
+
+def test_nan_in_the_final_model_fails_the_run(tmp_path):
+    with pytest.raises(RunError, match='NaN in "w"'):
+        run(tmp_path, ends_with(0.0, np.nan))
+
+
+@pytest.mark.parametrize(("initial", "final"), [(0.0, -np.inf), (np.nan, np.nan)])
+def test_infinity_and_a_nan_that_the_initial_model_had_are_intended(tmp_path, initial, final):
+    assert run(tmp_path, ends_with(initial, final)).final_model
 
 
 def test_every_dtype_of_the_final_model_survives_exactly(tmp_path):
