@@ -67,7 +67,7 @@ FIELDS: Mapping[str, str] = {
     "evaluation_rows": "examples on which the survivors have evaluated the previous round's model",
     "failed_evaluations": "number of survivors whose task failed in that evaluation",
     "is_idle": "whether the training has changed nothing at any survivor",
-    "next_clips": "the ranges above `secagg.clip` that the next round proposes, by tensor or strategy variable",
+    "next_clips": "the ranges that the next round proposes instead of `secagg.clip`, by tensor or strategy variable",
     "code": "machine-readable failure code; see below",
     "cohort": "the sampled sites, sorted",
     "config_digest": "SHA-256 of `config.json`",

@@ -24,7 +24,7 @@ from fl.system.text import counted
 from fl.updates.variables import PREFIX
 
 MAX_NOISE_RATIO, NEGLIGIBLE_NOISE = 0.25, 1e-5
-"""Rounding noise is reported if it exceeds both this fraction of the mean update and this absolute value."""
+"""Rounding noise is reported if it exceeds this fraction of the mean update and, after round 1, this value."""
 
 
 def unreported(warnings: Iterable[str], reported: Iterable[str]) -> list[str]:
@@ -107,7 +107,8 @@ def _of_rounding(number: int, result: RoundSum, config: RoundConfig, layout: Lay
             ranges += mean.size * config.clips[index] ** 2
     size, steps = max(size, 1), config.ring.q_max(config.n_max) * result.side.weight
     noise = rounding_noise(math.sqrt(ranges / size), len(result.survivors), steps)
-    if noise > max(NEGLIGIBLE_NOISE, MAX_NOISE_RATIO * math.sqrt(signal / size)):
+    negligible = 0.0 if number == 1 and signal else NEGLIGIBLE_NOISE  # later, small updates mean convergence
+    if noise > max(negligible, MAX_NOISE_RATIO * math.sqrt(signal / size)):
         yield (
             f"secure aggregation rounded updates coarsely: by about {noise:.1g} in round {number}, where a parameter "
             f"changed by about {math.sqrt(signal / size):.1g}; lower secagg.clip, or lower secagg.weight_cap to the "

@@ -35,8 +35,8 @@ class Negotiation:
     ) -> _ranges.Ranges:
         """Return the ranges of an attempt; see ``_ranges.choose`` for the arguments."""
         candidates = _ranges.possible_buffers(layout)
-        if not (level or wanted or (candidates and self._buffers != [])):
-            return _ranges.Ranges()
+        if not (_ranges.needs_limits(self._section.clip, wanted, level) or (candidates and self._buffers != [])):
+            return _ranges.choose(self._section, layout, (), wanted, {}, fixed=fixed)
         self._ask_for_limits(opened)
         limits = {site: limit for site in opened.cohort if (limit := self._limits[site]) is not None}
         statistics = list(filter(_ranges.is_statistic, candidates))

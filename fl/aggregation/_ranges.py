@@ -1,10 +1,8 @@
 """Chooses the quantisation range of each tensor of a masked update, for run files and for ``SecureGrid``.
 
-Buffers get the wide encoding. The other tensors start at ``secagg.clip``. Unless that key is written, their ranges grow
-with the revealed means, and an attempt that follows a decline (``fl.aggregation.declines``) has much wider ones. All of
-this needs every site of the cohort to have announced a ``max_clip`` that allows it.
-
-Shape letters: P parameters.
+Buffers get the wide encoding. The other tensors start at ``secagg.clip``. Unless that key is written, their ranges
+follow the revealed means, and an attempt after a decline (``fl.aggregation.declines``) has much wider ones. Any range
+above ``secagg.clip`` needs every site of the cohort to have announced a ``max_clip`` that allows it.
 """
 
 from __future__ import annotations
@@ -13,6 +11,8 @@ import dataclasses
 import math
 import re
 from collections.abc import Collection, Mapping
+
+import numpy as np
 
 from fl.arrays import F32, Layout
 from fl.runfile import SecAggSection
@@ -25,6 +25,9 @@ HEADROOM, HEADROOM_AFTER_DECLINE = 4, 16
 
 WIDE_FRACTION, MIN_WIDE_ELEMENTS = 0.01, 1 << 16
 """The usual room for the wide encoding, besides running statistics. Larger buffers are mostly constant."""
+
+SMALL_HEADROOM = 1024
+"""A tensor in small units has a range below ``secagg.clip``: this multiple of its largest value or mean change."""
 
 WIDE_FROM = 16.0
 """From this range on, a tensor has the wide encoding if there is room, so that its small elements stay precise."""
@@ -42,7 +45,7 @@ class Ranges:
     wide: tuple[str, ...] = ()
     """The tensors in the wide encoding."""
     grown: dict[str, float] = dataclasses.field(default_factory=dict)
-    """The ranges that have grown, by ``group_of``."""
+    """The narrow ranges that differ from it, by ``group_of``."""
     limited_by: tuple[str, ...] = ()
     """The sites whose policy prevented either."""
     widened: tuple[str, ...] | None = None
@@ -93,6 +96,11 @@ def announced(value: object) -> float:
     return float(min(value, _WIDE_CLIP)) if isinstance(value, int | float) and value > 0 else 0.0
 
 
+def needs_limits(clip: float, wanted: Mapping[str, float], level: int) -> bool:
+    """Return whether ``choose`` may exceed ``clip`` for tensors other than buffers."""
+    return bool(level) or max(wanted.values(), default=0.0) > clip
+
+
 def choose(
     section: SecAggSection,
     layout: Layout,
@@ -119,7 +127,9 @@ def choose(
     limit = min(limits.values(), default=0.0)
     factor, room = WIDENINGS[level]
     names = _default_ranged(layout, fixed) if section.clip_grows else []
-    ranges = {name: factor * wanted.get(group_of(name), clip) for name in names}
+    ranges = {name: wanted.get(group_of(name), clip) for name in names}
+    if level:
+        ranges = {name: factor * max(value, clip) for name, value in ranges.items()}
     large = [name for name in names if level or ranges[name] >= WIDE_FROM]
     if section.l2_clip:  # the wide encoding would escape this bound, which no element exceeds
         large = []
@@ -128,9 +138,10 @@ def choose(
     for name in wide:
         ranges.pop(name, None)
     needed = _WIDE_CLIP if buffers or large else max(ranges.values(), default=0.0)
+    allowed = {group_of(name): min(value, max(limit, clip)) for name, value in ranges.items()}
     return Ranges(
         wide=wide,
-        grown={group_of(name): min(value, limit) for name, value in ranges.items() if min(value, limit) > clip},
+        grown={group: value for group, value in allowed.items() if value != clip},
         limited_by=tuple(sorted(site for site in limits if limits[site] < needed)),
         widened=tuple(name for name in wide if name not in buffers) or None,
     )
@@ -140,32 +151,51 @@ def grow(
     clip: float,
     wanted: Mapping[str, float],
     used: Ranges,
-    layout: Layout,
-    mean_P: F32,
+    model: Mapping[str, F32],
+    means: Mapping[str, F32],
     *,
     was_declined: bool,
     fixed: Collection[str] = (),
 ) -> dict[str, float]:
-    """Return the ranges above ``clip`` that the next round should have; each is a power of two or unchanged.
+    """Return the ranges that the next round should have instead of ``clip``, by group.
+
+    A range of at least ``clip`` never shrinks, and no range is below ``clip`` once a site has declined.
 
     Args:
         clip: The initial range.
         wanted: This function's result for the previous round.
         used: The ranges of the round that has ended.
-        layout: The tensors of its sum.
-        mean_P: The revealed mean.
+        model: The model that it began with.
+        means: Its revealed mean.
         was_declined: Whether a site declined the ranges of an attempt at the round.
         fixed: The groups that have a written range of their own.
     """
     skipped = {*fixed, *set(used.wide).difference(used.widened or ())}
-    peaks: dict[str, float] = {}
-    for name, mean in layout.split(mean_P).items():
-        if mean.size and (group := group_of(name)) not in skipped:
-            peaks[group] = max(peaks.get(group, 0.0), float(mean.max()), -float(mean.min()))
-    ranges = {group: wanted.get(group, clip) for group in peaks}
+    peaks = _peaks({name: mean for name, mean in means.items() if group_of(name) not in skipped})
+    ranges = {group: value for group, value in wanted.items() if value >= clip}
+    if was_declined:
+        ranges = dict.fromkeys(peaks, clip) | ranges
     headroom = HEADROOM_AFTER_DECLINE if was_declined else HEADROOM
-    needed = {group: headroom * peak for group, peak in peaks.items() if headroom * peak > ranges[group]}
-    if was_declined and not needed:  # the mean hides a site with little weight, or updates that cancel
+    needed = {group: headroom * peak for group, peak in peaks.items() if headroom * peak > ranges.get(group, clip)}
+    was_narrowed = min(wanted.values(), default=clip) < clip
+    if was_declined and not (needed or was_narrowed):  # the mean hides a site with little weight, or a cancellation
         needed = {group: HEADROOM * value for group, value in ranges.items()}
-    ranges |= {group: min(2.0 ** math.ceil(math.log2(value)), _WIDE_CLIP) for group, value in needed.items()}
-    return {group: value for group, value in ranges.items() if value > clip}
+
+    small = {group for group, peak in peaks.items() if 0 < SMALL_HEADROOM * peak < clip and group not in ranges}
+    candidates = {name: tensor for name, tensor in model.items() if group_of(name) in small}
+    for group, size in _peaks(candidates, enough=clip / SMALL_HEADROOM).items():
+        if (value := SMALL_HEADROOM * max(size, peaks[group])) <= clip / 2:
+            needed[group] = value
+    return ranges | {group: min(2.0 ** math.ceil(math.log2(value)), _WIDE_CLIP) for group, value in needed.items()}
+
+
+def _peaks(tensors: Mapping[str, F32], enough: float = math.inf) -> dict[str, float]:
+    """Return the largest absolute value of each group, or any that is at least ``enough``, which saves a pass."""
+    peaks: dict[str, float] = {}
+    for name, tensor in tensors.items():
+        if tensor.size:
+            peak = float(np.abs(tensor.flat[:64]).max())
+            if peak < enough:
+                peak = max(float(tensor.max()), -float(tensor.min()))
+            peaks[group_of(name)] = max(peaks.get(group_of(name), 0.0), peak)
+    return peaks

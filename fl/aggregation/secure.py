@@ -35,7 +35,7 @@ from fl.aggregation.plain import Collected, train_operation
 from fl.aggregation.secure_store import SessionStore
 from fl.aggregation.transport import PortTransport
 from fl.aggregation.variables import Broadcast
-from fl.arrays import Layout
+from fl.arrays import F32, Layout
 from fl.errors import ConfigError, RunError
 from fl.journal import _live, events, spool
 from fl.journal.checkpoint import BlockAggregator
@@ -181,6 +181,19 @@ class SecureCollector:
         previous = self.journal.state.rounds.get(number - 1)
         return previous.sum.next_clips if previous and previous.sum else {}
 
+    def _next_ranges(self, number: int, mean_P: F32) -> dict[str, float]:
+        """Return the ranges that a round's sum calls for."""
+        with self._broadcast.open() as model:
+            return _ranges.grow(
+                self.section.clip,
+                self._wanted_ranges(number),
+                self._ranges,
+                model.layout.split(model.vector_P),
+                model.layout.split(mean_P),
+                was_declined=bool(declines.level_of(self.journal.state.round(number).declines)),
+                fixed=self._broadcast.fixed_ranges,
+            )
+
     def _check_repeatable(self, opened: events.RoundOpened, declined: DeclinedError) -> None:
         """Raise a ``RunError`` unless another attempt can accommodate the sites that have declined."""
         entry = self.journal.state.round(opened.round)
@@ -277,15 +290,7 @@ class SecureCollector:
             metrics, undefined, tables = round_metrics.read(result.side, self._listed, self._classes)
             self._warn(opened.round, session, result, layout)
             if self.section.clip_grows:
-                next_clips = _ranges.grow(
-                    self.section.clip,
-                    self._wanted_ranges(opened.round),
-                    self._ranges,
-                    layout,
-                    mean_P,
-                    was_declined=bool(declines.level_of(self.journal.state.round(opened.round).declines)),
-                    fixed=self._broadcast.fixed_ranges,
-                )
+                next_clips = self._next_ranges(opened.round, mean_P)
         sum_path = spool.update_path(self.journal.directory, opened.round, spool.SUM)
         try:
             _, digest = spool.spool(sum_path, layout.split(mean_P), layout, algorithm=session.config._algorithm)

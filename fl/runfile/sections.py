@@ -230,7 +230,7 @@ class SecAggSection:
     clip: Annotated[float, Range(above=0, at_most=1e30)] = Default(1.0)
     """Maximum absolute change of a parameter at one site in one round. Larger values are clipped, with a warning.
 
-    Unset: nothing is clipped. Each tensor's range starts at 1, and is widened when its updates need that.
+    Unset: nothing is clipped. Each tensor's range starts at 1, and then follows its updates.
     """
 
     clip_grows: bool | None = None

@@ -267,7 +267,7 @@ def test_sites_that_decline_the_default_range_mask_the_same_training_again(centr
     run = HeldRun(centre, tmp_path, "RawUnits", [], secagg={}, evaluation={"sites_every": 0})
     state = run.finish()
     assert (run.calls(), len(state.round(1).opened)) == ([[1]] * 3, 2)
-    np.testing.assert_allclose(final_model(run.journal), 1000, rtol=1e-6)
+    np.testing.assert_allclose(final_model(run.journal, rounds=1), 1000, rtol=1e-6)
 
 
 def test_a_private_secure_round_does_not_wait_for_the_training_of_its_dead_attempt(centre, tmp_path):

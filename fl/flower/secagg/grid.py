@@ -196,7 +196,7 @@ class SecAggWorkflow:
             self._messages = {}
         update_P, metrics = self._read(model, result)
         if not self.terms:
-            self._review(result)
+            self._review(model, result)
         arrays = _apply_update(model, update_P, self._ranges.wide, result.wide_W)
         return RecordDict({name: arrays, "metrics": metrics}), result
 
@@ -265,7 +265,7 @@ class SecAggWorkflow:
             cap = weight_cap.raised(self.section, cap)
         self.counters = dataclasses.replace(self.counters, declines=(*earlier, reason), weight_cap=cap)
 
-    def _review(self, result: RoundSum) -> None:
+    def _review(self, model: ArrayRecord, result: RoundSum) -> None:
         """Add to the counters how a sum differs from an unmasked one, and the ranges that it calls for."""
         number, section, reported = self.counters.sums + 1, self.section, self.counters.warnings or ()
         keys = "secagg.clip"
@@ -279,8 +279,9 @@ class SecAggWorkflow:
         if section.clip_grows:
             wanted = self.counters.next_clips or {}
             was_declined = bool(declines.level_of(self.counters.declines or ()))
+            means = self._layout.split(result.mean_P)
             next_clips = _ranges.grow(
-                section.clip, wanted, self._ranges, self._layout, result.mean_P, was_declined=was_declined
+                section.clip, wanted, self._ranges, float32(model), means, was_declined=was_declined
             )
         self.counters = dataclasses.replace(self.counters, next_clips=next_clips or None, warnings=reported or None)
 
@@ -293,8 +294,10 @@ class SecAggWorkflow:
         wanted = self.counters.next_clips or {}
         may_guess = bool(self.section.clip_grows) and not self.section.l2_clip  # no parameter escapes a written bound
         buffers = buffers_of(model, self._buffers, may_guess=may_guess)
-        if self.terms or not (buffers or wanted or level):
+        if self.terms:
             return _ranges.Ranges()
+        if not (buffers or _ranges.needs_limits(self.section.clip, wanted, level)):
+            return _ranges.choose(self.section, layout_of(model), (), wanted, {})
         asked, limits = self._push("forget", dict.fromkeys(sites, b"")), {}
         timeout_s = min(self._timeout_s, self.section.stage_deadline_s)
         for message_id, reply in replies_to(self.grid, list(asked), timeout_s, excuses_queue=True):

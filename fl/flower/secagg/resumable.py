@@ -52,7 +52,7 @@ class Counters:
     spent: str = ""
     """A site's message that its privacy budget is spent."""
     next_clips: dict[str, float] | None = None
-    """The ranges above ``SecAggSection.clip`` that the last sum calls for."""
+    """The ranges that the last sum calls for instead of ``SecAggSection.clip``."""
     ranges: Ranges | None = None
     """The ranges of an attempt at the unfinished round that may have been unmasked."""
     declines: tuple[str, ...] | None = None

@@ -12,8 +12,10 @@ from torch import nn
 
 import fl
 from fl.aggregation import _ranges
+from fl.arrays import ArrayFile
 from fl.errors import RunError
 from fl.journal import events
+from fl.journal.checkpoint import model_path
 from fl.journal.event_log import Journal
 from fl.report import advice
 from fl.report.facts.gather import gather
@@ -96,6 +98,22 @@ def test_raw_units_cost_one_attempt_and_small_elements_keep_their_precision(tmp_
     assert attempts(state) == [2, 1, 1][:rounds]
     assert (warnings_of(state), state.training.absent, state.spent) == ([], {}, 0)
     assert_is_fedavg(tmp_path, config)
+
+
+def test_a_model_in_small_units_gets_narrow_ranges(tmp_path):
+    config = run_file(rounds=3, scales=[1e-7] * 20)
+    state = run(tmp_path, config)
+    assert attempts(state) == [1, 1, 1]
+    assert state.rounds[3].sum.size_bytes == state.rounds[1].sum.size_bytes
+    with ArrayFile(model_path(tmp_path / "masked", 2)) as file:
+        halfway = (file.vector_P.astype(np.float64) + 1e-7 * np.average([1, 2, 4], weights=[30, 20, 10])) / 2
+    np.testing.assert_allclose(final_model(tmp_path / "masked", config)["weight"][0], halfway, rtol=3e-5)
+
+
+def test_small_values_whose_updates_cancel_cost_one_attempt_in_the_run(tmp_path):
+    config = run_file(rounds=5, values=[0.5, -0.5, 1e-5], sizes=[20, 20, 20])
+    assert attempts(run(tmp_path, config)) == [1, 2, 1, 1, 1]
+    assert_is_fedavg(tmp_path, config, atol=1e-7)
 
 
 def test_updates_that_cancel_stop_costing_attempts(tmp_path):

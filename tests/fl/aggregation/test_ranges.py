@@ -233,7 +233,7 @@ def test_a_stored_run_file_records_whether_clip_was_written(secagg, grows):
         ({"secagg": {"weight_cap": 40}}, ["secagg.weight_cap", "8 of 96", "48"]),
         ({"secagg": {"weight_cap": 0}}, ["secagg.weight_cap"]),
         ({"secagg": {"l2_clip": 0.05}}, ["secagg.l2_clip", "1 site"]),
-        ({"secagg": {"clip": 1e9}, "rounds": 1}, ["secagg.clip", "rounded"]),
+        ({"secagg": {"clip": 7e6}, "rounds": 1}, ["secagg.clip", "rounded"]),
         ({"round": {"work": "equal_time"}}, ["round.work"]),
         ({"task": "WithMetric", "secagg": {"metrics": ["loss"]}}, ["secagg.metrics", "3 sites"]),
     ],
