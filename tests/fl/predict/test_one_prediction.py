@@ -16,6 +16,7 @@ from PIL import Image
 from pyarrow import parquet
 
 from fl import cli
+from fl.data.column_mapping import SiteTask
 from fl.data.images import decoding
 from fl.data.tables import _padded
 from fl.errors import InputError
@@ -153,7 +154,7 @@ def test_the_same_records_give_one_prediction_on_every_path(served, tmp_path, en
     for suffix in suffixes:
         (tmp_path / suffix).mkdir()
         write_table(path := tmp_path / suffix / f"rows.{suffix}", cells)
-        table, _ = task.read_table(Site("a", path.parent))
+        table, _ = task.read_table(Site("a", path.parent, task=SiteTask(value_map={"icd": {}, "ward": {}})))
         for name in WEIGHTS:
             np.testing.assert_array_equal(task.read_column(table, name), meanings[name], f"{name} in {suffix}")
         out = tmp_path / f"{suffix}.parquet"
