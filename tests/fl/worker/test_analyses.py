@@ -414,4 +414,4 @@ def test_a_run_is_one_query_with_limited_sums_and_one_entry_in_the_ledger(tmp_pa
 def test_the_local_minimum_cell_covers_the_groups_of_a_formula(tmp_path):
     task = registry.create("glm", {"family": "gaussian", "formula": "age ~ I(crp > 9000)"})
     policy, access = "[analyses]\nallow = ['glm']\nmin_cell = 3", DataAccess(approved_selections=True)
-    assert "I(crp > 9000) is rarer" in Hospital(tmp_path, policy, access, crp=[9999]).refusal(task, first_step(task))
+    assert "I(crp > 9000) is rarer" in Hospital(tmp_path, policy, access, crp=[9500]).refusal(task, first_step(task))
