@@ -4,6 +4,7 @@ import dataclasses
 import filecmp
 import runpy
 import shutil
+import subprocess
 import sys
 
 import pytest
@@ -16,6 +17,7 @@ from server.journals import read_run_file
 from simulations import Scenario, simulate
 from tests.support.pages import ROOT
 from tests.support.pretrained import pretrained
+from tests.support.task_projects import own_imports  # noqa: F401
 
 EXAMPLES = ROOT / "examples"
 REACHED = {
@@ -61,6 +63,22 @@ def test_an_example_learns(name, tmp_path, monkeypatch):
     evaluated = state.rounds[rounds].evaluated
     place = "centre" if config.evaluation.centre_every else "sites"
     assert evaluated[place].metrics["accuracy"] > accuracy
+
+
+NEED_MORE = {"backbone": "a download", "text": "a download", "monai_3d": "pretraining", "heart": "public tables"}
+SIMULATED = [path for path in RUN_FILES if path.parent.parent == EXAMPLES and path.parent.name not in NEED_MORE]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("path", SIMULATED, ids=lambda path: str(path.relative_to(EXAMPLES)))
+def test_no_example_warns_or_is_refused(path, tmp_path, own_imports):  # noqa: F811
+    example = shutil.copytree(path.parent, tmp_path / path.parent.name)
+    for maker in example.glob("make_*.py"):
+        subprocess.run([sys.executable, maker.name], cwd=example, check=True)
+    has_rounds = Scenario.from_file(example / path.name).config.kind.has_rounds
+    by_hospital = {"population.column": "hospital"} if example.name == "study" else {}
+    result = simulate(example / path.name, rounds=2 if has_rounds else None, overrides=by_hospital)
+    assert (result.status, result.warnings) == ("completed", [])
 
 
 @pytest.mark.parametrize(

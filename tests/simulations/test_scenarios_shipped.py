@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from fl.journal import events
-from fl.journal.event_log import read
+from fl.journal.event_log import load_state, read
 from fl.tasks import registry
 from simulations import Scenario, simulate
 from simulations.outcome import Outcome
@@ -108,6 +108,15 @@ def test_a_scenarios_sweep_includes_its_own_settings(name: str) -> None:
     variants = scenario(name).variants()
     assert sum(bool(variant.scenario.scenario.expect) for variant in variants) == 1
     assert len(variants) >= 2
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("name", shipped())
+def test_a_scenario_does_not_warn(name: str, tmp_path: Path) -> None:
+    simulate(scenario(name).unswept().changed(LESSONS[name].small), tmp_path / "run")
+    state = load_state(tmp_path / "run")  # the result would also name the sites that injected faults have left out
+    assert state.warnings == []
+    assert not any(state.data_warnings.values())
 
 
 @pytest.mark.extended

@@ -203,6 +203,9 @@ class Session:
             self._compare(page, command, shown, running.log.read_text())
 
     def _compare(self, page, command, shown, printed):
+        is_tutorial = page.startswith(("docs/tutorials", "docs/quickstart"))
+        if is_tutorial and command.startswith(("fl sim ", "fl run start ")) and "warning: " not in (shown or ""):
+            assert "warning: " not in printed, f"{page} has a run that warns:\n$ {command}\n{printed}"
         if shown is None:
             assert self.status == 0, f"{page} has a command that fails:\n$ {command}\n{printed}"
             return
