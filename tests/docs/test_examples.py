@@ -65,7 +65,8 @@ def test_an_example_learns(name, tmp_path, monkeypatch):
     assert evaluated[place].metrics["accuracy"] > accuracy
 
 
-NEED_MORE = {"backbone": "a download", "text": "a download", "monai_3d": "pretraining", "heart": "public tables"}
+NEED_MORE = ("backbone", "fleet", "heart", "monai_3d", "text")
+"""These need a download, pretraining or a fleet's data."""
 SIMULATED = [path for path in RUN_FILES if path.parent.parent == EXAMPLES and path.parent.name not in NEED_MORE]
 
 
@@ -77,7 +78,7 @@ def test_no_example_warns_or_is_refused(path, tmp_path, own_imports):  # noqa: F
         subprocess.run([sys.executable, maker.name], cwd=example, check=True)
     has_rounds = Scenario.from_file(example / path.name).config.kind.has_rounds
     by_hospital = {"population.column": "hospital"} if example.name == "study" else {}
-    result = simulate(example / path.name, rounds=2 if has_rounds else None, overrides=by_hospital)
+    result = simulate(example / path.name, rounds=3 if has_rounds else None, overrides=by_hospital)
     assert (result.status, result.warnings) == ("completed", [])
 
 
