@@ -63,7 +63,7 @@ class _Initial(Snapshot):
             self.position = self.position or name
         if not isinstance(value, np.ndarray | torch.Tensor):
             return super()._visit(name, value)
-        if torch.nn.parameter.is_lazy(value) or getattr(value, "layout", torch.strided) != torch.strided:
+        if isinstance(value, torch.Tensor) and (torch.nn.parameter.is_lazy(value) or value.layout != torch.strided):
             return ()
         if value.nbytes <= max(SMALL_BYTES, self._room_bytes):
             self._room_bytes -= value.nbytes

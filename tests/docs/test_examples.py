@@ -78,7 +78,7 @@ def test_no_example_warns_or_is_refused(path, tmp_path, own_imports):  # noqa: F
         subprocess.run([sys.executable, maker.name], cwd=example, check=True)
     has_rounds = Scenario.from_file(example / path.name).config.kind.has_rounds
     by_hospital = {"population.column": "hospital"} if example.name == "study" else {}
-    result = simulate(example / path.name, rounds=3 if has_rounds else None, overrides=by_hospital)
+    result = simulate(example / path.name, rounds=4 if has_rounds else None, overrides=by_hospital)
     assert (result.status, result.warnings) == ("completed", [])
 
 

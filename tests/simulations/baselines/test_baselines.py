@@ -66,7 +66,8 @@ class Lists(Task):
         return torch.nn.Sequential(torch.nn.Linear(1, 4), torch.nn.Linear(4, 2))
 
     def train_data(self, site):
-        return [(torch.tensor([n - 4.4 - site.partition_id / 20 if site.id != self.broken else float("nan")]), int(n > 4)) for n in range(10)]
+        middle = 4.4 + site.partition_id / 20 if site.id != self.broken else float("nan")
+        return [(torch.tensor([n - middle]), int(n > 4)) for n in range(10)]
 
     def evaluation_data(self, site):
         return [(torch.tensor([n - 1.5]), int(n > 1)) for n in range(4)]
