@@ -98,7 +98,8 @@ def _ours_s(loader: DataLoader[Any]) -> float:
         def train_data(self, site: Site) -> Any:
             return loader
 
-        evaluation_data = train_data
+        def evaluation_data(self, site: Site) -> Any:
+            return []
 
     task = Loading()
     arrays = initial_arrays(task, 1)

@@ -27,4 +27,5 @@ class Bench(Task):
         return TensorDataset(*data(self.workload, site.partition_id % 1000))
 
     def evaluation_data(self, site: Site) -> TensorDataset:
-        return self.train_data(site)
+        inputs, targets = self.train_data(site).tensors
+        return TensorDataset(-inputs, targets)

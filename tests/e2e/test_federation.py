@@ -269,7 +269,9 @@ class Signs(Task):
     def train_data(self, site):
         inputs = torch.randn(32, self.width, generator=torch.Generator().manual_seed(site.partition_id))
         return TensorDataset(inputs, (inputs[:, 0] > 0).long())
-    evaluation_data = train_data
+    def evaluation_data(self, site):
+        inputs, targets = self.train_data(site).tensors
+        return TensorDataset(inputs * 1.001, targets)
 """
 
 

@@ -34,7 +34,9 @@ class Signs(Task):
     def train_data(self, site):
         x = torch.linspace(-3, 3, 200).reshape(-1, 1)  # 'größer' than "0" is class 1
         return torch.utils.data.TensorDataset(x, (x[:, 0] > 0).long())
-    evaluation_data = train_data
+    def evaluation_data(self, site):
+        inputs, targets = self.train_data(site).tensors
+        return torch.utils.data.TensorDataset(inputs * 1.001, targets)
     def serving_module(self, model):
         return ServingModule.from_example(model, torch.zeros(1))
 """,

@@ -30,7 +30,9 @@ class Signs(Task):
     def train_data(self, site):
         x = torch.linspace(-3, 3, 200).reshape(-1, 1)
         return torch.utils.data.TensorDataset(x, (x[:, 0] > 0).long())
-    evaluation_data = train_data
+    def evaluation_data(self, site):
+        inputs, targets = self.train_data(site).tensors
+        return torch.utils.data.TensorDataset(inputs * 1.001, targets)
 """
 CUSTOM = 'run = { rounds = 2 }\ntask = { name = "signs:Signs" }\ntraining = { learning_rate = 0.5, epochs = 3 }\n'
 MIN_ONLINE = "round = { min_online = 3 }\n"

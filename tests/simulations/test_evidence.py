@@ -26,7 +26,8 @@ class InDatasetOrder(fl.Task, evaluate=True):
         return TensorDataset(torch.tensor(inputs[:, None]).float(), torch.tensor(labels))
 
     def evaluation_data(self, site):
-        return self.train_data(site)
+        inputs, targets = self.train_data(site).tensors
+        return TensorDataset(inputs * 1.001, targets)
 
     def patients(self, site, part):
         return np.repeat(np.arange(20), SLICES)
@@ -68,7 +69,7 @@ class WithTwoPatients(InDatasetOrder):
     patients = fl.Task.patients
 
     def evaluation_data(self, site):
-        return TensorDataset(*self.train_data(site)[:2])
+        return TensorDataset(*super().evaluation_data(site)[:2])
 
     def evaluate(self, model, data):
         return {"error": torch.tensor([0.25, 0.75]), "patients": (4711, 4712)}

@@ -49,7 +49,8 @@ class MadeUp(Task):
         return TensorDataset(inputs, torch.randint(3, (number,), generator=random))
 
     def evaluation_data(self, site: Site) -> TensorDataset:
-        return self.train_data(site)
+        inputs, targets = MadeUp.train_data(self, site).tensors
+        return TensorDataset(inputs, (targets + 1) % 3)
 
 
 @dataclasses.dataclass(frozen=True)

@@ -41,7 +41,9 @@ class Regression(Task):
     def train_data(self, site):
         return TensorDataset(*data_of(site.partition_id))
 
-    evaluation_data = train_data
+    def evaluation_data(self, site):
+        inputs, targets = self.train_data(site).tensors
+        return TensorDataset(inputs * 1.001, targets)
 
     def loss(self, model, inputs, targets):
         return nn.functional.mse_loss(model(inputs), targets) / 4

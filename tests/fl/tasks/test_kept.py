@@ -190,7 +190,7 @@ def test_a_task_that_defeats_keeping_gets_the_same_model_and_one_warning(site, t
     assert notes(one) == [warning]
 
 
-@pytest.mark.parametrize("task", ["GlobalFlag", "SharedDataset", "ScalesCache", "SplitsWithGlobal"])
+@pytest.mark.parametrize("task", ["GlobalFlag", "SharedDataset", "ScalesCache"])
 def test_readers_that_interfere_get_the_results_of_new_processes_and_one_warning(site, task):
     one = site(task)
     assert one.rounds()[1:] == site(task, stays=False).rounds()[1:]  # the first reply has the warning

@@ -65,7 +65,9 @@ class Blobs(Task):
         return examples(site.partition_id)
 
     def evaluation_data(self, site):
-        return self.train_data(site)
+        from ray_test_examples import examples
+
+        return examples(1000 + site.partition_id)
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)

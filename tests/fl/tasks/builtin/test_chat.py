@@ -15,7 +15,7 @@ from fl import Text, disclosure
 from fl.config import to_dict
 from fl.data import data_warnings
 from fl.data.holdout import Holdout
-from fl.errors import ConfigError, TaskError
+from fl.errors import ConfigError, FaultError, TaskError
 from fl.policy.owner_policy import OwnerPolicy
 from fl.tasks import Site, TrainingConfig, create, load_model
 from fl.tasks.trainer.loop import initial_arrays
@@ -418,11 +418,14 @@ REPLY = "last.<end>\n<s>assistant\n[Ward A.<end>]"
 )
 def test_truncation_is_reported_and_the_suggested_rule_keeps_both_ends(base, tmp_path, row, options, start, end):
     task = create("text", {"base": base, "path": write_rows(tmp_path / "t.jsonl", [row] * 2)} | options)
-    _, (warning,) = decoded_with_warnings(task)
-    assert "truncates 2 of 2 rows (100%)" in warning.message
-    assert ("2 of 2 rows (100%) lose a whole answer" in warning.message) == (row["text"] is GREETED)
-    assert 'task.truncate = "middle"' in warning.public
-    assert not any(map(str.isdigit, warning.public))
+    if row["text"] is GREETED:
+        with pytest.raises(FaultError, match="lose a whole answer"):
+            decoded(task)
+    else:
+        _, (warning,) = decoded_with_warnings(task)
+        assert "truncates 2 of 2 rows (100%)" in warning.message
+        assert 'task.truncate = "middle"' in warning.public
+        assert not any(map(str.isdigit, warning.public))
 
     task = task.with_options({"truncate": "middle"})
     text, warnings = decoded_with_warnings(task)
@@ -437,12 +440,21 @@ def test_truncation_is_reported_and_the_suggested_rule_keeps_both_ends(base, tmp
         ("Doe", {"prompt_template": f"Be brief. {NOTE} {{prompt}}"}),
     ],
 )
-def test_a_prompt_that_loses_its_start_despite_the_rule_is_reported(base, tmp_path, prompt, options):
+def test_a_prompt_that_loses_its_start_despite_the_rule_is_refused(base, tmp_path, prompt, options):
     path = write_rows(tmp_path / "t.jsonl", [{"prompt": prompt, "completion": "Doe"}] * 2)
-    text, (warning,) = decoded_with_warnings(pair_task(base, path, truncate="middle", max_tokens=64, **options))
-    assert "Be brief." not in text
-    assert "2 of 2 rows (100%) lose the start" in warning.message
-    assert "most rows lose the start" in warning.public
+    with pytest.raises(FaultError, match=r"2 of 2 rows \(100%\) lose the start"):
+        decoded(pair_task(base, path, truncate="middle", max_tokens=64, **options))
+
+
+def test_one_lost_answer_is_refused_unless_the_rule_accepts_it(base, tmp_path):
+    rows = [*[SHORT] * 40, [QUESTION, ANSWER | {"content": NOTE}, QUESTION, ANSWER]]
+    path = write(tmp_path / "t.jsonl", rows)
+    with pytest.raises(FaultError, match=r"1 of 41 rows \(2%\) lose a whole answer") as raised:
+        chat_task(base, path, truncate="middle", centre=path).centre_data()
+    assert not any(map(str.isdigit, raised.value.public))
+    with data_warnings.collect() as warnings:
+        assert len(chat_task(base, path, truncate="ends", centre=path).centre_data()) == 41
+    assert "some rows lose a whole answer" in warnings[0].public
 
 
 @pytest.mark.parametrize("rule", ["ends", "middle"])
@@ -476,9 +488,9 @@ def test_texts_without_a_prompt_are_reported_if_they_lose_much(base, tmp_path, l
 def test_warnings_about_texts_reach_the_result_unless_the_run_is_private(base, tmp_path, privacy):
     path = write_rows(tmp_path / "t.csv", [{"text": row, "id": 1} for row in ROWS])
     tables = {"task": {"name": "text", "base": str(base), "path": str(path), "max_tokens": 8}, "run": {"rounds": 1}}
+    tables["task"]["chat"] = False
     state = simulate(Scenario.from_dict(tables | privacy | {"population": {"sites": 3}}), tmp_path / "run")
-    for key in ("task.chat = true", "task.max_tokens truncates most rows"):
-        assert (key in str(state.data_warnings)) == (not privacy)
+    assert ("task.max_tokens truncates most rows" in str(state.data_warnings)) == (not privacy)
 
 
 @pytest.mark.parametrize(
@@ -491,9 +503,16 @@ def test_warnings_about_texts_reach_the_result_unless_the_run_is_private(base, t
         ('[{"name": "Doe", "role": "user"}]', None, 0),
     ],
 )
-def test_conversations_that_are_read_as_text_are_reported(base, tmp_path, cell, chat, count):
-    path = write_rows(tmp_path / "t.csv", [{"messages": cell, "id": 1}])
-    _, warnings = decoded_with_warnings(Text(base=base, path=path, text="messages", chat=chat, max_tokens=512))
+def test_conversations_that_are_read_as_text_are_refused_unless_they_are_few(base, tmp_path, cell, chat, count):
+    def read(*cells):
+        path = write_rows(tmp_path / f"{len(cells)}.csv", [{"messages": cell, "id": 1} for cell in cells])
+        Text(base=base, centre=path, text="messages", chat=chat, max_tokens=512).centre_data()
+
+    if count:
+        with pytest.raises(FaultError, match="holds conversations as text"):
+            read(cell)
+    with data_warnings.collect() as warnings:
+        read(cell, "Doe", "Ward")
     assert ["task.chat" in warning.public for warning in warnings] == [True] * count
 
 
@@ -527,11 +546,13 @@ def test_of_two_lists_of_messages_only_the_completion_is_trained(base, tmp_path,
         ("completion", [ANSWER], True),
     ],
 )
-def test_messages_in_a_pair_that_stay_text_are_reported(base, tmp_path, column, cell, chat):
+def test_messages_in_a_pair_that_stay_text_are_refused(base, tmp_path, column, cell, chat):
     path = write_rows(tmp_path / "t.csv", [{"prompt": "Doe", "completion": "Doe", column: cell}])
     task = Text(base=base, path=path, prompt="prompt", text="completion", chat=chat, max_tokens=512)
-    text, (warning,) = decoded_with_warnings(task)
-    assert f"column {column} holds conversations as text" in warning.public
+    with pytest.raises(FaultError, match=f"column {column} holds conversations as text"):
+        decoded(task)
+    with data_warnings.hiding_records(is_hidden=True):
+        text, _ = decoded_with_warnings(task)
     intended = {"prompt_template": "{prompt}"} if chat else {"chat": False}
     assert decoded_with_warnings(task.with_options(intended)) == (text, [])
 

@@ -275,14 +275,19 @@ def perturbed(task):
 def test_peft_gives_the_same_logits_for_a_base_without_a_pooler(place, tmp_path, base, layers, is_safetensors):
     from peft import AutoPeftModelForSequenceClassification
 
-    task = task_in(place, base=base, target_modules=layers, **THREE)
+    task = task_in(place, base=base, target_modules=layers, keep_head=False, **THREE)
     model = load_model(task, perturbed(task)).eval()
     model.peft.save_pretrained(tmp_path, safe_serialization=is_safetensors)
     theirs = AutoPeftModelForSequenceClassification.from_pretrained(tmp_path, num_labels=3)
     torch.testing.assert_close(theirs(TOKENS).logits, model(TOKENS))
 
 
-@pytest.mark.parametrize("keep_head", [None, False, True])
+def test_a_pretrained_head_is_not_discarded_unasked(place):
+    with raises_error(TaskError, key="task.keep_head"):
+        initial_arrays(Text(base=place / "modernbert", max_tokens=12, **THREE), 1)
+
+
+@pytest.mark.parametrize("keep_head", [False, True])
 def test_a_pretrained_head_is_kept_or_replaced_by_a_working_one(place, keep_head):
     with data_warnings.collect() as warnings:
         arrays = initial_arrays(Text(base=place / "modernbert", max_tokens=12, keep_head=keep_head, **THREE), 1)
@@ -290,7 +295,7 @@ def test_a_pretrained_head_is_kept_or_replaced_by_a_working_one(place, keep_head
     stored = load_file(place / "modernbert/model.safetensors")
     assert np.array_equal(arrays[f"{head}.dense.weight"], stored["head.dense.weight"].numpy()) == bool(keep_head)
     assert (arrays[f"{head}.norm.weight"] == 1).all()
-    assert ["task.keep_head" in warning.public for warning in warnings] == ([True] if keep_head is None else [])
+    assert not warnings
 
 
 def test_a_subclass_with_its_own_keep_head_is_refused():

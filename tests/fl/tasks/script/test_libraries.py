@@ -8,6 +8,7 @@ import pytest
 
 from fl.protocol.operations import Evaluate, Initialise, Train
 from fl.tasks._script.kept import placed
+from fl.tasks._script.trainer import CHANGED_COUNTER
 from fl.tasks.trainer import _ranks
 from fl.tasks.trainer._selection import trainer_of
 from tests.fl.tasks.script.test_trainer import by_hand, make_site  # noqa: F401  # a fixture
@@ -307,3 +308,20 @@ def test_an_old_python_with_numpy_1_gives_the_same_model(make_site, monkeypatch,
     np.testing.assert_allclose(site.run()["slopes"], federated_average(3, sites=["north"]), rtol=1e-5)
     assert "finished" in by_hand(site, python=python)
     assert subprocess.run([python, "-I", "-c", "import fl"], capture_output=True).returncode
+
+
+@pytest.mark.parametrize("step", [0, 1])
+def test_a_loop_that_changes_an_integer_buffer_is_refused(make_site, step):
+    site = make_site(f"""\
+import torch
+from fedfleet_script import rounds
+
+model = torch.nn.BatchNorm1d(1)
+model.register_buffer("steps", torch.tensor(0))
+for epoch in rounds(model, examples=20):
+    model(torch.randn(4, 1))
+    model.weight.data += 1
+    model.steps += {step}
+""")
+    failure = site.ask(Train(), site.succeed(Initialise()).arrays, number=1).failure
+    assert CHANGED_COUNTER in failure.reason if step else failure is None

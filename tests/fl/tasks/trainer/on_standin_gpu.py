@@ -432,7 +432,9 @@ class Tokens(Largest):
     def train_data(self, site):
         return TensorDataset(torch.tensor([0, 1, 2, 3, self.last]), torch.tensor([0, 1, 2, 0, 1]))
 
-    evaluation_data = train_data
+    def evaluation_data(self, site):
+        inputs, targets = self.train_data(site).tensors
+        return TensorDataset(inputs, (targets + 1) % 3)
 
 
 def test_a_device_side_assert_does_not_reveal_a_failing_record(caplog):

@@ -187,10 +187,15 @@ def test_examples_need_no_target(data):
     np.testing.assert_equal(private_sum(task), private_sum(plain))
 
 
-@pytest.mark.parametrize("data", [FORMS["loader"], FORMS["arrays"], DataLoader(PAIRS, batch_size=None)])
+@pytest.mark.parametrize("data", [FORMS["loader"], FORMS["arrays"]])
 def test_a_custom_fit_receives_the_object_that_the_task_returned(data):
     result = trained(task_of(data, fit=lambda self, model, given, training, seed: {"same": given is data}))
     assert (result.num_examples, result.metrics) == (13, {"same": 1})
+
+
+def test_a_custom_fit_is_not_weighted_by_its_number_of_batches():
+    with pytest.raises(TaskError, match="the site's weight would be the length"):
+        trained(task_of(DataLoader(PAIRS, batch_size=None), fit=lambda self, model, given, training, seed: {}))
 
 
 @pytest.mark.parametrize(

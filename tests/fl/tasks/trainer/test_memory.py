@@ -163,7 +163,9 @@ WIDE = """
             inputs = torch.randn(256, 8, generator=torch.Generator().manual_seed(0))
             return TensorDataset(inputs, (inputs[:, 0] > 0).long())
 
-        evaluation_data = train_data
+        def evaluation_data(self, site):
+            inputs, targets = self.train_data(site).tensors
+            return TensorDataset(inputs * 1.001, targets)
 
     TRAINING = TrainingConfig(device="cpu", batch_size=256, epochs=2)
 """

@@ -51,7 +51,7 @@ def returning(form):
 
 
 def task_of(model, data=LOADER, choice=True, **methods):
-    members = {"model": lambda _: model(), "train_data": lambda *_: data, "evaluation_data": lambda *_: data}
+    members = {"model": lambda _: model(), "train_data": lambda *_: data, "evaluation_data": lambda *_: []}
     return type("Own", (Task,), members | methods, lightning=choice)()
 
 
