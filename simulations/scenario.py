@@ -446,6 +446,8 @@ def _with_stored_keys(config: RunConfig, stored: RunConfig) -> RunConfig:
     if not is_written(config.round.deadline_max_s) and stored.round.deadline_max_s == MAX_SILENCE_S:
         # The journal has this default written out, so the run continues with it as its limit.
         config = dataclasses.replace(config, round=dataclasses.replace(config.round, deadline_max_s=MAX_SILENCE_S))
+    if not stored.training.own_rate:  # the run passes its stored rate to every optimiser
+        config = dataclasses.replace(config, training=dataclasses.replace(config.training, own_rate=None))
     if stored.privacy:
         config = with_resolved_overlap(config, Outline(sets_may_overlap=bool(stored.privacy.sets_may_overlap)))
     return with_task_directions(config, Outline(directions=stored.evaluation.directions or {}))

@@ -240,3 +240,13 @@ def test_an_optimiser_class_keeps_its_own_rate_unless_the_run_sets_one(optimiser
         step.step()
     result = fl.simulate(task, rounds=2, overrides={"round.min_online": 1, **overrides})
     torch.testing.assert_close(result.model().weight, expected.weight)
+
+
+def test_a_stored_run_keeps_the_rate_that_it_passed_to_its_optimiser(tmp_path):
+    def weight(directory, rounds, **overrides):
+        return fl.simulate(task, tmp_path / directory, rounds=rounds, overrides=overrides).model().weight
+
+    task = regression(SITES, optimiser=torch.optim.Adam)
+    written = {"training.learning_rate": 0.05}
+    weight("continued", 1, **written)
+    torch.testing.assert_close(weight("continued", 2), weight("whole", 2, **written))

@@ -199,7 +199,8 @@ def test_unused_settings_and_methods_are_named():
 
 def simulated(directory, model, overrides, **functions):
     sites = {name: TensorDataset(X + shift, Y) for shift, name in enumerate(("ulm", "graz", "bern"))}
-    task = Task.from_datasets(model, sites, sites, independent=True, **functions)
+    held_out = {name: TensorDataset(data.tensors[0] + 0.01, Y) for name, data in sites.items()}
+    task = Task.from_datasets(model, sites, held_out, independent=True, **functions)
     return fl.simulate(
         task,
         directory,
