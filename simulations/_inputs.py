@@ -106,7 +106,7 @@ class Inputs:
             with _isolation.of_run(scenario.run_config(), search_path, task):
                 reading = _site_data.read(scenario, task)
                 warnings = _site_data.check(reading, scenario)
-            if sets := [(site, (it.training.stored, it.evaluation.stored)) for site, it in reading.sites.items()]:
+            if sets := [(site, it.stored) for site, it in reading.sites.items()]:
                 digests["datasets"] = digest(sets)
         files = _DataFiles.of(scenario, task)  # after the readers, which may have written their caches
         digests["files"] = files.digest()

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from fl.data import data_warnings
+from fl.data.holdout import BY_KEYS, holdout_of
 from fl.errors import ConfigError
 from fl.queries.evaluation import SelfEvaluating
 from fl.report.formatting import names
@@ -46,6 +47,8 @@ class SiteData:
     training: Digests
     evaluation: Digests
     warnings: tuple[str, ...]
+    stored: tuple[str, str]
+    """The digests of both sets for the journal, which do not depend on whether its run splits arrays by content."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -156,8 +159,18 @@ def _read_site(task: Task, site: Site) -> SiteData | None:
     with contextlib.suppress(Exception):  # the site reports it
         training = loaders.read(task, site)
         warnings = loaders.warnings_of(task, training)
-        return SiteData(_digests(training), _digests(loaders.read(task, site, "evaluation")), warnings)
+        digests = _digests(training), _digests(loaders.read(task, site, "evaluation"))
+        stored = _digests_by_position(task, site) or (digests[0].stored, digests[1].stored)
+        return SiteData(*digests, warnings, stored)
     return None
+
+
+def _digests_by_position(task: Task, site: Site) -> tuple[str, str] | None:
+    """Digest the sets of a task that ``from_datasets`` may split by content, as the method ``keys`` splits them."""
+    if getattr(task, "_parts", None) != ("training",) or site.split == "position":
+        return None
+    site = dataclasses.replace(site, split=holdout_of(site.split).as_split(BY_KEYS))
+    return dataset_digest(loaders.read(task, site)), dataset_digest(loaders.read(task, site, "evaluation"))
 
 
 @contextlib.contextmanager
