@@ -20,7 +20,7 @@ import numpy as np
 from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.metrics import weighted_mean
-from fl.metrics.combining import POOLING_HINT, is_known_non_mean
+from fl.metrics.combining import POOLING_HINT, SITE_MEAN, is_known_non_mean
 from fl.metrics.pooled import MEAN_METRICS
 from fl.tasks.data import batches
 from fl.tasks.runtime import memory
@@ -69,6 +69,11 @@ class Corrections:
     """The metrics that are not means over examples."""
     of_batches: Collection[str] = ()
     """The metrics that have no value for the whole set."""
+
+    def of_training(self, means: Mapping[str, float]) -> dict[str, float]:
+        """Correct the means, under names that say which are not means, because a training's reply has no sums."""
+        values = {name: value for name, value in {**means, **self.values}.items() if name not in self.of_batches}
+        return {name + SITE_MEAN if name in self.not_means else name: value for name, value in values.items()}
 
 
 class CustomMetrics:

@@ -107,7 +107,7 @@ class Means:
             lanes[k].pop("accuracy", None)
         for k, custom in enumerate(self._custom):
             with use_site(Site("lane")):  # a metric that is not a mean is a warning only at a site
-                lanes[k] |= custom.corrections(self._by_batch[k], is_training=True)
+                lanes[k] = custom.corrections(self._by_batch[k], is_training=True).of_training(lanes[k])
         return lanes
 
     def _flush(self) -> None:
