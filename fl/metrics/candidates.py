@@ -71,7 +71,7 @@ def _in_tree(tree: ast.AST) -> Iterator[Found]:
 
 def _names_of(node: ast.AST) -> Iterable[object]:
     match node:
-        case ast.Dict(keys=items) | ast.List(elts=items) | ast.Tuple(elts=items):  # type: ignore[assignment]
+        case ast.Dict(keys=items) | ast.List(elts=items) | ast.Tuple(elts=items):
             return [item.value for item in items if isinstance(item, ast.Constant)]
         case ast.Subscript(slice=ast.Constant(value=key), ctx=ast.Store()):
             return [key]

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 from fl.arrays import Arrays
 
 if TYPE_CHECKING:
-    from torch import nn
+    from torch import Tensor, nn
 
     from fl.tasks.interface._trainer import Work
     from fl.tasks.trainer._loops.base import Loop
@@ -37,5 +37,5 @@ class Watch:
 
     def _current_marks(self) -> list[int]:
         """Torch counts the writes to each tensor, except for those through ``data``."""
-        tensors = list(self._model.parameters()) or list(self._model.buffers())
+        tensors: list[Tensor] = [*self._model.parameters()] or [*self._model.buffers()]
         return [0 if tensor.is_inference() else tensor._version for tensor in tensors]

@@ -1,6 +1,5 @@
 """Ordinary PyTorch habits give the right result in a simulation, or a warning that names their cause."""
 
-import copy
 import dataclasses
 import functools
 import random

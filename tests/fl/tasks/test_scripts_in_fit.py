@@ -22,7 +22,6 @@ from fl.tasks.trainer.loop import initial_arrays
 from fl.worker.worker import Worker
 from tests.support import training_scripts as scripts
 
-STALLED = "changed no parameter"
 DATA = scripts.examples("any", 30)
 
 
@@ -90,8 +89,7 @@ def test_neither_convergence_nor_the_end_of_a_schedule_is_a_stop():
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("resumes", [False, True])
-def test_hugging_faces_trainer_gets_a_warning_only_if_it_resumes_a_finished_training(resumes):
+def test_hugging_faces_trainer_finds_no_finished_training_of_an_earlier_round_to_resume():
     from transformers import Trainer, TrainingArguments
     from transformers.trainer_utils import get_last_checkpoint
 
@@ -107,11 +105,17 @@ def test_hugging_faces_trainer_gets_a_warning_only_if_it_resumes_a_finished_trai
             arguments = TrainingArguments(out, num_train_epochs=1, report_to="none", use_cpu=True, seed=seed)
             rows = [{"inputs": inputs, "labels": label} for inputs, label in data]
             trainer = Trainer(WithLoss(model), arguments, train_dataset=rows)
-            return {"loss": trainer.train(get_last_checkpoint(out) if resumes else None).training_loss}
+            return {"loss": trainer.train(self.checkpoint(out)).training_loss}
 
-    found = warnings_of(WithTrainer(), 2)
-    assert OTHER_WEIGHTS not in found
-    assert (STALLED in found) == resumes
+        def checkpoint(self, out):
+            return None
+
+    class Resuming(WithTrainer):
+        def checkpoint(self, out):
+            return get_last_checkpoint(out)
+
+    fresh, resuming = (fl.simulate(task(), sites=3, rounds=2) for task in (WithTrainer, Resuming))
+    assert resuming.model_digest == fresh.model_digest
 
 
 def returning(source, *, states_weight=False):

@@ -47,7 +47,7 @@ def case(name, denied, warnings, tables="", marks=extended):
     ("name", "denied", "warnings", "tables"),
     [
         case("Resuming", "global_model_later", ["from round 2", "first step"], marks=()),
-        case("Finished", "global_model_later new_process", ["from round 2", "kept and a new", "update is zero"]),
+        case("Finished", "global_model_later new_process", ["from round 2", "kept and a new"]),
         case("OwnModel", "global_model global_model_later seed", ["repeats the first", "constant", "first step"]),
         case("ConstantSeed", "seed", ["replaces the round's seed"]),
         case("Decaying", "new_process", ["kept and a new"]),
