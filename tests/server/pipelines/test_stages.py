@@ -24,7 +24,7 @@ from tests.support.pipelines import ADA, COMPARES, PASSES, PROJECT, ROOT, RUN, C
 from tests.support.policies import opened
 from tests.support.rounds.working import WorkingSites
 
-UNTRAINED = RUN | {"training": {"learning_rate": 1e-9}}
+UNTRAINED = RUN | {"training": {"learning_rate": 1e-5}}
 FULL = {"min_new_data": 0.1, "gate": PASSES | COMPARES, "promote": "production"}
 
 
