@@ -246,7 +246,7 @@ def _site_concerns(facts: Facts) -> Iterator[Concern]:
 
 def _round_concerns(facts: Facts) -> Iterator[Concern]:
     abandoned = [(entry.number, attempt) for entry in facts.rounds for attempt in entry.attempts if attempt.abandoned]
-    abandoned = [(number, attempt) for number, attempt in abandoned if not has_cause(attempt.because, *DECLINED)]
+    abandoned = [(number, attempt) for number, attempt in abandoned if not has_cause(attempt.because or "", *DECLINED)]
     if abandoned:
         number, attempt = abandoned[-1]
         yield Concern(
