@@ -200,7 +200,6 @@ def check_sweep(variants: Sequence[Variant], directory: Path, *, is_on_ray: bool
 
 def _warnings(scenario: Scenario, task: _outline.Outline, facts: Mapping[str, Any]) -> list[str]:
     tables = {**field_values(scenario), "is_timed": scenario.is_timed, **facts}
-    tables["has_owners"] = any(device.hours for device in scenario.devices)
     return _effects.warnings(scenario.config, task, written_of(scenario.defaulted), tables=tables, rules=RULES)
 
 

@@ -361,8 +361,9 @@ class Scenario:
         unset = [key for key, value in self.defaulted.items() if _lookup(tables, key) == value]
         return defaults.without_keys(tables, unset)
 
-    def as_stored_in(self, directory: Path) -> Scenario:
+    def as_stored_in(self, directory: Path | str) -> Scenario:
         """Return the scenario with the keys of a journal that the same file began, if it had other defaults."""
+        directory = Path(directory)
         if not (self.defaulted and (directory / EVENTS).exists() and is_simulation(directory)):
             return self
         stored = Scenario.from_journal(directory)

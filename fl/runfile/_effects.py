@@ -18,7 +18,6 @@ from fl.errors import ConfigError
 from fl.metrics import direction_hint, direction_of, pooled
 from fl.privacy._overlap import epsilon_if_shared
 from fl.runfile import RunConfig, defaults
-from fl.runfile._timeouts import Timeouts
 from fl.tasks._user_code._outline import Outline
 from fl.tasks.interface import _opt_in
 
@@ -410,8 +409,6 @@ def warnings(
     found += task.warnings
     if task.script_settings is not None and written is not None:
         found += _about_script_defaults(Context(loaded, task), written)
-    if loaded.get("has_owners", True):  # a scenario may have neither approvals nor training windows
-        found += Timeouts.of(config.round).warnings()
     if task.sets_may_overlap and config.kind.has_rounds:
         found += _about_overlap(with_resolved_overlap(config, task))
     if config.labels and ":" not in config.task["name"]:

@@ -21,7 +21,7 @@ class Timeouts:
     offline_s: float
     owner_s: float
     is_shared: bool = False
-    """Whether all waits count towards one timeout, because only ``wait_s`` is set."""
+    """Whether all waits count towards one timeout, because a stored run has only ``wait_s``."""
     outage_s: float | None = None
     """The limit of an outage; ``None`` if it has none of its own, and is handled like any other lack of sites."""
 
@@ -41,12 +41,3 @@ class Timeouts:
     def owner_key(self) -> str:
         """The key that determines ``owner_s``."""
         return "round.wait_s" if self.is_shared else "round.owner_wait_s"
-
-    def warnings(self) -> list[str]:
-        """Warn if ``wait_s`` shortens the wait for the owners."""
-        if not self.is_shared or self.owner_s >= TRAINING_WINDOW_WAIT_S:
-            return []
-        return [
-            "round.wait_s also shortens the wait for approvals and training windows from 8 days to "
-            f"{self.owner_s:g} s; set round.owner_wait_s ({TRAINING_WINDOW_WAIT_S:g} is 8 days)"
-        ]

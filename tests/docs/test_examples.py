@@ -44,8 +44,8 @@ RUN_FILES = [path for path in sorted(EXAMPLES.rglob("*.toml")) if "task" in read
 
 
 @pytest.mark.parametrize("path", RUN_FILES, ids=lambda path: str(path.relative_to(EXAMPLES)))
-def test_every_run_file_has_the_newest_version_and_no_warning_about_its_settings(path):
-    assert read_toml(path)["version"] == 2
+def test_every_run_file_has_no_version_and_no_warning_about_its_settings(path):
+    assert "version" not in read_toml(path)
     assert review(RunConfig.from_file(path), path) == []
 
 

@@ -138,7 +138,7 @@ def test_a_query_waits_for_every_owner(tmp_path, question, secure):
 
 
 def test_a_suspended_run_waits_for_a_missing_decision_only_once_and_for_wait_s_in_total(tmp_path):
-    sites = Federation(tmp_path, {**TRAINING, "round": {"wait_s": HOUR_S}})
+    sites = Federation(tmp_path, {**TRAINING, "round": {"owner_wait_s": HOUR_S}})
     for site in SITES[:2]:
         sites.decide(site)
     state = sites.run_suspending()
@@ -166,7 +166,9 @@ def test_a_query_waits_for_a_training_window_that_it_needs_but_a_data_check_does
 
 
 def test_a_query_lists_a_rejection_with_the_owners_reason_and_a_missing_decision(tmp_path):
-    sites = Federation(tmp_path, {"task": TASK, "measure": {"question": "statistics"}, "round": {"wait_s": 90.0}})
+    sites = Federation(
+        tmp_path, {"task": TASK, "measure": {"question": "statistics"}, "round": {"wait_s": 90.0, "owner_wait_s": 90.0}}
+    )
     sites.decide("site-1")
     sites.decide("site-2", "rejected", after_s=40.0, reason="no ethics vote")
     sites.run()
@@ -184,7 +186,7 @@ def test_a_run_that_every_owner_rejects_fails_with_their_reasons(tmp_path):
 
 
 def test_after_wait_s_a_run_starts_without_a_pending_site_which_joins_later(tmp_path):
-    sites = Federation(tmp_path, {**TRAINING, "round": {"wait_s": 60.0}, "run": {"rounds": 5}})
+    sites = Federation(tmp_path, {**TRAINING, "round": {"wait_s": 60.0, "owner_wait_s": 60.0}, "run": {"rounds": 5}})
     sites.decide("site-1")
     sites.decide("site-2")
     sites.decide("site-3", after_s=100.0)
@@ -194,7 +196,7 @@ def test_after_wait_s_a_run_starts_without_a_pending_site_which_joins_later(tmp_
 
 
 def test_a_run_without_any_approval_fails_after_wait_s_and_can_be_resumed(tmp_path):
-    sites = Federation(tmp_path, {**TRAINING, "round": {"wait_s": 600.0}})
+    sites = Federation(tmp_path, {**TRAINING, "round": {"owner_wait_s": 600.0}})
     with pytest.raises(TooFewSitesError, match="no approval by site-1, site-2, site-3"):
         sites.run()
     assert sites.now_s - sites.began_s == pytest.approx(600.0, abs=2.0)

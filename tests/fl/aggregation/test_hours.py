@@ -102,7 +102,7 @@ def test_daytime_sites_continue_without_the_night_sites(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("wait_s", [HOUR_S, 12 * HOUR_S])
 def test_a_wait_beyond_its_limit_ends_the_run_and_reports_the_next_window(tmp_path: Path, wait_s: float) -> None:
-    config, simulator = run_config(round={"wait_s": wait_s}), sites_with_hours(at_noon(), NIGHT, NIGHT)
+    config, simulator = run_config(round={"owner_wait_s": wait_s}), sites_with_hours(at_noon(), NIGHT, NIGHT)
     if wait_s > 10 * HOUR_S:
         assert run(tmp_path / "run", simulator, config).status == "completed"
         return

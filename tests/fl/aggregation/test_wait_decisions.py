@@ -17,8 +17,7 @@ from fl.errors import TooFewSitesError
 from fl.journal import events
 from fl.journal.event_log import Clock, Journal
 from fl.protocol.port import Failure, Reply, Request
-from fl.runfile import RoundConfig, RunConfig, _effects
-from fl.tasks._user_code._outline import Outline
+from fl.runfile import RoundConfig
 from fl.workflows.workflow import Runner
 
 TABLE = Path(__file__).with_name("wait_decisions.txt")
@@ -164,12 +163,3 @@ def test_the_decisions_are_the_recorded_ones(outcome, call):
 )
 def test_owners_and_offline_sites_have_separate_timeouts(outcome, call, state, wait_s, owner_wait_s, expected):
     assert outcome(call, "ready", state, wait_s=wait_s, owner_wait_s=owner_wait_s) == expected
-
-
-@pytest.mark.parametrize(
-    ("table", "warns"),
-    [({}, False), ({"wait_s": 600}, True), ({"wait_s": 600, "owner_wait_s": 600}, False), ({"wait_s": 1e6}, False)],
-)
-def test_a_wait_s_that_shortens_the_wait_for_owners_gets_a_warning(table, warns):
-    config = RunConfig.from_dict({"task": {"name": "digits"}, "round": table})
-    assert ["round.owner_wait_s" in warning for warning in _effects.warnings(config, Outline())] == [True] * warns

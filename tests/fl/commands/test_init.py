@@ -112,7 +112,7 @@ def test_a_project_describes_its_own_directory_and_matches_its_schema(template, 
         jsonschema.validate(tomllib.loads(text), schema)
         assert schema == as_json(capsys, "schema", "run")
         tables = tomllib.loads(text)
-        assert tables["version"] == 2
+        assert "version" not in tables
     else:
         assert _app_settings.keep_loaded(tomllib.loads((project / "pyproject.toml").read_text()))
 

@@ -184,10 +184,9 @@ def test_a_signature_is_valid_only_with_the_signed_requirements(tmp_path, code):
     assert signing.signers(received(code) | {"pyproject.toml": other["pyproject.toml"]}, "t:T") == []
 
 
-def test_the_table_is_stored_even_if_it_is_empty_and_only_if_it_is_written():
+def test_the_table_is_stored_even_if_it_is_empty():
     tables = {"task": {"name": "t:T"}}
-    assert "code" not in RunConfig.from_dict(tables).to_dict()
-    assert RunConfig.from_dict(RunConfig.from_dict(tables | {"code": {}}).to_dict()).code == CodeSection()
+    assert RunConfig.from_dict(RunConfig.from_dict(tables).to_dict()).code == CodeSection()
     with pytest.raises(ConfigError, match="digits is built in"):
         RunConfig.from_dict({"task": {"name": "digits"}, "code": {"requirements": ["einops"]}})
 

@@ -68,7 +68,7 @@ def create(tmp_path_factory):
 
 
 def config(**keys):
-    privacy = {"epsilon": 4, "mode": "local", **keys}
+    privacy = {"epsilon": 4, "mode": "local", "sets_may_overlap": False, **keys}
     return RunConfig.from_dict({"task": {"name": "two_readers:two"}, "run": {"rounds": 2}, "privacy": privacy})
 
 

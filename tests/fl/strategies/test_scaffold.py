@@ -214,7 +214,7 @@ def test_a_new_site_counts_with_a_variate_of_zero():
         ({"task": {"name": f"{__name__}:OwnFit"}}, "own fit"),
         ({"task": {"name": f"{__name__}:OwnOptimiser"}}, "own optimiser"),
         ({"round": {"count_late": True}}, "round.count_late"),
-        ({"privacy": {"epsilon": 5.0, "mode": "local"}, "training": {"epochs": 1}}, r"\[privacy\]"),
+        ({"privacy": {"epsilon": 5.0, "mode": "local", "clip": 1}, "training": {"epochs": 1}}, r"\[privacy\]"),
         ({"secagg": {}}, "needs training.max_batches"),
         (MASKED | {"secagg": {"l2_clip": 1.0}}, "secagg.l2_clip"),
         (MASKED | {"secagg": {}, "round": {"work": "equal_time"}}, "equal_time"),

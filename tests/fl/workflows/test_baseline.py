@@ -42,7 +42,7 @@ def scores(model, rows, training_rows, ddof):
 
 
 def test_a_local_model_is_that_of_a_federation_of_its_site_alone(plain, tmp_path):
-    alone = Federation(tmp_path, {"site-2": table(2)}, baseline=None, data=None)
+    alone = Federation(tmp_path, {"site-2": table(2)}, baseline=None, data={"scale": "site"})
     alone.run()
     for name, array in alone.model(2).items():
         np.testing.assert_allclose(plain.state("site-2").result(RESULT)[name], array, atol=1e-5)

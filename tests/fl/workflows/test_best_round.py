@@ -36,8 +36,8 @@ def test_the_best_model_is_kept_besides_the_newest(tmp_path, best_by, best):
     assert (best_round(state, best_by).round, kept) == (best, [best, 7])
 
 
-def test_by_default_it_is_named_but_not_kept(tmp_path):
-    state, kept = scripted(tmp_path)
+def test_without_keep_best_it_is_named_but_not_kept(tmp_path):
+    state, kept = scripted(tmp_path, journal={"keep_best": False})
     assert (best_round(state).round, best_round(state).value, kept) == (4, pytest.approx(0.4), [6, 7])
 
 

@@ -181,8 +181,8 @@ def test_a_run_in_which_no_site_stores_a_model_fails_and_can_be_resumed(tmp_path
 
 
 def test_fine_tuning_after_a_private_run_releases_nothing(tmp_path):
-    private = {"task": {"name": "digits", "network": "linear"}, "privacy": {"epsilon": 4}, "secagg": {}}
-    private["training"] = {"epochs": 1}
+    private = {"task": {"name": "digits", "network": "linear"}, "secagg": {}}
+    private |= {"training": {"epochs": 1}, "strategy": {"name": "fedavg"}, "privacy": {"epsilon": 4, "clip": 0.5}}
     state = simulate(scenario(TABLES["finetune"], private), tmp_path / "run")
     without = simulate(scenario(private), tmp_path / "without")
     assert (state.epsilon, state.personalised.metrics, state.personalised.site_metrics) == (without.epsilon, {}, {})

@@ -33,9 +33,9 @@ def config(rounds=3, *, mode="distributed", epsilon=4.0, **tables):
             "run": {"rounds": rounds},
             "training": {"learning_rate": 0.5, "device": "cpu"},
             "strategy": {"name": "fedavgm", "server_momentum": 0.9},
-            "privacy": {"epsilon": epsilon, "mode": mode},
             **({"secagg": {}} if mode == "distributed" else {}),
             **tables,
+            "privacy": {"clip": 0.5, **tables.get("privacy", {"epsilon": epsilon, "mode": mode})},
         }
     )
 

@@ -62,7 +62,10 @@ def table(tmp_path_factory):
 def config(task, rounds=None, mode="distributed", epsilon=4.0, **tables):
     tables |= {"run": {"rounds": rounds}} if rounds else {}
     tables |= {"secagg": {}} if mode == "distributed" else {}
-    return RunConfig.from_dict({"task": task, "privacy": {"epsilon": epsilon, "mode": mode}, **tables})
+    privacy = {"epsilon": epsilon, "mode": mode}
+    if "learning_rate" in tables.get("training", {}):
+        tables, privacy = {"strategy": {"name": "fedavg"}, **tables}, {"clip": 0.5, **privacy}
+    return RunConfig.from_dict({"task": task, "privacy": privacy, **tables})
 
 
 def scores_at_centre(what, directory):

@@ -21,7 +21,7 @@ from tests.support.rounds.killed import in_child, kill_at, model_after
 from tests.support.rounds.working import measuring, serve
 
 FILLED = {**TASK, "missing": "mean", "hidden": []}
-RUN = {"run": {"rounds": 1}, "task": FILLED, "data": {"scale": "all"}, "round": {"wait_s": 0.1}}
+RUN = {"run": {"rounds": 1}, "task": FILLED, "data": {"scale": "all", "training_only": False}, "round": {"wait_s": 0.1}}
 
 
 @pytest.fixture
@@ -73,9 +73,9 @@ def test_simulated_sites_and_the_centre_behave_as_if_the_run_file_had_the_scale(
     tables = RUN | {"task": task, "evaluation": {"centre_every": 1}, "engine": {"mode": mode}}
     tables["population"] = {"sites": 3, "data": str(tmp_path / "data")}
     measured = simulate(Scenario.from_dict(tables), tmp_path / "measured")
-    given = tables | {"data": {}, "task": task | measured.measured.agreed}
+    given = tables | {"data": {"scale": "site"}, "task": task | measured.measured.agreed}
     assert simulate(Scenario.from_dict(given), tmp_path / "given").rounds[1].evaluated == measured.rounds[1].evaluated
-    own = simulate(Scenario.from_dict(tables | {"data": {}}), tmp_path / "own")
+    own = simulate(Scenario.from_dict(tables | {"data": {"scale": "site"}}), tmp_path / "own")
     assert own.measured is None
     assert own.rounds[1].evaluated != measured.rounds[1].evaluated
 
@@ -87,7 +87,8 @@ def test_parity_splits_by_the_categories_that_the_run_has_used(tmp_path, hospita
     with monkeypatch.context() as patch:
         if is_split_by_found:  # as in a journal of 0.2.0
             patch.setattr("fl.workflows.analytics._stable_split", lambda task, agreed: {})
-        state, _ = run(tmp_path, RUN | {"task": task, "data": {"categories": "found", "scale": "all"}}, hospitals[1])
+        data = {"categories": "found", "scale": "all", "training_only": not is_split_by_found}
+        state, _ = run(tmp_path, RUN | {"task": task, "data": data}, hospitals[1])
     assert ("split_categories" in state.measured.agreed) != is_split_by_found
     prove(tmp_path / "run", tmp_path / "same", data=tmp_path / "data").check()
 

@@ -34,7 +34,7 @@ TASK = {
     "hidden": [],
 }
 DESCRIBE = {"task": TASK, "measure": {"question": "statistics"}, "round": {"wait_s": 0.1}}
-TRAIN = {"run": {"rounds": 1}, "task": TASK, "data": {"scale": "all"}, "round": {"wait_s": 0.1}}
+TRAIN = {"run": {"rounds": 1}, "task": TASK, "data": {"scale": "all", "training_only": False}, "round": {"wait_s": 0.1}}
 
 
 def write_table(directory, seed, rows=60):

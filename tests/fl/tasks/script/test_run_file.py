@@ -67,10 +67,9 @@ def test_an_invalid_command_is_refused(task, words):
     ],
     ids=str,
 )
-@pytest.mark.parametrize("version", [1, 2])
-def test_what_a_script_cannot_follow_is_refused_before_the_run(tables, version):
+def test_what_a_script_cannot_follow_is_refused_before_the_run(tables):
     with raises_error(ConfigError, "conflict"):
-        config_of({**tables, "version": version})
+        config_of(tables)
 
 
 def test_a_private_task_cannot_have_a_work_directory():
