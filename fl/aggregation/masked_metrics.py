@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from fl.journal import events
 from fl.metrics import _PERSONALISED, combining, pooled
 from fl.runfile import RunConfig, SecAggSection
-from fl.secagg.sidevector import WITHHELD, SideSum
+from fl.secagg.sidevector import EVALUATION, WITHHELD, SideSum
 from fl.system.text import counted
 
 
@@ -40,3 +41,19 @@ def warnings(side: SideSum) -> Sequence[str]:
         f"secure aggregation withholds some metrics: {counted(sites, 'site has', 'sites have')} a list, or a name that "
         "is computed or not in secagg.metrics; report single numbers, and list all their names there"
     ]
+
+
+def evaluation_in(sum_event: events.SumLanded) -> events.Evaluated:
+    """Return the evaluation metrics in a round's sum as the evaluation of the previous round."""
+    metrics = {
+        name.removeprefix(EVALUATION): value for name, value in sum_event.metrics.items() if name.startswith(EVALUATION)
+    }
+    return events.Evaluated(
+        round=sum_event.round - 1,
+        at="sites",
+        num_examples=sum_event.evaluation_rows,
+        sites=len(sum_event.survivors) - sum_event.failed_evaluations,
+        metrics=metrics,
+        tables=sum_event.tables,
+        undefined=sum_event.undefined,
+    )

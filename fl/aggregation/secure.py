@@ -39,10 +39,11 @@ from fl.arrays import F32, Layout
 from fl.errors import ConfigError, RunError
 from fl.journal import _live, events, spool
 from fl.journal.checkpoint import BlockAggregator
+from fl.metrics import ranking
 from fl.protocol import private_sum, round_metrics
 from fl.protocol._causes import Cause, has_cause
 from fl.protocol._time_parts import IS_RESUMED
-from fl.protocol.port import EVALUATION, Failure, Reply, Request
+from fl.protocol.port import Failure, Reply, Request
 from fl.runfile import RunConfig
 from fl.secagg import _flags
 from fl.secagg.aggregator import AggregatorSession
@@ -372,26 +373,9 @@ class SecureCollector:
         return is_due and "sites" not in self.journal.state.round(number - 1).evaluated
 
     def _record_evaluation(self, sum_event: events.SumLanded) -> None:
-        """Journal the evaluation metrics in a round's sum as the evaluation of the previous round."""
-        number = sum_event.round - 1
-        if not self._evaluates(sum_event.round):
-            return
-        metrics = {
-            name.removeprefix(EVALUATION): value
-            for name, value in sum_event.metrics.items()
-            if name.startswith(EVALUATION)
-        }
-        self.journal.append(
-            events.Evaluated(
-                round=number,
-                at="sites",
-                num_examples=sum_event.evaluation_rows,
-                sites=len(sum_event.survivors) - sum_event.failed_evaluations,
-                metrics=metrics,
-                tables=sum_event.tables,
-                undefined=sum_event.undefined,
-            )
-        )
+        """Journal the evaluation in a round's sum, unless the engine must first repeat it with finer score bins."""
+        if self._evaluates(sum_event.round) and not ranking.is_unresolved(sum_event.undefined):
+            self.journal.append(masked_metrics.evaluation_in(sum_event))
 
 
 class _Attempt(SessionCallbacks):

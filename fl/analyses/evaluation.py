@@ -17,7 +17,7 @@ from fl.analyses.rows import Rows
 from fl.arrays import F64, Arrays
 from fl.data import data_warnings
 from fl.errors import TaskError
-from fl.metrics import _examples, pooled
+from fl.metrics import _examples, pooled, ranking
 from fl.queries.suppression import min_cell_of
 from fl.tasks.interface.site import Site
 from fl.tasks.shards import Part
@@ -47,6 +47,7 @@ def evaluate(analysis: Predictive, model: Arrays, site: Site, asked: Sequence[st
     targets_N, sums = rows[target], dict[str, float]()
     of_classes = pooled.of_classes(asked) if classes else []
     of_numbers = [] if classes else [name for name in asked if name in pooled.REGRESSION_METRICS]
+    own_ranking: dict[str, float] = {}
     with np.errstate(all="ignore"):  # a metric that is not finite is reported as such
         predictions_N = np.asarray(analysis.predict(model, rows), np.float64)
         if predictions_N.shape != targets_N.shape or len(classes) > 2:
@@ -55,11 +56,12 @@ def evaluate(analysis: Predictive, model: Arrays, site: Site, asked: Sequence[st
         if of_classes:
             logits_NC = np.stack([np.zeros(len(rows)), predictions_N], axis=1)
             sums |= pooled.classification_sums(of_classes, logits_NC, targets_N.astype(np.int64))
+            own_ranking = ranking.own_values(of_classes, sums, logits_NC, targets_N.astype(np.int64))
         if of_numbers:
             sums |= pooled.regression_sums(predictions_N, targets_N)
         if ratios := [name for name in asked if name not in (*of_classes, *of_numbers)]:
             sums |= _ratio_sums(analysis, predictions_N, rows, ratios, min_cell_of(site))
-    return EvaluationResult(len(rows), means | pooled.values(asked, sums), sums=sums)
+    return EvaluationResult(len(rows), means | pooled.values(asked, sums) | own_ranking, sums=sums)
 
 
 def _ratio_sums(

@@ -20,7 +20,7 @@ from fl.config.toml import read_toml
 from fl.data import data_warnings
 from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError, TaskError
-from fl.metrics import pooled
+from fl.metrics import not_finite, pooled
 from fl.queries.evaluation import SelfEvaluating
 from fl.report import formatting
 from fl.runfile import RunConfig, _tables, options
@@ -110,7 +110,8 @@ def train(
             if data is None and "for /: 'NoneType'" in str(err):  # site.data_dir / "name"
                 raise ConfigError(f"{task} reads a site's data directory", hint="name one with --data") from err
             raise
-    undefined = pooled.undefined_causes(training.metrics or (), result.sums)
+    causes = pooled.undefined_causes(training.metrics or (), result.sums)
+    undefined = {name: causes[name] for name in not_finite(result.metrics) if name in causes}
     warnings = [warning.message for warning in found]
     if as_json:
         console.print_json({**_facts(result), "undefined": undefined, "warnings": warnings})

@@ -23,6 +23,7 @@ TOO_FEW = f"a class or the whole set has fewer than {MIN_UNITS} patients or rows
 FEW_SITES = "fewer than three sites report counts of classes, so their sum would reveal a site's own"
 MERGED = "sites merge small counts of scores (data.min_cell), which biases it"
 NO_METRICS = "the sites revealed none of the task's metrics; with [secagg], list them in secagg.metrics of the run file"
+VARYING_ORDER = "two evaluations of one model give the examples' values in another order, or other values"
 NO_VARIATION = "all patients or rows give the same result"
 
 FRACTIONS = ("accuracy", "auroc", "balanced_accuracy", "f1", "sensitivity", "specificity")
@@ -152,6 +153,33 @@ def of_metric(name: str, value: float, variance: Variance) -> MetricEstimate:
     if found.lower is None or found.upper is None or name not in FRACTIONS or not 0 <= value <= 1:
         return dataclasses.replace(found, p_value=None)
     return dataclasses.replace(found, lower=max(found.lower, 0.0), upper=min(found.upper, 1.0), p_value=None)
+
+
+def of_proportion(value: float, squares: float, num_units: int) -> MetricEstimate:
+    """Return a proportion with Wilson's interval, given the sum of its units' squared influences.
+
+    Where a unit has several rows, the sample size is the effective one, at which independent rows would have the same
+    variance. A proportion of 0 or 1 does not show that size, so each unit counts once.
+    """
+    variance = Variance.of(squares, num_units)
+    spread = value * (1 - value)
+    if spread < _ROUNDING or math.isclose(squares * num_units, spread, rel_tol=1e-4):
+        size = float(num_units)
+        quantile = _distributions.normal_isf((1 - LEVEL) / 2)
+    elif math.sqrt(variance.value) > _ROUNDING * value:
+        size = spread / variance.value
+        quantile = _distributions.t_isf((1 - LEVEL) / 2, variance.df)
+    else:
+        return MetricEstimate(value=value, cause=NO_VARIATION)
+    added = quantile**2 / size
+    middle = (value + added / 2) / (1 + added)
+    margin = math.sqrt(added * (max(spread, 0.0) + added / 4)) / (1 + added)
+    return MetricEstimate(
+        value=value,
+        lower=max(0.0, min(middle - margin, value)),
+        upper=min(1.0, max(middle + margin, value)),
+        standard_error=math.sqrt(variance.value),
+    )
 
 
 def of_difference(value: float, variance: Variance, *, magnitude: float) -> MetricEstimate:

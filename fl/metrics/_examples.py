@@ -29,6 +29,9 @@ class Examples:
 
     wants_values: bool
     """Whether means and ratios are needed too, which may cost a call for each example."""
+    wants_scores: bool = False
+    scores: list[tuple[F64, I64]] = dataclasses.field(default_factory=list)
+    """If they are wanted, for each batch: the logits and the classes."""
     cells: list[dict[str, I64]] = dataclasses.field(default_factory=list)
     """For each batch: the classes, the predictions, and the score bins of each class."""
     regression: list[tuple[F64, F64]] = dataclasses.field(default_factory=list)
@@ -72,5 +75,15 @@ def collecting(*, wants_values: bool) -> Iterator[Examples]:
     token = _current.set(examples)
     try:
         yield examples
+    finally:
+        _current.reset(token)
+
+
+@contextlib.contextmanager
+def paused() -> Iterator[None]:
+    """Keep the block out of the running collection."""
+    token = _current.set(None)
+    try:
+        yield
     finally:
         _current.reset(token)

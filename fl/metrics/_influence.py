@@ -23,6 +23,12 @@ from fl.metrics.diagnostic import MAX_MATRIX_CLASSES
 OF_HISTOGRAMS = ("auroc", "brier")
 OF_CONFUSION = ("sensitivity", "specificity", "balanced_accuracy", "f1")
 
+PROPORTIONS = ("accuracy", "sensitivity", "specificity", "precision", "recall")
+UNBOUNDED = ("loss", "mae", "mse")
+
+BRIER = "brier/value"
+"""The Brier score among the totals, whose histograms may have bins that say nothing about risks."""
+
 NO_METHOD = "it is neither a mean, a ratio of sums nor the AUROC"
 
 MAX_CLASSES = MAX_MATRIX_CLASSES
@@ -54,6 +60,8 @@ class Influence:
     values_U: F64
     num_informative: int
     """The units in the metric's rarest class or, for a ratio, with any numerator or denominator."""
+    is_proportion: bool = False
+    """Whether the metric is the share of some examples that have a property."""
 
 
 class Side(NamedTuple):
@@ -78,6 +86,7 @@ class _Term(NamedTuple):
     values_N: F64
     is_informative_N: npt.NDArray[np.bool_]
     size: float
+    is_proportion: bool = False
 
 
 def totals_of(metrics: Mapping[str, float | None], sums: pooled.Sums, rows: int, asked: Sequence[str]) -> pooled.Sums:
@@ -87,6 +96,8 @@ def totals_of(metrics: Mapping[str, float | None], sums: pooled.Sums, rows: int,
         if name not in asked and f"{name}/below" not in totals and value is not None and math.isfinite(value):
             totals[f"{name}/above"] = value * rows
             totals[f"{name}/below"] = float(rows)
+    if (brier := metrics.get("brier")) is not None and math.isfinite(brier):
+        totals[BRIER] = brier
     return totals
 
 
@@ -111,7 +122,8 @@ def of_metric(name: str, asked: Sequence[str], rows: Rows, totals: pooled.Sums) 
     if not np.isfinite(values_U).all():
         return None
     rarest = min(terms, key=lambda term: term.size)
-    return Influence(values_U.astype(np.float64), len(np.unique(rows.units_N[rarest.is_informative_N])))
+    num_informative = len(np.unique(rows.units_N[rarest.is_informative_N]))
+    return Influence(values_U.astype(np.float64), num_informative, len(terms) == 1 and rarest.is_proportion)
 
 
 def rarest_class_rows(totals: pooled.Sums) -> int:
@@ -133,7 +145,16 @@ def _terms(name: str, asked: Sequence[str], rows: Rows, totals: pooled.Sums) -> 
         if rows.regression:
             yield from _of_regression(name, *rows.regression, totals)
     elif name in rows.values and totals.get(f"{name}/below"):
-        yield _ratio(*rows.values[name], totals.get(f"{name}/above", 0.0), totals[f"{name}/below"])
+        above_N, below_N = rows.values[name]
+        term = _ratio(above_N, below_N, totals.get(f"{name}/above", 0.0), totals[f"{name}/below"])
+        yield term._replace(is_proportion=_are_counts(name, above_N, below_N))
+
+
+def _are_counts(name: str, above_N: F64, below_N: F64) -> bool:
+    """Whether each example counts hits among at most one case; for a known proportion, among any number."""
+    are_whole = (above_N == above_N.round()).all() and (below_N == below_N.round()).all()
+    are_cases = name in PROPORTIONS or (below_N <= 1).all()
+    return bool(are_whole and are_cases and ((above_N >= 0) & (above_N <= below_N)).all() and name not in UNBOUNDED)
 
 
 def _ratio(above_N: F64, below_N: F64, above: float, below: float, factor: float = 1.0) -> _Term:
@@ -168,10 +189,11 @@ def _of_auroc(cells: Mapping[str, I64], totals: pooled.Sums) -> Iterator[_Term]:
 
 def _of_brier(cells: Mapping[str, I64], totals: pooled.Sums) -> Iterator[_Term]:
     risks_K = pooled._risk_curves(totals)[1]
-    for label, (positives_K, negatives_K) in pooled.histograms(totals).items():
-        errors_N = (risks_K[cells[str(label)]] - (cells["actual"] == label)) ** 2
-        total = float(positives_K @ (1 - risks_K) ** 2 + negatives_K @ risks_K**2)
-        yield _ratio(errors_N, np.ones(len(errors_N)), total, float(positives_K.sum() + negatives_K.sum()))
+    curves = pooled.histograms(totals)
+    if curves and BRIER in totals:
+        errors_N = np.sum([(risks_K[cells[f"risk{it}"]] - (cells["actual"] == it)) ** 2 for it in curves], axis=0)
+        count = float(np.sum(next(iter(curves.values()))))
+        yield _ratio(errors_N, np.ones(len(errors_N)), totals[BRIER] * count, count)
 
 
 def _of_confusion(name: str, cells: Mapping[str, I64], totals: pooled.Sums) -> Iterator[_Term]:
@@ -201,7 +223,7 @@ def _of_confusion(name: str, cells: Mapping[str, I64], totals: pooled.Sums) -> I
         if size:
             ratios.append(ratio)
     for ratio in ratios:
-        yield _ratio(*ratio, factor=1 / len(ratios))
+        yield _ratio(*ratio, factor=1 / len(ratios))._replace(is_proportion=name != "f1")
 
 
 def _of_regression(name: str, predictions_N: F64, targets_N: F64, totals: pooled.Sums) -> Iterator[_Term]:

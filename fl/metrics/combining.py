@@ -64,10 +64,10 @@ def is_known_non_mean(name: str) -> bool:
         >>> [is_known_non_mean(name) for name in ("val/AUC", "macroF1", "layer2_norm", "recall@10")]
         [True, True, False, False]
     """
-    words = re.sub(r"(?<=[a-z])(?=[A-Z][A-Za-z0-9])", "_", name).lower()
-    if name.endswith(SITE_MEAN) or _MEAN_NONETHELESS.search(words):
+    snake_name = re.sub(r"(?<=[a-z])(?=[A-Z][A-Za-z0-9])", "_", name).lower()
+    if name.endswith(SITE_MEAN) or _MEAN_NONETHELESS.search(snake_name):
         return False
-    return bool(_NOT_A_MEAN.search(words) or _NOT_A_MEAN.search(name.lower()))
+    return bool(_NOT_A_MEAN.search(snake_name) or _NOT_A_MEAN.search(name.lower()))
 
 
 def markers(site_means: Iterable[str] = (), of_batches: Iterable[str] = ()) -> dict[str, float]:

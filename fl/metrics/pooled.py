@@ -3,10 +3,9 @@
 Averaging the sites' values would be wrong: a site without a positive case, for example, has no recall. Instead, the
 training loop computes sufficient statistics (*sums*) at each site, and the server adds them up and computes the metric
 of the pooled examples. For AUROC and AUPRC, the sums are histograms of each class's log odds. Scores in one bin count
-as ties, which hardly changes the area because bins are narrow where scores are dense (``BINS``).
+as ties; ``fl.metrics.score_bins`` keeps their effect small.
 
-Under secure aggregation, sums are sent as means over a site's examples, under names that are fixed in advance for the
-whole cohort (``masked_names``). Masked values must be bounded, so unbounded sums are split into digits.
+Under secure aggregation, the sums have names that are fixed in advance for the whole cohort (``layout``).
 
 Shape letters: N examples, C classes.
 """
@@ -14,7 +13,7 @@ Shape letters: N examples, C classes.
 from __future__ import annotations
 
 import difflib
-import itertools
+import functools
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -27,8 +26,9 @@ from fl.config import unknown
 from fl.config._keys import closest
 from fl.config._task_specs import ANALYSES, spec_of
 from fl.errors import ConfigError, TaskError
-from fl.metrics import _examples, diagnostic
+from fl.metrics import _examples, diagnostic, score_bins
 from fl.metrics.diagnostic import CURVE, MATRIX, TABLE_OF, Tables, mean
+from fl.metrics.score_bins import BINS
 from fl.system.text import counted
 
 CLASSIFICATION_METRICS, REGRESSION_METRICS = ("balanced_accuracy", "f1", "auroc", "auprc"), ("rmse", "r2")
@@ -51,13 +51,11 @@ BAD = "bad"
 
 NO_DENOMINATOR = "its denominator is 0 on the evaluation set"
 
-BINS, BINS_PER_UNIT = 2048, 128
-"""Histogram bins in total, and per unit of ``asinh(log odds)``. A bin is 1/128 wide near even odds, and 1/27 at odds of
-1 to 100. The areas are accurate to about 0.0003 for a trained model, and to 0.002 (AUROC) or 0.005 (AUPRC) for a model
-whose scores differ by only 0.05."""
+TIED, UNEQUAL = "tied", "unequal"
+"""The names of the two sums of ``score_bins.ties``, over all classes."""
 
-DIGITS, BASE, UNIT = 8, 2**11, 2.0**-44
-"""An unbounded sum is sent as a multiple of ``UNIT``, written with ``DIGITS`` digits in base ``BASE``."""
+MERGED = "merged"
+"""The name of the sum of ``data.min_cell`` over the sites that have merged small counts of their histograms."""
 
 MAX_CLASSES = 100
 """The maximum number of classes for AUROC and AUPRC, and for class counts under secure aggregation."""
@@ -200,6 +198,16 @@ def class_count(task: Mapping[str, Any]) -> int:
     return len(names) if isinstance(names := task.get("classes"), (list, tuple)) else 0
 
 
+def check_scores(names: Iterable[str], scores_NC: F64, targets_N: I64) -> None:
+    """Raise a ``TaskError`` unless there is a score for each class, and a class for each example."""
+    if scores_NC.ndim != 2 or scores_NC.shape[1] < 2 or targets_N.shape != scores_NC.shape[:1]:
+        raise TaskError(
+            f"{', '.join(sorted(names))} needs a score for each class and the class of each example",
+            hint="return them from the task's predictions method",
+            public=True,
+        )
+
+
 def classification_sums(names: Iterable[str], scores_NC: F64, targets_N: I64) -> dict[str, float]:
     """Compute the sums for classification metrics.
 
@@ -212,12 +220,7 @@ def classification_sums(names: Iterable[str], scores_NC: F64, targets_N: I64) ->
         TaskError: If the shapes do not match.
     """
     wanted = set(names)
-    if scores_NC.ndim != 2 or scores_NC.shape[1] < 2 or targets_N.shape != scores_NC.shape[:1]:
-        raise TaskError(
-            f"{', '.join(sorted(wanted))} needs a score for each class and the class of each example",
-            hint="return them from the task's predictions method",
-            public=True,
-        )
+    check_scores(wanted, scores_NC, targets_N)
     is_finite = np.isfinite(scores_NC).all(1)
     found: dict[str, float] = {BAD: int((~is_finite).sum())} if not is_finite.all() else {}
     scores_NC, targets_N = scores_NC[is_finite], targets_N[is_finite].astype(np.int64)
@@ -226,6 +229,8 @@ def classification_sums(names: Iterable[str], scores_NC: F64, targets_N: I64) ->
     if examples := _examples.current():
         cells["predicted"] = scores_NC.argmax(1)
         examples.cells.append(cells)
+        if examples.wants_scores:
+            examples.scores.append((scores_NC, targets_N))
     if MATRIX in wanted or derivable(wanted):
         found[f"model{num_classes}"] = len(targets_N)
     if wanted & NEED_COUNTS:
@@ -240,13 +245,36 @@ def classification_sums(names: Iterable[str], scores_NC: F64, targets_N: I64) ->
                 f"auroc, auprc and calibration support up to {MAX_CLASSES} classes, but there are {num_classes}",
                 public=True,
             )
-        bins_NC = np.floor((np.arcsinh(_log_odds(scores_NC)) * BINS_PER_UNIT) + BINS / 2)
-        bins_NC = np.clip(bins_NC, 0, BINS - 1).astype(np.int64)
-        for label in _classes_with_curves(num_classes):
-            cells[str(label)] = bins_NC[:, label]
-            for key, chosen in (("of", targets_N == label), ("not", targets_N != label)):
-                found |= _nonzero_counts(f"{key}{label}.", np.bincount(bins_NC[chosen, label], minlength=BINS))
+        found |= _histogram_sums(_log_odds(scores_NC), targets_N, cells, with_risks="brier" in wanted)
     return found
+
+
+def _histogram_sums(odds_NC: F64, targets_N: I64, cells: dict[str, I64], *, with_risks: bool) -> dict[str, float]:
+    """Return the histograms and their ties, and enter each example's bins in ``cells``."""
+    parts = []
+    for label in _classes_with_curves(odds_NC.shape[1]):
+        bins_N = cells[str(label)] = score_bins.bins_of(label, odds_NC[:, label])
+        if with_risks:
+            cells[f"risk{label}"] = score_bins.default_bins(odds_NC[:, label])
+        for key, chosen in (("of", targets_N == label), ("not", targets_N != label)):
+            parts.append(_nonzero_counts(f"{key}{label}.", np.bincount(bins_N[chosen], minlength=BINS)))
+        parts.append(dict(zip((TIED, UNEQUAL), score_bins.ties(bins_N, odds_NC[:, label]), strict=True)))
+    return add_sums(parts)
+
+
+def has_coarse_bins(sums: Sums, *, is_strict: bool = False) -> bool:
+    """Whether ties between unequal scores could move the AUROC too far; with ``is_strict``, even if they are few."""
+    curves = [curve for curve in histograms(sums).values() if all(part.any() for part in curve)]
+    if curves and sums.get(MERGED):
+        num_scores = sum(part.sum() for curve in curves for part in curve)
+        return bool(sums.get(UNEQUAL, 0.0) > score_bins.MAX_MERGED_TIES * num_scores)
+    few_pairs = 0 if is_strict else score_bins.FEW_PAIRS
+    return any(score_bins.is_too_coarse(*curve, _unequal_share(sums), few_pairs=few_pairs) for curve in curves)
+
+
+def _unequal_share(sums: Sums) -> float:
+    """Return the share of ties that are between unequal scores; all, unless the sites' own ties show otherwise."""
+    return sums.get(UNEQUAL, 0.0) / sums[TIED] if sums.get(TIED) and not sums.get(MERGED) else 1.0
 
 
 def regression_sums(outputs_N: F64, targets_N: F64) -> dict[str, float]:
@@ -346,7 +374,9 @@ def _cause(name: str, sums: Sums, names: Sequence[str]) -> str:
         return f"the evaluation set has no {'positive' if name == 'sensitivity' else 'negative'} case"
     if TABLE_OF.get(name) == CURVE and _lacks_curves(sums):
         return f"with more than two classes, evaluation.metrics must also have {CURVE}"
-    curves = histograms(sums) if name in ("auroc", "auprc") else {}
+    if name in RANKING_METRICS and has_coarse_bins(sums):
+        return score_bins.TOO_COARSE
+    curves = histograms(sums) if name in RANKING_METRICS else {}
     if len(curves) > 1:
         return "all examples of the evaluation set have the same class"
     if curves:  # two classes have one curve, that of the positive class
@@ -373,9 +403,11 @@ def _value(name: str, sums: Sums, names: Sequence[str]) -> float:
             2 * hit.get(label, 0) / (actual.get(label, 0) + predicted.get(label, 0))
             for label in sorted({*actual, *predicted})
         )
-    if name in ("auroc", "auprc"):
+    if name in RANKING_METRICS and has_coarse_bins(sums):
+        return math.nan
+    if name in RANKING_METRICS:
         curves = histograms(sums)
-        area = _auroc if name == "auroc" else _average_precision
+        area = _auroc if name == "auroc" else functools.partial(_average_precision, unequal=_unequal_share(sums))
         return mean(area(*curves[label]) for label in sorted(curves) if all(part.any() for part in curves[label]))
     if name in REGRESSION_METRICS:
         number, error2 = sums.get("examples", 0), sums.get("error2", 0.0)
@@ -390,7 +422,7 @@ def _value(name: str, sums: Sums, names: Sequence[str]) -> float:
 
 
 def _lacks_curves(sums: Sums) -> bool:
-    """Whether the masked sum had room for only two classes; see ``masked_names``."""
+    """Whether the masked sum had room for only two classes; see ``layout``."""
     return _num_classes(sums) > 2 and len(histograms(sums)) == 1
 
 
@@ -402,8 +434,7 @@ def _num_classes(sums: Sums) -> int:
 def _risk_curves(sums: Sums) -> tuple[list[tuple[F64, F64]], F64]:
     """Return the histograms that have examples, and the predicted risk at the centre of each bin."""
     curves = [curve for _, curve in sorted(histograms(sums).items()) if (curve[0] + curve[1]).sum() > 0]
-    log_odds = np.sinh((np.arange(BINS) + 0.5 - BINS / 2) / BINS_PER_UNIT)
-    return curves, np.exp(-np.logaddexp(0, -log_odds))
+    return curves, np.exp(-np.logaddexp(0, -score_bins.default_centres()))
 
 
 def _auroc(positives: F64, negatives: F64) -> float:
@@ -412,19 +443,25 @@ def _auroc(positives: F64, negatives: F64) -> float:
     return float((positives * (below + negatives / 2)).sum() / (positives.sum() * negatives.sum()))
 
 
-def _average_precision(positives: F64, negatives: F64) -> float:
+def _average_precision(positives: F64, negatives: F64, unequal: float) -> float:
     """Return the precision at each bin, from the highest score down, weighted by the recall that the bin adds.
 
-    The order within a bin is unknown, so the precision is taken at its midpoint.
+    The order of unequal scores within a bin is unknown, so their precision is taken at its midpoint. Equal scores pass
+    a threshold together. ``unequal`` is the share of the former.
     """
     positives, negatives = positives[::-1], negatives[::-1]
-    true_positives = np.cumsum(positives) - positives + (positives + 1) / 2
-    false_positives = np.cumsum(negatives) - negatives / 2
-    return float((positives * true_positives / (true_positives + false_positives)).sum() / positives.sum())
+    shares = score_bins.unequal_shares(positives + negatives, unequal)
+    true_positives = np.cumsum(positives) - shares * (positives - 1) / 2
+    false_positives = np.cumsum(negatives) - shares * negatives / 2
+    has_positives = positives > 0
+    precisions = true_positives[has_positives] / (true_positives + false_positives)[has_positives]
+    return float(positives[has_positives] @ precisions / positives.sum())
 
 
 def _log_odds(scores_NC: F64) -> F64:
     """Return ``log(p / (1 - p))`` of each class, where p is the softmax of the scores."""
+    if scores_NC.shape[1] == 2:  # exact in any unit
+        return np.asarray(scores_NC - scores_NC[:, ::-1])
     rows, top_N = np.arange(len(scores_NC)), scores_NC.argmax(1)
     highest_N = scores_NC[rows, top_N]
     shifted_NC = scores_NC - highest_N[:, None]
@@ -473,17 +510,19 @@ def histograms(sums: Sums) -> dict[int, tuple[F64, F64]]:
 # ---- with secure aggregation ----
 
 
-def masked_names(names: Sequence[str], classes: int) -> tuple[str, ...]:
-    """Return the names under which the sums are masked; they do not depend on a site's data.
+def layout(names: Sequence[str], classes: int) -> dict[str, bool]:
+    """Return the names of all possible sums, which do not depend on a site's data, and whether each is a count.
 
     Args:
         names: The metrics.
         classes: The model's number of classes; 0 for regression, or if it is unknown.
     """
-    return tuple(_masked_names(names, classes)) if names else ()
+    if not names:
+        return {}
+    return dict.fromkeys(_count_names(names, classes), True) | dict.fromkeys(_unbounded(names), False)
 
 
-def _masked_names(names: Sequence[str], classes: int) -> Iterator[str]:
+def _count_names(names: Sequence[str], classes: int) -> Iterator[str]:
     yield BAD
     possible = [classes] if classes else range(2, MAX_CLASSES + 1)  # they are not counted for derivable metrics
     if NEED_COUNTS & {*names}:
@@ -493,48 +532,14 @@ def _masked_names(names: Sequence[str], classes: int) -> Iterator[str]:
     if MATRIX in names:
         yield from (f"cell{place}" for place in range(classes**2 if classes <= diagnostic.MAX_MATRIX_CLASSES else 0))
     if NEED_HISTOGRAMS & {*names}:
+        yield MERGED
         for label in _classes_with_curves(min(possible)):
             yield from (f"{key}{label}.{place}" for key in ("of", "not") for place in range(BINS))
-    yield from (f"{key}~{digit}" for key in _unbounded(names) for digit in range(DIGITS))
 
 
 def _unbounded(names: Sequence[str]) -> list[str]:
     """Return the names of the sums that are not counts."""
     own = [name for name in names if name not in (*of_classes(names), *REGRESSION_METRICS)]
     of_numbers = ["examples", "error2", "target", "target2"] if {*names} & {*REGRESSION_METRICS} else []
-    return [*of_numbers, *(f"{name}/{part}" for name in own for part in ("above", "below"))]
-
-
-def masked(names: Sequence[str], classes: int, sums: Sums, num_examples: int) -> dict[str, float]:
-    """Encode a site's sums as means over its examples, under ``masked_names``; missing sums are 0.
-
-    Raises:
-        TaskError: If a sum is outside the range of the fixed-point encoding.
-    """
-    unbounded, largest = _unbounded(names), UNIT * (BASE**DIGITS - 1)
-    found = {name: sums.get(name, 0) / num_examples for name in masked_names(names, classes)}
-    for key in unbounded:
-        value = sums.get(key, 0.0) / num_examples
-        is_needed = "r2" in names or key not in ("target", "target2")
-        is_too_small = key == "target2" and 0 < value < 2**10 * UNIT
-        if is_too_small or (is_needed and not abs(value) <= largest):
-            raise TaskError(
-                f"the sums for evaluation.metrics are too {'small' if is_too_small else 'large'} for this encoding",
-                hint="check for divergence, express the target in another unit, or use fl model evaluate instead",
-                public=True,
-            )
-        left = round(min(abs(value), largest) / UNIT)  # only a sum that no metric uses is clipped
-        for digit in range(DIGITS):
-            left, rest = divmod(left, BASE)
-            found[f"{key}~{digit}"] = math.copysign(rest, value)
-    return found
-
-
-def unmasked(means: Sums, num_examples: int) -> dict[str, float]:
-    """Decode the securely aggregated means of ``num_examples`` examples back into sums."""
-    found: dict[str, float] = {name: round(value * num_examples) for name, value in means.items() if "~" not in name}
-    found = {name: count for name, count in found.items() if count}
-    digits = sorted(name for name in means if "~" in name)
-    for key, places in itertools.groupby(digits, lambda name: name.partition("~")[0]):
-        found[key] = num_examples * sum(means[name] * UNIT * BASE ** int(name.partition("~")[2]) for name in places)
-    return found
+    of_ties = [TIED, UNEQUAL] if NEED_HISTOGRAMS & {*names} else []
+    return [*of_numbers, *of_ties, *(f"{name}/{part}" for name in own for part in ("above", "below"))]

@@ -15,7 +15,7 @@ import math
 import numpy as np
 
 from fl.arrays import F64, I64
-from fl.metrics import pooled
+from fl.metrics import pooled, score_bins
 
 NOISED_BINS, NOISED_RANGE = 16, 3.0
 """The bins of a private run, and the largest ``asinh(score)`` that they resolve: odds of about 1 to 22,000. More bins
@@ -81,7 +81,7 @@ class RiskScores:
         if curves.keys() != {1}:
             return None
         positives_K, negatives_K = curves[1]
-        return cls(negatives_K, positives_K, largest=pooled.BINS / pooled.BINS_PER_UNIT / 2)
+        return cls(negatives_K, positives_K, largest=score_bins.BINS / score_bins.BINS_PER_UNIT / 2)
 
     def auroc(self) -> tuple[float, float]:
         """Return the AUROC and the standard deviation of its noise; NaN and infinity if the noise hides it."""

@@ -38,6 +38,7 @@ NOT_TRAINING = (EVALUATE, CLASSES, WORK, EFFORT, QUESTION, KNOWN, NUMBERS, PRIVA
 MIN_EFFORT, MAX_EFFORT = 0.1, 4.0
 """A site clamps ``Train.effort`` to this range, so that the centre cannot make one site dominate a masked sum."""
 
+_SCORE_EDGES = "score_edges"
 _ONLY_WEIGHT = "only_weight"
 _TRAIN_BASELINE = "train_baseline"
 _COMPARE_BASELINE = "compare_baseline"
@@ -172,11 +173,17 @@ class Train(Operation):
 class Evaluate(Operation):
     """Evaluate the global model on the site's evaluation set."""
 
+    score_edges: Mapping[str, Sequence[float]] | None = None
+    """Finer bins for a repeated evaluation; see ``fl.metrics.score_bins``."""
+
     phase: ClassVar[Phase] = "evaluate"
 
     @property
     def uses_split(self) -> bool:  # noqa: D102
         return True
+
+    def options(self) -> dict[str, Any]:  # noqa: D102
+        return _with_edges({}, self.score_edges)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -235,6 +242,9 @@ _BASELINE_OPERATIONS = (_TrainBaseline, _CompareBaseline)
 class EvaluatePersonalised(Operation):
     """Evaluate the stored personalised model on the site's evaluation set."""
 
+    score_edges: Mapping[str, Sequence[float]] | None = None
+    """As for ``Evaluate``."""
+
     phase: ClassVar[Phase] = "measure"
 
     @property
@@ -242,7 +252,11 @@ class EvaluatePersonalised(Operation):
         return True
 
     def options(self) -> dict[str, Any]:  # noqa: D102
-        return {PERSONALISED: True}
+        return _with_edges({PERSONALISED: True}, self.score_edges)
+
+
+def _with_edges(options: dict[str, Any], edges: Mapping[str, Sequence[float]] | None) -> dict[str, Any]:
+    return options | {_SCORE_EDGES: {label: list(values) for label, values in edges.items()}} if edges else options
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -311,7 +325,7 @@ def operation_of(request: Request) -> Operation:
         case "measure" if _COMPARE_BASELINE in options:
             return load(_CompareBaseline, options[_COMPARE_BASELINE], table=_COMPARE_BASELINE)
         case "measure" if PERSONALISED in options:
-            return EvaluatePersonalised()
+            return EvaluatePersonalised(score_edges=options.get(_SCORE_EDGES))
         case "measure" if options.get(KNOWN):
             return Ping(
                 with_max_clip=MAX_CLIP in options,
@@ -328,7 +342,7 @@ def operation_of(request: Request) -> Operation:
             protects = str(options.get(_PROTECTS, ""))
             return Initialise(send_frozen=BASE not in options, list_buffers=_BUFFERS in options, protects=protects)
         case "evaluate":
-            return Evaluate()
+            return Evaluate(score_edges=options.get(_SCORE_EDGES))
         case "train" | "secagg":
             return Train(
                 overrides={key: value for key, value in options.items() if key not in NOT_TRAINING},

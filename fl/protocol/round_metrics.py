@@ -88,5 +88,5 @@ def read(side: SideSum, listed: Sequence[str], classes: int) -> tuple[dict[str, 
 
 def _sum_names(listed: Sequence[str], classes: int) -> dict[str, str]:
     """Map the sums behind the listed metrics to their names in the side vector."""
-    parts = (name.partition("~") for name in pooled.masked_names(listed, classes))
-    return {name: SUM + EVALUATION + name if has_digits else COUNT + name for name, has_digits, _ in parts}
+    layout = pooled.layout(listed, classes)
+    return {name: COUNT + name if is_count else SUM + EVALUATION + name for name, is_count in layout.items()}

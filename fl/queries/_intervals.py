@@ -12,7 +12,7 @@ import numpy as np
 
 from fl.arrays import I64, Arrays
 from fl.errors import ConfigError, TaskError
-from fl.metrics import _influence, _merging, pooled
+from fl.metrics import _influence, _merging, pooled, score_bins
 from fl.metrics._influence import Influence, Rows
 from fl.protocol.operations import _INTERVALS, _REPORTING
 from fl.queries import suppression
@@ -72,6 +72,8 @@ class SquaredInfluences(Query):
     """The pooled metrics of the first pass."""
     totals: dict[str, float]
     """The pooled sums of the first pass, from which each site derives placements and influences."""
+    score_edges: dict[str, tuple[float, ...]] | None = None
+    """The bins of their histograms, unless they are the default ones."""
     is_kept: bool = False
     """Whether the site keeps the influences for the next query."""
     other: str | None = None
@@ -87,7 +89,7 @@ class SquaredInfluences(Query):
 
     @property
     def size(self) -> int:
-        per_metric = 2 * COUNT_DIGITS + FLOAT_SUM * (2 if self.other else 1)
+        per_metric = 4 * COUNT_DIGITS + FLOAT_SUM * (2 if self.other else 1)
         return HEAD + 3 * COUNT_DIGITS + 2 * FLOAT_SUM + per_metric * len(self.metrics)
 
     @property
@@ -97,7 +99,8 @@ class SquaredInfluences(Query):
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         evaluate = functools.partial(evaluate_model, task, site, training, model, digest=self.model, asked=self.asked)
-        observation = observe(task, site, self.asked, evaluate)
+        with score_bins.using(self.score_edges):
+            observation = observe(task, site, self.asked, evaluate)
         num_units = observation.rows.num_units
         min_cell = suppression.min_cell_of(site)
         suppression.check_size(Survey(rows=num_units), min_cell)
@@ -113,11 +116,13 @@ class SquaredInfluences(Query):
         writer.count(int(min_cell > 1))
         writer.number(allowance.shift)
         writer.number(allowance.variance)
-        nothing = Influence(np.zeros(num_units), 0)
+        nothing = Influence(np.zeros(num_units), 0, is_proportion=True)
         for name in self.metrics:
             own = influences.get(name, nothing)
             writer.count(int(name not in influences))
             writer.count(own.num_informative if own.num_informative >= min_cell else 0)
+            writer.count(int(not own.is_proportion))
+            writer.count(int(name in observation.varying))
             writer.number(float(own.values_U @ own.values_U))
             if earlier:
                 differences_U = own.values_U - earlier.influences.get(name, nothing).values_U
@@ -134,6 +139,8 @@ class SquaredInfluences(Query):
             metrics[name] = {
                 "sites_without_values": reader.count(),
                 "informative": reader.count(),
+                "is_proportion": not reader.count(),
+                "is_varying": bool(reader.count()),
                 "squares": reader.number(),
                 "paired_squares": reader.number() if self.other else None,
             }
@@ -144,7 +151,7 @@ class SquaredInfluences(Query):
         withheld = _withheld_metrics(self.asked, observation.result.sums, observation.people, site)
         for name in self.metrics:
             if name in withheld:
-                yield name, Influence(np.zeros(rows.num_units), 0)
+                yield name, Influence(np.zeros(rows.num_units), 0, is_proportion=True)
             elif influence := _influence.of_metric(name, self.asked, rows, self.totals):
                 yield name, influence
 

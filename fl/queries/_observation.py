@@ -23,6 +23,7 @@ from fl.metrics import _examples, _influence
 from fl.metrics._examples import Values
 from fl.metrics._influence import Influence, Rows
 from fl.queries import suppression
+from fl.queries.evaluation import SelfEvaluating
 from fl.tasks._user_code import seeds
 from fl.tasks.base import Site, Task
 from fl.tasks.interface.state import SiteState
@@ -48,6 +49,8 @@ class Observation:
     has_patients: bool
     people: suppression._People
     """The people in the cells that the owner's ``data.min_cell`` protects."""
+    varying: frozenset[str] = frozenset()
+    """The metrics whose values cannot be paired with another model's, because their order is not fixed."""
 
     def alignment(self) -> str:
         """Return a digest that is equal for two evaluations of the same units, whatever the model."""
@@ -55,6 +58,8 @@ class Observation:
         digest = hashlib.sha256(np.bincount(rows.units_N).tobytes())
         if rows.cells:
             digest.update(np.bincount(rows.units_N, rows.cells["actual"]).tobytes())
+        if rows.regression:
+            digest.update(np.bincount(rows.units_N, rows.regression[1]).astype(np.float32).tobytes())
         return digest.hexdigest()
 
 
@@ -75,6 +80,10 @@ def observe(task: Task, site: Site, asked: Sequence[str], evaluate: Callable[[],
     own_values = {} if examples.is_shuffled and examples.patients_N is None else valid(examples.values)
     is_named_elsewhere = examples.patients_N is None or examples.loop_values is not None
     patients_N = _patients_of_dataset(task, site, examples, count) if count and is_named_elsewhere else None
+    has_known_order = examples.patients_N is not None or isinstance(task, SelfEvaluating)
+    varying = frozenset() if has_known_order else _varying(examples, asked, evaluate)
+    if patients_N is not None:  # the dataset's patients are not those of values in another order
+        own_values = {name: pair for name, pair in own_values.items() if name not in varying}
     rows = Rows(
         units_N=np.arange(count) if patients_N is None else _numbered(patients_N),
         values=valid(examples.loop_values),
@@ -88,7 +97,33 @@ def observe(task: Task, site: Site, asked: Sequence[str], evaluate: Callable[[],
     else:
         rows = _with_own_order(rows, own_values, _numbered(examples.patients_N))
     has_patients = patients_N is not None or examples.patients_N is not None
-    return Observation(result=result, rows=rows, has_patients=has_patients, people=people)
+    return Observation(result=result, rows=rows, has_patients=has_patients, people=people, varying=varying)
+
+
+def _varying(
+    first: _examples.Examples, asked: Sequence[str], evaluate: Callable[[], EvaluationResult]
+) -> frozenset[str]:
+    """Repeat a user's own evaluation, and return the metrics whose values differ, as they do in another order."""
+    values = _own_vectors(first, asked)
+    if not values:
+        return frozenset()
+    with _examples.paused(), _examples.collecting(wants_values=True) as second:
+        evaluate()
+    again = _own_vectors(second, asked)
+
+    def is_same(one: F64, other: F64) -> bool:
+        tolerance = TOLERANCE * float(np.abs(one).mean())
+        return one.shape == other.shape and np.allclose(one, other, rtol=TOLERANCE, atol=tolerance)
+
+    return frozenset(name for name in values if not (name in again and all(map(is_same, values[name], again[name]))))
+
+
+def _own_vectors(examples: _examples.Examples, asked: Sequence[str]) -> dict[str, Sequence[F64]]:
+    """Return by metric what the user's code has given for each example. The built-in loop's order is fixed."""
+    outputs = [np.asarray(cells, np.float64) for batch in examples.cells for cells in batch.values()]
+    outputs += [values_N for pair in examples.regression for values_N in pair]
+    is_own = outputs and examples.loop_values is None
+    return {**dict.fromkeys(asked if is_own else (), outputs), **examples.values}
 
 
 def _numbered(patients_N: npt.NDArray[Any]) -> I64:

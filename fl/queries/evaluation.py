@@ -13,7 +13,7 @@ import numpy as np
 from fl.arrays import I64, Arrays, vector_of
 from fl.config import to_dict
 from fl.errors import RunError, TaskError
-from fl.metrics import combining, pooled
+from fl.metrics import combining, pooled, score_bins
 from fl.queries import suppression
 from fl.queries.base import HEAD, Query
 from fl.queries.limbs import COUNT_DIGITS, FLOAT_SUM, FLOAT_UNIT, digits_of, fixed_point, number_of
@@ -52,6 +52,8 @@ class Evaluation(Query):
     """The model's number of classes, if the ``asked`` metrics depend on it."""
     personalised: bool | None = None
     """Whether each site evaluates the personalised model that it built from this one."""
+    score_edges: dict[str, tuple[float, ...]] | None = None
+    """Finer bins for a further pass; see ``fl.metrics.score_bins``."""
     version: int = 3
 
     kind: ClassVar[str] = "evaluation"
@@ -74,12 +76,11 @@ class Evaluation(Query):
 
     @property
     def _pooled_layout(self) -> Layout:
-        """The sums behind the ``asked`` metrics. ``masked_names`` lists each digit of a sum that is not a count."""
-        return {name.partition("~")[0]: "~" not in name for name in pooled.masked_names(self.asked, self.classes)}
+        return pooled.layout(self.asked, self.classes)
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         """See ``Query``."""
-        with suppression._counting_people(task, site) as people:
+        with score_bins.using(self.score_edges), suppression._counting_people(task, site) as people:
             found = evaluate_model(
                 task, site, training, model, digest=self.model, asked=self.asked, personalised=bool(self.personalised)
             )

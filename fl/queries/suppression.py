@@ -22,7 +22,7 @@ import numpy.typing as npt
 
 from fl.arrays import F64, I64
 from fl.data import _people, data_warnings
-from fl.metrics import _examples, pooled
+from fl.metrics import _examples, pooled, score_bins
 from fl.secagg.errors import PolicyError
 from fl.tasks.data.survey import Survey
 from fl.tasks.data.units import _protected_people
@@ -160,9 +160,10 @@ def _counting_people(task: Task, site: Site | None) -> Iterator[_People]:
     ]
     pairs_N = np.unique(predicted_N * len(found.classes) + actual_N, return_inverse=True)[1]
     found.matrix = _people.count(pairs_N, people_N).tolist()
-    for label, bins_N in cells.items():
+    for label in filter(str.isdecimal, cells):
+        bins_N = cells[label]
         for key, chosen in (("of", actual_N == int(label)), ("not", actual_N != int(label))):
-            found.shares[key + label] = np.bincount(bins_N[chosen], _people.shares(people_N[chosen]), pooled.BINS)
+            found.shares[key + label] = np.bincount(bins_N[chosen], _people.shares(people_N[chosen]), score_bins.BINS)
 
 
 def _merged_cells(cells: Mapping[str, I64], min_cell: int, people: _People) -> dict[str, I64]:
@@ -172,7 +173,7 @@ def _merged_cells(cells: Mapping[str, I64], min_cell: int, people: _People) -> d
         bins_N = cells[label].copy()
         is_positive_N = cells["actual"] == int(label)
         for key, is_chosen_N in (("of", is_positive_N), ("not", ~is_positive_N)):
-            counts_B = np.bincount(bins_N[is_chosen_N], minlength=pooled.BINS)
+            counts_B = np.bincount(bins_N[is_chosen_N], minlength=score_bins.BINS)
             targets_B = _merged_buckets(counts_B, min_cell, people.shares.get(key + label))
             bins_N[is_chosen_N] = targets_B[bins_N[is_chosen_N]]
         merged[label] = bins_N
@@ -209,7 +210,11 @@ def suppress_sums(
     is_withheld = any(0 < count < min_cell for count in cells)
     if is_masked or not any(0 < count < min_cell for count in (*matrix.values(), *people.matrix)):
         confusion |= matrix
-    return others | ({} if is_withheld else confusion) | _score_histograms(scores, min_cell, people.shares)
+    others.pop(pooled.TIED, None)
+    unequal = others.pop(pooled.UNEQUAL, 0) // min_cell * min_cell
+    if histograms := _score_histograms(scores, min_cell, people.shares):
+        others |= {pooled.MERGED: min_cell} | ({pooled.UNEQUAL: unequal} if unequal else {})
+    return others | ({} if is_withheld else confusion) | histograms
 
 
 def suppress_evaluation(
@@ -306,7 +311,7 @@ def _score_histograms(scores: Mapping[str, float], min_cell: int, shares: Mappin
     histograms: dict[str, I64] = {}
     for name, count in scores.items():
         prefix, _, bucket = name.partition(".")
-        histograms.setdefault(prefix, np.zeros(pooled.BINS, np.int64))[int(bucket)] = count
+        histograms.setdefault(prefix, np.zeros(score_bins.BINS, np.int64))[int(bucket)] = count
     sizes = [*(it.sum() for it in histograms.values()), *(it.sum() // _people.PERSON for it in shares.values())]
     if any(0 < size < min_cell for size in sizes):
         return {}

@@ -18,7 +18,7 @@ from fl import disclosure
 from fl.arrays import Arrays, vector_of
 from fl.config import load, to_dict
 from fl.errors import ConfigError, TaskError
-from fl.metrics import _estimates, _influence, pooled
+from fl.metrics import _estimates, _influence, pooled, score_bins
 from fl.metrics._estimates import LocalComparison, MetricEstimate, Units, Variance, finite
 from fl.metrics._influence import Influence
 from fl.protocol.operations import _CompareBaseline, _TrainBaseline
@@ -134,7 +134,14 @@ def _start_afresh(job: Job) -> None:
 def _observe(job: Job, arrays: Arrays, site: Site, training: TrainingConfig) -> Observation:
     with use_site(site):
         evaluation = functools.partial(evaluate, job.task, arrays, site, training)
-        return observe(job.task, site, training.metrics or (), evaluation)
+        observation = observe(job.task, site, training.metrics or (), evaluation)
+        if not pooled.has_coarse_bins(observation.result.sums):
+            return observation
+        with score_bins.using_own():
+            finer = observe(job.task, site, training.metrics or (), evaluation)
+    # Calibration needs the default bins.
+    result = dataclasses.replace(finer.result, metrics=observation.result.metrics)
+    return dataclasses.replace(finer, result=result)
 
 
 def _totals(observation: Observation, asked: Sequence[str]) -> pooled.Sums:
@@ -145,6 +152,7 @@ def _totals(observation: Observation, asked: Sequence[str]) -> pooled.Sums:
 def _own_influences(observation: Observation, asked: Sequence[str]) -> dict[str, Influence]:
     totals = _totals(observation, asked)
     names = [name for name, value in observation.result.metrics.items() if finite(value) is not None]
+    names = [name for name in names if name not in observation.varying]
     found = {name: _influence.of_metric(name, asked, observation.rows, totals) for name in names}
     return {name: influence for name, influence in found.items() if influence}
 
@@ -202,7 +210,8 @@ def _with_metrics(
             undefined = pooled.undefined_causes(asked, observation.result.sums)
             difference = MetricEstimate(cause=undefined.get(name, _estimates.UNDEFINED))
         elif name not in influences or name not in local.influences:
-            cause = _influence.obstacle(name, asked, totals) or _estimates.NOT_BY_EXAMPLE
+            cause = _estimates.VARYING_ORDER if name in observation.varying else _estimates.NOT_BY_EXAMPLE
+            cause = _influence.obstacle(name, asked, totals) or cause
             difference = MetricEstimate(value=federated - own, cause=cause)
         else:
             is_auroc = name == "auroc" and name in asked

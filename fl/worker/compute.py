@@ -13,7 +13,7 @@ from fl.analyses import Analysis
 from fl.config import load, to_dict
 from fl.data import _people, data_warnings
 from fl.errors import ConfigError, FaultError, StorageError
-from fl.metrics import combining, pooled
+from fl.metrics import combining, not_finite, pooled, score_bins
 from fl.policy import analysis_checks, minimums, request_checks
 from fl.protocol import operations, round_metrics
 from fl.protocol._causes import Cause, with_cause
@@ -98,8 +98,8 @@ def _compute(job: Job) -> Result:
             return _rounded_weight(job)
         case operations.CountClasses():
             return _count_classes(job, trainer)
-        case operations.Evaluate() | operations.EvaluatePersonalised():
-            return _evaluate(job)
+        case operations.Evaluate() | operations.EvaluatePersonalised() as operation:
+            return _evaluate(job, operation)
         case operations._TrainBaseline() as operation:
             return _baseline.train(job, operation)
         case operations._CompareBaseline() as operation:
@@ -208,9 +208,10 @@ def _class_sums(job: Job) -> tuple[int, dict[str, float]]:
     return num_examples, suppress_sums(sums, job.site.access.min_cell, is_masked=job.is_masked, people=people)
 
 
-def _evaluate(job: Job) -> Result:
-    evaluated, withheld = _allowed_evaluation(job)
-    undefined = pooled.undefined(job.training.metrics or (), evaluated.sums)
+def _evaluate(job: Job, operation: operations.Evaluate | operations.EvaluatePersonalised) -> Result:
+    with score_bins.using(operation.score_edges):
+        evaluated, withheld = _allowed_evaluation(job)
+    undefined = pooled.undefined(job.training.metrics or (), evaluated.sums).intersection(not_finite(evaluated.metrics))
     metrics = {name: value for name, value in evaluated.metrics.items() if name not in undefined}
     num_examples = evaluated.num_examples
     sums = evaluated.sums if request_checks.allows_sums(job) else combining.without_ratios(evaluated.sums)

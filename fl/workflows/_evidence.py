@@ -16,7 +16,7 @@ from fl.aggregation.transport import list_reasons
 from fl.errors import TooFewSitesError
 from fl.journal import checkpoint, events
 from fl.journal.state import RunState
-from fl.metrics import diagnostic, pooled
+from fl.metrics import diagnostic, pooled, ranking
 from fl.metrics._estimates import FEW_SITES, Baseline, Evidence, Intervals
 from fl.runfile import RunConfig
 from fl.workflows import _baseline, _intervals, analytics
@@ -74,7 +74,7 @@ def _from_sums(exchange: Exchange, config: RunConfig, credentials: Credentials |
     (model,) = queries._evaluated
     if refusal := _intervals.check_sites(queries.aggregator, answers.sites):
         evidence = dataclasses.replace(_without_sums(config, state, refusal), sites=answers.sites)
-        return evidence if config.secagg and model.lacks_rows else _with_curves(evidence, model.sums)
+        return evidence if config.secagg and model.lacks_rows else _with_curves(evidence, model)
     if answers.without:
         exchange.warn(f"the intervals omit some sites{list_reasons(answers.without)}")
     intervals = _intervals.estimate(queries.aggregator, [model], answers.sites, queries._prepare_model, is_paired=False)
@@ -82,7 +82,7 @@ def _from_sums(exchange: Exchange, config: RunConfig, credentials: Credentials |
     evidence = Evidence(round=state.committed_rounds, sites=answers.sites, intervals=intervals, baseline=baseline)
     causes = {estimate.cause for of_model in intervals.models for estimate in of_model.values()}
     may_be_of_few_sites = config.secagg and model.lacks_rows and (intervals.cause or FEW_SITES in causes)
-    return evidence if may_be_of_few_sites else _with_curves(evidence, model.sums)
+    return evidence if may_be_of_few_sites else _with_curves(evidence, model)
 
 
 def _mean_metrics(exchange: Exchange, config: RunConfig) -> tuple[str, ...]:
@@ -96,12 +96,16 @@ def _mean_metrics(exchange: Exchange, config: RunConfig) -> tuple[str, ...]:
     return tuple(name for name in names if name not in (config.evaluation.metrics or ()))
 
 
-def _with_curves(evidence: Evidence, sums: pooled.Sums) -> Evidence:
+def _with_curves(evidence: Evidence, model: _intervals.Evaluated) -> Evidence:
     """Add what the pooled histograms of two classes show."""
+    sums = model.sums
     curves, risks_K = pooled._risk_curves(sums)
     if len(curves) != 1 or sums.get(pooled.BAD) or not all(counts_K.any() for counts_K in curves[0]):
         return evidence
-    positives_K, negatives_K = (counts_K[::-1] for counts_K in curves[0])
+    if ranking.is_unresolved(model.result.get("undefined", {})):
+        return evidence
+    (ranked,) = pooled.histograms(model.finer_sums or sums).values()
+    positives_K, negatives_K = (counts_K[::-1] for counts_K in ranked)
     steps = np.flatnonzero(positives_K + negatives_K)
     if len(steps) > MAX_ROC_POINTS:
         steps = steps[np.linspace(0, len(steps) - 1, MAX_ROC_POINTS).round().astype(np.int64)]

@@ -20,6 +20,7 @@ from fl.metrics._merging import Allowance
 from fl.protocol.operations import _INTERVALS, Ping
 from fl.protocol.port import Reply
 from fl.queries._intervals import ReportingSites, SquaredInfluences
+from fl.queries.suppression import _HISTOGRAM
 from fl.secagg.parameters import MIN_SITES
 from fl.workflows.queries import SingleQuery
 from fl.workflows.workflow import Result, Runner, Step, Workflow
@@ -36,6 +37,9 @@ class Evaluated:
     """Its entry in the evaluation's result."""
     asked: tuple[str, ...]
     sums: Mapping[str, float]
+    finer_sums: Mapping[str, float] | None = None
+    score_edges: dict[str, tuple[float, ...]] | None = None
+    """See ``PooledSums``."""
     concealed: frozenset[str] = frozenset()
     """The masked metrics that too few sites have reported."""
 
@@ -51,7 +55,10 @@ class Evaluated:
 
     @property
     def totals(self) -> Mapping[str, float]:
-        return _influence.totals_of(self.result["metrics"], self.sums, self.result["rows"], self.asked)
+        sums = self.sums
+        if self.finer_sums is not None:
+            sums = {name: it for name, it in sums.items() if not _HISTOGRAM.fullmatch(name)} | dict(self.finer_sums)
+        return _influence.totals_of(self.result["metrics"], sums, self.result["rows"], self.asked)
 
     def cause(self, name: str) -> str:
         """Return why a metric can have no interval, whatever the sites answer."""
@@ -172,6 +179,7 @@ class _SecondPass(Workflow[_Progress]):
             metrics=tuple(name for name in model.result["metrics"] if not model.cause(name)),
             asked=model.asked,
             totals=_needed_totals(model),
+            score_edges=model.score_edges,
             is_kept=self.is_paired and place == 0,
             other=self.models[0].result["model"] if self.is_paired and place == 1 else None,
         )
@@ -185,12 +193,15 @@ class _SecondPass(Workflow[_Progress]):
 def _needed_totals(model: Evaluated) -> dict[str, float]:
     """Leave out the counts that no interval uses, because each site receives the rest."""
     usable = {name for name in model.asked if name in model.result["metrics"] and not model.cause(name)}
-    unused: tuple[str, ...] = ()
+    unused: tuple[str, ...] = (pooled.TIED, pooled.UNEQUAL, pooled.MERGED)
     if usable.isdisjoint(_influence.OF_HISTOGRAMS):
         unused += ("of", "not")
     if usable.isdisjoint(_influence.OF_CONFUSION):
         unused += ("hit", "there", "said")
-    return {name: value for name, value in model.totals.items() if "/" in name or not name.startswith(unused)}
+    totals = {name: value for name, value in model.totals.items() if "/" in name or not name.startswith(unused)}
+    if "brier" not in usable:
+        totals.pop(_influence.BRIER, None)
+    return totals
 
 
 def _variance(name: str, model: Evaluated, squares: float, answers: Sequence[Mapping[str, Any]]) -> Variance:
@@ -222,6 +233,8 @@ def _of_model(model: Evaluated, sums: Mapping[str, Any]) -> dict[str, MetricEsti
     for name, value in model.result["metrics"].items():
         if cause := _cause(name, model, sums):
             found[name] = MetricEstimate(value=None if name in model.concealed else value, cause=cause)
+        elif (answer := sums["metrics"][name]).get("is_proportion"):
+            found[name] = _estimates.of_proportion(value, answer["squares"], answer["informative"])
         else:
             variance = _variance(name, model, sums["metrics"][name]["squares"], [sums])
             found[name] = _estimates.of_metric(name, value, variance)
@@ -239,6 +252,8 @@ def _differences(models: Sequence[Evaluated], sums: Sequence[Mapping[str, Any]])
             found[name] = MetricEstimate(cause="each model's loss is in units of its own target_std")
         elif cause := _cause(name, models[0], sums[0]) or _cause(name, models[1], sums[1]):
             found[name] = MetricEstimate(value=difference, cause=cause)
+        elif any(answer["metrics"][name].get("is_varying") for answer in sums):
+            found[name] = MetricEstimate(value=difference, cause=_estimates.VARYING_ORDER)
         else:
             assert difference is not None
             variance = _variance(name, models[0], sums[1]["metrics"][name]["paired_squares"], sums)

@@ -25,6 +25,7 @@ from fl.aggregation.exchange import Exchange, Window
 from fl.aggregation.transport import list_reasons
 from fl.arrays import ArrayFile, vector_of
 from fl.config import load, share_or_count, to_dict
+from fl.config._fields import field_values
 from fl.config._task_specs import spec_of
 from fl.data.holdout import holdout_of
 from fl.errors import FLError, RunError, TooFewSitesError
@@ -439,8 +440,8 @@ class Analytics:
             raise
         models = list(found["models"])
         self._evaluated = [
-            _intervals.Evaluated(file=file, result=model, asked=asked, sums=sums)
-            for file, model, (asked, sums) in zip(files, models, found["pooled"], strict=True)
+            _intervals.Evaluated(file=file, result=model, **field_values(sums))
+            for file, model, sums in zip(files, models, found["pooled"], strict=True)
         ]
         for model, file, task in zip(models, files, tasks, strict=True):
             if self._config.privacy and private._lacks_accuracy(self._journal.state):

@@ -8,9 +8,10 @@ asks only the others. The centre receives metrics, but never a tensor of a perso
 from __future__ import annotations
 
 import dataclasses
+import functools
 import logging
 import math
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -25,8 +26,9 @@ from fl.config import load
 from fl.errors import RunError, TooFewSitesError
 from fl.journal import checkpoint, events
 from fl.journal.state import RunState
-from fl.metrics import combining
+from fl.metrics import combining, ranking
 from fl.metrics.diagnostic import Tables
+from fl.metrics.score_bins import Edges
 from fl.protocol.operations import EvaluatePersonalised, Personalise
 from fl.protocol.port import Reply
 from fl.runfile import RunConfig
@@ -160,10 +162,10 @@ class FinalStep:
                 return self._evaluate_masked(event)
             # The cohort of the last evaluation, so that both models are evaluated on the same examples.
             cohort = set(last.evaluation.opened.cohort if last.evaluation else ()).intersection(event.survivors)
-            return self._with_results(event, self._evaluate_plain(cohort or event.survivors))
+            return self._with_results(event, self._evaluate_plain(cohort or event.survivors), self._evaluate_again)
         # With only local tensors, the last round's evaluation was that of the personalised models.
         if last.evaluation:
-            return self._with_results(event, list(last.evaluation.landed.values()))
+            event = self._with_results(event, list(last.evaluation.landed.values()), lambda sites, edges: None)
         if (found := last.evaluated.get("sites")) is None:
             return event
         return dataclasses.replace(
@@ -181,12 +183,22 @@ class FinalStep:
             self._exchange.warn(f"not all personalised models were evaluated{list_reasons(failures)}")
         return replies
 
+    def _evaluate_again(self, sites: Collection[str], edges: Edges) -> list[Reply] | None:
+        failures = dict[str, str]()
+        replies = list(self._requests.ask(EvaluatePersonalised(score_edges=edges), sites, failures, None))
+        return None if failures else sorted(replies, key=lambda reply: reply.site)
+
     def _with_results(
-        self, event: events.Personalised, results: Collection[Reply | events.EvaluationLanded]
+        self,
+        event: events.Personalised,
+        results: Collection[Reply | events.EvaluationLanded],
+        again: Callable[[Collection[str], Edges], list[Reply] | None],
     ) -> events.Personalised:
         """Return the event with the sites' own metrics, and with those of all their examples."""
         results = sorted((result for result in results if result.num_examples > 0), key=lambda result: result.site)
-        combined = combining.combine(self._config.evaluation.metrics or (), results)
+        asked = self._config.evaluation.metrics or ()
+        sites = [result.site for result in results]
+        combined = ranking.resolve(asked, combining.combine(asked, results), functools.partial(again, sites))
         return dataclasses.replace(
             event,
             num_examples=sum(result.num_examples for result in results),

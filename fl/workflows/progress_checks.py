@@ -108,10 +108,10 @@ def check_best_by(config: RunConfig, state: RunState, *, sites_evaluate: bool) -
     counts = [sum(event.at == place for event in events) for place, is_used in places.items() if is_used]
     names = sorted({name for event in events for name in event.metrics})
     metric = evaluation.best_by or "loss"
-    if min(counts, default=0) == 1 and names and metric not in (*names, *combining.own_names(names)):
+    if min(counts, default=0) == 1 and names and metric not in names:
         raise RunError(
             with_cause(f"evaluation.best_by is {metric}, but the metrics are {', '.join(names)}", Cause.LACKS_METRIC),
-            hint="name one of these, or have the task report it",
+            hint=combining.absence(metric, names) or "name one of these, or have the task report it",
             code="lacks_metric",
             key="evaluation.best_by",
         )

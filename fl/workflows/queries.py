@@ -9,6 +9,7 @@ from typing import Any
 
 from fl.aggregation.aggregator import Sum
 from fl.errors import TooFewSitesError
+from fl.metrics import ranking, score_bins
 from fl.queries import Evaluation, Query, Statistics
 from fl.queries.noised import NoisedEvaluation, NoisedStatistics
 from fl.queries.statistics import Description, Refinement
@@ -83,6 +84,18 @@ class Describe(Workflow[_Passes]):
         return _Passes(None, state.first, cause=_first_dropout(state.first[0], excluded) or error.message)
 
 
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class PooledSums:
+    """The pooled metrics of one model, and their sums."""
+
+    asked: tuple[str, ...] = ()
+    sums: Mapping[str, float] = dataclasses.field(default_factory=dict)
+    finer_sums: Mapping[str, float] | None = None
+    """The histograms of the last pass with finer bins, if there was one."""
+    score_edges: dict[str, tuple[float, ...]] | None = None
+    """Those bins."""
+
+
 @dataclasses.dataclass
 class _Evaluations:
     """The results of the models so far, the last sum, and the query that is being asked."""
@@ -90,13 +103,17 @@ class _Evaluations:
     models: list[dict[str, Any]] = dataclasses.field(default_factory=list)
     last: Sum | None = None
     query: Query | None = None
-    pooled: list[tuple[tuple[str, ...], dict[str, float]]] = dataclasses.field(default_factory=list)
-    """For each model, its pooled metrics and their sums."""
+    pooled: list[PooledSums] = dataclasses.field(default_factory=list)
+    finer: Evaluation | None = None
+    """The next pass for the last model, whose score bins were too coarse."""
+    num_passes: int = 0
 
 
 @dataclasses.dataclass(frozen=True)
 class EvaluateModels(Workflow[_Evaluations]):
     """Evaluates models at the same sites: if a site is lost in between, all are evaluated again without it.
+
+    An AUROC may need further passes (``fl.metrics.score_bins``). If a site is lost in those, it stays undefined.
 
     Attributes:
         files: The models.
@@ -110,6 +127,8 @@ class EvaluateModels(Workflow[_Evaluations]):
         return _Evaluations()
 
     def next(self, state: _Evaluations) -> Step | Result:  # noqa: D102
+        if state.finer:
+            return Step(state.finer, self.files[len(state.models) - 1])
         if state.last and len(state.models) == len(self.files):
             return Result({"rows": state.models[0]["rows"], "models": state.models, "pooled": state.pooled}, state.last)
         file = self.files[len(state.models)]
@@ -117,14 +136,59 @@ class EvaluateModels(Workflow[_Evaluations]):
         return Step(state.query, file)
 
     def absorb(self, state: _Evaluations, total: Sum) -> _Evaluations:  # noqa: D102
+        if state.finer:
+            return _with_finer_pass(state, total)
         if state.models and state.last and total.survivors != state.last.survivors:
             return _Evaluations(last=total)
         query = state.query
         assert query
         per_site = {site: query.read(numbers_P) for site, numbers_P in total.per_site.items()}
         model = {"model": query.to_options()["model"], **_read(query, total), "sites": per_site}
-        pooled = (query.asked, query._pooled_sums(total.vector_P)) if isinstance(query, Evaluation) else ((), {})
-        return _Evaluations([*state.models, model], total, pooled=[*state.pooled, pooled])
+        if not isinstance(query, Evaluation):
+            return _Evaluations([*state.models, model], total, pooled=[*state.pooled, PooledSums()])
+        pooled = PooledSums(asked=query.asked, sums=query._pooled_sums(total.vector_P))
+        finer = _finer_pass(query, pooled.sums) if ranking.is_unresolved(model.get("undefined", {})) else None
+        return _Evaluations([*state.models, model], total, pooled=[*state.pooled, pooled], finer=finer)
+
+    def recover(self, state: _Evaluations, error: TooFewSitesError, excluded: Mapping[str, str]) -> _Evaluations:  # noqa: D102
+        if not state.finer:
+            raise error
+        return dataclasses.replace(state, finer=None)
+
+
+def _finer_pass(query: Evaluation, sums: Mapping[str, float]) -> Evaluation | None:
+    edges = ranking.finer_edges(sums, query.score_edges)
+    return (
+        dataclasses.replace(query, metrics=(), asked=ranking.among(query.asked), score_edges=edges) if edges else None
+    )
+
+
+def _with_finer_pass(state: _Evaluations, total: Sum) -> _Evaluations:
+    """Replace the AUROC and AUPRC of the last model, at each site and overall."""
+    query = state.finer
+    assert query
+    assert state.last
+    model = state.models[-1]
+    found = query.read(total.vector_P)
+    if total.survivors != state.last.survivors or found["rows"] != model["rows"]:
+        return dataclasses.replace(state, finer=None)
+    sites = {site: _with_ranking(own, query.read(total.per_site[site])) for site, own in model["sites"].items()}
+    sums = query._pooled_sums(total.vector_P)
+    pooled = dataclasses.replace(state.pooled[-1], finer_sums=sums, score_edges=query.score_edges)
+    return dataclasses.replace(
+        state,
+        models=[*state.models[:-1], _with_ranking(model, found) | {"sites": sites}],
+        pooled=[*state.pooled[:-1], pooled],
+        finer=_finer_pass(query, sums) if state.num_passes + 1 < score_bins.MAX_PASSES else None,
+        num_passes=state.num_passes + 1,
+    )
+
+
+def _with_ranking(result: Mapping[str, Any], finer: Mapping[str, Any]) -> dict[str, Any]:
+    merged = {**result, "metrics": result["metrics"] | finer["metrics"]}
+    undefined = {name: cause for name, cause in merged.pop("undefined", {}).items() if name not in finer["metrics"]}
+    undefined |= finer.get("undefined", {})
+    return merged | ({"undefined": undefined} if undefined else {})
 
 
 def _read(query: Query, total: Sum) -> dict[str, Any]:

@@ -47,7 +47,7 @@ from fl.journal.best_round import best_round
 from fl.journal.checkpoint import BlockAggregator
 from fl.journal.event_log import Journal, load_config
 from fl.journal.state import RoundState
-from fl.metrics import _PERSONALISED, combining, direction_of, undefined_in
+from fl.metrics import _PERSONALISED, combining, direction_of, ranking, undefined_in
 from fl.metrics.diagnostic import Tables
 from fl.privacy.guarantee import Guarantee
 from fl.protocol import _time_parts
@@ -68,6 +68,7 @@ from fl.workflows import (
     analytics,
     class_counts,
     complete_model,
+    finer_bins,
     personalisation,
     progress_checks,
     standardisation,
@@ -369,6 +370,7 @@ class Engine(BaseEngine):
         if not self.state.round(number).closed:
             self._collect_updates(number)
         progress_checks.check_updates(self.state, number)
+        self._complete_evaluation(number - 1)
         strategy_options(self.strategy, self.journal, self.config, number)  # if the run resumed after the round closed
         metrics = self.mode.close(number, self._record_evaluation)
         checkpoint.commit(self.journal, number, self.strategy, metrics, header=self.mode.header(number))
@@ -622,8 +624,18 @@ class Engine(BaseEngine):
                     continue
             if evaluation.landed or not self.exchange.await_hours(f"evaluation {number}", pending, max_wait):
                 break  # one reply is enough; do not wait a day for other training windows
+        self._record_unmasked(number)
+
+    def _record_unmasked(self, number: int) -> None:
+        """Journal the evaluation that the sites have sent, once its score bins are fine enough."""
+        evaluation = self.state.round(number).evaluation
+        assert evaluation
         landed = [evaluation.landed[site] for site in sorted(evaluation.landed)]
         combined = combining.combine(self.config.evaluation.metrics or (), landed)
+        following = self.state.rounds.get(number + 1)
+        if ranking.is_unresolved(combined.undefined) and following and following.opened and not following.closed:
+            return  # a request would cancel the sites' head start; see ``_complete_evaluation``
+        combined = finer_bins.resolve(self.exchange, self.config, number, combined)
         num_examples = sum(entry.num_examples for entry in landed)
         if not num_examples:
             self._check_empty_evaluation(number)
@@ -635,6 +647,19 @@ class Engine(BaseEngine):
         self._record_evaluation(
             number, "sites", num_examples, len(landed), combined.metrics, combined.undefined, combined.tables
         )
+
+    def _complete_evaluation(self, number: int) -> None:
+        """Repeat with finer score bins an evaluation that overlapped the next round, whose updates have now arrived."""
+        if not number or "sites" in self.state.round(number).evaluated:
+            return
+        total = self.state.round(number + 1).sum
+        if self.state.round(number).evaluation:
+            self._record_unmasked(number)
+        elif total and ranking.is_unresolved(total.undefined):
+            try:
+                self._evaluate_masked(number, total.survivors, is_repeated=True)
+            except TooFewSitesError:
+                self.journal.append(masked_metrics.evaluation_in(total))
 
     def _check_empty_evaluation(self, number: int) -> None:
         """Judge an unmasked evaluation without examples, unless other sites or a later reply might have had some."""
@@ -695,8 +720,10 @@ class Engine(BaseEngine):
                     self.exchange.warn(f"the last model was not evaluated at the sites: {err.message}")
                     return
 
-    def _evaluate_masked(self, number: int, sites: Sequence[str] | None) -> None:
+    def _evaluate_masked(self, number: int, sites: Sequence[str] | None, *, is_repeated: bool = False) -> None:
         """Evaluate a model with a masked query at some sites, or at all.
+
+        A repeated evaluation needs all of its sites, because the difference of the sums would reveal the others'.
 
         Raises:
             TooFewSitesError: If the sum fails.
@@ -706,7 +733,12 @@ class Engine(BaseEngine):
         file = checkpoint.model_path(self.journal.directory, number)
         names = masked_metrics.for_query(self.config, self.exchange.metric_names)
         answers = analytics.Participation()
-        runner.find_ready(answers, None, sites)
+        if is_repeated:
+            runner.aggregator.needs_all = True
+            runner.aggregator.label = f"finer bins {number}"
+            answers.ready = {site: {} for site in sites or ()}
+        else:
+            runner.find_ready(answers, None, sites)
         try:
             found = runner.evaluate(file, names, answers, classes=classes)
         except TooFewSitesError as err:

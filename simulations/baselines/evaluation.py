@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from fl.arrays import ArrayFile, Arrays
+from fl.arrays import F64, I64, ArrayFile, Arrays
 from fl.errors import ConfigError, JournalError, RunError
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import load_state
-from fl.metrics import diagnostic, pooled
+from fl.metrics import _examples, diagnostic, pooled
 from fl.system.files import write_atomic
 from fl.tasks.base import Site, Task, overrides
 from fl.tasks.builtin.tabular_data import TabularData
@@ -42,6 +43,13 @@ CENTRE = "centre data"
 
 DATA_FILE = "data.json"
 """The sizes and fingerprints of the sites' data when the first run in a directory started."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Tested(EvaluationResult):
+    """An evaluation with its logits and classes, because any tests may be pooled, and their bins may be too coarse."""
+
+    scores: list[tuple[F64, I64]] = dataclasses.field(default_factory=list, kw_only=True)
 
 
 def local_arm(site: str) -> str:
@@ -151,6 +159,13 @@ def evaluate_trial(
                 store = site_store(directory, site.id if is_federated else owner)
                 site = dataclasses.replace(site, state=StateVersions(store, state.run_id).latest())
             for name, arrays in models(site).items():
-                yield name, site.id, evaluate_at_site(task, arrays, site, training)
+                yield name, site.id, _with_scores(functools.partial(evaluate_at_site, task, arrays, site, training))
         if plan.design == "test set" and is_complete and (centre := _centre_data(task)) is not None:
-            yield arm, CENTRE, evaluate(task, shared, centre, training)
+            yield arm, CENTRE, _with_scores(functools.partial(evaluate, task, shared, centre, training))
+
+
+def _with_scores(test: Callable[[], EvaluationResult]) -> Tested:
+    with _examples.collecting(wants_values=False) as examples:
+        examples.wants_scores = True
+        result = test()
+    return Tested(result.num_examples, result.metrics, sums=result.sums, scores=examples.scores)

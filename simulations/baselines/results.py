@@ -12,11 +12,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from fl.metrics import combining, pooled, weighted_mean
+import numpy as np
+
+from fl.metrics import combining, pooled, ranking, weighted_mean
 from fl.metrics.diagnostic import Tables
 from fl.tasks.builtin.tabular_data import TabularData
 from fl.tasks.trainer.loop import EvaluationResult
-from simulations.baselines.evaluation import CENTRE, PERSONALISED, local_arm
+from simulations.baselines.evaluation import CENTRE, PERSONALISED, Tested, local_arm
 from simulations.baselines.intervals import CONFIDENCE, Estimate
 from simulations.baselines.plan import FEDERATED, POOLED, Design, Plan
 
@@ -207,5 +209,11 @@ def _by_test_set(tests: Tests, sites: Sequence[str], names: Sequence[str]) -> di
 
 def _metrics(results: Iterable[EvaluationResult], names: Sequence[str]) -> dict[str, float]:
     """Return the metrics of these examples together, without those that are undefined on them."""
+    results = list(results)
     combined = combining.combine(names, results)
-    return {name: value for name, value in combined.metrics.items() if name not in combined.undefined}
+    metrics = {name: value for name, value in combined.metrics.items() if name not in combined.undefined}
+    batches = [batch for result in results if isinstance(result, Tested) for batch in result.scores]
+    if batches and ranking.is_unresolved(combined.undefined):
+        scores, targets = zip(*batches, strict=True)
+        metrics |= ranking.own_values(names, combined.sums, np.concatenate(scores), np.concatenate(targets))
+    return {name: metrics[name] for name in combined.metrics if name in metrics}

@@ -65,6 +65,28 @@ def test_the_order_of_a_tasks_own_evaluation_changes_no_interval():
     assert unnamed["auroc"].lower is None
 
 
+class InVaryingOrder(WithoutPatients):
+    def order(self, count):
+        return np.random.default_rng().permutation(count)
+
+    def evaluate(self, model, data):
+        return {"error": super().evaluate(model, data)["error"]}
+
+
+class InFixedOrder(InVaryingOrder):
+    order = InOwnOrder.order
+
+
+def test_values_in_a_varying_order_have_an_interval_but_no_paired_one():
+    overrides = {"evaluation.intervals": True, "baseline": {}}
+    fixed, varying = (
+        fl.simulate(task, sites=2, rounds=1, overrides=overrides).evidence for task in (InFixedOrder, InVaryingOrder)
+    )
+    assert fixed.baseline.metrics["error"].difference.lower is not None
+    assert varying.baseline.metrics["error"].difference.lower is None
+    assert varying.intervals.models[0]["error"].lower == pytest.approx(fixed.intervals.models[0]["error"].lower)
+
+
 class WithTwoPatients(InDatasetOrder):
     patients = fl.Task.patients
 

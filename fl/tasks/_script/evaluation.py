@@ -12,7 +12,7 @@ import numpy as np
 
 from fl.arrays import F64
 from fl.errors import FaultError, TaskError
-from fl.metrics import _examples, pooled
+from fl.metrics import _examples, pooled, ranking
 from fl.tasks._script.messages import Array, Message, malformed
 from fl.tasks.interface import _opt_in
 from fl.tasks.interface._results import EvaluationResult
@@ -74,6 +74,7 @@ def result_of(message: Message, names: Sequence[str]) -> EvaluationResult:
     arrays = message.arrays
     means: dict[str, float] = {}
     sums: dict[str, float] = {}
+    own_ranking: dict[str, float] = {}
     if _has_classes(arrays):
         scores_NC = _logits(arrays)
         labels_N = _classes(arrays["labels"], scores_NC.shape[1])
@@ -83,6 +84,7 @@ def result_of(message: Message, names: Sequence[str]) -> EvaluationResult:
             means |= _classification_means(scores_NC, labels_N, returned.keys())
         if classification:
             sums |= pooled.classification_sums(classification, scores_NC, labels_N)
+            own_ranking = ranking.own_values(classification, sums, scores_NC, labels_N)
     elif classification:
         raise _lacks_input(classification[0], _CLASS_ENTRIES)
     if "predictions" in arrays:
@@ -99,7 +101,7 @@ def result_of(message: Message, names: Sequence[str]) -> EvaluationResult:
     for name in names:
         if name not in (*classification, *regression) and f"{name}/above" not in sums:
             raise _lacks_input(name, f'"{name}": (numerator, denominator)')
-    return EvaluationResult(num_examples, means | pooled.values(names, sums), sums=sums)
+    return EvaluationResult(num_examples, means | pooled.values(names, sums) | own_ranking, sums=sums)
 
 
 def num_classes(message: Message) -> int:

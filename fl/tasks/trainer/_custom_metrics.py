@@ -70,10 +70,14 @@ class Corrections:
     of_batches: Collection[str] = ()
     """The metrics that have no value for the whole set."""
 
-    def of_training(self, means: Mapping[str, float]) -> dict[str, float]:
-        """Correct the means, under names that say which are not means, because a training's reply has no sums."""
-        values = {name: value for name, value in {**means, **self.values}.items() if name not in self.of_batches}
-        return {name + SITE_MEAN if name in self.not_means else name: value for name, value in values.items()}
+    def apply(self, means: Mapping[str, float]) -> dict[str, float]:
+        """Return the metrics of the whole set."""
+        return {name: value for name, value in {**means, **self.values}.items() if name not in self.of_batches}
+
+    def apply_to_training(self, means: Mapping[str, float]) -> dict[str, float]:
+        """Rename them too, because the reply to a training has no sums that could mark them."""
+        renamed = {name: name + SITE_MEAN for name in self.not_means}
+        return {renamed.get(name, name): value for name, value in self.apply(means).items()}
 
 
 class CustomMetrics:

@@ -15,7 +15,7 @@ import numpy as np
 from fl import disclosure
 from fl.data import data_warnings
 from fl.errors import FaultError
-from fl.metrics import _examples, combining
+from fl.metrics import _examples, combining, pooled
 from fl.tasks._user_code import code
 from fl.tasks.base import Task, _uses_training_step
 from fl.tasks.data import batches
@@ -52,12 +52,17 @@ class Evaluation:
         self._device = device
         self._epoch = epoch
         self._steps_may_fail = _loops.select(task, model).may_use_lightning_trainer
+        self._last: LossAndMetrics | None = None
         self._convert = dtypes.Converter(model)
         self._micro_batches = memory.MicroBatches(training.batch_size, device)
 
     def run(self, dataset: Any) -> Measured:
         """Measure the dataset. The built-in loop adds any of ``evaluation.metrics`` that ``evaluate`` does not."""
         names = self._training.metrics or ()
+        metrics, sums = self._measure(dataset, names)
+        return metrics | pooled.values(names, sums) | (self._last.ranking if self._last else {}), sums
+
+    def _measure(self, dataset: Any, names: Sequence[str]) -> Measured:
         has_own_evaluation = _opt_in.uses(self._task, "evaluate")
         if isinstance(dataset, loaders.Batched) and (examples := _examples.current()):
             _note_order(examples, dataset, has_own_evaluation=has_own_evaluation)
@@ -90,7 +95,10 @@ class Evaluation:
         precision = "bfloat16" if self._training.precision == "bfloat16" else "float32"
         model = self._model.eval()
         is_replaced = _opt_in.uses(self._task, "evaluate")
-        return LossAndMetrics(self._task, model, self._device, precision, names=names, with_all_ratios=not is_replaced)
+        self._last = LossAndMetrics(
+            self._task, model, self._device, precision, names=names, with_all_ratios=not is_replaced
+        )
+        return self._last
 
     def _with_steps(self, names: Sequence[str]) -> Measured:
         measured = self._measured(names)
@@ -107,8 +115,7 @@ class Evaluation:
                 if _is_sum(functools.partial(steps.loss_of, first), batches.size(first)):
                     data_warnings.warn(SUMMED_LOSS, public=SUMMED_LOSS)
                     means["loss"] = measured.loss_per_example()
-        means = {name: value for name, value in (means | logged.values).items() if name not in logged.of_batches}
-        return means, sums | combining.markers(logged.not_means, logged.of_batches)
+        return logged.apply(means), sums | combining.markers(logged.not_means, logged.of_batches)
 
     def _with_loss(self, function: Callable[..., Any], names: Sequence[str]) -> Measured:
         measured = self._measured(names)

@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING, Any
 from fl.data import data_warnings
 from fl.errors import FaultError, TaskError
 from fl.metrics import weighted_mean
-from fl.metrics.combining import POOLING_HINT, SITE_MEAN, is_known_non_mean
+from fl.metrics.combining import POOLING_HINT, is_known_non_mean
 from fl.tasks.base import Task, _offers_training_step, _uses_training_step, has_fit, overrides
 from fl.tasks.data import batches
 from fl.tasks.data._loading import batch_keys, dtypes, structure
@@ -463,11 +463,7 @@ class Steps:
         self._epoch = Corrections(
             values=values, not_means=sorted(not_means - per_batch), of_batches=not_means & per_batch
         )
-        self.logged = {
-            name + SITE_MEAN if name in not_means else name: value
-            for name, value in values.items()
-            if name not in self._epoch.of_batches
-        }
+        self.logged = self._epoch.apply_to_training({})
         for metric, count in self._values.values():
             if not count:
                 metric.reset()

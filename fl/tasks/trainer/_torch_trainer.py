@@ -15,7 +15,6 @@ from typing import TYPE_CHECKING, Any
 
 from fl import seeding
 from fl.arrays import F32, Arrays
-from fl.metrics import pooled
 from fl.tasks._user_code import seeds
 from fl.tasks.base import Site, Task, assigns_roles
 from fl.tasks.data import batches, fingerprints
@@ -137,7 +136,7 @@ class TorchTrainer(Trainer):
             model = parameters.load_model(self.task, arrays)
             epoch = functools.partial(evaluation_epoch, dataset, training.batch_size, device)
             means, sums = Evaluation(self.task, model.to(device), training, device, epoch).run(dataset)
-        return EvaluationResult(num_examples, means | pooled.values(training.metrics or (), sums), sums=sums)
+        return EvaluationResult(num_examples, means, sums=sums)
 
 
 def _train(task: Task, read: Callable[[], Dataset[Any]], work: Work) -> TrainResult:

@@ -21,6 +21,7 @@ from fl.tasks.data._loading import structure
 from fl.tasks.trainer import _outputs, _own_loss
 from fl.tasks.trainer._custom_metrics import Corrections, CustomMetrics, Examples, OnEitherDevice, halves
 from fl.tasks.trainer._example_values import ExampleValues
+from fl.tasks.trainer.class_sums import ClassSums
 
 if TYPE_CHECKING:
     import torch
@@ -88,6 +89,9 @@ class LossAndMetrics:
         self._pending_values = 0
         self._means: list[tuple[int, dict[str, float]]] = []
         self._sums: list[dict[str, float]] = []
+        self._class_sums = ClassSums()
+        self.ranking: dict[str, float] = {}
+        """After ``result``, the AUROC and AUPRC of these examples, for which the sums may be too coarse."""
         self._outputs: Any = None
         self._calls = _outputs.Outputs()
         called = structure.uncompiled(model) if self._has_steps else model  # the steps call ``self``
@@ -203,7 +207,8 @@ class LossAndMetrics:
             means.pop("accuracy", None)
         if self._example_values and (examples := _examples.for_values()):
             self._example_values.add_to(examples)
-        sums = pooled.add_sums(self._sums)
+        self.ranking, class_sums = self._class_sums.result(self._of_classes)
+        sums = pooled.add_sums([*self._sums, class_sums])
         corrections = Corrections()
         if self._custom:
             by_batch = [values for _, values in self._means]
@@ -218,11 +223,9 @@ class LossAndMetrics:
         self, means: Mapping[str, float], sums: Mapping[str, float], corrections: Corrections
     ) -> tuple[dict[str, float], dict[str, float]]:
         """Apply the corrections, and add the ratio metrics, which replace other metrics of the same name."""
-        values = {**means, **corrections.values}
-        values = {name: value for name, value in values.items() if name not in corrections.of_batches}
-        if self._model.training:  # its reply has no sums
-            renamed = {name: name + combining.SITE_MEAN for name in corrections.not_means}
-            return {renamed.get(name, name): value for name, value in values.items()}, {}
+        if self._model.training:
+            return corrections.apply_to_training(means), {}
+        values = corrections.apply(means)
         ratios = [key.removesuffix("/below") for key in sums if key.endswith("/below")]
         for name in ratios:
             values.pop(name, None)
@@ -264,7 +267,7 @@ class LossAndMetrics:
             if "predictions" in measurement:
                 predicted, actual = (tensor.numpy() for tensor in measurement["predictions"])
                 if self._of_classes:
-                    sums |= pooled.classification_sums(self._of_classes, predicted, actual)
+                    self._class_sums.add(self._of_classes, predicted, actual)
                 if self._of_numbers:
                     predicted, actual = (it[:, 0] if it.shape[1:] == (1,) else it for it in (predicted, actual))
                     sums |= pooled.regression_sums(predicted, actual)

@@ -12,7 +12,6 @@ from torch.nn import functional
 
 from fl.tasks._user_code import code
 from fl.tasks.base import Task
-from fl.tasks.interface.site import Site, use_site
 from fl.tasks.trainer._custom_metrics import CustomMetrics, Examples, copied
 from fl.tasks.trainer.measurements import _are_labels
 from simulations.engine.vectorised.batch import Batch
@@ -106,8 +105,7 @@ class Means:
         for k in self._without_accuracy:
             lanes[k].pop("accuracy", None)
         for k, custom in enumerate(self._custom):
-            with use_site(Site("lane")):  # a metric that is not a mean is a warning only at a site
-                lanes[k] = custom.corrections(self._by_batch[k], is_training=True).of_training(lanes[k])
+            lanes[k] = custom.corrections(self._by_batch[k], is_training=True).apply_to_training(lanes[k])
         return lanes
 
     def _flush(self) -> None:

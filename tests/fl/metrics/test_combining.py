@@ -181,3 +181,12 @@ def test_a_loss_that_never_passes_the_batch_to_the_model_gives_no_accuracy():
     assert list(simulated(Windows(), 1).metrics) == ["loss"]
     with pytest.raises(FLError, match="auroc has no outputs to use"):
         simulated(Windows(), 1, evaluation__metrics=["auroc"])
+
+
+@MODES
+def test_best_by_must_name_the_mean_of_sites_as_that(mode):
+    task = inline(evaluate=evaluate)
+    with pytest.raises(FLError, match="auc_site_mean") as refused:
+        simulated(task, evaluation__best_by="auc", **mode)
+    assert "auc is not a mean over examples" in f"{refused.value} {refused.value.hint}"
+    assert "auc_site_mean" in simulated(task, 2, evaluation__best_by="auc_site_mean", **mode).metrics

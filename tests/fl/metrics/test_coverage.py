@@ -85,6 +85,7 @@ def estimates(random, mean_rows, min_cell):
             metrics[name] = {
                 "sites_without_values": 0,
                 "informative": sum(part.num_informative for part in parts),
+                "is_proportion": all(part.is_proportion for part in parts),
                 "squares": np.sum(values**2),
                 "paired_squares": np.sum((values - first.setdefault(name, values)) ** 2),
             }

@@ -10,7 +10,8 @@ from scipy.special import logsumexp
 from sklearn import metrics as expected
 
 from fl.errors import ConfigError, TaskError
-from fl.metrics import pooled
+from fl.metrics import combining, pooled, ranking, score_bins
+from fl.tasks.interface._results import EvaluationResult
 
 RANDOM = np.random.default_rng(7)
 
@@ -23,19 +24,30 @@ def examples(classes: int, number: int = 3000, share: float = 0.04, scale: float
     return scores * scale, targets
 
 
-def at_sites(scores, targets, names):
-    """Return the sums of three non-IID sites, only one of which has the last class."""
+def non_iid(scores, targets):
+    """Return the examples of three sites, only one of which has the last class."""
     place = np.where(targets == scores.shape[1] - 1, 0, RANDOM.integers(0, 3, len(targets)))
-    return [pooled.classification_sums(names, scores[place == one], targets[place == one]) for one in range(3)]
+    return [place == one for one in range(3)]
+
+
+def at_sites(scores, targets, names):
+    return [pooled.classification_sums(names, scores[here], targets[here]) for here in non_iid(scores, targets)]
 
 
 @pytest.mark.parametrize("classes", [2, 5])
 @pytest.mark.parametrize("scale", [0.05, 1.0, 40.0])
 def test_classification_metrics_equal_those_of_the_pooled_examples(classes, scale):
     scores, targets = examples(classes, scale=scale)
-    found = pooled.values(
-        pooled.CLASSIFICATION_METRICS, pooled.add_sums(at_sites(scores, targets, pooled.CLASSIFICATION_METRICS))
-    )
+    names = pooled.CLASSIFICATION_METRICS
+
+    sites = non_iid(scores, targets)
+
+    def evaluate(edges):
+        with score_bins.using(edges):
+            sums = [pooled.classification_sums(names, scores[here], targets[here]) for here in sites]
+        return [EvaluationResult(1, {}, sums=one) for one in sums]
+
+    found = ranking.resolve(names, combining.combine(names, evaluate(None)), evaluate).metrics
     said = scores.argmax(1)
     assert found["balanced_accuracy"] == pytest.approx(expected.balanced_accuracy_score(targets, said))
     assert found["f1"] == pytest.approx(expected.f1_score(targets, said, average="macro"))
@@ -44,9 +56,9 @@ def test_classification_metrics_equal_those_of_the_pooled_examples(classes, scal
     one_hot = np.eye(classes)[targets]
     if classes == 2:
         ranked, one_hot = ranked[:, 1], targets
-    assert found["auroc"] == pytest.approx(expected.roc_auc_score(one_hot, ranked), abs=0.002 if scale < 1 else 0.0003)
+    assert found["auroc"] == pytest.approx(expected.roc_auc_score(one_hot, ranked), abs=0.0003)
     exact = expected.average_precision_score(one_hot, ranked)
-    assert found["auprc"] == pytest.approx(exact, abs=0.005 if scale < 1 else 0.001)
+    assert found["auprc"] == pytest.approx(exact, abs=0.001)
 
 
 def test_regression_metrics_equal_those_of_the_pooled_examples():
@@ -58,27 +70,24 @@ def test_regression_metrics_equal_those_of_the_pooled_examples():
     assert found["r2"] == pytest.approx(expected.r2_score(targets, outputs))
 
 
-def test_masked_sums_give_the_same_metrics_and_have_the_names_that_were_agreed():
+def test_a_masked_sum_has_a_place_for_each_of_a_sites_sums():
     scores, targets = examples(3)
-    sites = at_sites(scores, targets, pooled.CLASSIFICATION_METRICS)
-    weights = [40, 700, 90]
-    names = pooled.masked_names(pooled.CLASSIFICATION_METRICS, 3)
-    masked = [pooled.masked(pooled.CLASSIFICATION_METRICS, 3, sums, n) for sums, n in zip(sites, weights, strict=True)]
-    assert all(tuple(one) == names for one in masked)
-    means = {name: np.average([one[name] for one in masked], weights=weights) for name in names}
-    plain = pooled.values(pooled.CLASSIFICATION_METRICS, pooled.add_sums(sites))
-    assert pooled.values(pooled.CLASSIFICATION_METRICS, pooled.unmasked(means, sum(weights))) == pytest.approx(plain)
+    layout = pooled.layout(pooled.CLASSIFICATION_METRICS, 3)
+    for sums in at_sites(scores, targets, pooled.CLASSIFICATION_METRICS):
+        assert sums.keys() <= layout.keys()
+        assert all(value == round(value) for name, value in sums.items() if layout[name])
 
 
-@pytest.mark.parametrize("scale", [1e-3, 1.0, 1e5])
-def test_sums_of_any_magnitude_survive_the_digit_encoding(scale):
-    targets = scale * RANDOM.normal(1, 1, 50)
-    sums = pooled.regression_sums(targets * 1.1, targets)
-    masked = pooled.masked(pooled.REGRESSION_METRICS, 0, sums, 50)
-    assert tuple(masked) == pooled.masked_names(pooled.REGRESSION_METRICS, 0)
-    assert all(abs(value) < pooled.BASE for value in masked.values())
-    plain = pooled.values(pooled.REGRESSION_METRICS, sums)
-    assert pooled.values(pooled.REGRESSION_METRICS, pooled.unmasked(masked, 50)) == pytest.approx(plain, rel=1e-5)
+@pytest.mark.parametrize("classes", [2, 5])
+def test_derived_metrics_survive_a_masked_sum_that_does_not_know_the_number_of_classes(classes):
+    names = ["sensitivity", "brier"]
+    scores, targets = examples(classes)
+    layout = pooled.layout(names, 0)
+    sums = {name: it for name, it in pooled.classification_sums(names, scores, targets).items() if name in layout}
+    recall = expected.recall_score(targets, scores.argmax(1), average="binary" if classes == 2 else "macro")
+    assert pooled.values(names, sums)["sensitivity"] == pytest.approx(recall)
+    cause = "with more than two classes, evaluation.metrics must also have calibration_curve"
+    assert pooled.undefined_causes(names, sums) == ({} if classes == 2 else {"brier": cause})
 
 
 def test_an_undefined_metric_is_nan():

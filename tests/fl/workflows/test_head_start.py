@@ -2,12 +2,16 @@
 
 import dataclasses
 
+import numpy as np
 import pytest
+from sklearn.metrics import roc_auc_score
 
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
 from fl.journal._critical_path import parts_of
 from fl.journal.event_log import Journal, read
+from fl.metrics import pooled, score_bins
+from fl.protocol.operations import operation_of
 from fl.protocol.port import Failure
 from fl.report.facts.gather import gather
 from fl.report.render.page import render
@@ -230,3 +234,25 @@ def test_an_impossible_download_time_is_ignored(tmp_path, reported):
     landed = [record.event for record in read(tmp_path / "run") if isinstance(record.event, events.EvaluationLanded)]
     assert [event.transfer_s for event in landed] == [0.0] * 3
     assert "transfer_s" not in (tmp_path / "run" / "events.jsonl").read_text().partition("evaluation_opened")[2]
+
+
+class WithFaintScores(Overlapping):
+    LABELS = np.arange(300) % 2
+    SCORES = 1e-5 * np.random.default_rng(0).normal(LABELS)
+
+    def _reply(self, name, site, request, arrays):
+        reply = super()._reply(name, site, request, arrays)
+        if request.phase != "evaluate":
+            return reply
+        rows = slice(int(name[-1]) - 1, None, 3)
+        logits = np.column_stack([np.zeros(100), self.SCORES[rows]])
+        with score_bins.using(operation_of(request).score_edges):
+            return dataclasses.replace(reply, sums=pooled.classification_sums(["auroc"], logits, self.LABELS[rows]))
+
+
+def test_an_evaluation_that_needs_finer_bins_is_completed_after_the_head_start(tmp_path):
+    sites = WithFaintScores()
+    state = train(tmp_path / "run", sites, evaluation={"metrics": ["auroc"]})
+    assert head_start_s(sites, 2) > 0
+    found = [state.rounds[number].evaluated["sites"].metrics["auroc"] for number in (1, 2, 3)]
+    assert found == pytest.approx([roc_auc_score(sites.LABELS, sites.SCORES)] * 3, abs=0.001)

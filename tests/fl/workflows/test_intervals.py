@@ -4,7 +4,8 @@ import numpy as np
 import pandas as pd
 import pytest
 from safetensors.numpy import save_file
-from scipy import stats
+from scipy import special, stats
+from statsmodels.stats.proportion import proportion_confint
 
 from fl.metrics import _estimates
 from fl.queries import Evaluation
@@ -74,9 +75,32 @@ def test_the_standard_errors_of_means_are_the_cluster_robust_ones(tmp_path, grou
         for estimate, expected in pairs:
             assert estimate.value == pytest.approx(expected["value"], abs=1e-6)
             assert estimate.standard_error == pytest.approx(expected[key], rel=1e-4)
-            assert estimate.upper - estimate.value == pytest.approx(stats.t.isf(0.025, units - 1) * expected[key], 1e-4)
+            if estimate is not intervals.models[0]["accuracy"]:
+                margin = stats.t.isf(0.025, units - 1) * expected[key]
+                assert estimate.upper - estimate.value == pytest.approx(margin, 1e-4)
+    share = R["accuracy"]["value"]
+    size = share * (1 - share) / R["accuracy"][key] ** 2 if group else 600
+    alpha = 2 * stats.norm.sf(stats.t.isf(0.025, units - 1)) if group else 0.05
+    accuracy = intervals.models[0]["accuracy"]
+    wilson = proportion_confint(share * size, size, alpha, "wilson")
+    assert (accuracy.lower, accuracy.upper) == pytest.approx(wilson, abs=1e-5)
     if group:
         assert intervals.models[0]["sensitivity"].standard_error == pytest.approx(R["sensitivity_by_family"], 1e-4)
+
+
+@pytest.mark.parametrize("tables", [{}, {"secagg": {}}], ids=["plain", "secure"])
+def test_logits_of_another_unit_and_offset_have_the_same_auroc_and_intervals(tmp_path, tables):
+    models = {name: (1e-4 * np.array(slopes), 3 + 1e-4 * bias) for name, (slopes, bias) in MODELS.items()}
+    intervals = evaluate(tmp_path, metrics=["auroc", "brier"], models=models, **tables)
+    for model, expected in zip(intervals.models, R["auroc"], strict=True):
+        auroc = model["auroc"]
+        assert [auroc.lower, auroc.value, auroc.upper] == pytest.approx(expected, abs=HISTOGRAM_ACCURACY)
+    difference = intervals.differences["auroc"]
+    expected = R["auroc_difference"]["interval"]
+    assert [difference.lower, difference.upper] == pytest.approx(expected, abs=HISTOGRAM_ACCURACY)
+    errors = (special.expit(3) - np.array(r_references.cohort()["ill"])) ** 2
+    brier = intervals.models[0]["brier"]
+    assert (brier.value, brier.standard_error) == pytest.approx((errors.mean(), stats.sem(errors)), rel=2e-3)
 
 
 def test_a_metric_without_a_valid_interval_has_none_and_says_why(tmp_path):

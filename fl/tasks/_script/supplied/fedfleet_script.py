@@ -96,9 +96,9 @@ def rounds(
         keep: The objects whose state lasts between rounds: optimisers, schedulers, gradient scalers, generators,
             arrays, and dictionaries of these and of values. ``None`` is ignored.
         evaluate: Measures ``model`` on held-out data; it is called only at a site. It returns ``examples``, and by name
-            means or pairs of sums. With ``labels``, and ``logits``, ``probabilities`` or ``predictions``, the site
-            computes ``evaluation.metrics``. For intervals, give a mean or both sums as arrays with a value for each
-            example, and name each example's patient in ``patients``.
+            means or pairs of sums. With ``labels``, and ``logits``, ``probabilities``, ``scores`` or
+            ``predictions``, the site computes ``evaluation.metrics``. For intervals, give a mean or both sums as arrays
+            with a value for each example, and name each example's patient in ``patients``.
         alone: The epochs without a federation, as a number or a ``range``. A run counts from the start of a range.
     """
     if not _run.settings:

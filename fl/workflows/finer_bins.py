@@ -1,0 +1,43 @@
+"""Repeats an unmasked round's evaluation whose score bins were too coarse; see ``fl.metrics.score_bins``."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Sequence
+
+from fl import seeding
+from fl.aggregation import _history
+from fl.aggregation._reply_window import ReplyWindow
+from fl.aggregation.exchange import Exchange
+from fl.arrays import ArrayFile
+from fl.journal import checkpoint
+from fl.metrics import ranking
+from fl.metrics.combining import Combined
+from fl.metrics.score_bins import Edges
+from fl.protocol.operations import Evaluate
+from fl.protocol.port import Reply
+from fl.runfile import RunConfig
+
+
+def resolve(exchange: Exchange, config: RunConfig, number: int, first: Combined) -> Combined:
+    """Return the evaluation of a round with an accurate AUROC, if all sites of the ``first`` pass answer again.
+
+    The passes are not journaled, so a resumed run repeats them.
+    """
+    evaluation = exchange.journal.state.round(number).evaluation
+    assert evaluation
+    rows = {site: landed.num_examples for site, landed in sorted(evaluation.landed.items()) if landed.num_examples}
+    seed = seeding.derive(config.run.seed, "evaluate", number)
+    attempts = itertools.count(2)
+
+    def evaluate(edges: Edges) -> Sequence[Reply] | None:
+        request = Evaluate(score_edges=edges).request(round=number, attempt=next(attempts), seed=seed)
+        with ArrayFile(checkpoint.model_path(exchange.journal.directory, number)) as model:
+            exchange.sites.ask(list(rows), request, model)
+        deadline_s = evaluation.opened.deadline_s
+        window = ReplyWindow(exchange, deadline_s, history_of=_history.of_evaluation, needed=len(rows))
+        replies = {reply.site: reply for reply, _ in window.replies(request, rows, needs_all=True) if not reply.failure}
+        is_complete = {site: reply.num_examples for site, reply in replies.items()} == rows
+        return [replies[site] for site in rows] if is_complete else None
+
+    return ranking.resolve(config.evaluation.metrics or (), first, evaluate)
