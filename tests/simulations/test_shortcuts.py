@@ -74,11 +74,10 @@ def test_the_vectorised_engine_leaves_an_update_of_zero_to_the_trainer(tmp_path)
     assert [site for site, update in updates.items() if update.report.get("is_idle")] == ["site-5"]
 
 
-@pytest.mark.parametrize(("task", "text"), [(Leaking, "contains training examples")])
-def test_the_vectorised_engine_warns_at_a_site_that_its_comparison_does_not_reach(tmp_path, task, text):
-    result = fl.simulate(task(), tmp_path, sites=5, rounds=1, overrides=VECTORISED)
+def test_the_vectorised_engine_refuses_an_overlap_at_a_site_that_its_comparison_does_not_reach(tmp_path):
+    with pytest.raises(fl.errors.RunError, match=r"site-5: .*contains training examples"):
+        fl.simulate(Leaking(), tmp_path, sites=5, rounds=1, overrides=VECTORISED)
     assert '"mode": "vectorised"' in (tmp_path / "engine.json").read_text()
-    assert [warning.partition(":")[0] for warning in result.warnings if text in warning] == ["site-5"]
 
 
 class Flagged(nn.Linear):

@@ -41,11 +41,14 @@ def rows(site):
     x = torch.linspace(-1, 1, 60).reshape(-1, 1)
     return torch.utils.data.TensorDataset(x, 3 * x)
 
+def held_out(site):
+    return torch.utils.data.TensorDataset(*(0.999 * it for it in rows(site).tensors))
+
 def network():
     return torch.nn.Linear(1, 1)
 
 loss = torch.nn.functional.mse_loss
-task = fl.Task.from_datasets(model=network, train=rows, evaluation=rows, loss=loss, example=torch.zeros(1))
+task = fl.Task.from_datasets(model=network, train=rows, evaluation=held_out, loss=loss, example=torch.zeros(1))
 """
 RUN = 'run = { rounds = 2 }\ntask = { name = "slopes:task" }\ntraining = { learning_rate = 0.3, epochs = 60 }\n'
 PIPELINE = """
