@@ -28,6 +28,7 @@ def centre(tmp_path_factory):
 def deployed(centre, directory, task, rounds, **tables):
     (directory / "habits.py").write_text(Path(habits.__file__).read_text())
     run = {"run": {"rounds": rounds}, "task": {"name": f"habits:{task}"}, "round": {"min_online": 3, "quorum": 1.0}}
+    run["code"] = {"requirements": ["lightning"]}
     (directory / "run.toml").write_text(tomli_w.dumps(run | tables))
     before = set(centre.home.runs.glob("*/"))
     done = fl("run", "start", directory / "run.toml", home=centre.home.path)
@@ -58,3 +59,13 @@ def test_a_gate_judges_the_sums_of_an_evaluate_method_under_secure_aggregation(c
         (tmp_path / "gate.toml").write_text(tomli_w.dumps({"sites": {"found": {"at_least": expected + margin}}}))
         done = fl("model", "gate", number, tmp_path / "gate.toml", home=centre.home.path)
         assert bool(done.returncode) == status, done.stdout + done.stderr
+
+
+def test_a_secure_run_with_patience_evaluates_between_its_rounds_as_the_plain_simulation_does(centre, tmp_path):
+    state = deployed(centre, tmp_path, "Evaluating", 4, secagg={}, evaluation={"patience": 1})
+    expected = simulate(habits.Evaluating, rounds=4, overrides={"evaluation.patience": 1})
+    assert (state.status, state.committed_rounds) == ("completed", expected.committed_rounds)
+    for number in range(1, state.committed_rounds + 1):
+        found, plain = (run.round(number).evaluated["sites"] for run in (state, expected))
+        assert found.num_examples == plain.num_examples
+        assert found.metrics == pytest.approx(plain.metrics, rel=1e-4)
