@@ -39,6 +39,7 @@ from fl.tasks.trainer._selection import trainer_of
 from fl.tasks.trainer.loop import EvaluationResult
 from fl.tasks.trainer.site_methods import SITE_METHODS, check_method
 from fl.updates.variables import Variable
+from fl.updates.weigh import rounded_up
 from fl.worker import _baseline
 from fl.worker.job import Job, Result
 
@@ -179,9 +180,8 @@ def _rounded_weight(job: Job) -> Result:
         num_examples = batches.count(dataset, f"site {job.site.id}", "training")
     minimums.check(job, "training", num_examples)
     weight = _opt_in.weight(job.task, loaders.source_of(dataset)) or num_examples
-    power_of_two = 1 << (weight - 1).bit_length()
     placeholder_P = np.zeros(1, np.float32) if job.is_masked else None
-    return Result(vector_P=placeholder_P, num_examples=power_of_two, rows=num_examples)
+    return Result(vector_P=placeholder_P, num_examples=rounded_up(weight), rows=num_examples)
 
 
 def _count_classes(job: Job, trainer: Trainer) -> Result:

@@ -51,7 +51,7 @@ class Sensors(Task):
         return TensorDataset(x, (noise[:, 1] > 0).long())
 
     def evaluation_data(self, site):
-        return self.train_data(dataclasses.replace(site, partition_id=(site.partition_id + 1) % 3))
+        return self.train_data(dataclasses.replace(site, partition_id=site.partition_id + 3))
 
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
