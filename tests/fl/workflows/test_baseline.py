@@ -185,7 +185,7 @@ def test_the_baseline_can_have_settings_of_its_own(plain, tmp_path):
     federation = Federation(tmp_path / "own", baseline={"rounds": 3, "learning_rate": 0.2})
     assert federation.run().evidence.baseline.rounds == 3
     training = TABLES["training"] | {"learning_rate": 0.2}
-    tables = {"baseline": None, "data": None, "run": {"rounds": 3}, "training": training}
+    tables = {"baseline": None, "data": {"scale": "site"}, "run": {"rounds": 3}, "training": training}
     alone = Federation(tmp_path / "alone", {"site-1": table(1)}, **tables)
     alone.run()
     local = federation.state("site-1").result(RESULT)
