@@ -11,6 +11,7 @@ from fl.config import to_dict
 from fl.errors import FLError
 from fl.privacy.section import PrivacySection
 from fl.runfile import DataSection, RunConfig, SecAggSection, options
+from fl.runfile._timeouts import TRAINING_WINDOW_WAIT_S
 from fl.strategies import registry as strategies
 from fl.tasks import registry as tasks
 
@@ -29,6 +30,15 @@ UNSET: Mapping[str, Mapping[str, Any]] = {
     },
 }
 """The effective values of keys that a stored configuration omits when they are unset."""
+
+_SELECTED = {
+    "data.optional": ("data.scale", True),
+    "data.training_only": ("data.scale", True),
+    "evaluation.assume_pretrained": ("run.initial_model", True),
+    "round.owner_wait_s": ("round.wait_s", TRAINING_WINDOW_WAIT_S),
+    "secagg.count_rows": ("secagg", True),
+}
+"""By key, the setting that gives it a default, and that default."""
 
 
 def with_defaults(configs: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
@@ -54,6 +64,24 @@ def with_defaults(configs: Sequence[Mapping[str, Any]]) -> list[dict[str, Any]]:
                     defaults = UNSET.get(table) or _default_options(table, values)
                     config[table] = {**values, **{key: defaults[key] for key in defaults if key in missing}}
     return filled
+
+
+def follows_from_another(key: str, differing: Mapping[str, Sequence[str]]) -> bool:
+    """Whether a setting differs between runs only because another one gave it a default.
+
+    Args:
+        key: The setting's dotted key.
+        differing: For each setting that differs, each run's value as JSON; empty if the run lacks it.
+
+    Example:
+        >>> follows_from_another("secagg.count_rows", {"secagg": ["false", "true"], "secagg.count_rows": ["", "true"]})
+        True
+    """
+    selector, default = _SELECTED.get(key, ("", None))
+    if selector not in differing or set(differing[key]) != {"", json.dumps(default)}:
+        return False
+    pairs = set(zip(differing[selector], differing[key], strict=True))
+    return len(pairs) == len(set(differing[selector]))
 
 
 def features(config: Mapping[str, Any]) -> dict[str, bool]:

@@ -13,7 +13,7 @@ from fl.aggregation.data_checks import POSITION
 from fl.errors import InputError
 from fl.report.formatting import plural
 from fl.report.prices import NO_PRICES, Prices
-from fl.report.settings import default_settings, features, with_defaults
+from fl.report.settings import default_settings, features, follows_from_another, with_defaults
 from fl.report.summary import RunSummary, split_warning
 from server.store.tables import Run
 from server.views.page import Visible, find_run
@@ -133,6 +133,7 @@ def _by_key(flat: Sequence[Mapping[str, str]]) -> dict[str, tuple[str, ...]]:
 
 def _differences(found: Sequence[Run], settings: Mapping[str, tuple[str, ...]]) -> tuple[str, ...]:
     differing = {key: values for key, values in settings.items() if len(set(values)) > 1 and key != "run.name"}
+    differing = {key: values for key, values in differing.items() if not follows_from_another(key, differing)}
     if not any("" in values for values in differing.values()):
         return tuple(differing)
     defaults = [

@@ -29,6 +29,9 @@ TABLES = {
     3: {"run": {"initial_model": "/srv/old/runs/first/model.safetensors"}},
     4: {"run": {"initial_model": "/srv/new/runs/first/model.safetensors"}},
     5: {"evaluation": {"best_by": "loss"}},
+    6: {"round": {"wait_s": 60.0}},
+    8: {"secagg": {"count_rows": False}},
+    9: {"secagg": {}},
 }
 
 
@@ -199,6 +202,10 @@ def test_a_csv_export_has_tags_and_note_as_text(client, tmp_path):
         (["1", "3"], ("run.initial_model",)),
         (["3", "4"], ()),
         (["1", "5"], ()),
+        (["1", "6"], ("round.wait_s",)),
+        (["1", "9"], ("secagg",)),
+        (["1", "8"], ("secagg", "secagg.count_rows")),
+        (["8", "9"], ("secagg.count_rows",)),
     ],
 )
 def test_differences_omit_names_defaults_and_state_directories(client, names, expected):
