@@ -50,7 +50,7 @@ def peers(quick: bool) -> Iterator[Row]:
     with workload(batches, ROUNDS, epoch_wait_s=2.0 if quick else EPOCH_S) as work:
         for _ in range(TURNS):
             with federation(work) as running:
-                times_s["fedfleet"].extend(running.round_s(is_secure=False, is_kept=True))
+                times_s["fedfleet"].extend(running.round_s(is_secure=False))
             times_s["flare"].extend(baselines.on_flare(work).round_s)
             times_s["flower"].extend(baselines.on_flower(work).round_s)
             times_s["limit"].extend(baselines.limit(work).round_s)
@@ -62,14 +62,14 @@ def peers(quick: bool) -> Iterator[Row]:
 
 
 def defaults(quick: bool) -> Iterator[Row]:
-    """Measure the waiting variant without ``run.keep_loaded`` and without ``idle_s``, in one turn."""
+    """Measure the waiting variant without ``idle_s``, in one turn."""
     batches = 2 if quick else 30
     with workload(batches, ROUNDS, epoch_wait_s=2.0 if quick else EPOCH_S) as work:
         limit_s = baselines.limit(work).round_s
         for place, pod_settings in (("host", None), ("pods", SHARED_GPU)):
             with federation(work, pod_settings) as running:
                 for kind in TARGETS:
-                    round_s = running.round_s(is_secure=kind == "secure", is_kept=False)
+                    round_s = running.round_s(is_secure=kind == "secure")
                     yield _ratio(f"defaults_{kind}_{place}", round_s, limit_s)
 
 
@@ -80,9 +80,7 @@ def script(quick: bool) -> Iterator[Row]:
         for kind in TARGETS:
             times_s = defaultdict[bool, Sample](Sample)
             for is_script in (False, True, True, False):
-                times_s[is_script].extend(
-                    running.round_s(is_secure=kind == "secure", is_kept=True, is_script=is_script)
-                )
+                times_s[is_script].extend(running.round_s(is_secure=kind == "secure", is_script=is_script))
             script_s = times_s[True].median
             task_s = times_s[False].median
             ratio = script_s / task_s
@@ -94,7 +92,7 @@ def memory(quick: bool) -> Iterator[Row]:
     rounds = 15 if quick else 100
     samples = defaultdict[int, list[float]](list)
     with workload(1, rounds, epoch_wait_s=0.1) as work, federation(work, sites=1) as running:
-        running.round_s(is_secure=False, is_kept=True, on_sample=lambda done: samples[done].append(running.site_mib()))
+        running.round_s(is_secure=False, on_sample=lambda done: samples[done].append(running.site_mib()))
 
     def median_before(number: int) -> float:
         return statistics.median(mib for done in range(number - 5, number) for mib in samples[done])
@@ -123,7 +121,7 @@ def _compare(variant: str, work: Workload) -> Iterator[Row]:
         for place, pod_settings in (("host", None), ("pods", DEDICATED_GPU)):
             with federation(work, pod_settings) as running:
                 for kind in TARGETS:
-                    add(f"{kind}_{place}", running.round_s(is_secure=kind == "secure", is_kept=True))
+                    add(f"{kind}_{place}", running.round_s(is_secure=kind == "secure"))
                     gpu_pods = max(gpu_pods, running.gpu_pods())
             if place == "host":
                 add("limit", baselines.limit(work).round_s)

@@ -38,13 +38,12 @@ class Federation:
         self,
         *,
         is_secure: bool,
-        is_kept: bool,
         is_script: bool = False,
         on_sample: Callable[[int], None] = lambda _: None,
     ) -> Sample:
         """Run the workload, and return the times between its commits. ``on_sample`` gets their number regularly."""
         self.pods.created.clear()
-        config = self._write_project(is_secure=is_secure, is_kept=is_kept, is_script=is_script)
+        config = self._write_project(is_secure=is_secure, is_script=is_script)
         journal = self.centre.complete(config, on_sample)
         return Sample(np.diff([record.clock_s for record in commits_of(journal, self.sites)]))
 
@@ -63,7 +62,7 @@ class Federation:
         rollups = (read_counters(Path(f"/proc/{pid}/smaps_rollup")) for pid in (site, *descendants(site)))
         return sum(rollup.get("Pss", 0) for rollup in rollups) / 2**20
 
-    def _write_project(self, *, is_secure: bool, is_kept: bool, is_script: bool) -> dict[str, Any]:
+    def _write_project(self, *, is_secure: bool, is_script: bool) -> dict[str, Any]:
         directory = self.centre.directory
         shutil.copyfile(APP / "task.py", directory / "photo_task.py")
         shutil.copyfile(APP / "workload.py", directory / "workload.py")
@@ -78,8 +77,6 @@ class Federation:
             shutil.copyfile(APP / "script.py", directory / "train.py")
             config["task"] = {"name": "train.py", "arguments": f"{{data}} {self.work.wait_s}"}
             del config["training"]
-        if is_kept:
-            config["run"]["keep_loaded"] = True
         if is_secure:
             config["secagg"] = {}
         return config

@@ -15,6 +15,7 @@ import pytest
 from sqlalchemy import select
 
 from fl.arrays import ArrayFile
+from fl.journal.best_round import best_round
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import load_state, read
 from fl.runfile import RunConfig
@@ -71,8 +72,10 @@ def check_tables(centre: RealCentre, name: str) -> None:
             assert landed == set(entry.landed)
         for metric in session.scalars(select(Metric).where(Metric.run == run.number, Metric.place == "sites")):
             assert state.round(metric.round).evaluated["sites"].metrics[metric.name] == metric.value
-        (model,) = session.scalars(select(Model).where(Model.run == run.number))
-        assert model.digest == state.model_digest
+        models = {model.round: model.digest for model in session.scalars(select(Model).where(Model.run == run.number))}
+        assert models[state.committed_rounds] == state.model_digest
+        best = best_round(state)
+        assert models.keys() - {best and best.round} <= {state.committed_rounds}
     store.close()
 
 

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.federation, pytest.mark.guarantee]
 
 MEAN_APP = Path(__file__).parent / "apps" / "mean"
 SITES = ("site-1", "site-2", "site-3")
-RUN = "\n[run]\nrounds = 1\n[round]\nwait_s = 0.5\nmin_online = 3\n"
+RUN = "\n[run]\nrounds = 1\n[round]\nwait_s = 0.5\nowner_wait_s = 0.5\nmin_online = 3\n"
 TABULAR = '[task]\nname = "tabular"\ntarget = "ill"\ncolumns = ["age", "crp"]\nclasses = [0, 1]' + RUN
 OWN = '[task]\nname = "own:Own"\nhow = "odd"' + RUN
 RAISES = """

@@ -65,7 +65,7 @@ def train(federation, folder, *, name="tabular", tables=""):
 
 
 def test_one_more_patient_does_not_let_a_model_of_coin_flips_pass_a_gate(federation, tmp_path):
-    final, best = train(federation, tmp_path, tables="[journal]\nkeep_best = true\nkeep_models = 1\n")
+    final, best = train(federation, tmp_path, tables="[journal]\nkeep_models = 1\n")
     assert (final["round"], best["round"]) == (3, 1)
     assert fl("model", "download", best["number"], tmp_path / "best", home=federation.home).returncode == 0
     export(federation, 301, shuffled=True)
@@ -91,7 +91,7 @@ def test_a_gate_compares_a_model_with_a_baseline_of_another_architecture(federat
 
 
 def test_a_model_that_splits_by_position_warns_once_the_data_has_changed(federation, tmp_path):
-    (model,) = train(federation, tmp_path, tables='[evaluation]\nsplit = "position"\n')
+    model, *_ = train(federation, tmp_path, tables='[evaluation]\nsplit = "position"\n')
     assert fl("model", "promote", model["number"], "old", home=federation.home).returncode == 0
     shutil.rmtree(federation.home / "runs" / model["run"])  # a promoted model outlives its journal
     assert "warning" not in fl("model", "evaluate", "old", home=federation.home).stderr
@@ -105,7 +105,7 @@ def test_a_model_that_splits_by_position_warns_once_the_data_has_changed(federat
 
 def test_the_download_of_a_model_with_frozen_layers_loads_strictly(federation, tmp_path):
     (tmp_path / "frozen.py").write_text(FROZEN)
-    (model,) = train(federation, tmp_path, name="frozen:Frozen")
+    model, *_ = train(federation, tmp_path, name="frozen:Frozen")
     done = fl("model", "download", model["number"], tmp_path / "model", home=federation.home)
     assert done.returncode == 0, done.stderr
     whole = Tabular(target="ill", classes=(0, 1), columns=tuple(COLUMNS)).model()

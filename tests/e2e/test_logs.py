@@ -22,7 +22,7 @@ from tests.support.up import fl
 pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 MEAN_APP = Path(__file__).parent / "apps" / "mean"
-RUN = "\n[run]\nrounds = 1\n[round]\nwait_s = 0.5\nmin_online = 1\n"
+RUN = "\n[run]\nrounds = 1\n[round]\nwait_s = 0.5\nowner_wait_s = 0.5\nmin_online = 1\n"
 PRINTS_AND_RAISES = """
 import logging
 from pathlib import Path

@@ -89,7 +89,7 @@ def test_local_tensors_are_in_no_message_and_the_global_model_is_marked_incomple
     assert state.personalised.metrics["loss"] == pytest.approx(mean, rel=1e-5)
 
     with centre.client() as client:
-        (model,) = centre.wait(client.models, "the registered model")
+        model, *_ = centre.wait(client.models, "the registered model")
     assert (model.local_tensors, model.base) == (2, "")
     for command in (["evaluate", str(model.number)], ["export", str(model.number), tmp_path / "model.onnx"]):
         done = fl("model", *command, home=centre.home.path)

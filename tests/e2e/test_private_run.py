@@ -48,8 +48,9 @@ def test_training_and_queries_spend_privacy_budget_at_real_sites(centre, tmp_pat
             "run": {"name": mode, "rounds": 2},
             "task": {"name": "digits", "network": "linear"},
             "training": {"learning_rate": 0.5},
+            "strategy": {"name": "fedavg"},
             "round": {"min_online": 4, "quorum": 1.0},
-            "privacy": {"epsilon": 4.0, "mode": mode},
+            "privacy": {"epsilon": 4.0, "mode": mode, "clip": 0.5},
             **({"secagg": {}} if mode == "distributed" else {}),
         }
         gate = gates.gates_of(centre.folder)["site-1"]

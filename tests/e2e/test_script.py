@@ -57,7 +57,6 @@ if not (args.work / "done").exists():
         time.sleep(0.1)"""
     task = {"name": "train.py", "arguments": "--data {data} --work {work}", "environment": "py310"}
     config = {
-        "version": 2,
         "run": {"rounds": 4},
         "task": task | {"variables": {"SITE": "{site}"}},
         "round": {"sites": list(sites), "min_online": 3, "quorum": 3},

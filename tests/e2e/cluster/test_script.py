@@ -37,7 +37,6 @@ own_epochs.append(epoch)
         pathlib.Path("/tmp/waiting").touch()
         time.sleep(3600)"""
 RUN = {
-    "version": 2,
     "run": {"rounds": ROUNDS, "dataset": "rows"},
     "task": {"name": "train.py", "arguments": "--data {data} --work {work}", "environment": "py310"},
     "round": {"sites": list(SIZES), "min_online": 3, "quorum": 3},

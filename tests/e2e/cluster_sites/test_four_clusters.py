@@ -243,6 +243,6 @@ def test_a_remote_users_task_is_approved_and_its_secure_run_equals_plain_fedavg(
     for release in (centre, *sites.values()):  # no probe or memory limit has ended a container
         assert release.wait_ready()["status"]["containerStatuses"][0]["restartCount"] == 0
 
-    (model,) = result["models"]
+    model = result["models"][-1]
     laptop.fl("model", "download", str(model), "model.safetensors")
     assert_secure_fedavg(result, laptop.directory, sites)

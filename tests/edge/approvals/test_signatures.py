@@ -45,7 +45,7 @@ def bundle(tmp_path, sign):
     (source / "mine").mkdir(parents=True)
     for name in ("__init__", "tasks", "checks", "test_tasks"):
         (source / "mine" / f"{name}.py").write_bytes(b"A = 1\r\n")
-    (source / "run.toml").write_text('[task]\nname = "mine.tasks:Task"\n')
+    (source / "run.toml").write_text('[task]\nname = "mine.tasks:Task"\n[code]\nfiles = ["mine/checks.py"]\n')
     assert sign(source / "run.toml") == 0
     Journal.create(
         tmp_path / "run", RunConfig.from_dict(read_toml(source / "run.toml")).to_dict(), durable=False

@@ -203,7 +203,8 @@ class AdmittingSite(WorkingSites):
 @functools.cache
 def observe(home, run_json):
     """Return the run's outcome, its result without rounding noise, and its model's parameters."""
-    config = RunConfig.from_dict(json.loads(run_json) | {"round": {"min_online": 1, "attempts": 1, "wait_s": 0.01}})
+    limits = {"min_online": 1, "attempts": 1, "wait_s": 0.01, "owner_wait_s": 0.01}
+    config = RunConfig.from_dict(json.loads(run_json) | {"round": limits})
     shutil.rmtree(home.approvals, ignore_errors=True)  # a site stores only 100 studies
     site, run = AdmittingSite(config, home), Path(tempfile.mkdtemp(dir=home.path.parent)) / "run"
     try:

@@ -122,7 +122,7 @@ def test_pruning_deletes_only_within_the_project_and_source(control_plane):
         ({"run": {**RUN, "measure": {"question": "readiness"}}}, "[measure] trains no model"),
         ({"run": {**RUN, "simulation": {}}}, "[simulation] is for fl sim"),
         ({"run": {**RUN, "personalisation": {"method": "fedbn"}}, "release": {}}, "needs a complete model"),
-        ({"run": {"task": TABLE}, "release": {}}, "[release] needs an exported model"),
+        ({"run": {"task": TABLE, "data": {"scale": "site"}}, "release": {}}, "[release] needs an exported model"),
         ({"run": PRIVATE, "min_new_data": 0.05}, "which [privacy] does not allow"),
         ({"run": {**RUN, "training": {"learning_rate": float("nan")}}}, "run.training.learning_rate is nan"),
         ({"run": {**RUN, "run": {"purpose": "\ud800"}}}, "not valid Unicode"),

@@ -66,7 +66,8 @@ def test_the_earliest_start_with_enough_sites_is_printed(announced):
     hours = [(5, 9)], [(6, 9)], [(7, 9)], [(8, 9)]
     opens = time.strftime("%H:%M", time.localtime(time.time() + 6 * HOUR_S))
     assert f"{opens}, when 2 sites are in their training windows" in announced(*hours)[-1]
-    assert announced(*hours, wait_s=60.0)[-1] == "the run will time out before then: round.wait_s is 60"
+    assert announced(*hours, wait_s=60.0) == announced(*hours)
+    assert announced(*hours, owner_wait_s=60.0)[-1] == "the run will time out before then: round.owner_wait_s is 60"
 
 
 def test_a_run_without_overlapping_windows_is_refused_before_it_starts(announced):

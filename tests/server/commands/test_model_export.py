@@ -80,7 +80,7 @@ def test_a_simulation_is_exported_without_a_centre_and_scales_new_rows_as_in_tra
 
 
 def test_per_site_scaling_warns_at_the_start_and_is_refused_with_the_same_setting(fl, tmp_path):
-    assert "cannot be exported" in fl("sim", "run", study(tmp_path), "--out", "a")[2]
+    assert "cannot be exported" in fl("sim", "run", study(tmp_path), "--out", "a", "--set", "data.scale=site")[2]
     status, _, err = fl("model", "export", "a", "a.onnx")
     assert (status, Path("a.onnx").exists()) == (2, False)
     assert "each site standardised age" in err
@@ -113,9 +113,9 @@ def test_a_private_model_has_the_same_epsilon_from_its_journal_and_from_the_regi
             ingest.write(session, records)
         ingest.done(records)
     with control_plane.store.write() as session:
-        models.register(session, session.merge(row), journal, ingest.seen, now_s=0.0)
+        final = models.register(session, session.merge(row), journal, ingest.seen, now_s=0.0).number
     with connected(control_plane, monkeypatch) as client:
-        client.set_alias("production", 1)
+        client.set_alias("production", final)
         found = [
             json.loads(fl("model", "export", source, "a.onnx", "--overwrite", "--json")[1])["manifest"]["lineage"]
             for source in (journal, "production")
@@ -123,7 +123,7 @@ def test_a_private_model_has_the_same_epsilon_from_its_journal_and_from_the_regi
     control_plane.store.close()
     assert 0 < found[0]["epsilon"] == load_state(journal).epsilon <= 4
     assert (found[0]["delta"], found[0]["protects"], found[0]["is_simulated"]) == (1e-5, "record", True)
-    assert found[1] == found[0] | {"model": 1, "run": "private"}
+    assert found[1] == found[0] | {"model": final, "run": "private"}
 
 
 def test_the_guides_custom_task_is_imported_only_from_a_directory_that_the_user_names(fl, tmp_path):

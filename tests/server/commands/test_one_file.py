@@ -77,7 +77,9 @@ def test_simulation_tables_are_noted_and_leave_the_configuration_unchanged(fl, t
     "option", ["secagg={}", "training.learning_rate=0.3", "strategy.server_learning_rate=0.5", "personalisation=none"]
 )
 def test_an_override_means_the_same_as_in_a_simulation(file, option):
-    tables, changes = tomllib.loads(file), _tables.settings([option])
+    needs_more = "[privacy]" in file and option.startswith("training.")
+    options = [option, "strategy.name=fedavg", "privacy.clip=0.5"] if needs_more else [option]
+    tables, changes = tomllib.loads(file), _tables.settings(options)
     assert (
         RunConfig.from_dict(_tables.overridden(RunConfig, tables, changes))
         == Scenario.from_dict(tables).changed(changes).config

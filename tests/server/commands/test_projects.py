@@ -40,7 +40,12 @@ pytestmark = pytest.mark.guarantee
 
 PROJECTS = {"bob": ["xray"], "eve": ["sepsis"], "both": ["xray", "sepsis"]}
 DIGITS = '[task]\nname = "digits"\n'
-MODULE = b"\xef\xbb\xbfraise SystemExit('the centre imported an upload')\r\n"
+MODULE = (
+    b"\xef\xbb\xbfimport sys\r\n"
+    b"if 'pytest' in sys.modules: raise SystemExit('the centre imported an upload')\r\n"
+    b"import only_at_the_sites\r\n"
+)
+"""The centre runs in the test's process. The submitter's check has its own, and ends at the missing library."""
 
 
 class Centre:
@@ -113,7 +118,7 @@ class Centre:
 def centre(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     (tmp_path / "run.toml").write_text(DIGITS)
-    (tmp_path / "custom.toml").write_text('[task]\nname = "lab:Task"\n')
+    (tmp_path / "custom.toml").write_text('[task]\nname = "lab:Task"\n[code]\nrequirements = ["only-at-the-sites"]\n')
     (tmp_path / "lab.py").write_bytes(MODULE)
     made = Centre(tmp_path, monkeypatch)
     yield made
@@ -331,17 +336,18 @@ def test_an_upload_is_audited_and_reaches_the_bundle_but_is_never_a_module_in_th
     journal = centre.home.runs / upload(centre)
     assert [(row.who, row.subject) for row in centre.audit("user.grant")] == [("local", "bob")]
     digest = hashlib.sha256((journal / uploads.FILE).read_bytes()).hexdigest()
-    assert centre.audit("run.start")[0].after["upload"] == {"sha256": digest, "files": 1}
+    assert centre.audit("run.start")[0].after["upload"] == {"sha256": digest, "files": 2}
     assert zipfile.ZipFile(io.BytesIO(build_app(journal))).read("lab.py") == MODULE
     assert not list(centre.home.path.rglob("*.py"))
 
 
 @pytest.mark.parametrize("who", ["local", "both"])
 def test_an_upload_stays_an_upload_when_another_user_evaluates_its_model(centre, who):
-    centre.add_model("xray", of_run=upload(centre))
+    centre.add_model("xray", of_run=(trained := upload(centre)))
     journal = centre.home.runs / centre.query(who, "model evaluate 1").row.name
     assert load_config(journal)["measure"]
-    assert uploads.load(journal) == {"lab.py": MODULE}
+    assert uploads.load(journal) == uploads.load(centre.home.runs / trained)
+    assert uploads.load(journal)["lab.py"] == MODULE
     assert not list(centre.home.path.rglob("*.py"))
 
 

@@ -24,7 +24,7 @@ def project(tmp_path, monkeypatch):
     (tmp_path / "sites/oslo/count.txt").write_text("90")
 
     def write(name, tables=""):
-        (tmp_path / "run.toml").write_text(f'version = 2\n[task]\nname = "{name}"\n{tables}')
+        (tmp_path / "run.toml").write_text(f'[task]\nname = "{name}"\n{tables}')
         return tmp_path / "run.toml"
 
     return write

@@ -29,9 +29,9 @@ def client(tmp_path_factory):
     control_plane = control_planes.create(folder)
     web.install(control_plane.app)
     runs = {
-        "troubled": [troubled_study(folder / "troubled")],
-        "plain": [plain := study(folder / "plain"), "--set", "evaluation.sites_every=2"],
-        "other": [plain, "--set", "evaluation.sites_every=2", "--set", "data.scale=all"],
+        "troubled": [troubled_study(folder / "troubled"), "--set", "data.scale=site"],
+        "plain": [plain := study(folder / "plain"), "--set", "evaluation.sites_every=2", "--set", "data.scale=site"],
+        "other": [plain, "--set", "evaluation.sites_every=2"],
     }
     runs["other"] += ["--set", "evaluation.split=position"]
     for name, arguments in runs.items():

@@ -9,7 +9,7 @@ from fl.errors import ConfigError
 from fl.privacy.section import PrivacySection
 from server.commands.run._sweep import execution, plan
 
-RUN = 'version = 2\nrun = { rounds = 2 }\ntask = { name = "digits", network = "linear" }\n'
+RUN = 'run = { rounds = 2 }\ntask = { name = "digits", network = "linear" }\n'
 RATES = '[sweep]\n"training.learning_rate" = [0.1, 0.2]\n'
 
 

@@ -35,6 +35,7 @@ from tests.support.rounds.working import WorkingSites, serve
 TASK = {"name": "tabular", "target": "urgent", "classes": ["no", "yes"], "columns": ["age", "smoker"]}
 TASK |= {"yes_no": ["smoker"], "scale": {"age": [50, 30]}}
 AGAINST = Gate(against={"loss": {"at_most": 10}})
+PER_SITE = {"scale": "site"}
 PRIVATE = {"privacy": {"epsilon": 1.0, "mode": "local"}}
 
 
@@ -284,7 +285,7 @@ def test_outliers_that_inflate_the_unit_of_the_loss_pass_no_threshold_at_the_cen
 
 def test_losses_with_a_written_target_std_are_compared_in_the_baselines_unit(federation):
     federation.write(stays)
-    model, baseline = federation.train(STAYS | {"target_std": 100.0}), federation.train(STAYS)
+    model, baseline = federation.train(STAYS | {"target_std": 100.0}), federation.train(STAYS, data=PER_SITE)
     (against,) = verdicts.judge(AGAINST, model.row, federation.results(AGAINST, model, baseline))
     assert against.found == pytest.approx(federation.loss(model)[0] * 100**2 - federation.loss(baseline)[0], rel=1e-5)
 
@@ -297,9 +298,10 @@ def test_private_losses_that_were_clipped_in_different_units_do_not_pass(federat
 
 
 def test_class_weights_and_per_site_scaling_do_not_change_the_unit_of_the_loss(federation):
-    model, baseline = federation.train({"scale": {}}, training={"class_weights": [0.01, 0.05]}), federation.train()
+    model = federation.train({"scale": {}}, data=PER_SITE, training={"class_weights": [0.01, 0.05]})
+    baseline = federation.train()
     (against,) = verdicts.judge(AGAINST, model.row, federation.results(AGAINST, model, baseline))
-    unweighted = trained(9, {"scale": {}}, model.row.path)
+    unweighted = trained(9, {"scale": {}}, model.row.path, data=PER_SITE)
     assert against.found == pytest.approx(federation.loss(unweighted)[0] - federation.loss(baseline)[0], abs=1e-6)
 
 

@@ -209,7 +209,7 @@ def test_a_module_whose_task_holds_data_is_sent_with_neither_a_run_nor_a_pipelin
 )
 def test_a_pipeline_accepts_a_task_without_data(laptop, ending):
     (laptop / "slopes.py").write_text(TASK.partition("task =")[0] + ending)
-    assert list(definitions(laptop)["p"]["code"]) == ["slopes.py"]
+    assert list(definitions(laptop)["p"]["code"]) == ["fedfleet-project.json", "slopes.py"]
 
 
 def test_connecting_names_what_is_missing(laptop):

@@ -10,7 +10,7 @@ from fl.predict import compatibility
 from fl.workflows import export
 from server.gates import _schemas, plan
 from server.registry.releases import record_report
-from server.store.tables import Rollout
+from server.store.tables import Model, Rollout
 from tests.support import control_planes
 from tests.support.pipelines import PROJECT, RUN
 
@@ -30,7 +30,7 @@ def release(centre, model, number, *, active, **document):
 
 def test_the_alias_stays_until_an_operator_has_declared_the_new_schema(centre):
     def execute(run, **definition):
-        centre.apply(run=run, promote="production", **definition)
+        centre.apply(run=run | {"journal": {"keep_best": False}}, promote="production", **definition)
         return centre.execute(force=True)
 
     execute(RUN, release={})
@@ -49,6 +49,16 @@ def test_the_alias_stays_until_an_operator_has_declared_the_new_schema(centre):
     assert (execute(NARROW, release={}).state, centre.alias()) == ("waiting_for_release", 4)
     assert (execute(RUN, release={}).state, centre.alias()) == ("rejected", 4)
     assert (execute(RUN).state, centre.alias()) == ("succeeded", 6)
+
+
+def test_of_a_runs_two_models_the_final_one_is_promoted_and_continued(centre):
+    worsening = RUN | {"evaluation": {"directions": {"loss": "higher"}}}
+    centre.apply(run=worsening, promote="production", warm_start="production")
+    promoted = [centre.execute(force=True).model for _ in range(2)]
+    with centre.store.read() as session:
+        models = session.query(Model).order_by(Model.number).all()
+        assert [(model.round, model.parent_round) for model in models] == [(1, None), (2, None), (1, 2), (2, 2)]
+    assert (promoted, centre.alias()) == ([2, 4], 4)
 
 
 @pytest.mark.extended

@@ -323,7 +323,8 @@ def test_an_exhausted_privacy_budget_suspends_the_pipeline_and_promotes_nothing(
         return sites
 
     centre.transport = transport
-    private = {"privacy": {"epsilon": 4.0, "mode": "local", "spare_rounds": 0}, "run": {"name": "p", "rounds": 4}}
+    privacy = {"epsilon": 4.0, "mode": "local", "spare_rounds": 0, "clip": 0.5}
+    private = {"privacy": privacy, "strategy": {"name": "fedavg"}, "run": {"name": "p", "rounds": 4}}
     centre.apply(run=RUN | private, gate={"sites": {"accuracy": {"at_least": 0.0}}}, promote="production")
     execution = centre.execute()
     assert (execution.state, execution.stage, bool(execution.model)) == ("failed", stage, has_model)

@@ -270,7 +270,7 @@ def test_restarts_do_not_extend_wait_s_and_a_resume_starts_it_again(fleet, cause
         fleet.sites["berlin"].online = cause != "sites"
 
     block()
-    name = fleet.submit("berlin", wait_s=HOUR_S)
+    name = fleet.submit("berlin", **{"wait_s" if cause == "sites" else "owner_wait_s": HOUR_S})
     for attempt in (1, 2):
         began_s = fleet.at_s
         while fleet.run(name).state != "failed":

@@ -70,6 +70,7 @@ def centre(tmp_path_factory, store_backend):
                 "task": TASK,
                 "round": {"wait_s": 0.1, "attempts": 1, **sites},
                 "evaluation": {"sites_every": 1},
+                "journal": {"keep_best": False},
                 **more,
             }
         )

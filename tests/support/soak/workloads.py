@@ -20,9 +20,10 @@ TRAINING = {
     "run": {"rounds": ROUNDS},
     "task": {"name": "tabular", "hidden": [], "scale": {"a": [0, 1], "b": [0, 1]}, **TABLE},
     "training": {"learning_rate": 0.02},
+    "strategy": {"name": "fedavg"},
     "round": {**ALL_SITES, "quorum": 1.0},
 }
-PRIVACY = {"epsilon": EPSILON, "spare_rounds": BURST_SIZE * ROUNDS}
+PRIVACY = {"epsilon": EPSILON, "clip": 0.5, "spare_rounds": BURST_SIZE * ROUNDS}
 RUN_FILES = {
     "plain": {**TRAINING, "strategy": {"name": "fedadam"}},
     # One batch, because an attempt that was interrupted during unmasking is repeated with a new seed.
