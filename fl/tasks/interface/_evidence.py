@@ -8,6 +8,8 @@ import dataclasses
 import hashlib
 from collections.abc import Iterator, Mapping
 
+from fl.data import data_warnings
+
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class Sets:
@@ -51,3 +53,11 @@ def collecting() -> Iterator[Evidence]:
         yield evidence
     finally:
         _wanted.reset(token)
+
+
+def refuse(problem: str, hint: str) -> None:
+    """End a run because of a fault that a rehearsal examines further. A rehearsal therefore gets a warning."""
+    if wanted() is None:
+        data_warnings.refuse(problem, public=problem, hint=hint)
+    else:
+        data_warnings.warn(f"{problem}; {hint}", public=f"{problem}; {hint}")

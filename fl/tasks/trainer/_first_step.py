@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 
 from fl.arrays import F32
-from fl.data import data_warnings
 from fl.tasks.interface import _evidence
 
 if TYPE_CHECKING:
@@ -92,7 +91,7 @@ def watched(model: nn.Module) -> Iterator[None]:
     finally:
         _step_pre_hooks.remove(watch.before_step)
     if watch.has_other_start:
-        data_warnings.refuse(OTHER_WEIGHTS, public=OTHER_WEIGHTS, hint=_HINT)
+        _evidence.refuse(OTHER_WEIGHTS, _HINT)
     if evidence := _evidence.wanted():
         evidence.starts_from_given |= watch.has_given_start
 

@@ -19,7 +19,7 @@ from fl.system._task_times import timed
 from fl.tasks._user_code import code, seeds
 from fl.tasks.data._loading import comparison, loaders, sampling
 from fl.tasks.data._reporting import unreported
-from fl.tasks.interface import _kept
+from fl.tasks.interface import _evidence, _kept
 from fl.tasks.interface.site import Site
 from fl.tasks.runtime.determinism import _one_at_a_time
 
@@ -78,7 +78,7 @@ def _read(task: Any, site: Site, round_seed: int, *, is_first: bool) -> Any:
     elif is_fixed_sample:
         data_warnings.warn(FIXED_SAMPLE, public=FIXED_SAMPLE)
     if is_first and comparison.overlaps(training, evaluation):
-        data_warnings.refuse(OVERLAP, public=OVERLAP, hint=OVERLAP_HINT)
+        _evidence.refuse(OVERLAP, OVERLAP_HINT)
     elif is_first and _is_unstable(task, site, training, evaluation):
         data_warnings.warn(UNSTABLE, public=UNSTABLE)
     return training
