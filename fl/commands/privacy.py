@@ -339,7 +339,7 @@ def budget(directory: JournalDirectory, as_json: AsJson = False) -> None:
     epsilon = epsilon_so_far(terms, state, state.committed_rounds + 1)
     if config.kind.has_result and not (config.measure and config.measure.question == "readiness"):
         epsilon = terms.epsilon
-    facts = {
+    facts: dict[str, Any] = {
         "epsilon": epsilon,
         "planned": terms.epsilon,
         "delta": terms.delta,

@@ -177,7 +177,8 @@ def _stated_direction(metric: str | None, direction: str | None) -> dict[str, st
 def _default_metric(trials: Sequence[Trial], places: Mapping[str, Place]) -> str | None:
     """Return the runs' common ``best_by``, else a metric on held-out data, preferably one that can rank them."""
     held_out = [name for name, place in places.items() if place != "training"]
-    chosen = {(trial.facts.config.get("evaluation") or {}).get("best_by") for trial in trials} - {None}
+    tables = (trial.facts.config.get("evaluation") or {} for trial in trials)
+    chosen = {table["best_by"] for table in tables if table.get("best_by")}
     best_by = [name + suffix for name in chosen for suffix in ("", SITE_MEAN)] if len(chosen) == 1 else []
     directions = _directions_of(trials)
     ranking = [name for name in held_out if direction_of(name, directions)]

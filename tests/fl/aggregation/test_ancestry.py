@@ -2,11 +2,13 @@
 
 import json
 import shutil
+from pathlib import Path
 
 import numpy as np
 import pytest
 import safetensors.numpy
 
+from fl import cli
 from fl.aggregation import ancestry, data_checks
 from fl.commands import privacy as privacy_commands
 from fl.journal import events
@@ -112,6 +114,21 @@ def test_the_journals_give_the_epsilon_of_models_whose_header_lacks_it(tmp_path,
     assert export.from_journal(third).epsilon == pytest.approx(epsilon_by_hand(rho_in(first, second, third)), abs=1e-4)
     shutil.rmtree(first)
     assert ancestry.inherited_guarantee(load_state(second), load_config(second)).epsilon is None
+
+
+def test_a_simulation_and_a_plan_cover_the_ancestors(tmp_path, monkeypatch, capsys):
+    monkeypatch.chdir(tmp_path)
+    tables = 'task.name = "digits"\nprivacy.epsilon = 4.0\nsecagg = {}\nrun.rounds = 2\n'
+    Path("first.toml").write_text(tables)
+    Path("second.toml").write_text(f'{tables}run.initial_model = "{last(Path("first"))}"\n')
+    for name in ("first", "second"):
+        capsys.readouterr()
+        assert cli.run(["sim", "run", f"{name}.toml", "--num-sites", "3", "--out", name]) == 0
+    expected = epsilon_by_hand(rho_in(Path("first"), Path("second")))
+    assert f"ε = {expected:.2f}" in capsys.readouterr().out
+    assert export._lineage(export.from_journal(Path("second")))["epsilon"] == pytest.approx(expected, abs=1e-4)
+    assert cli.run(["run", "privacy", "second.toml", "--num-sites", "3", "--examples", "900", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["model"].endswith(SIMULATED)  # a plan is that of a deployed run
 
 
 def test_units_compose_at_the_smallest_and_a_record_can_reverse_a_sites_update():
