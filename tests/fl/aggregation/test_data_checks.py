@@ -26,6 +26,8 @@ from tests.support.rounds.working import measuring, serve
 
 COLUMNS = [f"x{number}" for number in range(12)]
 TASK = {"name": "tabular", "target": "ill", "classes": [0, 1], "columns": COLUMNS, "hidden": [64]}
+SCALED = {"scale": {name: [5, 3] for name in COLUMNS}}
+"""Without it, the sites rebuild their task with the pooled scale, and lose one that a test has replaced."""
 
 
 def write(folder, *, rows=60, names="abc", change=lambda frame: frame):
@@ -116,10 +118,10 @@ def custom(**options):
     ("options", "words"),
     [
         ({"evaluation": {"split": "position"}}, "the split is not stable"),
-        ({"replace": custom()}, "the split is not stable"),
+        ({"replace": custom(), "task": SCALED}, "the split is not stable"),
         ({}, "corrected inputs"),
         ({"task": {"group": "id"}}, None),
-        ({"replace": custom(is_stable=True)}, None),
+        ({"replace": custom(is_stable=True), "task": SCALED}, None),
     ],
 )
 def test_changed_data_is_reported_unless_the_split_is_stable(tmp_path, options, words, question, secure):
