@@ -1,6 +1,5 @@
 """Custom tasks that are not classifiers, that declare directions, or that change between two runs."""
 
-import importlib
 import sys
 import types
 
@@ -235,7 +234,6 @@ def test_a_sweep_compares_personalised_models_and_notices_an_edited_helper_modul
     }
     assert [row[-1] for row in comparison_table(comparison).rows] == ["faults.straggler_factor"] * 2
     (tmp_path / "swept_helper.py").write_text("A = 2")
-    importlib.reload(sys.modules["swept_helper"])
     with pytest.raises(JournalError, match="stale: the task's code changed"):
         run_variants(variants, tmp_path / "runs", tmp_path, jobs=1, quiet=True)
 

@@ -206,7 +206,7 @@ def test_no_command_shows_its_arguments_to_the_task(command, monkeypatch):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("command", ["check", "run", "sweep --seeds 1-2", "baselines --seeds 1-2"])
+@pytest.mark.parametrize("command", ["run --dry-run", "run", "sweep --seeds 1-2", "baselines --seeds 1-2"])
 def test_every_command_isolates_the_sites(command, monkeypatch):
     monkeypatch.setattr(sys, "argv", ["fl", "sim"])
     Path("script.py").write_text(SOURCE + "argparse.ArgumentParser().parse_args()" + CACHED_FILE)

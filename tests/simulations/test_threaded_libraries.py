@@ -149,10 +149,13 @@ def test_loader_workers_that_need_the_threads_are_given_up(run, library):
         def __getitem__(self, index):
             return read(self.site)[index]
 
+    def held_out(site):
+        return [(inputs + 0.5, target) for inputs, target in read(site)]
+
     def with_workers(number):
         global task
         loader = lambda site: torch.utils.data.DataLoader(Lazy(site), 2, num_workers=number)
-        task = fl.Task.from_datasets(lambda: torch.nn.Linear(2, 2), loader, loader)
+        task = fl.Task.from_datasets(lambda: torch.nn.Linear(2, 2), loader, held_out)
         return weights(mode="sequential")
 
     assert with_workers(2) == with_workers(0)
@@ -181,8 +184,9 @@ def test_torchs_own_workers_fail_only_if_they_need_the_threads(run, library):
             examples = read(site)
             return torch.utils.data.DataLoader(Lazy(site) if IS_LAZY else examples, 1000, num_workers=2)
         def evaluation_data(self, site):
-            return read(site)
+            return [(inputs + 0.5, target) for inputs, target in read(site)]
         def fit(self, model, data, training, seed):
+            model.bias.data += 1
             for _ in data:
                 time.sleep(2)  # the workers are idle for longer than the limit
             return {"loss": 1.0}

@@ -215,7 +215,8 @@ def test_unusable_data_is_refused(data, message):
 
 
 def simulate(data, directory, **overrides):
-    task = Task.from_datasets(lambda: nn.Linear(3, 2), dict.fromkeys("abc", data), dict.fromkeys("abc", (-X, Y)))
+    training = {"a": data, "b": (2 * X, Y), "c": (3 * X, Y)}
+    task = Task.from_datasets(lambda: nn.Linear(3, 2), training, dict.fromkeys("abc", (-X, Y)))
     return fl.simulate(task, directory, rounds=1, overrides=overrides)
 
 
