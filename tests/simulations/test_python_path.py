@@ -170,7 +170,7 @@ def test_a_run_continues_without_the_one_site_that_raised(setting):
 def test_an_exception_outside_training_is_shown(setting, step):
     try:
         text = fl.simulate(Sums(fault=step), rounds=2, overrides=SETTINGS[setting])._repr_html_().replace("&#x27;", "'")
-    except TooFewSitesError as err:
+    except RunError as err:
         text = str(err)
     assert shown(step) in text
 
