@@ -366,8 +366,6 @@ class Waiter(abc.ABC):
         else:
             timeout_s = self._timeouts.offline_s
             hint = "bring sites online, then fl run resume; or raise round.wait_s for the next run"
-            if self.config.owner_wait_s is None:
-                hint += ", and set round.owner_wait_s with it"
         message = f"{purpose}: {counted(ready, 'site')} online, {needed} needed, after {max(waited_s, timeout_s):.0f} s"
         return TooFewSitesError(with_cause(message + reasons, Cause.UNAVAILABLE), hint=hint)
 

@@ -37,8 +37,8 @@ def study(directory: Path, tables: str = "", **sites: tuple[np.ndarray, np.ndarr
 
 
 def troubled_study(directory: Path) -> str:
-    """No site has a positive case, two have -999 for missing ages, and ``west`` has a label that is no class."""
-    coded, healthy = np.where(AGES % 10 == 0, -999, AGES), np.zeros_like(AGES)
+    """No site has a positive case, two have -1 for missing ages, and ``west`` has a label that is no class."""
+    coded, healthy = np.where(AGES % 10 == 0, -1, AGES), np.zeros_like(AGES)
     return study(
         directory,
         '[evaluation]\nmetrics = ["auroc"]\n',

@@ -122,8 +122,8 @@ def test_up_takes_one_directory_per_site(up, fl, tmp_path):
 
 def test_up_and_a_simulation_take_one_table_per_site(up, fl):
     Path("tables").mkdir()
-    for site in ("north", "St Mary", "west"):
-        Path("tables", f"{site}.csv").write_text("x,y\n" + "".join(f"{row},{row % 2}\n" for row in range(40)))
+    for first, site in enumerate(("north", "St Mary", "west")):
+        Path("tables", f"{site}.csv").write_text("x,y\n" + "".join(f"{first + row},{row % 2}\n" for row in range(40)))
     task = '[run]\nrounds = 1\n[task]\nname = "tabular"\ntarget = "y"\nclasses = [0, 1]\ncolumns = ["x"]\n'
     Path("run.toml").write_text(task)
     config, printed = up("--data tables")

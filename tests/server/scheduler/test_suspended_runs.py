@@ -270,7 +270,8 @@ def test_restarts_do_not_extend_wait_s_and_a_resume_starts_it_again(fleet, cause
         fleet.sites["berlin"].online = cause != "sites"
 
     block()
-    name = fleet.submit("berlin", **{"wait_s" if cause == "sites" else "owner_wait_s": HOUR_S})
+    limits = {"wait_s": HOUR_S} if cause == "sites" else {"owner_wait_s": HOUR_S, "wait_s": 10.0}
+    name = fleet.submit("berlin", **limits)
     for attempt in (1, 2):
         began_s = fleet.at_s
         while fleet.run(name).state != "failed":

@@ -120,9 +120,11 @@ def test_data_inspect_and_sim_train_print_the_full_data_warning(fl, tmp_path):
     for command in (("data", "inspect"), ("sim", "train")):
         status, out, err = fl(*command, file, "--data", "sites/north")
         assert status == 0
-        assert [line for line in (out + "\n" + err).splitlines() if line.startswith("warning: ") and "-999" in line]
+        assert [
+            line for line in (out + "\n" + err).splitlines() if line.startswith("warning: ") and "holds -1 " in line
+        ]
         (warning,) = json.loads(fl(*command, file, "--data", "sites/north", "--json")[1])["warnings"]
-        assert "-999" in warning
+        assert "holds -1 " in warning
 
 
 def test_a_thousand_sites_with_one_warning_give_one_line_and_different_warnings_are_capped():
