@@ -105,7 +105,6 @@ METRICS = {
 }
 FEATURES = (MODELS, DATASETS, LOADERS, LOSSES, METRICS)
 WARNINGS = {
-    "counter": "training changed calls",
     "sum": "the loss is a sum",
 }
 
@@ -123,6 +122,7 @@ def plain_fedavg(model, loaders, loss):
             states.append(local.state_dict())
         sizes = [len(loader.dataset) for loader in loaders]
         mean = {name: np.average([it[name].numpy() for it in states], 0, sizes) for name in states[0]}
+        mean |= {name: np.rint(mean[name]) for name, tensor in states[0].items() if not tensor.is_floating_point()}
         model = with_state(model, {name: torch.tensor(value).float() for name, value in mean.items()})
     return model().eval()
 
@@ -159,8 +159,6 @@ def test_a_task_equals_a_plain_loop_or_has_a_warning(seed):
     expected_warnings = [WARNINGS[name] for name in names if name in WARNINGS]
     assert len(result.warnings) == len(expected_warnings), (names, result.warnings)
     assert all(warning in " ".join(result.warnings) for warning in expected_warnings), (names, result.warnings)
-    if names[0] in WARNINGS:
-        return
     loaders = [it if isinstance(it, DataLoader) else DataLoader(it, 64) for it in training.values()]
     model = plain_fedavg(lambda: load_model(task, model_path(result.directory, 0)), loaders, loss)
     whole_sets = [next(iter(DataLoader(it, 90))) for it in tests.values()]
