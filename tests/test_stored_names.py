@@ -12,10 +12,11 @@ from pathlib import Path
 
 import pytest
 
-from fl.config import _task_specs, to_dict
+from fl.config import _task_specs
 from fl.flower import signing
 from fl.flower.apps.resume.object_graph import ObjectGraph
 from fl.journal import events
+from fl.policy.fits import hashed_options
 from fl.privacy.terms import Terms
 from fl.tasks import create
 from tests.support import stored_states
@@ -23,12 +24,17 @@ from tests.support import stored_states
 STORED = json.loads((Path(__file__).parent / "vectors" / "stored-names.json").read_text())
 
 
+def in_order(text):
+    """A digest sorts the keys, but tells 1 from 1.0."""
+    return json.dumps(json.loads(text), sort_keys=True)
+
+
 @pytest.mark.parametrize("name", STORED["tasks"])
 def test_a_built_in_task_keeps_the_class_name_and_the_options_that_ledgers_hash(name):
     stored = STORED["tasks"][name]
     task = create(name, stored["given"])
     assert type(task).__name__ == stored["class"]
-    assert json.dumps(to_dict(task), default=repr) == stored["options"]
+    assert in_order(json.dumps(hashed_options(task), default=repr)) == in_order(stored["options"])
     if name in _task_specs.ANALYSES:
         assert _task_specs.stored_name(type(task)) == stored["stored_as"]
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from pathlib import Path
+from typing import Any
 
 from fl.analyses.cox import Cox
 from fl.analyses.glm import GLM
@@ -29,6 +30,11 @@ MAX_FITS, MAX_STEPS = 32, 2048
 DIGEST_CHARS = 32
 
 
+def hashed_options(task: object) -> dict[str, Any]:
+    """Return a task's options as the digests in ledgers have them: those of a regression always include ``robust``."""
+    return {"robust": False, **to_dict(task)} if isinstance(task, GLM | Cox) else to_dict(task)
+
+
 def record(job: DecodedRequest, answer_P: I64, path: Path) -> None:
     """Enter a sum in the ledger before it is sent. Repeating an identical step on the same rows changes nothing.
 
@@ -38,10 +44,7 @@ def record(job: DecodedRequest, answer_P: I64, path: Path) -> None:
     task, site, query = job.task, job.site, job.query
     assert isinstance(query, AnalysisQuery)
     name = stored_name(type(task))
-    options = to_dict(task)
-    if isinstance(task, GLM | Cox):  # the digests in ledgers always have this key
-        options.setdefault("robust", False)
-    specification = _digest(task=name, options=options, split=site.split, dataset=site.access.dataset)
+    specification = _digest(task=name, options=hashed_options(task), split=site.split, dataset=site.access.dataset)
     key, rows = _digest(fit=query.fit), _digest(**query.read(answer_P))
     step = _digest(step=query.step, arguments=query.arguments, arrays=query.arrays)
     max_sums = analysis_checks.max_sums(job)

@@ -42,6 +42,7 @@ def migrated(tmp_path, run):
         (ADAM, {"training.learning_rate": 0.05}, ["training.learning_rate is 0.05 instead of 0.001"]),
         (TABLE, {"data": None, "secagg.count_rows": None}, ['data.scale is "site" instead of "all"', "count_rows"]),
         ({"task": {"name": "mine:Task"}}, {"code": None, "run.keep_loaded": None}, ["[code]", "run.keep_loaded"]),
+        ({"version": 2, "task": {"name": "mine:Task"}}, {"training.own_rate": None}, ["training.own_rate"]),
         (PRIVATE, {"run.rounds": 100, "training.learning_rate": 1.0}, ["journal.keep_best"]),
         (
             PRIVATE | {"strategy": {"name": "fedavg"}},
@@ -51,7 +52,7 @@ def migrated(tmp_path, run):
         (PRIVATE | {"training": {"learning_rate": 0.02}}, {"training.learning_rate": 0.02}, ["journal.keep_best"]),
     ],
 )
-def test_a_run_without_a_version_keeps_its_values(tmp_path, run, kept, named):
+def test_a_run_keeps_its_values(tmp_path, run, kept, named):
     stored, message = migrated(tmp_path, run)
 
     config = PipelineConfig.from_dict({"run": stored}).run_config()

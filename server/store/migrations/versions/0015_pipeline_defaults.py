@@ -1,5 +1,6 @@
-"""Writes out the values of each pipeline whose run file had no ``version``, so that its runs stay the same."""
+"""Writes out the values of each pipeline whose defaults have changed, so that its runs stay the same."""
 
+import dataclasses
 import json
 from typing import Any
 
@@ -36,13 +37,20 @@ def downgrade() -> None:
 
 def _written_out(run: dict[str, Any] | None) -> dict[str, Any] | None:
     """Return a run file with all its values; ``None`` if it needs no change."""
-    if run is None or run.get("version") == 2:
+    if run is None:
         return None
     try:
-        before = RunConfig.from_tables(with_first_defaults(run), is_stored=True)
+        before = _as_before(run)
     except ConfigError:  # its executions failed before, and name the cause
         return None
     try:
         return None if RunConfig.from_dict(run) == before else before.to_dict()
     except ConfigError:
         return before.to_dict()
+
+
+def _as_before(run: dict[str, Any]) -> RunConfig:
+    if run.get("version") != 2:
+        return RunConfig.from_tables(with_first_defaults(run), is_stored=True)
+    config = RunConfig.from_dict(run)
+    return dataclasses.replace(config, training=dataclasses.replace(config.training, own_rate=None))
