@@ -573,3 +573,16 @@ def test_fl_privacy_spent_shows_the_epsilon_of_an_app_or_says_that_it_is_unknown
     assert "ε = 1.50" in capsys.readouterr().out
     assert cli.run(["run", "budget", str(tmp_path / "plain")]) == 2
     assert "its privacy loss is unknown" in capsys.readouterr().err
+
+
+def test_the_recorders_own_average_of_an_auc_is_named_as_a_mean_of_sites(tmp_path):
+    def answer(message):
+        reply = train_or_evaluate(message)
+        metrics = reply["metrics"]
+        metrics["auc"] = metrics["num-examples"] / 40
+        return reply
+
+    entry = run(tmp_path, own_loop, FunctionGrid(answer)).rounds[1]
+    expected = np.average([0.25, 0.5, 0.75], weights=[10, 20, 30])
+    assert entry.committed.metrics == pytest.approx({"loss": STEP, "auc_site_mean": expected})
+    assert set(entry.evaluated["sites"].metrics) == {"eval_loss", "auc_site_mean"}
