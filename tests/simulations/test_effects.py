@@ -129,8 +129,8 @@ def test_switching_personalisation_on_again_keeps_its_keys():
             'run.rounds = 100, strategy.name = "fedadam", strategy.server_learning_rate = 0.01, '
             "training.learning_rate = 1.0, privacy.clip = 4.0",
         ),
-        ("[training]\nlearning_rate = 0.1", "run.rounds = 100"),
-        ("[run]\nrounds = 100\n[strategy]\nname = 'fedadam'", ""),
+        ("clip = 1\n[training]\nlearning_rate = 0.1\n[strategy]\nname = 'fedavg'", "run.rounds = 100"),
+        ("clip = 1\n[run]\nrounds = 100\n[strategy]\nname = 'fedavg'", "training.learning_rate = 0.5"),
     ],
 )
 def test_a_check_prints_the_defaults_that_privacy_selected(tmp_path, capsys, tables, selected):

@@ -81,7 +81,8 @@ def of_everybody(directory: Path, made: Scenario, data: Path, number: int) -> di
     import torch
 
     config = made.config
-    task = registry.create(config.task["name"], {key: it for key, it in config.task.items() if key != "name"})
+    options = {key: it for key, it in config.task.items() if key != "name"}
+    task = registry.create(config.task["name"], options | load_state(directory).measured.agreed)
     model = task.model().eval()
     with ArrayFile(model_path(directory, number)) as file, torch.no_grad():
         parameters.set(model, file.layout.split(file.vector_P))

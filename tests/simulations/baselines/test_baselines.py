@@ -308,8 +308,8 @@ def test_the_baselines_of_a_private_run_have_its_rounds_and_the_general_defaults
 
 
 def test_a_private_federation_has_the_training_rows_of_its_baselines(data, tmp_path):
-    changes = {"holdout": {}, "data": {}, "task.scale": {"age": [55, 15], "crp": [30, 9]}}
-    scenario = data[2].changed(changes | {"privacy": {"epsilon": 8, "mode": "local"}})
+    changes = {"holdout": {}, "data": {}, "task.scale": {"age": [55, 15], "crp": [30, 9]}, "strategy.name": "fedavg"}
+    scenario = data[2].changed(changes | {"privacy": {"epsilon": 8, "mode": "local", "clip": 0.5}})
     result = compared(scenario, tmp_path / "out", arms=["federated", "pooled"])
     sizes = {load_state(tmp_path / f"out/runs/{arm}-seed-1").rounds[1].committed.num_examples for arm in result.arms}
     assert sizes == {len(data[1]) - result.test_examples["all rows"]}
