@@ -254,9 +254,9 @@ class Engine(BaseEngine):
             try:
                 analytics.compute_standardisation(self.exchange, self.config, self.credentials)
             except analytics._DeclinedError as err:
-                raise RunError(
+                raise TooFewSitesError(
                     f"the columns cannot be scaled, because the statistics for [data] are unavailable: {err.message}",
-                    hint='set task.scale; with data.scale = "site", a value means something else at each site',
+                    hint="correct what the sites report; if they may not release statistics, set task.scale",
                     code="no_statistics",
                     key="task.scale",
                 ) from err

@@ -63,6 +63,8 @@ def _answer(worker: Worker, job: Job, arrays: Arrays | None) -> Reply:
     if errors and reply.failure and reply.failure.code == "task_failed":
         failure = dataclasses.replace(reply.failure, reason=str(errors[-1].public))
         return ReplyWithState.of(reply, failure=failure, error=errors[-1])
+    if errors and reply.report.get("refused"):  # a data check reports its errors instead of failing
+        return ReplyWithState.of(reply, error=errors[0])
     if errors and not reply.failure and asks_for_update(job.request) and (privacy := privacy_terms(job.request)):
         error = errors[0] if privacy["terms"].get("protects") == "site" else None  # otherwise only records failed
         warning = f"{errors[0].public}; {COUNTS_AS_ZERO}"

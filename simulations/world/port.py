@@ -19,7 +19,7 @@ from fl.arrays import ArrayFile
 from fl.errors import TooFewSitesError
 from fl.protocol._activity import State
 from fl.protocol.hours import Spans
-from fl.protocol.operations import _COMPARE_BASELINE, _TRAIN_BASELINE
+from fl.protocol.operations import _COMPARE_BASELINE, _TRAIN_BASELINE, asks_for_update
 from fl.protocol.port import Failure, Reply, Request
 from fl.tasks.base import Site
 from simulations.engine._task_errors import SiteErrors
@@ -231,7 +231,8 @@ class SimulatedSites:
         """Save the site's state, apply its attack to the reply, and add the simulated costs to the report."""
         if isinstance(reply, ReplyWithState) and reply.error:
             self._errors.record(reply.site, reply.request, reply.error)
-            if not reply.failure and self._errors.all_raised(self.online()):  # site-level privacy would sum only noise
+            sends_noise = not reply.failure and asks_for_update(reply.request)  # under site-level privacy
+            if sends_noise and self._errors.all_raised(self.online()):
                 raise TooFewSitesError(f"round {reply.request.round}: the task failed at every site")
         if self._stores:
             self._stores.save(reply)
