@@ -88,6 +88,7 @@ FIELDS: Mapping[str, str] = {
     "late_from": "with `round.count_late`, or for a Flower app: the round for which a late update was made",
     "line": "line number",
     "local_tensors": "number of tensors that stay at the sites; with any, evaluations are of the personalised models",
+    "guarantee": "the privacy that the initial model has from its ancestors; absent if it has none",
     "weight_cap": "the cap that `secagg.count_rows` chose; absent if `secagg.weight_cap` applies",
     "message_type": "Flower's type of the message",
     "metric": "the metric whose lack of improvement stopped the run",
