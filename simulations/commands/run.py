@@ -178,7 +178,7 @@ def run(
     repeats = source.journal if directory != source.journal and not changes and source.is_complete else None
     exact = exact or (source.is_deployed and not changes)
     if has_sweep:
-        console.warn(f"[sweep] has no effect: this is a single run; use fl sim sweep {shlex.quote(what)}")
+        console.say(f"note: [sweep] has no effect: this is a single run; use fl sim sweep {shlex.quote(what)}")
     sources.warn_about_scaling([scenario])
     outcome = execute(scenario, directory, search_path=source.directory, exact=exact, quiet=as_json, ray=ray)
     _report_outcome(outcome, repeats, as_json=as_json)

@@ -40,6 +40,9 @@ ACCURACY = re.compile(r"(?<=accuracy )\d\.\d+")
 NEAR = 0.05
 """Tolerance for an accuracy, because processors round differently and training amplifies the difference."""
 
+SIMULATED_DROPOUT = "did not reply before the round closed"
+"""The only warning that a tutorial's run may hide, because one tutorial injects dropouts."""
+
 READER = "/home/ada/fedfleet"
 """The working directory shown in the documentation."""
 
@@ -205,7 +208,8 @@ class Session:
     def _compare(self, page, command, shown, printed):
         is_tutorial = page.startswith(("docs/tutorials", "docs/quickstart"))
         if is_tutorial and command.startswith(("fl sim ", "fl run start ")) and "warning: " not in (shown or ""):
-            assert "warning: " not in printed, f"{page} has a run that warns:\n$ {command}\n{printed}"
+            lines = [line for line in printed.splitlines() if SIMULATED_DROPOUT not in line]
+            assert "warning: " not in "\n".join(lines), f"{page} has a run that warns:\n$ {command}\n{printed}"
         if shown is None:
             assert self.status == 0, f"{page} has a command that fails:\n$ {command}\n{printed}"
             return
