@@ -13,7 +13,7 @@ from fl.system.text import counted
 
 def revealed(section: SecAggSection, in_code: Iterable[str]) -> tuple[str, ...]:
     """Return the names in ``secagg.metrics``. Its default also stands for those in the code."""
-    if tuple(section.metrics) != SecAggSection().metrics:
+    if section.only_listed or tuple(section.metrics) != SecAggSection().metrics:
         return section.metrics
     return tuple(dict.fromkeys((*section.metrics, *pooled.MEAN_METRICS, *in_code)))
 

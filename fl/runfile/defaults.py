@@ -41,6 +41,8 @@ KEYS = (
     "round.owner_wait_s",
     "run.keep_loaded",
     "secagg.count_rows",
+    "secagg.metrics",
+    "secagg.only_listed",
     "secagg.weight_cap",
     "task.keep_head",
     "task.truncate",
@@ -120,7 +122,7 @@ def engine_defaults(task: Mapping[str, Any]) -> dict[str, Any]:
 def unset_keys(tables: Mapping[str, Any], written: Written) -> list[str]:
     """Return those of ``KEYS`` that a configuration's author has left out, given the result of its ``to_dict``.
 
-    Without ``written``, as after the constructor, a rate or a cap is unset if it has the default of its class.
+    Without ``written``, as after the constructor, a rate, a cap or a list is unset if it has the default of its class.
     """
     if written is not None:
         keys = [*KEYS, *privacy_defaults.STRATEGY_KEYS] if "strategy" in written else KEYS
@@ -129,6 +131,8 @@ def unset_keys(tables: Mapping[str, Any], written: Written) -> list[str]:
     unset = [key for key in KEYS if key not in values and key not in tables]
     if values.get("secagg.weight_cap") == SecAggSection().weight_cap:
         unset.append("secagg.weight_cap")
+    if tuple(values.get("secagg.metrics", ())) == SecAggSection().metrics:
+        unset.append("secagg.metrics")
     if values["training.learning_rate"] != TrainingConfig().learning_rate:
         return unset
     unset.append("training.learning_rate")
@@ -168,6 +172,8 @@ def _for_training(config: Sections, written: Collection[str]) -> _Settings:
     has_own_weights = config["privacy"] or config["strategy"]["name"] == "scaffold" or "secagg.weight_cap" in written
     if config["secagg"] and not has_own_weights:
         yield "secagg.count_rows", True
+    if config["secagg"] and "secagg.metrics" in written and config["secagg"].metrics == SecAggSection().metrics:
+        yield "secagg.only_listed", True
     has_test_set = not (config["holdout"] and config["holdout"].is_empty)
     sites_report_metrics = not (config["privacy"] and config["privacy"].protects == "site")
     if config["evaluation"].centre_every or (

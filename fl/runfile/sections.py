@@ -250,8 +250,11 @@ class SecAggSection:
     true, unless ``weight_cap`` is set."""
 
     metrics: tuple[str, ...] = ("loss", "accuracy")
-    """Metrics whose mean over all sites is revealed, besides ``evaluation.best_by``. The default also stands for
-    ``mae`` and the names that are written in the task's code; any other list is complete."""
+    """Metrics whose mean over all sites is revealed, besides ``evaluation.best_by``. A list that you write
+    is complete. Unset: also ``mae`` and the names that are written in the task's code."""
+
+    only_listed: bool | None = None
+    """Set by fedfleet in a stored configuration, to record that the run file wrote the default list of ``metrics``."""
 
     max_dropout_fraction: Share = 1.0
     """Maximum fraction of sites that may drop out between the key exchange and the sum."""

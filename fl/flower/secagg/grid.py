@@ -93,6 +93,8 @@ class SecAggWorkflow:
         self._answers, self._spent = 0, ""
         self.grid, self._masking = grid, SecureAggregator(credentials)
         self.section = section or SecAggSection()
+        if self.section.metrics is not SecAggSection().metrics:  # written, although it may equal the default
+            self.section = dataclasses.replace(self.section, only_listed=True)
         if self.section.count_rows is None and not is_written(self.section.weight_cap):
             self.section = dataclasses.replace(self.section, count_rows=True)
         self.attempts, self.receipts = attempts, None if receipts is None else Path(receipts)

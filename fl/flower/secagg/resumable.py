@@ -123,8 +123,8 @@ class Progress:
     """
 
     def __init__(self, directory: Path | None, settings: RoundSettings) -> None:
-        # A timeout may be derived from the clock, and the app's code does not set these two keys.
-        section = dataclasses.replace(settings.section, clip_grows=None, count_rows=None)
+        # A timeout may be derived from the clock, and the app's code does not set these keys.
+        section = dataclasses.replace(settings.section, clip_grows=None, count_rows=None, only_listed=None)
         identity = dataclasses.replace(settings, timeout_s=None, section=section, metric_names=None).to_json()
         self._path = directory and directory / f"secure-{hashlib.sha256(identity.encode()).hexdigest()[:32]}.json"
 

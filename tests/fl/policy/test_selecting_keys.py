@@ -16,7 +16,7 @@ NEUTRAL_TABLES = {
     "code": "files requirements work_directory",
     "labels": "title analyses columns units levels terms",
     "run": "name rounds seed initial_model send_frozen send_base dataset purpose site_state keep_loaded",
-    "training": "epochs batch_size learning_rate momentum weight_decay optimiser device precision cpu_threads"
+    "training": "epochs batch_size learning_rate own_rate momentum weight_decay optimiser device precision cpu_threads"
     " proximal_mu max_batches schedule warmup_rounds final_learning_rate decay_factor "
     "decay_rounds max_gradient_norm class_weights metrics personalisation",
     "personalisation": "method local_layers ditto_lambda epochs learning_rate",
@@ -26,7 +26,7 @@ NEUTRAL_TABLES = {
     "evaluation": "sites_every cohort centre_every metrics best_by directions split assume_pretrained "
     "intervals patience",
     "baseline": "rounds epochs batch_size learning_rate weight_decay",
-    "secagg": "profile suite clip clip_grows l2_clip weight_cap count_rows metrics max_dropout_fraction "
+    "secagg": "profile suite clip clip_grows l2_clip weight_cap count_rows metrics only_listed max_dropout_fraction "
     "stage_deadline_s",
     "privacy": "epsilon delta protects mode clip max_dropouts spare_rounds metric_limits rounds_each question_epsilon "
     "sets_may_overlap",

@@ -5,6 +5,7 @@ import inspect
 import pytest
 import torch
 
+from fl.aggregation import masked_metrics
 from fl.config.overrides import flattened
 from fl.errors import ConfigError
 from fl.journal.upgrade import with_first_defaults
@@ -195,3 +196,15 @@ def test_a_file_with_a_complete_round_table_is_not_mistaken_for_a_stored_run():
 def test_a_private_file_without_tuned_defaults_must_set_all_their_keys(written, missing):
     with raises_error(ConfigError, "missing_key", key=missing):
         load(f"{PRIVATE} {written}")
+
+
+@pytest.mark.parametrize("written", ["secagg={}", "secagg.metrics=['loss','accuracy']"])
+def test_a_written_list_of_masked_metrics_is_complete_although_it_equals_the_default(written):
+    config = load(written)
+    copies = (
+        RunConfig.from_dict(config.to_dict()),
+        config.as_new_run(),
+        Scenario.from_dict(tables_with(written)).changed({}).config,
+    )
+    for one in (config, *copies, copies[0].as_new_run()):
+        assert ("dice" in masked_metrics.of_run(one, ["dice"])) == (written == "secagg={}")
