@@ -1,5 +1,6 @@
 """A user's own task, from ``fl.connect`` and in a pipeline, against an in-process centre that serves its API."""
 
+import base64
 import hashlib
 import json
 import sys
@@ -223,7 +224,9 @@ def test_connecting_names_what_is_missing(laptop):
 def test_an_uploaded_task_is_released_only_from_the_key_holders_identical_copy(centre, ada, laptop):
     ada.apply_pipelines(definitions(laptop))
     assert "slopes" not in sys.modules
-    digests = {"slopes.py": f"sha256:{hashlib.sha256(TASK.encode()).hexdigest()}"}
+    manifest = base64.b64decode(definitions(laptop)["p"]["code"]["fedfleet-project.json"])
+    files = {"fedfleet-project.json": manifest, "slopes.py": TASK.encode()}
+    digests = {name: f"sha256:{hashlib.sha256(content).hexdigest()}" for name, content in files.items()}
     assert ada.pipeline("p").definition["code"] == digests
     assert ada.apply_pipelines(definitions(laptop)).changes[0].action == "unchanged"
     centre.trigger()
@@ -233,7 +236,7 @@ def test_an_uploaded_task_is_released_only_from_the_key_holders_identical_copy(c
     assert any("code changed" in warning for warning in change.warnings)
     centre.settle()
     assert centre.last().state == "waiting_for_release", centre.last().reason
-    assert [uploads.load(centre.home.runs / run.name) for run in centre.runs()] == [{"slopes.py": TASK.encode()}] * 3
+    assert [uploads.load(centre.home.runs / run.name) for run in centre.runs()] == [files] * 3
     assert not list(centre.home.runs.glob("*/app/*"))
 
     def release(code, **scope):
