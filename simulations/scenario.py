@@ -449,6 +449,8 @@ def _with_stored_keys(config: RunConfig, stored: RunConfig) -> RunConfig:
         config = dataclasses.replace(config, round=dataclasses.replace(config.round, deadline_max_s=MAX_SILENCE_S))
     if not stored.training.own_rate:  # the run passes its stored rate to every optimiser
         config = dataclasses.replace(config, training=dataclasses.replace(config.training, own_rate=None))
+    if stored.privacy and stored.journal.keep_best and config.journal.keep_best is None:
+        config = dataclasses.replace(config, journal=dataclasses.replace(config.journal, keep_best=True))
     if stored.privacy:
         config = with_resolved_overlap(config, Outline(sets_may_overlap=bool(stored.privacy.sets_may_overlap)))
     return with_task_directions(config, Outline(directions=stored.evaluation.directions or {}))

@@ -175,10 +175,8 @@ def _for_training(config: Sections, written: Collection[str]) -> _Settings:
     if config["secagg"] and "secagg.metrics" in written and config["secagg"].metrics == SecAggSection().metrics:
         yield "secagg.only_listed", True
     has_test_set = not (config["holdout"] and config["holdout"].is_empty)
-    sites_report_metrics = not (config["privacy"] and config["privacy"].protects == "site")
-    if config["evaluation"].centre_every or (
-        config["evaluation"].sites_every and has_test_set and sites_report_metrics
-    ):
+    is_evaluated = config["evaluation"].centre_every or (config["evaluation"].sites_every and has_test_set)
+    if is_evaluated and not config["privacy"]:  # the choice depends on later rounds, which that model's ε omits
         yield "journal.keep_best", True
     if config["run"].initial_model and config["evaluation"].split != "position":
         yield "evaluation.assume_pretrained", True

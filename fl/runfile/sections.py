@@ -284,7 +284,8 @@ class JournalConfig:
     """Number of most recent model checkpoints to keep. One is enough to resume."""
 
     keep_best: bool | None = None
-    """Also keep the model of the best round, as ``evaluation.best_by`` selects it. Unset: if rounds are evaluated."""
+    """Also keep the model of the best round, as ``evaluation.best_by`` selects it. Unset: if rounds are
+    evaluated, except with ``[privacy]``, where only the ε of the whole run covers the choice."""
 
     def __post_init__(self) -> None:
         check_bounds(self, "journal.")

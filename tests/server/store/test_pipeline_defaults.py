@@ -43,13 +43,12 @@ def migrated(tmp_path, run):
         (TABLE, {"data": None, "secagg.count_rows": None}, ['data.scale is "site" instead of "all"', "count_rows"]),
         ({"task": {"name": "mine:Task"}}, {"code": None, "run.keep_loaded": None}, ["[code]", "run.keep_loaded"]),
         ({"version": 2, "task": {"name": "mine:Task"}}, {"training.own_rate": None}, ["training.own_rate"]),
-        (PRIVATE, {"run.rounds": 100, "training.learning_rate": 1.0}, ["journal.keep_best"]),
         (
             PRIVATE | {"strategy": {"name": "fedavg"}},
             {"run.rounds": 100, "training.learning_rate": 0.05, "privacy.clip": 0.5},
             ["training.learning_rate is 0.05"],
         ),
-        (PRIVATE | {"training": {"learning_rate": 0.02}}, {"training.learning_rate": 0.02}, ["journal.keep_best"]),
+        (PRIVATE | {"training": {"learning_rate": 0.02}}, {"training.learning_rate": 0.02}, []),
     ],
 )
 def test_a_run_keeps_its_values(tmp_path, run, kept, named):
@@ -60,11 +59,12 @@ def test_a_run_keeps_its_values(tmp_path, run, kept, named):
         table, _, name = key.partition(".")
         section = getattr(config, table)
         assert (getattr(section, name) if name else section) == value
-    assert all(words in message for words in [*named, "fl pipeline apply"])
+    assert all(words in message for words in named)
+    assert ("fl pipeline apply" in message) == bool(named)
 
 
 @pytest.mark.parametrize(
-    "run", [ADAM | {"version": 2}, {"task": {"name": "digits"}, "journal": {"keep_best": True}}, {"task": {}}]
+    "run", [PRIVATE, ADAM | {"version": 2}, {"task": {"name": "digits"}, "journal": {"keep_best": True}}, {"task": {}}]
 )
 def test_any_other_run_is_unchanged(tmp_path, run):
     assert migrated(tmp_path, run) == (run, "")
