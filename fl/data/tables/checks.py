@@ -114,6 +114,8 @@ def _check_unlisted(path: Path, column: str, listed: Mapping[str, int], others: 
         public = f'all or nearly all values of column {column} count as "other"'
         # A run file may single out one value, or the most frequent ones of a long list.
         is_selection = len(listed) == 1 or (not absent and others[common[0]] <= 3 * max(listed.values()))
+        # It may also pick rare codes from a catalogue. A site that has one of them uses the same spelling.
+        is_selection |= len(absent) < len(listed) and len(others) > 2 * len(listed)
         is_proven = bool(certain) or (total >= _MIN_ROWS and not is_selection)
     elif pairs:
         text, name = (certain or pairs)[0]

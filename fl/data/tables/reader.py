@@ -98,20 +98,20 @@ class Reader:
         table.factors = {name: factor for name in columns if (factor := site.of(name)[1]) != 1}
         setting = site.totals_row or self.totals_row
         numbers = [] if setting == "keep" else list(self._readable_numbers(table))
-        place = totals.find(numbers)
-        totals_row = None if place is None else table.row(place)
+        found = totals.find(numbers)
+        totals_rows = [table.row(place) for place in found.places] if found else []
         # Under differential privacy no row is dropped, because the number of rows is released without noise.
         is_lenient = self.access.is_lenient
-        if place is not None and (is_lenient or self.access.is_private):
+        if found and (is_lenient or self.access.is_private):
             fix = "under differential privacy it is read as a record, so export the table without it"
-            data_warnings.log_once(f"{path}: row {totals_row} holds the sums of the other rows; {fix}")
-            place = None
-        if place is not None and setting == "skip":
-            table.drop(np.arange(table.num_rows) == place, "totals row{s}")
+            data_warnings.log_once(f"{path}: row {totals_rows[0]} holds the sums of other rows; {fix}")
+            found = None
+        if found and setting == "skip":
+            table.drop(np.isin(np.arange(table.num_rows), found.places), "totals row{s}")
         if self.missing_target == "skip" and self.target and not is_lenient:
             table.drop(table.is_missing(self.target), "row{s} without a target")
-        if place is not None and totals_row is not None and table.has_row(totals_row):
-            totals.report(path, totals_row, is_proven=totals.is_certain(numbers, place))
+        if found and setting != "skip" and (row := next(filter(table.has_row, totals_rows), None)):
+            totals.report(path, row, is_proven=found.is_proven)
         return table
 
     def open_site(self, directory: Path, site_id: str, site: SiteTask) -> Table:

@@ -13,6 +13,7 @@ from fl.config import to_dict
 from fl.data import data_warnings, tables
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
+from fl.data.tables import totals
 from fl.errors import ConfigError, FaultError, TaskError
 from fl.tasks import Site, TrainingConfig, create
 from fl.tasks.trainer.loop import centralised
@@ -223,6 +224,7 @@ def test_a_code_for_all_columns_does_not_erase_a_class(tmp_path):
         (["250.1", "401"], ["250.10", "401"] * 10, 1),
         (["sepsis"], ["other"] * 30, 1),
         (["c0", "c1"], [f"c{number}" for number in range(50)] * 2, 1),
+        (["E10", "E11", "C50"], ["E11", *["I10", "J18", "K35", "M54", "N39", "R07", "S72"] * 9], 1),
         (["surgery", "medicine"], ["icu"] * 4, 1),
     ],
 )
@@ -349,6 +351,45 @@ def test_a_totals_row_is_refused_until_it_is_skipped_or_kept(tmp_path, row):
             read(path, {"totals_row": setting}, classes=[]),
         ):
             assert (found.tolist(), warnings) == (expected, [])
+
+
+def with_sums(layout, values):
+    first, second, third = values[:12], values[12:13], values[13:]
+    blocks = [*first, sum(first), *second, sum(second), *third, sum(third)]
+    return {
+        "sorted": [*first, sum(values), *second, *third],
+        "subtotals": blocks,
+        "subtotals and total": [*blocks, sum(values)],
+    }[layout]
+
+
+@pytest.mark.parametrize("layout", ["sorted", "subtotals", "subtotals and total"])
+def test_sums_within_a_table_are_refused_until_they_are_skipped(tmp_path, layout):
+    ages = [*AGES, 0, *AGES]
+    costs = [round(1.37 * age, 2) for age in ages]
+    path = write(tmp_path, with_sums(layout, ages), [round(cost, 2) for cost in with_sums(layout, costs)])
+    assert refusal(path, classes=[]).key == "task.totals_row"
+    found, warnings = read(path, classes=[], totals_row="skip")
+    assert (found.tolist(), warnings) == (ages, [])
+
+
+def test_a_totals_row_above_a_row_of_means_is_refused(tmp_path):
+    values = [*AGES, sum(AGES), round(np.mean(AGES), 2)]
+    assert refusal(write(tmp_path, values, values), classes=[]).key == "task.totals_row"
+
+
+def test_counts_amounts_and_doubled_rows_are_not_taken_for_sums():
+    rng = np.random.default_rng(0)
+    draws = [
+        lambda size: rng.poisson(0.7, size),
+        lambda size: rng.integers(0, 2, size),
+        lambda size: rng.integers(1, 4, size),
+        lambda size: rng.lognormal(3, 1, size).round(),
+        lambda size: np.repeat(rng.integers(1, 99, size // 2), 2),
+        lambda size: np.arange(size),
+    ]
+    for draw in draws:
+        assert not any(totals.find([draw(size).astype(float)]) for size in rng.integers(40, 200, 500))
 
 
 def test_a_short_column_whose_last_value_is_its_sum_is_only_reported(tmp_path):
