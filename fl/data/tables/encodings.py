@@ -11,6 +11,7 @@ import dataclasses
 import functools
 import io
 import itertools
+import re
 from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
@@ -27,6 +28,11 @@ CODE = "undecodable"
 
 _CHUNK_BYTES = 1 << 18
 _MARK_ERRORS = "fedfleet.mark"
+
+_MANY_LETTERS = 8
+"""A text in another encoding can be valid UTF-8 by chance, but not with so many different letters outside ASCII."""
+_ACCENT_IN_WORD = re.compile("[a-z][\u00c0-\u017f]|[\u00c0-\u017f][a-z]")
+"""An 8-bit encoding would read ``Köln`` as ``KÃ¶ln``, which nobody writes."""
 
 
 def _mark(error: UnicodeError) -> tuple[str, int]:
@@ -70,13 +76,16 @@ def scan(path: Path, file: IO[bytes], declared: str | None, *, is_lenient: bool 
         is_lenient: Accept invalid bytes, as where records are hidden, and only tell the site's owner.
 
     Raises:
-        FaultError: If the file is not valid in its encoding.
+        FaultError: If the file is not valid in its encoding, or is UTF-8 although another is declared.
     """
     first = file.read(_CHUNK_BYTES)
     encoding = file_encoding(first, declared)
     _check_width(path, first, encoding)
     chunks = itertools.chain([first], iter(functools.partial(file.read, _CHUNK_BYTES), b""), [b""])
     is_utf8 = encoding.startswith("utf-8")
+    if not is_utf8:
+        with data_warnings.hiding_records(is_hidden=is_lenient or data_warnings.hides_records()):
+            _check_declaration(path, first)
     decoder = codecs.getincrementaldecoder("utf-8" if is_utf8 else encoding)()
     has_quotes = not is_utf8
     try:
@@ -93,9 +102,6 @@ def scan(path: Path, file: IO[bytes], declared: str | None, *, is_lenient: bool 
             raise undecodable_error(message) from None
         data_warnings.log_once(f"{message}; under differential privacy, such cells are read as missing; {HINT}")
         return decoding
-    if not is_utf8 and _looks_like_utf8(first):
-        what = 'seems to be UTF-8, but another encoding is declared; if so, set task.encoding = "utf-8"'
-        data_warnings.warn(f"{path} {what}", public=f"the table {what}")
     return Decoding(encoding, has_quotes)
 
 
@@ -122,6 +128,16 @@ def _first_invalid_line(file: IO[bytes], decoding: Decoding) -> int:
     return number
 
 
-def _looks_like_utf8(start: bytes) -> bool:
-    """Whether the start of a file has characters outside ASCII, all of which are valid UTF-8."""
-    return not start.isascii() and UNDECODABLE not in Decoding("utf-8", True).decode(start, is_whole=False)
+def _check_declaration(path: Path, start: bytes) -> None:
+    """Refuse or report a file with another declared encoding if its start is valid UTF-8, and not only ASCII."""
+    text = "" if start.isascii() else Decoding("utf-8", True).decode(start, is_whole=False)
+    if text.isascii() or UNDECODABLE in text:
+        return
+    fix = 'set task.encoding = "utf-8" in the site\'s site.toml or for its dataset, or save it as "CSV UTF-8"'
+    num_letters = sum(not letter.isascii() for letter in set(text))
+    if num_letters >= _MANY_LETTERS or _ACCENT_IN_WORD.search(text):
+        what = "is UTF-8, but another encoding is declared"
+        data_warnings.refuse(f"{path} {what}", public=f"a text file {what}", hint=fix, key="task.encoding")
+    else:
+        what = f"seems to be UTF-8, but another encoding is declared; if so, {fix}"
+        data_warnings.warn(f"{path} {what}", public=f"a text file {what}")

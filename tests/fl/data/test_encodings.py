@@ -87,8 +87,18 @@ def test_the_whole_file_is_checked_and_characters_may_span_chunks(tmp_path):
 def test_a_declaration_that_fits_badly_is_refused_or_reported(tmp_path):
     with pytest.raises(FaultError, match="is not cp1252 in line 2"):
         cities_of(save(tmp_path / "t.csv", ["Ťa"], "cp1250"), encoding="cp1252")
+
+
+@pytest.mark.parametrize(("city", "declared"), [("Köln", "cp1252"), ("Łódź", "cp1250"), ("Новосибирск", "cp1251")])
+def test_utf_8_is_refused_if_another_encoding_is_declared(tmp_path, city, declared):
+    with pytest.raises(FaultError, match="is UTF-8, but another encoding is declared"):
+        cities_of(save(tmp_path / "t.csv", [city], "utf-8"), encoding=declared)
+
+
+@pytest.mark.parametrize(("word", "declared"), [("Ні", "cp1251"), ("PÄŤ", "cp1250")])
+def test_a_text_that_is_also_valid_utf_8_by_chance_is_read_as_declared(tmp_path, word, declared):
     with data_warnings.collect() as found:
-        cities_of(save(tmp_path / "t.csv", ["Köln"], "utf-8"), encoding="cp1252")
+        assert cities_of(save(tmp_path / "t.csv", [word], declared), encoding=declared) == [word]
     assert "seems to be UTF-8" in found[0].public
 
 
