@@ -102,6 +102,27 @@ def test_a_row_that_most_records_share_does_not_decide_the_size_of_the_sets():
     assert evaluation.count(inputs[-1].tobytes()) == pytest.approx(600, abs=150)
 
 
+class Loaded(torch.utils.data.Dataset):
+    def __init__(self, inputs, labels):
+        self.inputs, self.labels = inputs, labels
+
+    def __len__(self):
+        return len(self.labels)
+
+    def __getitem__(self, index):
+        return torch.from_numpy(self.inputs[index]), int(self.labels[index])
+
+
+@pytest.mark.parametrize(
+    ("train", "evaluation"),
+    [(Loaded(np.repeat(X, 8, 0), np.repeat(Y, 8)), None), (Loaded(X, Y), Loaded(X[100:], Y[100:]))],
+    ids=["oversampled", "the last examples"],
+)
+def test_an_overlap_is_found_beyond_the_first_examples_of_a_dataset_class(train, evaluation):
+    with pytest.raises(FaultError, match=training_set.OVERLAP):
+        training_set.read(fl.Task.from_datasets(network, train, evaluation), SITE, 1)
+
+
 def test_evaluating_on_the_training_data_ends_the_run():
     with pytest.raises(RunError, match=training_set.OVERLAP):
         fl.simulate(fl.Task.from_datasets(network, (X, Y), (X, Y)), rounds=1)

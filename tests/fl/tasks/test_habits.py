@@ -108,7 +108,8 @@ def unseeded_half(site):
 
 
 def unseeded_and_large(site):
-    return Flipped(*TensorDataset(*rows(count=200_000))[np.random.default_rng().permutation(200_000)[:1000]])
+    """Two calls select other rows, and share too few to prove an overlap."""
+    return Flipped(*TensorDataset(*rows(count=1_000_000))[np.random.default_rng().choice(1_000_000, 70, replace=False)])
 
 
 def sample(site, part=""):

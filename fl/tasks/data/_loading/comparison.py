@@ -21,6 +21,10 @@ MAX_LOADED_EXAMPLES = 64
 MAX_BYTES = 64 << 20
 """The comparison uses so many of a set's first examples: of a list or ``TensorDataset``, of others, and bytes."""
 
+MAX_SMALL_EXAMPLES = 4096
+MAX_SMALL_BYTES = 2 << 20
+"""``overlaps`` loads more than ``MAX_LOADED_EXAMPLES`` within these limits, because two small samples rarely meet."""
+
 MIN_REPEATED_EXAMPLES = 30
 """Two sets that list so many equal examples in the same order are one set, however few their values."""
 
@@ -49,10 +53,12 @@ def is_held(dataset: Any) -> bool:
     return type(dataset) in (list, loaders._Streamed, TensorDataset)
 
 
-def inputs(data: Any, *, seed: int = 0, leading: int | None = None, scale: int = 1) -> list[Digest]:
+def inputs(
+    data: Any, *, seed: int = 0, leading: int | None = None, scale: int = 1, is_thorough: bool = False
+) -> list[Digest]:
     """Digest the inputs of the ``leading`` examples, or else of those that come first in the underlying dataset.
 
-    ``scale`` multiplies the limits.
+    ``scale`` multiplies the limits, and ``is_thorough`` raises them for small examples.
     """
     digests: list[Digest] = []
     with unreported(), seeds.seeded(seed), contextlib.suppress(Exception):  # training reports an invalid example
@@ -61,13 +67,16 @@ def inputs(data: Any, *, seed: int = 0, leading: int | None = None, scale: int =
         if isinstance(dataset, loaders._Stream) or has_iterator:  # it may be readable only once
             return []
         limit = MAX_HELD_EXAMPLES if is_held(dataset) else MAX_LOADED_EXAMPLES
+        limit *= scale
+        most = max(limit, MAX_SMALL_EXAMPLES) if is_thorough else limit
         size_bytes = 0
         with seeds.own_generators([dataset], seed):
-            chosen = rows[:leading] if leading else sorted(rows)[: limit * scale]
+            chosen = rows[:leading] if leading else sorted(rows)[:most]
             for content in _contents(dataset, chosen):
                 digests.append((len(content), hashlib.sha256(content).digest()))
                 size_bytes += len(content)
-                if size_bytes > MAX_BYTES * scale:
+                is_enough = not leading and len(digests) >= limit and size_bytes > MAX_SMALL_BYTES
+                if is_enough or size_bytes > MAX_BYTES * scale:
                     break
     return digests
 
@@ -92,10 +101,10 @@ def _contents(dataset: Any, rows: Sequence[int]) -> Iterator[bytes]:
 
 def overlaps(training: Any, evaluation: Any, *, scale: int = 1) -> bool:
     """Whether evaluation examples are provably training examples, and not only equal to them by chance."""
-    evaluated = inputs(evaluation, seed=1, scale=scale)
+    evaluated = inputs(evaluation, seed=1, scale=scale, is_thorough=True)
     if len(evaluated) < 3:  # one graph can hold both sets
         return False
-    trained = inputs(training, scale=scale)
+    trained = inputs(training, scale=scale, is_thorough=True)
     if not trained:
         return False
     dataset, training_rows = selection(training)
@@ -107,7 +116,9 @@ def overlaps(training: Any, evaluation: Any, *, scale: int = 1) -> bool:
     matches = distinct & counts.keys()
     # Distinct records can be equal. The share of repeated training examples estimates how often (Good and Turing).
     chance = sum(count for count in counts.values() if count > 1) / counts.total()
-    if chance > 0.01 and matches and _is_continuous(dataset, training_rows):  # copies, as after oversampling
+    if (
+        chance > 0.01 and matches and _is_continuous(dataset, training_rows, len(trained))
+    ):  # copies, as after oversampling
         chance = 0.01
     expected = chance * len(distinct)
     variance = expected * (1 - chance) * (1 + 2 * len(distinct) / counts.total())
@@ -134,11 +145,11 @@ def _target_list(data: Any, count: int) -> list[bytes]:
         return [hashlib.sha256(b"".join(fingerprints._contents(target))).digest() for target in targets]
 
 
-def _is_continuous(dataset: Any, rows: Sequence[int]) -> bool:
+def _is_continuous(dataset: Any, rows: Sequence[int], num_compared: int) -> bool:
     """Whether the inputs have so many distinct values that no two are equal by chance."""
     import torch
 
-    limit = 1000 if is_held(dataset) else MAX_LOADED_EXAMPLES
+    limit = min(1000, num_compared)
     with unreported(), seeds.seeded(0), seeds.own_generators([dataset], 0), contextlib.suppress(Exception):
         examples = (torch.as_tensor(structure.split(dataset[row])[0]) for row in rows[:limit])
         values = torch.stack([example.flatten()[:: max(1, example.numel() // 100)][:100] for example in examples])
