@@ -104,7 +104,7 @@ class Reader:
         is_lenient = self.access.is_lenient
         if found and (is_lenient or self.access.is_private):
             fix = "under differential privacy it is read as a record, so export the table without it"
-            data_warnings.log_once(f"{path}: row {totals_rows[0]} holds the sums of other rows; {fix}")
+            data_warnings.log_once(f"{path}: row {totals_rows[0]} holds the sums of the other rows; {fix}")
             found = None
         if found and setting == "skip":
             table.drop(np.isin(np.arange(table.num_rows), found.places), "totals row{s}")

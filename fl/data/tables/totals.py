@@ -45,7 +45,7 @@ def find(columns: Sequence[F64]) -> Totals | None:
 
 def report(path: Path, row: int, *, is_proven: bool) -> None:
     """Refuse a table because of the totals in a row, by its number in the file, or warn of them."""
-    finding = f"{path}: row {row} holds the sums of other rows"
+    finding = f"{path}: row {row} holds the sums of the other rows"
     fix = 'set task.totals_row = "skip", or "keep" if it is a real record, in the run file or the site\'s site.toml'
     if is_proven:
         data_warnings.refuse(finding, public="the table has a totals row", hint=fix, key="task.totals_row")
