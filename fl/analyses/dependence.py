@@ -65,6 +65,8 @@ def answer(step: Step, rows: Rows, weights: str | None = None) -> dict[str, npt.
     """At a site: return the values of ``fields``."""
     if not step.arguments.get(KEY):
         return {}
+    if rows._unnamed:
+        rows._unnamed.warn_of_dependence()
     has_fractions = bool(weights and (rows[weights] % 1).any())
     return {KEY: [len(np.unique(rows._cluster_keys())), has_fractions]}
 

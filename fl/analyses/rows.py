@@ -17,6 +17,7 @@ import numpy.typing as npt
 from fl.arrays import F64, I64
 from fl.data import data_warnings, identities, tables
 from fl.data._expressions import Expression
+from fl.data.tables.patients import Patients
 from fl.errors import TaskError
 from fl.tasks.base import Site
 from fl.tasks.builtin import _filter
@@ -54,6 +55,8 @@ class Rows:
     """The filtered columns that the site seems to code differently."""
     _site: str = ""
     _min_cell: int = 1
+    _unnamed: Patients | None = None
+    """Patients with several of these rows, in a column that the run file does not name."""
 
     def _person_keys(self) -> I64:
         """Return each row's key in the owner's ``id_column``; without one, each row is a person."""
@@ -180,6 +183,7 @@ class TableSource(Tabular):
             known = site_rows[~np.isnan(self._read_operand(table, name)[site_rows])]
             if len(known if people_N is None else np.unique(people_N[known])) < site.access.min_cell:
                 empty.append(name)
+        unnamed = self._unnamed_patients(table, site)
         return Rows(
             values={name: values_N[kept] for name, values_N in screening.values.items()},
             groups=table.keys(self.group)[kept] if self.group else None,
@@ -191,6 +195,7 @@ class TableSource(Tabular):
             _miscoded=find_miscoded(self, table, site_rows, site),
             _site=site.id,
             _min_cell=site.access.min_cell,
+            _unnamed=unnamed if unnamed and unnamed.repeat_in(kept) else None,
             _persons=table.keys(person)[kept] if person and site.access.id_column else None,
         )
 

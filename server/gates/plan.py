@@ -113,7 +113,7 @@ def _until_deadline(query: RunConfig) -> RunConfig:
 def _with_split_of(config: RunConfig, baseline: TrainedModel) -> RunConfig:
     """Make a run hold out its baseline's rows, if the categories that the baseline found decided them."""
     task, finds_categories = config.task, config.data and config.data.categories == "found"
-    if not finds_categories or config.run.initial_model or task.keys() & {"group", "split_categories"}:
+    if not finds_categories or config.run.initial_model or task.get("group") or "split_categories" in task:
         return config
     with ArrayFile(Path(baseline.row.path)) as file:
         split = _split_categories(with_overrides(baseline.run_file["task"], standardisation.of_model(file)))

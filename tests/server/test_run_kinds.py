@@ -33,7 +33,9 @@ from tests.support.rounds import hospitals
 from tests.support.rounds.working import WorkingSites
 
 COLUMNS = 'target = "urgent"\nclasses = ["no", "yes"]\ncolumns = ["age"]\n'
-TABULAR = f'[run]\nrounds = 2\n[task]\nname = "tabular"\n{COLUMNS}hidden = []\nscale.age = [50, 30]\n'
+TABULAR = (
+    f'[run]\nrounds = 2\n[task]\nname = "tabular"\ngroup = "patient"\n{COLUMNS}hidden = []\nscale.age = [50, 30]\n'
+)
 MODELS = 'models = ["RUNS/training/rounds/0002/model.safetensors"]'
 
 

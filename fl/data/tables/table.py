@@ -106,6 +106,10 @@ class Table:
         """Return the 1-based row number in the file for an index among the kept rows."""
         return place + 1 if self._rows is None else int(self._rows[place])
 
+    def file_rows(self) -> I64:
+        """Return ``row`` for all kept rows."""
+        return np.arange(1, self.num_rows + 1) if self._rows is None else self._rows
+
     def has_row(self, row: int) -> bool:
         """Whether a row, by its number in the file, has not been dropped."""
         return self._rows is None or row in self._rows

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-import re
 from typing import Any
 
 import numpy as np
 import numpy.typing as npt
 
 from fl.data import data_warnings
+from fl.data.tables import patients
 from fl.errors import TaskError
 
 Keys = npt.NDArray[Any]
 
 UNNAMED = "the data frame has a column that identifies patients, so one patient's rows would be in both sets"
-
-_PATIENT_COLUMN = re.compile(r"patient(id|no|nr|nbr|number)?|(subject|participant|person)(id|no)|pid|mrn")
 
 
 def read(group: Any, data: Any, num_examples: int, where: str) -> Keys:
@@ -52,7 +50,7 @@ def patient_column(data: Any, used: tuple[Any, ...]) -> str:
     """Return a data frame's column that is named like a patient's identifier, repeats, and is not ``used``."""
     frame = _frame_of(data)
     for name in () if frame is None else frame.columns:
-        if name not in used and _PATIENT_COLUMN.fullmatch(re.sub(r"[\W_]", "", str(name)).lower()):
+        if name not in used and patients.is_usual_name(name):
             keys = [str(key) for key in np.asarray(frame[name]).tolist() if not _is_missing(key)]
             if 2 < len(set(keys)) < len(keys):  # two values are a flag
                 return str(name)

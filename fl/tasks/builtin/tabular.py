@@ -213,7 +213,7 @@ class Tabular(TabularData):
 
     def example_groups(self, source: Path | None) -> I64 | None:
         """Return the ``task.group`` key of each row."""
-        return None if self.group is None else self._read(self._source(source)).keys(self.group)
+        return self._read(self._source(source)).keys(self.group) if self.group else None
 
     def example_column(self, source: Path | None, column: str) -> list[str]:
         """Return each row's value in a column that the model does not read."""
@@ -222,6 +222,10 @@ class Tabular(TabularData):
     def write_shard(self, source: Path | None, indices: I64, directory: Path, *, columns: Sequence[str] = ()) -> None:
         """Write rows as a site's table, in the columns that the task names and the given ones."""
         table = holdout_rows.with_verbatim(self._reader(), columns).open(self._source(source))
+        unnamed = self._unnamed_patients(table, Site("centre"))
+        if unnamed and unnamed.column not in columns:  # the site checks its split with it
+            columns = [*columns, unnamed.column]
+            table = holdout_rows.with_verbatim(self._reader(), columns).open(table.path)
         import pyarrow as pa
         from pyarrow import parquet
 
@@ -265,7 +269,7 @@ class Tabular(TabularData):
         return table, {part: _filter.narrow(rows, meets)[0] for part, rows in parts.items()}
 
     def _keys(self, site: Site, part: shards.Part, column: str | None) -> I64 | None:
-        if column is None:
+        if not column:
             return None
         table, rows = self._split(site)
         return table.keys(column)[rows[part]]

@@ -20,7 +20,7 @@ from fl.data import _logarithms, tables
 from fl.data._expressions import Expression, condition
 from fl.data._grammar import Node
 from fl.data.holdout import holdout_of
-from fl.data.tables import _yes_no, holdout_rows
+from fl.data.tables import _yes_no, holdout_rows, patients
 from fl.data.tables.features import read_feature
 from fl.errors import ConfigError, TaskError
 from fl.predict.manifest import Input
@@ -58,7 +58,8 @@ class TableOptions(Task):
     """A column that identifies related rows, such as ``patient_id``.
 
     Training and evaluation never share a group, and a row stays in its set when its values are corrected. A column with
-    a unique identifier for each row works too. The column is not an input of the model.
+    a unique identifier for each row works too. The column is not an input of the model. If it is unset, a table
+    is refused if an unused column such as ``patient_id`` shows a patient in both sets; ``""`` accepts that.
     """
 
     path: Path | None = None
@@ -196,9 +197,16 @@ class TabularData(TableOptions):
                 public=True,
             )
         table = holdout_rows.open_shared(self._reader(site), holdout, self.path)
-        groups = None if self.group is None or site.examples is not None else table.keys(self.group)
+        groups = None if not self.group or site.examples is not None else table.keys(self.group)
         table._site_rows = rows = shards.partition(table.num_rows, site, groups=groups)
         return table, rows
+
+    def _unnamed_patients(self, table: tables.Table, site: Site) -> patients.Patients | None:
+        """Return the patients of a table if nobody has said which rows belong together."""
+        if self.group is not None or site.secret:
+            return None
+        reader = holdout_rows.with_column(self._reader(site), holdout_of(site.split))
+        return patients.find(reader, table, site.task)
 
     def _check_own_map(self, site: Site) -> None:
         """Refuse a site's ambiguous yes/no map under differential privacy, where its warnings stay at the site."""
@@ -349,7 +357,7 @@ def _check_options(task: TabularData) -> None:
         raise ConfigError(f"task.columns names {task.target}, which is the target")
     if len(names) == 1:
         raise ConfigError(f"task.classes names only {names[0]}", hint="name two, or none to predict a number")
-    if task.group is not None and task.group in (*task.columns, task.target):
+    if task.group and task.group in (*task.columns, task.target):
         raise ConfigError(
             f"task.group is {task.group}, which is also a feature or the target", hint="leave it out of task.columns"
         )

@@ -16,6 +16,7 @@ from fl.data.tables.words import normalise
 from fl.errors import ConfigError
 from fl.tasks import shards
 from fl.tasks.base import Site
+from fl.tasks.builtin import _filter
 from fl.tasks.builtin.tabular_data import TabularData
 
 _COPIES_HINT = "remove the copies (training.class_weights replaces oversampling), or set task.group"
@@ -45,7 +46,11 @@ def split_rows(task: TabularData, table: tables.Table, rows: I64, site: Site) ->
     parts = select(own)  # last, because the last split determines the fingerprint
     for held_out in held_out_by_others:
         parts["evaluation"] = np.intersect1d(parts["evaluation"], held_out)
-    return {part: rows[indices] for part, indices in parts.items()}
+    parts = {part: rows[indices] for part, indices in parts.items()}
+    if site.split != "position" and all(map(len, parts.values())) and (unnamed := task._unnamed_patients(table, site)):
+        meets = task._meets(table)
+        unnamed.check_disjoint(*(_filter.narrow(parts[part], meets)[0] for part in ("training", "evaluation")))
+    return parts
 
 
 def _check_split_categories(task: TabularData, entries: Sequence[Mapping[str, Any]]) -> None:

@@ -15,9 +15,10 @@ import numpy.typing as npt
 from fl.arrays import I64
 from fl.config._bounds import Positive, Range, check_bounds
 from fl.data import conversations, data_warnings, identities, tables
+from fl.data.column_mapping import SiteTask
 from fl.data.conversations import Conversation, ConversationError
 from fl.data.holdout import DEFAULT, holdout_of
-from fl.data.tables import holdout_rows
+from fl.data.tables import holdout_rows, patients
 from fl.data.texts import _read_cells, read_texts
 from fl.errors import ConfigError, TaskError
 from fl.system.extras import require
@@ -78,7 +79,10 @@ class Text(Task):
     """With ``chat``: a column with the JSON schemas of the functions that each conversation may call."""
 
     group: str | None = None
-    """A column that identifies related rows, such as ``patient_id``; training and evaluation share no group."""
+    """A column that identifies related rows, such as ``patient_id``; training and evaluation share no group.
+
+    If it is unset, a table is refused if such a column shows a patient in both sets; ``""`` accepts that.
+    """
 
     max_tokens: Annotated[int, Range(at_least=4, at_most=1 << 20)] = 128
     """Maximum sequence length in tokens; longer texts are truncated."""
@@ -252,7 +256,7 @@ class Text(Task):
 
     def patients(self, site: Site, part: shards.Part) -> I64 | None:
         """Return the ``task.group`` key of each row in ``part``."""
-        if self.group is None:
+        if not self.group:
             return None
         table, rows = self._rows(site, part)
         return table.keys(self.group)[rows]
@@ -285,7 +289,7 @@ class Text(Task):
 
     def example_groups(self, source: Path | None) -> I64 | None:
         """Return the ``task.group`` key of each row."""
-        return None if self.group is None else self._read(source).keys(self.group)
+        return self._read(source).keys(self.group) if self.group else None
 
     def example_column(self, source: Path | None, column: str) -> list[str]:
         """Return each row's value in a column that the model does not read."""
@@ -294,6 +298,10 @@ class Text(Task):
     def write_shard(self, source: Path | None, indices: I64, directory: Path, *, columns: Sequence[str] = ()) -> None:
         """Write rows as a site's table, in the columns that the task names and the given ones."""
         table = holdout_rows.with_verbatim(self._reader(), columns).open(tables.find(self._source(source), "task.path"))
+        unnamed = patients.find(self._reader(), table, SiteTask()) if self.group is None else None
+        if unnamed and unnamed.column not in columns:  # the site checks its split with it
+            columns = [*columns, unnamed.column]
+            table = holdout_rows.with_verbatim(self._reader(), columns).open(table.path)
         import pyarrow as pa
         from pyarrow import parquet
 
@@ -418,6 +426,10 @@ class Text(Task):
         parts = shards.select(
             len(site_rows), site, part, where=table.path, groups=groups, keys=identify, is_test=is_test
         )
+        if self.group is None and not site.secret and site.split != "position":
+            reader = holdout_rows.with_column(self._reader(site), holdout)
+            if unnamed := patients.find(reader, table, site.task):
+                unnamed.check_disjoint(site_rows[parts["training"]], site_rows[parts["evaluation"]])
         return table, site_rows[parts[part]]
 
     def _identities(self, table: tables.Table, rows: I64, site: Site) -> identities.Identities:

@@ -81,7 +81,7 @@ class Site:
 
     def split_column(self, group: str | None) -> str | None:
         """As ``id_column``, but the owner's column must not move the split of a model that was split by position."""
-        return group if self.split == "position" else self.id_column(group)
+        return (group or None) if self.split == "position" else self.id_column(group)
 
     def people_column(self, group: str | None) -> str | None:
         """As ``id_column``, but the policy may forbid that the run file alone defines who is a person."""

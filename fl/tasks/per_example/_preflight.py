@@ -43,7 +43,7 @@ def check_task(task: Task, table: Mapping[str, Any], protects: str, metrics: Col
         task.check_private()
         loaders.check_private(task)
     if ":" not in table["name"]:
-        check_unit(protects, has_patients=table.get("group") is not None)
+        check_unit(protects, has_patients=bool(table.get("group")))
     if ":" not in table["name"] or not overrides(task, "record_metrics"):
         check_metric_names(task, metrics, ["loss", *_default_metric_names(task, table)])
     model = task.model()

@@ -51,6 +51,8 @@ def differences(first: Mapping[str, Any], second: Mapping[str, Any]) -> list[str
 def data_differences(first: Mapping[str, Any], second: Mapping[str, Any], *, is_private: bool = False) -> list[str]:
     """Return the differing keys that prevent a comparison; errors as for ``differences``."""
     allowed = model_options(first, is_private=is_private)
+    if spec_of(first).model_options and not (is_private or first.get("group") or second.get("group")):
+        allowed |= {"group"}  # "" splits like an unset key
     return [key for key in differences(first, second) if key not in allowed]
 
 

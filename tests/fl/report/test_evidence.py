@@ -11,7 +11,7 @@ from tests.support.evidence import TASK, Federation
 
 @pytest.fixture(scope="module")
 def federation(tmp_path_factory):
-    task = {key: value for key, value in TASK.items() if key != "group"}
+    task = TASK | {"group": ""}
     holdout = {"fraction": 0.5}
     federation = Federation(tmp_path_factory.mktemp("run"), task=task, holdout=holdout, run={"rounds": 1})
     federation.run()

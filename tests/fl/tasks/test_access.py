@@ -85,7 +85,7 @@ def test_a_column_that_the_owner_has_not_listed_is_refused_before_and_while_read
     site = strict(written(tmp_path), columns=("age", "ill"))
     assert "has not allowed the column" in refusal(check_access, tabular(**options), site)
     assert "has not allowed the column" in refusal(tabular(**options).train_data, site)
-    assert len(tabular(**options).train_data(Site("a", tmp_path)))
+    assert len(tabular(**options, group="pid").train_data(Site("a", tmp_path)))
 
 
 def test_an_allowed_column_may_be_spelled_differently_and_is_read_in_the_owners_spelling(tmp_path):
@@ -178,7 +178,7 @@ def test_the_bundled_digits_need_no_dataset():
 @pytest.mark.parametrize(
     ("name", "options", "link", "target"),
     [
-        ("tabular", TABULAR, "t.csv", "t.csv"),
+        ("tabular", TABULAR | {"group": "pid"}, "t.csv", "t.csv"),
         ("digits", {}, "digits.npz", "digits.npz"),
         ("images", IMAGES, "no", "no"),
         ("images", IMAGES, "no/0.png", "no/0.png"),
@@ -308,7 +308,7 @@ def test_a_task_that_builds_its_own_examples_must_declare_whom_they_belong_to(tm
 
 
 def test_at_an_open_site_each_example_is_a_record(tmp_path):
-    assert len(Records.of(subclass(Balanced), Site("a", written(tmp_path)), "training")) > 60
+    assert len(Records.of(subclass(Balanced, group=""), Site("a", written(tmp_path)), "training")) > 60
 
 
 def test_the_copies_of_a_declared_row_count_once(tmp_path):

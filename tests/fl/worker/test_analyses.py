@@ -271,7 +271,9 @@ def test_statistics_need_no_permission_and_are_suppressed(tmp_path):
 
 def test_an_evaluation_needs_no_permission_but_enough_people_among_its_complete_cases(tmp_path):
     task = registry.create("glm", BUILT_IN["glm"])
-    model = fit(task, [task.read(Site("a", write(tmp_path / "other")))])[0].model
+    model = fit(task, [task.read(Site("a", write(tmp_path / "other"), access=DataAccess(id_column="patient")))])[
+        0
+    ].model
     query = Evaluation(model=vector_digest(vector_of(model)).hex(), metrics=("loss",))
 
     def refusal(minimum):
@@ -295,9 +297,9 @@ def test_a_fit_and_its_data_check_are_one_query(tmp_path):
 
 
 def test_the_specification_is_fixed_at_the_first_sum(tmp_path):
-    site = Hospital(tmp_path)
+    site = Hospital(tmp_path, access=DataAccess(id_column="patient"))
     assert not site.sum().failure
-    other_dataset = Hospital(tmp_path, access=DataAccess(dataset="other"))
+    other_dataset = Hospital(tmp_path, access=DataAccess(dataset="other", id_column="patient"))
     for reply in (site.sum(Powers(sums=4)), site.sum(split="hash"), other_dataset.sum()):
         assert "differ from those of the fit's first sum" in reply.release.refusal
     assert not site.sum(Powers(sums=4), fit="two").failure

@@ -291,7 +291,7 @@ def test_a_stopped_fit_continues_at_its_next_sum(tmp_path):
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(("secure", "stride"), [(False, 1), (True, 11)])
 def test_killed_at_a_durable_step_a_fit_repeats_at_most_one_sum_and_has_the_same_result(tmp_path, secure, stride):
-    options = {"secure": secure, "holdout": {"fraction": 0.3}}
+    options = {"secure": secure, "task": TASK | {"group": "patient"}, "holdout": {"fraction": 0.3}}
     undisturbed = Study(tmp_path / "undisturbed", **options)
     digest, step = undisturbed.serve().model_digest, 0
     while step := step + stride:

@@ -82,8 +82,7 @@ def test_simulated_sites_and_the_centre_behave_as_if_the_run_file_had_the_scale(
 
 @pytest.mark.parametrize("is_split_by_found", [False, True])
 def test_parity_splits_by_the_categories_that_the_run_has_used(tmp_path, hospitals, monkeypatch, is_split_by_found):
-    task = {key: value for key, value in FILLED.items() if key != "group"}
-    task["categories"] = {"ward": ["absent", "surgery"]}
+    task = FILLED | {"group": "", "categories": {"ward": ["absent", "surgery"]}}
     with monkeypatch.context() as patch:
         if is_split_by_found:  # as in a journal of 0.2.0
             patch.setattr("fl.workflows.analytics._stable_split", lambda task, agreed: {})

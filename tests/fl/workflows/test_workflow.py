@@ -166,6 +166,7 @@ def test_statistics_resume_without_repeating_the_first_sum_and_leave_none_on_dis
 
 def test_a_failed_run_keeps_no_sum_so_that_corrected_data_is_measured(tmp_path):
     task = {"name": "tabular", "target": "urgent", "classes": ["no", "yes"], "columns": ["age"], "hidden": []}
+    task["group"] = "patient"
     federation = Federation(
         tmp_path, {"run": {"name": "train", "rounds": 1}, "task": task, "data": {"classes": "found"}}
     )

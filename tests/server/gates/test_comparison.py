@@ -33,7 +33,7 @@ from tests.support.rounds.hospitals import answer, table, write_tables
 from tests.support.rounds.working import WorkingSites, serve
 
 TASK = {"name": "tabular", "target": "urgent", "classes": ["no", "yes"], "columns": ["age", "smoker"]}
-TASK |= {"yes_no": ["smoker"], "scale": {"age": [50, 30]}}
+TASK |= {"yes_no": ["smoker"], "scale": {"age": [50, 30]}, "group": ""}
 AGAINST = Gate(against={"loss": {"at_most": 10}})
 PER_SITE = {"scale": "site"}
 PRIVATE = {"privacy": {"epsilon": 1.0, "mode": "local"}}

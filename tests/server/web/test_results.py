@@ -33,7 +33,7 @@ from tests.support.rounds import hospitals
 from tests.support.rounds.working import WorkingSites, serve
 
 TASK = {key: hospitals.TASK[key] for key in ("name", "target", "classes", "categories")}
-TASK |= {"columns": ["age", "ward"], "hidden": [], "scale": {"age": [50, 30]}}
+TASK |= {"columns": ["age", "ward"], "hidden": [], "scale": {"age": [50, 30]}, "group": ""}
 PURPOSE = "<b>triage</b>"
 SECURE = {"secagg": {}}
 PRIVATE = {"secagg": {}, "privacy": {"epsilon": 8.0}}
