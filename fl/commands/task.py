@@ -16,6 +16,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from fl import console
 from fl.commands._options import AsJson, Encoding, PasswordFile
 from fl.config import load
+from fl.config._task_specs import spec_of
 from fl.config.toml import read_toml
 from fl.data import data_warnings
 from fl.data.column_mapping import SiteTask
@@ -272,7 +273,7 @@ def _read(name: str, encoding: str | None, used_table: str = "") -> tuple[Task, 
         site, split=config.holdout.as_split() if config.holdout else config.evaluation.split or "hash"
     )
     table = hub.with_downloaded_models(config.task, path.parent)
-    if encoding and ":" not in table["name"] and table["name"] != "digits":  # also for task.path and population.data
+    if encoding and ":" not in table["name"] and spec_of(table).reads_files:  # also for task.path and population.data
         table = {**table, "encoding": encoding}
     return _checked(create(table["name"], options(table), search_path=path.parent)), config.training, site
 

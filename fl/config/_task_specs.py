@@ -22,6 +22,7 @@ class TaskSpec:
         outcome: The type of the target. Where there are two, ``task.classes`` selects classes; with ``family``,
             ``task.family`` selects two classes or a number.
         class_count: The number of classes if ``task.classes`` is unset; ``None`` if the run file does not show it.
+        reads_files: It has the option ``encoding`` for a site's text files.
         lists_classes_from_path: Without ``task.classes``, the classes are the folders of ``task.path``.
         metrics: The only metrics that apply, if those of classification and regression do not. Empty if the result
             does not predict.
@@ -40,6 +41,7 @@ class TaskSpec:
     computes_overall: str = ""
     outcome: Literal["classes", "classes_or_number", "classes_or_text", "family", "time"] | None = None
     class_count: int | None = None
+    reads_files: bool = True
     lists_classes_from_path: bool = False
     metrics: tuple[str, ...] | None = None
     model_options: tuple[str, ...] = ()
@@ -194,6 +196,7 @@ _STATISTICS = ("scale", "shares", "target_mean", "target_std")
 TASKS: Mapping[str, TaskSpec] = {
     **dict(sorted(ANALYSES.items())),
     "digits": TaskSpec(
+        reads_files=False,
         path="fl.tasks.builtin.digits:Digits",
         computes="A demonstration model is trained to recognise handwritten digits.",
         outcome="classes",

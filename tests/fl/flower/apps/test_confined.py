@@ -546,8 +546,10 @@ def answer(header, blobs=(), sites=None):
     return GridService(sites or Sites(), Path()).answer(confined_wire.read(io.BytesIO(data)))
 
 
-def test_the_proxy_forwards_everything_that_a_layer_does_except_the_directory_of_secrets():
-    assert {name for name in vars(GridLayer) if name[0] != "_"} - vars(ProxyGrid).keys() == {"secure_directory"}
+def test_the_proxy_forwards_everything_that_a_layer_does_except_what_only_the_parent_may():
+    """The parent runs a secure round, so it has the round's secrets and states its privacy cost."""
+    missing = {name for name in vars(GridLayer) if name[0] != "_"} - vars(ProxyGrid).keys()
+    assert missing == {"secure_directory", "charge"}
     assert [field.name for field in dataclasses.fields(Observation)] == ["kind", "round", "metrics", "arrays"]
 
 

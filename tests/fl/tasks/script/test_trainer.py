@@ -139,7 +139,8 @@ def test_a_loop_that_ignores_the_runs_schedule_is_refused(make_site, is_read_aga
 
 @pytest.mark.parametrize(("number", "is_idle", "warnings"), [(1, True, []), (2, False, [trainer.CONVERGED])])
 def test_arrays_that_stay_the_same_are_a_fault_in_round_1_and_later_a_suspicion(make_site, number, is_idle, warnings):
-    reply = make_site(script(inside="model['slopes'] = np.zeros(3)")).succeed(Train(), ZEROS, number=number)
+    site = make_site(script(inside="model['slopes'] = np.zeros(3)"))
+    *_, reply = [site.succeed(Train(), ZEROS, number=one) for one in range(1, number + 1)]
     assert (reply.report.get("is_idle", False), list(reply.warnings)) == (is_idle, warnings)
 
 
