@@ -30,12 +30,16 @@ MAX_AUROC_ERROR = 0.15
 MAX_RISK_RATIO = 1.5
 """Predicted risks are badly calibrated if observed and expected counts differ by more than this factor."""
 
+MAX_CROWDED_SHARE, MAX_TIED_SHARE = 0.9, 0.04
+"""An AUROC is not reported if two bins have more of the records, and more of the pairs are tied within a bin."""
+
 STANDARD_ERRORS = 3.0
 """The margin for noise and sampling error before a count is taken to differ from another."""
 
 
 TOO_NOISY = "the evaluation set has too few positive or negative cases for the noise"
-"""Why a noised AUROC is undefined."""
+CROWDED = "nearly all scores are in two of the fixed bins of [privacy], which suit log odds"
+"""The reasons why a noised AUROC is undefined."""
 
 
 def divisors(num_metrics: int, bins: int | None) -> tuple[float, float]:
@@ -84,7 +88,27 @@ class RiskScores:
         return cls(negatives_K, positives_K, largest=score_bins.BINS / score_bins.BINS_PER_UNIT / 2)
 
     def auroc(self) -> tuple[float, float]:
-        """Return the AUROC and the standard deviation of its noise; NaN and infinity if the noise hides it."""
+        """Return the AUROC and the standard deviation of its noise; NaN and infinity if it has an ``obstacle``."""
+        return (math.nan, math.inf) if self.obstacle() else self._area()
+
+    def obstacle(self) -> str:
+        """Return why the histograms do not give the AUROC; empty if they do."""
+        if math.isnan(self._area()[0]):
+            return TOO_NOISY
+        return CROWDED if self._is_crowded() else ""
+
+    def _is_crowded(self) -> bool:
+        """Whether the bins hide the scores' order. Any two bins count, because large scores fill the outermost."""
+        totals_K = self.negatives_K + self.positives_K
+        if np.sort(totals_K)[-2:].sum() <= MAX_CROWDED_SHARE * totals_K.sum():
+            return False
+        pairs = self.negatives_K.sum() * self.positives_K.sum()
+        tied = self.negatives_K @ self.positives_K
+        error = self.noise * math.hypot(*self.negatives_K, *self.positives_K)
+        return bool(tied - error > MAX_TIED_SHARE * pairs)
+
+    def _area(self) -> tuple[float, float]:
+        """Return the result of ``auroc`` with ties for all pairs within a bin."""
         negatives, positives = float(self.negatives_K.sum()), float(self.positives_K.sum())
         if min(negatives, positives) <= self.noise * math.sqrt(len(self.positives_K)):
             return math.nan, math.inf

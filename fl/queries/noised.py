@@ -134,11 +134,11 @@ class NoisedEvaluation(Noised):
         }
         if self.score_bins:
             negatives_K, positives_K = counts.reshape(2, -1) * histogram_divisor
-            area, error = risk_scores.RiskScores(negatives_K, positives_K, noise * histogram_divisor).auroc()
-            if math.isnan(area):
-                found["metrics"]["auroc"], found["undefined"] = None, {"auroc": risk_scores.TOO_NOISY}
+            scores = risk_scores.RiskScores(negatives_K, positives_K, noise * histogram_divisor)
+            if obstacle := scores.obstacle():
+                found["metrics"]["auroc"], found["undefined"] = None, {"auroc": obstacle}
             else:
-                found["metrics"]["auroc"], found["noise"]["auroc"] = area, error
+                found["metrics"]["auroc"], found["noise"]["auroc"] = scores.auroc()
         return found
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -15,7 +14,6 @@ from fl.journal import checkpoint, events
 from fl.journal.checkpoint import BlockAggregator
 from fl.journal.state import RoundState
 from fl.metrics import weighted_mean
-from fl.metrics.risk_scores import TOO_NOISY
 from fl.protocol import private_sum
 from fl.protocol.port import EVALUATION
 from fl.runfile import RunConfig
@@ -128,7 +126,7 @@ class PrivateMode(Mode):
         undefined = {}
         if scores := private_evaluation.noised_scores(self.config, self.terms, state, number):
             metrics["auroc"], _ = scores.auroc()
-            undefined = {"auroc": TOO_NOISY} if math.isnan(metrics["auroc"]) else {}
+            undefined = {"auroc": obstacle} if (obstacle := scores.obstacle()) else {}
         if metrics and number > 1 and "sites" not in previous_round.evaluated:
             sites = len(entry.sum.survivors) if entry.sum else len(replies)
             record(number - 1, "sites", sum(examples for examples, _ in replies), sites, metrics, undefined)

@@ -7,7 +7,7 @@ import pytest
 from sklearn.metrics import roc_auc_score
 
 from fl.metrics import pooled
-from fl.metrics.risk_scores import NOISED_BINS, RiskScores, bins_of
+from fl.metrics.risk_scores import CROWDED, NOISED_BINS, RiskScores, bins_of
 
 
 def cases(number=4000, mean=-1.5, seed=1):
@@ -37,6 +37,24 @@ def test_the_auroc_matches_scikit_learn_and_states_its_noise():
 
 def test_an_auroc_that_the_noise_hides_is_undefined():
     assert all(math.isnan(noised(*cases(100, mean=-5), 10, seed).auroc()[0]) for seed in range(50))
+
+
+@pytest.mark.parametrize("noise", [0, 10])
+@pytest.mark.parametrize(("unit", "offset"), [(1e-5, 0), (0.02, 0), (1e5, 0), (1, 300), (0.1, -3)])
+def test_an_auroc_that_the_fixed_bins_hide_is_undefined(unit, offset, noise):
+    scores, labels = cases()
+    histograms = noised(unit * scores + offset, labels, noise)
+    assert histograms.obstacle() == CROWDED
+    assert math.isnan(histograms.auroc()[0])
+
+
+@pytest.mark.parametrize(("mean", "spread"), [(0, 0.4), (-1.5, 0.7), (-3, 1), (-5, 2), (0, 300)])
+def test_calibrated_scores_of_weak_and_of_nearly_perfect_models_keep_their_auroc(mean, spread):
+    random = np.random.default_rng(0)
+    scores = random.normal(mean, spread, 8000)
+    labels = (random.logistic(size=8000) < scores).astype(int)
+    areas = [noised(scores, labels, 5, seed).auroc()[0] for seed in range(50)]
+    assert np.mean(areas) == pytest.approx(roc_auc_score(labels, scores), abs=0.025)
 
 
 @pytest.mark.parametrize("mean", [-5, -1.5, 2])
