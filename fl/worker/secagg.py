@@ -11,6 +11,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import hashlib
+import math
 import time
 from collections.abc import Callable, Iterable, MutableMapping
 from pathlib import Path
@@ -27,6 +28,7 @@ from fl.protocol.release import Release
 from fl.secagg._vector_file import VectorFile
 from fl.secagg.config import RoundConfig, schema_hash
 from fl.secagg.driver import SiteFiles, answer
+from fl.secagg.errors import ModelMismatchError
 from fl.secagg.local import LocalModel, LocalUpdate
 from fl.secagg.policy import SitePolicy
 from fl.secagg.profiles import Vector
@@ -128,15 +130,21 @@ def answer_securely(
     model = None
     if request.stage == "mask" and arrays is not None:
         digest_with = functools.cache(functools.partial(_model_digest, arrays))
+        layout = Layout.of(arrays)
 
         def accept(config: RoundConfig, cohort: tuple[str, ...], _: bytes) -> None:
+            # With sizes of its choice, the centre could make a decline depend on any single element.
+            if config.may_be_declined and config.sizes != tuple(math.prod(shape) for _, shape in layout.entries):
+                raise ModelMismatchError(
+                    "the global model's tensors differ from those in the configuration", code="layout_differs"
+                )
             if on_accepted:
                 on_accepted(config, cohort, digest_with("blake3"))
 
         model = LocalModel(
             digest=b"",
             digest_with=digest_with,
-            schema=schema_hash(Layout.of(arrays).entries),
+            schema=schema_hash(layout.entries),
             train=lambda: train(arrays),
             subjects=subjects,
             terms=terms,

@@ -7,10 +7,12 @@ import numpy as np
 import pytest
 import torch
 
+from fl.aggregation import credentials
 from fl.arrays import Layout, vector_of
 from fl.protocol.operations import Train
 from fl.protocol.site_state import StateRef
 from fl.runfile import SecAggSection
+from fl.secagg.config import RoundConfig
 from fl.secagg.parameters import exclude_each_other, thresholds
 from fl.tasks import Site, Task, current_site
 from fl.tasks.interface.training import TrainingConfig
@@ -106,6 +108,16 @@ def test_a_site_that_declines_keeps_its_update_for_wider_ranges(sites):
     sites.attempt(until="over")
     steps = [step for (step,) in STEPS.values()]
     np.testing.assert_allclose(sites.session.result().mean_P, np.mean(steps, axis=0), atol=1e-6)
+
+
+@pytest.mark.guarantee
+def test_a_decline_cannot_be_made_to_depend_on_a_part_of_a_tensor(sites, monkeypatch):
+    def divided(**fields):
+        return RoundConfig(**fields | {"sizes": (1, 7), "clips": (1e-9, 2.0)})
+
+    monkeypatch.setattr(credentials, "RoundConfig", divided)
+    assert "tensors differ" in sites.attempt().release.refusal
+    assert not STEPS
 
 
 @pytest.mark.guarantee
