@@ -285,7 +285,7 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
         missing_reasons=group_by_message(others),
         failure_codes=tuple(code for code, _ in codes.most_common(MAX_MESSAGES)),
         not_evaluated=group_by_message(
-            {site: [reason] for site, reason in not_evaluated(state).items() if site not in missing}
+            {site: [reason] for site, reason in not_evaluated(state, config).items() if site not in missing}
         ),
         not_finite=tuple(state.not_finite),
         personalisation=personalisation(state, config),

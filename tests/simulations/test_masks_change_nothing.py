@@ -131,7 +131,8 @@ def test_a_built_in_task(tmp_path, seed):
         task["classes"] = ["well", "ill"]
         evaluation = {"metrics": ["auroc", "f1"], "best_by": "loss"}
     tables = {"task": task, "evaluation": evaluation, "population": {"data": str(tmp_path / "sites")}}
-    assert_same_runs(*both(tables, tmp_path, study.options()), evaluation["best_by"])
+    overrides = {"training.max_batches": 8, **study.options()}  # hundreds of steps through ReLUs amplify any rounding
+    assert_same_runs(*both(tables, tmp_path, overrides), evaluation["best_by"])
 
 
 @dataclasses.dataclass(frozen=True)
@@ -178,6 +179,11 @@ def test_a_custom_task(tmp_path, seed):
     metrics = state.round(state.committed_rounds).evaluated["sites"].metrics
     assert metrics["loss"] == pytest.approx(np.mean(errors**2), rel=1e-5)
     assert metrics["relative"] == pytest.approx(np.abs(errors).sum() / np.abs(targets).sum(), rel=1e-5)
+
+
+def test_a_site_that_was_not_sampled_for_the_evaluation_is_not_reported_as_missing():
+    overrides = {"training.max_batches": 1, "evaluation.cohort": 3, "secagg": {}}
+    assert not fl.simulate(Regression(2), rounds=1, overrides=overrides, sites=5).warnings
 
 
 SCRIPT = """\

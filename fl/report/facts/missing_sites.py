@@ -7,6 +7,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
+from fl.config import share_or_count
 from fl.config._run_kinds import kind_of
 from fl.journal import expected_sites
 from fl.journal.participation import NO_REPLY, OFFLINE, Absence
@@ -57,7 +58,7 @@ def missing_sites(state: RunState, config: Mapping[str, Any], journal: Path) -> 
     return missing
 
 
-def not_evaluated(state: RunState) -> dict[str, str]:
+def not_evaluated(state: RunState, config: Mapping[str, Any]) -> dict[str, str]:
     """Return the reason for each site that was asked for the last evaluation, but is not in its result."""
     last = state.rounds.get(state.committed_rounds)
     if last is None or "sites" not in last.evaluated:
@@ -67,6 +68,9 @@ def not_evaluated(state: RunState) -> dict[str, str]:
         reasons = dict.fromkeys(() if state.is_app else silent, NO_REPLY)
         return reasons | {site: failure.reason for site, failure in evaluation.failed.items()}
     if last.closed and (sums := state.sums.get("evaluation")):  # a masked query evaluates a secure run's last model
+        cohort = config.get("evaluation", {}).get("cohort", 1.0)
+        if len(sums[-1].survivors) >= share_or_count(cohort, last.opened[-1].online):  # the others were not asked
+            return {}
         return dict.fromkeys(set(last.closed.survivors).difference(sums[-1].survivors), "is not in the masked sum")
     return {}
 
