@@ -32,6 +32,9 @@ SMALL_HEADROOM = 1024
 WIDE_FROM = 16.0
 """From this range on, a tensor has the wide encoding if there is room, so that its small elements stay precise."""
 
+UNKNOWN = 0.0
+"""In place of a wanted range: the tensor has the wide encoding if there is room, and otherwise ``secagg.clip``."""
+
 WIDENINGS = ((1, 0), (16, 0), (4096, 1 << 22))
 """By level: the factor of the ranges that stay narrow, and the least room for the wide encoding, in elements."""
 
@@ -96,9 +99,21 @@ def announced(value: object) -> float:
     return float(min(value, _WIDE_CLIP)) if isinstance(value, int | float) and value > 0 else 0.0
 
 
+def initial(section: SecAggSection, model: Mapping[str, F32]) -> dict[str, float]:
+    """Return the wanted ranges of round 1, in which a model with only zeros or small values may have any units."""
+    if not section.clip_grows or section.l2_clip:
+        return {}
+    tensors = {name: tensor for name, tensor in model.items() if not name.startswith(PREFIX)}
+    sizes = _peaks(tensors, enough=section.clip / SMALL_HEADROOM)
+    small = [name for name, size in sizes.items() if SMALL_HEADROOM * size < section.clip]
+    if len(small) < len(sizes):  # beside values of a usual size, zeros are biases or adapters of that size
+        small = [name for name in small if sizes[name]]
+    return dict.fromkeys(small, UNKNOWN)
+
+
 def needs_limits(clip: float, wanted: Mapping[str, float], level: int) -> bool:
     """Return whether ``choose`` may exceed ``clip`` for tensors other than buffers."""
-    return bool(level) or max(wanted.values(), default=0.0) > clip
+    return bool(level) or UNKNOWN in wanted.values() or max(wanted.values(), default=0.0) > clip
 
 
 def choose(
@@ -117,7 +132,7 @@ def choose(
         section: The ``[secagg]`` table.
         layout: The tensors of the sum.
         buffers: Those that need the wide encoding in any case.
-        wanted: The result of ``grow`` for the previous sum.
+        wanted: The result of ``grow`` for the previous sum, or of ``initial``.
         limits: The sites' ``announced`` limits.
         level: An index of ``WIDENINGS``; 0 unless a site has declined the ranges in this round.
         fixed: The groups that have a written range of their own.
@@ -127,10 +142,10 @@ def choose(
     limit = min(limits.values(), default=0.0)
     factor, room = WIDENINGS[level]
     names = _default_ranged(layout, fixed) if section.clip_grows else []
-    ranges = {name: wanted.get(group_of(name), clip) for name in names}
+    ranges = {name: wanted.get(group_of(name)) or clip for name in names}
     if level:
         ranges = {name: factor * max(value, clip) for name, value in ranges.items()}
-    large = [name for name in names if level or ranges[name] >= WIDE_FROM]
+    large = [name for name in names if level or ranges[name] >= WIDE_FROM or wanted.get(name) == UNKNOWN]
     if section.l2_clip:  # the wide encoding would escape this bound, which no element exceeds
         large = []
         ranges = dict.fromkeys(names, max(clip, 2 * section.l2_clip)) if level else ranges
@@ -159,7 +174,8 @@ def grow(
 ) -> dict[str, float]:
     """Return the ranges that the next round should have instead of ``clip``, by group.
 
-    A range of at least ``clip`` never shrinks, and no range is below ``clip`` once a site has declined.
+    A range of at least ``clip`` never shrinks. A decline that no mean explains may be due to a range below ``clip``, so
+    a tensor in small units then gets the wide encoding instead, if there is room.
 
     Args:
         clip: The initial range.
@@ -170,23 +186,31 @@ def grow(
         was_declined: Whether a site declined the ranges of an attempt at the round.
         fixed: The groups that have a written range of their own.
     """
-    skipped = {*fixed, *set(used.wide).difference(used.widened or ())}
+    buffers = set(used.wide).difference(used.widened or ())
+    skipped = {*fixed, *buffers}
     peaks = _peaks({name: mean for name, mean in means.items() if group_of(name) not in skipped})
     ranges = {group: value for group, value in wanted.items() if value >= clip}
-    if was_declined:
-        ranges = dict.fromkeys(peaks, clip) | ranges
     headroom = HEADROOM_AFTER_DECLINE if was_declined else HEADROOM
     needed = {group: headroom * peak for group, peak in peaks.items() if headroom * peak > ranges.get(group, clip)}
-    was_narrowed = min(wanted.values(), default=clip) < clip
-    if was_declined and not (needed or was_narrowed):  # the mean hides a site with little weight, or a cancellation
-        needed = {group: HEADROOM * value for group, value in ranges.items()}
-
-    small = {group for group, peak in peaks.items() if 0 < SMALL_HEADROOM * peak < clip and group not in ranges}
-    candidates = {name: tensor for name, tensor in model.items() if group_of(name) in small}
-    for group, size in _peaks(candidates, enough=clip / SMALL_HEADROOM).items():
-        if (value := SMALL_HEADROOM * max(size, peaks[group])) <= clip / 2:
-            needed[group] = value
+    small = _small_ranges(clip, model, {group: peak for group, peak in peaks.items() if group not in ranges})
+    if was_declined and not needed:  # the mean hides a site with little weight, or a cancellation
+        was_narrowed = min(wanted.values(), default=clip) < clip
+        factor = 1 if was_narrowed else HEADROOM
+        needed = {group: factor * ranges.get(group, clip) for group in peaks | ranges}
+        wide = select_wide(Layout.of(means), buffers, used.widened or ())
+        needed |= {name: max(WIDE_FROM, needed[name]) for name in wide if name in small}
+    else:
+        needed |= small
     return ranges | {group: min(2.0 ** math.ceil(math.log2(value)), _WIDE_CLIP) for group, value in needed.items()}
+
+
+def _small_ranges(clip: float, model: Mapping[str, F32], peaks: Mapping[str, float]) -> dict[str, float]:
+    """Return the ranges of the groups in small units, given the largest element of each group's mean change."""
+    small = {group for group, peak in peaks.items() if 0 < SMALL_HEADROOM * peak < clip}
+    candidates = {name: tensor for name, tensor in model.items() if group_of(name) in small}
+    sizes = _peaks(candidates, enough=clip / SMALL_HEADROOM)
+    ranges = {group: SMALL_HEADROOM * max(size, peaks[group]) for group, size in sizes.items()}
+    return {group: value for group, value in ranges.items() if value <= clip / 2}
 
 
 def _peaks(tensors: Mapping[str, F32], enough: float = math.inf) -> dict[str, float]:

@@ -174,6 +174,9 @@ class SecureCollector:
     def _ranges_after(self, opened: events.RoundOpened, layout: Layout, declined: Sequence[str]) -> _ranges.Ranges:
         """Return the ranges of an attempt that follows these declines."""
         wanted = self._wanted_ranges(opened.round)
+        if opened.round == 1:
+            with self._broadcast.open() as model:
+                wanted = _ranges.initial(self.section, layout.split(model.vector_P))
         level = declines.level_of(declined)
         return self._negotiation.ranges(opened, layout, wanted, level=level, fixed=self._broadcast.fixed_ranges)
 

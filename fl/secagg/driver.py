@@ -12,7 +12,7 @@ from pathlib import Path
 
 from fl.errors import BusyError
 from fl.secagg.aggregator import AggregatorSession
-from fl.secagg.errors import SecAggError
+from fl.secagg.errors import RangeError, SecAggError, WeightError
 from fl.secagg.local import LocalModel, LocalUpdate, Reply
 from fl.secagg.masked_sum import Fault, RoundSum
 from fl.secagg.messages import Proposal, kind_of
@@ -42,7 +42,7 @@ class SessionCallbacks:
 
     def on_reply(self, site: str, fault: Fault | None) -> None:
         """Called for each reply; ``fault`` is set if it was rejected and the site is excluded."""
-        if fault:
+        if fault and fault.error not in (RangeError.__name__, WeightError.__name__):  # a decline excludes no site
             log.warning("secure aggregation, stage %s: %s is excluded: %s", fault.stage, site, fault.reason)
 
     def closed(self, stage: str) -> None:

@@ -298,6 +298,8 @@ class SecAggWorkflow:
         buffers = buffers_of(model, self._buffers, may_guess=may_guess)
         if self.terms:
             return _ranges.Ranges()
+        if not self.counters.sums:
+            wanted = _ranges.initial(self.section, float32(model))
         if not (buffers or _ranges.needs_limits(self.section.clip, wanted, level)):
             return _ranges.choose(self.section, layout_of(model), (), wanted, {})
         asked, limits = self._push("forget", dict.fromkeys(sites, b"")), {}

@@ -12,7 +12,7 @@ from torch import nn
 
 import fl
 from fl.aggregation import _ranges
-from fl.arrays import ArrayFile
+from fl.arrays import ArrayFile, Layout
 from fl.errors import RunError
 from fl.journal import events
 from fl.journal.checkpoint import model_path
@@ -38,10 +38,15 @@ class Means(fl.Task):
     scales: tuple[float, ...] = (1.0,)
     values: tuple[float, ...] = (1.0, 2.0, 4.0)
     sizes: tuple[int, ...] = (30, 20, 10)
+    bias: float = 1.0
+    """A constant of the usual size, so that round 1 has the usual ranges."""
+    drift: tuple[float, ...] = (0.0,) * 5
+    """The change of the bias in each round."""
 
     def model(self):
-        model = nn.Linear(len(self.scales), 1, bias=False)
+        model = nn.Linear(len(self.scales), 1)
         nn.init.zeros_(model.weight)
+        nn.init.constant_(model.bias, self.bias)
         return model
 
     def train_data(self, site):
@@ -52,6 +57,7 @@ class Means(fl.Task):
 
     def fit(self, model, data, training, seed):
         model.weight.data.lerp_(data[1][0] * torch.tensor([self.scales]), 0.5)
+        model.bias.data += self.drift[fl.current_site().round - 1]
         return {"loss": 0.5}
 
 
@@ -86,14 +92,14 @@ def test_a_usual_run_has_one_attempt_and_four_bytes_for_each_parameter(tmp_path)
     config = run_file(rounds=3, scales=[0.1] * 100)
     state = run(tmp_path, config)
     assert attempts(state) == [1, 1, 1]
-    assert {state.rounds[number].sum.size_bytes for number in (1, 2, 3)} == {4 * (100 + 3)}
+    assert {state.rounds[number].sum.size_bytes for number in (1, 2, 3)} == {4 * (101 + 3)}
     assert_is_fedavg(tmp_path, config)
 
 
 @pytest.mark.parametrize("secagg", [{}, {"profile": "packed16"}, {"weight_cap": 30}])
 @pytest.mark.parametrize("rounds", [1, 3])
 def test_raw_units_cost_one_attempt_and_small_elements_keep_their_precision(tmp_path, rounds, secagg):
-    config = run_file(rounds, secagg, scales=[100.0, -1e9, 1e-4])
+    config = run_file(rounds, secagg, scales=[100.0, -1e9, 1e-4], drift=[0.1] * 3)
     state = run(tmp_path, config)
     assert attempts(state) == [2, 1, 1][:rounds]
     assert (warnings_of(state), state.training.absent, state.spent) == ([], {}, 0)
@@ -106,8 +112,40 @@ def test_a_model_in_small_units_gets_narrow_ranges(tmp_path):
     assert attempts(state) == [1, 1, 1]
     assert state.rounds[3].sum.size_bytes == state.rounds[1].sum.size_bytes
     with ArrayFile(model_path(tmp_path / "masked", 2)) as file:
-        halfway = (file.vector_P.astype(np.float64) + 1e-7 * np.average([1, 2, 4], weights=[30, 20, 10])) / 2
+        weight = file.arrays()["weight"][0].astype(np.float64)
+    halfway = (weight + 1e-7 * np.average([1, 2, 4], weights=[30, 20, 10])) / 2
     np.testing.assert_allclose(final_model(tmp_path / "masked", config)["weight"][0], halfway, rtol=3e-5)
+
+
+@pytest.mark.parametrize("scale", [1e-9, 1e-6, 1e9])
+def test_a_model_of_zeros_is_precise_in_round_1_in_any_units(tmp_path, scale):
+    config = run_file(scales=[scale, -scale], bias=0.0)
+    state = run(tmp_path, config)
+    assert (attempts(state), warnings_of(state)) == ([1], [])
+    assert_is_fedavg(tmp_path, config, rtol=1e-5)
+
+
+def test_small_initial_values_are_precise_in_round_1_beside_usual_ones():
+    model = {"usual": np.ones(2, np.float32), "zeros": np.zeros(2, np.float32), "small": np.full(2, 1e-7, np.float32)}
+    section = run_file().secagg
+    wanted = _ranges.initial(section, model)
+    assert _ranges.choose(section, Layout.of(model), (), wanted, {"a": 2.0**40}).wide == ("small",)
+    limited = _ranges.choose(section, Layout.of(model), (), wanted, {"a": 8.0})
+    assert (limited.wide, limited.grown) == ((), {})
+
+
+def test_a_decline_of_another_tensor_keeps_small_units_precise(tmp_path):
+    config = run_file(rounds=4, scales=[1e-9] * 3, bias=0.0, drift=[0.01, 10.0, 1e4, 1e7])
+    assert attempts(run(tmp_path, config))[1] == 2
+    assert_is_fedavg(tmp_path, config, rtol=1e-4)
+
+
+def test_a_decline_that_no_mean_explains_keeps_small_units_precise():
+    model = {"usual": np.ones(2, np.float32), "small": np.full(2, 1e-9, np.float32)}
+    means = {name: tensor / 100 for name, tensor in model.items()}
+    used = _ranges.Ranges(wide=tuple(model), widened=tuple(model))
+    wanted = _ranges.grow(1.0, {}, used, model, means, was_declined=True)
+    assert _ranges.choose(run_file().secagg, Layout.of(model), (), wanted, {"a": 2.0**40}).wide == ("small",)
 
 
 def test_small_values_whose_updates_cancel_cost_one_attempt_in_the_run(tmp_path):
@@ -225,7 +263,7 @@ def test_a_spent_attempt_fixes_the_ranges_of_its_round(tmp_path):
     sites.before = lambda request: None
     sites.set_max_clip("site-1", 1e30)
     assert run(tmp_path, config, sites).spent == 1
-    assert proposal(tmp_path, 1)["clips"] == [7.0]
+    assert proposal(tmp_path, 1)["clips"] == [7.0, 7.0]
 
 
 def test_a_decline_after_a_spent_attempt_ends_the_run(tmp_path):

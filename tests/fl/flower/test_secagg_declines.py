@@ -22,6 +22,8 @@ pytestmark = pytest.mark.guarantee
 
 VALUES = np.array([1.0, 3.0, 3.0, -2.0])
 UNEQUAL = (200_000, 10_000, 10_000, 7)
+INITIAL = [np.zeros(3, np.float32), np.ones(1, np.float32)]
+"""It has a value of the usual size, so that round 1 has the usual ranges."""
 
 
 @pytest.fixture(autouse=True)
@@ -53,7 +55,7 @@ class Training:
 
 
 def train(grid, rounds):
-    return model(start(FedAvg(fraction_evaluate=0.0), grid, [np.zeros(3, np.float32)], rounds))
+    return model(start(FedAvg(fraction_evaluate=0.0), grid, INITIAL, rounds))
 
 
 @pytest.mark.parametrize("sizes", [(30, 20, 10, 7), UNEQUAL])
@@ -67,6 +69,21 @@ def test_the_model_is_the_weighted_mean_and_each_round_trains_once(tmp_path, siz
     assert sites.asked.count(("site-1", "mask")) == 1 + attempts  # the count comes first
     assert grid.workflow.counters.warnings is None
     assert not any(node.KEPT in context.state for context in sites.contexts.values())
+
+
+@pytest.mark.parametrize("scale", [1e-9, 1e6])
+def test_a_model_of_zeros_is_precise_in_round_1_in_any_units(tmp_path, scale):
+    training = Training(scale, UNEQUAL)
+    sites = Sites(training.app(), tmp_path / "keys")
+    result = start(FedAvg(fraction_evaluate=0.0), SecureGrid(sites, sites.credentials), INITIAL[:1], rounds=1)
+    np.testing.assert_allclose(model(result), training.mean(), rtol=1e-5)
+
+
+def test_a_site_that_declines_is_not_logged_as_excluded(tmp_path, caplog):
+    sites = Sites(Training(1e3, UNEQUAL).app(), tmp_path / "keys")
+    train(SecureGrid(sites, sites.credentials), 1)
+    assert sites.asked.count(("site-1", "mask")) == 3
+    assert "excluded" not in caplog.text
 
 
 def test_a_model_that_is_too_large_to_keep_is_trained_again_from_the_same_state(tmp_path, monkeypatch):
@@ -139,6 +156,7 @@ def test_a_crash_during_the_count_or_around_a_decline_gives_the_same_model(tmp_p
 
     run = Run(tmp_path, client(without_state))
     run.section = SecAggSection(stage_deadline_s=0.1)
+    run.initial = INITIAL
     run.crash(stage, number)
     np.testing.assert_allclose(model(run.start()), ROUNDS * training.mean(), rtol=1e-6)
 
@@ -146,6 +164,7 @@ def test_a_crash_during_the_count_or_around_a_decline_gives_the_same_model(tmp_p
 def test_real_runners_advance_their_state_once_per_round(tmp_path):
     run, app = Run(tmp_path, client()), app_of(STATEFUL.replace("array + count", "array + 100 * count"))
     run.section = SecAggSection(stage_deadline_s=0.1)
+    run.initial = INITIAL
     with real_sites(tmp_path) as make:
         runners = {number: make() for number in run.sites.names}
 

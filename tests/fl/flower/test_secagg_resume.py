@@ -79,6 +79,7 @@ class Run:
         self.journal = AppRun(app="tests/secure").create_journal(directory / "run", durable=False)
         self.limit_bytes = 1 << 30
         self.is_recorded = False
+        self.initial = [np.zeros(3, np.float32)]
         self.section = dataclasses.replace(SECTION, stage_deadline_s=0.1)
 
     def start(self, crash_at=None, rounds=ROUNDS):
@@ -91,7 +92,7 @@ class Run:
             top = Recorder(replay, self.journal) if self.is_recorded else replay
             self.grid = SecureGrid(top, self.sites.credentials, self.section, **self.options)
             with snapshots.enabled(replay):
-                result = start(FedAvg(fraction_evaluate=0.0), self.grid, [np.zeros(3, np.float32)], rounds)
+                result = start(FedAvg(fraction_evaluate=0.0), self.grid, self.initial, rounds)
             replay.finish()
         return result
 
