@@ -131,7 +131,7 @@ def unset_keys(tables: Mapping[str, Any], written: Written) -> list[str]:
     unset = [key for key in KEYS if key not in values and key not in tables]
     if values.get("secagg.weight_cap") == SecAggSection().weight_cap:
         unset.append("secagg.weight_cap")
-    if tuple(values.get("secagg.metrics", ())) == SecAggSection().metrics:
+    if values.get("secagg.metrics") in (SecAggSection().metrics, list(SecAggSection().metrics)):
         unset.append("secagg.metrics")
     if values["training.learning_rate"] != TrainingConfig().learning_rate:
         return unset
