@@ -29,7 +29,8 @@ _PARTS = ("above", "below", "sites", "not_finite", "site_mean", "of_batches")
 _NOT_A_MEAN = re.compile(
     r"(?<![a-z])((roc|pr)?auc|auroc|auprc?|f1(score)?|f[_ -]?(score|beta|measure)|precision|recall|sensitivity|"
     r"specificity|[pn]pv|[tf][pn]r|balanced[_ -]acc(uracy)?|r2|r_?squared|rmsl?e|c[_-]?index|concordance|kappa|mcc|"
-    r"m?ap|miou|pearsonr?|spearmanr?|bleu|perplexity|ppl|ece|calibration_error|median)(?![a-z])"
+    r"m?ap|miou|pearsonr?|spearmanr?|bleu|perplexity|ppl|ece|calibration_error|median|max|min|std|"
+    r"variance|percentile|quantile|p9[059])(?![a-z])"
 )
 _MEAN_NONETHELESS = re.compile(r"(@|[_ ]at[_ ]?)(\d+|k)$|loss$")
 """A ranking's ``recall@10`` is a mean over queries."""

@@ -13,6 +13,7 @@ from typing import Any
 import numpy as np
 
 from fl.arrays import F64
+from fl.data import data_warnings
 from fl.errors import FaultError, TaskError
 from fl.metrics import _examples, combining, pooled
 
@@ -72,7 +73,8 @@ def weight(task: Any, data: Any) -> int | None:
         number = math.nan
     if not (1 <= number <= MAX_WEIGHT and number.is_integer()):
         problem = f"the task's site_weight method did not return a whole number from 1 to {MAX_WEIGHT:,}"
-        raise TaskError(problem, hint="return a count, such as that of the training nodes", public=True)
+        error = TaskError if data_warnings.hides_records() else FaultError
+        raise error(problem, hint="return a count, such as that of the training nodes", public=True)
     return int(number)
 
 

@@ -190,3 +190,8 @@ def test_best_by_must_name_the_mean_of_sites_as_that(mode):
         simulated(task, evaluation__best_by="auc", **mode)
     assert "auc is not a mean over examples" in f"{refused.value} {refused.value.hint}"
     assert "auc_site_mean" in simulated(task, 2, evaluation__best_by="auc_site_mean", **mode).metrics
+
+
+@pytest.mark.parametrize("name", ["max_error", "min_margin", "loss_std", "latency_p95"])
+def test_an_extreme_or_a_spread_is_no_mean(name):
+    assert combining.mean_of_sites([(1, {name: 1.0}), (3, {name: 5.0})]) == {f"{name}_site_mean": 4.0}

@@ -10,6 +10,7 @@ from torch.nn import functional
 
 import fl
 from fl.errors import FLError, TaskError
+from fl.protocol._causes import Cause, has_cause
 from fl.protocol.operations import Initialise, Train
 from fl.tasks import Site, TrainingConfig
 from fl.tasks._user_code import _outline
@@ -117,7 +118,9 @@ def test_minimum_counts_and_the_egress_log_use_the_examples(tmp_path):
 
 @pytest.mark.parametrize("weight", [0, 1.5, float("nan"), None, 10**10])
 def test_an_invalid_weight_is_refused(tmp_path, weight):
-    assert "whole number" in ask(tmp_path, inline(site_weight=lambda data: weight)).failure.reason
+    reason = ask(tmp_path, inline(site_weight=lambda data: weight)).failure.reason
+    assert "whole number" in reason
+    assert has_cause(reason, Cause.FAULT)
 
 
 def test_equal_time_refuses_a_stated_weight_before_the_run(tmp_path):
