@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from fl import console
+from fl.metrics import loss_name
 from fl.report import formatting
 from fl.system.text import counted
 
@@ -50,7 +51,7 @@ class Progress:
 def facts(progress: Progress) -> list[str]:
     """Return the speed, the main metric and the simulated time, where available."""
     parts = [f"{progress.rounds_per_s:.3g} rounds/s"]
-    if name := next((name for name in ("accuracy", "loss") if name in progress.metrics), None):
+    if name := next((name for name in ("accuracy", loss_name(progress.metrics)) if name in progress.metrics), None):
         label = formatting.labelled(name, is_training=name not in progress.evaluated)
         parts.append(f"{label} {formatting.metric(name, progress.metrics[name])}")
     if progress.simulated_s:

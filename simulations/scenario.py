@@ -27,6 +27,7 @@ from fl.runfile import RunConfig, _tables, defaults, options
 from fl.runfile._defaults import is_written, without_unwritten_deadline
 from fl.runfile._effects import with_resolved_overlap, with_task_directions
 from fl.runfile._written import Written, dotted_keys, is_stored, keys_in, written_of
+from fl.runfile.privacy_defaults import renamed_limits
 from fl.system import _command_line, _user_packages
 from fl.system.text import counted
 from fl.tasks._user_code._outline import Outline
@@ -451,6 +452,9 @@ def _with_stored_keys(config: RunConfig, stored: RunConfig) -> RunConfig:
         config = dataclasses.replace(config, training=dataclasses.replace(config.training, own_rate=None))
     if stored.privacy and stored.journal.keep_best and config.journal.keep_best is None:
         config = dataclasses.replace(config, journal=dataclasses.replace(config.journal, keep_best=True))
+    limits = stored.privacy.metric_limits if stored.privacy else {}
+    if "loss" in limits and config.privacy and config.privacy.metric_limits == renamed_limits(limits):
+        config = dataclasses.replace(config, privacy=dataclasses.replace(config.privacy, metric_limits=limits))
     if stored.privacy:
         config = with_resolved_overlap(config, Outline(sets_may_overlap=bool(stored.privacy.sets_may_overlap)))
     return with_task_directions(config, Outline(directions=stored.evaluation.directions or {}))

@@ -18,7 +18,7 @@ from fl.errors import FaultError
 
 log = logging.getLogger(__name__)
 
-_NO_ACCURACY = "the model's outputs have no accuracy; set privacy.metric_limits = { loss = 5.0 }"
+_NO_ACCURACY = "the model's outputs have no accuracy; set privacy.metric_limits = { clipped_loss = 5.0 }"
 """Tells the centre that a private sum has zeros for the accuracy. It depends on the task, and not on any record."""
 
 _RESTARTS_KEEP = (

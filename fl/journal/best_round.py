@@ -7,7 +7,7 @@ import math
 from collections.abc import Mapping
 
 from fl.journal.state import RunState
-from fl.metrics import SITE_MEAN, Metrics, direction_of, main_metric
+from fl.metrics import SITE_MEAN, Metrics, direction_of, loss_name, main_metric
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -35,7 +35,8 @@ def best_round(
         names = {name for entry in rounds.values() for event in entry.evaluated.values() for name in event.metrics}
         ranked = [name for name in names if direction_of(name)]
         metric = main_metric("loss", ranked) or main_metric("accuracy", ranked)
-    metric = metric or "loss"
+    at_sites = (entry.evaluated["sites"].metrics for entry in rounds.values() if "sites" in entry.evaluated)
+    metric = metric or loss_name({name for metrics in at_sites for name in metrics})
     if not (direction := direction_of(metric, directions)):
         return None
     sign = 1 if direction == "higher" else -1

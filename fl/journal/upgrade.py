@@ -64,6 +64,11 @@ def with_first_defaults(tables: Mapping[str, Any]) -> dict[str, Any]:
     from fl.runfile import privacy_defaults  # imports NumPy, which reading a journal does not need
 
     tables = {name: table for name, table in tables.items() if name != "version"}
+    privacy = tables.get("privacy")
+    if isinstance(privacy, Mapping) and "metric_limits" not in privacy:
+        is_loss_only = "metric_limits" in privacy_defaults.resolve(tables)["privacy"]
+        limits = {"loss": 5.0} if is_loss_only else {"loss": 5.0, "accuracy": 1.0}
+        tables["privacy"] = {**privacy, "metric_limits": limits}
     if "strategy" not in tables:
         return dict(privacy_defaults.resolve(tables))
     untuned = privacy_defaults.resolve({**tables, "strategy": {"name": "any without tuned defaults"}})

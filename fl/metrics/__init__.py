@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, Literal
 
 Metrics = Mapping[str, float]
@@ -18,11 +18,14 @@ _PERSONALISED = "personalised_"
 SITE_MEAN = "_site_mean"
 """The suffix of a mean of the sites' own values, weighted by their examples."""
 
+CLIPPED_LOSS = "clipped_loss"
+"""The noised mean of the records' losses, each clipped to ``privacy.metric_limits``."""
+
 _KNOWN_DIRECTIONS = {
     **dict.fromkeys(("accuracy", "acc", "balanced_accuracy", "f1", "auroc", "auc", "auprc"), "higher"),
     **dict.fromkeys(("sensitivity", "specificity", "precision", "recall", "r2", "c_index"), "higher"),
     **dict.fromkeys(("loss", "mse", "rmse", "mae", "brier", "calibration_error", "perplexity", "deviance"), "lower"),
-    **dict.fromkeys(("poisson_deviance", "epsilon"), "lower"),
+    **dict.fromkeys(("poisson_deviance", "epsilon", CLIPPED_LOSS), "lower"),
 }
 """The metrics whose direction is built in. That of any other is declared, or else unknown."""
 
@@ -98,6 +101,16 @@ def main_metric(kind: Literal["loss", "accuracy"], names: Iterable[str]) -> str 
     ending = r"loss" if kind == "loss" else r"acc(uracy)?"
     matching = (name for name in names if re.fullmatch(rf"(.*[\W_])?{ending}", name))
     return min(matching, key=lambda name: (name != kind, len(name), name), default=None)
+
+
+def loss_name(names: Collection[str]) -> str:
+    """Return ``loss``, or ``clipped_loss`` if these metrics have only that.
+
+    Example:
+        >>> loss_name(["accuracy", "clipped_loss"]), loss_name(["clipped_loss", "loss"]), loss_name([])
+        ('clipped_loss', 'loss', 'loss')
+    """
+    return CLIPPED_LOSS if CLIPPED_LOSS in names and "loss" not in names else "loss"
 
 
 def undefined_in(metrics: Mapping[str, float | None], names: Iterable[str]) -> dict[str, str]:

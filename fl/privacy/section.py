@@ -9,6 +9,7 @@ from typing import Annotated, Literal
 from fl.config import check_range
 from fl.config._bounds import NonNegativeInt, Positive, PositiveInt, Range, check_bounds
 from fl.errors import ConfigError
+from fl.metrics import CLIPPED_LOSS, loss_name
 from fl.privacy import _overlap
 from fl.privacy.terms import Mode, Terms, Unit
 
@@ -43,10 +44,10 @@ class PrivacySection:
     spare_rounds: Annotated[int, Range(at_least=0, at_most=100_000)] = 3
     """How many failed attempts at a round the budget allows to be repeated."""
 
-    metric_limits: dict[str, float] = dataclasses.field(default_factory=lambda: {"loss": 5.0, "accuracy": 1.0})
+    metric_limits: dict[str, float] = dataclasses.field(default_factory=lambda: {CLIPPED_LOSS: 5.0, "accuracy": 1.0})
     """The metrics that are reported with noise, and the value to which each record's contribution is clipped.
 
-    For tabular regression the default is the loss only.
+    ``loss`` is read as ``clipped_loss``, which is the only default for tabular regression.
     """
 
     rounds_each: PositiveInt | None = None
@@ -80,6 +81,11 @@ class PrivacySection:
             if isinstance(limit, bool) or not isinstance(limit, (int, float)):
                 raise ConfigError(f"privacy.metric_limits.{name} is {limit!r}, must be a number")
             check_range(f"privacy.metric_limits.{name}", limit, above=0)
+
+    @property
+    def reports_clipped_loss(self) -> bool:
+        """Whether the sites report ``clipped_loss`` in place of ``loss``."""
+        return self.protects != "site" and loss_name(self.metric_limits) == CLIPPED_LOSS
 
     def terms(self, rounds: int) -> Terms:
         """Return the terms of a training run with this many rounds."""

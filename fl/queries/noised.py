@@ -90,7 +90,7 @@ class NoisedEvaluation(Noised):
     def __post_init__(self) -> None:
         if not 0 < len(self.metrics) == len(set(self.metrics)) == len(self.limits):
             raise ConfigError(
-                "privacy.metric_limits names no metric to evaluate", hint="metric_limits = { loss = 5.0 }"
+                "privacy.metric_limits names no metric to evaluate", hint="metric_limits = { clipped_loss = 5.0 }"
             )
         for limit in self.limits:
             check_range("privacy.metric_limits", limit, above=0)

@@ -15,7 +15,7 @@ from fl.config import DOCUMENTED_KEYS
 from fl.config._fields import default_of, field_values
 from fl.config._task_specs import analysis_spec, spec_of
 from fl.errors import ConfigError
-from fl.metrics import direction_hint, direction_of, pooled
+from fl.metrics import CLIPPED_LOSS, direction_hint, direction_of, pooled
 from fl.privacy._overlap import epsilon_if_shared
 from fl.runfile import RunConfig, defaults
 from fl.tasks._user_code._outline import Outline
@@ -245,7 +245,8 @@ RULES = (
     ),
     Rule(
         "privacy.metric_limits",
-        lambda c: c["privacy.protects"] == "site" and c["privacy.metric_limits"],
+        # Only a stored run has ``loss``, and its author need not have written it.
+        lambda c: c["privacy.protects"] == "site" and (limits := c["privacy.metric_limits"]) and "loss" not in limits,
         'with privacy.protects = "site", sites report no metrics',
     ),
     Rule(
@@ -501,7 +502,8 @@ def with_task_directions(config: RunConfig, task: Outline) -> RunConfig:
     """Add the task's directions to the run file's, so that readers of the journal do not need the task.
 
     Raises:
-        ConfigError: If ``evaluation.best_by`` names a metric whose direction is neither built in nor declared.
+        ConfigError: If ``evaluation.best_by`` names a metric whose direction is neither built in nor declared, or
+            the loss although the sites clip it.
     """
     if config.analysis:
         return config
@@ -512,6 +514,15 @@ def with_task_directions(config: RunConfig, task: Outline) -> RunConfig:
             f"evaluation.best_by is {best_by!r}, but it is not known whether lower or higher values are better",
             hint=direction_hint(best_by),
             code="unknown_direction",
+            key="evaluation.best_by",
+        )
+    has_test_set = not (config.holdout and config.holdout.is_empty)
+    is_clipped = config.privacy and config.privacy.reports_clipped_loss and has_test_set
+    if best_by == "loss" and config.kind.has_rounds and is_clipped:
+        raise ConfigError(
+            f"evaluation.best_by is 'loss', but with [privacy] the sites report {CLIPPED_LOSS}",
+            hint=f'set it to "{CLIPPED_LOSS}", or leave it out',
+            code="conflict",
             key="evaluation.best_by",
         )
     if not task.directions:

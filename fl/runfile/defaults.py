@@ -92,6 +92,9 @@ def expanded(tables: Mapping[str, Any], load: Callable[[Mapping[str, Any]], Any]
     resolved = dict(privacy_defaults.resolve(without_version(tables)))
     if isinstance(resolved.get("strategy"), Mapping):
         resolved["strategy"] = {"name": "fedavg", **resolved["strategy"]}
+    privacy = resolved.get("privacy")
+    if isinstance(privacy, Mapping) and isinstance(limits := privacy.get("metric_limits"), Mapping):
+        resolved["privacy"] = {**privacy, "metric_limits": privacy_defaults.renamed_limits(limits)}
     config = field_values(load(resolved))
     present = {key for name, table in resolved.items() for key, _ in dotted_keys(name, table)}
     if privacy_defaults._takes_single_steps(config):

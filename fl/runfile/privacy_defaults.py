@@ -15,6 +15,7 @@ from fl.config._run_kinds import kind_of
 from fl.config._task_specs import spec_of
 from fl.config.overrides import flattened
 from fl.errors import ConfigError
+from fl.metrics import CLIPPED_LOSS
 from fl.tasks import registry
 
 ROUNDS = 100
@@ -44,7 +45,7 @@ def resolve(tables: Mapping[str, Any]) -> Mapping[str, Any]:
         return tables
     resolved = dict(tables)
     if spec_of(task).standardises and not task.get("classes"):  # regression has no accuracy
-        resolved["privacy"] = privacy = {"metric_limits": {"loss": 5.0}, **privacy}
+        resolved["privacy"] = privacy = {"metric_limits": {CLIPPED_LOSS: 5.0}, **privacy}
     if not kind_of(tables).has_rounds or task.get("name") in registry.ANALYSES:
         return resolved
     if isinstance(run, Mapping):
@@ -64,6 +65,11 @@ def resolve(tables: Mapping[str, Any]) -> Mapping[str, Any]:
         resolved["training"] = {"learning_rate": 1.0, **training}
     resolved["privacy"] = {"clip": clip, **privacy}
     return resolved
+
+
+def renamed_limits(limits: Mapping[str, float]) -> dict[str, float]:
+    """Return ``privacy.metric_limits`` as a new run has them: a loss with a limit is not reported as ``loss``."""
+    return {CLIPPED_LOSS if name == "loss" else name: limit for name, limit in limits.items()}
 
 
 def _takes_single_steps(config: Mapping[str, Any]) -> bool:

@@ -188,7 +188,7 @@ class EvaluationConfig:
     """
 
     best_by: str | None = None
-    """The evaluation metric that selects the best round; unset: ``loss``."""
+    """The evaluation metric that selects the best round; unset: ``loss``, or a private run's ``clipped_loss``."""
 
     directions: dict[str, str] | None = None
     """Whether ``"lower"`` or ``"higher"`` values of a custom metric are better, such as ``{ mape = "lower" }``. It

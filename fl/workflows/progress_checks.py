@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from fl.aggregation.transport import list_reasons
 from fl.errors import RunError
 from fl.journal.state import RunState
-from fl.metrics import combining
+from fl.metrics import combining, loss_name
 from fl.protocol._causes import Cause, has_cause, with_cause
 from fl.protocol.operations import IS_IDLE
 from fl.runfile import RunConfig
@@ -107,7 +107,7 @@ def check_best_by(config: RunConfig, state: RunState, *, sites_evaluate: bool) -
     events = [event for entry in state.rounds.values() for event in entry.evaluated.values()]
     counts = [sum(event.at == place for event in events) for place, is_used in places.items() if is_used]
     names = sorted({name for event in events for name in event.metrics})
-    metric = evaluation.best_by or "loss"
+    metric = evaluation.best_by or loss_name(names)
     if min(counts, default=0) == 1 and names and metric not in names:
         raise RunError(
             with_cause(f"evaluation.best_by is {metric}, but the metrics are {', '.join(names)}", Cause.LACKS_METRIC),

@@ -9,7 +9,7 @@ from rich.table import Table
 from fl import console
 from fl.journal import events
 from fl.journal.state import Record, RoundState, RunState
-from fl.metrics import main_metric
+from fl.metrics import CLIPPED_LOSS, main_metric
 from fl.protocol._causes import DECLINED, Cause, has_cause
 from fl.protocol.approval import _UNDECLARED, DECIDED, is_pending
 from fl.report import formatting
@@ -77,9 +77,11 @@ def line(record: Record) -> str | None:
 
 def table(state: RunState, *, title: str | None = None) -> Table:
     """Return a table with one row per round."""
+    rounds = {number: round_facts(state.rounds[number]) for number in sorted(state.rounds)}
+    measured = (name for name in ("loss", CLIPPED_LOSS) if any(it.get(name) is not None for it in rounds.values()))
+    losses = list(measured) or ["loss"]
     rows = []
-    for number in sorted(state.rounds):
-        facts = round_facts(state.rounds[number])
+    for number, facts in rounds.items():
         notes = dict.fromkeys(facts.get("from_training", ()), " (training)")
         notes |= dict.fromkeys(facts.get("from_sites", ()), " (sites)")
         has_sites = bool(facts["cohort"])  # round 0 only evaluates the initial model
@@ -87,14 +89,14 @@ def table(state: RunState, *, title: str | None = None) -> Table:
             str(number),
             f"{facts['survivors']}/{facts['cohort']}" if has_sites else "",
             _STATE_LABELS.get(facts["state"], facts["state"]),
-            "" if facts["loss"] is None else formatting.decimals(facts["loss"]) + notes.get("loss", ""),
+            *("" if facts.get(it) is None else formatting.decimals(facts[it]) + notes.get(it, "") for it in losses),
             ""
             if facts["accuracy"] is None
             else formatting.metric("accuracy", facts["accuracy"]) + notes.get("accuracy", ""),
             console.human_bytes(facts["received_bytes"]) if has_sites or facts["received_bytes"] else "",
         )
         rows.append(row)
-    columns = ("round", "sites", "state", "loss", "accuracy", "received")
+    columns = ("round", "sites", "state", *losses, "accuracy", "received")
     return console.Table(columns, rows, text_columns=frozenset({columns.index("state")})).to_rich(title=title)
 
 
@@ -116,7 +118,8 @@ def round_facts(entry: RoundState) -> dict[str, Any]:
     """Return a round as JSON data: round, state, cohort, survivors, received_bytes, loss, accuracy and all metrics.
 
     The loss and the accuracy are the centre's if it evaluated the round, and otherwise the sites'. ``from_sites`` lists
-    those that the centre's evaluation lacks, and ``from_training`` those that only training measured.
+    those that the centre's evaluation lacks, and ``from_training`` those that only training measured. A private run
+    also has the sites' ``clipped_loss``.
     """
     metrics = {place: dict(evaluated.metrics) for place, evaluated in entry.evaluated.items()}
     shown = metrics.get("centre") or metrics.get("sites") or {}
@@ -134,6 +137,7 @@ def round_facts(entry: RoundState) -> dict[str, Any]:
         "survivors": len(survivors),
         "received_bytes": entry.received_bytes,
         "loss": scores.get("loss", training_scores.get("loss")),
+        **({CLIPPED_LOSS: scores[CLIPPED_LOSS]} if CLIPPED_LOSS in scores else {}),
         "accuracy": scores.get("accuracy", training_scores.get("accuracy")),
         "training": trained,
         "evaluation": metrics,

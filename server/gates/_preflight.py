@@ -9,6 +9,7 @@ from fl.aggregation.private import guaranteed_noisy_sites
 from fl.data.holdout import DEFAULT
 from fl.metrics import risk_scores
 from fl.runfile import RunConfig
+from fl.runfile.privacy_defaults import renamed_limits
 from fl.secagg.parameters import MIN_SITES
 from fl.system.text import counted
 from server.gates import _units
@@ -43,18 +44,19 @@ def warnings(gate: Gate, config: RunConfig, *, sites: int, examples: int | None,
 def _noise_warnings(gate: Gate, config: RunConfig, sites: int, rows: int, compares: bool) -> Iterator[str]:
     assert config.privacy
     limits, bins = config.privacy.metric_limits, risk_scores.NOISED_BINS if config.evaluation.metrics else None
+    limits_by_name = limits | renamed_limits(limits)
     terms = config.privacy.query_terms(1 + bool(compares and gate.against) + bool(config.secagg))
     noise = terms.cost.noise_multiplier * math.sqrt(sites / guaranteed_noisy_sites(config, sites))
     noise *= SIGMAS * risk_scores.divisors(len(limits), bins)[0]
     for table, name, bound in gate.bounds():
-        of_sum, acceptable = noise * limits.get(name, 1.0), SMALL_ERROR
+        of_sum, acceptable = noise * limits_by_name.get(name, 1.0), SMALL_ERROR
         if table == "against" and compares:
             of_sum *= math.sqrt(2)
             acceptable = min(abs(end) for end in (bound.at_least, bound.at_most) if end is not None) or SMALL_DIFFERENCE
         elif table != "sites" or not rows:
             continue
         if rows * acceptable < of_sum:
-            about = "about" if name in limits else "at least"  # the noise of the AUROC also depends on the scores
+            about = "about" if name in limits_by_name else "at least"  # the AUROC's also depends on the scores
             size = f"about {rows:,}" if rows else "1,000"
             yield (
                 f"privacy noise may decide {table}.{name} ({bound.in_words()}): it is {about} "

@@ -11,7 +11,8 @@ from fl.arrays import ArrayFile
 from fl.config import load
 from fl.config._run_kinds import kind_of
 from fl.errors import ConfigError
-from fl.runfile import MeasureSection, RunConfig
+from fl.metrics import CLIPPED_LOSS
+from fl.runfile import MeasureSection, PrivacySection, RunConfig
 from fl.tasks.registry.comparison import _split_categories, with_overrides
 from fl.workflows import standardisation
 from server.gates import _units
@@ -25,6 +26,7 @@ from server.gates.queries import (
     check_same_split,
     check_same_task,
     model_query,
+    with_metric_limits,
 )
 from server.settings.gate import Gate
 from server.store.tables import Model, Run
@@ -80,6 +82,10 @@ def plan(
         runs[EVALUATION] = model_query(
             "evaluation", compared, sites=sites, secagg=secagg, scope=scope, unattended=unattended, intervals=intervals
         )
+        if privacy := RunConfig.from_dict(model.run_file).privacy:
+            _check_clipped_loss(gate, privacy)
+            if not any(name == CLIPPED_LOSS for _, name, _ in gate.bounds()):  # a pipeline keeps its run's names
+                runs[EVALUATION] = with_metric_limits(runs[EVALUATION], privacy.metric_limits)
         has_loss = any(name == "loss" for _, name, _ in gate.bounds())
         if has_loss and any(_units.may_be_computed(RunConfig.from_dict(one.run_file)) for one in compared):
             runs[EVALUATION] = _with_r2(runs[EVALUATION])
@@ -92,6 +98,17 @@ def plan(
         if gate.worst_site or gate.min_sites or not awaits_quorum:  # a slow site is waited for, or the gate would fail
             runs[name] = _until_deadline(query)
     return runs
+
+
+def _check_clipped_loss(gate: Gate, privacy: PrivacySection) -> None:
+    """Refuse a threshold for the sites' loss if they clip it."""
+    for where, name, _ in gate.bounds():
+        if name == "loss" and where != "centre" and privacy.reports_clipped_loss:
+            raise ConfigError(
+                f"the gate names {where}.loss, but with [privacy] the sites report {CLIPPED_LOSS}",
+                hint=f"write {where}.{CLIPPED_LOSS}; centre.loss is exact",
+                code="conflict",
+            )
 
 
 def _with_r2(query: RunConfig) -> RunConfig:
@@ -151,6 +168,8 @@ def check_fit(gate: Gate, config: RunConfig) -> None:
         raise _needs_site_metrics()
     if config.kind.has_estimates:
         _check_analysis(gate, config, "the run's model")
+    if config.privacy:
+        _check_clipped_loss(gate, config.privacy)
     if gate.centre and not config.evaluation.centre_every:
         raise ConfigError(
             "the gate has [centre] thresholds, but the run does not evaluate at the centre",

@@ -12,6 +12,7 @@ from fl.data.holdout import holdout_of
 from fl.errors import ConfigError
 from fl.metrics import pooled
 from fl.runfile import EvaluationConfig, MeasureSection, RoundConfig, RunConfig, SecAggSection
+from fl.runfile.privacy_defaults import renamed_limits
 from fl.secagg.parameters import MIN_SITES
 from fl.tasks.registry import comparison
 from server import journals
@@ -175,8 +176,16 @@ def model_query(
     title = "-".join([verb, *(str(model.row.number or f"round-{model.row.round}") for model in models)])
     config = journals.with_study(config, scope.dataset, scope.purpose)
     query = as_query(config, title, measure, sites=sites, secagg=secagg, unattended=unattended)
+    if query.privacy:
+        query = with_metric_limits(query, renamed_limits(query.privacy.metric_limits))
     has_intervals = config._asks_for_intervals if intervals is None else intervals
     return _with_intervals(query) if has_intervals and question == "evaluation" else query
+
+
+def with_metric_limits(query: RunConfig, limits: dict[str, float]) -> RunConfig:
+    """Return a private query with another ``privacy.metric_limits``."""
+    assert query.privacy
+    return dataclasses.replace(query, privacy=dataclasses.replace(query.privacy, metric_limits=limits))
 
 
 def _with_intervals(query: RunConfig) -> RunConfig:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from fl.config import share_or_count
 from fl.errors import ConfigError, RunError
-from fl.metrics import combining
+from fl.metrics import CLIPPED_LOSS, combining
 from fl.metrics._estimates import Intervals, MetricEstimate
 from fl.metrics.thresholds import Bound
 from fl.protocol._causes import Cause, has_cause
@@ -214,7 +214,7 @@ def _verdict(
         verdict = _with_value(failed, bound, worst[1] * factor)
         return dataclasses.replace(verdict, words=f"{verdict.words}, {worst[0]}")
     other = _metric_value(models[1]["metrics"], name, "is not among the other model's metrics")
-    if name == "loss":
+    if name in ("loss", CLIPPED_LOSS):
         if not (has_units and (factors := _units.to_baseline(*models))):
             return dataclasses.replace(failed, words=f"not comparable ({_OWN_UNITS})")
         value, other = value * factors[0], other * factors[1]

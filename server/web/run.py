@@ -14,6 +14,7 @@ from fastapi.responses import Response
 from fl.aggregation.private import describe_guarantee
 from fl.config._run_kinds import ANALYSIS, APP, EVALUATION, QUERY, TRAINING, RunKind
 from fl.errors import FLError, InputError
+from fl.metrics import CLIPPED_LOSS
 from fl.report import diagnostics, formatting
 from fl.report.advice import summary_concerns
 from fl.report.analysis import AnalysisResult
@@ -268,7 +269,7 @@ def _cards(
 ) -> dict[str, list[tuple[str, float | None]]]:
     """Return the headline metrics, each with its last value per place."""
     places = {"centre": "at the centre", "sites": "at the sites", "training": "in training"}
-    names = views.headline_metrics(newest) if is_app else ["accuracy", "loss", "epsilon"]
+    names = views.headline_metrics(newest) if is_app else ["accuracy", "loss", CLIPPED_LOSS, "epsilon"]
     found = {
         name: [(label, newest[place][name]) for place, label in places.items() if name in newest.get(place, {})]
         for name in names

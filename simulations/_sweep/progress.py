@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from fl import console
+from fl.metrics import loss_name
 from simulations._sweep.pool import Failed, RunEvent
 from simulations.outcome import Outcome
 from simulations.progress import bars
@@ -108,7 +109,6 @@ def _line(name: str, ended: Outcome | Failed) -> str:
     if isinstance(ended, Failed):
         return f"{name}: failed: {ended.message}{f' ({ended.hint})' if ended.hint else ''}"
     figures = ended.figures
-    shown = [
-        f"{ended.label(key)} {figures[key]:.4g}" for key in ("accuracy", "loss", "simulated_hours") if key in figures
-    ]
+    keys = ("accuracy", loss_name(figures), "simulated_hours")
+    shown = [f"{ended.label(key)} {figures[key]:.4g}" for key in keys if key in figures]
     return f"{name}: {', '.join(shown) or ended.status}"

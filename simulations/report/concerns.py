@@ -6,7 +6,7 @@ import dataclasses
 import shlex
 from collections.abc import Iterator, Sequence
 
-from fl.metrics import direction_hint
+from fl.metrics import direction_hint, loss_name
 from fl.report import formatting
 from fl.report.advice import Concern, advice, summary_concerns
 from fl.report.formatting import names, plural
@@ -105,7 +105,7 @@ def _runs(comparison: Comparison) -> Iterator[Concern]:
                 command=None if is_running else f"fl sim run {shlex.quote(str(trial.directory))}",
             )
         elif (increase := _loss_increase(comparison, trial)) is not None:
-            loss = comparison.label("loss")
+            loss = comparison.label(_loss_of(comparison, trial))
             yield Concern(
                 level="warning",
                 what=f"{run_name(trial)} learned nothing: its {loss} rose from {increase[0]} to {increase[1]}",
@@ -196,10 +196,16 @@ def _is_evaluated(trial: Trial, metric: str) -> bool:
     return trial.measures("centre", metric) or trial.measures("sites", metric)
 
 
+def _loss_of(comparison: Comparison, trial: Trial) -> str:
+    """Return the name of a run's loss among the compared metrics."""
+    return loss_name([name for name, place in comparison.metrics.items() if trial.measures(place, name)])
+
+
 def _loss_increase(comparison: Comparison, trial: Trial) -> tuple[str, str] | None:
     """Return the first and last loss if the loss increased."""
-    place = comparison.metrics.get("loss")
-    curve = trial.curve(place, "loss") if place else []
+    name = _loss_of(comparison, trial)
+    place = comparison.metrics.get(name)
+    curve = trial.curve(place, name) if place else []
     if len(curve) < 2 or curve[-1][1] <= curve[0][1]:
         return None
     return formatting.metric("loss", curve[0][1]), formatting.metric("loss", curve[-1][1])

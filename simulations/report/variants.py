@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from fl.metrics import CLIPPED_LOSS
 from fl.report.facts import Place
 from fl.report.formatting import NOTHING
 from fl.report.settings import FEATURES, features, with_defaults
@@ -127,7 +128,7 @@ def text_of(value: Any) -> str:
 def metrics_of(trials: Sequence[Trial]) -> list[str]:
     """Every metric that any of the runs measured anywhere: accuracy, loss, then by name."""
     found = {name for trial in trials for point in trial.points for place in point.metrics.values() for name in place}
-    first = ("accuracy", "loss", "personalised_accuracy", "personalised_loss")
+    first = ("accuracy", "loss", CLIPPED_LOSS, "personalised_accuracy", "personalised_loss")
     return sorted(found, key=lambda name: (*(name != other for other in first), name))
 
 

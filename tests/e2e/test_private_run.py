@@ -73,7 +73,7 @@ def test_training_and_queries_spend_privacy_budget_at_real_sites(centre, tmp_pat
         with centre.client() as client:
             run_client.show(client, name, as_json=False)
             _, found = model_client.evaluate(client, [f"{name}@2"])
-            assert found["models"][0]["margins"]["loss"] > 0
+            assert found["models"][0]["margins"]["clipped_loss"] > 0
             asked = RunConfig.from_dict({**config, "measure": {"question": "statistics"}})
             data_client.describe(client, tmp_path / "run.toml", asked, as_json=False)
         captured = capsys.readouterr()

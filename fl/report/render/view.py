@@ -18,7 +18,7 @@ from fl.aggregation.private import describe_guarantee
 from fl.config import field_docs
 from fl.console import Table
 from fl.journal.event_log import APP_TABLE
-from fl.metrics import main_metric
+from fl.metrics import loss_name, main_metric
 from fl.protocol import _time_parts
 from fl.report import formatting
 from fl.report.breakdown import LETTERS as LETTERS
@@ -197,10 +197,11 @@ def headlines(facts: Facts) -> list[Tile]:
 
 def headline_metric(facts: Facts, kind: Literal["loss", "accuracy"], place: Place) -> str:
     """Return the name of the loss or accuracy from one source; a Flower app chooses its own names."""
-    if not facts.run.app:
-        return kind
     measured = (entry.measured[place] for entry in facts.rounds if place in entry.measured)
-    return main_metric(kind, {name for values in measured for name in values.metrics}) or kind
+    names = {name for values in measured for name in values.metrics}
+    if facts.run.app:
+        return main_metric(kind, names) or kind
+    return loss_name(names) if kind == "loss" else kind
 
 
 def metric_names(rounds: Sequence[Round]) -> list[str]:

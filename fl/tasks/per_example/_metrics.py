@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from fl.arrays import Arrays
 from fl.data import data_warnings
 from fl.errors import TaskError
-from fl.metrics import risk_scores
+from fl.metrics import CLIPPED_LOSS, risk_scores
 from fl.tasks._user_code import code
 from fl.tasks.base import Site, Task, _default_metrics, overrides
 from fl.tasks.data import batches
@@ -99,6 +99,7 @@ def _loss_and_default_metrics(task: Task, model: nn.Module, inputs: Any, targets
 def _sum_metrics(
     task: Task, arrays: Arrays, records: Records, training: TrainingConfig, limits: Mapping[str, float], seed: int
 ) -> RecordSum:
+    names = [computed_name(name) for name in limits]
     with prepared(task, arrays, records.dataset, training, seed) as (model, device):
         model.eval()
 
@@ -108,10 +109,10 @@ def _sum_metrics(
                 found.setdefault("accuracy", torch.zeros_like(found["loss"]))
             else:
                 found = {"loss": task.loss(model, inputs, targets)}
-                if limits.keys() - found.keys():
+                if set(names) - found.keys():
                     found |= task.record_metrics(batches.detached(structure.call_model(model, inputs)), targets)
             check_metric_names(task, limits, found)
-            return [found[name].reshape(()) for name in limits]
+            return [found[name].reshape(()) for name in names]
 
         measured = PerRecord(measure)
         upper_bounds = torch.tensor(list(limits.values()), device=device)
@@ -121,17 +122,23 @@ def _sum_metrics(
                 known = {}
                 with contextlib.suppress(IndexError):  # as in clipped_sum
                     known = layers.metrics(task, model, *batch)
-                per_record = [known[name] for name in limits] if known.keys() >= limits.keys() else measured(*batch)
+                per_record = [known[name] for name in names] if known.keys() >= set(names) else measured(*batch)
                 values = torch.stack([value.float() for value in per_record], dim=1) / upper_bounds
             return weights @ values.nan_to_num(nan=1.0).clamp(0, 1).cpu().double()
 
         return RecordSum(sum_records(records, device, piece, len(limits)), len(records))
 
 
+def computed_name(name: str) -> str:
+    """Return the name of a metric of ``privacy.metric_limits`` before it is clipped."""
+    return "loss" if name == CLIPPED_LOSS else name
+
+
 def check_metric_names(task: Task, names: Iterable[str], computed: Collection[str]) -> None:
     for name in names:
-        if name not in computed:
-            hint = f"it computes {', '.join(computed)}; leave the others out, or implement record_metrics"
+        if computed_name(name) not in computed:
+            offered = (CLIPPED_LOSS if it == "loss" else it for it in computed)
+            hint = f"it computes {', '.join(offered)}; leave the others out, or implement record_metrics"
             raise TaskError(
                 f"privacy.metric_limits names {name}, which the task {type(task).__name__} does not compute per record",
                 hint='for a noised AUROC, set evaluation.metrics = ["auroc"]' if name == "auroc" else hint,

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from fl.config.names import printable
+from fl.metrics import CLIPPED_LOSS
 from fl.report import formatting
 from fl.report.condition import headline
 from fl.report.summary import RunSummary
@@ -75,7 +76,7 @@ def rounds_table(
 ) -> tuple[list[str], list[tuple[str, ...]]]:
     """Return the columns and rows of a run's rounds."""
     names = [(place, name) for place in formatting.PLACES for name in run.places.get(place, ())]
-    shown = [key for key in names if key[1] in ("loss", "accuracy")] or names[:2]
+    shown = [key for key in names if key[1] in ("loss", CLIPPED_LOSS, "accuracy")] or names[:2]
     if run.row.is_app:
         from server.views.run.runs import headline_metrics
 

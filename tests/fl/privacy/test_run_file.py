@@ -16,7 +16,7 @@ DIGITS = {"task": {"name": "digits"}, "secagg": {}}
 def test_only_epsilon_is_required():
     section = RunConfig.from_dict({**DIGITS, "privacy": {"epsilon": 4}}).privacy
     assert (section.epsilon, section.delta, section.protects, section.mode) == (4.0, 1e-5, "record", "distributed")
-    assert section.metric_limits == {"loss": 5.0, "accuracy": 1.0}
+    assert section.metric_limits == {"clipped_loss": 5.0, "accuracy": 1.0}
     with raises_error(ConfigError, "missing_key", key="privacy.epsilon"):
         RunConfig.from_dict({**DIGITS, "privacy": {}})
 
@@ -30,8 +30,14 @@ def test_only_epsilon_is_required():
         ({"epsilon": 4, "clip": 0}, r"privacy.clip is 0.0, must be above 0"),
         ({"epsilon": 4, "mode": "shared"}, r"privacy.mode is 'shared', which is not an allowed value"),
         ({"epsilon": 4, "spare_rounds": -1}, r"privacy.spare_rounds is -1, must be at least 0"),
-        ({"epsilon": 4, "metric_limits": {"loss": "5"}}, r"privacy.metric_limits.loss is '5', must be a number"),
-        ({"epsilon": 4, "metric_limits": {"loss": 0}}, r"privacy.metric_limits.loss is 0, must be above 0"),
+        (
+            {"epsilon": 4, "metric_limits": {"clipped_loss": "5"}},
+            r"privacy.metric_limits.clipped_loss is '5', must be a number",
+        ),
+        (
+            {"epsilon": 4, "metric_limits": {"clipped_loss": 0}},
+            r"privacy.metric_limits.clipped_loss is 0, must be above 0",
+        ),
         ({"epsilon": 4, "noise": 1}, r"unknown key privacy.noise"),
     ],
 )
@@ -86,7 +92,7 @@ def test_other_runs_and_the_journals_of_earlier_releases_keep_the_general_defaul
 
 def test_a_private_regression_does_not_ask_for_accuracy():
     regression = {**TABLE, "classes": []}
-    assert load(regression).privacy.metric_limits == {"loss": 5.0}
+    assert load(regression).privacy.metric_limits == {"clipped_loss": 5.0}
     assert load(regression, {"metric_limits": {"mae": 9.0}}).privacy.metric_limits == {"mae": 9.0}
 
 

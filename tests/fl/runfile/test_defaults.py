@@ -86,6 +86,8 @@ def warnings_of(config):
 @pytest.mark.parametrize(("written", "added"), CASES)
 def test_the_defaults_equal_their_keys_and_the_version_means_nothing(written, added):
     config = load(written)
+    if config.privacy:
+        added += " privacy.metric_limits={clipped_loss=5.0,accuracy=1.0}"
     assert config == load(f"version=2 {written}") == as_first_stored(f"{written} {added}")
     assert "version" not in config.to_dict()
     stored = RunConfig.from_dict(config.to_dict())

@@ -87,7 +87,7 @@ def test_a_site_charges_each_answer_and_the_journal_records_the_spent_epsilon(tm
     assert state.status == "completed"
     spent = [state.rounds[number].committed.metrics["epsilon"] for number in (1, 2)]
     assert 0 < spent[0] < spent[1] < 4
-    assert state.rounds[1].evaluated["sites"].metrics.keys() == {"loss", "accuracy"}
+    assert state.rounds[1].evaluated["sites"].metrics.keys() == {"clipped_loss", "accuracy"}
     for site in sites.workers:
         (spending,) = sites.ledger(site).read().runs.values()
         assert spending.answers == 2

@@ -145,7 +145,7 @@ def test_real_sites_count_scores_within_the_budget_of_the_run(tmp_path, table, m
     what = config(table, 2, mode, **WEIGHTED)
     sites = TableSites(tmp_path, what)
     state = run(tmp_path / "run", sites, what)
-    assert state.rounds[1].evaluated["sites"].metrics.keys() == {"loss", "accuracy", "auroc"}
+    assert state.rounds[1].evaluated["sites"].metrics.keys() == {"clipped_loss", "accuracy", "auroc"}
     scores = noised_scores(what, terms_of(what), state, 2)
     evaluated = 4000 - state.rounds[2].committed.num_examples
     assert scores.negatives_K.sum() + scores.positives_K.sum() == pytest.approx(
@@ -206,7 +206,7 @@ def test_a_private_evaluation_of_the_model_reports_its_auroc_with_the_noise(tmp_
     simulate(dataclasses.replace(what, measure=measure, privacy=privacy), tmp_path / "query", sites=4)
     (found,) = json.loads((tmp_path / "query" / RESULT).read_text())["models"]
     scores, labels = scores_at_centre(what, tmp_path / "run")
-    assert found["metrics"].keys() == found["noise"].keys() == {"loss", "accuracy", "auroc"}
+    assert found["metrics"].keys() == found["noise"].keys() == {"clipped_loss", "accuracy", "auroc"}
     assert found["metrics"]["auroc"] == pytest.approx(roc_auc_score(labels, scores), abs=0.1)
     assert found["metrics"]["accuracy"] == pytest.approx(np.mean((scores > 0) == labels), abs=0.05)
     assert 0.005 < found["noise"]["auroc"] < 0.05

@@ -543,7 +543,7 @@ def test_evaluation_errors_are_within_the_reported_noise(tmp_path, mode):
         ]
     assert found["rows"] == sum(it.num_examples for it in exact)
     assert found["noise"]["accuracy"] < 0.04
-    for name in ("loss", "accuracy"):
-        mean = sum(it.metrics[name] * it.num_examples for it in exact) / found["rows"]
+    for name, exact_name in (("clipped_loss", "loss"), ("accuracy", "accuracy")):
+        mean = sum(it.metrics[exact_name] * it.num_examples for it in exact) / found["rows"]
         assert abs(found["metrics"][name] - mean) < 6 * found["noise"][name]
     assert [it.answers for it in sites.ledger("site-1").read().runs.values()] == [1, 2]

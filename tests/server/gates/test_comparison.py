@@ -24,7 +24,7 @@ from fl.tasks.registry import comparison
 from fl.workflows import standardisation
 from fl.workflows.central_evaluation import centre_evaluation
 from server.gates import _preflight, plan, verdicts
-from server.gates.queries import TrainedModel
+from server.gates.queries import TrainedModel, model_query
 from server.settings.gate import Gate
 from simulations.engine.secure import secure_federation
 from tests.support.errors import raises_error
@@ -293,7 +293,8 @@ def test_losses_with_a_written_target_std_are_compared_in_the_baselines_unit(fed
 def test_private_losses_that_were_clipped_in_different_units_do_not_pass(federation):
     federation.write(stays)
     model, baseline = (federation.train(STAYS | {"target_std": std}, **PRIVATE) for std in (0.1, 5.0))
-    (against,) = verdicts.judge(AGAINST, model.row, federation.results(AGAINST, model, baseline))
+    gate = Gate(against={"clipped_loss": {"at_most": 10}})
+    (against,) = verdicts.judge(gate, model.row, federation.results(gate, model, baseline))
     assert (against.holds, against.words.startswith("not comparable")) == (False, True)
 
 
@@ -350,7 +351,7 @@ def test_data_that_arrives_between_the_two_evaluations_fails_the_gate(federation
 def test_models_without_common_evaluation_examples_are_refused_before_any_site_is_asked(model, baseline, words):
     with pytest.raises(ConfigError, match=words):
         plan.plan(AGAINST, model, baseline)
-    assert list(plan.plan(Gate(sites={"loss": {"at_most": 1}}), model, baseline)) == ["evaluation"]
+    assert list(plan.plan(Gate(sites={"accuracy": {"at_most": 1}}), model, baseline)) == ["evaluation"]
 
 
 def test_paths_are_compared_only_after_the_centre_has_normalised_them():
@@ -400,12 +401,30 @@ def test_an_unset_option_is_left_out_for_sites_that_do_not_know_it():
         ({"centre": {"loss": {"at_most": 1}}}, {}, "does not evaluate at the centre"),
         ({"sites": {"loss": {"at_most": 1}}}, {"holdout": {"fraction": 0}}, "leaves no examples"),
         ({"sites": {"loss": {"at_most": 1}}}, {"personalisation": {"method": "fedper"}}, "leaves incomplete"),
+        ({"against": {"loss": {"at_most": 0}}}, PRIVATE, r"names against\.loss, .* report clipped_loss"),
         ({"votes": {"at_least": 1}}, PRIVATE, "each site's vote has no noise"),
     ],
 )
 def test_a_gate_that_cannot_apply_to_a_run_is_refused_before_the_training(gate, tables, words):
     with pytest.raises(ConfigError, match=words):
         plan.check_fit(Gate.from_dict(gate), RunConfig.from_dict({"task": TASK, **tables}))
+
+
+def test_a_private_evaluation_names_the_clipped_loss_unless_a_gate_follows_a_stored_run():
+    new, stored = trained(1, **PRIVATE), trained(2, **PRIVATE)
+    stored.run_file["privacy"]["metric_limits"] = {"loss": 3.0}
+
+    def limits(name, model):
+        return plan.plan(Gate(sites={name: {"at_most": 1}}), model, None)["evaluation"].privacy.metric_limits
+
+    assert limits("clipped_loss", new) == {"clipped_loss": 5.0, "accuracy": 1.0}
+    assert limits("loss", stored) == {"loss": 3.0}
+    assert limits("clipped_loss", stored) == {"clipped_loss": 3.0}
+    assert model_query("evaluation", [stored]).privacy.metric_limits == {"clipped_loss": 3.0}
+    with pytest.raises(ConfigError, match=r"names sites\.loss, .* report clipped_loss"):
+        limits("loss", new)
+    at_centre = RunConfig.from_dict({"task": TASK, "evaluation": {"centre_every": 1}, **PRIVATE})
+    plan.check_fit(Gate(centre={"loss": {"at_most": 1}}), at_centre)
 
 
 @pytest.mark.parametrize(("split", "holds"), [("position", False), ("hash", True)])

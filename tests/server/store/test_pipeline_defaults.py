@@ -16,6 +16,7 @@ from tests.support.schemas import load
 ADAM = {"task": {"name": "digits"}, "training": {"optimiser": "adam"}}
 TABLE = {"task": {"name": "tabular", "columns": ["a"], "target": "y", "classes": [0, 1]}, "secagg": {}}
 PRIVATE = {"task": {"name": "digits"}, "secagg": {}, "privacy": {"epsilon": 4}}
+REGRESSION = PRIVATE | {"task": {"name": "tabular", "columns": ["a"], "target": "y"}}
 
 
 def migrated(tmp_path, run):
@@ -48,7 +49,14 @@ def migrated(tmp_path, run):
             {"run.rounds": 100, "training.learning_rate": 0.05, "privacy.clip": 0.5},
             ["training.learning_rate is 0.05"],
         ),
-        (PRIVATE | {"training": {"learning_rate": 0.02}}, {"training.learning_rate": 0.02}, []),
+        (PRIVATE | {"training": {"learning_rate": 0.02}}, {"training.learning_rate": 0.02}, ["clipped_loss"]),
+        (PRIVATE, {"privacy.metric_limits": {"loss": 5.0, "accuracy": 1.0}}, ["metric_limits.clipped_loss is unset"]),
+        (REGRESSION | {"version": 2}, {"privacy.metric_limits": {"loss": 5.0}}, ["metric_limits.clipped_loss"]),
+        (
+            PRIVATE | {"version": 2, "privacy": {"epsilon": 4, "metric_limits": {"loss": 9}}},
+            {"privacy.metric_limits": {"loss": 9}},
+            ["metric_limits.clipped_loss"],
+        ),
     ],
 )
 def test_a_run_keeps_its_values(tmp_path, run, kept, named):
@@ -64,7 +72,7 @@ def test_a_run_keeps_its_values(tmp_path, run, kept, named):
 
 
 @pytest.mark.parametrize(
-    "run", [PRIVATE, ADAM | {"version": 2}, {"task": {"name": "digits"}, "journal": {"keep_best": True}}, {"task": {}}]
+    "run", [ADAM | {"version": 2}, {"task": {"name": "digits"}, "journal": {"keep_best": True}}, {"task": {}}]
 )
 def test_any_other_run_is_unchanged(tmp_path, run):
     assert migrated(tmp_path, run) == (run, "")

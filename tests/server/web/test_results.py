@@ -119,8 +119,9 @@ def grid(html):
 def test_the_run_page_has_the_charts_and_the_grid_of_the_report(centre, name):
     report, shown = page.render(gather(centre.home.runs / name)), html_of(centre, f"/runs/{name}")
     assert grid(shown) == grid(report) != []
-    for title in ("loss", "accuracy (per cent of examples)"):
-        assert figures(shown)[title.capitalize()] == figures(report)[title].replace(title, title.capitalize(), 1)
+    for title in ("clipped_loss" if name == "private" else "loss", "accuracy (per cent of examples)"):
+        label = title.capitalize().replace("_", " ")
+        assert figures(shown)[label] == figures(report)[title].replace(title, label, 1)
     assert ('class="band' in shown) == (name == "plain")
     assert ("not their metrics or numbers of examples" in shown) == (name != "plain")
     assert "no stage yet" not in shown

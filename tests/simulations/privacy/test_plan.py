@@ -65,7 +65,7 @@ def test_the_plan_refuses_what_the_run_refuses(tmp_path, capsys, text, message):
 
 def test_without_data_the_plan_still_checks_the_metrics_and_reports_what_it_skipped(tmp_path, capsys):
     (file := tmp_path / "run.toml").write_text(TABLE + PRIVATE + "metric_limits = { accuracy = 1.0 }")
-    assert "it computes loss, mae" in "".join(plan(file, capsys)[1])
+    assert "it computes clipped_loss, mae" in "".join(plan(file, capsys)[1])
     file.write_text(TABLE + "classes = [0, 1]\n" + PRIVATE + "[training]\nclass_weights = [1, 9]")
     status, output = plan(file, capsys, examples=5000)
     calibration, skipped = json.loads(output.out)["warnings"]

@@ -19,6 +19,8 @@ def test_adapters_learn_from_hidden_patients(place, tmp_path, kind):  # noqa: F8
         task, initial_arrays(task, 1, with_frozen=False), SITE, TrainingConfig(), clip=0.01, seed=1
     )
     assert 1 < np.linalg.norm(summed.vector) <= summed.num_examples
-    privacy = {"epsilon": 4, "protects": "patient"} | ({"metric_limits": {"loss": 5.0}} if kind is WRITE else {})
+    privacy = {"epsilon": 4, "protects": "patient"} | (
+        {"metric_limits": {"clipped_loss": 5.0}} if kind is WRITE else {}
+    )
     what = config(1, task={"name": "text", **options(place, **kind, group="who")}, privacy=privacy)
     assert simulate(what, tmp_path / "run", exact=True).rounds[1].committed.num_examples == 12

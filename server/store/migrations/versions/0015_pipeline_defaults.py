@@ -53,4 +53,7 @@ def _as_before(run: dict[str, Any]) -> RunConfig:
     if run.get("version") != 2:
         return RunConfig.from_tables(with_first_defaults(run), is_stored=True)
     config = RunConfig.from_dict(run)
+    if config.privacy:
+        limits = with_first_defaults(run)["privacy"]["metric_limits"]
+        config = dataclasses.replace(config, privacy=dataclasses.replace(config.privacy, metric_limits=dict(limits)))
     return dataclasses.replace(config, training=dataclasses.replace(config.training, own_rate=None))
