@@ -332,7 +332,7 @@ ALWAYS = {
     "baseline": "rounds",
     "evaluation": "centre_every directions split intervals",
     "holdout": "fraction column values since file folder folds fold",
-    "secagg": "profile suite clip_grows l2_clip max_dropout_fraction",
+    "secagg": "profile suite clip_grows only_listed l2_clip max_dropout_fraction",
     "privacy": "epsilon delta protects mode clip sets_may_overlap",
     "journal": "keep_updates keep_models",
     "data": "scale",

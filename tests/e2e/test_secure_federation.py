@@ -179,7 +179,8 @@ def submit_from_zoo(running, name, overrides):
     wait_until(lambda: all_online(running.home), timeout_s=180, tick_s=0.2)
     (folder := running.home.parent / "zoo").mkdir(exist_ok=True)
     shutil.copy(zoo.__file__, folder)
-    (folder / "run.toml").write_text(f'task.name = "zoo:{name}"\nround = {{ min_online = 4, quorum = 4 }}')
+    tables = 'round = { min_online = 4, quorum = 4 }\ncode.requirements = ["transformers", "lightning"]'
+    (folder / "run.toml").write_text(f'task.name = "zoo:{name}"\n{tables}')
     overrides = zoo_reference.SETTINGS | overrides
     return connect(home=running.home).submit(folder / "run.toml", rounds=zoo_reference.ROUNDS, overrides=overrides)
 
@@ -191,7 +192,8 @@ def test_a_deployed_model_of_the_zoo_matches_plain_fedavg(running, name, overrid
 
 
 def test_sites_refuse_a_model_that_cannot_be_private_before_the_first_round(running):
-    run = submit_from_zoo(running, "resnet", {"secagg": {}, "privacy.epsilon": 4.0, "training.epochs": 1})
+    private = {"secagg": {}, "privacy.epsilon": 4.0, "privacy.clip": 0.5, "strategy.name": "fedavg"}
+    run = submit_from_zoo(running, "resnet", private | {"training.epochs": 1})
     with pytest.raises(FLError, match="mixes records"):
         run.wait(quiet=True)
     assert not load_state(next(running.home.glob(f"**/runs/{run.name}"))).round(1).opened

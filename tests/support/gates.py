@@ -62,7 +62,9 @@ def pace(gates, pause_s):
 def write_run_file(folder, config):
     """Write a run file that trains like ``config``, whose task must be ``digits``, but passes the gates."""
     shutil.copy(Path(__file__).with_name("gated_task.py"), folder)
-    (folder / "run.toml").write_text(tomli_w.dumps({**config, "task": {**config["task"], "name": "gated_task:Gated"}}))
+    task = {**config["task"], "name": "gated_task:Gated"}
+    run = {"keep_loaded": False, **config.get("run", {})}  # the gate is in the reader
+    (folder / "run.toml").write_text(tomli_w.dumps({**config, "task": task, "run": run}))
     return folder / "run.toml"
 
 

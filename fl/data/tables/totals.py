@@ -100,9 +100,11 @@ def _subtotals(values_N: F64) -> tuple[int, ...]:
     has_grand_total = _is_sum(values_T[-1], before_T[-1] / 2)
     for first_end in (len(values_T) - 2, len(values_T) - 1)[not has_grand_total :]:
         ends = _block_ends(values_T, before_T, first_end)
-        num_terms = first_end + 1 - len(ends)
+        # A repeated block is no further evidence: the visits 1, 2 and 3 of each patient also add up.
+        with_sums = np.split(values_T, [end + 1 for end in ends])[:-1]
+        blocks = {np.sort(block).tobytes(): len(block) - 1 for block in with_sums}
         # Blocks of one row also arise where every row is written twice.
-        if len(ends) > 1 and num_terms >= max(_MANY_TERMS, 2 * len(ends)):
+        if len(ends) > 1 and sum(blocks.values()) >= max(_MANY_TERMS, 2 * len(blocks)):
             return tuple(rows_T[[*ends, *range(first_end + 1, len(values_T))]].tolist())
     return ()
 

@@ -19,6 +19,8 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.data.identities import Identities
+from fl.errors import TaskError
+from fl.tasks._user_code import code
 from fl.tasks.data._loading import loaders, uncounted
 
 if TYPE_CHECKING:
@@ -107,6 +109,13 @@ def evaluation_data(task: DataSource, site: Site) -> Dataset[Any]:
     if (recording := _recording.get()) and not recording.fingerprint and hasattr(dataset, "__len__"):
         recording.fingerprint = STABLE if task.has_stable_split(site) else f"{POSITION}:{_digest(dataset)}"
     return dataset
+
+
+def complete(task: DataSource, site: Site) -> None:
+    """Fingerprint the evaluation set of a built-in task's training, which a later evaluation is compared with."""
+    if (recording := _recording.get()) and not recording.fingerprint and code.is_built_in(task.evaluation_data):
+        with contextlib.suppress(TaskError):  # an evaluation reports it
+            evaluation_data(task, site)
 
 
 def _digest(dataset: Any) -> str:

@@ -104,7 +104,10 @@ class TorchTrainer(Trainer):
         def read() -> Any:
             if work.is_private:
                 return loaders.read(self.task, work.site)
-            return training_set.read(self.task, work.site, work.seed)
+            dataset = training_set.read(self.task, work.site, work.seed)
+            if work.site.round == 1 and not work.site.secret:  # the run may evaluate nothing
+                fingerprints.complete(self.task, work.site)
+            return dataset
 
         return self.train_on(read, work)
 

@@ -460,3 +460,10 @@ def test_two_digit_years_in_the_future_are_refused_until_the_cutoff_is_set(tmp_p
     assert read(path, {"year_cutoff": 1925}, **DATES)[0].tolist() == expected
     assert read(path, year_cutoff=1950, **DATES)[1] == []
     assert (values.tolist(), found) == (expected, [])
+
+
+@pytest.mark.parametrize(
+    "cycle", [(1, 2, 3), (0, 1, 2, 3), (1, 1, 2), (0.5, 1, 1.5), (2, 1, 3, 1, 2, 3), (5, 10, 15, 30)]
+)
+def test_visits_or_doses_that_add_up_are_no_subtotals(cycle):
+    assert totals.find([np.tile(np.array(cycle, float), 100)]) is None
