@@ -52,6 +52,7 @@ SUBJECTS = {
     "strategy": "the strategy's code",
     "strategy_modules": "the strategy's code",
     "files": "the data",
+    "script_files": "the data",
     "datasets": "the data",
     "held": "the data",
     "initial_model": "the initial model",
@@ -109,7 +110,7 @@ class Inputs:
             if sets := [(site, it.stored) for site, it in reading.sites.items()]:
                 digests["datasets"] = digest(sets)
         files = _DataFiles.of(scenario, task)  # after the readers, which may have written their caches
-        digests["files"] = files.digest()
+        digests[files.key] = files.digest()
         if not is_custom:
             warnings += _check_site_files(scenario, task, files)
         return cls(digests, tuple(dict.fromkeys(warnings)), reading, files)
@@ -129,8 +130,8 @@ class Inputs:
         stored = _stored(directory)
         if stored is None:
             return None
-        if stored.get(FILES_AT_END) == self.digests["files"]:
-            del stored["files"]
+        if stored.get(FILES_AT_END) == self.digests[self.files.key]:
+            stored.pop(self.files.key, None)
         return list({SUBJECTS[key]: 0 for key, value in self.digests.items() if stored.get(key, value) != value})
 
     def check_journal(self, directory: Path) -> list[str]:
@@ -171,6 +172,8 @@ class _DataFiles:
 
     by_site: Mapping[str, _Files]
     others: list[_Files]
+    key: str
+    """Their key in ``SUBJECTS``."""
 
     @classmethod
     def of(cls, scenario: Scenario, task: Task) -> _DataFiles:
@@ -178,8 +181,9 @@ class _DataFiles:
         folders = site_paths(Path(population.data)) if population.data else {}
         by_site = {site: _files_below(path) for site, path in folders.items() if site in (population.include or [site])}
         paths = [value for field in dataclasses.fields(task) if isinstance(value := getattr(task, field.name), Path)]
-        paths += [Path(population.fleet)] if population.fleet else []
-        return cls(by_site, list(map(_files_below, paths)))
+        is_script = isinstance(task, Command)  # its only path is its project, which a journal has a copy of
+        paths = ([] if is_script else paths) + ([Path(population.fleet)] if population.fleet else [])
+        return cls(by_site, list(map(_files_below, paths)), "script_files" if is_script else "files")
 
     def site_digests(self) -> dict[str, str]:
         return {site: _path_digest(files) for site, files in self.by_site.items()}

@@ -17,3 +17,10 @@ def upgrade_site(home, release):
     for name, table in lines.items():
         tables[name] = tables.get(name, {}) | table if isinstance(table, dict) else table
     file.write_text(tomli_w.dumps(tables))
+
+
+def upgrade_files(path, release):
+    """The author of a gate for a model without fingerprints states that the data is the same."""
+    file = path / "gate.toml"
+    if release.startswith(("43af465", "47a502a")) and file.exists():
+        file.write_text(f"assume_unchanged_data = true\n{file.read_text()}")

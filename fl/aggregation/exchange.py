@@ -258,7 +258,7 @@ class Exchange(Waiter):
         return self._classify(reply)
 
     def stop_at_fault(self, reply: Reply, failure: Failure | None) -> None:
-        """End the run at a site's proven fault. Going on without the site would replace one bias with another.
+        """End the run at a site's proven fault. Continuing without the site would replace one bias with another.
 
         Raises:
             RunError: With the site's reason.

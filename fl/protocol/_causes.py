@@ -86,6 +86,8 @@ class Cause(enum.StrEnum):
     ROUNDED_ENTRIES = enum.auto()
     MERGED_TIMES = enum.auto()
     OVERLAP = enum.auto()
+    UNKNOWN_DATA = enum.auto()
+    """No fingerprint shows whether a site's data has changed since training."""
     """The evaluation set may contain training examples, which fails a gate."""
 
 
@@ -135,6 +137,7 @@ _WORDING = {
     Cause.OWN_UNITS: r"^each model's loss is in units of its own target_std",
     Cause.ROUNDED_TIMES: r"are rounded up to multiples of",
     Cause.ROUNDED_ENTRIES: r"survival may be overstated",
+    Cause.UNKNOWN_DATA: r"it is not known whether the data has changed since training",
     Cause.OVERLAP: r"the evaluation set may contain training examples",
     Cause.MERGED_TIMES: r"analysis\.min_cell",
 }

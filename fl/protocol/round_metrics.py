@@ -1,6 +1,6 @@
 """The layout of a masked round's metrics in the side vector; the centre and the sites both need it.
 
-A site evaluates the model that it receives, and masks that evaluation together with its update. Each metric travels as
+A site evaluates the model that it receives, and masks that evaluation together with its update. Each metric is sent as
 a numerator and a denominator, so an evaluation is weighted by its own examples, and values of any unit stay exact.
 """
 

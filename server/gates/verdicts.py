@@ -88,10 +88,10 @@ def judge(
             needed = min(coverage.needed(quorum), coverage.total)
             if gate.min_sites or where == "worst_site":
                 needed = coverage.needed(gate.min_sites)
-            verdict = _without_overlap(_with_coverage(verdict, coverage, needed))
+            verdict = _without_overlap(_with_coverage(verdict, coverage, needed), gate)
         verdicts.append(verdict)
     if gate.votes:
-        verdicts.append(_without_overlap(_votes_verdict(gate.votes, results[VOTE], gate.min_sites)))
+        verdicts.append(_without_overlap(_votes_verdict(gate.votes, results[VOTE], gate.min_sites), gate))
     return verdicts
 
 
@@ -148,9 +148,10 @@ def _with_interval(verdict: Verdict, bound: Bound, intervals: Intervals | None) 
     return dataclasses.replace(verdict, holds=holds, words=f"{verdict.words} ({ends})")
 
 
-def _without_overlap(verdict: Verdict) -> Verdict:
+def _without_overlap(verdict: Verdict, gate: Gate) -> Verdict:
     """Fail a verdict whose evaluation set may contain training examples. Its warnings have the cause and the fix."""
-    if not any(has_cause(warning, Cause.OVERLAP) for warning in verdict.warnings):
+    doubts = [warning for warning in verdict.warnings if has_cause(warning, Cause.OVERLAP)]
+    if all(gate.assume_unchanged_data and has_cause(warning, Cause.UNKNOWN_DATA) for warning in doubts):
         return verdict
     return dataclasses.replace(verdict, holds=False, wanted=f"{verdict.wanted} on examples that were not trained on")
 

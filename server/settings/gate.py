@@ -55,6 +55,10 @@ class Gate:
     vote counts as no.
     """
 
+    assume_unchanged_data: bool | None = None
+    """States that the sites' data has not changed since training, where a split is not stable and no fingerprint can
+    show that. A change that a fingerprint does show still fails the gate."""
+
     def __post_init__(self) -> None:
         check_bounds(self)
         if self.min_sites is not None and not (self.sites or self.worst_site or self.against or self.votes):

@@ -196,7 +196,7 @@ def _separating(task: Task, *, may_stay: bool) -> Iterator[None]:
 
 @contextlib.contextmanager
 def kept_in(journal: Path) -> Iterator[None]:
-    """Keep the sites' directories in a journal, where a resumed script finds its files, and a task starts anew."""
+    """Keep the sites' directories in a journal, where a resumed script finds its files, and a task starts again."""
     if (current := _current.get()) is None:
         yield
         return

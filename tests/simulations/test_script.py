@@ -231,3 +231,15 @@ def test_a_script_has_a_local_baseline_and_intervals_by_patient(tmp_path):
         assert (comparison.federated, comparison.local) == pytest.approx((federated.mean(), local.mean()), rel=1e-4)
         assert comparison.difference.standard_error == pytest.approx(error, rel=1e-3)
         assert log_of(tmp_path / "journal", site).count("preprocessing") == 2  # the baseline has its own directory
+
+
+def test_a_journal_resumes_with_its_own_copy_of_the_project_but_not_with_other_data(tmp_path):
+    file = project(tmp_path)
+    assert cli.run(["sim", "run", str(file), "--out", str(tmp_path / "journal"), "--set", "run.rounds=1"]) == 0
+    (tmp_path / "notes.txt").write_text("This file is no input.")
+    fl.simulate(tmp_path / "journal", tmp_path / "journal", rounds=2)
+    fl.simulate(file, tmp_path / "journal")
+    np.testing.assert_allclose(final_model(tmp_path / "journal"), federated_average(3), atol=1e-6)
+    (tmp_path / "sites" / "north" / "more.csv").write_text("1")
+    with pytest.raises(fl.errors.JournalError, match="the data changed"):
+        fl.simulate(file, tmp_path / "journal")

@@ -118,7 +118,7 @@ def _is_run_or_gate(tables: Mapping[str, Any]) -> bool:
     has_thresholds = all(
         isinstance(table, Mapping) and not any(isinstance(value, str) for value in table.values())
         for key, table in tables.items()
-        if key != "min_sites"
+        if key not in ("min_sites", "assume_unchanged_data")
     )
     return bool(tables) and set(map(british, tables)) <= _GATE_KEYS and has_thresholds
 

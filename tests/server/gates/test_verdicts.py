@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
+from fl.aggregation import data_checks
 from fl.errors import ConfigError
 from fl.metrics.thresholds import Bound
 from fl.runfile import RunConfig
@@ -154,3 +155,14 @@ def test_a_gate_can_require_the_whole_interval_of_a_difference(difference, holds
 def test_only_pooled_metrics_can_require_an_interval():
     with pytest.raises(ConfigError, match="only pooled metrics have intervals"):
         Gate.from_dict({"worst_site": {"accuracy": {"at_least": 0, "interval": True}}})
+
+
+@pytest.mark.parametrize(
+    ("trained_on", "is_assumed", "holds"), [([], None, False), ([], True, True), (["position:1"], True, False)]
+)
+def test_only_an_unknown_change_of_the_data_can_be_assumed_away(trained_on, is_assumed, holds):
+    warning = data_checks.split_warning("a", "position:2", "hash", data_checks.Lineage({"a": trained_on}), ())
+    found = {"rows": 100, "models": [entry(0.9)], "sites": ["a"], "without": {}, "warnings": [warning]}
+    more = {"assume_unchanged_data": True} if is_assumed else {}
+    gate = Gate.from_dict({"sites": {"accuracy": {"at_least": 0}}} | more)
+    assert judge(gate, ROW, {"evaluation": found}, quorum=1)[0].holds == holds
