@@ -235,9 +235,9 @@ def test_a_script_has_a_local_baseline_and_intervals_by_patient(tmp_path):
 
 def test_a_journal_resumes_with_its_own_copy_of_the_project_but_not_with_other_data(tmp_path):
     file = project(tmp_path)
-    assert cli.run(["sim", "run", str(file), "--out", str(tmp_path / "journal"), "--set", "run.rounds=1"]) == 0
+    assert cli.run(["sim", "run", str(file), "--out", str(tmp_path / "journal")]) == 0
     (tmp_path / "notes.txt").write_text("This file is no input.")
-    fl.simulate(tmp_path / "journal", tmp_path / "journal", rounds=2)
+    fl.simulate(tmp_path / "journal", tmp_path / "journal")
     fl.simulate(file, tmp_path / "journal")
     np.testing.assert_allclose(final_model(tmp_path / "journal"), federated_average(3), atol=1e-6)
     (tmp_path / "sites" / "north" / "more.csv").write_text("1")
