@@ -26,6 +26,7 @@ version = {upgrade.FORMAT}
 # epsilon = 8.0                                  # privacy budget over all runs
 
 [secagg]
+{{unmasked}}
 # required = true                                # refuse to send anything unmasked
 # min_sites = 5                                  # minimum number of sites in a sum
 
@@ -99,7 +100,13 @@ max_terms_per_row = "unlimited"
 max_sums = "unlimited"
 """
 
-PRESETS = {"strict": _FILE.format(tables=_STRICT), "open": _FILE.format(tables=_OPEN)}
+_ASK = 'unmasked = "ask"                                 # this site\'s own results leave it only if you approve the study'
+_ALLOW = 'unmasked = "allow"                               # the centre may read this site\'s own updates and metrics'
+
+PRESETS = {
+    "strict": _FILE.format(tables=_STRICT, unmasked=_ASK),
+    "open": _FILE.format(tables=_OPEN, unmasked=_ALLOW),
+}
 """The policies that ``--policy`` installs, by name. ``strict`` writes out the defaults."""
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from typing import Annotated
+from typing import Annotated, Literal
 
 from fl.config._bounds import NonNegativeInt, Positive, PositiveInt, Range, Share, check_bounds
 from fl.secagg.config import RoundConfig
@@ -25,6 +25,10 @@ class SitePolicy:
     required: bool = False
     """Whether the site refuses to train or evaluate without secure aggregation. If the owner permits `task.by_site`,
     the centre still reads this site's own estimate."""
+
+    unmasked: Literal["ask", "allow"] = "ask"
+    """Whether this site's own update, metrics, counts and statistics may leave it without masks. With `"ask"`, only for
+    a study that the owner has approved as unmasked. `required = true` refuses them in either case."""
 
     min_cohort: PositiveInt = 1
     """Minimum cohort size of an unmasked round. The centre reports the size and could lie. With secure aggregation
