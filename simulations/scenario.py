@@ -196,6 +196,8 @@ class Scenario:
     @classmethod
     def _from_respelled(cls, tables: dict[str, Any], *, is_stored: bool) -> Scenario:
         tables |= tables.pop(SIMULATION, None) or {}
+        if not is_stored:
+            _tables.check_secagg(tables)
         written = keys_in(tables)
         added = [field.name for field in dataclasses.fields(cls) if field.name not in ("config", "defaulted")]
         for key in tables:

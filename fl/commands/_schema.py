@@ -79,6 +79,7 @@ def _run() -> Schema:
     expect = mapping_schema(_table("fl.metrics.thresholds:Interval"))
     scenario_keys = {"config": None, "defaulted": None, "sweep": sweep, "scenario.expect": expect}
     run, scenario = _table("fl.runfile:RunConfig", run_keys), _table("simulations:Scenario", scenario_keys)
+    run["properties"]["secagg"]["anyOf"][1] = {"type": "boolean"}  # true stands for the empty table
     version = {"const": 2, "description": "Has no effect."}
     return run | {"properties": {"version": version} | run["properties"] | scenario["properties"], "$defs": definitions}
 

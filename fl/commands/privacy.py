@@ -248,7 +248,7 @@ def _planned(config: RunConfig, mode: str, sites: int, parameters: int, examples
         parameters=parameters,
         examples=examples,
         metrics=terms.metric_elements,
-        in_clear=config.secagg is None,
+        in_clear=not config.secagg,
         aligned=terms.aligned,
     )
 

@@ -299,8 +299,8 @@ def _convert_union(options: list[Any], value: Any, name: str) -> Any:
     if len(errors) == 1:
         raise errors[0]
     of_types = [err for option, err in zip(options, errors, strict=True) if get_origin(option) is not Literal]
-    if isinstance(value, (list, tuple)) and len(of_types) == 1 and of_types[0].key != name:
-        raise of_types[0]  # the list is the right choice, and one of its items is wrong
+    if isinstance(value, (list, tuple, Mapping)) and len(of_types) == 1 and of_types[0].key != name:
+        raise of_types[0]  # the list or table is the right choice, and one of its items is wrong
     description = " or ".join(_describe_type(option) for option in options)
     raise ConfigError(f"{name} is {value!r}, must be {description}", code="wrong_type", key=name)
 

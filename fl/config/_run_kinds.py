@@ -119,3 +119,8 @@ def kind_of(tables: Mapping[str, Any] | None = None, *, stored_kind: str = "run"
     table = tables[present[-1].table]
     question = table.get("question") if isinstance(table, Mapping) else getattr(table, "question", None)
     return next((kind for kind in present if question in kind.questions), present[-1])
+
+
+def is_masked(tables: Mapping[str, Any]) -> bool:
+    """Return whether a stored run file has secure aggregation: a ``[secagg]`` table, and not ``false`` or nothing."""
+    return isinstance(tables.get("secagg"), Mapping)

@@ -13,6 +13,7 @@ from typing import Any
 
 from fl.config import load, to_dict
 from fl.config._bounds import NonNegative, Positive, check_bounds
+from fl.config._run_kinds import is_masked
 from fl.errors import ConfigError
 from fl.privacy.section import PrivacySection
 from fl.privacy.terms import UNITS, Terms, Unit
@@ -98,7 +99,7 @@ class MinimumProtection:
 
 def declared(tables: Mapping[str, Any]) -> str:
     """Encode the protection of a stored run file. Its training, queries and evaluations all get the same value."""
-    protection = MinimumProtection(masked=tables.get("secagg") is not None)
+    protection = MinimumProtection(masked=is_masked(tables))
     if tables.get("privacy") is not None:
         section = load(PrivacySection, tables["privacy"], table="privacy")
         epsilon = float(max(section.epsilon, section.question_epsilon or 0.0))

@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from fl.config._run_kinds import is_masked
 from fl.protocol import _time_parts
 from fl.protocol._time_parts import Process
 from fl.report import formatting
@@ -109,7 +110,7 @@ def _keep_process(updates: Sequence[UpdateLanded], config: Mapping[str, Any]) ->
 
 def _evaluate_less(cause: str, config: Mapping[str, Any]) -> tuple[str, str] | None:
     key = "sites_every" if cause == "evaluation" else "centre_every"
-    is_separate = cause != "evaluation" or (config.get("secagg") is None and config.get("privacy") is None)
+    is_separate = cause != "evaluation" or (not is_masked(config) and config.get("privacy") is None)
     every = config.get("evaluation", {}).get(key, 1)
     if is_separate and 0 < every < config.get("run", {}).get("rounds", 0):
         return f"evaluation.{key}", f"raise evaluation.{key}, which is {every}"

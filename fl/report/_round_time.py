@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from fl.config._run_kinds import is_masked
 from fl.protocol import _time_parts
 from fl.report import formatting
 from fl.report._overheads import Overhead, overheads
@@ -120,7 +121,7 @@ def _note(config: Mapping[str, Any], *, is_app: bool) -> str:
     if is_app:
         return f"for a Flower app, {_UNDIVIDED}"
     owners = ", but fl site status shows them to each owner"
-    if config.get("secagg") is not None:
+    if is_masked(config):
         return f"with [secagg], the centre cannot separate starting, transfer, loading, training and evaluation{owners}"
     if config.get("privacy") is not None:
         return f"with [privacy], {_UNDIVIDED}{owners}"

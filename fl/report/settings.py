@@ -86,7 +86,7 @@ def follows_from_another(key: str, differing: Mapping[str, Sequence[str]]) -> bo
 
 def features(config: Mapping[str, Any]) -> dict[str, bool]:
     """Return whether each optional feature is on."""
-    return {name: config.get(name) is not None for name in FEATURES}
+    return {name: config.get(name) not in (None, False) for name in FEATURES}
 
 
 def default_settings(config: Mapping[str, Any]) -> dict[str, Any]:

@@ -10,7 +10,7 @@ import functools
 import logging
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from fl.config import _keys, check_range, load, to_dict
 from fl.config._fields import field_values
@@ -103,8 +103,12 @@ class RunConfig(_written.RemembersKeys):
     """Each site's test set, and cross-validation folds. Without the table: that of ``run.initial_model`` if there is
     one, otherwise about a fifth of the examples. Analyses other than ``gbdt`` hold out nothing by default."""
 
-    secagg: SecAggSection | None = None
-    """Secure aggregation: the centre learns the sum of the updates and nothing else. Without the table it is off."""
+    secagg: SecAggSection | Literal[False] | None = None
+    """Secure aggregation: the centre learns only sums over the sites. A deployed run has it by default, and a
+    simulation only with the table or ``secagg = true``.
+
+    ``secagg = false``, before the first table, shows each site's own results to the centre, if its owner agrees.
+    """
 
     privacy: PrivacySection | None = None
     """Differential privacy: bounds what the run reveals about one record. Without the table it is off.
@@ -138,6 +142,8 @@ class RunConfig(_written.RemembersKeys):
             name = getattr(self, table).get("name")
             if not isinstance(name, str) or not name:
                 raise ConfigError(f"{table}.name is missing", hint=f'[{table}]\nname = "…"')
+        if self.secagg is not None and not isinstance(self.secagg, SecAggSection):
+            object.__setattr__(self, "secagg", SecAggSection() if self.secagg else False)
         object.__setattr__(self, "task", _tables.respelled(RunConfig, {"task": self.task})["task"])
         object.__setattr__(self, "task", script.normalised(self.task))
         object.__setattr__(self, "code", _script_rules.code_for(self.task, self.code))
@@ -237,7 +243,7 @@ class RunConfig(_written.RemembersKeys):
                 self.round,
                 self.evaluation,
                 self.journal,
-                self.secagg,
+                self.secagg or None,
                 self.measure,
             )
             privacy_rules.check_classes(self.task, training, self.evaluation)
@@ -366,7 +372,10 @@ class RunConfig(_written.RemembersKeys):
     @classmethod
     def from_tables(cls, values: Mapping[str, Any], *, is_stored: bool) -> RunConfig:
         """``from_dict``, for a caller that knows whether the tables still need their defaults."""
+        if not is_stored:
+            _tables.check_secagg(values)
         note, values = _tables.ignored_note(values), _tables.respelled(RunConfig, _tables.deployed(values))
+        values = _tables.with_secagg_table(values)
         training = values.get("training")
         if isinstance(training, Mapping) and "personalisation" in training:
             raise ConfigError("training.personalisation is not a run file key", hint="use the table [personalisation]")

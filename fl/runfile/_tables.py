@@ -15,6 +15,7 @@ from fl.config import DOCUMENTED_KEYS, _keys, _keys_of
 from fl.config.toml import parse_toml, read_toml
 from fl.errors import ConfigError
 from fl.runfile._defaults import without_unwritten_deadline
+from fl.runfile.sections import SecAggSection
 from fl.tasks import registry
 
 SIMULATION_TABLES = ("population", "split", "devices", "links", "faults", "hostile", "engine", "scenario", "sweep")
@@ -47,6 +48,26 @@ def own_keys(cls: type, tables: Mapping[str, Any], settings: Mapping[str, Any] |
 def respelled(cls: type, tables: Mapping[str, Any]) -> dict[str, Any]:
     """Return a run file's tables with fedfleet's own names in British spelling."""
     return dict(_keys.respelled(tables, own_keys(cls, tables)))
+
+
+def check_secagg(tables: Mapping[str, Any]) -> None:
+    """Refuse a ``secagg`` that is neither a table nor a boolean, or that TOML has put into the table above it."""
+    if not isinstance(value := tables.get("secagg", False), Mapping | bool | SecAggSection):
+        raise ConfigError(f"secagg is {value!r}, must be a table, true or false", code="wrong_type", key="secagg")
+    for name, table in tables.items():
+        for entry in table if isinstance(table, list | tuple) else [table]:
+            if name != "sweep" and isinstance(entry, Mapping) and isinstance(value := entry.get("secagg"), bool):
+                raise ConfigError(
+                    f"secagg = {str(value).lower()} is inside [{name}]",
+                    hint="move it to the top of the file, before the first table",
+                    code="unknown_key",
+                    key=f"{name}.secagg",
+                )
+
+
+def with_secagg_table(tables: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the tables with an empty ``[secagg]`` in place of ``secagg = true``."""
+    return {**tables, "secagg": {}} if tables.get("secagg") is True else dict(tables)
 
 
 def suggested_keys(cls: type, tables: Mapping[str, Any]) -> list[str]:
@@ -83,7 +104,7 @@ def overridden(cls: type, tables: Mapping[str, Any], overrides: Mapping[str, Any
     """
     keys = own_keys(cls, tables, overrides)
     tables, overrides = _keys.respelled(tables, keys), _keys.respelled(overrides, keys)
-    changed = copy.deepcopy(without_unwritten_deadline(tables))
+    changed = copy.deepcopy(with_secagg_table(without_unwritten_deadline(tables)))
     for key, value in overrides.items():
         is_off = key == "personalisation" and value in ({}, "none")
         put(changed, key, {"method": "none"} if is_off else copy.deepcopy(value))

@@ -151,7 +151,8 @@ def without_keys(tables: Mapping[str, Any], keys: Iterable[str]) -> dict[str, An
     kept = copy.deepcopy(dict(tables))
     for key in keys:
         table, _, name = key.rpartition(".")
-        (kept.get(table, {}) if table else kept).pop(name, None)
+        if isinstance(parent := kept.get(table) if table else kept, dict):
+            parent.pop(name, None)
     return kept
 
 

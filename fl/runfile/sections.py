@@ -219,7 +219,7 @@ class EvaluationConfig:
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class SecAggSection:
-    """The ``[secagg]`` table; a run file that has it runs its rounds with secure aggregation."""
+    """The ``[secagg]`` table: the settings of secure aggregation."""
 
     profile: str = "standard"
     """Encoding of the masked vectors: ``standard`` (4 bytes per parameter) or ``packed16`` (2 bytes)."""

@@ -12,7 +12,7 @@ from fastapi import APIRouter, Form, Request
 from fastapi.responses import Response
 
 from fl.aggregation.private import describe_guarantee
-from fl.config._run_kinds import ANALYSIS, APP, EVALUATION, QUERY, TRAINING, RunKind
+from fl.config._run_kinds import ANALYSIS, APP, EVALUATION, QUERY, TRAINING, RunKind, is_masked
 from fl.errors import FLError, InputError
 from fl.metrics import CLIPPED_LOSS
 from fl.report import diagnostics, formatting
@@ -145,7 +145,7 @@ def _timeline_variables(page: _PageRequest, shown: Timeline, *, is_current: bool
     if activity:
         shown = _timeline.with_requests(shown, activity, page.now_s)
     attempts = [attempt for attempt in Timing.of(page.run.summary).attempts if attempt.round == shown.last]
-    has_stages = page.run.run_file.get("secagg") is not None
+    has_stages = is_masked(page.run.run_file)
     if not (has_stages or any(attempt.abandoned for attempt in attempts)):
         attempts = []
     return {

@@ -204,7 +204,7 @@ class BatchedCohort:
     def _shares(self, asked: int) -> tuple[int, int, int]:
         """Return how many sites share the integer range, how many share the noise, and how many may drop out."""
         secagg, terms = self._config.secagg, self._terms
-        if secagg is None:
+        if not secagg:
             return 1, 1, asked
         limits = thresholds(asked, max_dropout_fraction=secagg.max_dropout_fraction, most_dropouts=terms.max_dropouts)
         return asked, noisy_sites(terms, limits), limits.max_dropouts

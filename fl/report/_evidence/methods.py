@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 from fl.aggregation import ancestry
 from fl.config._project.script import is_script
+from fl.config._run_kinds import is_masked
 from fl.metrics._estimates import Evidence
 from fl.report.analysis._sentences import joined
 from fl.runfile._effects import keys_without_effect
@@ -46,7 +47,7 @@ def _training(state: RunState, config: Mapping[str, Any]) -> Iterator[str]:
     if state.measured and "scale" in state.measured.agreed:
         local = ", and for the local models with each site's own" if config.get("baseline") is not None else ""
         yield f"Inputs were standardised with statistics pooled over the sites{local}."
-    if config.get("secagg") is not None:
+    if is_masked(config):
         yield "With secure aggregation, the coordinating centre received only sums over the sites."
     if privacy := config.get("privacy"):
         terms = f"ε = {privacy['epsilon']:g} and δ = {privacy['delta']:g} for each {privacy['protects']}"

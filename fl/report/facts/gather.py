@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 
 from fl.aggregation import suspension
-from fl.config._run_kinds import kind_of
+from fl.config._run_kinds import is_masked, kind_of
 from fl.errors import JournalError
 from fl.journal import events, stored_paths
 from fl.journal._critical_path import parts_of
@@ -140,7 +140,7 @@ def _run(
         torn_bytes=sum(record.event.size_bytes for _, record in timed if isinstance(record.event, events.TailDropped)),
         fedfleet=created.fedfleet,
         app=app.app if app else None,
-        is_masked="secagg" in config or any(entry.phase == "secagg" for entry in state.rounds.values()),
+        is_masked=is_masked(config) or any(entry.phase == "secagg" for entry in state.rounds.values()),
         epsilon=state.epsilon,
         resume_disabled=state.resume_disabled or None,
     )

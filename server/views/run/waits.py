@@ -13,6 +13,7 @@ from sqlalchemy import ColumnElement, case, false, func, select, true
 from sqlalchemy.orm import Session
 
 from fl.config import load
+from fl.config._run_kinds import is_masked
 from fl.journal import _live, _reconnecting, app_sites
 from fl.protocol import _room
 from fl.protocol._activity import State
@@ -165,7 +166,7 @@ def _has_fixed_deadline(session: Session, run: Run, requests: Mapping[str, SiteR
         started = (one.started_s and one.started_s - one.submitted_s < _MAX_HANDOVER_S for one in requests.values())
         return all(started)
     run_file = run.run_file
-    if run_file.get("round", {}).get("deadline_s", "auto") != "auto" and run_file.get("secagg") is None:
+    if run_file.get("round", {}).get("deadline_s", "auto") != "auto" and not is_masked(run_file):
         return True
     # An automatic deadline only cuts off silent sites, and each secure stage has its own.
     return all(site in requests and requests[site].state is State.SILENT for site in online)
@@ -455,7 +456,7 @@ def _for_sites(session: Session, now_s: float, run: Run, newest: Round | None, r
     cohort = summary.get("cohort", ())  # of an analysis
     online.intersection_update(cohort or config.sites or online)
     count = len(online - full)
-    needed = min_sites_online(config, count, minimum=MIN_SITES if run.run_file.get("secagg") is not None else 1)
+    needed = min_sites_online(config, count, minimum=MIN_SITES if is_masked(run.run_file) else 1)
     needed = len(cohort) or max(needed, newest.quorum if newest and full else 0)
     if count >= needed:  # it is busy outside a round: with a query, say, or an evaluation
         return None
