@@ -54,6 +54,11 @@ class Credentials:
         """
         directory = Path(directory)
         authority = read_public_key(str(directory / AUTHORITY))
+        if not (directory / ROSTER).exists():
+            raise RosterError(
+                f"the roster {directory / ROSTER} does not exist, and secure aggregation needs it",
+                hint="enrol three sites, then run fl server roster sign where the signing key is",
+            )
         _, roster = load_roster(directory / ROSTER, authority)
         identity = read_identity(directory / AGGREGATOR_KEY, "aggregator")
         return cls(identity=identity, roster=roster, authority=authority, roster_file=directory / ROSTER)

@@ -45,7 +45,7 @@ ADVICE = {
     "no_parameters": "check the task: its model has no parameters",
     "no_room": "ask the site's owner when its cluster will have room for the task's pod",
     "not_finite": "lower training.learning_rate, and check the site's data for missing or infinite values",
-    "not_on_roster": "run fl server roster sign where the roster signing key is; restart the run",
+    "not_on_roster": "run fl server roster sign where the roster signing key is; it applies from the next round",
     "overdue": "check in the site's log that the task makes progress; if it does, raise round.deadline_max_s",
     "refused": "contact the site's owner: the site's policy refused the request",
     "reply_lost": "check the site's SuperNode: it was restarted or lost its connection before it replied",

@@ -47,7 +47,7 @@ MAX_LABEL_NAMES = 2
 FIRST_STEPS = {
     "refused": "ask the sites' owners to allow the run",
     "app_not_loaded": "install the missing packages at the sites",
-    "not_on_roster": "add the sites to the roster",
+    "not_on_roster": "sign the roster with fl server roster sign",
     "no_examples": "add data at the sites",
     "disk_full": "free up disk space at the sites",
     "no_room": "ask the sites' owners for room in their clusters",

@@ -97,7 +97,7 @@ class Attempt:
         if roster.key_of(site) != self.identity.public:
             raise RosterError(
                 f"the roster has a different key for {site}",
-                hint="sign a roster with this site's key",
+                hint="sign a roster with this site's key: fl server roster sign",
                 code="roster_key_differs",
             )
         self.policy.check_proposal(config)

@@ -20,6 +20,7 @@ from sqlalchemy import select
 from sqlalchemy.orm import Session
 
 from fl.aggregation import data_checks
+from fl.aggregation.cohort import min_sites_online
 from fl.arrays import ArrayFile
 from fl.config import plugins, uploads
 from fl.config._project import manifest
@@ -55,6 +56,7 @@ from server.actions.authorisation import (
 from server.actions.context import ActionContext
 from server.actions.idempotency import Idempotency
 from server.actions.projects import check_not_archived
+from server.actions.roster_check import check_roster
 from server.actions.run_tags import check_note, stored_tags
 from server.actions.users import check_project
 from server.flower import fab
@@ -116,6 +118,8 @@ class RunActions:
         check_listed(config)
         if not is_continuation:
             self._refuse_outdated_sites(config.run.dataset, row.project, config.round.sites)
+        if config.secagg:
+            self._check_roster(config, row.project)
         task = str(config.task["name"])
         code = config.code
         if config.measure and config.measure.models and not beside and not upload:
@@ -380,6 +384,12 @@ class RunActions:
                 f"{site_revisions.describe(sites)}, and would get no request of this run",
                 hint=f"upgrade {them} ({handshake.SITE_STEP}), or select the other sites with round.sites or --label",
             )
+
+    def _check_roster(self, config: RunConfig, project: str) -> None:
+        with self._context.store.read() as session:
+            sites = _selected_sites(session, config.run.dataset, project, config.round.sites)
+        needed = min_sites_online(config.round, 0)
+        check_roster(self._context.registrar.rosters, sites, needed=needed, now_s=self._context.now())
 
     def _enqueue(self, actor: Actor, row: Run, facts: Mapping[str, Any], idempotency: Idempotency | None) -> None:
         """Insert a new run and its audit log entry."""

@@ -145,8 +145,7 @@ def run_config(*, sites: int, rounds: int, seed: int, secagg: bool, device: str 
         # The centre's held-out digits, which no site receives, also evaluate the centralised baseline.
         "evaluation": {"sites_every": 0, "centre_every": 1},
     }
-    if secagg:
-        tables["secagg"] = {}
+    tables["secagg"] = {} if secagg else False
     return RunConfig.from_dict(tables)
 
 

@@ -14,22 +14,25 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from fl.errors import BusyError, ConfigError
-from fl.secagg.errors import RosterRollbackError
-from fl.secagg.roster import CLOCK_TOLERANCE_S, Entry, Roster, iso, read_roster, sign_roster
+from fl.secagg.errors import RosterError, RosterRollbackError
+from fl.secagg.roster import CLOCK_TOLERANCE_S, Entry, Roster, iso, parse_roster, read_roster, sign_roster
 from fl.secagg.storage import AGGREGATOR_KEY, AUTHORITY, ROSTER, read_identity, read_public_key, write_private_key
+from fl.system._formatting import join_names
 from fl.system.files import Lock, write_atomic
 from fl.system.text import counted
 
 AUTHORITY_KEY, DRAFT, MIN_VERSION = "authority.key", "draft.roster", "min-version"
 DAY_S = 86_400
 LOCK_TIMEOUT_S = 20.0
+SIGN_COMMAND = "where the signing key is: fl server roster sign"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -89,6 +92,25 @@ class Rosters:
         """Return the parsed and verified roster, if there is one."""
         data = self.signed()
         return read_roster(data, authority=self.authority) if data else None
+
+    def unsigned(self) -> frozenset[str]:
+        """Return the approved sites that masked runs leave out until the draft is signed."""
+        return frozenset(site for site, _ in self._drafted() - self._listed())
+
+    def unrevoked(self) -> frozenset[str]:
+        """Return the removed sites whose keys the other sites accept until the draft is signed."""
+        if not self.draft_file.exists():
+            return frozenset()
+        return frozenset(site for site, _ in self._listed()) - {site for site, _ in self._drafted()}
+
+    def _drafted(self) -> frozenset[tuple[str, bytes]]:
+        try:
+            return _active_keys(self.draft_file.read_bytes())
+        except FileNotFoundError:
+            return frozenset()
+
+    def _listed(self) -> frozenset[tuple[str, bytes]]:
+        return _active_keys(self.signed())
 
     def update(self, identities: Callable[[], Mapping[str, bytes]], *, days: int = 365) -> str:
         """Update the roster from the registry: sign it if the key is here, and otherwise write a draft.
@@ -190,6 +212,22 @@ class Rosters:
             yield
         finally:
             lock.release()
+
+
+def describe_unsigned(sites: Collection[str]) -> str:
+    """Say that these sites await the roster's signature."""
+    verb = "is" if len(sites) == 1 else "are"
+    return f"{join_names(sorted(sites), 3)} {verb} not in the signed roster"
+
+
+@functools.lru_cache(maxsize=2)  # the status and the scheduler ask every second
+def _active_keys(data: bytes) -> frozenset[tuple[str, bytes]]:
+    """Return the active sites of a roster or draft with their keys, without checking a signature."""
+    try:
+        roster = parse_roster(data)
+    except RosterError:  # there is none yet, or the gateway reports the error
+        return frozenset()
+    return frozenset((site, roster.key_of(site)) for site in roster.active())
 
 
 def merge(before: Mapping[str, Entry], identities: Mapping[str, bytes], version: int) -> dict[str, Entry]:

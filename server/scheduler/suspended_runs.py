@@ -22,6 +22,8 @@ from fl.journal import app_sites, events
 from fl.journal.event_log import Journal, load_state
 from fl.link.report import SiteReport, from_json
 from fl.protocol.hours import WINDOW_CHANGED
+from server.home import Home
+from server.registry.roster import Rosters
 from server.scheduler import _space
 from server.scheduler.ingest import ingest_all
 from server.scheduler.states import DELETED
@@ -155,4 +157,7 @@ class SuspendedRuns:
                         reports[site] = from_json(report or "{}")
                     if disconnected_s is None or now_s - max(disconnected_s, self._started_s) < OFFLINE_WAIT_S:
                         gone.discard(site)
-        return FleetSnapshot(now_s=now_s, reports=reports, online=online, gone=frozenset(gone), revoked=revoked)
+        unsigned = Rosters(Home(self._runs.parent).secagg).unsigned()
+        return FleetSnapshot(
+            now_s=now_s, reports=reports, online=online, gone=frozenset(gone), revoked=revoked, unsigned=unsigned
+        )

@@ -36,6 +36,8 @@ class FleetSnapshot:
     gone: frozenset[str]
     """The sites that were revoked, or have been offline for so long that no run waits for their approval."""
     revoked: frozenset[str] = frozenset()
+    unsigned: frozenset[str] = frozenset()
+    """The approved sites that are not in the signed roster yet."""
 
 
 class WaitCondition:
@@ -56,6 +58,8 @@ class WaitCondition:
         self._trusted_from_s = suspended_s + backoff_s(event.repeats, FIRST_DELAY_S, LONGEST_DELAY_S, factor=4)
         self._confirmed: set[str] = set()
         """The sites whose report has agreed with their refusal."""
+        self._unsigned: set[str] = set()
+        """The sites that were not in the signed roster at some check."""
         self.reopened: list[str] = []
 
     def check(self, fleet: FleetSnapshot, *, may_time_out: bool = True) -> StoredWait:
@@ -130,6 +134,9 @@ class WaitCondition:
         if self.event.online < 0:
             return False
         online = fleet.online if self._eligible is None else fleet.online & self._eligible
+        self._unsigned |= fleet.unsigned
+        if online.intersection(self._unsigned - fleet.unsigned):
+            return True
         return self._accept(_FURTHER_SITE, len(online) > self.event.online, fleet.now_s)
 
     def _accept(self, site: str, is_available: bool, now_s: float) -> bool:

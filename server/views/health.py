@@ -17,8 +17,10 @@ from sqlalchemy.orm import Session, aliased
 
 from fl.report.condition import headline
 from fl.report.formatting import count, plural
+from fl.system._formatting import join_names
 from server import _hangs
 from server.home import Home
+from server.registry.roster import SIGN_COMMAND, Rosters, describe_unsigned
 from server.scheduler.states import ACTIVE
 from server.store import Store
 from server.store.tables import Run
@@ -65,6 +67,7 @@ CENTRE_PHRASES = {
     "gateway_down": "the gateway is down",
     "disk_low": "the centre's disk space is low",
     "process_hung": "a process of the centre has hung",
+    "roster_unsigned": "the roster needs to be signed",
     "expiring": "a credential needs renewal",
     "backup_overdue": "a backup is overdue",
     "backup_failed": "the scheduled backups need attention",
@@ -83,13 +86,13 @@ class Problem:
     """A site's condition, such as ``away``, ``failing`` or ``expired``; ``run_failed``, ``run_interrupted``,
     ``run_waits``, ``run_delayed``, ``run_without_sites`` or ``run_warning``; ``release_halted``, ``release_failed``,
     ``release_withdrawn``, ``release_stranded``, ``release_behind``, ``release_waits``, ``release_warning`` or
-    ``release_drift``; ``expiring``, ``backup_overdue``, ``backup_failed``, ``process_hung``, ``disk_low`` or
-    ``gateway_down``."""
+    ``release_drift``; ``expiring``, ``backup_overdue``, ``backup_failed``, ``process_hung``, ``disk_low``,
+    ``roster_unsigned`` or ``gateway_down``."""
     level: Level
     """``bad`` needs action, ``warn`` should be checked, ``idle`` is informational."""
     subject: str
-    """A site, a run, an alias (``PROJECT/ALIAS`` outside the default project), a volume, a credential, ``backup``, or
-    one of the centre's processes."""
+    """A site, a run, an alias (``PROJECT/ALIAS`` outside the default project), a volume, a credential, ``backup``,
+    ``roster``, or one of the centre's processes."""
     since_s: float | None
     """Unix time at which the problem began."""
     count: int
@@ -332,6 +335,26 @@ def _of_centre(session: Session, now_s: float, home: Home | None) -> Iterator[Pr
                 cause=volume.words,
                 command=volume.advice,
             )
+    if home:
+        yield from _of_roster(Rosters(home.secagg))
+
+
+def _of_roster(rosters: Rosters) -> Iterator[Problem]:
+    causes = []
+    if unsigned := rosters.unsigned():
+        causes.append(f"{describe_unsigned(unsigned)}, which masked runs need")
+    if unrevoked := rosters.unrevoked():
+        causes.append(f"the signed roster still has the revoked keys of {join_names(sorted(unrevoked), _MAX_NAMED)}")
+    if causes:
+        yield Problem(
+            kind="roster_unsigned",
+            level="warn",
+            subject="roster",
+            since_s=None,
+            count=1,
+            cause="; ".join(causes),
+            command=SIGN_COMMAND,
+        )
 
 
 def _of_expiry(expiry: _expiry.Expiry, now_s: float) -> Problem:

@@ -13,6 +13,7 @@ from pydantic import TypeAdapter
 from fl.report.condition import Condition, Level, condition_of, remedy
 from fl.report.formatting import plural, progress
 from fl.report.summary import RunSummary
+from server.registry.roster import SIGN_COMMAND
 from server.store.tables import Run
 from server.views._advice import advise
 from server.views.run.waits import Waits
@@ -60,7 +61,7 @@ def of(run: Run, now_s: float, waits: Waits | None = None) -> RunCondition:
         level=condition.level,
         label=condition.label,
         words=words,
-        advice=_advice(run, condition, summary),
+        advice=SIGN_COMMAND if waits and waits.is_for_roster else _advice(run, condition, summary),
         missing_sites=summary.missing_sites if summary else (),
         reasons=tuple(summary.failure_lines()) if summary else (),
     )

@@ -21,6 +21,8 @@ from fl.protocol._causes import Cause, has_cause, without_causes
 from fl.protocol.approval import is_pending
 from fl.system.text import counted
 from server._activity import SiteRequest
+from server.home import Home
+from server.registry.roster import Rosters, describe_unsigned
 from server.scheduler import _space
 from server.scheduler.states import ACTIVE
 from server.scheduler.stored_wait import StoredWait, wait_of
@@ -81,6 +83,8 @@ class Waits:
     """The open stage of a secure round, such as ``key exchange``. ``answered`` and ``sites`` then refer to it."""
     is_for_space: bool = False
     """Whether the run waits for disk space at the centre, instead of for sites."""
+    is_for_roster: bool = False
+    """Whether the run is masked, and has sites that are not in the signed roster."""
     queued: int = 0
     """The number of awaited sites that are busy with another run, or wait for room in their clusters."""
     delay: Delay | None = None
@@ -100,7 +104,7 @@ def waits(session: Session, now_s: float, runs: Iterable[Run]) -> Mapping[int, W
         elif run.state == "running":
             found[run.number] = _of_running(session, now_s, run)
         if wait := found.get(run.number):
-            found[run.number] = _with_outdated_sites(session, run, wait)
+            found[run.number] = _with_unsigned_sites(session, run, _with_outdated_sites(session, run, wait))
     return {number: wait for number, wait in found.items() if wait is not None}
 
 
@@ -115,6 +119,25 @@ def _with_outdated_sites(session: Session, run: Run, wait: Waits) -> Waits:
         return wait
     cause = site_revisions.describe(sites)
     return dataclasses.replace(wait, words=f"{wait.words}; {cause}", sites=wait.sites or tuple(sites[:100]))
+
+
+def _with_unsigned_sites(session: Session, run: Run, wait: Waits) -> Waits:
+    """Name those of a held-up run's sites that the roster lacks, because they look online."""
+    if not wait.is_held_up or wait.asked or wait.is_for_space or wait.is_for_hours or wait.is_for_approval:
+        return wait
+    if not (sites := _unsigned_sites(session, run)):
+        return wait
+    words = f"{wait.words}; {describe_unsigned(sites)}"
+    return dataclasses.replace(wait, words=words, sites=wait.sites or tuple(sorted(sites)[:100]), is_for_roster=True)
+
+
+def _unsigned_sites(session: Session, run: Run) -> frozenset[str]:
+    """Return the sites that a masked run cannot use until the roster is signed."""
+    directory: Path | None = session.info.get("directory")
+    if directory is None or run.is_app or not is_masked(run.run_file):
+        return frozenset()
+    unsigned = Rosters(Home(directory).secagg).unsigned()
+    return unsigned.intersection(run.run_file.get("round", {}).get("sites") or unsigned)
 
 
 def _of_running(session: Session, now_s: float, run: Run) -> Waits | None:
@@ -455,6 +478,7 @@ def _for_sites(session: Session, now_s: float, run: Run, newest: Round | None, r
     summary = json.loads(run.summary or "{}")
     cohort = summary.get("cohort", ())  # of an analysis
     online.intersection_update(cohort or config.sites or online)
+    online -= _unsigned_sites(session, run)
     count = len(online - full)
     needed = min_sites_online(config, count, minimum=MIN_SITES if is_masked(run.run_file) else 1)
     needed = len(cohort) or max(needed, newest.quorum if newest and full else 0)
