@@ -35,7 +35,7 @@ from fl.system.processes import Group
 
 FL = [sys.executable, "-m", "fl.cli"]
 SITES = ("site-1", "site-2", "site-3")
-RUN = {"task": {"name": "digits"}, "run": {"rounds": 1}, "round": {"min_online": len(SITES)}}
+RUN = {"task": {"name": "digits"}, "run": {"rounds": 1}, "round": {"min_online": len(SITES)}, "secagg": False}
 IDLE_S, QUICK_STANDBY_S = 600.0, 40.0
 MIB = 1 << 20
 

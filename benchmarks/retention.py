@@ -63,7 +63,7 @@ def _real_run(folder: Path) -> Template:
     centre = RealCentre(folder, sites=3)
     try:
         with centre.client() as client:
-            name = client.start_run(file=RUN_FILE.read_text())
+            name = client.start_run(file=f"secagg = false\n{RUN_FILE.read_text()}")
             centre.wait(lambda: client.run_state(name).state == "completed", "the run")
         centre.wait(
             lambda: all(run.is_finished for run in stored_runs(centre.home.superlink_database)), "its Flower run"

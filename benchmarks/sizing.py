@@ -74,7 +74,7 @@ def tabular(quick: bool) -> Iterator[Row]:
         config = tomllib.loads((shutil.copytree(EXAMPLE, folder / "example") / "run.toml").read_text())
         _start_sites(centre, pods, config["task"])
         config["round"] = {"min_online": len(SITES), "quorum": len(SITES)}
-        yield from _measure("tabular", centre, pods, config | {"run": {"rounds": 60}})
+        yield from _measure("tabular", centre, pods, config | {"run": {"rounds": 60}, "secagg": False})
         if not quick:
             secure = {"run": {"rounds": 30}, "secagg": {"clip": 4.0, "weight_cap": 200}}
             yield from _measure("tabular, secure aggregation", centre, pods, config | secure)

@@ -41,7 +41,7 @@ def change_seen_s(quick: bool) -> Iterator[Row]:
         try:
             with centre.client() as client:
                 config = {"task": {"name": "digits"}, "run": {"rounds": rounds}, "round": {"min_online": 1}}
-                name = client.start_run(config=config)
+                name = client.start_run(config=config | {"secagg": False})
                 for _ in client.events(run=name):
                     run = client.run(name).row
                     for number in range(1, run.rounds_done + 1):

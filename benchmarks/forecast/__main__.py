@@ -74,7 +74,7 @@ def deployed(quick: bool) -> Iterable[Row]:
             with centre.client() as client, contextlib.closing(centre.home.open_store()) as store:
                 centre.wait(lambda: _num_reporting(store) == 3, "the sites")
                 for settings in fleet.runs():
-                    name = client.start_run(config=_tables(settings))
+                    name = client.start_run(config={"secagg": False} | _tables(settings))
                     rounds[name] = settings["run.rounds"]
                     centre.wait(lambda name=name: client.run_state(name).state == "completed", "the run")
                 centre.wait(lambda: len(_stored(store)[0]) == len(rounds), "the last forecast")

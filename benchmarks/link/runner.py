@@ -33,6 +33,7 @@ APPS = Path(__file__).parents[1] / "apps"
 FL = [sys.executable, "-m", "fl.cli"]
 SITES = 3
 RUN_FILE = """\
+secagg = false
 [run]
 name = "digits"
 rounds = {rounds}

@@ -39,7 +39,7 @@ def deployed(quick: bool) -> Iterator[Row]:
             (folder / "data" / site).mkdir(parents=True)
             table = pd.DataFrame(rng.lognormal(0, 1, (20_000, len(names))).round(4), columns=names)
             table.to_csv(folder / "data" / site / "table.csv", index=False)
-        (folder / "run.toml").write_text(tomli_w.dumps({"task": task}))
+        (folder / "run.toml").write_text(tomli_w.dumps({"task": task, "secagg": False}))
         flare = "not measured" if quick else _flare(folder)
 
         def ask(*words: str) -> float:

@@ -143,7 +143,7 @@ class Deployment:
 
     def complete(self, config: dict[str, Any], on_sample: Callable[[int], None]) -> Path:
         """Run a run file, and return its journal's directory. ``on_sample`` regularly gets the number of commits."""
-        journal = self._start_run(tomli_w.dumps(config))
+        journal = self._start_run(tomli_w.dumps({"secagg": False} | config))
 
         def has_ended() -> bool:
             lines = journal.read_bytes()
@@ -210,7 +210,7 @@ def _run_file(kind: str, sites: int, rounds: int) -> str:
         "task": {"name": "digits"},
         "training": {"epochs": 1, "max_batches": 2},
         "round": {"cohort": sites, "min_online": sites, "quorum": 1.0, "attempts": 1, "deadline_s": LONGEST_S},
-        **({"secagg": {"stage_deadline_s": LONGEST_S}} if kind == "secure" else {}),
+        "secagg": {"stage_deadline_s": LONGEST_S} if kind == "secure" else False,
     })  # fmt: skip
 
 

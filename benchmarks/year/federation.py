@@ -42,7 +42,7 @@ TASK = {
     "scale": {"a": [0, 1], "b": [0, 1]},
     "hidden": [4],
 }
-KINDS: dict[str, dict[str, Any]] = {"plain": {}, "private": {"secagg": {}, "privacy": {"epsilon": 4.0}}}
+KINDS: dict[str, dict[str, Any]] = {"plain": {"secagg": False}, "private": {"secagg": {}, "privacy": {"epsilon": 4.0}}}
 
 
 def create(directory: Path) -> None:

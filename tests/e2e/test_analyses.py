@@ -134,7 +134,7 @@ def test_a_secure_regression_without_torch_equals_statsmodels_on_the_pooled_rows
 
 @pytest.mark.extended
 def test_boosted_trees_survive_a_crash_of_the_centre_and_equal_their_simulation(centre, tmp_path):
-    tables = {"task": {"name": "gbdt", "trees": 6, "depth": 2, **COLUMNS}}
+    tables = {"task": {"name": "gbdt", "trees": 6, "depth": 2, **COLUMNS}, "run": {"seed": 1}}
     journal = start(centre, tmp_path, tables)
     centre.wait(lambda: len(load_state(journal).sums.get("measure", ())) >= 3, "the third sum")
     centre.crash()

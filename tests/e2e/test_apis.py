@@ -26,6 +26,7 @@ RUN = {
     "run": {"name": "trial", "rounds": 2, "seed": 3},
     "task": {"name": "digits", "network": "mlp"},
     "round": {"min_online": 2, "quorum": 1.0},
+    "secagg": False,
 }
 
 

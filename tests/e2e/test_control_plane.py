@@ -34,6 +34,7 @@ RUN = {
     "task": {"name": "digits", "network": "mlp"},
     "round": {"min_online": 2, "quorum": 1.0},
     "evaluation": {"sites_every": 2},
+    "secagg": False,
 }
 
 

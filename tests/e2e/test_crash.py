@@ -44,6 +44,7 @@ def run_file(rounds, **tables):
         "strategy": {"name": "fedadam"},
         "round": {"min_online": 3, "quorum": 1.0, "deadline_s": 300.0},
         "evaluation": {"sites_every": 0},
+        "secagg": False,
         **tables,
     }
 

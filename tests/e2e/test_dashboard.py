@@ -21,6 +21,7 @@ from tests.support.real_centre import RealCentre
 pytestmark = [pytest.mark.browser, pytest.mark.federation, pytest.mark.extended]
 
 FILE = """\
+secagg = false
 [run]
 name = "{name}"
 rounds = {rounds}

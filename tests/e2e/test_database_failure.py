@@ -23,6 +23,7 @@ pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 ROUNDS = 12
 RUN = f"""
+secagg = false
 [run]
 name = "outage"
 rounds = {ROUNDS}

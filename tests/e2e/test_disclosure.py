@@ -58,7 +58,7 @@ def flower_app(directory: Path) -> Path:
 
 def test_a_malformed_record_does_not_leave_its_site(running: Up, tmp_path: Path) -> None:
     (tmp_path / "own.py").write_text(OWN_TASK)
-    files = {"tabular": TABULAR, "secure": TABULAR + "[secagg]\n", "own": OWN}
+    files = {"tabular": f"secagg = false\n{TABULAR}", "secure": TABULAR, "own": OWN}
     for name, text in files.items():
         (tmp_path / f"{name}.toml").write_text(text)
         done = fl("run", "start", tmp_path / f"{name}.toml", home=running.home)

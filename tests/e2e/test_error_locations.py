@@ -31,7 +31,7 @@ def running(tmp_path_factory):
     federation.end()
 
 
-@pytest.mark.parametrize("tables", ["", "[secagg]\n"], ids=["plain", "secure"])
+@pytest.mark.parametrize("tables", ["secagg = false\n", ""], ids=["plain", "secure"])
 @pytest.mark.parametrize(
     ("task", "what", "location"),
     [
@@ -44,7 +44,7 @@ def test_the_researcher_sees_the_class_and_line_but_not_the_text(
     running: Up, tmp_path: Path, tables: str, task: str, what: str, location: str
 ) -> None:
     plugins.write_files({name: text.encode() for name, text in failing_project.FILES.items()}, tmp_path)
-    (tmp_path / "run.toml").write_text(f"[task]\n{task}{RUN}{tables}")
+    (tmp_path / "run.toml").write_text(f"{tables}[task]\n{task}{RUN}")
     started = fl("run", "start", tmp_path / "run.toml", home=running.home)
     assert started.returncode == 1, started.stderr
     (name,) = re.findall(r"run (\S+) is in the queue", started.stderr)

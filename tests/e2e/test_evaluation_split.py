@@ -56,7 +56,7 @@ def train(federation, folder, *, name="tabular", tables=""):
     """The registry's models of a new run, newest first."""
     export(federation, 300)
     (folder / "run.toml").write_text(
-        f'[task]\nname = "{name}"\n{TASK}[run]\nrounds = 3\n[training]\nepochs = 30\n{tables}'
+        f'secagg = false\n[task]\nname = "{name}"\n{TASK}[run]\nrounds = 3\nseed = 1\n[training]\nepochs = 30\n{tables}'
     )
     done = fl("run", "start", folder / "run.toml", home=federation.home)
     assert done.returncode == 0, done.stderr
@@ -81,7 +81,9 @@ def test_a_gate_compares_a_model_with_a_baseline_of_another_architecture(federat
     export(federation, 300)
     losses = []
     for options in ("", 'hidden = [4]\nnormalisation = "batch"\n'):
-        (tmp_path / "run.toml").write_text(f'[task]\nname = "tabular"\n{TASK}{options}[run]\nrounds = 1\n')
+        (tmp_path / "run.toml").write_text(
+            f'secagg = false\n[task]\nname = "tabular"\n{TASK}{options}[run]\nrounds = 1\n'
+        )
         number = json.loads(fl("run", "start", tmp_path / "run.toml", "--json", home=federation.home).stdout)["model"]
         done = fl("model", "promote", number, "any", "--gate", tmp_path / "gate.toml", "--json", home=federation.home)
         assert done.returncode == 0, done.stdout

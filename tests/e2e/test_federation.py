@@ -209,6 +209,7 @@ def test_a_directory_that_is_not_an_app_is_refused(running, tmp_path):
 
 
 RUN_FILE = """
+secagg = false
 [run]
 name = "digits"
 rounds = {rounds}
@@ -279,7 +280,7 @@ def test_a_custom_task_and_strategy_are_bundled_with_the_run(running, tmp_path):
     (tmp_path / "signs.py").write_text(OWN_TASK)
     shutil.copy(ROOT / "examples/own_strategy/strategies.py", tmp_path)
     (tmp_path / "run.toml").write_text(
-        '[task]\nname = "signs:Signs"\nwidth = 3\n[run]\nrounds = 1\nname = "own"\n'
+        'secagg = false\n[task]\nname = "signs:Signs"\nwidth = 3\n[run]\nrounds = 1\nname = "own"\n'
         '[strategy]\nname = "strategies:ShorterSteps"\nhalf_life = 2.0\n'
     )
     done = fl("run", "start", tmp_path / "run.toml", "--json", home=running.home)

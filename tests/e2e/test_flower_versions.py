@@ -20,6 +20,7 @@ RUN = {
     "run": {"name": "apart", "rounds": 2, "seed": 11},
     "task": {"name": "digits", "network": "mlp"},
     "round": {"min_online": 2, "quorum": 1.0},
+    "secagg": False,
 }
 START = """
 import pathlib, sys

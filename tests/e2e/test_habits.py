@@ -27,7 +27,11 @@ def centre(tmp_path_factory):
 
 def deployed(centre, directory, task, rounds, **tables):
     (directory / "habits.py").write_text(Path(habits.__file__).read_text())
-    run = {"run": {"rounds": rounds}, "task": {"name": f"habits:{task}"}, "round": {"min_online": 3, "quorum": 1.0}}
+    run = {
+        "run": {"rounds": rounds, "seed": 1},
+        "task": {"name": f"habits:{task}"},
+        "round": {"min_online": 3, "quorum": 1.0},
+    }
     run["code"] = {"requirements": ["lightning"]}
     (directory / "run.toml").write_text(tomli_w.dumps(run | tables))
     before = set(centre.home.runs.glob("*/"))
@@ -39,7 +43,7 @@ def deployed(centre, directory, task, rounds, **tables):
 
 @pytest.mark.parametrize(("task", "rounds"), [("RandomSplit", 6), ("Compiling", 2), ("Augmented", 3)])
 def test_a_deployed_run_equals_its_simulation(centre, tmp_path, task, rounds):
-    state = deployed(centre, tmp_path, task, rounds)
+    state = deployed(centre, tmp_path, task, rounds, secagg=False)
     expected = simulate(getattr(habits, task), rounds=rounds, exact=True)
     assert state.status == "completed", state.ended
     assert not any([state.warnings, *state.data_warnings.values()])

@@ -19,7 +19,7 @@ from tests.support.up import fl, processes_of, processes_of_site
 pytestmark = [pytest.mark.federation, pytest.mark.extended, pytest.mark.cold]
 
 LIMIT_S = 8
-RUN = {"run": {"rounds": 1}, "task": {"name": "digits", "network": "linear"}, "round": {"quorum": 1.0}}
+RUN = {"run": {"rounds": 1}, "task": {"name": "digits", "network": "linear"}, "round": {"quorum": 1.0}, "secagg": False}
 
 
 @pytest.fixture(scope="module")

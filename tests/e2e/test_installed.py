@@ -84,7 +84,7 @@ def test_user_files_do_not_shadow_modules(install, folder):
     shutil.copy(folder / "statistics.py", folder / "examples/own_task")
     assert "accuracy" in run(install / "fl", "sim", "train", "examples/own_task/run.toml", env=env)
     run_file = folder / "examples/own_task/run.toml"
-    run_file.write_text(run_file.read_text().replace("rounds = 10", "rounds = 2"))
+    run_file.write_text("secagg = false\n" + run_file.read_text().replace("rounds = 10", "rounds = 2"))
     federation = Beside(f"{install}/fl up --num-sites 2 --home home", folder / "up.log")
     try:
         federation.until("ready at")

@@ -69,6 +69,7 @@ class Run:
             "task": {"name": "noisy:Noisy", "network": "linear"},
             "round": {"min_online": len(SITES), "quorum": len(SITES)},
             "evaluation": {"sites_every": 1},
+            "secagg": False,
         }
         (folder / "noisy.py").write_text(TASK.format(folder=str(folder)))
         (folder / "run.toml").write_text(tomli_w.dumps(config | tables))

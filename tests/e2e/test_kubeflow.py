@@ -18,7 +18,8 @@ pytestmark = [pytest.mark.federation, pytest.mark.extended]
 PAGE = "docs/how-to/automate-retraining.md#use-kubeflow-pipelines"
 
 CUSTOM_TASK = {
-    "run.toml": 'run.rounds = 1\ntask.name = "signs:Signs"\ntraining = {learning_rate = 0.5, epochs = 3}\n[code]\n',
+    "run.toml": 'secagg = false\nrun.rounds = 1\ntask.name = "signs:Signs"\n'
+    "training = {learning_rate = 0.5, epochs = 3}\n[code]\n",
     "nets/line.py": "import torch\ndef line():\n    return torch.nn.Linear(1, 2, bias=False)\n",
     "signs.py": """
 from dataclasses import dataclass

@@ -22,8 +22,10 @@ pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 SIZE = int(os.environ.get("FEDFLEET_MODEL_MB", "20")) * 10**6
 RUN_FILE = f"""
+secagg = false
 [run]
 rounds = 3
+seed = 1
 [task]
 name = "digits"
 network = "mlp"

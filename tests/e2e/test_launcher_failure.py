@@ -10,7 +10,7 @@ from tests.support.up import Up, fl
 
 pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
-RUN_FILE = '[run]\nrounds = 1\n[task]\nname = "digits"\nnetwork = "mlp"\n[round]\nmin_online = 2\n'
+RUN_FILE = 'secagg = false\n[run]\nrounds = 1\n[task]\nname = "digits"\nnetwork = "mlp"\n[round]\nmin_online = 2\n'
 MODULE = "fl.flower.output_capture"
 """Only ServerApps import it."""
 BROKEN_INSTALLATION = f"""

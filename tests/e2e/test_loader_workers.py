@@ -49,6 +49,7 @@ def test_a_deployment_with_workers_equals_its_simulation(tmp_path):
         "task": {"name": "augmented:Augmented"},
         "round": {"min_online": 2, "quorum": 2},
         "evaluation": {"sites_every": 1},
+        "secagg": False,
     }
     (folder / "augmented.py").write_text(TASK)
     (folder / "run.toml").write_text(tomli_w.dumps(config))

@@ -99,7 +99,7 @@ def centre(tmp_path_factory: pytest.TempPathFactory):
 
 def test_a_failing_task_is_logged_redacted_with_its_run_round_and_site(centre, tmp_path):
     (tmp_path / "own.py").write_text(OWN_TASK)
-    (tmp_path / "run.toml").write_text('[task]\nname = "own:Own"\nhow = "public"' + RUN)
+    (tmp_path / "run.toml").write_text('secagg = false\n[task]\nname = "own:Own"\nhow = "public"' + RUN)
     assert fl("run", "start", tmp_path / "run.toml", home=centre.home.path).returncode == 1
     failure = centre.wait(lambda: centre.site.events("task failed"), "the failure at the site")[0]
     private_log = centre.folder / "lyon" / "runner.log"

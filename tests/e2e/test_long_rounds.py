@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.federation, pytest.mark.extended]
 TASK = Path(__file__).parents[1] / "support" / "sleeping_task.py"
 SCALED = {"deadline_min_s": 4.0, "min_online": 4}
 POOLED_LOSS = (300 * 0.7**2 + 700 * 0.3**2) / 1000
-both_modes = pytest.mark.parametrize("mode", [{}, {"secagg": {}}], ids=["plain", "secure"])
+both_modes = pytest.mark.parametrize("mode", [{"secagg": False}, {}], ids=["plain", "secure"])
 
 
 @pytest.fixture(scope="module")
@@ -67,7 +67,7 @@ def test_a_run_waits_while_its_sites_train_for_another(home, start, mode):
     short = start(1000, {"small_s": 2.0, "large_s": 2.0}, **mode)  # it must outlast the other run's submission
     try:
         wait_until(lambda: load_state(short).committed_rounds, 200)
-        check(start(1, {"small_s": 40.0, "large_s": 40.0}), 4)
+        check(start(1, {"small_s": 40.0, "large_s": 40.0}, secagg=False), 4)
         last = max(6, load_state(short).committed_rounds + 1)
         wait_until(lambda: load_state(short).committed_rounds > last, 280)  # by then, the last one is evaluated
     finally:
@@ -85,7 +85,9 @@ def test_a_run_waits_while_its_sites_train_for_another(home, start, mode):
 
 
 def test_a_written_limit_ends_the_run_after_one_attempt_and_frees_the_sites(start):
-    state = ended(start(1, {"small_s": 3000.0, "large_s": 3000.0}, round=SCALED | {"deadline_max_s": 20.0}))
+    state = ended(
+        start(1, {"small_s": 3000.0, "large_s": 3000.0}, round=SCALED | {"deadline_max_s": 20.0}, secagg=False)
+    )
     assert "in 1 attempt" in state.ended.reason
     assert "round.deadline_max_s" in state.ended.reason
-    check(start(1, {}), 4)
+    check(start(1, {}, secagg=False), 4)

@@ -21,6 +21,7 @@ ROUNDS = 10
 # Fewer than the crashes per minute after which the supervisor gives up.
 DEATHS = ["runtime.push_object", "fleet.pull_messages", "claim_replies", "runtime.pull_messages"]
 RUN_FILE = f"""
+secagg = false
 [run]
 name = "lost"
 rounds = {ROUNDS}

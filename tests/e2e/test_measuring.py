@@ -52,7 +52,8 @@ def trained(running, tmp_path_factory):
     """The registry entry of a model trained for two rounds."""
     tmp_path = tmp_path_factory.mktemp("run")
     (tmp_path / "run.toml").write_text(
-        RUN.read_text()
+        "secagg = false\n"  # parity needs exact updates
+        + RUN.read_text()
         .replace("rounds = 10", "rounds = 2")
         .replace('"patients.csv"', f'"{RUN.with_name("patients.csv")}"')
         + "[data]\ntraining_only = false\n"  # so that pandas can compute the same statistics from the shards

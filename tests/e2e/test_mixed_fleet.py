@@ -16,6 +16,7 @@ from fl.system.files import write_atomic
 from server.processes import gateway
 from tests.e2e.test_control_plane import model_of, undisturbed
 from tests.support import gates, old_release
+from tests.support.policies import OPEN
 from tests.support.real_centre import RealCentre
 from tests.support.released_centre import ReleasedCentre, output_of
 from tests.support.routes import SuperLinkMessages
@@ -28,6 +29,7 @@ RUN = {
     "task": {"name": "digits", "network": "mlp"},
     "round": {"min_online": 3, "quorum": 1.0},
     "evaluation": {"sites_every": 2},
+    "secagg": False,
 }
 
 
@@ -165,6 +167,7 @@ def test_an_older_site_is_refused_until_it_is_upgraded_directly(tmp_path, monkey
             output_of(sys.executable, *join)  # the token is still valid
 
             centre.replace_site("site-1", sys.executable)
+            write_atomic(tmp_path / "site-1" / "policy.toml", OPEN)
             centre.wait(lambda: not client.site("site-1").row.needs_upgrade, "the upgraded site")
         trained, simulated = train_and_simulate(centre, RUN | {"round": {"min_online": 1}})
         assert trained == simulated
@@ -182,6 +185,8 @@ def test_a_current_site_takes_no_work_until_its_centre_is_upgraded(tmp_path, mon
         assert step in link_log(centre, "site-1")
         centre.wait(lambda: step in centre.fl("server", "site", "list", "--json"), "its report")
         config = RUN | {"round": {"min_online": 1}}
+        del config["secagg"]  # that release masks only with the table
+        write_atomic(tmp_path / "site-1" / "policy.toml", OPEN)
         (tmp_path / "run.toml").write_text(tomli_w.dumps(config))
         journal = centre.home.runs / json.loads(centre.fl("run", "start", "run.toml", "--detach", "--json"))["run"]
         centre.wait(lambda: load_state(journal).sessions, "the run's start")

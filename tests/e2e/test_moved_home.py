@@ -38,6 +38,7 @@ TRIAL = {
     "task": {"name": "digits", "network": "mlp"},
     "round": {"min_online": 3, "quorum": 1.0},
     "evaluation": {"sites_every": 0},
+    "secagg": False,
 }
 EXAMPLES = Path(__file__).parents[2] / "examples"
 CONTROL = "server/control.json"

@@ -8,7 +8,12 @@ from tests.support.recovery import online_nodes
 
 pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
-RUN = {"task": {"name": "digits", "network": "mlp"}, "run": {"rounds": 1}, "round": {"min_online": 1, "rejoin_s": 600}}
+RUN = {
+    "task": {"name": "digits", "network": "mlp"},
+    "run": {"rounds": 1},
+    "round": {"min_online": 1, "rejoin_s": 600},
+    "secagg": False,
+}
 
 
 def test_a_site_that_was_stopped_together_with_the_centre_is_in_the_first_run(tmp_path):

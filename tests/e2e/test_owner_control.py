@@ -27,6 +27,7 @@ TASK = {
 }
 POLICY = 'version = 3\napprovals = { enabled = false, hold_small_changes = false }\ndata.selections = "any"\n'
 """Refuses what it does not allow, and needs no declaration of the task's classes."""
+UNMASKED = 'secagg.unmasked = "allow"\n'
 ROUND = {"min_online": 4, "quorum": 1.0, "attempts": 1}
 
 
@@ -102,10 +103,11 @@ def federation(centre, capsys, monkeypatch):
 
 
 def test_a_run_trains_on_its_dataset_and_the_log_says_what_left(federation):
+    federation.policy(POLICY + UNMASKED)
     federation.declare("heart", "--columns", "age,crp,ill", "--id-column", "pid", "--projects", "cardio")
     federation.declare("lung", sites=SITES[:2], rows=60)
     purpose = "<b>Risk</b> [red]=1+1"
-    run = ("run", "start", federation.file(), "--dataset", "heart", "--purpose", purpose)
+    run = ("run", "start", federation.file(secagg=False), "--dataset", "heart", "--purpose", purpose)
     assert "offers the dataset heart to the project oncology" in federation.fl(
         *run, "--project", "oncology", fails=True
     )
@@ -117,7 +119,7 @@ def test_a_run_trains_on_its_dataset_and_the_log_says_what_left(federation):
     assert 250 < sent["rows"] <= 400
     assert sent["bytes"] > 0
 
-    federation.fl("run", "start", federation.file(round={}), "--dataset", "lung", "--project", "oncology")
+    federation.fl("run", "start", federation.file(round={}, secagg=False), "--dataset", "lung", "--project", "oncology")
     assert all(entry["rows"] <= 60 for entry in federation.log("site-2", "--dataset", "lung") if entry.get("rows"))
     assert not federation.log("site-3", "--project", "oncology")
 
@@ -227,9 +229,9 @@ def test_a_secure_run_waits_for_the_owners_and_uses_what_they_approved(federatio
 
 
 def test_a_restored_copy_of_the_ledger_stops_the_site_until_its_owner_decides(federation):
-    federation.policy(POLICY + "[privacy]\nrequired = true\nepsilon = 5.0\n")
+    federation.policy(POLICY + UNMASKED + "[privacy]\nrequired = true\nepsilon = 5.0\n")
     federation.declare("cohort", "--population", "cohort")
-    run = ("run", "start", federation.file(privacy={"epsilon": 4.0, "mode": "local", "spare_rounds": 0}))
+    run = ("run", "start", federation.file(privacy={"epsilon": 4.0, "mode": "local", "spare_rounds": 0}, secagg=False))
     secagg, copy = federation.home("site-1") / "secagg", federation.centre.folder / "copy"
     shutil.copytree(secagg, copy, symlinks=True)
     federation.fl(*run, "--dataset", "cohort")

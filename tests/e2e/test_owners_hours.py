@@ -31,7 +31,12 @@ pytestmark = [pytest.mark.federation, pytest.mark.timeout(1200), pytest.mark.ext
 APP = Path(__file__).parent / "apps" / "mean"
 SITES = ("site-1", "site-2", "site-3")
 TASK = {"name": "digits", "network": "mlp"}
-RUN = {"run": {"name": "patient", "rounds": 2, "seed": 11}, "task": TASK, "evaluation": {"sites_every": 0}}
+RUN = {
+    "run": {"name": "patient", "rounds": 2, "seed": 11},
+    "task": TASK,
+    "evaluation": {"sites_every": 0},
+    "secagg": False,
+}
 
 
 @pytest.fixture(scope="module")

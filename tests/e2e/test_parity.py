@@ -19,6 +19,7 @@ pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 # The round closes when two of three sites have replied, so the machine's load decides the survivors, not the seed.
 RUN_FILE = """
+secagg = false
 [run]
 name = "parity"
 rounds = 3
@@ -83,6 +84,7 @@ class Head(Digits):
 HEAD_RUN = """
 [run]
 rounds = 2
+seed = 1
 [task]
 name = "head:Head"
 network = "mlp"
@@ -98,8 +100,8 @@ def test_a_head_on_a_frozen_base_matches_its_simulation_and_16_bit_secure_aggreg
     (tmp_path / "head.py").write_text(HEAD)
     federation = Up(home, "--num-sites", "3", "--task", "digits")
     try:
-        for more in ("", '[secagg]\nprofile = "packed16"\nclip = 1.0\nweight_cap = 400\n'):
-            (tmp_path / "run.toml").write_text(HEAD_RUN + more)
+        for secagg in ("false", '{ profile = "packed16", clip = 1.0, weight_cap = 400 }'):
+            (tmp_path / "run.toml").write_text(f"secagg = {secagg}{HEAD_RUN}")
             done = fl("run", "start", tmp_path / "run.toml", "--json", home=home)
             assert done.returncode == 0, done.stderr
             journals.append(Path(json.loads(done.stdout)["journal"]))

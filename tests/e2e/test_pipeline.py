@@ -17,7 +17,6 @@ DEFINITION = {
         "training": {"learning_rate": 0.5},
         "round": {"min_online": 3},
         "evaluation": {"sites_every": 0},
-        "secagg": {},
     },
     "gate": {"sites": {"accuracy": {"at_least": 0.5}}},
     "promote": "production",

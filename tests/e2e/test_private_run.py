@@ -51,7 +51,7 @@ def test_training_and_queries_spend_privacy_budget_at_real_sites(centre, tmp_pat
             "strategy": {"name": "fedavg"},
             "round": {"min_online": 4, "quorum": 1.0},
             "privacy": {"epsilon": 4.0, "mode": mode, "clip": 0.5},
-            **({"secagg": {}} if mode == "distributed" else {}),
+            **({} if mode == "distributed" else {"secagg": False}),
         }
         gate = gates.gates_of(centre.folder)["site-1"]
         gate.allow(0)  # /metrics has ε only while the run is active

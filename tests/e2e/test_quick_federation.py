@@ -32,7 +32,7 @@ def model(journal, number):
 def test_a_secure_round_gives_the_model_of_a_plain_round_and_stores_no_update(tmp_path):
     federation = Up(tmp_path / "home", "--num-sites", "3", "--task", "digits")
     try:
-        secure, plain = train(federation.home, RUN | {"secagg": {}}), train(federation.home, RUN)
+        secure, plain = train(federation.home, RUN), train(federation.home, RUN | {"secagg": False})
     finally:
         federation.end()
     assert load_state(secure).rounds[1].sum.survivors == ("site-1", "site-2", "site-3")

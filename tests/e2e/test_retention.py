@@ -72,7 +72,7 @@ def test_deleted_runs_leave_nothing_but_models_that_still_work(centre, tmp_path,
         db.executescript(RECORD_LATE_CONTEXTS)
     Path("signs.py").write_text(TASK)
     private = start(PRIVATE)
-    start(CUSTOM)
+    start(f"secagg = false\n{CUSTOM}")  # the votes are listed by site
     Path("signs.py").unlink()
     fl(f"run start --app {EXAMPLES / 'flower_app'} --run-config rounds=1")
     fl("model vote 2")

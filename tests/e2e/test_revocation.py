@@ -76,6 +76,7 @@ def start_script(centre, folder):
         "run": {"rounds": 3, "site_state": True},
         "task": {"name": "train.py", "arguments": "--data {data} --work {work}", "variables": {"SITE": "{site}"}},
         "round": {"quorum": 1, "min_online": 1, "linger_s": 600, "rejoin_s": 0},
+        "secagg": False,
     }
     write(folder / "project", {"train.py": script(before=before, inside=EPOCH), "run.toml": tomli_w.dumps(config)})
     return start(centre, folder / "project/run.toml")

@@ -158,12 +158,12 @@ def test_batch_normalisation_on_unscaled_inputs_matches_the_unmasked_run(running
     shutil.copy(Path(gates.__file__).with_name("unscaled_tasks.py"), tmp_path)
     tables = {
         "task": {"name": f"unscaled_tasks:{task}"},
-        "run": {"rounds": 3},
+        "run": {"rounds": 3, "seed": 1},
         "training": {"batch_size": 8, "learning_rate": 0.02},
         "round": {"sites": ["site-1", "site-2", "site-3"], "min_online": 3, "quorum": 3},
     }
     models = []
-    for secagg in ({}, {"secagg": {}}):
+    for secagg in ({"secagg": False}, {}):
         (tmp_path / "run.toml").write_text(tomli_w.dumps(tables | secagg))
         done = fl("run", "start", tmp_path / "run.toml", "--json", home=running.home)
         assert done.returncode == 0, done.stderr
@@ -185,10 +185,11 @@ def submit_from_zoo(running, name, overrides):
     return connect(home=running.home).submit(folder / "run.toml", rounds=zoo_reference.ROUNDS, overrides=overrides)
 
 
-@pytest.mark.parametrize(("name", "overrides"), [("lazy", {"secagg": {}}), ("lstm", {}), ("resnet", {})])
-def test_a_deployed_model_of_the_zoo_matches_plain_fedavg(running, name, overrides):
+@pytest.mark.parametrize(("name", "is_secure"), [("lazy", True), ("lstm", False), ("resnet", False)])
+def test_a_deployed_model_of_the_zoo_matches_plain_fedavg(running, name, is_secure):
+    overrides = {} if is_secure else {"secagg": False}
     model = submit_from_zoo(running, name, overrides).wait(quiet=True).model()
-    zoo_reference.assert_matches(name, model, is_secure=bool(overrides))
+    zoo_reference.assert_matches(name, model, is_secure=is_secure)
 
 
 def test_sites_refuse_a_model_that_cannot_be_private_before_the_first_round(running):

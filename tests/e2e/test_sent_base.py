@@ -102,7 +102,10 @@ def bob(centre, tmp_path):
 @pytest.fixture
 def submit(bob, tmp_path):
     def start(task, **tables):
-        config = {"run": {"rounds": 2, "send_base": True}, "round": {"min_online": 3, "quorum": 3, "attempts": 1}}
+        config = {
+            "run": {"rounds": 2, "seed": 1, "send_base": True},
+            "round": {"min_online": 3, "quorum": 3, "attempts": 1},
+        }
         (tmp_path / "run.toml").write_text(tomli_w.dumps({**config, "task": task, **tables}))
         return json.loads(bob("run", "start", "run.toml", "--detach", "--json"))["run"]
 

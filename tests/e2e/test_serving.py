@@ -21,7 +21,7 @@ from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.federation
 
-RUN_FILE = '[run]\nrounds = 2\n[task]\nname = "digits"\nnetwork = "mlp"\n[round]\nmin_online = 2\n'
+RUN_FILE = 'secagg = false\n[run]\nrounds = 2\n[task]\nname = "digits"\nnetwork = "mlp"\n[round]\nmin_online = 2\n'
 SITES = ("site-1", "site-2")
 ROW = [
     {"name": "age", "shape": [1], "datatype": "FP64", "data": [61.0]},

@@ -36,7 +36,7 @@ def test_runs_wait_for_the_owner_and_the_spent_budget_is_at_least_the_centres(fe
     def start(**tables):
         with centre.client() as client:
             before = {run.name for run in client.runs()}
-            fl("run", "start", federation.file({"name": "digits"}, round=ROUND, **tables), "--detach")
+            fl("run", "start", federation.file({"name": "digits"}, round=ROUND, secagg=False, **tables), "--detach")
             (name,) = {run.name for run in client.runs()} - before
         return name
 

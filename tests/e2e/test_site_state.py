@@ -55,6 +55,7 @@ def start(centre, folder, rounds, spoiled="", **tables):
         "run": {"rounds": rounds, "site_state": True},
         "task": {"name": "stateful_task:History", "network": "linear", "spoiled": spoiled},
         "round": {"min_online": 3, "quorum": 2, "deadline_s": 300.0, **tables.pop("round", {})},
+        "secagg": False,
         **tables,
     }
     shutil.copy(stateful_task.__file__, folder)

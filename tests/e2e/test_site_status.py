@@ -30,6 +30,7 @@ RUN = {
     # A run that is not notified of a lost message makes no progress until the test has timed out.
     "round": {"min_online": 3, "quorum": 1, "deadline_s": 3600.0},
     "evaluation": {"sites_every": 3},
+    "secagg": False,
 }
 ENDLESS = {**RUN, "run": {"name": "endless", "rounds": 100_000}, "evaluation": {"sites_every": 0}}
 LINK, RUNNER, SUPERNODE = "-m edge.link", "-m edge.runner", "flower-supernode"

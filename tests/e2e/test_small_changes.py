@@ -71,7 +71,7 @@ def rows_of(centre, journal):
     return json.loads((journal / RESULT).read_text())["rows"]
 
 
-@pytest.mark.parametrize(("route", "tables"), [("direct", {"secagg": {}}), ("superlink", {})])
+@pytest.mark.parametrize(("route", "tables"), [("direct", {}), ("superlink", {"secagg": False})])
 def test_the_run_waits_before_its_first_sum_and_continues_after_the_approval(tmp_path, monkeypatch, route, tables):
     with federation(tmp_path, monkeypatch, SITES, route) as (centre, _):
         centre.wait((centre.home.path / "secagg/roster.json").exists, "the roster")
@@ -97,7 +97,7 @@ def test_the_run_waits_before_its_first_sum_and_continues_after_the_approval(tmp
 def test_a_change_between_the_secure_stages_holds_the_masked_vector(tmp_path, monkeypatch):
     with federation(tmp_path, monkeypatch, SITES, idle_s=0) as (centre, pods):
         centre.wait((centre.home.path / "secagg/roster.json").exists, "the roster")
-        journal = start(centre)
+        journal = start(centre, secagg=False)
         for site in SITES:
             approve(centre, site)
         assert rows_of(centre, journal) == 240
@@ -122,7 +122,7 @@ def test_an_outdated_task_image_answers_no_analysis_and_the_operator_sees_why(tm
     python = old_release.install(tmp_path / "released", "f28274a1")
     with federation(tmp_path, monkeypatch, ["oslo"]) as (centre, pods):
         pods.command = lambda name, argv: [word.replace(sys.executable, f"{python} -P") for word in argv]
-        journal = start(centre, round={"min_online": 1})
+        journal = start(centre, round={"min_online": 1}, secagg=False)
         approve(centre, "oslo")
         ended = centre.wait(lambda: load_state(journal).ended, "the run")
         assert "task image is outdated" in str(ended)

@@ -32,6 +32,7 @@ RUN = {
     "run": {"rounds": 1, "seed": 4},
     "task": {"name": "digits", "network": "mlp"},
     "round": {"min_online": 4, "quorum": 4},
+    "secagg": False,
 }
 PYPROJECT = """
 [project]

@@ -37,6 +37,7 @@ PLAIN = {
     "task": {"name": "digits", "network": "mlp"},
     "round": {"min_online": 3, "quorum": 3, "deadline_s": 600.0, "wait_s": 900.0},
     "evaluation": {"sites_every": 0},
+    "secagg": False,
 }
 SECURE = {**PLAIN, "run": {"name": "secure", "rounds": 3000}, "secagg": {"weight_cap": 500}}
 STAGE = "(key exchange|share exchange|masked updates|agreement on the survivors|unmasking)"

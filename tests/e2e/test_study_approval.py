@@ -34,7 +34,6 @@ name = "digits"
 network = "mlp"
 [round]
 attempts = 1
-[secagg]
 """
 
 

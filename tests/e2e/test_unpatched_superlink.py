@@ -11,6 +11,7 @@ from tests.support.up import Up, fl, processes_of
 pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 RUN_FILE = """
+secagg = false
 [run]
 rounds = 1
 [task]

@@ -57,7 +57,7 @@ def test_a_subgroup_that_is_small_at_one_site_is_withheld(tmp_path, monkeypatch)
         centre.wait(lambda: len(online_nodes(centre.home)) == 3, "the sites")
         centre.wait((centre.home.path / "secagg/roster.json").exists, "the roster")
 
-        journal, ended = run(centre, secagg={})
+        journal, ended = run(centre)
         assert (journal / RESULT).exists(), ended
         table, model = json.loads((journal / RESULT).read_text())["parts"]
         assert [line["rows"] for line in table["tables"]["group_sizes"]] == [240, 169, 71]

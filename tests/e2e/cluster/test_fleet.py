@@ -44,8 +44,6 @@ id = "inflammation"
 name = "glm"
 family = "gaussian"
 formula = "crp ~ age"
-
-[secagg]
 """
 
 

@@ -29,6 +29,7 @@ VOLUMES = STATE / "volumes" / SITE
 USER = 1000730000
 PASSWORD = "the heart database's password"
 RUN = """
+secagg = false
 run = {{name = "{dataset}", rounds = 10000, dataset = "{dataset}"}}
 task = {{name = "digits", network = "mlp"}}
 round = {{min_online = 1, quorum = 1, sites = ["managed"]}}

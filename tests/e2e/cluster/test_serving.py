@@ -32,6 +32,7 @@ NAME, SERVERS = "site-fl-site-serving", "app.kubernetes.io/component=serving"
 VOLUMES = ("graz-home", "graz-models")
 ROWS = {"age": [35.0, 61.0, 80.0], "crp": [12.0, 190.0, 40.0]}
 RUN = """
+secagg = false
 [run]
 name = "sepsis"
 dataset = "sepsis"
@@ -88,7 +89,7 @@ class ServingSite:
             data=[{"name": "records", "hostPath": str(write_table())}],
             datasets=[{"name": "sepsis", "volume": "records"}],
             storage={"persistent": True, "storageClassName": VOLUMES[0]},
-            policy={"initial": "strict", "serving": {"models": ["production"], "keys": [key], "shareMetrics": True}},
+            policy={"initial": "open", "serving": {"models": ["production"], "keys": [key], "shareMetrics": True}},
             serving=serving,
         )
         # The certificate is for the Service's address, which is known only now; the pod waits for its Secrets.

@@ -208,6 +208,7 @@ def submit_upload(centre, site, folder):
         "run": {"name": site.id, "rounds": 1},
         "task": {"name": "uploaded:Uploaded", "network": "linear"},
         "round": {"sites": [site.id], "min_online": 1, "quorum": 1},
+        "secagg": False,
     }
     folder.mkdir()
     (folder / "uploaded.py").write_text(TASK)

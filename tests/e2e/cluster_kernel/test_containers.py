@@ -53,6 +53,7 @@ with open_actions(home) as (actions, admin):
     rita = Actor(who="rita", via="api")
     upload = {"own.py": b"from fl import Task\\nclass Own(Task): ...\\n"}
     run_file = {"run": {"name": "own"}, "task": {"name": "own:Own"}, "evaluation": {"centre_every": 1}}
+    run_file["secagg"] = False
     outcome = {"run": actions.runs.submit(rita, run_file, upload=upload)}
     uploaded_tasks.prepare(actions.home, actions.home.runs / outcome["run"], "default")  # as before each start
 read_settings = f'''

@@ -17,7 +17,7 @@ TABLE = {"columns": ["a", "b"], "target": "ill", "classes": [0, 1]}
 # A result is reproducible only with all sites, and each fault of a burst can cost an attempt.
 ALL_SITES = {"sites": list(SITES), "min_online": len(SITES), "attempts": BURST_SIZE + 1}
 TRAINING = {
-    "run": {"rounds": ROUNDS},
+    "run": {"rounds": ROUNDS, "seed": 1},
     "task": {"name": "tabular", "hidden": [], "scale": {"a": [0, 1], "b": [0, 1]}, **TABLE},
     "training": {"learning_rate": 0.02},
     "strategy": {"name": "fedavg"},
@@ -25,11 +25,11 @@ TRAINING = {
 }
 PRIVACY = {"epsilon": EPSILON, "clip": 0.5, "spare_rounds": BURST_SIZE * ROUNDS}
 RUN_FILES = {
-    "plain": {**TRAINING, "strategy": {"name": "fedadam"}},
+    "plain": {**TRAINING, "strategy": {"name": "fedadam"}, "secagg": False},
     # One batch, because an attempt that was interrupted during unmasking is repeated with a new seed.
     "secure": {**TRAINING, "training": {"learning_rate": 0.5, "batch_size": 1000}, "secagg": {}},
     "private": {**TRAINING, "secagg": {}, "privacy": {**PRIVACY, "max_dropouts": 0}},
-    "private-local": {**TRAINING, "privacy": {**PRIVACY, "mode": "local"}},
+    "private-local": {**TRAINING, "privacy": {**PRIVACY, "mode": "local"}, "secagg": False},
     "analysis": {"task": {"name": "glm", **TABLE}, "round": ALL_SITES, "secagg": {}},
 }
 KINDS = (*RUN_FILES, "app")
