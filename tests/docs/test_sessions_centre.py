@@ -42,7 +42,7 @@ def test_a_centre_does_what_its_pages_say(session):
         session.start("fl server up", until="sites reach it")
 
     def work():
-        (session.directory / "run.toml").write_text('[task]\nname = "digits"\n[run]\nname = "digits"\n')
+        (session.directory / "run.toml").write_text('secagg = false\n[task]\nname = "digits"\n[run]\nname = "digits"\n')
         session.follow(run)
         session.follow(f"{RECOVERY}#create-a-backup")
         assert "fl server confirm" in session.prepare("fl server restore centre.backup --home other")

@@ -75,7 +75,7 @@ def test_a_served_model_is_monitored_and_rolled_back_as_the_page_says(session, m
 @pytest.mark.timeout(900)
 def test_pipelines_are_applied_and_triggered_as_the_page_says(session):
     session.prepare("fl init pipelines")
-    session.start("fl up --num-sites 2", until="ready at")
+    session.start("fl up", until="ready at")
     session.follow(PIPELINES, without=[command for command, _ in steps(f"{PIPELINES}#use-kubeflow-pipelines")])
     (program,) = pages.fences(PIPELINES, "python")
     assert "passed the gate" in session.prepare(
@@ -91,7 +91,8 @@ def test_a_model_is_released_and_rolled_back_as_the_page_says(session):
     public_key = re.search(r"[0-9a-f]{64}", session.prepare("fl model key release.key"))[0]
     session.start(f"fl up --num-sites 2 --serve-key {public_key}", until="ready at")
     for seed in (1, 2):
-        (session.directory / "run.toml").write_text(f'[run]\nrounds = 1\nseed = {seed}\n[task]\nname = "digits"\n')
+        run_file = f'secagg = false\n[run]\nrounds = 1\nseed = {seed}\n[task]\nname = "digits"\n'
+        (session.directory / "run.toml").write_text(run_file)
         session.prepare("fl run start run.toml")
     (session.directory / "gate.toml").write_text("[sites.accuracy]\nat_least = 0.0\n")
     session.prepare("fl model promote 1 production")
@@ -154,7 +155,7 @@ def test_a_model_and_its_descendant_are_erased_as_the_page_says(session):
         assert session.status == 0, printed
         return printed
 
-    run_file = '[task]\nname = "digits"\n[round]\nsites = ["{}"]\nmin_online = 1\n[run]\nrounds = 1\n'
+    run_file = 'secagg = false\n[task]\nname = "digits"\n[round]\nsites = ["{}"]\nmin_online = 1\n[run]\nrounds = 1\n'
     (session.directory / "first.toml").write_text(run_file.format("site-1"))
     (session.directory / "next.toml").write_text(run_file.format("site-2") + 'initial_model = "copy.safetensors"\n')
     session.start("fl up --num-sites 2", until=SERVING["fl up"])

@@ -70,7 +70,7 @@ def test_a_model_that_passes_the_gate_is_released_and_one_that_fails_is_not(tmp_
             serving = client.serving("production")
             (release,) = serving.releases
             assert (release.model, release.state) == (1, "completed")
-            assert [site.active for site in serving.sites] == [release.number] * 2
+            assert [site.active for site in serving.sites] == [release.number] * 3
 
             # The page's last command trained model 2. Repeating it is what a retried train task does.
             *_, (start, _) = steps(PAGE)
