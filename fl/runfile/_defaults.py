@@ -30,3 +30,11 @@ def without_unwritten_deadline(tables: Mapping[str, Any]) -> dict[str, Any]:
     is_unwritten = all(table.get(key) == value for key, value in UNWRITTEN_DEADLINE.items())
     omitted = tuple(UNWRITTEN_DEADLINE) if is_unwritten else ("deadline_grows",)
     return {**tables, "round": {key: value for key, value in table.items() if key not in omitted}}
+
+
+def without_unwritten_seed(tables: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a configuration without the default seed, which JSON cannot distinguish from a written one."""
+    table = tables.get("run")
+    if not isinstance(table, Mapping) or is_written(table.get("seed", 0)):
+        return dict(tables)
+    return {**tables, "run": {key: value for key, value in table.items() if key != "seed"}}

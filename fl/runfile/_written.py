@@ -11,7 +11,7 @@ Written = Mapping[str, Any] | None
 """A file's values by dotted key; ``None`` if they are unknown."""
 
 _ALWAYS_STORED = {
-    "run": "name rounds seed",
+    "run": "name rounds",
     "training": "epochs batch_size learning_rate",
     "strategy": "name",
     "round": "cohort min_online over_selection quorum deadline_s deadline_min_s deadline_factor attempts wait_s "

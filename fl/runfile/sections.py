@@ -35,8 +35,9 @@ class RunSection:
     rounds: Annotated[int, Range(at_least=1, at_most=100_000)] = 10
     """Number of training rounds. With ``[privacy]`` the default is 100."""
 
-    seed: NonNegativeInt = 1
-    """The seed from which every random choice of the run is derived."""
+    seed: NonNegativeInt = DefaultInt(1)
+    """The seed from which every random choice of the run is derived, except the test sets. Unless it is written, the
+    centre draws and records a new one for each training, so that runs start from different models."""
 
     initial_model: ModelPath | None = None
     """Path of a safetensors file or a PyTorch state dictionary to start from; a local file is uploaded.

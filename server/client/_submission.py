@@ -15,9 +15,9 @@ def as_written(fields: Mapping[str, Any]) -> dict[str, Any]:
     """
     body = dict(fields)
     if isinstance(body.get("config"), Mapping):
-        from fl.runfile._defaults import without_unwritten_deadline  # its package imports NumPy
+        from fl.runfile import _defaults  # its package imports NumPy
 
-        body["config"] = without_unwritten_deadline(body["config"])
+        body["config"] = _defaults.without_unwritten_seed(_defaults.without_unwritten_deadline(body["config"]))
     return body
 
 

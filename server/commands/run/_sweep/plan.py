@@ -60,12 +60,17 @@ def variants(file: Path, overrides: Mapping[str, Any], seeds: Sequence[int] | No
             config = RunConfig.from_dict(_tables.overridden(RunConfig, tables, {**point.settings, **seed}))
         if not config.kind.has_rounds:
             raise ConfigError(f"{file} is {config.kind.noun}, but a sweep needs rounds", hint="use fl run start")
-        found.append(Variant(name=point.name, config=config))
+        found.append(Variant(name=point.name, config=_with_written_seed(config)))
         warnings = _effects.warnings(config, _settings.outline(config, file), written_of(config))
         effects.append((point.settings, warnings))
     _effects.check_sweep(effects)
     _check_cohorts([variant.config for variant in found if variant.config.secagg])
     return found
+
+
+def _with_written_seed(config: RunConfig) -> RunConfig:
+    """Variants are compared by their common seeds, so the centre must not draw one for each."""
+    return dataclasses.replace(config, run=dataclasses.replace(config.run, seed=int(config.run.seed)))
 
 
 def _check_axes(sweep: Sweep, overrides: Mapping[str, Any]) -> None:
