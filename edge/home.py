@@ -7,6 +7,7 @@
     .had-policy-v*       the policy versions that the site has had (fl.policy._history)
     datasets.toml        the owner's named datasets (edge.datasets)
     removed-datasets.toml    the populations of removed datasets (edge.datasets.dataset_edits)
+    public-seeds.json    the runs whose custom code keeps public seeds (edge.runner.run_secrets)
     approvals/           studies that wait for the owner, and the owner's decisions (edge.approvals)
     notify/              which notifications the owner has been sent, and failed deliveries (edge._notify)
     console/users/       who may sign in to the owner's console (edge._console.users)
@@ -79,6 +80,7 @@ RESERVED = (
     "data-access",
     "fedfleet-ranks",
     "fedfleet-interpreter",
+    "fedfleet-run-secret",
     "fedfleet-work-dir",
 )
 """Keys of ``node_config`` that the site sets itself."""
@@ -297,6 +299,10 @@ class SiteFile:
     """Whether a task [trains on all visible GPUs](../how-to/use-gpus.md#train-on-several-gpus). A number sets the
     number of processes, also on a CPU."""
 
+    public_seeds: bool = False
+    """Whether custom code gets the [random numbers](custom-tasks.md#secret-random-numbers) of a simulation, as under
+    `fl up`. The centre can then compute any noise that the code adds, so this is only for test data."""
+
     serving: ServingSettings = dataclasses.field(default_factory=ServingSettings)
     """The [model server](../how-to/release-a-model.md). Relative paths start at the state directory."""
 
@@ -382,6 +388,8 @@ class Home:
     """The owner's policy."""
     policy_upgrade = _Entry("policy-upgrade.json")
     """Whether the site was upgraded to a policy with closed defaults."""
+    public_seeds = _Entry("public-seeds.json")
+    """The runs whose custom code keeps public seeds."""
     datasets = _Entry("datasets.toml")
     """The owner's named datasets."""
     removed_datasets = _Entry("removed-datasets.toml")

@@ -2,6 +2,8 @@
 
 ``derive(seed, "cohort", 3)`` is the same in every process and on every machine and, being a SHA-256 hash, independent
 of ``derive(seed, "cohort", 4)``. Nothing in the project draws from a global generator.
+
+A seed that is derived from a ``SecretSeed`` is one too, so code that only passes seeds on treats both alike.
 """
 
 from __future__ import annotations
@@ -10,9 +12,27 @@ import hashlib
 
 import numpy as np
 
+from fl.system.standalone.fedfleet_generators import subkey
+
+
+class SecretSeed(int):
+    """A seed of 256 bits that must fill a generator's whole state; see ``fl.system.standalone.fedfleet_generators``."""
+
+    __slots__ = ()
+
+    @classmethod
+    def of(cls, key: bytes) -> SecretSeed:
+        """Return the seed of 32 secret bytes."""
+        return cls(int.from_bytes(key))
+
+    @property
+    def key(self) -> bytes:
+        """The 32 bytes."""
+        return self.to_bytes(32)
+
 
 def derive(seed: int, *purpose: str | int) -> int:
-    """Derive a 63-bit seed for one purpose.
+    """Derive a 63-bit seed for one purpose, or a ``SecretSeed`` from another.
 
     Args:
         seed: The run's seed.
@@ -24,6 +44,8 @@ def derive(seed: int, *purpose: str | int) -> int:
         >>> derive(7, "cohort", 1) == derive(7, "cohort", 2)
         False
     """
+    if isinstance(seed, SecretSeed):
+        return SecretSeed.of(subkey(seed.key, *purpose))
     text = str(seed)
     for part in purpose:
         text += f"\x1f{type(part).__name__}:{part}"

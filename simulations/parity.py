@@ -101,7 +101,8 @@ class Parity:
         if self.first_divergent_round is not None:
             raise ParityError(
                 f"the models diverge in round {self.first_divergent_round}: {self.reason}",
-                hint="use the same hardware, package versions, data (--data) and number of sites (--num-sites)",
+                hint="use the same hardware, package versions, data (--data) and number of sites (--num-sites); "
+                "custom code has secret random numbers, except under fl up or with a site's public_seeds",
             )
 
 

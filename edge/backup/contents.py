@@ -19,6 +19,7 @@ INCLUDED = (
     "policy.toml*",
     "initial-policy.toml",
     "policy-upgrade.json",
+    "public-seeds.json",
     ".had-policy*",
     "datasets.toml*",
     "removed-datasets.toml",

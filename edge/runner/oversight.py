@@ -19,7 +19,7 @@ from edge.egress import _pause, _withheld, ledger_guard
 from edge.egress.entries import _record_withheld
 from edge.home import Home, SiteFile
 from edge.request import SiteRequest
-from edge.runner import _logged_study, _reply_texts, _reuse, clientapp, site_state
+from edge.runner import _logged_study, _reply_texts, _reuse, clientapp, run_secrets, site_state
 from edge.runner._kept_reply import MESSAGE_TYPES, KeptReply
 from edge.runner._kept_update import UpdateKeeper
 from edge.runner._small_changes import ChangeCheck
@@ -35,7 +35,7 @@ from edge.status import _work_directories
 from edge.status.usage import Usage
 from fl import disclosure
 from fl.errors import FLError, InputError, NotNowError, RefusedError, StorageError
-from fl.flower.node import _INTERPRETER
+from fl.flower.node import _INTERPRETER, RUN_SECRET
 from fl.flower.records import Job, _read_keep_loaded, _read_min_cell, _read_sent_base, read_split, request_content
 from fl.flower.wire import heads, messages
 from fl.flower.wire._work import work_of
@@ -209,6 +209,10 @@ class Oversight:
         environment = app.project and app.project.script and app.project.script.get("environment")
         if environment in self._site.environments:
             node_config[_INTERPRETER] = self._site.environments[str(environment)]
+        node_config.pop(RUN_SECRET, None)
+        if self._request.is_run_file and not self._request.is_builtin:
+            dataset = admission.dataset.name
+            node_config[RUN_SECRET] = run_secrets.of_request(self._home, self._site, self._request, dataset)
         self._node_config = node_config
         if node_config != current:
             context = messages.with_node_config(context, node_config)

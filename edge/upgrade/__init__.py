@@ -4,6 +4,7 @@
 module               stored by    change
 ===================  ===========  ========================================================================
 ``policy``           up to 0.5.0  notices a lost file, and makes approvals wait that lay dormant
+``public_seeds``     up to 0.5.0  lists the runs of custom code that have begun, so that they keep their seeds
 ``approvals``        up to 0.4.0  derives what each approval covers, and stores that beside the decision
 ``pending_studies``  up to 0.4.0  records what the review of each undecided study showed
 ``console_tokens``   up to 0.5.0  gives each token of the console an expiry
@@ -134,8 +135,9 @@ def _try_upgrading_policy(home: Home, say: Say) -> str:
 
 def _upgrade_policy(home: Home, say: Say) -> None:
     if remains.has_unrecorded_policy(home):
-        from edge.upgrade import policy
+        from edge.upgrade import policy, public_seeds
 
+        public_seeds.run(home, say)  # first, because the policy's record marks both steps as done
         policy.run(home, say)
 
 

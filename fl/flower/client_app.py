@@ -16,7 +16,7 @@ from fl.config import load
 from fl.errors import ConfigError
 from fl.flower import files, records
 from fl.flower._error_location import allows_locations
-from fl.flower.node import fingerprint_key, run_of, secure_site_of, site_of, store_release
+from fl.flower.node import fingerprint_key, run_of, run_secret, secure_site_of, site_of, store_release
 from fl.flower.wire.messages import file_named, with_file
 from fl.protocol._sent_base import needs_base
 from fl.protocol.operations import computes, privacy_terms
@@ -87,9 +87,11 @@ def _answer(message: Message, context: Context) -> Reply:
             arrays = files.attached_model()
     except records.MalformedRecordError as err:
         return Reply(site=site.id, request=placeholder, failure=Failure(code="malformed", reason=err.message))
+    split = records.read_split(message.content)
     site = dataclasses.replace(
         site,
-        split=records.read_split(message.content),
+        split=split,
+        _run_secret=run_secret(context, job.task, split),
         num_rounds=records._read_num_rounds(message.content),
     )
     try:

@@ -3,15 +3,15 @@
 The keys of ``node_config`` are ``site`` (its id), ``data-dir`` (its data), ``partition-id`` and ``num-partitions`` (for
 simulated sites without their own data), ``secagg-dir`` (its secure aggregation keys, see ``fl.worker.secagg``),
 ``task-rename`` (its column names, see ``fl.data.column_mapping``), ``data-access`` (see ``fl.data.access``),
-``fedfleet-ranks`` (the processes of data-parallel training; 0 is one for each GPU) and ``run-name`` (the centre's name
-for the run).
+``fedfleet-ranks`` (the processes of data-parallel training; 0 is one for each GPU), ``run-name`` (the centre's name
+for the run) and ``fedfleet-run-secret`` (see ``edge.runner.run_secrets``).
 """
 
 from __future__ import annotations
 
 import hmac
 import json
-from collections.abc import MutableMapping
+from collections.abc import Mapping, MutableMapping
 from pathlib import Path
 from typing import cast
 
@@ -23,6 +23,7 @@ from fl.data.column_mapping import SiteTask
 from fl.errors import ConfigError
 from fl.protocol.release import Release
 from fl.secagg.storage import IDENTITY
+from fl.system.standalone.fedfleet_generators import subkey
 from fl.tasks.base import Site
 from fl.tasks.runtime._work_directory import NODE_CONFIG_KEY as WORK_DIR
 from fl.worker.secagg import SecureSite
@@ -36,6 +37,7 @@ They are here because the runner reads them, and importing ``fl.flower.secagg`` 
 
 _INTERPRETER = "fedfleet-interpreter"
 """The key of ``node_config`` with the interpreter of a script's environment."""
+RUN_SECRET = "fedfleet-run-secret"  # noqa: S105  # a key's name
 
 
 def site_of(context: Context) -> Site:
@@ -70,10 +72,27 @@ def secure_site_of(context: Context) -> SecureSite | None:
 
 def fingerprint_key(context: Context) -> bytes:
     """The secret for fingerprints of the site's data, derived from its identity key; empty if the node has none."""
+    return _from_identity(context, b"fedfleet data fingerprint")
+
+
+def run_secret(context: Context, task: Mapping[str, object], split: str) -> bytes:
+    """Return the secret behind the random numbers of a run file's task; empty if its seeds are public.
+
+    A plain SuperNode has no runner to pass one, and derives it from its identity key.
+    """
+    secret = b""
+    if RUN_SECRET in context.node_config:
+        secret = bytes.fromhex(str(context.node_config[RUN_SECRET]))
+    elif ":" in str(task.get("name")):
+        secret = _from_identity(context, b"fedfleet random generators")
+    return secret and subkey(secret, json.dumps(task, sort_keys=True, default=repr), split)
+
+
+def _from_identity(context: Context, purpose: bytes) -> bytes:
     directory = context.node_config.get("secagg-dir")
     if not directory or not (key := Path(str(directory), IDENTITY)).is_file():
         return b""
-    return hmac.digest(key.read_bytes(), b"fedfleet data fingerprint", "sha256")
+    return hmac.digest(key.read_bytes(), purpose, "sha256")
 
 
 def store_release(context: Context, message_id: str, release: Release | None) -> None:

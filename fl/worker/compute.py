@@ -8,7 +8,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from fl import disclosure, seeding
+from fl import disclosure
 from fl.analyses import Analysis
 from fl.config import load, to_dict
 from fl.data import _people, data_warnings
@@ -34,6 +34,7 @@ from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.interface.variables import StrategyVariables
 from fl.tasks.personalisation.description import save_description
 from fl.tasks.personalisation.site import evaluate, initial_arrays, personalise, train
+from fl.tasks.runtime import site_seeds
 from fl.tasks.trainer import _ranks
 from fl.tasks.trainer._selection import trainer_of
 from fl.tasks.trainer.loop import EvaluationResult
@@ -252,11 +253,12 @@ def _train(job: Job, operation: Train) -> Result:
     training = training_config_for(job.request, job.training, job.site.id, operation=operation)
     if operation.work:
         _opt_in.check_equal_time(_opt_in.methods_of(job.task))
+    received = job.model
     job, variables, hooks = receive_variables(job, operation, training)
     is_evaluated = operation.evaluate and job.is_masked
     requested_effort = float(operation.effort.get(job.site.id, 1.0))
     effort = min(MAX_EFFORT, max(MIN_EFFORT, requested_effort))
-    seed = seeding.derive(job.request.seed, job.site.id)
+    seed = site_seeds.of_training(job.site, job.request.seed, received, training, effort)
     evaluation: dict[str, float] = {}
     withheld = ""
     with _data_parallel(job, training) as rank:  # before the evaluation, which would initialise CUDA
@@ -336,7 +338,7 @@ def _personalise(job: Job, operation: operations.Personalise) -> Result:
         site = dataclasses.replace(job.private.site, state=site.state)
     _ranks.decline("it builds a personalised model")
     rows: list[int] = []
-    seed = seeding.derive(job.request.seed, site.id)
+    seed = site_seeds.of_training(site, job.request.seed, job.model, training)
     personalise(job.task, job.model, site, training, seed=seed, on_result=lambda done: rows.append(done.num_examples))
     save_description(job.task, site, training)
     return Result(rows=max(rows, default=0))  # only for the egress log

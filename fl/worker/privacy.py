@@ -165,7 +165,8 @@ class PrivateSite:
 
     def _seed(self, request: Request) -> int:
         """A secret seed for dropout: with a known one, the sum would reveal which record is at which position."""
-        return int.from_bytes(self._random(request, "model")[:7])
+        key = self._random(request, "model")
+        return seeding.SecretSeed.of(key) if self.site._run_secret else int.from_bytes(key[:7])
 
     def _random(self, request: Request, purpose: str) -> bytes:
         """Return 32 unpredictable bytes."""

@@ -30,6 +30,7 @@ properties:
       taskSeconds: {type: [number, "null"], exclusiveMinimum: 0, default: null, description: "Time limit of one task, in seconds; unset: 12 hours, as long as Flower keeps a message."}
       taskMemoryMiB: {type: [integer, "null"], minimum: 64, default: null, description: "Memory limit of one task, in MiB; unset ends a task only near its container's limit."}
       standbyAfterSeconds: {type: [number, "null"], minimum: 0, default: null, description: "Time without a run after which the SuperNode, and in mode `warm` the runner with torch, are stopped until the next message; 0 never stops them; unset: 300."}
+      publicSeeds: {type: boolean, default: false, description: "Give custom code the random numbers of a simulation. The centre can then compute any noise that the code adds, so this is only for test data."}
       warmApps: {type: integer, minimum: 0, default: 3, description: "Mode `warm`: number of apps that stay imported for their next task."}
       outboxMiB: {type: integer, minimum: 1, default: 4096, description: "Disk space limit for replies that are waiting to be sent, in MiB."}
       appStateMiB: {type: [integer, "null"], minimum: 1, default: null, description: "Disk space limit for the `context.state` and last replies of Flower apps, in MiB; unset: 4096."}

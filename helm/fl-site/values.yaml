@@ -58,6 +58,9 @@ site:
   # Time without a run after which the SuperNode, and in mode `warm` the runner with torch, are stopped until the next
   # message; 0 never stops them; unset: 300.
   standbyAfterSeconds: null
+  # Give custom code the random numbers of a simulation. The centre can then compute any noise that the code adds, so
+  # this is only for test data.
+  publicSeeds: false
   # Mode `warm`: number of apps that stay imported for their next task.
   warmApps: 3
   # Disk space limit for replies that are waiting to be sent, in MiB.

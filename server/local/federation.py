@@ -356,6 +356,7 @@ class LocalFederation:
             "gateways": list(token.gateways),
             "partition_id": number,
             "num_partitions": self.config.sites,
+            "public_seeds": True,  # so that a simulation reproduces its runs
             "threads": max(1, portable.cpu_count() // self.config.sites),
             "serving": {"address": self._reserve_model_server(name)},
         }

@@ -180,6 +180,8 @@ class RealCentre:
             "data_dir": str(site / "data"),
             **settings,
         }
+        if (python or self.pythons[1]) == sys.executable:  # so that tests can compare runs; other releases lack the key
+            facts.setdefault("public_seeds", True)
         write_atomic(site / "site.toml", tomli_w.dumps(facts))
         write_atomic(site / "token", token, mode=0o600)
         if self.policy and not (site / "policy.toml").exists():

@@ -34,7 +34,7 @@ class Site:
         self.log = home / "runner.log"
         self.work, self.policy = home / "runner", home / "policy.toml"
         self.preload = preload
-        known = {"id": "probe", "gateways": ["gateway.invalid:443"]}
+        known = {"id": "probe", "gateways": ["gateway.invalid:443"], "public_seeds": True}  # as simulated
         (home / "site.toml").write_text(tomli_w.dumps(known | options))
         if not self.policy.exists():
             self.policy.write_text(OPEN)

@@ -30,12 +30,11 @@ from fl.journal.app_run import CALLS, REPLAY, SEED
 from fl.system import random_state
 from fl.system._file_errors import reading, writing
 from fl.system.files import sync_directory, write_atomic
+from fl.system.standalone.fedfleet_generators import replace_torch_state
 
 SEED_BYTES = 32
 _MT_WORDS = 624
 """The size of a Mersenne Twister's state, in 32-bit words."""
-_TORCH_STATE_OFFSET = 24
-"""Where those words start in torch's CPU generator state, which stores each in 64 bits."""
 
 
 def load_or_create(journal_directory: Path) -> bytes:
@@ -161,12 +160,7 @@ def _seed_torch(torch: Any, seed: bytes) -> None:
     """Seed the GPU generators with their 64 bits, and replace the state of the CPU's, which uses only 32 of them."""
     number = int.from_bytes(_derive(seed, "torch", 8))
     torch.manual_seed(number)
-    state = torch.get_rng_state()
-    words = state.numpy()[_TORCH_STATE_OFFSET : _TORCH_STATE_OFFSET + 8 * _MT_WORDS].view(np.uint64)
-    if words[0] != number % 2**32 or words.max() >= 2**32:
-        raise RuntimeError(f"cannot seed torch {torch.__version__}: the layout of its generator's state is unknown")
-    words[:] = _words(seed, "torch state")
-    torch.set_rng_state(state)
+    replace_torch_state(torch.default_generator, _words(seed, "torch state").tolist())
 
 
 class _OnImport(importlib.abc.MetaPathFinder):

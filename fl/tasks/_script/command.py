@@ -16,6 +16,7 @@ from fl.config._project import manifest, script
 from fl.config._project.script import Command
 from fl.errors import TaskError
 from fl.system.ports import free_port
+from fl.system.standalone import fedfleet_generators
 from fl.tasks._script.supplied import fedfleet_script
 from fl.tasks.base import Task
 from fl.tasks.interface.site import Site
@@ -23,6 +24,7 @@ from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.trainer import _ranks
 
 SUPPLIED = Path(fedfleet_script.__file__).parent
+STANDALONE = Path(fedfleet_generators.__file__).parent
 LAUNCHER = SUPPLIED / "_fedfleet_launcher.py"
 
 _INTERNAL_KEYS = ("metrics", "personalisation")
@@ -87,7 +89,7 @@ def launch_of(command: Command, path: str, directory: Path, site: Site) -> Launc
     values = _placeholders(command, site, settings["total_epochs"])
     interpreter = _interpreter(command, site)
     libraries = [] if command.environment else _wheelhouse_directories()
-    import_path = [SUPPLIED, directory, directory / manifest.SOURCE_DIRECTORY, *libraries]
+    import_path = [SUPPLIED, STANDALONE, directory, directory / manifest.SOURCE_DIRECTORY, *libraries]
     if not command.environment:
         import_path += map(Path, filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep)))
     programs = [Path(interpreter).parent, *(library / script.PROGRAMS for library in libraries)]

@@ -13,6 +13,7 @@ import numpy as np
 from fl.arrays import F32, Arrays, Layout
 from fl.data import data_warnings
 from fl.errors import TaskError
+from fl.seeding import SecretSeed
 from fl.system._file_errors import writing
 from fl.tasks._script import command, evaluation, gpu, kept
 from fl.tasks._script.messages import Array, Message, malformed
@@ -118,6 +119,7 @@ class ScriptTrainer(Trainer):
             header = {
                 "kind": "train",
                 "settings": command.settings_of(work.training, site, number=site.round, seed=work.seed),
+                "secret": work.seed.key.hex() if isinstance(work.seed, SecretSeed) else "",
                 "earlier_epochs": max(0, site.round - 1) * work.training.epochs,
                 "asks_gpu": gpu.is_expected(work.training),
             }

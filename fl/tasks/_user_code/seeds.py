@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 import numpy as np
 
 from fl import seeding
+from fl.system.standalone import fedfleet_generators
 from fl.tasks._user_code import code, generator_states
 from fl.tasks._user_code.generator_states import comparable
 from fl.tasks.interface import _kept
@@ -161,8 +162,36 @@ def _restored(generators: Iterable[Any]) -> Iterator[None]:
             generator_states.write(generator, state)
 
 
+def seed_torch(seed: int, *, with_gpus: bool = True) -> None:
+    """Seed the global generators of torch. Without those of GPUs it is faster, because they format a stack trace."""
+    import torch
+
+    if isinstance(seed, seeding.SecretSeed):
+        fedfleet_generators.fill_library("torch", seed.key, with_gpus=with_gpus)
+    elif with_gpus:
+        torch.manual_seed(seed)
+    else:
+        torch.default_generator.manual_seed(seed)
+
+
+def torch_seed() -> int:
+    """Return the last seed of torch's global generator; for a secret one, a secret seed from its present state."""
+    import torch
+
+    if not torch.initial_seed() & fedfleet_generators.FILLED:
+        return torch.initial_seed()
+    return seeding.SecretSeed.of(fedfleet_generators.subkey(comparable(torch.default_generator)))
+
+
+def reported(seed: int) -> int:
+    """Return the ``initial_seed`` of a generator of torch with this seed."""
+    return fedfleet_generators.initial_seed(seed.key) if isinstance(seed, seeding.SecretSeed) else seed
+
+
 def _seed(generator: Any, seed: int) -> None:
-    if isinstance(generator, np.random.Generator):
+    if isinstance(seed, seeding.SecretSeed):
+        fedfleet_generators.fill(generator, seed.key)
+    elif isinstance(generator, np.random.Generator):
         generator.bit_generator.state = type(generator.bit_generator)(seed).state
     elif hasattr(generator, "manual_seed"):
         generator.manual_seed(seed)

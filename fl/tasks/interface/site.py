@@ -72,6 +72,9 @@ class Site:
     _interpreter: str = dataclasses.field(default="", compare=False, repr=False, kw_only=True)
     """The owner's interpreter for a script's ``task.environment``."""
 
+    _run_secret: bytes = dataclasses.field(default=b"", compare=False, repr=False, kw_only=True)
+    """The secret behind the random numbers of the run's custom code; empty if its seeds are public."""
+
     def __post_init__(self) -> None:
         _convert_paths(self, "data_dir")
 

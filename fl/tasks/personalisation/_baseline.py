@@ -24,7 +24,7 @@ from fl.tasks.interface import _kept
 from fl.tasks.interface.site import use_site
 from fl.tasks.interface.state import SiteState
 from fl.tasks.interface.training import TrainingConfig
-from fl.tasks.runtime import _work_directory
+from fl.tasks.runtime import _work_directory, site_seeds
 from fl.tasks.trainer import loop
 
 PROGRESS = "fedfleet.baseline-progress"
@@ -85,7 +85,7 @@ def alone(site: Site, training: TrainingConfig, num_rounds: int, progress: Progr
 def train_round(
     task: Task, site: Site, training: TrainingConfig, progress: Progress, *, num_rounds: int, seed: int
 ) -> Progress:
-    """Train the next round, with the seed that the site has in that round of the federation.
+    """Train the next round, whose seed is derived as in that round of the federation.
 
     Raises:
         TaskError: As a round does, and if the model is no longer finite.
@@ -97,7 +97,7 @@ def train_round(
         if training.class_weights == "balanced":
             counts = class_counts.count(task, loaders.read(task, site))
             training = dataclasses.replace(training, class_weights=class_counts.balanced(counts))
-        site_seed = seeding.derive(seeding.derive(seed, "round", number), site.id)
+        site_seed = site_seeds.of_training(site, seeding.derive(seed, "round", number), progress.arrays, training)
         with _kept.working(task, "training"):
             result = loop.train(task, progress.arrays, site, training, seed=site_seed)
     arrays = {name: progress.arrays[name] + update for name, update in result.update.items()}

@@ -10,6 +10,9 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from fl.seeding import SecretSeed
+from fl.system.standalone import fedfleet_generators
+
 if TYPE_CHECKING:
     import torch
 
@@ -38,25 +41,37 @@ def deterministic(seed: int, device: torch.device, cpu_threads: int) -> Iterator
         kept_strict = torch.are_deterministic_algorithms_enabled()
         kept_warning = torch.is_deterministic_algorithms_warn_only_enabled()
         own_generator = device.type in ("cuda", "xpu")
+        training = fedfleet_generators.Training(seed.key, seed % 2**32) if isinstance(seed, SecretSeed) else None
+        kept_training = fedfleet_generators.protect(training)
         try:
             with torch.random.fork_rng(
                 devices=[getattr(torch, device.type).current_device()] if own_generator else [],
                 device_type=device.type if own_generator else "cuda",
             ):
-                torch.default_generator.manual_seed(seed)
-                if not on_cpu:
-                    getattr(torch, device.type).manual_seed(seed)
-                random.seed(seed)
-                np.random.seed(seed % 2**32)
+                _seed_libraries(seed, device)
                 if on_cpu:
                     torch.set_num_threads(cpu_threads)
                 if on_cpu and cpu_threads > 1:  # one thread is deterministic, and the first call takes a second
                     torch.use_deterministic_algorithms(True, warn_only=True)
                 yield
         finally:
+            fedfleet_generators.protect(kept_training)
             random.setstate(kept_python)
             np.random.set_state(kept_numpy)
             if on_cpu:
                 torch.set_num_threads(kept_threads)
             if on_cpu and cpu_threads > 1:
                 torch.use_deterministic_algorithms(kept_strict, warn_only=kept_warning)
+
+
+def _seed_libraries(seed: int, device: torch.device) -> None:
+    import torch
+
+    if isinstance(seed, SecretSeed):
+        fedfleet_generators.fill_libraries(seed.key, with_gpus=device.type != "cpu")
+        return
+    torch.default_generator.manual_seed(seed)
+    if device.type != "cpu":
+        getattr(torch, device.type).manual_seed(seed)
+    random.seed(seed)
+    np.random.seed(seed % 2**32)

@@ -22,6 +22,7 @@ from torch import Tensor, distributed, nn
 from fl import seeding
 from fl.data import data_warnings
 from fl.errors import TaskError
+from fl.tasks._user_code import seeds
 from fl.tasks.trainer._ranks import Ranks, collective
 
 T = TypeVar("T")
@@ -88,9 +89,9 @@ class Replica:
             raise TaskError("the processes of the data-parallel training have different data", hint=hint, public=True)
         if self._ranks.rank:
             seed = seeding.derive(seed, f"rank {self._ranks.rank}")
-            torch.manual_seed(seed)
-            random.seed(seed)
-            np.random.seed(seed % 2**32)
+            seeds.seed_torch(seed)
+            seeds._seed(random, seed)
+            seeds._seed(np.random, seed)
 
     def shares(self, index_batches: Sequence[Tensor]) -> list[Tensor]:
         """Return this rank's examples of each batch of an epoch. Without any, it repeats rank 0's with the weight 0."""

@@ -204,6 +204,7 @@ owner had written them, so false counts only beside this chart's defaults.
 {{- with $v.gpu.dataParallel }}{{ $_ := set $toml "data_parallel" true }}{{ end -}}
 {{- if and $v.tasks.idleSeconds (include "site.hasGpu" .) (not (include "site.isPod" .)) }}{{ $_ := set $toml "idle_s" (float64 $v.tasks.idleSeconds) }}{{ end -}}
 {{- if not (kindIs "invalid" $v.site.standbyAfterSeconds) }}{{ $_ := set $toml "standby_after_s" (float64 $v.site.standbyAfterSeconds) }}{{ end -}}
+{{- with $v.site.publicSeeds }}{{ $_ := set $toml "public_seeds" true }}{{ end -}}
 {{- if $v.site.threads }}{{ $_ := set $toml "threads" (int $v.site.threads) }}{{ end -}}
 {{- if $v.site.appStateMiB }}{{ $_ := set $toml "app_state_mib" (int $v.site.appStateMiB) }}{{ end -}}
 {{- if $v.site.workMiB }}{{ $_ := set $toml "work_mib" (int $v.site.workMiB) }}{{ end -}}

@@ -97,7 +97,9 @@ def hospitals(kube, researcher, centre, site_image, task_image, tmp_path):
             shutil.copytree(researcher.directory / "hospitals" / site, host / "scans")
             shutil.copytree(researcher.directory / "wheels", host / "wheels")
             fleet.invite(site)
-            fleet.install(site, policy={"initial": "strict"}, **yaml.safe_load(values.replace("/srv", str(host))))
+            documented_values = yaml.safe_load(values.replace("/srv", str(host)))
+            documented_values.setdefault("site", {})["publicSeeds"] = True  # for the comparison with the simulation
+            fleet.install(site, policy={"initial": "strict"}, **documented_values)
         for site in SITES:
             centre.approve(site)
         fleet.wait_ready(*SITES)

@@ -52,6 +52,11 @@ class _Seeder:
             del loader.exec_module
             execute(module)
             getattr(module, _SEEDERS[name])(0)
+            key = fedfleet_script._run.key
+            if key:  # the library is imported inside the loop
+                generators = fedfleet_script._generators()
+                generators.fill_library(name, key)
+                generators.protect(generators.Training(key, fedfleet_script.setting("seed")))
 
         loader.exec_module = execute_and_seed
         return spec

@@ -72,6 +72,10 @@ class _Run:
         self.has_loop = False
         self.read_rate: float | None = None
         """The learning rate that ``setting`` last returned."""
+        self.secret = b""
+        """During a training at a deployed site, this rank's secret for the random generators."""
+        self.key = b""
+        """The key, derived from ``secret``, with which they were last filled."""
 
 
 _run = _Run()
@@ -448,7 +452,7 @@ class _Weights:
         elif _is_keras(self._model):
             states = [variable for variable in self._model.variables if variable.name == "seed_generator_state"]
             for index, variable in enumerate(states):
-                variable.assign([(seed + index) % 2**31, 0])
+                variable.assign(_keras_state(_run.secret, index) if _run.secret else [(seed + index) % 2**31, 0])
 
 
 def _overwritten(value: Any, block: _Block) -> Any:
@@ -681,6 +685,33 @@ def _seed(seed: int) -> None:
         sys.modules["keras"].utils.set_random_seed(seed)
 
 
+def _generators() -> Any:
+    """Import the module for secret states, which only a site supplies."""
+    return __import__("fedfleet_generators")
+
+
+def _seed_training(seed: int) -> None:
+    """As ``_seed``, but at a deployed site, the generators then get secret states, of which ``seed`` tells nothing."""
+    _seed(seed)
+    if not _run.secret:
+        return
+    generators = _generators()
+    key = _run.key = generators.subkey(_run.secret, seed)
+    if hasattr(getattr(sys.modules.get("tensorflow"), "random", None), "set_seed"):
+        sys.modules["tensorflow"].random.set_seed(int.from_bytes(generators.subkey(key, "TensorFlow")[:7], "big"))
+    keras_seeds = sys.modules.get("keras.src.random.seed_generator")
+    if keras_seeds:
+        keras_seeds.global_seed_generator().state.assign(_keras_state(key, "global"))
+    generators.fill_libraries(key)
+    generators.protect(generators.Training(key, _run.settings["seed"]))
+
+
+def _keras_state(key: bytes, name: int | str) -> list[int]:
+    """Return a seed and a counter. Some backends store them with a sign, and the counter must have room to grow."""
+    seed, counter = struct.unpack_from("<II", _generators().subkey(key, "Keras", name))
+    return [seed % 2**31, counter % 2**30]
+
+
 def _rank_and_size() -> tuple[int, int]:
     distributed = sys.modules.get("torch.distributed")
     if distributed and distributed.is_available() and distributed.is_initialized():
@@ -776,8 +807,13 @@ class _Loop:
             loader._iterator = None  # in torch 2.13, its next epoch then starts and seeds new workers
         _run.settings = order["settings"]
         _run.metrics.clear()
+        if _run.key:
+            _run.key = b""
+            _generators().protect(None)
+        secret = bytes.fromhex(order.get("secret", ""))
+        _run.secret = secret and _generators().subkey(secret, "rank", self._rank)
         seed = order["settings"]["seed"] + self._rank
-        _seed(seed)
+        _seed_training(seed)
         self._weights.reset(seed)
 
     def _find_unkept(self) -> None:
@@ -948,7 +984,7 @@ def _fit_lightning(trainer: Any, options: dict[str, Any], examples: int | None, 
 
     class OneEpoch(library.Callback):  # type: ignore[name-defined, misc]
         def on_fit_start(self, *_: Any) -> None:
-            _seed(epoch_seed)
+            _seed_training(epoch_seed)
 
         def on_train_start(self, *_: Any) -> None:
             for part, state in zip(self._parts(), saved.get("parts", ())):
@@ -1047,7 +1083,7 @@ def _fit_keras(model: Any, options: dict[str, Any], examples: int | None, evalua
 
     def seed_epoch(epoch: int, _: Any) -> None:
         """Seed again, because only the first call of fit in a process draws a batch to build the metrics."""
-        _seed(setting("seed") + epoch)
+        _seed_training(setting("seed") + epoch)
 
     library = sys.modules["keras" if "keras" in _packages_of(model) else "tf_keras"]
     seeder = library.callbacks.LambdaCallback(on_epoch_begin=seed_epoch)

@@ -12,6 +12,7 @@ from fl import seeding
 from fl.data import data_warnings
 from fl.errors import TaskError
 from fl.system._task_progress import report_progress
+from fl.tasks._user_code import seeds
 from fl.tasks.base import Task, overrides
 from fl.tasks.data import batches
 from fl.tasks.data._loading import dtypes, loaders
@@ -140,11 +141,10 @@ class BuiltInLoop(Loop):
         """Seed torch, so that training does not depend on how the model was built. Return the shuffling generator."""
         import torch
 
-        if self._device.type == "cpu":
-            torch.default_generator.manual_seed(self._seed)  # faster, because seeding GPUs formats a stack trace
-        else:
-            torch.manual_seed(self._seed)
-        return torch.Generator().manual_seed(seeding.derive(self._seed, "order"))
+        seeds.seed_torch(self._seed, with_gpus=self._device.type != "cpu")
+        order = torch.Generator()
+        seeds._seed(order, seeding.derive(self._seed, "order"))
+        return order
 
     def _schedule(self, dataset: Any, num_examples: int, order: torch.Generator) -> _Schedule:
         """Divide the round into passes over the data."""

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from fl import seeding
 from fl.data import data_warnings
 from fl.system import _forks, portable
+from fl.tasks._user_code import seeds
 from fl.tasks.data import batches
 from fl.tasks.data._loading import loaders
 from fl.tasks.data._loading.worker_settings import WorkerSettings
@@ -86,15 +87,13 @@ class Pool:
     def __init__(
         self, reader: Reader, settings: WorkerSettings, *, is_automatic: bool, pin_memory: bool, protects_records: bool
     ) -> None:
-        import torch
-
         self._reader = reader
         self._settings = settings
         self._is_automatic = is_automatic
         self._pin_memory = pin_memory
         self._protects_records = protects_records
         self._cache = cache_of(reader.dataset)
-        self._seed = torch.initial_seed()
+        self._seed = seeds.torch_seed()
         self._num_epochs = 0
         self._size = 0
         self._workers: list[WorkerProcess] = []

@@ -88,7 +88,7 @@ class WorkerReader:
         self._warnings: list[data_warnings.DataWarning] = []
         data_warnings._collectors.set((self._warnings,))
         if initialise and info:
-            set_worker_info(**info)
+            set_worker_info(**info | {"seed": seeds.reported(info["seed"])})
             reader.seed(info["seed"])
             seeds._seed(seeds._global_generators()["torch"], info["seed"])  # for torch.initial_seed()
             initialise(info["id"])
@@ -116,7 +116,7 @@ class WorkerReader:
 
     def _load(self, request: BatchRequest) -> Any:
         if self._info:
-            set_worker_info(**self._info | {"seed": request.seed})
+            set_worker_info(**self._info | {"seed": seeds.reported(request.seed)})
         examples = self._reader.examples(request)
         set_worker_info()  # torch would collate into /dev/shm
         return batches._collate(examples, self._reader.collate)

@@ -1,5 +1,6 @@
 """Scripts of real libraries. With one site, a run must give the model of the same script run by hand."""
 
+import dataclasses
 import subprocess
 import sys
 
@@ -157,8 +158,10 @@ def test_the_schedule_and_the_optimiser_span_the_run(make_site, library, python)
 
 
 @on_each_library
-def test_with_dropout_and_shuffling_a_new_process_gives_the_same_bits(make_site, library, python):
+@pytest.mark.parametrize("secret", [b"", b"secret"], ids=["public", "secret"])
+def test_with_dropout_and_shuffling_a_new_process_gives_the_same_bits(make_site, library, python, secret):
     site = make_site(SOURCES[library], environment="own", arguments="--data {data} --random 0.3")
+    site.worker = dataclasses.replace(site.worker, site=dataclasses.replace(site.worker.site, _run_secret=secret))
     model = site.run(2, repeats=True)
     kept = site.succeed(Train(), model, number=3)
     site.processes.close()
