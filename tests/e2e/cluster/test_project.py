@@ -98,7 +98,7 @@ def hospitals(kube, researcher, centre, site_image, task_image, tmp_path):
             shutil.copytree(researcher.directory / "wheels", host / "wheels")
             fleet.invite(site)
             documented_values = yaml.safe_load(values.replace("/srv", str(host)))
-            documented_values.setdefault("site", {})["publicSeeds"] = True  # for the comparison with the simulation
+            documented_values["site"] = fleet.values(site)["site"] | {"publicSeeds": True}  # as in the simulation
             fleet.install(site, policy={"initial": "strict"}, **documented_values)
         for site in SITES:
             centre.approve(site)
