@@ -164,6 +164,7 @@ def _approved_access(access: DataAccess, approval: Approval, policy: Policy, req
         approved_analysis=_gaps.analysis_kind(request),
         approved_intervals=bool(_gaps.of_intervals(policy, request)) or None,
         approved_selections=True,
+        approved_cohorts=approval.cohorts or None,
     )
 
 

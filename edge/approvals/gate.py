@@ -9,7 +9,7 @@ import time
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from edge.approvals import _base, _binding, _bundle, _coverage, _gaps, _identity, store
+from edge.approvals import _base, _binding, _bundle, _coverage, _gaps, _holds, _identity, store
 from edge.approvals._coverage import Need
 from edge.approvals._records import Notes
 from edge.approvals.scope import Scope, task_settings
@@ -48,6 +48,10 @@ class Approval:
     """The columns that the owner approved; ``None`` if the study's code chooses them."""
     until_s: float | None = None
     """The Unix time at which the owner's approval expires."""
+    digest: str = dataclasses.field(default="", compare=False)
+    """The study's digest."""
+    cohorts: tuple[str, ...] = ()
+    """See ``DataAccess.approved_cohorts``."""
 
 
 def decide(
@@ -103,7 +107,14 @@ def decide(
         reason = f": {entry.decision.reason}" if entry.decision.reason else ""
         raise RefusedError(f"the owner {state} study {entry.id}{reason}", code="study_refused")
     if entry.decision and state == "approved":
-        return Approval(id=entry.id, is_approved=True, columns=entry.scope.columns, until_s=entry.decision.until_s)
+        return Approval(
+            id=entry.id,
+            is_approved=True,
+            columns=entry.scope.columns,
+            until_s=entry.decision.until_s,
+            digest=entry.scope.digest,
+            cohorts=_holds.released_cohorts(home, entry.scope.digest, store.pinned_key(home)),
+        )
     is_exceeded = entry.own_state(now_s) == "approved"
     if needs_approval or is_exceeded or entry.held_by:
         again = ", whose approval has expired" if entry.decision else ""
@@ -113,7 +124,7 @@ def decide(
         retry_s = now_s + probe_interval_s(now_s - entry.first_s)  # for a centre that does not back off itself
         reason = with_cause(f"{PENDING} of study {entry.id}{again}{why}", Cause.APPROVAL)
         raise NotNowError(reason, until_s=retry_s, code="approval_pending")
-    return Approval(id=entry.id, is_approved=False)
+    return Approval(id=entry.id, is_approved=False, digest=entry.scope.digest)
 
 
 def keep_for_review(home: Home, request: SiteRequest, dataset: str, reason: str) -> str:

@@ -117,8 +117,8 @@ class Entry:
     """The ids of the related studies whose rejection or revocation makes this one need an approval."""
     unconfirmed: tuple[str, ...] = ()
     """What the approval does not cover today; only ``_coverage.refreshed`` sets it."""
-    hold: _holds.Hold | None = None
-    """A small change of the data that waits for the owner. Only ``entries`` sets it, so the gate ignores it."""
+    hold: _holds.Hold | _holds.CohortHold | None = None
+    """A small change of data or sites that awaits the owner. Only ``entries`` sets it, so the gate ignores it."""
 
     @property
     def id(self) -> str:

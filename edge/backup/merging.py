@@ -28,6 +28,7 @@ from edge.status import console_users
 from fl.errors import FLError, RefusedError
 from fl.privacy.ledger import Ledger as PrivacyLedger
 from fl.privacy.ledger import NewerLedgerError, ledger_paths
+from fl.secagg import differencing
 from fl.secagg.errors import SecAggError
 from fl.secagg.ledger import Ledger, RunEntry
 from fl.secagg.storage import load_ledger, save_ledger
@@ -219,7 +220,9 @@ def _union(ours: Ledger, theirs: Ledger) -> Ledger:
     for day, digests in theirs.answers.items():
         known = answers.get(day, [])
         answers[day] = [*known, *(digest for digest in digests if digest not in known)]
-    return dataclasses.replace(newest, runs=runs, together=together, answers=answers, fits=theirs.fits | ours.fits)
+    fits = theirs.fits | ours.fits
+    trainings = differencing.merged([*ours.trainings, *theirs.trainings])
+    return dataclasses.replace(newest, runs=runs, together=together, answers=answers, fits=fits, trainings=trainings)
 
 
 def _has_newer_certificate(home: Home, backup: Home) -> bool:

@@ -100,6 +100,12 @@ OPENINGS = (
         lambda it: not (it.approvals.hold_small_changes or it.needs_noise),
     ),
     Opening(
+        "secagg.similar_cohorts",
+        "runs that differ from an earlier one by one site",
+        "their difference reveals that site's update or statistics",
+        lambda it: it.secagg.similar_cohorts == "allow" and not it.needs_noise,
+    ),
+    Opening(
         "analyses.site_estimates",
         "this site's own estimates",
         "masks do not hide them from the centre",

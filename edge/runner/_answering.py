@@ -301,6 +301,7 @@ class Answerer:
         except ValueError as err:
             return dataclasses.replace(outcome, failure=f"the app's process wrote an invalid reply: {err}")
         watch.wait_until_allowed("discarded")
+        oversight.hold_for_cohort()
         return dataclasses.replace(outcome, failure=changes.judge(oversight.release, beat=watch.beat))
 
     def _accept(self, task: Task, outcome: Outcome, oversight: Oversight, state: AppState | None) -> str:

@@ -19,7 +19,7 @@ from edge.egress import _pause, _withheld, ledger_guard
 from edge.egress.entries import _record_withheld
 from edge.home import Home, SiteFile
 from edge.request import SiteRequest
-from edge.runner import _logged_study, _reply_texts, _reuse, clientapp, run_secrets, site_state
+from edge.runner import _cohort_holds, _logged_study, _reply_texts, _reuse, clientapp, run_secrets, site_state
 from edge.runner._kept_reply import MESSAGE_TYPES, KeptReply
 from edge.runner._kept_update import UpdateKeeper
 from edge.runner._small_changes import ChangeCheck
@@ -191,6 +191,7 @@ class Oversight:
         admission = admit(self._home, self._site, policy, self._request)
         if is_private:
             ledger_guard.check_budget(self._home, admission.access.budget)
+        _cohort_holds.check_waiting(self._home, policy, self._request, admission)
         self._admission = admission
         self._permit = Permit(
             request=self._request,
@@ -293,6 +294,12 @@ class Oversight:
         assert self._admission
         assert self._permit
         return ChangeCheck(self._home, self._permit.policy, self._request, self._admission)
+
+    def hold_for_cohort(self) -> None:
+        """Raise ``NotNowError`` if the task has refused a sum that the owner can approve, or ``StorageError``."""
+        assert self._admission
+        if self.release and self.release.exposure:
+            _cohort_holds.hold(self._home, self._request, self._admission, self.release.exposure)
 
     def data_version(self) -> str | None:
         """Return a digest of the metadata of an admitted task's files; ``None`` if a change could be missed."""

@@ -406,9 +406,12 @@ class Waiter(abc.ABC):
 
     @property
     def _is_starting(self) -> bool:
-        """Whether no round has been opened yet, which is always so for a query."""
+        """Whether the first round has neither a result nor an open attempt, which is always so for a query.
+
+        That includes the time after an abandoned attempt, because sites hold a cohort only once they know it.
+        """
         first = self.journal.state.rounds.get(1)
-        return not (first and first.opened)
+        return not (first and first.opened) or first.abandoned
 
     def await_approvals(
         self, among: Collection[str] | None = None, *, discover: bool = False, may_suspend: bool = True

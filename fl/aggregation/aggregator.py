@@ -108,6 +108,8 @@ class Aggregator:
         self._is_optional = False
         """Whether a site that fails still takes part in the run, so that the journal must not call it excluded."""
         self._open_session: AggregatorSession | None = None
+        self._held: set[str] = set()
+        """The sites that have postponed the open sum when they learnt its survivors."""
         self.masking = None
         if credentials:
             from fl.aggregation.masking import SecureAggregator  # imports cryptography
@@ -116,6 +118,8 @@ class Aggregator:
 
     def sum(self, query: Query, sites: Sequence[str], model: Path | None, excluded: dict[str, str]) -> Sum:
         """Ask sites for their answers to a query, and return the sum.
+
+        If sites hold a masked sum because of its cohort, it is repeated once their owners have decided.
 
         Args:
             query: The query.
@@ -127,6 +131,28 @@ class Aggregator:
             TooFewSitesError: If fewer than the quorum answer, or too few for secure aggregation.
             RunError: If honest sites cannot have produced the sum.
         """
+        excluded_before = dict(excluded)
+        while True:
+            self._held.clear()
+            try:
+                return self._sum(query, sites, model, excluded)
+            except TooFewSitesError:
+                if not (self._held and self._await_decisions(sorted(self._held))):
+                    raise
+            excluded.clear()
+            excluded |= excluded_before
+
+    def _await_decisions(self, sites: Sequence[str]) -> bool:
+        """Wait until the owners of all these sites have decided, and return whether they did in time."""
+        exchange = self.exchange
+        exchange.await_approvals(sites)
+        patience = exchange.training_window_timeout()
+        while pending := exchange.approvals.pending(sites):
+            if not exchange.await_hours("the query", pending, patience):
+                return False
+        return True
+
+    def _sum(self, query: Query, sites: Sequence[str], model: Path | None, excluded: dict[str, str]) -> Sum:
         self._queries += 1
         self.quorum = len(sites) if self.needs_all else self.quorum
         self.check_quorum(sites, excluded)  # before any site discloses an answer in vain
@@ -239,6 +265,8 @@ class Aggregator:
         excluded[reply.site] = failure.reason
         if failure.until_s is None and failure.code in REFUSALS:
             self.refusals.add(reply.site)
+        if is_pending(failure.reason) and reply.request.stage in ("agree", "unmask"):
+            self._held.add(reply.site)
         is_query = self._config.kind.is_query
         is_waiting = failure.until_s is not None and (is_query or is_pending(failure.reason))
         if is_waiting or (is_query and failure.code == BUDGET_SPENT):  # the latter suspends a pipeline
@@ -278,6 +306,8 @@ class Aggregator:
                 encoded: Mapping[str, Any] = {} if stage == "forget" else {"number": self._queries}
                 return self._request(RunQuery(query=query.to_options() if stage == "mask" else encoded), attempt, stage)
 
+            if self._held:  # a sum without them would depend on which sites remember the earlier cohort
+                raise TooFewSitesError(with_cause(f"the sum is held{list_reasons(excluded)}", Cause.UNAVAILABLE))
             replies, open_model = partial(self._replies, excluded), partial(_open_model, model)
             self._open_session = self._session(query, remaining_sites, attempt)
             return self._open_session, PortTransport(self.exchange.sites, request, replies, open_model)

@@ -56,6 +56,9 @@ class DataAccess:
     approved_intervals: bool | None = dataclasses.field(default=None, kw_only=True)
     """Whether the owner has approved the sums for intervals for this study."""
 
+    approved_cohorts: tuple[str, ...] | None = dataclasses.field(default=None, kw_only=True)
+    """The differences from other runs that the owner has accepted for this study; see ``fl.secagg.differencing``."""
+
     # ``fl.policy.owner_policy.OwnerPolicy.restrict`` sets the following fields.
     confines_bases: bool = False
     """Whether every base model must be in ``data_dir`` or ``model_dirs``, and not only one that leaves the site."""

@@ -77,7 +77,11 @@ _OF_PROPOSALS: _Limits = {
     "secagg.max_attempts": _is_lower,
     "secagg.aggregator": _is_replaced,
 }
-_OF_SURVIVORS: _Limits = {"secagg.min_aggregate": _is_higher, "secagg.min_difference": _is_higher}
+_OF_SURVIVORS: _Limits = {
+    "secagg.min_aggregate": _is_higher,
+    "secagg.min_difference": _is_higher,
+    "secagg.similar_cohorts": lambda before, after: (before, after) == ("allow", "ask"),
+}
 _OF_BASES: _Limits = {"data.model_dirs": is_narrower}
 _OF_VOTES: _Limits = {"vote": _is_replaced}
 _OF_FLOWER_APPS: _Limits = {

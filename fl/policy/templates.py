@@ -26,7 +26,7 @@ version = {upgrade.FORMAT}
 # epsilon = 8.0                                  # privacy budget over all runs
 
 [secagg]
-{{unmasked}}
+{{secagg}}
 # required = true                                # refuse to send anything unmasked
 # min_sites = 5                                  # minimum number of sites in a sum
 
@@ -100,12 +100,16 @@ max_terms_per_row = "unlimited"
 max_sums = "unlimited"
 """
 
-_ASK = 'unmasked = "ask"                                 # this site\'s own results leave it only if you approve the study'
-_ALLOW = 'unmasked = "allow"                               # the centre may read this site\'s own updates and metrics'
+_ASK = """\
+unmasked = "ask"                                 # this site's own results leave it only if you approve the study
+similar_cohorts = "ask"                          # a run waits for you if comparing it with another reveals a site"""
+_ALLOW = """\
+unmasked = "allow"                               # the centre may read this site's own updates and metrics
+similar_cohorts = "allow"                        # two runs may differ by one site, which reveals that site"""
 
 PRESETS = {
-    "strict": _FILE.format(tables=_STRICT, unmasked=_ASK),
-    "open": _FILE.format(tables=_OPEN, unmasked=_ALLOW),
+    "strict": _FILE.format(tables=_STRICT, secagg=_ASK),
+    "open": _FILE.format(tables=_OPEN, secagg=_ALLOW),
 }
 """The policies that ``--policy`` installs, by name. ``strict`` writes out the defaults."""
 

@@ -15,6 +15,9 @@ DECIDED = with_cause("the owner has decided on the study", Cause.DECIDED)
 _UNDECLARED = "undeclared selection of rows"
 """Starts the part of a reason that names the run file's keys."""
 
+_REVEALS = "the difference from an earlier run would reveal"
+"""Starts the part of a reason that names the exposed sites."""
+
 PROBE_MESSAGE_TYPE = "query.fedfleet_approval"
 """The type of the message that asks whether a Flower app may run. The site's runner answers it, not the app."""
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 import dataclasses
 from typing import Literal
 
+from fl.secagg.differencing import Exposure
+
 Protection = Literal["none", "plain", "masked", "noised", "masked+noised"]
 """``none``: the reply contains no statistic of the records."""
 
@@ -26,3 +28,5 @@ class Release:
     """The ε of that budget after this reply."""
     refusal: str = ""
     """Why the policy refused the request."""
+    exposure: Exposure | None = None
+    """What the refused sum would reveal, if the owner's approval can allow it."""

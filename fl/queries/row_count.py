@@ -12,6 +12,7 @@ from fl.errors import TaskError
 from fl.queries import suppression
 from fl.queries.base import HEAD, Query
 from fl.queries.limbs import COUNT_DIGITS, digits_of, number_of
+from fl.secagg.ledger import ROW_COUNT
 from fl.tasks.base import Site, Task
 from fl.tasks.interface.training import TrainingConfig
 
@@ -36,7 +37,7 @@ class RowCount(Query):
     @property
     def subjects(self) -> tuple[str, ...]:
         """See ``Query``."""
-        return ("the number of rows",)
+        return (ROW_COUNT,)
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         """See ``Query``."""

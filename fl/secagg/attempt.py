@@ -72,6 +72,7 @@ class Attempt:
     random: shamir.Random
     threads: int | None
     state: SiteState
+    approved: tuple[str, ...] = ()
     _config: RoundConfig | None = None
     _roster: Roster | None = None
     _cohort: Cohort | None = None
@@ -256,7 +257,7 @@ class Attempt:
                 "the centre names a different model than this site trained from", code="model_differs"
             )
         self.policy.check_survivors(frozenset(survivors), self.ledger.last_survivors(config.run_id))
-        self.ledger.check_differencing(config, survivors)
+        self.ledger.check_differencing(config, survivors, self.policy, self.approved)
         state.survivors = survivors
         message = Agreement(site=self.identity.name).signed(self.identity, self._agreement(cohort))
         return Reply(payload=message.encode())
@@ -290,7 +291,7 @@ class Attempt:
                 code="too_few_agreed",
             )
         # Again, because another run may have been unmasked since this site agreed.
-        self.ledger.check_differencing(config, state.survivors)
+        self.ledger.check_differencing(config, state.survivors, self.policy, self.approved)
         self.ledger.reveal(config, state.survivors)
         # This site's own view selects the share, so it never reveals both of one site, whatever the server asks.
         survivors = set(state.survivors)

@@ -122,6 +122,9 @@ class SiteFiles:
     policy: SitePolicy = dataclasses.field(default_factory=SitePolicy)
     """The site owner's policy."""
 
+    approved: tuple[str, ...] = ()
+    """See ``SiteSession``."""
+
 
 def answer(
     files: SiteFiles,
@@ -175,6 +178,7 @@ def answer(
             authority=files.authority,
             now_s=time.time() if now_s is None else now_s,
             random=random,
+            approved=files.approved,
         )
         if sealed is not None and kind_of(payload) != Proposal.KIND:
             session.open(state_key, sealed)

@@ -23,6 +23,7 @@
     ├── DeclinedError                  sites reported one of these two, so the attempt has no sum
     ├── SealError                      the stored session state cannot be decrypted
     ├── PolicyError                 2  the site's policy forbids the server's proposal
+    │   └── PolicyDifferenceError      a sum could reveal a site by its difference from another run's
     ├── RingError                   2  the sum of this many sites could overflow
     ├── UpdateError                 2  an invalid update: NaN, infinity, weight 0, wrong size
     └── RosterError                 2  the roster cannot be used
@@ -37,6 +38,7 @@ The messages contain no secrets, only site ids, numbers and public digests.
 from __future__ import annotations
 
 from fl.errors import FLError, InputError
+from fl.secagg.differencing import UPDATE, Exposure
 
 
 class SecAggError(FLError):
@@ -141,6 +143,25 @@ class SealError(SecAggError):
 
 class PolicyError(SecAggError, InputError):
     """The site's own policy forbids what the server proposes."""
+
+
+class PolicyDifferenceError(PolicyError):
+    """A sum needs the owner's approval, because its difference from one of another run would reveal a site."""
+
+    def __init__(self, exposure: Exposure, subject: str) -> None:
+        earlier = f"{subject} was already queried"
+        if exposure.kind:
+            earlier = f"another run has summed the {exposure.kind.replace('-', ' ')}"
+            earlier += " from this model" if exposure.kind == UPDATE else " of this dataset"
+        sites = "one site" if len(exposure.exposed) == 1 else "a few sites"
+        remedy = "leave run.seed out, " if exposure.kind == UPDATE else ""
+        super().__init__(
+            f"{earlier} with {sites} more or less; the difference would reveal {', '.join(exposure.exposed[:3])}",
+            hint=f"{remedy}use the same sites as before, or ask the owners to enable approvals",
+            code="differencing",
+            key="secagg.similar_cohorts",
+        )
+        self.exposure = exposure
 
 
 class RingError(SecAggError, InputError):

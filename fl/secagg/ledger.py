@@ -9,17 +9,24 @@ from __future__ import annotations
 import dataclasses
 import json
 import re
+from collections.abc import Collection
 from typing import Any
 
 from fl.config._fields import field_values
+from fl.secagg import differencing
 from fl.secagg.config import RoundConfig
-from fl.secagg.errors import AttemptError, PolicyError, RangeError, SecAggError
+from fl.secagg.differencing import Exposure, TrainingSums
+from fl.secagg.errors import AttemptError, PolicyDifferenceError, PolicyError, RangeError, SecAggError
 from fl.secagg.parameters import MAX_DECLINES
+from fl.secagg.policy import SitePolicy
 
 FORMAT = "fl-secagg-ledger/v1"
 
 DATA = "the site's data"
 """The start of the subject of every query about columns; the name of a population may follow."""
+
+ROW_COUNT = "the number of rows"
+"""The subject of a pipeline's check for new data. It is refused instead of held, because the pipeline then trains."""
 
 _CURRENT_SUBJECT = re.compile(rf"{DATA}( of .*)?|(the vote on )?model [0-9a-f]{{16}}", re.DOTALL)
 """Any other subject in a ledger is a column name, as a run file spelled it. It keeps counting against differencing."""
@@ -45,7 +52,7 @@ class RunEntry:
     """The sites in the last sum that this site helped to unmask."""
 
     subjects: tuple[str, ...] = ()
-    """``Query.subjects``, if the sum answers a query."""
+    """What the sum is about; see ``fl.secagg.differencing``."""
 
     declines: int = 0
     """The number of attempts at the round that the site has declined."""
@@ -74,13 +81,16 @@ class Ledger:
     """By run id."""
 
     together: dict[str, list[tuple[str, ...]]] = dataclasses.field(default_factory=dict)
-    """The cohorts with which the site has answered queries, over all runs, by subject."""
+    """The cohorts with which the site has answered queries, over all runs, by subject; the latest is last."""
 
     answers: dict[str, list[str]] = dataclasses.field(default_factory=dict)
     """Digests of the site's answers to queries, by day."""
 
     fits: dict[str, FitEntry] = dataclasses.field(default_factory=dict)
     """The latest fits of analyses, oldest first."""
+
+    trainings: list[TrainingSums] = dataclasses.field(default_factory=list)
+    """The subjects and cohorts of the latest trainings, oldest first."""
 
     def open_attempt(self, config: RoundConfig) -> None:
         """Record the start of an attempt.
@@ -128,25 +138,52 @@ class Ledger:
         """Record the subjects of an attempt's sum."""
         self.runs[config.run_id].subjects = subjects
 
-    def check_differencing(self, config: RoundConfig, survivors: tuple[str, ...]) -> None:
-        """Prevent a differencing attack: refuse a cohort that differs by one site from an earlier one on a subject.
+    def check_differencing(
+        self, config: RoundConfig, survivors: tuple[str, ...], policy: SitePolicy, approved: Collection[str] = ()
+    ) -> None:
+        """Refuse a cohort that is too similar to an earlier one with the same subject; see ``differencing``.
+
+        Within a run, a query is never summed again without one site, whereas a training continues after a dropout.
+
+        Args:
+            config: The attempt.
+            survivors: Its cohort.
+            policy: The owner's policy.
+            approved: The ``Exposure.digest`` of each difference that the owner has accepted for this study.
 
         Raises:
-            PolicyError: With the subject.
+            PolicyDifferenceError: If the earlier sum is another run's.
+            PolicyError: If it is a query of this run, or the subject is ``ROW_COUNT``.
         """
+        run = differencing.run_of(config.run_id)
+        min_difference = max(differencing.MIN_DIFFERENCE, policy.min_difference)
         for subject in self.runs.get(config.run_id, RunEntry()).subjects:
-            for before in self._cohorts(subject):
-                if len({*before} ^ {*survivors}) == 1:
-                    raise PolicyError(
-                        f"{subject} was already queried with one site more or less; the difference would reveal it",
-                        hint="query the same sites as before, or wait until two more have joined",
-                        code="differencing",
-                    )
+            kind = differencing.kind_of(subject)
+            if not kind:
+                self._check_own_queries(run, subject, survivors)
+            if policy.similar_cohorts == "allow":
+                continue
+            earlier = self._training_cohorts(subject, without=run) if kind else self._query_cohorts(subject)
+            exposed = differencing.exposed_sites(survivors, earlier, min_difference)
+            exposure = Exposure(kind=kind, cohort=survivors, exposed=exposed)
+            if exposed and subject == ROW_COUNT:
+                raise _refusal(subject)
+            if exposed and exposure.digest not in approved:
+                raise PolicyDifferenceError(exposure, subject)
 
-    def _cohorts(self, subject: str) -> list[tuple[str, ...]]:
+    def _check_own_queries(self, run: str, subject: str, survivors: tuple[str, ...]) -> None:
+        for session_id, entry in self.runs.items():
+            is_similar = subject in entry.subjects and len({*entry.survivors} ^ {*survivors}) == 1
+            if is_similar and differencing.run_of(session_id) == run:
+                raise _refusal(subject)
+
+    def _training_cohorts(self, subject: str, *, without: str) -> list[tuple[str, ...]]:
+        return [sums.cohort for sums in self.trainings if sums.run != without and subject in sums.subjects]
+
+    def _query_cohorts(self, subject: str) -> list[tuple[str, ...]]:
         """Return a subject's earlier cohorts. A column name does not identify its dataset, so it counts for all."""
         columns = [name for name in self.together if subject.startswith(DATA) and not _CURRENT_SUBJECT.fullmatch(name)]
-        return [cohort for name in (subject, *columns) for cohort in self.together.get(name, ())]
+        return [cohort for name in (*columns, subject) for cohort in self.together.get(name, ())]
 
     def reveal(self, config: RoundConfig, survivors: tuple[str, ...]) -> None:
         """Record that the shares of an attempt are about to be revealed.
@@ -161,9 +198,12 @@ class Ledger:
             )
         entry.revealed, entry.survivors = True, survivors
         for subject in entry.subjects:
-            known = self.together.setdefault(subject, [])
-            if survivors not in known:
-                known.append(survivors)
+            if differencing.kind_of(subject):
+                sums = TrainingSums(differencing.run_of(config.run_id), survivors, (subject,))
+                self.trainings = differencing.merged([*self.trainings, sums])
+            else:
+                others = [cohort for cohort in self.together.get(subject, ()) if cohort != survivors]
+                self.together[subject] = [*others, survivors]
 
     def last_survivors(self, run_id: str) -> frozenset[str]:
         """Return the sites in the last sum of a run that this site helped to unmask."""
@@ -210,6 +250,10 @@ class Ledger:
                     str(fit): FitEntry(str(entry["specification"]), str(entry["rows"]), list(map(str, entry["steps"])))
                     for fit, entry in document.get("fits", {}).items()
                 },
+                [
+                    TrainingSums(str(sums["run"]), tuple(map(str, sums["cohort"])), tuple(map(str, sums["subjects"])))
+                    for sums in document.get("trainings", ())
+                ],
             )
         except (ValueError, KeyError, TypeError, AttributeError) as err:
             raise SecAggError(
@@ -217,3 +261,11 @@ class Ledger:
                 hint="restore it from a backup",
                 code="ledger_damaged",
             ) from err
+
+
+def _refusal(subject: str) -> PolicyError:
+    return PolicyError(
+        f"{subject} was already queried with one site more or less; the difference would reveal it",
+        hint="ask again once the same sites are online",
+        code="differencing",
+    )

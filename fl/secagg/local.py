@@ -30,7 +30,7 @@ class LocalModel:
     """Called once, after every check of the stage has passed."""
 
     subjects: tuple[str, ...] = ()
-    """``Query.subjects``, if the sum answers a query; see ``Ledger.check_differencing``."""
+    """What the sum is about; see ``fl.secagg.differencing``."""
 
     terms: Terms | None = None
     """The privacy terms under which ``train`` computes and is charged; they must equal the proposal's."""

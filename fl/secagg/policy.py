@@ -30,6 +30,11 @@ class SitePolicy:
     """Whether this site's own update, metrics, counts and statistics may leave it without masks. With `"ask"`, only for
     a study that the owner has approved as unmasked. `required = true` refuses them in either case."""
 
+    similar_cohorts: Literal["ask", "allow"] = "ask"
+    """Whether a sum may be unmasked if another run's sum of the same data or model had one site more or less, or fewer
+    than `min_difference`. Their difference reveals that site. With `"ask"`, the run waits for the owner's approval; it
+    is refused without `approvals.enabled`."""
+
     min_cohort: PositiveInt = 1
     """Minimum cohort size of an unmasked round. The centre reports the size and could lie. With secure aggregation
     ``min_sites`` applies instead, which the protocol enforces."""

@@ -48,6 +48,7 @@ class SiteSession:
         now_s: The current Unix time, used only to check the roster's dates.
         random: Secret random bytes, e.g. ``os.urandom``.
         threads: The number of threads for masking; one per core by default.
+        approved: The digests of the differences that the owner has accepted; see ``Ledger.check_differencing``.
     """
 
     def __init__(
@@ -60,6 +61,7 @@ class SiteSession:
         now_s: float,
         random: Random,
         threads: int | None = None,
+        approved: tuple[str, ...] = (),
     ) -> None:
         self.identity, self.ledger = identity, ledger
         self._attempt = Attempt(
@@ -71,6 +73,7 @@ class SiteSession:
             random=random,
             threads=threads,
             state=SiteState(),
+            approved=approved,
         )
 
     @property

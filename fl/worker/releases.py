@@ -117,5 +117,6 @@ def attach(reply: Reply, release: Release) -> Reply:
     if reply.failure and reply.failure.code in ("refused", BUDGET_SPENT):
         refusal = reply.failure.reason
     if refusal or reply.failure:
-        release = dataclasses.replace(release, protection="none", rows=None, refusal=refusal)
+        exposure = reply.release.exposure if reply.release else None
+        release = dataclasses.replace(release, protection="none", rows=None, refusal=refusal, exposure=exposure)
     return dataclasses.replace(reply, release=release)

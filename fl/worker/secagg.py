@@ -25,10 +25,11 @@ from fl.policy.owner_policy import OwnerPolicy
 from fl.privacy.terms import Terms
 from fl.protocol.port import EVALUATION, Failure, Reply, Request
 from fl.protocol.release import Release
+from fl.secagg import differencing
 from fl.secagg._vector_file import VectorFile
 from fl.secagg.config import RoundConfig, schema_hash
 from fl.secagg.driver import SiteFiles, answer
-from fl.secagg.errors import ModelMismatchError
+from fl.secagg.errors import ModelMismatchError, PolicyDifferenceError
 from fl.secagg.local import LocalModel, LocalUpdate
 from fl.secagg.policy import SitePolicy
 from fl.secagg.profiles import Vector
@@ -87,6 +88,8 @@ def answer_securely(
     policy: SitePolicy | None = None,
     on_accepted: Callable[[RoundConfig, tuple[str, ...], bytes], None] | None = None,
     write_vector: Callable[[Iterable[Vector], Algorithm], VectorFile] | None = None,
+    trains_on: str | None = None,
+    approved: tuple[str, ...] = (),
 ) -> Reply:
     """Answer one stage. If the protocol refuses it, the reply's ``release`` has the reason.
 
@@ -97,12 +100,14 @@ def answer_securely(
         payload: The server's message.
         arrays: The global model, in the mask stage.
         train: Computes the update from the model; called once, after all checks have passed.
-        subjects: ``Query.subjects``, if the sum answers a query.
+        subjects: What the sum is about, unless it is an update; see ``fl.secagg.differencing``.
         terms: The privacy terms, if ``train`` returns a private sum.
         noise_key: See ``LocalModel``.
         policy: The owner's policy, if the caller has already read it.
         on_accepted: See ``LocalModel``. It always gets the model's BLAKE3, so that attempts can be compared.
         write_vector: See ``LocalModel``.
+        trains_on: The dataset, if the sum is an exact update. Together with the model, that is its subject.
+        approved: See ``SiteSession``.
 
     Raises:
         FLError: If a file is missing or training fails; no reply was produced.
@@ -124,6 +129,7 @@ def answer_securely(
         ledger=secure.ledger,
         authority=read_public_key(str(directory / AUTHORITY)),
         policy=policy or secure.policy(),
+        approved=approved,
     )
     sealed = memory.get("session")
     memory.clear()  # even if it fails, this stage is never answered twice from the same session
@@ -131,6 +137,8 @@ def answer_securely(
     if request.stage == "mask" and arrays is not None:
         digest_with = functools.cache(functools.partial(_model_digest, arrays))
         layout = Layout.of(arrays)
+        if trains_on is not None:
+            subjects = (differencing.training_subject(differencing.UPDATE, trains_on, digest_with("blake3")),)
 
         def accept(config: RoundConfig, cohort: tuple[str, ...], _: bytes) -> None:
             # With sizes of its choice, the centre could make a decline depend on any single element.
@@ -161,7 +169,8 @@ def answer_securely(
         memory["answer"] = reply.payload
     if reply.receipt:
         _store_receipt(directory / "receipts", request, reply.receipt)
-    refusal = Release(request="", refusal=reply.refused.message) if reply.refused else None
+    exposure = reply.refused.exposure if isinstance(reply.refused, PolicyDifferenceError) else None
+    refusal = Release(request="", refusal=reply.refused.message, exposure=exposure) if reply.refused else None
     if reply.withheld:
         names = ", ".join(dict.fromkeys(name.removeprefix(EVALUATION) for name in reply.withheld))
         data_warnings.log_once(f"site {site}: the run does not ask for these metrics: {names:.500}")

@@ -33,11 +33,20 @@ from fl.privacy.ledger import note_unprotected
 from fl.protocol._causes import DECLINED, Cause, has_cause, with_cause
 from fl.protocol._texts import redacted
 from fl.protocol._time_parts import IS_RESUMED
-from fl.protocol.operations import _BASELINE_OPERATIONS, CheckData, Operation, computes, operation_of, privacy_terms
+from fl.protocol.operations import (
+    _BASELINE_OPERATIONS,
+    CheckData,
+    CountClasses,
+    Operation,
+    computes,
+    operation_of,
+    privacy_terms,
+)
 from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.release import Release
 from fl.protocol.site_state import StateRef
 from fl.queries.base import HEAD
+from fl.secagg import differencing
 from fl.secagg.errors import PolicyError
 from fl.system import _assigned_gpu
 from fl.system._file_errors import lacks_space
@@ -245,6 +254,9 @@ class Worker:
         if rule.is_query and computes(request):  # the answer takes the place of an update
             arrays = job.query.layout.split(np.zeros(job.query.size, np.float32))
             subjects = () if job.private else job.query.subjects_at(job.site)
+        access = job.site.access
+        if isinstance(job.operation, CountClasses) and not (job.operation.only_weight or job.private):
+            subjects = (differencing.training_subject(differencing.CLASS_COUNTS, access.dataset),)
         terms = job.private.terms if job.private else None
         noise_key = job.private.noise_key(request) if job.private else None
         with kept or contextlib.nullcontext():
@@ -261,6 +273,8 @@ class Worker:
                 policy=job.policy.secagg,
                 on_accepted=kept.accept if kept else None,
                 write_vector=self.write_vector,
+                trains_on=access.dataset if rule.is_update and not job.private else None,
+                approved=access.approved_cohorts or (),
             )
         refusal = reply.release.refusal if reply.release else ""
         if kept and refusal and not has_cause(refusal, *DECLINED):

@@ -26,3 +26,13 @@ def merged(base, text):
     for name, table in tomllib.loads(text).items():
         tables[name] = tables.get(name, {}) | table if isinstance(table, dict) else table
     return tomli_w.dumps(tables)
+
+
+COMPARES_COHORTS = opened('secagg.similar_cohorts = "ask"')
+"""Open, except that a sum is refused if its difference from another run's would reveal a site."""
+
+
+def compare_cohorts(secure_sites):
+    """Give that policy to these ``SecureSite`` objects."""
+    for site in secure_sites:
+        (site.directory / "policy.toml").write_text(COMPARES_COHORTS)

@@ -62,7 +62,7 @@ ELSEWHERE = {
     "tests/fl/secagg": "secagg.min_sites secagg.min_aggregate secagg.max_dropout_fraction secagg.profiles "
     "secagg.suites secagg.max_clip secagg.max_parameters secagg.max_attempts secagg.min_difference secagg.aggregator "
     "secagg.privacy_required",
-    "tests/fl/workflows/test_analytics.py": "data.min_people",
+    "tests/fl/workflows/test_analytics.py": "data.min_people secagg.similar_cohorts",
     "tests/fl/worker/test_data_rules.py": "data.min_cell data.columns data.id_column privacy.allow_unprotected "
     "data.paths data.row_numbers",
     "tests/fl/policy/test_defaults.py": "data.selections data.expressions data.groups",

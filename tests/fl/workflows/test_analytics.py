@@ -23,7 +23,7 @@ from fl.secagg.receipt import verify_receipt
 from fl.secagg.roster import read_roster
 from fl.tasks.trainer.loop import evaluate
 from fl.workflows.analytics import RECEIPT
-from tests.support.policies import opened
+from tests.support.policies import compare_cohorts, opened
 from tests.support.rounds.hospitals import TASK, answer, table, write_tables
 from tests.support.rounds.working import measuring, serve
 
@@ -225,6 +225,7 @@ def test_a_repeated_query_is_free_and_a_different_one_counts(tmp_path, hospitals
 def test_sites_refuse_a_sum_that_differs_by_one_of_them_from_an_earlier_run(tmp_path, hospitals):
     _, directories = hospitals(40, 50, 60, 70, 80)
     config, sites, credentials = measuring(tmp_path, tables("statistics"), directories, secure=True)
+    compare_cohorts(worker.secure for worker in sites.workers.values())
     assert ask(tmp_path / "four", config, sites, credentials, of="site-1 site-2 site-3 site-4")["rows"] == 220
     for one_off in ("site-1 site-2 site-3", "site-1 site-2 site-3 site-4 site-5"):
         with pytest.raises(TooFewSitesError):
@@ -344,6 +345,7 @@ def test_a_masked_vote_reveals_the_count_and_leaves_a_receipt(tmp_path, voters):
     roster = read_roster(credentials.roster, authority=credentials.authority)
     receipt = verify_receipt((tmp_path / "run" / RECEIPT).read_bytes(), roster, credentials.roster)
     assert list(receipt.survivors) == said["sites"]
+    compare_cohorts(worker.secure for worker in sites.workers.values())
     with pytest.raises(TooFewSitesError, match="with one site more or less"):
         ask(tmp_path / "without one", config, sites, credentials, of="site-1 site-2 site-3")
 

@@ -18,7 +18,7 @@ from fl.runfile import RunConfig
 from fl.secagg.storage import load_ledger, save_ledger
 from server.commands import data_client
 from simulations.engine.secure import secure_federation
-from tests.support.policies import OPEN, closed
+from tests.support.policies import COMPARES_COHORTS, closed, compare_cohorts
 from tests.support.rounds.hospitals import answer
 from tests.support.rounds.working import WorkingSites, serve
 
@@ -72,7 +72,7 @@ def federation(tmp_path):
     return Federation(tmp_path)
 
 
-@pytest.mark.parametrize("policy", [OPEN, DEFAULTS], ids=["open", "closed"])
+@pytest.mark.parametrize("policy", [COMPARES_COHORTS, DEFAULTS], ids=["open", "closed"])
 @pytest.mark.parametrize(
     ("task", "more"),
     [
@@ -95,18 +95,21 @@ def test_other_names_do_not_defeat_the_differencing_check(federation, policy, ta
 
 
 def test_standardisation_cannot_be_subtracted_from_statistics(federation):
+    compare_cohorts(federation.secure.values())
     federation.ask(secure=True)
     with pytest.raises(TooFewSitesError, match="with one site more or less"):
         federation.run({"target": "Ill", "columns": ["Age"]}, secure=True, at="abc", data={"scale": "all"})
 
 
 def test_another_population_has_its_own_cohorts(federation):
+    compare_cohorts(federation.secure.values())
     federation.ask(secure=True)
     assert federation.ask(secure=True, at="abc", site={"access": DataAccess(budget="staff")})["rows"] == 300
 
 
 @pytest.mark.parametrize(("subject", "is_refused"), [("age", True), ("model year", True), ("model " + "0" * 16, False)])
 def test_the_column_entries_of_an_earlier_releases_ledger_stay_effective(federation, subject, is_refused):
+    compare_cohorts(federation.secure.values())
     for site in federation.secure.values():
         ledger = load_ledger(site.ledger)
         ledger.together[subject] = [tuple("abcd")]

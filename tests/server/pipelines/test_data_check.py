@@ -11,7 +11,7 @@ from fl.protocol.port import Failure, Reply
 from fl.runfile import RunConfig
 from server.pipelines import data_check
 from simulations.engine.secure import secure_federation
-from tests.support.policies import opened
+from tests.support.policies import compare_cohorts, opened
 from tests.support.rounds.hospitals import TASK, answer, table, write_tables
 from tests.support.rounds.working import WorkingSites, serve
 
@@ -89,6 +89,7 @@ def test_a_masked_count_keeps_its_cohort_when_a_site_joins(federation):
 
 
 def test_a_masked_count_that_would_reveal_a_missing_site_is_refused_and_the_pipeline_trains(federation):
+    compare_cohorts(federation.secure.values())
     first = federation.check(10, secure=True)
     second = federation.check(10, first, secure=True, at="123")
     assert (second.action, second.counts["rows"]) == ("train", None)
