@@ -6,7 +6,7 @@ from pathlib import Path
 
 from fl.system.files import Lock
 
-REVISION = "0016"
+REVISION = "0017"
 """The latest schema revision in ``server/store/migrations/versions``."""
 
 

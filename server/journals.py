@@ -20,6 +20,7 @@ from fl.report.condition import condition_of
 from fl.report.result import read_result
 from fl.report.summary import summarise
 from fl.runfile import RunConfig, _site_minimum, _tables, options
+from fl.runfile.masking import with_default_masking
 from fl.system.files import storage_error, timestamped_path
 from fl.tasks import hub, registry
 from fl.tasks.weights import _adapters
@@ -110,6 +111,8 @@ def _prepare(config: RunConfig, path: Path, *, for_centre: bool = False, is_loca
 def validate_config(config: RunConfig, beside: Path, *, for_centre: bool = False) -> RunConfig:
     """Validate a run's configuration, including its task and strategy options, and make its paths absolute.
 
+    Every submission passes here, so this is where a run without the key ``secagg`` becomes masked, or is refused.
+
     Args:
         config: The configuration as submitted.
         beside: The directory that relative paths and custom modules are resolved against.
@@ -119,6 +122,7 @@ def validate_config(config: RunConfig, beside: Path, *, for_centre: bool = False
         ConfigError: If the configuration is invalid. The message names the key.
     """
     check_deployed(config)
+    config = with_default_masking(config)
     _site_minimum.check_listed(config)
     check_task_name(config.task["name"], beside)
     from fl.aggregation.variables import check_variables

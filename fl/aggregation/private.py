@@ -124,5 +124,5 @@ def check_deployed(config: RunConfig) -> None:
     if config.privacy and config.privacy.mode == "central":
         raise ConfigError(
             'privacy.mode "central" is for fl sim only: the centre would see sums without noise',
-            hint='mode = "distributed" and [secagg]: 1.3 times the noise with 10 sites',
+            hint='mode = "distributed": 1.3 times the noise with 10 sites',
         )

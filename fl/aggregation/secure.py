@@ -36,6 +36,7 @@ from fl.aggregation.secure_store import SessionStore
 from fl.aggregation.transport import PortTransport
 from fl.aggregation.variables import Broadcast
 from fl.arrays import F32, Layout
+from fl.config.unmasked import UNMASKED_HINT
 from fl.errors import ConfigError, RunError
 from fl.journal import _live, events, spool
 from fl.journal.checkpoint import BlockAggregator
@@ -75,7 +76,7 @@ def check_strategy(strategy: BlockAggregator, name: str) -> None:
     if strategy.needs != "mean":
         raise ConfigError(
             f"strategy {name} needs each site's update, which secure aggregation hides",
-            hint="use fedavg, fedprox, fedavgm, fedadam, fedyogi or fedadagrad, or remove [secagg]",
+            hint=f"use fedavg, fedprox, fedavgm, fedadam, fedyogi or fedadagrad; or {UNMASKED_HINT}",
         )
 
 

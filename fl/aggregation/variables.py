@@ -7,6 +7,7 @@ import dataclasses
 from fl.aggregation import weight_cap
 from fl.arrays import ArrayFile
 from fl.config import to_dict
+from fl.config.unmasked import UNMASKED_HINT
 from fl.errors import ConfigError
 from fl.journal import checkpoint
 from fl.journal.checkpoint import BlockAggregator, strategy_of
@@ -38,12 +39,12 @@ def check_variables(aggregator: BlockAggregator, config: RunConfig, task: Task |
         (
             secagg and config.round.work == "equal_time",
             'round.work = "equal_time" with [secagg] would scale them with the update',
-            "leave round.work out",
+            f"leave round.work out, or {UNMASKED_HINT}",
         ),
         (
             secagg and len(weightings) > 1,
             "under [secagg], sums with different weights could reveal one site's contribution",
-            f'give each variable weighting="{strategy.site_weighting}"',
+            f'give each variable weighting="{strategy.site_weighting}", or {UNMASKED_HINT}',
         ),
     ]
     for is_set, cause, hint in conflicts:

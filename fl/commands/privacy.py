@@ -218,6 +218,7 @@ def _rows(facts: dict[str, Any], estimate: Plan, local_estimate: Plan | None, ev
 def _read(file: Path, sites: int, overrides: list[str] | None = None) -> tuple[RunConfig, PrivacySection]:
     from fl.config import plugins
     from fl.runfile import RunConfig, _effects, _tables
+    from fl.runfile.masking import with_default_masking
     from fl.secagg.parameters import MIN_SITES
     from fl.tasks._user_code._outline import of_source
 
@@ -225,12 +226,14 @@ def _read(file: Path, sites: int, overrides: list[str] | None = None) -> tuple[R
     name = config.task["name"]
     outline = of_source(name, plugins._task_files(name, file.resolve().parent, config.code))
     config = _effects.with_resolved_overlap(config, outline)
+    if sites >= MIN_SITES:
+        config = with_default_masking(config)
     if config.privacy is None:
         raise ConfigError(f"{file} has no [privacy] table", hint="[privacy]\nepsilon = 4.0")
     if config.secagg and sites < MIN_SITES:
         raise ConfigError(
             f"--num-sites is {sites}, but secure aggregation needs {MIN_SITES}",
-            hint='mode = "local" works with fewer sites',
+            hint='mode = "local" and secagg = false work with fewer sites',
         )
     return config, config.privacy
 

@@ -228,4 +228,4 @@ def _complete_if_budget_spent() -> Iterator[None]:
 
 
 def _credentials(config: RunConfig, directory: str) -> Credentials | None:
-    return Credentials.from_directory(Path(directory)) if config.secagg and directory else None
+    return Credentials.from_directory(Path(directory)) if config.has_masked_sums and directory else None

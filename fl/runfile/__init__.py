@@ -18,6 +18,7 @@ from fl.config._project import script
 from fl.config._project.section import CodeSection
 from fl.config._run_kinds import RunKind, kind_of
 from fl.config._task_specs import analysis_spec, spec_of
+from fl.config.unmasked import UNMASKED_HINT
 from fl.data.holdout import Holdout
 from fl.errors import ConfigError
 from fl.metrics import pooled
@@ -144,6 +145,8 @@ class RunConfig(_written.RemembersKeys):
                 raise ConfigError(f"{table}.name is missing", hint=f'[{table}]\nname = "…"')
         if self.secagg is not None and not isinstance(self.secagg, SecAggSection):
             object.__setattr__(self, "secagg", SecAggSection() if self.secagg else False)
+        if self.secagg is None and self.privacy and self.privacy.mode == "distributed":  # which asks for masks
+            object.__setattr__(self, "secagg", SecAggSection())
         object.__setattr__(self, "task", _tables.respelled(RunConfig, {"task": self.task})["task"])
         object.__setattr__(self, "task", script.normalised(self.task))
         object.__setattr__(self, "code", _script_rules.code_for(self.task, self.code))
@@ -203,17 +206,18 @@ class RunConfig(_written.RemembersKeys):
         if self.secagg and self.round.count_late:
             raise ConfigError(
                 "round.count_late needs individual updates, which [secagg] hides",
-                hint="leave it out; round.deadline_s sets how long sites may take",
+                hint=f"leave it out, because round.deadline_s sets how long sites may take; or {UNMASKED_HINT}",
             )
         if self.secagg and self.round.open_for_s:
             raise ConfigError(
                 "round.open_for_s lets sites train hours apart, but [secagg] needs them online at the same time",
-                hint="leave it out: a round begins when enough sites are in their training window",
+                hint=f"leave it out, so that a round begins when enough sites are available; or {UNMASKED_HINT}",
             )
         if self.round.encoding in ("bfloat16", "float16") and (self.secagg or self.privacy) and not self.measure:
+            alternatives = f'; secagg.profile = "packed16" halves masked updates; or {UNMASKED_HINT}'
             raise ConfigError(
                 f"round.encoding is {self.round.encoding}, but [secagg] and [privacy] send updates as integers",
-                hint="leave it out" + ("" if self.privacy else '; secagg.profile = "packed16" halves masked updates'),
+                hint="leave it out" + ("" if self.privacy else alternatives),
             )
         if self.measure:
             self._check_measure(self.measure)
@@ -257,6 +261,12 @@ class RunConfig(_written.RemembersKeys):
     def kind(self) -> RunKind:
         """The kind of run that the file describes."""
         return kind_of(field_values(self))
+
+    @property
+    def has_masked_sums(self) -> bool:
+        """Whether the run needs three sites and a roster. A data check has no sum, unless it counts rounded rows."""
+        is_only_check = self.measure and self.measure.question == "readiness" and self.measure.counts != "rounded"
+        return bool(self.secagg) and not is_only_check
 
     @property
     def uses_site_state(self) -> bool:

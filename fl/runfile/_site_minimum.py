@@ -1,22 +1,23 @@
-"""Refuses a new secure run whose sites are fixed and too few. A stored run with such settings still loads."""
+"""Refuses a new secure run that has too few sites. A stored run with such settings still loads."""
 
 from __future__ import annotations
 
+from fl.config.unmasked import UNMASKED_HINT, UNMASKED_MODEL_HINT
 from fl.errors import ConfigError
 from fl.runfile import RunConfig
 from fl.secagg.parameters import MIN_SITES
 
 
-def shortfall(sites: int) -> str:
-    """Describe why this many sites are too few."""
-    return f"secure aggregation needs at least {MIN_SITES} sites, but only {sites} can take part"
-
-
 def check(config: RunConfig, sites: int, fix: str) -> None:
-    """Raise a ``ConfigError`` if the run's rounds are secure, and ``sites`` are too few for that."""
-    if config.secagg and config.kind.has_rounds and sites < MIN_SITES:
-        hint = f"{fix}; or leave out [secagg], which shows each site's update to the centre"
-        raise ConfigError(shortfall(sites), hint=hint, code="too_few_sites", key="secagg")
+    """Raise a ``ConfigError`` if the run has masked sums, and ``sites`` are too few for that."""
+    if config.has_masked_sums and sites < MIN_SITES:
+        is_about_model = config.measure and config.measure.models
+        raise ConfigError(
+            f"secure aggregation needs at least {MIN_SITES} sites, but only {sites} can take part",
+            hint=f"{fix}; or {UNMASKED_MODEL_HINT if is_about_model else UNMASKED_HINT}",
+            code="too_few_sites",
+            key="secagg",
+        )
 
 
 def check_listed(config: RunConfig) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 
 from fl.config._fields import default_of
 from fl.config._task_specs import analysis_spec
+from fl.config.unmasked import UNMASKED_HINT
 from fl.data._formula import is_intercept_only
 from fl.errors import ConfigError
 from fl.runfile.sections import AnalysisSection, RoundConfig
@@ -111,9 +112,10 @@ def check_site_count(sites: int, section: AnalysisSection, round: RoundConfig, *
         ("round.min_online", round.min_online),
     ):
         if needed > sites:
+            fix = UNMASKED_HINT if setting == "[secagg]" else f"lower {setting}"
             raise ConfigError(
                 f"{setting} needs {counted(needed, 'site')}, but the analysis has only {sites}",
-                hint=f"add sites, or {'leave out' if setting == '[secagg]' else 'lower'} {setting}",
+                hint=f"add sites, or {fix}",
             )
 
 

@@ -40,6 +40,7 @@ KEYS = (
     "privacy.sets_may_overlap",
     "round.owner_wait_s",
     "run.keep_loaded",
+    "secagg",
     "secagg.count_rows",
     "secagg.metrics",
     "secagg.only_listed",
@@ -157,6 +158,8 @@ def without_keys(tables: Mapping[str, Any], keys: Iterable[str]) -> dict[str, An
 
 
 def _for_any_run(config: Sections) -> _Settings:
+    if config["secagg"]:  # from [privacy], or from fl.runfile.masking
+        yield "secagg", {}
     if ":" in config["task"]["name"]:
         if not is_script(config["task"]["name"]):  # which always has the table
             yield "code", {}

@@ -31,7 +31,7 @@ def check(
     if section.mode == "distributed" and secagg is None:
         raise ConfigError(
             'privacy.mode "distributed" needs [secagg]',
-            hint='add the table, or set mode = "local", which adds 3.2 times the noise with 10 sites',
+            hint='leave secagg = false out, or set mode = "local", which adds 3.2 times the noise with 10 sites',
             code="needs_secagg",
         )
     one_step = "per-example clipping covers only one full-batch step per round"

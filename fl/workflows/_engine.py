@@ -61,7 +61,7 @@ class BaseEngine(abc.ABC):
         self.credentials: Credentials | None = None
         self.exchange = Exchange(journal, sites, config.round, minimum=strategy.minimum_updates())
         self.exchange._strategy_name = config.strategy["name"]
-        if config.secagg:
+        if config.has_masked_sums:
             from fl.aggregation.secure import _require_masking  # imports cryptography
 
             self.credentials = _require_masking(self.exchange, strategy, config, credentials)

@@ -291,7 +291,7 @@ class Analytics:
 
     def write(self, kind: str, found: Mapping[str, Any], answers: Participation) -> events.Measured:
         """Journal a result: first its file, then its event."""
-        result = {"question": kind, "secure": self.aggregator.masking is not None, **found}
+        result = {"question": kind, "secure": bool(self._config.secagg), **found}
         if (terms := self.aggregator.terms) and kind != "readiness":
             result |= {"privacy": terms.in_words(), "protects": terms.protects}
         result |= {"sites": list(answers.sites), "without": dict(sorted(answers.without.items()))}
@@ -322,7 +322,7 @@ class Analytics:
         asked = sorted(online) if asked is None else asked
         answers.without |= {site: "is not online" for site in self._config.round.sites if site not in online}
         section = self._config.measure
-        with_counts = bool(section and section.counts in (None, "exact") and not self.aggregator.masking)
+        with_counts = bool(section and section.counts in (None, "exact") and not self._config.secagg)
         operation = CheckData(with_counts=with_counts) if needs else Ping()
         for reply in self.aggregator.ask(operation, asked, answers.without):
             if needs and (problems := reply.report.get(needs)):

@@ -80,8 +80,10 @@ def check(
                 raise not_deployable()
         try:
             run = runs.select_sites(run, project, config.sites)
+            runs.check_site_count(run, project)
         except ConfigError as err:  # sites may enrol later
-            warnings.append(f"{err.message}, so an execution would fail now")
+            fix = f"; {err.hint}" if err.key == "secagg" else ""
+            warnings.append(f"{err.message}, so an execution would fail now{fix}")
         if warning := scaling_warning(run.to_dict()):
             if config.release and not (config.warm_start or is_pending):
                 raise ConfigError(f"[release] needs an exported model, but {warning}")

@@ -31,9 +31,8 @@ from fl.journal.app_run import BUNDLE, AppRun
 from fl.journal.event_log import load_config
 from fl.protocol import handshake
 from fl.protocol.study import DEFAULT_DATASET, check_study
-from fl.runfile import RunConfig
+from fl.runfile import RunConfig, _site_minimum
 from fl.runfile._effects import check_methods, check_strategy, with_resolved_overlap, with_task_directions
-from fl.runfile._site_minimum import check_listed
 from fl.system import state_directory
 from fl.system._file_errors import writing
 from fl.system.files import write_atomic
@@ -115,10 +114,10 @@ class RunActions:
         config = self.validate(actor, wanted, row.project, beside=beside, upload=upload)
         check_base(self._context.home, row.project, config)
         config = self.select_sites(config, row.project, labels)
-        check_listed(config)
+        self.check_site_count(config, row.project)
         if not is_continuation:
             self._refuse_outdated_sites(config.run.dataset, row.project, config.round.sites)
-        if config.secagg:
+        if config.has_masked_sums:
             self._check_roster(config, row.project)
         task = str(config.task["name"])
         code = config.code
@@ -203,6 +202,18 @@ class RunActions:
                 offering = sites_offering(session, config.run.dataset, project, config.round.sites)
             config = dataclasses.replace(config, round=dataclasses.replace(config.round, sites=offering))
         return config
+
+    def check_site_count(self, config: RunConfig, project: str) -> None:
+        """Refuse a masked run for one or two sites, given the result of ``select_sites``.
+
+        A centre without any such site accepts the run, which waits for them, because no setting would let it start.
+        """
+        _site_minimum.check_listed(config)
+        if config.has_masked_sums and not config.round.sites:
+            with self._context.store.read() as session:
+                enrolled = _selected_sites(session, config.run.dataset, project, ())
+            if enrolled:
+                _site_minimum.check(config, len(enrolled), "enrol more sites")
 
     def submit_app(
         self,

@@ -9,6 +9,7 @@ from fl.config import plugins
 from fl.config._fields import field_values
 from fl.runfile import RunConfig, _effects, defaults, privacy_defaults
 from fl.runfile._written import written_of
+from fl.runfile.masking import with_default_masking
 from fl.tasks._user_code._outline import Outline, of_source
 
 
@@ -20,6 +21,7 @@ def outline(config: RunConfig, path: Path) -> Outline:
 
 def review(config: RunConfig, path: Path, *, explains_defaults: bool = False) -> list[str]:
     """Print the notes and warnings about a run file as it was loaded, and return the printed lines."""
+    config = with_default_masking(config)
     task, written = outline(config, path), written_of(config)
     _effects.check_strategy(config, task)
     _effects.with_task_directions(config, task)  # refuses a best_by without a direction

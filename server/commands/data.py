@@ -15,9 +15,9 @@ from server.commands.connect import Dataset, Project, Purpose, Sites
 app = ConnectedGroup(help="Validate site data and compute federated statistics.", no_args_is_help=True)
 
 Masked = Annotated[
-    bool,
+    bool | None,
     typer.Option(
-        "--secagg", help="Use secure aggregation even if the run file does not: the centre sees only the sum."
+        "--secagg/--no-secagg", help="Reveal only the total. Default: yes, unless the run file has secagg = false."
     ),
 ]
 RunFile = Annotated[Path, typer.Argument(metavar="RUN.toml", help="The run file, which names the columns.")]
@@ -77,7 +77,7 @@ def check(
 def describe(
     file: RunFile,
     sites: Sites = "",
-    secagg: Masked = False,
+    secagg: Masked = None,
     centre: Centre = Centre(),
     as_json: AsJson = False,
     html: Annotated[
@@ -113,7 +113,7 @@ def describe(
 def scale(
     file: RunFile,
     sites: Sites = "",
-    secagg: Masked = False,
+    secagg: Masked = None,
     centre: Centre = Centre(),
     project: Project = None,
     dataset: Dataset = None,

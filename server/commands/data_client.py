@@ -17,7 +17,7 @@ from fl.config.names import printable
 from fl.data.scaling import is_constant
 from fl.errors import ConfigError, RunError, SitesError
 from fl.report import data, result
-from fl.runfile import MeasureSection, RunConfig
+from fl.runfile import MeasureSection, RunConfig, _tables
 from fl.system.files import write_atomic
 from server import journals
 from server.commands._base_upload import with_uploaded_base
@@ -35,7 +35,7 @@ def query_config(
     what: Literal["readiness", "statistics"],
     *,
     sites: str = "",
-    secagg: bool = False,
+    secagg: bool | None = None,
     dataset: str | None = None,
     purpose: str | None = None,
     is_local: bool = False,
@@ -46,7 +46,8 @@ def query_config(
     Raises:
         ConfigError: If the run file cannot be used.
     """
-    config = journals.with_study(journals.read_run_file(file, is_local=is_local, overrides=overrides), dataset, purpose)
+    loaded = RunConfig.from_file(file, overrides=_tables.settings(overrides or ()))
+    config = journals.with_study(loaded, dataset, purpose)
     if what == "statistics" and is_script(config.task["name"]):
         raise ConfigError(
             "a script reads its data itself, so its run file has no columns to describe",
@@ -55,7 +56,9 @@ def query_config(
         )
     measure = dataclasses.replace(config.measure or MeasureSection(question=what), question=what, models=())
     name = f"{what}-{config.run.name}"[:128]
-    return as_query(config, name, measure, sites=parse_sites(sites) or config.round.sites, secagg=secagg)
+    query = as_query(config, name, measure, sites=parse_sites(sites) or config.round.sites, secagg=secagg)
+    # The query can be masked even if the file's training cannot.
+    return journals._prepare(query, file, is_local=is_local)
 
 
 def list_datasets(client: Client, *, project: str | None, as_json: bool) -> None:

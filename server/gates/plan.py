@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from fl.arrays import ArrayFile
 from fl.config import load
 from fl.config._run_kinds import kind_of
+from fl.config.unmasked import UNMASKED_MODEL_HINT
 from fl.errors import ConfigError
 from fl.metrics import CLIPPED_LOSS
 from fl.runfile import MeasureSection, PrivacySection, RunConfig
@@ -25,6 +26,7 @@ from server.gates.queries import (
     check_has_test_set,
     check_same_split,
     check_same_task,
+    masking_of,
     model_query,
     with_metric_limits,
 )
@@ -57,7 +59,7 @@ def plan(
     baseline: TrainedModel | None,
     *,
     sites: Sequence[str] | None = None,
-    secagg: bool = False,
+    secagg: bool | None = None,
     scope: Scope = DEFAULT_SCOPE,
     unattended: bool = False,
 ) -> dict[str, RunConfig]:
@@ -69,7 +71,10 @@ def plan(
     Raises:
         ConfigError: If the gate cannot be checked for this model, or the models cannot be compared.
     """
-    if gate.worst_site and (secagg or model.is_secure):
+    if secagg is None:
+        secagg = wanted_masking(gate, was_masked=model.is_secure)
+    is_masked = model.run_file.get("secagg") is not False if secagg is None else secagg
+    if gate.worst_site and is_masked and not model.row.app:  # which cannot be evaluated at all
         raise _needs_site_metrics()
     if kind_of(model.run_file).has_estimates:
         _check_analysis(gate, RunConfig.from_dict(model.run_file), model.label)
@@ -98,6 +103,11 @@ def plan(
         if gate.worst_site or gate.min_sites or not awaits_quorum:  # a slow site is waited for, or the gate would fail
             runs[name] = _until_deadline(query)
     return runs
+
+
+def wanted_masking(gate: Gate, *, was_masked: bool) -> bool | None:
+    """Return the gate's ``secagg`` for a model whose run was masked or not."""
+    return was_masked if gate.secagg == "as_trained" else gate.secagg
 
 
 def _check_clipped_loss(gate: Gate, privacy: PrivacySection) -> None:
@@ -164,7 +174,8 @@ def check_fit(gate: Gate, config: RunConfig) -> None:
     Raises:
         ConfigError: If one of the gate's tables needs something that the run does not provide.
     """
-    if gate.worst_site and config.secagg:
+    secagg = wanted_masking(gate, was_masked=bool(config.secagg))
+    if gate.worst_site and masking_of(config, secagg=secagg):
         raise _needs_site_metrics()
     if config.kind.has_estimates:
         _check_analysis(gate, config, "the run's model")
@@ -190,7 +201,8 @@ def check_fit(gate: Gate, config: RunConfig) -> None:
         )
     for question in [EVALUATION] * bool(needs_evaluation) + [VOTE] * bool(gate.votes):
         # This applies the rules of differential privacy for queries.
-        query = as_query(config, question, load(MeasureSection, {"question": question, "models": ["model"]}), sites=())
+        measure = load(MeasureSection, {"question": question, "models": ["model"]})
+        query = as_query(config, question, measure, sites=(), secagg=secagg)
         if gate._needs_interval("sites") or gate._needs_interval("against"):
             _with_intervals(query)
 
@@ -208,6 +220,6 @@ def _check_analysis(gate: Gate, config: RunConfig, subject: str) -> None:
 def _needs_site_metrics() -> ConfigError:
     return ConfigError(
         "worst_site needs each site's own metrics, which secure aggregation hides",
-        hint="set the threshold under [sites]",
+        hint=f"set the threshold under [sites], or {UNMASKED_MODEL_HINT}",
         code="site_metrics_hidden",
     )

@@ -69,13 +69,20 @@ def label_of(model: ModelRow) -> str:
     return f"model {model.number}" if model.number else f"{model.title}@{model.round}"
 
 
+def masking_of(config: RunConfig, *, secagg: bool | None) -> SecAggSection | Literal[False] | None:
+    """Return the ``secagg`` of a run's query: the run's own, unless ``secagg`` turns it on or off."""
+    if secagg is None:
+        return config.secagg
+    return (config.secagg or SecAggSection()) if secagg else False
+
+
 def as_query(
     config: RunConfig,
     name: str,
     measure: MeasureSection,
     *,
     sites: Sequence[str],
-    secagg: bool = False,
+    secagg: bool | None = None,
     unattended: bool = False,
 ) -> RunConfig:
     """Build a query from a training run's configuration.
@@ -86,7 +93,7 @@ def as_query(
 
     An ``unattended`` query waits for sites and their training windows as the training run would, and needs its quorum.
     """
-    trained, secure = config.round, config.secagg or (SecAggSection() if secagg else None)
+    trained, secure = config.round, masking_of(config, secagg=secagg)
     rounds = RoundConfig(
         sites=tuple(sites),
         wait_s=WAIT_S,
@@ -99,7 +106,7 @@ def as_query(
     if unattended:
         # With open_for_s, the sites' training windows need not overlap, so a query may never reach a quorum.
         min_online, quorum = (1, 1) if trained.open_for_s else (trained.min_online, trained.quorum)
-        min_online = max(min_online, MIN_SITES) if secure else min_online
+        min_online = min_online if secure is False else max(min_online, MIN_SITES)
         rounds = dataclasses.replace(
             rounds, wait_s=trained.wait_s, owner_wait_s=trained.owner_wait_s, min_online=min_online, quorum=quorum
         )
@@ -126,7 +133,7 @@ def model_query(
     models: Sequence[TrainedModel],
     *,
     sites: Sequence[str] | None = None,
-    secagg: bool = False,
+    secagg: bool | None = None,
     scope: Scope = DEFAULT_SCOPE,
     unattended: bool = False,
     intervals: bool | None = False,
@@ -137,7 +144,7 @@ def model_query(
         question: The query.
         models: The models, which may have different architectures.
         sites: The sites to ask; empty for all. ``None``: those that the first model's run file names.
-        secagg: Whether to use secure aggregation even if the first model's run did not.
+        secagg: Whether to use secure aggregation. ``None``: unless the first model's run has ``secagg = false``.
         scope: The dataset and the purpose.
         unattended: See ``as_query``.
         intervals: Whether to ask for confidence intervals. ``None``: if the first model's run did.

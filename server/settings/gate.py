@@ -5,13 +5,15 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from fl.config import load, to_dict
 from fl.config._bounds import ShareOrCount, check_bounds
 from fl.config.toml import read_toml
 from fl.errors import ConfigError
 from fl.metrics.thresholds import Bound, bounds_of
+
+AS_TRAINED = "as_trained"
 
 _INTERVAL = "interval"
 
@@ -58,6 +60,10 @@ class Gate:
     assume_unchanged_data: bool | None = None
     """States that the sites' data has not changed since training, where a split is not stable and no fingerprint can
     show that. A change that a fingerprint does show still fails the gate."""
+
+    secagg: bool | Literal["as_trained"] | None = None
+    """Whether the evaluation and the vote use secure aggregation; ``worst_site`` needs ``false``. Unset: they do,
+    unless the model's run has ``secagg = false``. ``"as_trained"``: only if that run was masked."""
 
     def __post_init__(self) -> None:
         check_bounds(self)
@@ -108,7 +114,7 @@ class Gate:
 
     def to_dict(self) -> dict[str, Any]:
         """Convert the tables that are set to plain data; the inverse of ``from_dict``."""
-        return {name: table for name, table in to_dict(self).items() if table}
+        return {name: table for name, table in to_dict(self).items() if table or name == "secagg"}
 
 
 def _without_interval(table: str, name: str, entry: Any) -> Any:

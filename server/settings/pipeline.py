@@ -19,9 +19,10 @@ from fl.config.toml import MAX_DEPTH
 from fl.errors import ConfigError
 from fl.runfile import DataSection, RunConfig, _tables
 from fl.runfile._written import is_stored
+from fl.runfile.masking import with_default_masking
 from fl.serving.release import MAX_SHADOW_S, Limits
 from fl.system.text import counted
-from server.settings.gate import Gate
+from server.settings.gate import AS_TRAINED, Gate
 from server.settings.schedule import Schedule, check_time_zone
 
 MAX_DEFINITION_BYTES = 256 * 1024
@@ -187,13 +188,13 @@ class PipelineConfig:
         return tuple(stage for stage, setting in settings.items() if setting is not None)
 
     def run_config(self) -> RunConfig | None:
-        """Parse ``run``.
+        """Parse ``run``, with the masking that a submission gets.
 
         Raises:
             ConfigError: If it is not a valid run file.
         """
         with located("run"):
-            return None if self.run is None else RunConfig.from_dict(_tables.deployed(self.run))
+            return None if self.run is None else with_default_masking(RunConfig.from_dict(_tables.deployed(self.run)))
 
     @classmethod
     def from_dict(cls, values: Mapping[str, Any]) -> PipelineConfig:
@@ -213,10 +214,20 @@ class PipelineConfig:
         return to_json(self.to_dict())
 
 
-def kept_values(run: Mapping[str, Any] | None) -> list[str]:
-    """Describe the values of a stored ``run`` that differ from the defaults which its file would get now."""
+def kept_values(definition: Mapping[str, Any]) -> list[str]:
+    """Describe the values of a stored definition that differ from the defaults which its files would get now."""
+    run, gate = definition.get("run"), definition.get("gate") or {}
+    if run is None and gate.get("secagg") == AS_TRAINED:
+        return ["the gate is masked only if its model's run was, instead of always"]
     if run is None or not is_stored(run):
         return []
+    kept = _kept_in_run(run)
+    if run.get("secagg") is False:
+        kept.append("secagg is false instead of true")
+    return kept
+
+
+def _kept_in_run(run: Mapping[str, Any]) -> list[str]:
     try:
         config = RunConfig.from_dict(run)
     except ConfigError:  # its executions name the cause

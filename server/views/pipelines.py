@@ -324,7 +324,7 @@ def _conditions(row: Pipeline, last: ExecutionRow | None) -> Sequence[Condition]
 
 def _outdated(definition: Mapping[str, Any]) -> Sequence[Condition]:
     """Return the condition of a pipeline that keeps other values than the defaults; none for any other."""
-    if not (values := kept_values(definition.get("run"))):
+    if not (values := kept_values(definition)):
         return ()
     message = f"{'; '.join(values)}; to adopt the defaults, apply its file again with fl pipeline apply"
     return (Condition(type="Outdated", status="True", reason="KeptValues", message=message),)

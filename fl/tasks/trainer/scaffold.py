@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
+from fl.config.unmasked import UNMASKED_HINT
 from fl.errors import ConfigError
 from fl.tasks.base import Task
 from fl.tasks.interface._trainer import Feature, Obstacle
@@ -83,7 +84,7 @@ class ControlVariates(TrainingHook):
             raise ConfigError(
                 "strategy scaffold with [secagg] needs training.max_batches, so that all sites take the same number "
                 "of steps; otherwise the sums of the updates and of the control variates could reveal a site's update",
-                hint="set training.max_batches to the number of batches of a typical site",
+                hint=f"set training.max_batches to the number of batches of a typical site, or {UNMASKED_HINT}",
                 public=True,
             )
 

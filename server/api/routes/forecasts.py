@@ -11,6 +11,7 @@ from pydantic import BaseModel, ConfigDict, Field
 from fl.config.toml import parse_toml
 from fl.errors import InputError
 from fl.runfile import RunConfig
+from fl.runfile.masking import with_default_masking
 from server.actions.runs import only_project
 from server.actions.users import check_project
 from server.api.auth import Operator, Viewer
@@ -42,7 +43,9 @@ def forecast_run(request: Request, current: Operator, body: ForecastRequest) -> 
     project = body.project or only_project(current.visible)
     current.check_project(check_project(project))
     config = RunConfig.from_dict(parse_toml(body.file, "the run file") if body.config is None else body.config)
+    config = with_default_masking(config)
     context, now_s = context_of(request), time.time()
+    context.actions.runs.check_site_count(config, project)
     with context.store.read() as session:
         return estimate.forecast(
             session,

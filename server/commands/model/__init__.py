@@ -31,7 +31,10 @@ AnyModel = Annotated[
     ),
 ]
 Masked = Annotated[
-    bool, typer.Option("--secagg", help="Use secure aggregation even if the run did not: reveal only the total.")
+    bool | None,
+    typer.Option(
+        "--secagg/--no-secagg", help="Reveal only the total. Default: yes, unless the model's run has secagg = false."
+    ),
 ]
 Project = Annotated[
     str | None, typer.Option("--project", help="Only this project; needed if several of yours have the alias.")
@@ -135,7 +138,7 @@ def evaluate(
         typer.Option("--against", metavar="MODEL", help="A second model to evaluate on the same data."),
     ] = None,
     sites: Sites = "",
-    secagg: Masked = False,
+    secagg: Masked = None,
     centre: Centre = Centre(),
     as_json: AsJson = False,
     project: QueryProject = None,
@@ -168,7 +171,7 @@ def evaluate(
 def vote(
     reference: AnyModel,
     sites: Sites = "",
-    secagg: Masked = False,
+    secagg: Masked = None,
     centre: Centre = Centre(),
     as_json: AsJson = False,
     project: QueryProject = None,
@@ -195,7 +198,7 @@ def gate(
     against: Annotated[str | None, typer.Option(metavar="MODEL", help="A model to compare with.")] = None,
     centre: Centre = Centre(),
     as_json: AsJson = False,
-    secagg: Masked = False,
+    secagg: Masked = None,
     project: QueryProject = None,
     dataset: Dataset = None,
     purpose: Purpose = None,
@@ -227,7 +230,7 @@ def promote(
         ),
     ] = None,
     centre: Centre = Centre(),
-    secagg: Masked = False,
+    secagg: Masked = None,
     project: Project = None,
     dataset: Dataset = None,
     purpose: Purpose = None,

@@ -32,7 +32,7 @@ def evaluate(
     references: Sequence[str],
     *,
     sites: Sequence[str] = (),
-    secagg: bool = False,
+    secagg: bool | None = None,
     scope: Scope = DEFAULT_SCOPE,
     intervals: bool | None = None,
 ) -> tuple[list[ModelRow], dict[str, Any]]:
@@ -59,7 +59,12 @@ def evaluate(
 
 
 def vote(
-    client: Client, reference: str, *, sites: Sequence[str] = (), secagg: bool = False, scope: Scope = DEFAULT_SCOPE
+    client: Client,
+    reference: str,
+    *,
+    sites: Sequence[str] = (),
+    secagg: bool | None = None,
+    scope: Scope = DEFAULT_SCOPE,
 ) -> dict[str, Any]:
     """Ask sites whether a model meets their owners' acceptance thresholds.
 
@@ -154,7 +159,7 @@ def _ask(
     question: Literal["evaluation", "vote"],
     models: Sequence[ModelRow],
     sites: Sequence[str],
-    secagg: bool,
+    secagg: bool | None,
     scope: Scope,
     *,
     intervals: bool | None = False,

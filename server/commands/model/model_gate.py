@@ -14,13 +14,13 @@ import typer
 from fl import console
 from fl.commands._output import print_rows
 from fl.errors import AliasMovedError, ConfigError, RefusedError
-from fl.runfile import RunConfig, SecAggSection
+from fl.runfile import RunConfig
 from server.commands import data_client
 from server.commands.model import model_client
 from server.gates import _preflight
 from server.gates import verdicts as gate_verdicts
-from server.gates.plan import plan
-from server.gates.queries import DEFAULT_SCOPE, Scope, TrainedModel
+from server.gates.plan import plan, wanted_masking
+from server.gates.queries import DEFAULT_SCOPE, Scope, TrainedModel, masking_of
 from server.gates.verdicts import Verdict
 from server.settings.gate import Gate as Gate
 
@@ -40,7 +40,7 @@ def check_gate(
     gate: Gate,
     *,
     against: str | None,
-    secagg: bool = False,
+    secagg: bool | None = None,
     scope: Scope = DEFAULT_SCOPE,
 ) -> list[Verdict]:
     """Evaluate the model at the sites and check each threshold.
@@ -50,7 +50,7 @@ def check_gate(
         reference: The model's number or alias.
         gate: The thresholds.
         against: The baseline model, if any.
-        secagg: Whether to use secure aggregation even if the model's run did not.
+        secagg: Whether to use secure aggregation; ``None``: as the gate says.
         scope: The project, dataset and purpose of the evaluation and the vote.
 
     Raises:
@@ -69,10 +69,14 @@ def check_gate(
     return gate_verdicts.judge(gate, model, results, quorum=trained.quorum)
 
 
-def _warn_before_queries(client: Client, gate: Gate, model: TrainedModel, *, secagg: bool, compares: bool) -> None:
+def _warn_before_queries(
+    client: Client, gate: Gate, model: TrainedModel, *, secagg: bool | None, compares: bool
+) -> None:
     config, sites, examples = RunConfig.from_dict(model.run_file), 0, None
     if config.privacy:
-        config = dataclasses.replace(config, secagg=config.secagg or (SecAggSection() if secagg else None))
+        secagg = wanted_masking(gate, was_masked=model.is_secure) if secagg is None else secagg
+        is_masked = config.secagg is not False if secagg is None else secagg
+        config = dataclasses.replace(config, secagg=masking_of(config, secagg=is_masked))
         data = client.model_card(str(model.row.number)).data
         sites, examples = len(data.sites), data.examples
     for warning in _preflight.warnings(gate, config, sites=sites, examples=examples, compares=compares):
@@ -98,7 +102,7 @@ def promote(
     gate: Gate | None,
     *,
     expected: int | None = None,
-    secagg: bool = False,
+    secagg: bool | None = None,
     scope: Scope = DEFAULT_SCOPE,
     as_json: bool = False,
 ) -> None:

@@ -12,7 +12,6 @@ from fl.aggregation import cohort
 from fl.aggregation._limits import untimed_deadline_s
 from fl.errors import ConfigError
 from fl.protocol.hours import Spans, first_overlap_s, next_s
-from fl.runfile._site_minimum import shortfall
 from fl.runfile._timeouts import Timeouts
 from fl.system.text import counted
 
@@ -44,8 +43,8 @@ def announce(client: Client, config: RunConfig, labels: Mapping[str, str], *, st
         from fl.secagg.parameters import MIN_SITES
 
         minimum = MIN_SITES
-        if len(hours) < MIN_SITES:
-            console.warn(f"{shortfall(len(hours))} so far; the run waits up to round.wait_s for more to enrol")
+        if not hours:
+            console.warn(f"no site is enrolled; the run waits up to round.wait_s for the {MIN_SITES} that masks need")
         least_s = untimed_deadline_s(config.round)
     opens_at_s = {site: next_s(spans, least_s=least_s, now_s=now_s) for site, spans in hours.items()}
     opens_at_s = {site: opens_s for site, opens_s in opens_at_s.items() if opens_s > now_s}

@@ -133,7 +133,8 @@ def submit(client: Client, record: Record, variants: Sequence[Variant], file: Pa
 def _digest(config: RunConfig, directory: Path, submission: AppFields) -> str:
     files = plugins._task_files(config.task["name"], directory, config.code)
     code = {name: hashlib.sha256(content).hexdigest() for name, content in files.items()}
-    return hashlib.sha256(json.dumps([config.to_dict(), code, submission], sort_keys=True).encode()).hexdigest()
+    tables = {name: table for name, table in config.to_dict().items() if table is not False}  # as without secagg
+    return hashlib.sha256(json.dumps([tables, code, submission], sort_keys=True).encode()).hexdigest()
 
 
 def _fix_cohort(client: Client, record: Record, variants: Sequence[Variant], labels: Mapping[str, str]) -> None:
