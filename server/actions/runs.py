@@ -57,6 +57,7 @@ from server.actions.idempotency import Idempotency
 from server.actions.projects import check_not_archived
 from server.actions.roster_check import check_roster
 from server.actions.run_tags import check_note, stored_tags
+from server.actions.seeds import with_drawn_seed
 from server.actions.users import check_project
 from server.flower import fab
 from server.retention import kept_files, references
@@ -140,6 +141,7 @@ class RunActions:
         check_strategy(config, outline)
         config = with_task_directions(config, outline)
         config = with_resolved_overlap(config, outline)
+        config = with_drawn_seed(config)  # only here, so that a repeated request stays the same
         with self._new_directory(config.run.name) as journal:
             journals._create_in(journal, config)
             strategy_files = plugins.local_module_files(str(config.strategy["name"]), beside)

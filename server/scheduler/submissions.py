@@ -16,7 +16,7 @@ from fl.link.report import SiteReport, from_json
 from fl.protocol.study import DEFAULT_DATASET
 from server.flower import runs
 from server.home import Home
-from server.scheduler import uploaded_tasks
+from server.scheduler import scaling_offers, uploaded_tasks
 from server.scheduler.app_submissions import AppSubmissions, find_flower_run
 from server.store import Store
 from server.store.tables import Run, Site
@@ -73,6 +73,7 @@ class Submissions:
         if app is not None:
             self.permit_sites(run, app)
             return self.apps.submit(run), run.app_digest
+        scaling_offers.prepare(self._store, self._runs, run)
         bundle = runs.build_app(journal)
         secagg = self._home.path.resolve() / self._home.secagg.name
         flower_run_id = runs.submit_run(self.superlink(), journal, bundle, secagg=secagg, root=self._home.root)

@@ -8,14 +8,17 @@ import pytest
 import fl
 from fl import cli
 from fl.errors import ConfigError
+from fl.journal.event_log import load_state
+from fl.runfile import RunConfig
 from server import web
 from server.commands.pipeline import pipeline_files
+from server.commands.run._sweep import plan
 from server.settings.pipeline import PipelineConfig
 from tests.server.web.test_pages import csrf_of, sign_in
 from tests.support import control_planes
 from tests.support.errors import raises_error
 
-ADAM = '[task]\nname = "digits"\n[training]\noptimizer = "adam"\n'
+ADAM = 'secagg = false\n[task]\nname = "digits"\n[training]\noptimizer = "adam"\n'
 TABLE = '[task]\nname = "tabular"\ntarget = "y"\nclasses = [0, 1]\ncolumns = ["age"]\n[secagg]\n'
 TASK = """
 import fl, torch
@@ -66,10 +69,35 @@ def test_the_api_the_dashboard_and_python_store_the_same_keys(control_plane, fed
     browser = sign_in(control_plane, "rosa")
     answer = browser.post("/runs/new", data={"file": ADAM, "project": "default", "csrf": csrf_of(browser)})
     names.append(answer.headers["location"].partition("?")[0].rpartition("/")[2])
-    first, *others = (federation.run(name).config for name in names)
+    first, *others = configs = [federation.run(name).config for name in names]
+    assert len({config["run"].pop("seed") for config in configs}) == 4
     assert others == [first] * 3
     assert first["training"]["learning_rate"] == 0.001
     assert "version" not in first
+
+
+def test_a_training_gets_a_new_seed_unless_one_is_written(control_plane, federation, tmp_path):
+    def seed_of(name):
+        journal = control_plane.actions.home.runs / name
+        assert load_state(journal).created.seed == federation.run(name).config["run"]["seed"]
+        return federation.run(name).config["run"]["seed"]
+
+    unwritten = RunConfig.from_dict(tomllib.loads(ADAM))
+    assert unwritten.run.seed == 1  # as in a simulation
+    names = [federation.start_run(config=unwritten.to_dict()), federation.submit(unwritten).name]
+    assert len({1, *map(seed_of, names)}) == 3
+    written = RunConfig.from_dict(tomllib.loads(f"run.seed = 1\n{ADAM}"))
+    names = [
+        federation.start_run(config=written.to_dict()),
+        federation.submit(unwritten, overrides={"run.seed": 1}).name,
+    ]
+    assert [*map(seed_of, names)] == [1, 1]
+    first, again = (federation.start_run(config=unwritten.to_dict(), idempotency_key="once") for _ in range(2))
+    assert first == again
+
+    (tmp_path / "sweep.toml").write_text(f'{ADAM}[sweep]\n"training.epochs" = [1, 2]\n')
+    variants = plan.variants(tmp_path / "sweep.toml", {}, None)
+    assert [seed_of(federation.start_run(config=variant.config.to_dict())) for variant in variants] == [1, 1]
 
 
 def test_a_pipeline_sends_the_expanded_run_file(tmp_path):
