@@ -4,8 +4,8 @@ It replaces only ``compute`` in the pipeline, so every check of the new attempt 
 with AES-256-GCM, and the inputs of the training are its associated data: for any other input it does not decrypt.
 ``edge.runner._kept_update`` stores it between tasks, compares the code and the policy, and erases it.
 
-Guarantee: of the attempts in which one update is masked, at most one can be unmasked. See "Kept updates" in
-``docs/design/secure-aggregation.md``.
+Guarantee: of the attempts in which one stored update is masked, at most one can be unmasked. A new training may still
+give the same numbers. See "Kept updates" in ``docs/design/secure-aggregation.md``.
 """
 
 from __future__ import annotations

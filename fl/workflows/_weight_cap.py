@@ -4,7 +4,7 @@ The total is the only bound on the largest site that the centre can learn. A sit
 declines a round; see ``fl.aggregation.declines``.
 
 Like the class counts, the sum is part of the training. As a query, it would spend the owners' daily limit, and their
-differencing check would then refuse other studies' cohorts.
+differencing check would then hold other studies' cohorts. It needs no such check, because a round's total is exact.
 """
 
 from __future__ import annotations

@@ -39,7 +39,7 @@ TASK = {"name": "tabular", "target": "ill", "classes": ["no", "yes"], "columns":
 SCALED = TASK | {"scale": {"age": [65, 10], "crp": [20, 5]}}
 SEEDED = {"task": SCALED, "run": {"rounds": 1, "seed": 1}}
 STATISTICS = {"task": TASK, "measure": {"question": "statistics"}}
-GLM = {"task": {"name": "glm", "target": "crp", "columns": ["age"]}}
+GLM = {"task": {"name": "glm", "target": "ill", "classes": ["no", "yes"], "columns": ["age"]}}
 POLICY = closed('analyses.allow = ["glm"]\napprovals.hold_small_changes = false')
 HOUR_S = 3600.0
 
