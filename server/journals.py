@@ -125,7 +125,7 @@ def validate_config(config: RunConfig, beside: Path, *, for_centre: bool = False
     config = with_default_masking(config)
     _site_minimum.check_listed(config)
     check_task_name(config.task["name"], beside)
-    from fl.aggregation.variables import check_variables
+    from fl.aggregation.variables import check_maskable, check_variables
     from fl.flower.strategy_factory import create_aggregator
 
     config = dataclasses.replace(config, task=_checked_task(config.task, beside))
@@ -133,9 +133,7 @@ def validate_config(config: RunConfig, beside: Path, *, for_centre: bool = False
     name = config.task["name"]  # a custom task is checked at the sites
     check_variables(aggregation, config, None if ":" in name else registry.create(name, options(config.task)))
     if config.secagg:
-        from fl.aggregation.secure import check_strategy
-
-        check_strategy(aggregation, config.strategy["name"])
+        check_maskable(aggregation, config.strategy["name"])
     if config.run.initial_model:
         model = (beside / config.run.initial_model).resolve()
         _adapters.refuse_peft_folder(model)

@@ -47,6 +47,7 @@ from fl.workflows.training import Engine
 from simulations import _arguments, _effects, _interrupt, _more_rounds, _progress_line, _script_rules, _site_count
 from simulations._inputs import Inputs
 from simulations._progress_line import Progress as Progress
+from simulations.deployment_note import deployment_note
 from simulations.engine import _isolation
 from simulations.engine._task_errors import as_failed_round
 from simulations.engine.choose import choose, recorded, write
@@ -224,7 +225,7 @@ def _run(
     warnings += _effects.about_sites(scenario, world)
     if (variables := _isolation.site_variables()) and variables.iterator and len(site_names) > 1:
         warnings.append(SHARED_ITERATOR.format(variables.iterator))
-    if note := _effects.privacy_note(scenario):
+    for note in filter(None, [_effects.privacy_note(scenario), deployment_note(scenario, aggregator, len(site_names))]):
         _log.warning("note: %s", note)  # Python shows no lower level by default
     result_of = partial(_result, directory, config, own_task, search_path)
 

@@ -263,7 +263,7 @@ class Scenario:
         Raises:
             ConfigError, TaskError: If a path does not exist, or the task or strategy rejects its options.
         """
-        from fl.aggregation.variables import check_variables
+        from fl.aggregation.variables import check_maskable, check_variables
         from fl.flower.strategy_factory import create_aggregator
         from fl.tasks import hub, registry
 
@@ -280,9 +280,7 @@ class Scenario:
         aggregator = create_aggregator(config.strategy, directory)
         check_variables(aggregator, config, task)
         if config.secagg:
-            from fl.aggregation.secure import check_strategy  # slow import of cryptography
-
-            check_strategy(aggregator, config.strategy["name"])
+            check_maskable(aggregator, config.strategy["name"])
         run, population = config.run, self.population
         if run.initial_model:
             _adapters.refuse_peft_folder(directory / run.initial_model)
@@ -444,6 +442,8 @@ def is_simulation(directory: Path) -> bool:
 
 def _with_stored_keys(config: RunConfig, stored: RunConfig) -> RunConfig:
     """Adopt the keys that fedfleet added to a journal's configuration, so that they do not count as changed."""
+    if not (config.secagg or stored.secagg):  # false and an unwritten key mean the same to a simulation
+        config = dataclasses.replace(config, secagg=stored.secagg)
     if config.secagg and stored.secagg:
         secagg = dataclasses.replace(config.secagg, clip_grows=stored.secagg.clip_grows)
         config = dataclasses.replace(config, secagg=secagg)

@@ -34,9 +34,8 @@ from fl.aggregation.overrides import site_options
 from fl.aggregation.plain import Collected, train_operation
 from fl.aggregation.secure_store import SessionStore
 from fl.aggregation.transport import PortTransport
-from fl.aggregation.variables import Broadcast
+from fl.aggregation.variables import Broadcast, check_maskable
 from fl.arrays import F32, Layout
-from fl.config.unmasked import UNMASKED_HINT
 from fl.errors import ConfigError, RunError
 from fl.journal import _live, events, spool
 from fl.journal.checkpoint import BlockAggregator
@@ -56,7 +55,7 @@ from fl.secagg.storage import ROSTER
 from fl.system._hashes import MIN_BLAKE3_BYTES
 from fl.system.text import counted
 
-__all__ = ["NOT_IN_ROSTER", "Credentials", "SecureCollector", "check_strategy"]
+__all__ = ["NOT_IN_ROSTER", "Credentials", "SecureCollector"]
 
 log = logging.getLogger(__name__)
 
@@ -67,24 +66,11 @@ _PUBLISH_EVERY_S = 0.25
 _RUN_RESTARTED = "the run has restarted at the centre since the round began"
 
 
-def check_strategy(strategy: BlockAggregator, name: str) -> None:
-    """Refuse a strategy that needs more than the mean of the updates.
-
-    Raises:
-        ConfigError: With the strategy's name.
-    """
-    if strategy.needs != "mean":
-        raise ConfigError(
-            f"strategy {name} needs each site's update, which secure aggregation hides",
-            hint=f"use fedavg, fedprox, fedavgm, fedadam, fedyogi or fedadagrad; or {UNMASKED_HINT}",
-        )
-
-
 def _require_masking(
     exchange: Exchange, strategy: BlockAggregator, config: RunConfig, credentials: Credentials | None
 ) -> Credentials:
     """Check that a run can use secure aggregation, make it wait for enough sites, and return its credentials."""
-    check_strategy(strategy, config.strategy["name"])
+    check_maskable(strategy, config.strategy["name"])
     if credentials is None:
         raise ConfigError(
             "the run file has [secagg], but this centre has no roster and no aggregator key",

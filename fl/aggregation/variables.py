@@ -19,6 +19,19 @@ from fl.tasks.trainer.site_methods import check_method
 from fl.updates.variables import MAX_VARIABLES, PREFIX, Variable
 
 
+def check_maskable(strategy: BlockAggregator, name: str) -> None:
+    """Refuse a strategy that needs more than the mean of the updates.
+
+    Raises:
+        ConfigError: With the strategy's name.
+    """
+    if strategy.needs != "mean":
+        raise ConfigError(
+            f"strategy {name} needs each site's update, which secure aggregation hides",
+            hint=f"use fedavg, fedprox, fedavgm, fedadam, fedyogi or fedadagrad; or {UNMASKED_HINT}",
+        )
+
+
 def check_variables(aggregator: BlockAggregator, config: RunConfig, task: Task | None = None) -> None:
     """Refuse a run in which the strategy's variables would be wrong, unprotected or ignored.
 

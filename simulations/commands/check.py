@@ -15,6 +15,7 @@ from fl.tasks import registry
 from fl.tasks._user_code._outline import of_task
 from simulations import _effects, _site_count
 from simulations._inputs import Inputs
+from simulations.deployment_note import deployment_note
 from simulations.engine import _isolation
 from simulations.sources import Source
 from simulations.world.simulated import build
@@ -35,10 +36,11 @@ def check_scenario(source: Source) -> dict[str, Any]:
         _site_count.check(scenario.config, aggregator, world.population.names)
         _effects.check_strategy(scenario.config, task)
         with_task_directions(scenario.config, of_task(task))  # refuses a best_by without a direction
-        note = _effects.privacy_note(scenario)
+        notes = [_effects.privacy_note(scenario), deployment_note(scenario, aggregator, len(world.population.names))]
         warnings = [*_effects.warnings(scenario, task), *Inputs.of(scenario, task, source.directory).warnings]
         warnings += _effects.about_sites(scenario, world)
-        lines[variant.name] = [*([f"note: {note}"] if note else []), *(f"warning: {warning}" for warning in warnings)]
+        lines[variant.name] = [f"note: {note}" for note in notes if note]
+        lines[variant.name] += [f"warning: {warning}" for warning in warnings]
     for group in group_by_message(lines):
         console.say(group.message + (f" (in {names(group.sites, 2)})" if len(group.sites) < len(lines) else ""))
     first = source.scenario.config

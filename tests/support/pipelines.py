@@ -24,6 +24,7 @@ ADA = Actor(who="ada", via="api")
 ROOT = Actor(who="local", via="cli")
 PROJECT = "heart"
 RUN = {
+    "secagg": False,  # for two sites
     "run": {"name": "heart", "rounds": 2},
     "task": {
         "name": "tabular",

@@ -33,7 +33,7 @@ AnyModel = Annotated[
 Masked = Annotated[
     bool | None,
     typer.Option(
-        "--secagg/--no-secagg", help="Reveal only the total. Default: yes, unless the model's run has secagg = false."
+        "--secagg/--no-secagg", help="Reveal only the total. Default: yes, unless the run has secagg = false."
     ),
 ]
 Project = Annotated[

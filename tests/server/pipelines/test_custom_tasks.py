@@ -51,7 +51,11 @@ def network():
 loss = torch.nn.functional.mse_loss
 task = fl.Task.from_datasets(model=network, train=rows, evaluation=held_out, loss=loss, example=torch.zeros(1))
 """
-RUN = 'run = { rounds = 2 }\ntask = { name = "slopes:task" }\ntraining = { learning_rate = 0.3, epochs = 60 }\n'
+RUN = """secagg = false
+run = { rounds = 2 }
+task = { name = "slopes:task" }
+training = { learning_rate = 0.3, epochs = 60 }
+"""
 PIPELINE = """
 run = "run.toml"
 min_new_data = 1

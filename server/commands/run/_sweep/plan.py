@@ -9,11 +9,13 @@ from typing import Any
 
 from fl import console
 from fl.config import located, read_toml
+from fl.config.unmasked import UNMASKED_HINT
 from fl.errors import ConfigError
 from fl.privacy.cost import ROUNDING_SHARE, epsilon_of
 from fl.runfile import RunConfig, _effects, _tables
 from fl.runfile._sweep import SEED_KEY, SEEDS, Sweep
 from fl.runfile._written import written_of
+from fl.runfile.masking import with_default_masking
 from fl.system.text import counted
 from server import journals
 from server.commands import _settings
@@ -58,6 +60,7 @@ def variants(file: Path, overrides: Mapping[str, Any], seeds: Sequence[int] | No
         seed = {} if point.seed is None else {SEED_KEY: point.seed}
         with located(f"the variant {point.name}"):
             config = RunConfig.from_dict(_tables.overridden(RunConfig, tables, {**point.settings, **seed}))
+            config = with_default_masking(config)  # now, because masked variants need a common cohort
         if not config.kind.has_rounds:
             raise ConfigError(f"{file} is {config.kind.noun}, but a sweep needs rounds", hint="use fl run start")
         found.append(Variant(name=point.name, config=_with_written_seed(config)))
@@ -86,11 +89,12 @@ def _check_axes(sweep: Sweep, overrides: Mapping[str, Any]) -> None:
 def _check_cohorts(configs: Sequence[RunConfig]) -> None:
     """Another seed does not give a script or a pretrained task another model, so this holds for all secure variants."""
     if len({frozenset(config.round.sites) for config in configs}) > 1:
-        raise ConfigError(f"the variants differ in round.sites, but {SAME_SITES}", hint="leave it out of [sweep]")
+        hint = f"leave it out of [sweep], or {UNMASKED_HINT}"
+        raise ConfigError(f"the variants differ in round.sites, but {SAME_SITES}", hint=hint)
     for config in configs:
         is_everyone = isinstance(config.round.cohort, float) and config.round.cohort == 1
         if not is_everyone or config.round.over_selection:
-            hint = "list the sites in round.sites instead"
+            hint = f"list the sites in round.sites instead, or {UNMASKED_HINT}"
             raise ConfigError(f"round.cohort samples the sites, but {SAME_SITES}", hint=hint)
 
 
