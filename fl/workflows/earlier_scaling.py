@@ -47,9 +47,10 @@ class Offer:
     def explain(self, sites: Collection[str]) -> str:
         """Return the run's warning."""
         exposed = ", ".join(differencing.exposed_sites(sites, self.cohorts))
+        earlier_sites = counted(len(self.result["sites"]), "site")
         return (
-            f"the columns are scaled with the statistics of run {self.run} ({counted(len(self.result['sites']), 'site')}), "
-            f'because the difference from a new query would reveal {exposed}; data.scale = "all" asks the owners instead'
+            f"the columns are scaled with the statistics of run {self.run} ({earlier_sites}), because the difference "
+            f'from a new query would reveal {exposed}; data.scale = "all" asks the owners instead'
         )
 
 

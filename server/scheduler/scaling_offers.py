@@ -45,7 +45,8 @@ def prepare(store: Store, runs: Path, run: Run) -> None:
         revoked = set(session.scalars(select(Site.id).where(Site.state == "revoked")))
     results = {name: result for name in run_files if (result := _masked_result(runs / name))}
     # A reused result stands for a query that is older than all of these, unless its run is among them.
-    oldest_first = sorted(reversed(results.values()), key=lambda result: earlier_scaling.REUSED_FROM not in result)
+    oldest_first = list(reversed(results.values()))
+    oldest_first.sort(key=lambda result: earlier_scaling.REUSED_FROM not in result)
     inputs = earlier_scaling.inputs_of(run.run_file)
     earlier_scaling.discard(journal)
     for name, result in results.items():

@@ -41,11 +41,11 @@ SEEDED = {"task": SCALED, "run": {"rounds": 1, "seed": 1}}
 STATISTICS = {"task": TASK, "measure": {"question": "statistics"}}
 GLM = {"task": {"name": "glm", "target": "ill", "classes": ["no", "yes"], "columns": ["age"]}}
 POLICY = closed('analyses.allow = ["glm"]\napprovals.hold_small_changes = false')
-HOUR_S = 3600.0
+DECISION_S = 30.0
 
 
 class Federation:
-    """Five sites, and a transport that does the runner's part. Each owner decides an hour after the previous one."""
+    """Five sites, and a transport that does the runner's part. The owners decide one after the other."""
 
     def __init__(self, root):
         self.time = SimulatedTime()
@@ -72,7 +72,7 @@ class Federation:
         self.verdict, self.warnings, self.due = verdict, {}, []
         self.number += 1
         self.time.sleep(60.0)
-        self.decides_s = self.time.now_s + HOUR_S
+        self.decides_s = self.time.now_s + DECISION_S
         self.journal = self.runs / f"run-{self.number}"
         Journal.create(self.journal, self.config.to_dict(), clock=self.time.clock).close()
         with self.centre.store.write() as session:
@@ -126,10 +126,10 @@ class Federation:
                         decisions.approve(home, policy, entry, "2999-01-01", accept_risk=True)
                     else:
                         decisions.reject(home, policy, entry, "no")
-                    self.decides_s = self.time.now_s + HOUR_S
+                    self.decides_s = self.time.now_s + DECISION_S
                     return
         if self.warnings and not self.verdict:
-            self.time.sleep(24 * HOUR_S)
+            self.time.sleep(86_400.0)
 
     def replies(self, timeout_s):
         replies, self.due = self.due, []
