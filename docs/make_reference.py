@@ -92,6 +92,7 @@ FIELDS: Mapping[str, str] = {
     "weight_cap": "the cap that `secagg.count_rows` chose; absent if `secagg.weight_cap` applies",
     "message_type": "Flower's type of the message",
     "metric": "the metric whose lack of improvement stopped the run",
+    "auroc": "the AUROC, corrected for merged score bins",
     "patience": "`evaluation.patience`",
     "evidence": "`round`, `sites`, `intervals`, `roc_curve`, `calibration_curve`, `curve_rows` and `baseline`; an "
     "estimate has `value`, `lower`, `upper`, `standard_error`, `p_value`, and a `cause` if it has no interval",

@@ -29,6 +29,7 @@ from fl.policy.loader import Policy
 from fl.policy.site_checks import app_gap
 from fl.protocol.operations import CheckData, operation_of
 from fl.protocol.protection import MinimumProtection
+from fl.protocol.study import FOR_AUROC
 from fl.tasks import registry
 from fl.tasks.registry.columns import columns_of
 
@@ -191,6 +192,9 @@ def of_intervals(policy: Policy, request: SiteRequest) -> list[str]:
     can_be_approved = policy.data.intervals is None and not policy.needs_noise
     if not (request.study.intervals and request.job and can_be_approved):
         return []
+    if request.study.intervals == FOR_AUROC:
+        text = "the run asks for an AUROC, whose correction for data.min_cell needs data.intervals, which is not set"
+        return [Gap.of(text, "intervals")] if policy.data.min_cell > 1 else []
     return [Gap.of("the run asks for confidence intervals, and data.intervals is not set", "intervals")]
 
 

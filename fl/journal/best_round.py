@@ -7,7 +7,7 @@ import math
 from collections.abc import Mapping
 
 from fl.journal.state import RunState
-from fl.metrics import SITE_MEAN, Metrics, direction_of, loss_name, main_metric
+from fl.metrics import Metrics, direction_of, loss_name, main_metric, reported_name
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -47,9 +47,10 @@ def best_round(
             if at in entry.evaluated
         )
         if finite := [(sign * value, number) for value, number in values if math.isfinite(value)]:
-            value, number = max(finite, key=lambda pair: (comparable(pair[0]), pair[1]))
-            name = metric if metric in rounds[number].evaluated[at].metrics else metric + SITE_MEAN
-            return BestRound(number, name, sign * value, at)
+            _, number = max(finite, key=lambda pair: (comparable(pair[0]), pair[1]))
+            metrics = rounds[number].evaluated[at].metrics
+            name = metric if metric in metrics else reported_name(metric, metrics)
+            return BestRound(number, name, metrics[name], at)
     return None
 
 
@@ -64,5 +65,5 @@ def comparable(value: float) -> float:
 
 
 def value_of(metric: str, metrics: Metrics) -> float:
-    """Return the value that ``best_by`` names, which may be reported as a mean over the sites; NaN if it is absent."""
-    return metrics.get(metric, metrics.get(metric + SITE_MEAN, math.nan))
+    """Return the value that ``best_by`` names, which may be a mean of sites or approximate; NaN if it is absent."""
+    return metrics.get(reported_name(metric, metrics), math.nan)

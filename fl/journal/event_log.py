@@ -437,8 +437,8 @@ def _encode(record: Record, previous: str) -> tuple[bytes, str]:
     for name in names:
         value = getattr(event, name)
         if name not in optional or value:
-            fields[name] = dataclasses.asdict(value) if isinstance(value, Tables) else value
-        if isinstance(value, Evidence):
+            fields[name] = value
+        if isinstance(value, Evidence) or (isinstance(value, Tables) and name in fields):
             fields[name] = to_dict(value)
     for name in texts:
         if isinstance(text := fields.get(name), str):

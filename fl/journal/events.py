@@ -414,6 +414,14 @@ class Evaluated(Event):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class AurocCorrected(Event):
+    """The evaluation of a kept model at the sites gains this AUROC, which is corrected for merged score bins."""
+
+    round: int
+    auroc: float
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class SitePersonalised(Event):
     """After the last round, a site has stored its personalised model."""
 
@@ -542,6 +550,7 @@ KINDS: dict[str, type[Event]] = {
     "evaluation_landed": EvaluationLanded,
     "reply_landed": ReplyLanded,
     "evaluated": Evaluated,
+    "auroc_corrected": AurocCorrected,
     "site_personalised": SitePersonalised,
     "personalised": Personalised,
     "stopped_early": _StoppedEarly,

@@ -349,6 +349,12 @@ class RunState:
                     evaluation.failed.pop(event.site, None)
             case events.Evaluated() as event:
                 self.round(event.round).evaluated[event.at] = event
+            case events.AurocCorrected() as event:
+                evaluated = self.round(event.round).evaluated
+                if at_sites := evaluated.get("sites"):
+                    evaluated["sites"] = dataclasses.replace(
+                        at_sites, metrics=at_sites.metrics | {"auroc": event.auroc}
+                    )
 
     def _participation(self, number: int) -> Participation:
         return self.queries if self.round(number).phase == "query" else self.training
@@ -402,6 +408,14 @@ class RunState:
         newest_first = (self.rounds[number] for number in sorted(self.rounds, reverse=True))
         last = next((entry.evaluated for entry in newest_first if entry.evaluated), {})
         return {name: cause for event in last.values() for name, cause in event.undefined.items()}
+
+    def evaluating_sites(self, number: int) -> set[str]:
+        """Return the sites behind a round's evaluation. Masked and private metrics arrive with the next updates."""
+        if evaluation := self.rounds[number].evaluation:
+            return set(evaluation.landed)
+        if (following := self.rounds.get(number + 1)) and following.closed:
+            return set(following.closed.survivors)
+        return {site for recorded in self.sums.get("evaluation", [])[-1:] for site in recorded.survivors}
 
     @property
     def run_id(self) -> str:

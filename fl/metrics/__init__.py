@@ -18,6 +18,9 @@ _PERSONALISED = "personalised_"
 SITE_MEAN = "_site_mean"
 """The suffix of a mean of the sites' own values, weighted by their examples."""
 
+APPROXIMATE_AUROC = "auroc_approx"
+"""The name of an AUROC that merged score bins may have moved; see ``fl.metrics.merged_bins``."""
+
 CLIPPED_LOSS = "clipped_loss"
 """The noised mean of the records' losses, each clipped to ``privacy.metric_limits``."""
 
@@ -83,7 +86,27 @@ def direction_hint(metric: str) -> str:
 
 def base_name(metric: str) -> str:
     """Return the name that the task has given a metric, without what the run adds to it."""
-    return metric.removeprefix(_PERSONALISED).removesuffix(SITE_MEAN)
+    return requested_name(metric.removeprefix(_PERSONALISED))
+
+
+def requested_name(metric: str) -> str:
+    """Return the name under which a reported metric is asked for.
+
+    Example:
+        >>> requested_name("auroc_approx"), requested_name("f1_site_mean"), requested_name("kl_approx")
+        ('auroc', 'f1', 'kl_approx')
+    """
+    return "auroc" if metric == APPROXIMATE_AUROC else metric.removesuffix(SITE_MEAN)
+
+
+def reported_name(metric: str, names: Collection[str]) -> str:
+    """Return the one of ``names`` by which rounds or runs are compared for a requested metric; by default itself.
+
+    Only a run's kept models have a corrected AUROC, so the approximate one comes first.
+    """
+    if metric == "auroc" and APPROXIMATE_AUROC in names:
+        return APPROXIMATE_AUROC
+    return metric + SITE_MEAN if metric not in names and metric + SITE_MEAN in names else metric
 
 
 def _declared_directions(config: Mapping[str, Any]) -> Mapping[str, str]:

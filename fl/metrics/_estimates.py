@@ -21,7 +21,7 @@ UNDEFINED = "the metric is undefined or not finite"
 NOT_BY_EXAMPLE = "the evaluation does not give each example's value and patient"
 TOO_FEW = f"a class or the whole set has fewer than {MIN_UNITS} patients or rows"
 FEW_SITES = "fewer than three sites report counts of classes, so their sum would reveal a site's own"
-MERGED = "sites merge small counts of scores (data.min_cell), which biases it"
+SMALL_MATRIX = "a site withholds small counts of its confusion matrix (data.min_cell)"
 NO_METRICS = "the sites revealed none of the task's metrics; with [secagg], list them in secagg.metrics of the run file"
 VARYING_ORDER = "two evaluations of one model give the examples' values in another order, or other values"
 NO_VARIATION = "all patients or rows give the same result"
@@ -79,7 +79,9 @@ class Intervals:
     cause: str = ""
     """Why no metric has an interval."""
     is_merged: bool = False
-    """Whether the AUROC's interval is wider, because sites merge small counts of scores."""
+    """Whether sites merge small counts of scores, so that the pooled histograms are approximate."""
+    is_corrected: bool = False
+    """Whether the AUROC is corrected for that."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -129,8 +131,6 @@ class Variance:
 
     value: float
     df: float
-    shift: float = 0.0
-    """A possible bias with its sign reversed, by which one end of the interval moves outwards."""
 
     @classmethod
     def of(cls, squares: float, num_units: int, class_rows: int = 0) -> Variance:
@@ -190,15 +190,12 @@ def of_difference(value: float, variance: Variance, *, magnitude: float) -> Metr
     if error <= _ROUNDING * magnitude:
         return MetricEstimate(value=value, cause=NO_VARIATION)
     margin = error * _distributions.t_isf((1 - LEVEL) / 2, variance.df)
-    lowest = value + min(variance.shift, 0.0)
-    highest = value + max(variance.shift, 0.0)
-    distance_from_zero = max(0.0, lowest, -highest)
     return MetricEstimate(
         value=value,
-        lower=lowest - margin,
-        upper=highest + margin,
+        lower=value - margin,
+        upper=value + margin,
         standard_error=error,
-        p_value=2 * _distributions.t_sf(distance_from_zero / error, variance.df),
+        p_value=2 * _distributions.t_sf(abs(value) / error, variance.df),
     )
 
 

@@ -17,18 +17,18 @@ import numpy as np
 import numpy.typing as npt
 
 from fl.arrays import F64, I64
-from fl.metrics import combining, pooled
+from fl.metrics import APPROXIMATE_AUROC, combining, pooled, score_bins
 from fl.metrics.diagnostic import MAX_MATRIX_CLASSES
 
-OF_HISTOGRAMS = ("auroc", "brier")
+OF_HISTOGRAMS = ("auroc",)
 OF_CONFUSION = ("sensitivity", "specificity", "balanced_accuracy", "f1")
+OF_MATRIX = ("specificity", "f1")
+"""Those of them whose influences depend on which class was predicted in place of the actual one."""
 
 PROPORTIONS = ("accuracy", "sensitivity", "specificity", "precision", "recall")
 UNBOUNDED = ("loss", "mae", "mse")
 
-BRIER = "brier/value"
-"""The Brier score among the totals, whose histograms may have bins that say nothing about risks."""
-
+NOT_CORRECTED = "it is not corrected for merged bins"
 NO_METHOD = "it is neither a mean, a ratio of sums nor the AUROC"
 
 MAX_CLASSES = MAX_MATRIX_CLASSES
@@ -93,11 +93,10 @@ def totals_of(metrics: Mapping[str, float | None], sums: pooled.Sums, rows: int,
     """Return an evaluation's sums, in which each finite mean is a ratio too."""
     totals = {name: float(value) for name, value in sums.items() if not name.startswith("cell")}
     for name, value in metrics.items():
-        if name not in asked and f"{name}/below" not in totals and value is not None and math.isfinite(value):
+        is_mean = name not in (*asked, APPROXIMATE_AUROC) and f"{name}/below" not in totals
+        if is_mean and value is not None and math.isfinite(value):
             totals[f"{name}/above"] = value * rows
             totals[f"{name}/below"] = float(rows)
-    if (brier := metrics.get("brier")) is not None and math.isfinite(brier):
-        totals[BRIER] = brier
     return totals
 
 
@@ -105,7 +104,9 @@ def obstacle(name: str, asked: Sequence[str], totals: pooled.Sums) -> str:
     """Return why there is no method for a metric; empty if there is one."""
     if name.endswith(combining.SITE_MEAN) or totals.get(f"{name}/site_mean"):
         return NO_METHOD
-    if name not in pooled.of_classes(asked, totals):
+    if name == APPROXIMATE_AUROC:
+        return NOT_CORRECTED
+    if name == "brier" or name not in pooled.of_classes(asked, totals):
         return ""
     if name not in (*OF_HISTOGRAMS, *OF_CONFUSION):
         return NO_METHOD
@@ -178,6 +179,18 @@ def sides_of_auroc(totals: pooled.Sums) -> Iterator[Side]:
         yield Side(label, False, higher_positives_K, float(negatives_K.sum()), area, len(curves))
 
 
+def mean_placements(cells: Mapping[str, I64], totals: pooled.Sums) -> float:
+    """Return a site's part of A + B: the mean placements of the positives' and the negatives' unmerged scores.
+
+    If the pooled histograms have merged bins, A + B minus their AUROC is the corrected AUROC. Its error is the product
+    of the two histograms' errors.
+    """
+    return math.fsum(
+        float(side.placements_K[cells[str(side.label)][side.members(cells)]].sum()) / (side.num_curves * side.size)
+        for side in sides_of_auroc(totals)
+    )
+
+
 def _of_auroc(cells: Mapping[str, I64], totals: pooled.Sums) -> Iterator[_Term]:
     """Use DeLong's placement values, with his factor n / (n - 1) for each class."""
     for side in sides_of_auroc(totals):
@@ -188,12 +201,11 @@ def _of_auroc(cells: Mapping[str, I64], totals: pooled.Sums) -> Iterator[_Term]:
 
 
 def _of_brier(cells: Mapping[str, I64], totals: pooled.Sums) -> Iterator[_Term]:
-    risks_K = pooled._risk_curves(totals)[1]
-    curves = pooled.histograms(totals)
-    if curves and BRIER in totals:
-        errors_N = np.sum([(risks_K[cells[f"risk{it}"]] - (cells["actual"] == it)) ** 2 for it in curves], axis=0)
-        count = float(np.sum(next(iter(curves.values()))))
-        yield _ratio(errors_N, np.ones(len(errors_N)), totals[BRIER] * count, count)
+    risks_K = pooled.risks_of(score_bins.default_centres())
+    labels = [int(name.removeprefix("risk")) for name in cells if name.startswith("risk")]
+    if labels and totals.get(pooled.RISKS):
+        errors_N = np.sum([(risks_K[cells[f"risk{it}"]] - (cells["actual"] == it)) ** 2 for it in labels], axis=0)
+        yield _ratio(errors_N, np.ones(len(errors_N)), totals.get(pooled.RISK_ERROR2, 0.0), totals[pooled.RISKS])
 
 
 def _of_confusion(name: str, cells: Mapping[str, I64], totals: pooled.Sums) -> Iterator[_Term]:

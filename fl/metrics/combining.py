@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterable, Sequence
 from typing import Protocol
 
 from fl.metrics import SITE_MEAN as SITE_MEAN
-from fl.metrics import Metrics, pooled, weighted_mean
+from fl.metrics import Metrics, pooled, requested_name, weighted_mean
 from fl.metrics.diagnostic import Tables
 
 POOLING_HINT = "for the pooled value, use evaluation.metrics, or return sums from ratio_metrics or an evaluate method"
@@ -126,7 +126,7 @@ def combine(asked: Sequence[str], results: Iterable[SiteResult]) -> Combined:
 
 def own_names(names: Iterable[str]) -> list[str]:
     """Return the names under which a site may have these metrics."""
-    return list(dict.fromkeys(name.removesuffix(SITE_MEAN) for name in names))
+    return list(dict.fromkeys(map(requested_name, names)))
 
 
 def reported_by(metrics: Metrics, sums: pooled.Sums) -> list[str]:

@@ -1,7 +1,7 @@
 """Sensitivity, specificity and calibration, computed from the pooled counts of ``fl.metrics.pooled``.
 
 Of two classes, the second is the positive one. With more, each class is taken against the rest and the results are
-averaged. Calibration uses the score histograms of the AUROC, so it discloses nothing beyond them.
+averaged. The calibration curve uses the score histograms of the AUROC, so it discloses nothing beyond them.
 
 Shape letters: C classes, K bins of a score histogram, D risk groups of a calibration curve.
 """
@@ -47,9 +47,11 @@ class Tables:
     """Counts of examples, with a row for each true class and a column for each predicted class."""
     calibration_curve: tuple[RiskGroup, ...] = ()
     """The risk groups that have examples, in ascending order."""
+    left_out: dict[str, int] | None = None
+    """For each metric that does not cover all sites, the number of sites at which a class is too small."""
 
     def __bool__(self) -> bool:
-        return bool(self.confusion_matrix or self.calibration_curve)
+        return bool(self.confusion_matrix or self.calibration_curve or self.left_out)
 
 
 def sensitivity(actual: Mapping[int, float], hits: Mapping[int, float], classes: Iterable[int]) -> float:
@@ -66,15 +68,6 @@ def specificity(
     return mean(
         1 - (predicted.get(label, 0) - hits.get(label, 0)) / count for label, count in negatives.items() if count
     )
-
-
-def brier(curves: Sequence[tuple[F64, F64]], risks_K: F64) -> float:
-    """Return the mean squared error of the predicted risks, summed over the classes that have a curve."""
-    errors = [
-        float(positives_K @ (1 - risks_K) ** 2 + negatives_K @ risks_K**2) / float((positives_K + negatives_K).sum())
-        for positives_K, negatives_K in curves
-    ]
-    return math.fsum(errors) if errors else math.nan
 
 
 def calibration_error(curves: Sequence[tuple[F64, F64]], risks_K: F64) -> float:

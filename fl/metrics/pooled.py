@@ -5,6 +5,9 @@ training loop computes sufficient statistics (*sums*) at each site, and the serv
 of the pooled examples. For AUROC and AUPRC, the sums are histograms of each class's log odds. Scores in one bin count
 as ties; ``fl.metrics.score_bins`` keeps their effect small.
 
+A site with ``data.min_cell`` merges bins and withholds small counts, and says so in its sums. A metric that this could
+bend has no value, except that the AUROC is then named as approximate.
+
 Under secure aggregation, the sums have names that are fixed in advance for the whole cohort (``layout``).
 
 Shape letters: N examples, C classes.
@@ -26,7 +29,7 @@ from fl.config import unknown
 from fl.config._keys import closest
 from fl.config._task_specs import ANALYSES, spec_of
 from fl.errors import ConfigError, TaskError
-from fl.metrics import _examples, diagnostic, score_bins
+from fl.metrics import APPROXIMATE_AUROC, _examples, diagnostic, merged_bins, score_bins
 from fl.metrics.diagnostic import CURVE, MATRIX, TABLE_OF, Tables, mean
 from fl.metrics.score_bins import BINS
 from fl.system.text import counted
@@ -41,7 +44,7 @@ MEAN_METRICS = ("loss", "accuracy", "mae")
 """The metrics that built-in tasks report without ``evaluation.metrics``, as far as they apply."""
 
 NEED_COUNTS = {"balanced_accuracy", "f1", "sensitivity", "specificity", MATRIX}
-NEED_HISTOGRAMS = {"auroc", "auprc", "brier", "calibration_error", CURVE}
+NEED_HISTOGRAMS = {"auroc", "auprc", "calibration_error", CURVE}
 
 Sums = Mapping[str, float]
 """Sums over examples, by name; a missing sum is 0."""
@@ -56,6 +59,29 @@ TIED, UNEQUAL = "tied", "unequal"
 
 MERGED = "merged"
 """The name of the sum of ``data.min_cell`` over the sites that have merged small counts of their histograms."""
+
+MERGED_PEOPLE = "merged_people"
+"""Counts those of them whose minimum counts people, so that any number of examples may have moved."""
+
+WITHOUT_COUNTS, WITHOUT_SCORES = "without_counts", "without_scores"
+"""Count the sites that send no confusion counts, or no histograms, because a class is small there."""
+
+WITHHELD_COUNTS, WITHHELD_MATRIX = "withheld_counts", "withheld_matrix"
+"""Count the unmasked sites that withhold their confusion counts, or only their matrix. That depends on their results,
+so the other sites' total would be biased."""
+
+SUPPRESSION_SUMS = (MERGED, MERGED_PEOPLE, WITHOUT_COUNTS, WITHOUT_SCORES, WITHHELD_COUNTS, WITHHELD_MATRIX)
+
+RISKS, RISK_ERROR2 = "risks", "risk_error2"
+"""The number of examples behind the Brier score, and the sum of their squared errors."""
+
+MERGED_BINS = (
+    f"sites merge small counts of scores (data.min_cell), which can move it by more than {merged_bins.TOLERANCE}"
+)
+SMALL_CELLS = "a site withholds small confusion counts (data.min_cell), which it sends only with secure aggregation"
+SMALL_CLASSES = "each site withholds its counts, because a class has fewer cases than its data.min_cell"
+WITHHELD_CAUSES = (MERGED_BINS, SMALL_CELLS, SMALL_CLASSES)
+"""The causes for which a metric has no value although the model and the data are valid."""
 
 MAX_CLASSES = 100
 """The maximum number of classes for AUROC and AUPRC, and for class counts under secure aggregation."""
@@ -239,23 +265,39 @@ def classification_sums(names: Iterable[str], scores_NC: F64, targets_N: I64) ->
             found |= _nonzero_counts(key, np.bincount(classes, minlength=num_classes))
         if MATRIX in wanted and num_classes <= diagnostic.MAX_MATRIX_CLASSES:
             found |= _nonzero_counts("cell", np.bincount(targets_N * num_classes + predicted_N))
-    if wanted & NEED_HISTOGRAMS:
+    if wanted & {"brier", *NEED_HISTOGRAMS}:
         if num_classes > MAX_CLASSES:
             raise TaskError(
                 f"auroc, auprc and calibration support up to {MAX_CLASSES} classes, but there are {num_classes}",
                 public=True,
             )
-        found |= _histogram_sums(_log_odds(scores_NC), targets_N, cells, with_risks="brier" in wanted)
+        odds_NC = _log_odds(scores_NC)
+        if "brier" in wanted:
+            found |= _brier_sums(odds_NC, targets_N, cells)
+        if wanted & NEED_HISTOGRAMS:
+            found |= _histogram_sums(odds_NC, targets_N, cells)
     return found
 
 
-def _histogram_sums(odds_NC: F64, targets_N: I64, cells: dict[str, I64], *, with_risks: bool) -> dict[str, float]:
+def _brier_sums(odds_NC: F64, targets_N: I64, cells: dict[str, I64]) -> dict[str, float]:
+    """Return the sums of the Brier score, and enter the bin of each example's risks in ``cells``."""
+    error2 = 0.0
+    for label in _classes_with_curves(odds_NC.shape[1]):
+        cells[f"risk{label}"] = score_bins.default_bins(odds_NC[:, label])
+        error2 += float(((risks_of(odds_NC[:, label]) - (targets_N == label)) ** 2).sum())
+    return {RISKS: len(targets_N), RISK_ERROR2: error2}
+
+
+def risks_of(odds_N: F64) -> F64:
+    """Return the probabilities that have these log odds."""
+    return np.asarray(np.exp(-np.logaddexp(0, -odds_N)))
+
+
+def _histogram_sums(odds_NC: F64, targets_N: I64, cells: dict[str, I64]) -> dict[str, float]:
     """Return the histograms and their ties, and enter each example's bins in ``cells``."""
     parts = []
     for label in _classes_with_curves(odds_NC.shape[1]):
         bins_N = cells[str(label)] = score_bins.bins_of(label, odds_NC[:, label])
-        if with_risks:
-            cells[f"risk{label}"] = score_bins.default_bins(odds_NC[:, label])
         for key, chosen in (("of", targets_N == label), ("not", targets_N != label)):
             parts.append(_nonzero_counts(f"{key}{label}.", np.bincount(bins_N[chosen], minlength=BINS)))
         parts.append(dict(zip((TIED, UNEQUAL), score_bins.ties(bins_N, odds_NC[:, label]), strict=True)))
@@ -325,8 +367,49 @@ def values(names: Iterable[str], sums: Sums) -> dict[str, float]:
         {'balanced_accuracy': 0.75}
     """
     names = list(names)
-    scalars = (name for name in names if name not in (MATRIX, CURVE))
-    return {name: math.nan if sums.get(BAD) else _value(name, sums, names) for name in scalars}
+    found = {}
+    for name in (name for name in names if name not in (MATRIX, CURVE)):
+        has_no_value = sums.get(BAD) or _withholding(name, sums, names)
+        found[_reported_name(name, sums)] = math.nan if has_no_value else _value(name, sums, names)
+    return found
+
+
+def _reported_name(name: str, sums: Sums) -> str:
+    return APPROXIMATE_AUROC if name == "auroc" and _can_move(name, sums) else name
+
+
+def _moved(sums: Sums) -> float:
+    """Return how many examples of a class the sites can have moved across a threshold."""
+    return math.inf if sums.get(MERGED_PEOPLE) else sums.get(MERGED, 0.0)
+
+
+def _can_move(name: str, sums: Sums) -> bool:
+    return bool(_moved(sums)) and merged_bins.can_move(name, list(histograms(sums).values()), _moved(sums))
+
+
+def _withholding(name: str, sums: Sums, names: Sequence[str]) -> str:
+    """Return the one of ``WITHHELD_CAUSES`` that applies to a metric; empty if none does."""
+    if name in NEED_COUNTS and name in of_classes(names, sums):
+        if sums.get(WITHHELD_COUNTS):
+            return SMALL_CELLS
+        return SMALL_CLASSES if sums.get(WITHOUT_COUNTS) and not _by_class(sums, "there") else ""
+    if name in NEED_HISTOGRAMS and name in of_classes(names, sums):
+        if sums.get(WITHOUT_SCORES) and not histograms(sums):
+            return SMALL_CLASSES
+        return MERGED_BINS if name != "auroc" and _can_move(name, sums) else ""
+    return ""
+
+
+def _left_out(names: Sequence[str], sums: Sums) -> dict[str, int]:
+    """Return how many sites each metric omits, if it omits any and is not withheld."""
+    found = {}
+    for name in of_classes(names, sums):
+        if name in (MATRIX, CURVE, "brier") or not (sums.get(WITHOUT_COUNTS) or sums.get(WITHOUT_SCORES)):
+            continue
+        num_sites = round(sums.get(WITHOUT_COUNTS if name in NEED_COUNTS else WITHOUT_SCORES, 0))
+        if num_sites and not _withholding(name, sums, names):
+            found[name] = num_sites
+    return found
 
 
 def tables(names: Iterable[str], sums: Sums) -> Tables:
@@ -336,15 +419,23 @@ def tables(names: Iterable[str], sums: Sums) -> Tables:
         >>> tables(["confusion_matrix"], {"model2": 9, "cell0": 6, "cell2": 1, "cell3": 2}).confusion_matrix
         ((6, 0), (1, 2))
     """
-    wanted = set() if sums.get(BAD) else set(names)
-    cells = _by_class(sums, "cell") if MATRIX in wanted else {}
+    wanted = [] if sums.get(BAD) else list(names)
+    has_matrix = MATRIX in wanted and not (sums.get(WITHHELD_COUNTS) or sums.get(WITHHELD_MATRIX))
+    cells = _by_class(sums, "cell") if has_matrix else {}
     size = min(_num_classes(sums), diagnostic.MAX_MATRIX_CLASSES) if cells else 0
     return Tables(
         confusion_matrix=tuple(
             tuple(round(cells.get(row * size + column, 0)) for column in range(size)) for row in range(size)
         ),
-        calibration_curve=diagnostic.calibration_curve(*_risk_curves(sums)) if CURVE in wanted else (),
+        calibration_curve=calibration_curve(sums) if CURVE in wanted else (),
+        left_out=_left_out(wanted, sums) or None,
     )
+
+
+def calibration_curve(sums: Sums) -> tuple[diagnostic.RiskGroup, ...]:
+    """Return the points of the calibration curve that merged bins cannot have moved."""
+    curves, risks_K = _risk_curves(sums)
+    return merged_bins.accurate_groups(diagnostic.calibration_curve(curves, risks_K), _moved(sums) * len(curves))
 
 
 def undefined(names: Iterable[str], sums: Sums) -> frozenset[str]:
@@ -362,17 +453,20 @@ def undefined_causes(names: Iterable[str], sums: Sums) -> dict[str, str]:
     if sums.get(BAD):
         return {}
     names = list(names)
-    return {name: _cause(name, sums, names) for name, value in values(names, sums).items() if math.isnan(value)}
+    lacking = (name for name, value in values(names, sums).items() if math.isnan(value))
+    return {name: _cause(name if name in names else "auroc", sums, names) for name in lacking}
 
 
 def _cause(name: str, sums: Sums, names: Sequence[str]) -> str:
+    if cause := _withholding(name, sums, names):
+        return cause
     if name == "c_index":
         return "no site's evaluation set has an event that precedes another row's time"
     if name not in (*of_classes(names, sums), *REGRESSION_METRICS):
         return NO_DENOMINATOR
     if TABLE_OF.get(name) == MATRIX and _by_class(sums, "there"):
         return f"the evaluation set has no {'positive' if name == 'sensitivity' else 'negative'} case"
-    if TABLE_OF.get(name) == CURVE and _lacks_curves(sums):
+    if name == "calibration_error" and _lacks_curves(sums):
         return f"with more than two classes, evaluation.metrics must also have {CURVE}"
     if name in RANKING_METRICS and has_coarse_bins(sums):
         return score_bins.TOO_COARSE
@@ -387,10 +481,10 @@ def _cause(name: str, sums: Sums, names: Sequence[str]) -> str:
 
 def _value(name: str, sums: Sums, names: Sequence[str]) -> float:
     table = TABLE_OF[name] if name in TABLE_OF and name in of_classes(names, sums) else None
-    if table == CURVE and _lacks_curves(sums):
-        return math.nan
+    if table and name == "brier":
+        return sums.get(RISK_ERROR2, 0.0) / sums[RISKS] if sums.get(RISKS) else math.nan
     if table == CURVE:
-        return (diagnostic.brier if name == "brier" else diagnostic.calibration_error)(*_risk_curves(sums))
+        return math.nan if _lacks_curves(sums) else diagnostic.calibration_error(*_risk_curves(sums))
     if table == MATRIX or name in ("balanced_accuracy", "f1"):
         actual, hit, predicted = (_by_class(sums, key) for key in ("there", "hit", "said"))
         if name == "sensitivity":
@@ -434,7 +528,7 @@ def _num_classes(sums: Sums) -> int:
 def _risk_curves(sums: Sums) -> tuple[list[tuple[F64, F64]], F64]:
     """Return the histograms that have examples, and the predicted risk at the centre of each bin."""
     curves = [curve for _, curve in sorted(histograms(sums).items()) if (curve[0] + curve[1]).sum() > 0]
-    return curves, np.exp(-np.logaddexp(0, -score_bins.default_centres()))
+    return curves, risks_of(score_bins.default_centres())
 
 
 def _auroc(positives: F64, negatives: F64) -> float:
@@ -525,14 +619,17 @@ def layout(names: Sequence[str], classes: int) -> dict[str, bool]:
 def _count_names(names: Sequence[str], classes: int) -> Iterator[str]:
     yield BAD
     possible = [classes] if classes else range(2, MAX_CLASSES + 1)  # they are not counted for derivable metrics
+    if "brier" in names:
+        yield RISKS
     if NEED_COUNTS & {*names}:
+        yield from (WITHOUT_COUNTS, WITHHELD_COUNTS, WITHHELD_MATRIX)
         yield from (f"{key}{label}" for key in ("hit", "there", "said") for label in range(max(possible)))
     if MATRIX in names or derivable(names):
         yield from (f"model{number}" for number in possible)
     if MATRIX in names:
         yield from (f"cell{place}" for place in range(classes**2 if classes <= diagnostic.MAX_MATRIX_CLASSES else 0))
     if NEED_HISTOGRAMS & {*names}:
-        yield MERGED
+        yield from (MERGED, MERGED_PEOPLE, WITHOUT_SCORES)
         for label in _classes_with_curves(min(possible)):
             yield from (f"{key}{label}.{place}" for key in ("of", "not") for place in range(BINS))
 
@@ -542,4 +639,5 @@ def _unbounded(names: Sequence[str]) -> list[str]:
     own = [name for name in names if name not in (*of_classes(names), *REGRESSION_METRICS)]
     of_numbers = ["examples", "error2", "target", "target2"] if {*names} & {*REGRESSION_METRICS} else []
     of_ties = [TIED, UNEQUAL] if NEED_HISTOGRAMS & {*names} else []
-    return [*of_numbers, *of_ties, *(f"{name}/{part}" for name in own for part in ("above", "below"))]
+    of_risks = [RISK_ERROR2] if "brier" in names else []
+    return [*of_numbers, *of_ties, *of_risks, *(f"{name}/{part}" for name in own for part in ("above", "below"))]

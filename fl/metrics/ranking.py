@@ -9,7 +9,7 @@ import dataclasses
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from fl.arrays import F64, I64
-from fl.metrics import _examples, combining, pooled, score_bins
+from fl.metrics import _examples, combining, pooled, requested_name, score_bins
 from fl.metrics.combining import Combined, SiteResult
 from fl.metrics.score_bins import Edges
 
@@ -48,11 +48,12 @@ def resolve(
         if results is None:
             break
         last = combining.combine(among(asked), results)
-    undefined = {name: cause for name, cause in first.undefined.items() if name not in among(asked)}
+    finer = {name: value for name, value in last.metrics.items() if requested_name(name) in among(asked)}
+    undefined = {name: cause for name, cause in first.undefined.items() if name not in finer}
     return dataclasses.replace(
         first,
-        metrics=first.metrics | {name: last.metrics[name] for name in among(asked)},
-        undefined=undefined | {name: last.undefined[name] for name in among(asked) if name in last.undefined},
+        metrics=first.metrics | finer,
+        undefined=undefined | {name: last.undefined[name] for name in finer if name in last.undefined},
     )
 
 

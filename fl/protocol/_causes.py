@@ -85,6 +85,7 @@ class Cause(enum.StrEnum):
     ROUNDED_TIMES = enum.auto()
     ROUNDED_ENTRIES = enum.auto()
     MERGED_TIMES = enum.auto()
+    MERGED_CLASSES = enum.auto()
     OVERLAP = enum.auto()
     UNKNOWN_DATA = enum.auto()
     """No fingerprint shows whether a site's data has changed since training."""
@@ -140,6 +141,7 @@ _WORDING = {
     Cause.UNKNOWN_DATA: r"it is not known whether the data has changed since training",
     Cause.OVERLAP: r"the evaluation set may contain training examples",
     Cause.MERGED_TIMES: r"analysis\.min_cell",
+    Cause.MERGED_CLASSES: r"such a class is counted as the largest one",
 }
 """The standard wordings. Journals store them without a tag, so do not edit one along with a message."""
 

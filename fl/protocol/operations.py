@@ -46,7 +46,8 @@ _COMPARE_BASELINE = "compare_baseline"
 _INTERVALS = "intervals"
 _REPORTING = "reporting sites"
 _DIFFERENCES = "baseline differences"
-_INTERVAL_QUERIES = (_INTERVALS, _REPORTING, _DIFFERENCES)
+_PLACEMENTS = "corrected auroc"
+_INTERVAL_QUERIES = (_INTERVALS, _REPORTING, _DIFFERENCES, _PLACEMENTS)
 """The kinds of the queries that need the owner's ``data.intervals``. The first is also the key with which a ``Ping``
 asks why the site would refuse them."""
 

@@ -12,6 +12,8 @@ from fl.errors import ConfigError
 DEFAULT_DATASET = "default"
 """The dataset of a run that names none."""
 MAX_PURPOSE_CHARS, MAX_NAME_CHARS = 2000, 200
+FOR_AUROC = "auroc"
+"""``Study.intervals`` of a run that needs such a sum only to correct its AUROC, if sites merge small counts."""
 
 _DATASET = re.compile(r"[a-z0-9]([a-z0-9_-]{0,61}[a-z0-9])?")
 
@@ -34,7 +36,7 @@ class Study:
     initial_model: str = ""
     """``supplied`` if the run file sets ``run.initial_model``."""
     intervals: str = ""
-    """``requested`` if the run will ask for the sums behind confidence intervals."""
+    """``requested`` if the run will ask for the sums behind confidence intervals, or else ``FOR_AUROC``."""
     baseline: str = ""
     """``requested`` if the run has ``[baseline]``."""
 

@@ -86,6 +86,7 @@ class SiteDifferences(Query):
     metrics: tuple[str, ...] = ()
     with_values: tuple[str, ...] = ()
     """Those of ``metrics`` for which it also sends w times the federated model's value."""
+    version: int = 2
 
     kind: ClassVar[str] = _DIFFERENCES
     is_short: ClassVar[bool] = True
@@ -97,7 +98,7 @@ class SiteDifferences(Query):
     @property
     def size(self) -> int:
         per_metric = 3 * COUNT_DIGITS + 3 * FLOAT_SUM
-        return HEAD + COUNT_DIGITS * (2 + len(self.counted)) + per_metric * len(self.metrics)
+        return HEAD + COUNT_DIGITS * (2 + 2 * len(self.counted)) + per_metric * len(self.metrics)
 
     @property
     def subjects(self) -> tuple[str, ...]:
@@ -116,6 +117,7 @@ class SiteDifferences(Query):
         writer.count(units.sites_with_patients)
         for name in self.counted:
             writer.count(int(name in allowed))
+            writer.count(int(_has_small_errors(name, stored, site)))
         for name in self.metrics:
             comparison = allowed.get(name, LocalComparison())
             weight = units.rows if name in allowed else 0
@@ -130,7 +132,12 @@ class SiteDifferences(Query):
     def read(self, sum_P: I64) -> dict[str, Any]:
         reader = Reader(sum_P)
         found = {"rows": reader.rows, "units": reader.count(), "sites_with_patients": reader.count()}
-        counts = {name: reader.count() for name in self.counted}
+        counts = {}
+        withheld = []
+        for name in self.counted:
+            counts[name] = reader.count()
+            if reader.count():
+                withheld.append(name)
         metrics = {}
         for name in self.metrics:
             metrics[name] = {
@@ -141,7 +148,14 @@ class SiteDifferences(Query):
                 "variance": reader.number(),
                 "federated": reader.number(),
             }
-        return {**found, "counts": counts, "metrics": metrics}
+        return {**found, "counts": counts, "withheld": withheld, "metrics": metrics}
+
+
+def _has_small_errors(name: str, stored: SiteComparison, site: Site) -> bool:
+    """Whether an unmasked site withholds a comparison because of its results, which would bias the others' mean."""
+    cells = stored.cells.get(name)
+    min_cell = suppression.min_cell_of(site)
+    return bool(cells and min_cell > 1 and not site.access.is_masked and cells.errors < min_cell <= cells.people)
 
 
 def _allowed(stored: SiteComparison, site: Site) -> Iterator[tuple[str, LocalComparison]]:

@@ -12,8 +12,8 @@ import numpy as np
 
 from fl.arrays import I64, Arrays
 from fl.errors import ConfigError, TaskError
-from fl.metrics import _influence, _merging, pooled, score_bins
-from fl.metrics._influence import Influence, Rows
+from fl.metrics import _influence, pooled, score_bins
+from fl.metrics._influence import Influence
 from fl.protocol.operations import _INTERVALS, _REPORTING
 from fl.queries import suppression
 from fl.queries._observation import OTHER_EXAMPLES, KeptInfluences, Observation, observe
@@ -61,6 +61,13 @@ class Reader:
         return number_of(digits)
 
 
+def check_totals(totals: Mapping[str, float]) -> None:
+    """Raise a ``ConfigError`` unless a query's pooled sums are finite, and its histograms have counts."""
+    are_counts = all(value >= 0 for name, value in totals.items() if suppression._HISTOGRAM.fullmatch(name))
+    if not (are_counts and all(map(math.isfinite, totals.values()))):
+        raise ConfigError("the query has invalid pooled sums", public=True)
+
+
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class SquaredInfluences(Query):
     """For each metric of one model, and for its difference from another model's."""
@@ -78,19 +85,19 @@ class SquaredInfluences(Query):
     """Whether the site keeps the influences for the next query."""
     other: str | None = None
     """The model whose kept influences are subtracted."""
+    version: int = 2
 
     kind: ClassVar[str] = _INTERVALS
 
     def __post_init__(self) -> None:
-        are_counts = all(value >= 0 for name, value in self.totals.items() if suppression._HISTOGRAM.fullmatch(name))
-        is_finite = all(map(math.isfinite, self.totals.values()))
-        if not (are_counts and is_finite and len(self.metrics) <= MAX_METRICS):
-            raise ConfigError("the query for intervals has invalid pooled sums, or too many metrics", public=True)
+        check_totals(self.totals)
+        if len(self.metrics) > MAX_METRICS:
+            raise ConfigError("the query for intervals has too many metrics", public=True)
 
     @property
     def size(self) -> int:
-        per_metric = 4 * COUNT_DIGITS + FLOAT_SUM * (2 if self.other else 1)
-        return HEAD + 3 * COUNT_DIGITS + 2 * FLOAT_SUM + per_metric * len(self.metrics)
+        per_metric = 5 * COUNT_DIGITS + FLOAT_SUM * (2 if self.other else 1)
+        return HEAD + 2 * COUNT_DIGITS + per_metric * len(self.metrics)
 
     @property
     def subjects(self) -> tuple[str, ...]:
@@ -104,22 +111,19 @@ class SquaredInfluences(Query):
         num_units = observation.rows.num_units
         min_cell = suppression.min_cell_of(site)
         suppression.check_size(Survey(rows=num_units), min_cell)
-        rows = _as_reported(observation, site)
-        influences = dict(self._influences(observation, rows, site))
-        allowance = self._allowance(rows, influences, site)
+        concealed = _revealing_matrix(self.asked, observation, site)
+        influences = {name: it for name, it in self._influences(observation, site) if name not in concealed}
         earlier = self._earlier(observation, site)
         if self.is_kept:
             KeptInfluences(model=self.model, alignment=observation.alignment(), influences=influences).save(site.state)
         writer = Writer(observation.result.num_examples)
         writer.count(num_units)
         writer.count(int(observation.has_patients))
-        writer.count(int(min_cell > 1))
-        writer.number(allowance.shift)
-        writer.number(allowance.variance)
         nothing = Influence(np.zeros(num_units), 0, is_proportion=True)
         for name in self.metrics:
             own = influences.get(name, nothing)
             writer.count(int(name not in influences))
+            writer.count(int(name in concealed))
             writer.count(own.num_informative if own.num_informative >= min_cell else 0)
             writer.count(int(not own.is_proportion))
             writer.count(int(name in observation.varying))
@@ -132,36 +136,28 @@ class SquaredInfluences(Query):
     def read(self, sum_P: I64) -> dict[str, Any]:
         reader = Reader(sum_P)
         found = {"rows": reader.rows, "units": reader.count(), "sites_with_patients": reader.count()}
-        found["merging_sites"] = reader.count()
-        merging = {"shift": reader.number(), "variance": reader.number()}
         metrics = {}
         for name in self.metrics:
             metrics[name] = {
                 "sites_without_values": reader.count(),
+                "sites_without_matrix": reader.count(),
                 "informative": reader.count(),
                 "is_proportion": not reader.count(),
                 "is_varying": bool(reader.count()),
                 "squares": reader.number(),
                 "paired_squares": reader.number() if self.other else None,
             }
-        return {**found, "merging": merging, "metrics": metrics}
+        return {**found, "metrics": metrics}
 
-    def _influences(self, observation: Observation, rows: Rows, site: Site) -> Iterator[tuple[str, Influence]]:
-        """Yield the influences on the metrics as the site has reported them: merged, or not at all."""
+    def _influences(self, observation: Observation, site: Site) -> Iterator[tuple[str, Influence]]:
+        """Yield the influences on the metrics. A site has none on a metric whose counts it has withheld."""
+        rows = observation.rows
         withheld = _withheld_metrics(self.asked, observation.result.sums, observation.people, site)
         for name in self.metrics:
             if name in withheld:
                 yield name, Influence(np.zeros(rows.num_units), 0, is_proportion=True)
             elif influence := _influence.of_metric(name, self.asked, rows, self.totals):
                 yield name, influence
-
-    def _allowance(self, rows: Rows, influences: Mapping[str, Influence], site: Site) -> _merging.Allowance:
-        min_cell = suppression.min_cell_of(site)
-        has_auroc = "auroc" in self.asked and "auroc" in influences and influences["auroc"].num_informative > 0
-        if min_cell <= 1 or not has_auroc:
-            return _merging.Allowance()
-        rows_per_person = len(rows.units_N) / rows.num_units if site.access.id_column else 1
-        return _merging.of_site(rows.cells, self.totals, movable_rows=2 * min_cell * rows_per_person)
 
     def _earlier(self, observation: Observation, site: Site) -> KeptInfluences | None:
         if self.other is None:
@@ -206,10 +202,12 @@ class ReportingSites(Query):
         return {"rows": reader.rows, "counts": {name: reader.count() for name in self.asked}}
 
 
-def _as_reported(observation: Observation, site: Site) -> Rows:
-    """Return the rows with the score bins of the site's merged histograms."""
-    cells = suppression._merged_cells(observation.rows.cells, suppression.min_cell_of(site), observation.people)
-    return dataclasses.replace(observation.rows, cells=cells)
+def _revealing_matrix(asked: Sequence[str], observation: Observation, site: Site) -> set[str]:
+    """Return the metrics whose unmasked sum of squares would depend on a small cell of the confusion matrix."""
+    smallest = suppression.smallest_matrix_cell(observation.rows.cells, observation.people)
+    if site.access.is_masked or not 0 < smallest < suppression.min_cell_of(site):
+        return set()
+    return set(_influence.OF_MATRIX).intersection(pooled.of_classes(asked, observation.result.sums))
 
 
 def _withheld_metrics(asked: Sequence[str], sums: pooled.Sums, people: suppression._People, site: Site) -> set[str]:

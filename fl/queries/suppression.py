@@ -3,7 +3,8 @@
 Each site suppresses its own counts, also under secure aggregation, because it cannot see the total and the centre
 cannot be trusted to suppress. The rows of a small cell are moved into a large cell instead of being left out. A
 column's counts therefore still add up to the number of rows, so subtraction recovers nothing, and a small cell looks
-like an empty one. The wire format does not change; a data warning that does not depend on the data informs the centre.
+like an empty one. A data warning that does not depend on the data informs the centre. The sums of an evaluation also
+say what is merged or withheld, so that the centre reports no figure that this has bent (``fl.metrics.pooled``).
 
 Shape letters: N rows, B buckets.
 """
@@ -22,7 +23,8 @@ import numpy.typing as npt
 
 from fl.arrays import F64, I64
 from fl.data import _people, data_warnings
-from fl.metrics import _examples, pooled, score_bins
+from fl.metrics import _examples, pooled, requested_name, score_bins
+from fl.protocol._causes import Cause, with_cause
 from fl.secagg.errors import PolicyError
 from fl.tasks.data.survey import Survey
 from fl.tasks.data.units import _protected_people
@@ -36,10 +38,11 @@ STATISTICS = (
     "they are reported as 0 and added to a larger count, and rare numbers may be replaced by common ones, "
     "so the statistics are approximate"
 )
-CLASSES = "such a class is counted as the largest one, so balanced class weights and class counts are approximate"
-METRICS = (
-    "AUROC, AUPRC and calibration are approximate, and a site that has such a count is left out of per-class metrics"
+CLASSES = with_cause(
+    "such a class is counted as the largest one, so balanced class weights and class counts are approximate",
+    Cause.MERGED_CLASSES,
 )
+METRICS = "a metric of classes may therefore omit this site, be named as approximate, or have no value"
 
 _CONFUSION, _HISTOGRAM = re.compile(r"(hit|there|said)\d+"), re.compile(r"(of|not)\d+\.\d+")
 _MATRIX = re.compile(r"cell\d+")
@@ -166,27 +169,14 @@ def _counting_people(task: Task, site: Site | None) -> Iterator[_People]:
             found.shares[key + label] = np.bincount(bins_N[chosen], _people.shares(people_N[chosen]), score_bins.BINS)
 
 
-def _merged_cells(cells: Mapping[str, I64], min_cell: int, people: _People) -> dict[str, I64]:
-    """Move each example's score bins as ``suppress_sums`` moves the counts, so that nothing varies within a cell."""
-    merged = dict(cells)
-    for label in filter(str.isdecimal, cells if min_cell > 1 else ()):
-        bins_N = cells[label].copy()
-        is_positive_N = cells["actual"] == int(label)
-        for key, is_chosen_N in (("of", is_positive_N), ("not", ~is_positive_N)):
-            counts_B = np.bincount(bins_N[is_chosen_N], minlength=score_bins.BINS)
-            targets_B = _merged_buckets(counts_B, min_cell, people.shares.get(key + label))
-            bins_N[is_chosen_N] = targets_B[bins_N[is_chosen_N]]
-        merged[label] = bins_N
-    return merged
-
-
 def suppress_sums(
     sums: Mapping[str, float], min_cell: int, *, is_masked: bool, people: _People | None = None
 ) -> dict[str, float]:
     """Suppress the small counts among class counts, or among the sums of an evaluation (``fl.metrics.pooled``).
 
     Moving errors to correct predictions would inflate the metrics, so the counts of an evaluation are withheld as a
-    whole if a class is small. Unmasked confusion counts are also withheld if a number of hits or errors is small.
+    whole if a class is small. Under masks nothing else decides that, so the sites are not selected by their results.
+    Unmasked confusion counts are also withheld if a number of hits or errors is small.
 
     Raises:
         PolicyError: If no class count is large enough.
@@ -207,14 +197,29 @@ def suppress_sums(
     if pooled.BAD in others:  # the metrics are undefined for any number of non-finite outputs
         others[pooled.BAD] = max(others[pooled.BAD], min_cell)
     cells = [*_confusion_cells(confusion, is_masked), *people.classes, *(() if is_masked else people.errors)]
-    is_withheld = any(0 < count < min_cell for count in cells)
-    if is_masked or not any(0 < count < min_cell for count in (*matrix.values(), *people.matrix)):
-        confusion |= matrix
+    if confusion and any(0 < count < min_cell for count in cells):
+        others[pooled.WITHOUT_COUNTS if is_masked else pooled.WITHHELD_COUNTS] = 1
+    elif matrix and not is_masked and any(0 < count < min_cell for count in (*matrix.values(), *people.matrix)):
+        others |= confusion | {pooled.WITHHELD_MATRIX: 1}
+    else:
+        others |= confusion | matrix
     others.pop(pooled.TIED, None)
     unequal = others.pop(pooled.UNEQUAL, 0) // min_cell * min_cell
     if histograms := _score_histograms(scores, min_cell, people.shares):
         others |= {pooled.MERGED: min_cell} | ({pooled.UNEQUAL: unequal} if unequal else {})
-    return others | ({} if is_withheld else confusion) | histograms
+        if people.shares:
+            others[pooled.MERGED_PEOPLE] = 1
+    elif scores:
+        others[pooled.WITHOUT_SCORES] = 1
+    return others | histograms
+
+
+def smallest_matrix_cell(cells: Mapping[str, I64], people: _People) -> int:
+    """Return the fewest examples or people in a cell of the confusion matrix that has any; 0 without classes."""
+    if not cells:
+        return 0
+    counts = np.unique(np.column_stack([cells["actual"], cells["predicted"]]), axis=0, return_counts=True)[1]
+    return int(min(filter(None, (*counts, *people.matrix)), default=0))
 
 
 def suppress_evaluation(
@@ -225,14 +230,16 @@ def suppress_evaluation(
         return evaluated
     sums = suppress_sums(evaluated.sums, min_cell, is_masked=is_masked, people=people)
     counted = pooled.values(pooled.of_classes(names, sums), sums)
-    metrics = {name: counted.get(name, value) for name, value in evaluated.metrics.items()}
+    replaced = set(map(requested_name, counted))
+    metrics = {name: value for name, value in evaluated.metrics.items() if name not in replaced} | counted
     return dataclasses.replace(evaluated, sums=sums, metrics=metrics)
 
 
-def mark(description: Mapping[str, Any], min_cells: Mapping[str, int]) -> dict[str, Any]:
+def mark(description: Mapping[str, Any], min_cells: Mapping[str, int], num_sites: int) -> dict[str, Any]:
     """At the centre: mark the statistics of sites that suppress, given each such site's ``min_cell``.
 
-    A count of 0 becomes ``None``, because it may stand for a few rows at each site.
+    A count of 0 becomes ``None``, because it may stand for a few rows at each site. Each site adds those rows to its
+    largest count, so a column of categories gets ``merged``; see ``_merged_counts``.
     """
     if not min_cells:
         return dict(description)
@@ -241,11 +248,24 @@ def mark(description: Mapping[str, Any], min_cells: Mapping[str, int]) -> dict[s
         marked = {**column, **{key: column[key] or None for key in ("count", "missing", "other") if key in column}}
         if "values" in column:
             marked["values"] = {value: count or None for value, count in column["values"].items()}
+            marked["merged"] = _merged_counts(marked, num_sites)
         columns.append(marked)
     if lines := description.get("exclusions"):
         description = {**description, "exclusions": [{**it, "excluded": it["excluded"] or None} for it in lines]}
     suppressed = {"min_cell": max(min_cells.values()), "sites": sorted(min_cells)}
     return {**description, "columns": columns, "suppressed": suppressed}
+
+
+def _merged_counts(column: Mapping[str, Any], num_sites: int) -> dict[str, str]:
+    """Return by value how its count relates to the true one: ``at most`` or ``about``.
+
+    With several sites, a count may both include other rows and lack some of its own, unless it is the only one.
+    """
+    counts = {value: count for value, count in column["values"].items() if count}
+    if num_sites == 1:
+        return {value: "at most" for value, count in counts.items() if count == max(counts.values())}
+    is_alone = len(counts) == 1 and not (column.get("missing") or column.get("other"))
+    return dict.fromkeys(counts, "at most" if is_alone else "about")
 
 
 def _warn(min_cell: int, effect: str) -> None:

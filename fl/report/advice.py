@@ -132,9 +132,9 @@ def summary_concerns(summary: RunSummary) -> Iterator[Concern]:
             why=_some(summary.not_evaluated),
             do="The final metrics do not cover the data of these sites",
         )
-    for phrase in undefined_phrases(summary.undefined):
+    for phrase in undefined_phrases(summary._invalid):
         what, _, cause = phrase.partition(": ")
-        yield Concern(level="error", what=what, why=cause, do=undefined_hint(summary.undefined))
+        yield Concern(level="error", what=what, why=cause, do=undefined_hint(summary._invalid))
     for warning in summary.run_warnings:
         yield Concern(level="warning", what="Warning about the run", why=warning)
     for group in summary.data_warnings[:MAX_MESSAGES]:

@@ -97,7 +97,7 @@ def condition_of(state: str, summary: RunSummary | None, waiting_for: str | None
         return Condition.named(f"waiting_for_{waiting_for}")
     if summary and summary.missing_sites and state in ("running", "completed"):
         return Condition(f"{state}_without_sites", f"{state} without {names(summary.missing_sites, MAX_LABEL_NAMES)}")
-    if summary and state == "completed" and (invalid := sorted({*summary.not_finite, *summary.undefined})):
+    if summary and state == "completed" and (invalid := sorted({*summary.not_finite, *summary._invalid})):
         return Condition("completed_with_warnings", f"completed with invalid {names(invalid, MAX_LABEL_NAMES)}")
     if summary and state == "completed" and summary.not_evaluated:
         sites = sorted(site for group in summary.not_evaluated for site in group.sites)

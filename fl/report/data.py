@@ -69,6 +69,12 @@ def count_text(count: int | None) -> str:
     return SUPPRESSED if count is None else f"{count:,}"
 
 
+def value_count_text(column: Mapping[str, Any], label: str, count: int | None) -> str:
+    """Format one of a column's ``counts``, marked if sites may have added the rows of small categories to it."""
+    bound = column.get("merged", {}).get(label)
+    return f"{bound} {count_text(count)}" if bound and count else count_text(count)
+
+
 def _exclusions(found: Mapping[str, Any]) -> list[str]:
     """Describe what each criterion of ``task.filter`` excluded. Sites that suppress leave out their small counts."""
     bound = "at least " * ("suppressed" in found)
@@ -85,7 +91,7 @@ def suppression(found: Mapping[str, Any]) -> str:
     sites, min_cell = len(suppressed["sites"]), suppressed["min_cell"]
     return (
         f"{sites} of {len(found['sites'])} sites suppress counts below {min_cell}: a suppressed count may be 0 or a "
-        "few rows at each, and the other statistics are approximate"
+        "few rows at each, which are added to a larger count, and the other statistics are approximate"
     )
 
 

@@ -33,6 +33,8 @@ def panels(tables: Mapping[str, Tables], config: Mapping[str, Any]) -> list[Pane
     """Return a panel for each place of evaluation, with the class names of the run file ``config`` if it has any."""
     found = []
     for place, at in tables.items():  # a Flower app has none, and its config has no [task] table
+        if not (at.confusion_matrix or at.calibration_curve):
+            continue
         listed = config.get("task", {}).get("classes")
         size = len(at.confusion_matrix)
         names = listed if isinstance(listed, list | tuple) and len(listed) == size else range(size)

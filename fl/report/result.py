@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from fl.config import load
 from fl.console import Table
 from fl.errors import ConfigError, JournalError
-from fl.metrics import direction_of
+from fl.metrics import APPROXIMATE_AUROC, direction_of
 from fl.metrics._estimates import NO_METRICS, Intervals
 from fl.report import data, formatting
 from fl.system._file_errors import reading
@@ -97,6 +97,8 @@ def site_table(result: Mapping[str, Any]) -> Table:
     names, sites = list(result["metrics"]), result["sites"]
     main = "accuracy" if "accuracy" in names else next(iter(names), "")
     order = dict.fromkeys([*(site for site, _ in _worst_first(main, sites, result.get("directions"))), *sites])
+    if APPROXIMATE_AUROC not in names and any(APPROXIMATE_AUROC in own["metrics"] for own in sites.values()):
+        names.append(APPROXIMATE_AUROC)
     rows = [(site, f"{sites[site]['rows']:,}", *(_value(name, sites[site]) for name in names)) for site in order]
     return Table(["site", "examples", *names], rows)
 
@@ -187,7 +189,8 @@ def _worst_first(
         for site, result in sites.items()
         if name in result["metrics"] and name not in result.get("undefined", ())
     ]
-    if not (direction := direction_of(name, directions)):
+    is_partial = name == "auroc" and any(APPROXIMATE_AUROC in result["metrics"] for result in sites.values())
+    if is_partial or not (direction := direction_of(name, directions)):
         return []
     sign = 1 if direction == "higher" else -1
     return sorted(values, key=lambda item: -math.inf if item[1] is None else sign * item[1])

@@ -18,6 +18,7 @@ from fl.config._run_kinds import kind_of
 from fl.errors import RunError
 from fl.metrics._estimates import Evidence
 from fl.metrics.diagnostic import Tables
+from fl.metrics.pooled import WITHHELD_CAUSES
 from fl.privacy.guarantee import Guarantee
 from fl.report import formatting
 from fl.report._round_time import RoundTime, round_time
@@ -198,6 +199,11 @@ class RunSummary:
         data = _first([str(group) for group in self.data_warnings], "data warning")
         return [*self.run_warnings, *data, *self.failure_lines()]
 
+    @property
+    def _invalid(self) -> dict[str, str]:
+        """The undefined metrics, except those that the owners' ``data.min_cell`` withholds, which are warnings."""
+        return {name: cause for name, cause in self.undefined.items() if cause not in WITHHELD_CAUSES}
+
     def check_metrics(self, run: str, not_finite: Iterable[str], *, as_json: bool) -> None:
         """Exit with status 1 if a metric of a completed run's last evaluation has no value.
 
@@ -205,13 +211,13 @@ class RunSummary:
             RunError: If a metric is not finite, or is undefined.
         """
         console.check_finite(run, [name for name in not_finite if name not in self.undefined], as_json=as_json)
-        if self.undefined and as_json:
+        if self._invalid and as_json:
             import typer
 
             raise typer.Exit(RunError.exit_status)
-        if self.undefined:
-            phrases = "; ".join(formatting.undefined_phrases(self.undefined))
-            raise RunError(f"run {run} completed all rounds, but {phrases}", hint=undefined_hint(self.undefined))
+        if self._invalid:
+            phrases = "; ".join(formatting.undefined_phrases(self._invalid))
+            raise RunError(f"run {run} completed all rounds, but {phrases}", hint=undefined_hint(self._invalid))
 
 
 class NewWarnings:

@@ -168,6 +168,7 @@ def _facts(observation: Observation) -> dict[str, Any]:
         "metrics": {name: finite(value) for name, value in observation.result.metrics.items()},
         "smallest_class": int(min(filter(None, classes), default=0)),
         "smallest_error": int(min(filter(None, errors), default=0)),
+        "smallest_cell": suppression.smallest_matrix_cell(observation.rows.cells, observation.people),
     }
 
 
@@ -232,11 +233,13 @@ def _with_metrics(
 def _cells(name: str, of_classes: Sequence[str], num_units: int, models: Sequence[Mapping[str, Any]]) -> Cells:
     people = num_units
     errors = num_units
-    if name in of_classes:
+    if name in of_classes and name != "brier":  # which is a mean
         people = min(people, *(facts["smallest_class"] for facts in models))
         errors = people
         if name in _influence.OF_CONFUSION:
             errors = min(errors, *(facts["smallest_error"] for facts in models))
+        if name in _influence.OF_MATRIX:
+            errors = min(errors, *(facts.get("smallest_cell", 0) for facts in models))
     return Cells(units=num_units, people=people, errors=errors)
 
 

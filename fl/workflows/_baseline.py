@@ -18,7 +18,7 @@ from fl.arrays import ArrayFile, vector_of
 from fl.config import to_dict
 from fl.errors import RunError
 from fl.journal import checkpoint, events
-from fl.metrics import _estimates, _influence, pooled
+from fl.metrics import APPROXIMATE_AUROC, _estimates, _influence, pooled
 from fl.metrics._estimates import Baseline, LocalComparison, MetricEstimate, Units, Variance
 from fl.protocol.operations import Ping, _CompareBaseline, _TrainBaseline
 from fl.queries._baseline import SiteDifferences
@@ -98,7 +98,7 @@ def summarise(aggregator: Aggregator, config: RunConfig, model: _intervals.Evalu
     rounds = num_rounds(config, journal.state.committed_rounds)
     with ArrayFile(checkpoint.model_path(journal.directory, 0)) as file:
         initial_model = vector_digest(vector_of(file.arrays())).hex()
-    names = tuple(model.result["metrics"])
+    names = tuple("auroc" if name == APPROXIMATE_AUROC else name for name in model.result["metrics"])
     count = SiteDifferences(model=model.result["model"], initial_model=initial_model, counted=names)
     minimum = MIN_SITES if aggregator.masking else 1
     workflow = _Differences(count, minimum, _means_among(names, model.asked))
@@ -112,7 +112,9 @@ def summarise(aggregator: Aggregator, config: RunConfig, model: _intervals.Evalu
     )
     metrics = {}
     for name, num_sites in found["counts"].items():
-        if name in found["metrics"]:
+        if name in found["withheld"]:
+            metrics[name] = LocalComparison(difference=MetricEstimate(cause=pooled.SMALL_CELLS), num_sites=num_sites)
+        elif name in found["metrics"]:
             metrics[name] = _comparison(found, name, model.asked, has_values=name in found["with_values"])
         else:
             cause = "fewer than three sites have a comparison" if minimum > 1 else "no site has a comparison"
@@ -142,14 +144,15 @@ class _Differences(Workflow[tuple[Sum, ...]]):
     def next(self, state: tuple[Sum, ...]) -> Step | Result:
         if not state:
             return Step(self.count)
-        counts = self.count.read(state[0].vector_P)["counts"]
+        counted = self.count.read(state[0].vector_P)
+        counts = counted["counts"]
         query = self._query(counts, len(state[0].survivors))
         if len(state) == 1:
             return Step(query)
         total = state[1]
         own = {site: query.read(numbers_P) for site, numbers_P in total.per_site.items()}
         found = query.read(total.vector_P) | {"counts": counts, "with_values": query.with_values, "sites": own}
-        return Result(found, total)
+        return Result(found | {"withheld": counted["withheld"]}, total)
 
     def absorb(self, state: tuple[Sum, ...], total: Sum) -> tuple[Sum, ...]:
         return (*state, total)

@@ -7,7 +7,7 @@ import math
 from fl.journal import events
 from fl.journal.best_round import BestRound, best_round, comparable, value_of
 from fl.journal.state import RunState
-from fl.metrics import direction_of
+from fl.metrics import direction_of, pooled
 from fl.runfile import RunConfig
 
 
@@ -44,7 +44,7 @@ def _without_improvement(config: RunConfig, state: RunState, best: BestRound) ->
     record = -math.inf
     without_improvement = 0
     for _, entry in sorted(state.rounds.items()):
-        if best.at not in entry.evaluated:
+        if best.at not in entry.evaluated or entry.evaluated[best.at].undefined.get(metric) in pooled.WITHHELD_CAUSES:
             continue
         value = sign * comparable(value_of(metric, entry.evaluated[best.at].metrics))
         if math.isfinite(value) and value > record:  # a tie is no improvement

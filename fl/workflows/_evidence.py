@@ -16,7 +16,7 @@ from fl.aggregation.transport import list_reasons
 from fl.errors import TooFewSitesError
 from fl.journal import checkpoint, events
 from fl.journal.state import RunState
-from fl.metrics import diagnostic, pooled, ranking
+from fl.metrics import APPROXIMATE_AUROC, pooled, ranking
 from fl.metrics._estimates import FEW_SITES, Baseline, Evidence, Intervals
 from fl.runfile import RunConfig
 from fl.workflows import _baseline, _intervals, analytics
@@ -71,6 +71,7 @@ def _from_sums(exchange: Exchange, config: RunConfig, credentials: Credentials |
         queries.evaluate(file, _mean_metrics(exchange, config), answers, classes=classes)
     except TooFewSitesError as err:
         return _without_sums(config, state, f"the last model was not evaluated: {err.message}")
+    queries.correct_aurocs(answers.sites)
     (model,) = queries._evaluated
     if refusal := _intervals.check_sites(queries.aggregator, answers.sites):
         evidence = dataclasses.replace(_without_sums(config, state, refusal), sites=answers.sites)
@@ -93,13 +94,13 @@ def _mean_metrics(exchange: Exchange, config: RunConfig) -> tuple[str, ...]:
     last = state.round(state.committed_rounds)
     reports = [event.metrics for event in (*last.evaluated.values(), last.committed) if event]
     names = dict.fromkeys(name for metrics in (pooled.MEAN_METRICS, *reports) for name in metrics)
-    return tuple(name for name in names if name not in (config.evaluation.metrics or ()))
+    return tuple(name for name in names if name not in (APPROXIMATE_AUROC, *(config.evaluation.metrics or ())))
 
 
 def _with_curves(evidence: Evidence, model: _intervals.Evaluated) -> Evidence:
     """Add what the pooled histograms of two classes show."""
     sums = model.sums
-    curves, risks_K = pooled._risk_curves(sums)
+    curves, _ = pooled._risk_curves(sums)
     if len(curves) != 1 or sums.get(pooled.BAD) or not all(counts_K.any() for counts_K in curves[0]):
         return evidence
     if ranking.is_unresolved(model.result.get("undefined", {})):
@@ -113,7 +114,8 @@ def _with_curves(evidence: Evidence, model: _intervals.Evaluated) -> Evidence:
     true_rates = (np.cumsum(positives_K) / positives_K.sum())[steps].round(5).tolist()
     return dataclasses.replace(
         evidence,
+        intervals=dataclasses.replace(evidence.intervals, is_merged=model.is_merged),
         roc_curve=((0.0, 0.0), *zip(false_rates, true_rates, strict=True)),
-        calibration_curve=diagnostic.calibration_curve(curves, risks_K),
+        calibration_curve=pooled.calibration_curve(sums),
         curve_rows=round(positives_K.sum() + negatives_K.sum()),
     )

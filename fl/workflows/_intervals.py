@@ -14,9 +14,8 @@ from typing import Any
 from fl.aggregation.aggregator import Aggregator, Sum
 from fl.aggregation.transport import list_reasons
 from fl.errors import RunError, TooFewSitesError
-from fl.metrics import _estimates, _influence, pooled
+from fl.metrics import APPROXIMATE_AUROC, _estimates, _influence, pooled, requested_name
 from fl.metrics._estimates import Intervals, MetricEstimate, Units, Variance
-from fl.metrics._merging import Allowance
 from fl.protocol.operations import _INTERVALS, Ping
 from fl.protocol.port import Reply
 from fl.queries._intervals import ReportingSites, SquaredInfluences
@@ -54,6 +53,11 @@ class Evaluated:
         return any(0 < round(rows) < self.result["rows"] for names, rows in covered.items() if wanted & set(names))
 
     @property
+    def is_merged(self) -> bool:
+        """Whether merged bins may have moved the pooled histograms' AUROC by more than the tolerance."""
+        return APPROXIMATE_AUROC in pooled.values(["auroc"], self.sums)
+
+    @property
     def totals(self) -> Mapping[str, float]:
         sums = self.sums
         if self.finer_sums is not None:
@@ -62,7 +66,7 @@ class Evaluated:
 
     def cause(self, name: str) -> str:
         """Return why a metric can have no interval, whatever the sites answer."""
-        if name in self.concealed:
+        if requested_name(name) in self.concealed:
             return _estimates.FEW_SITES
         if self.result["metrics"].get(name) is None:
             return str(self.result.get("undefined", {}).get(name, _estimates.UNDEFINED))
@@ -136,8 +140,14 @@ def estimate(
     )
     estimates = tuple(_of_model(model, sums) for model, sums in zip(models, found, strict=True))
     differences = _differences(models, found) if is_paired else {}
-    is_merged = any(sums["merging"]["variance"] > 0 for sums in found)
-    return Intervals(units=units, models=estimates, differences=differences, is_merged=is_merged)
+    merged = [model for model in models if model.is_merged]
+    return Intervals(
+        units=units,
+        models=estimates,
+        differences=differences,
+        is_merged=bool(merged),
+        is_corrected=bool(merged) and all("auroc" in model.result["metrics"] for model in merged),
+    )
 
 
 def _concealing(
@@ -193,15 +203,14 @@ class _SecondPass(Workflow[_Progress]):
 def _needed_totals(model: Evaluated) -> dict[str, float]:
     """Leave out the counts that no interval uses, because each site receives the rest."""
     usable = {name for name in model.asked if name in model.result["metrics"] and not model.cause(name)}
-    unused: tuple[str, ...] = (pooled.TIED, pooled.UNEQUAL, pooled.MERGED)
+    unused: tuple[str, ...] = (pooled.TIED, pooled.UNEQUAL, *pooled.SUPPRESSION_SUMS)
     if usable.isdisjoint(_influence.OF_HISTOGRAMS):
         unused += ("of", "not")
     if usable.isdisjoint(_influence.OF_CONFUSION):
         unused += ("hit", "there", "said")
-    totals = {name: value for name, value in model.totals.items() if "/" in name or not name.startswith(unused)}
     if "brier" not in usable:
-        totals.pop(_influence.BRIER, None)
-    return totals
+        unused += (pooled.RISKS, pooled.RISK_ERROR2)
+    return {name: value for name, value in model.totals.items() if "/" in name or not name.startswith(unused)}
 
 
 def _variance(name: str, model: Evaluated, squares: float, answers: Sequence[Mapping[str, Any]]) -> Variance:
@@ -210,19 +219,16 @@ def _variance(name: str, model: Evaluated, squares: float, answers: Sequence[Map
     if not (name == "auroc" and name in model.asked):
         return Variance.of(squares, num_units)
     variance = Variance.of(squares, num_units, _influence.rarest_class_rows(model.sums))
-    allowances = [Allowance(**answer["merging"]) for answer in answers]
-    shift = allowances[0].shift - sum(other.shift for other in allowances[1:])
-    # Equal models are merged alike, so their difference has no error at all.
-    added = sum(allowance.variance for allowance in allowances) if squares else 0.0
-    return Variance(variance.value + added, variance.df, shift)
+    # Classes that are small enough to need the correction are too small for DeLong's normal quantile.
+    return Variance(variance.value, num_units - 1) if model.is_merged else variance
 
 
 def _cause(name: str, model: Evaluated, answer: Mapping[str, Any]) -> str:
     if cause := model.cause(name):
         return cause
     sums = answer["metrics"]
-    if name == "brier" and name in pooled.of_classes(model.asked, model.sums) and answer["merging_sites"]:
-        return _estimates.MERGED
+    if sums[name]["sites_without_matrix"]:
+        return _estimates.SMALL_MATRIX
     if sums[name]["sites_without_values"]:
         return _estimates.NOT_BY_EXAMPLE
     return _estimates.TOO_FEW if sums[name]["informative"] < _estimates.MIN_UNITS else ""
@@ -232,7 +238,7 @@ def _of_model(model: Evaluated, sums: Mapping[str, Any]) -> dict[str, MetricEsti
     found = {}
     for name, value in model.result["metrics"].items():
         if cause := _cause(name, model, sums):
-            found[name] = MetricEstimate(value=None if name in model.concealed else value, cause=cause)
+            found[name] = MetricEstimate(value=None if requested_name(name) in model.concealed else value, cause=cause)
         elif (answer := sums["metrics"][name]).get("is_proportion"):
             found[name] = _estimates.of_proportion(value, answer["squares"], answer["informative"])
         else:
@@ -246,7 +252,7 @@ def _differences(models: Sequence[Evaluated], sums: Sequence[Mapping[str, Any]])
     found = {}
     for name in (name for name in first["metrics"] if name in second["metrics"]):
         values = first["metrics"][name], second["metrics"][name]
-        is_concealed = any(name in model.concealed for model in models)
+        is_concealed = any(requested_name(name) in model.concealed for model in models)
         difference = None if None in values or is_concealed else values[0] - values[1]
         if name == "loss" and _loss_unit(first) != _loss_unit(second):
             found[name] = MetricEstimate(cause="each model's loss is in units of its own target_std")

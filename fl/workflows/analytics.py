@@ -47,7 +47,7 @@ from fl.tasks.data.survey import Column
 from fl.tasks.registry import comparison
 from fl.tasks.weights import _adapters
 from fl.tasks.weights.frozen import IncompleteModelError, local_names
-from fl.workflows import _intervals, class_counts, complete_model, standardisation
+from fl.workflows import _intervals, class_counts, complete_model, corrected_auroc, standardisation
 from fl.workflows._retry import CohortPolicy
 from fl.workflows.queries import Describe, EvaluateModels, SingleQuery
 from fl.workflows.workflow import Result, Runner, Step, Workflow
@@ -128,7 +128,8 @@ def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | No
     elif section.question == "evaluation":
         files = [Path(file) for file in section.models]
         classes = analytics._count_classes(credentials) if config.evaluation.intervals else 0
-        models = analytics.compare(files, section.metrics, answers, classes=classes)
+        analytics.compare(files, section.metrics, answers, classes=classes)
+        models = analytics.correct_aurocs(answers.sites)
         obstacles = analytics.comparability(files, models)
         result = {"rows": models[0]["rows"], "models": models, **obstacles}
         if config.evaluation.intervals:
@@ -226,7 +227,7 @@ def compute_standardisation(exchange: Exchange, config: RunConfig, credentials: 
             'see "Statistics of all sites" in docs/reference/custom-tasks.md'
         )
     agreed |= _stable_split(config.task, agreed)
-    result = suppression.mark(result, min_cells) | {"agreed": agreed}
+    result = suppression.mark(result, min_cells, len(answers.sites)) | {"agreed": agreed}
     log.info(
         "computed statistics of %d rows at %d sites%s",
         result["rows"],
@@ -363,7 +364,7 @@ class Analytics:
             criteria = tuple(map(str, _filter.criteria(self._config.task.get("filter"))))
             query = dataclasses.replace(query, criteria=criteria or None)
         description = self.run(Describe(query, self._config.round.attempts), answers).value
-        return suppression.mark(description, answers.min_cells())
+        return suppression.mark(description, answers.min_cells(), len(answers.sites))
 
     def count_rows(self, answers: Participation, preferred: Sequence[str]) -> dict[str, Any]:
         """Sum the rounded row counts of the ready sites, or only of ``preferred`` if all of these are ready.
@@ -409,7 +410,9 @@ class Analytics:
         if not result.value["rows"]:
             self._exchange.warn("the model has no test metrics, because no site has a row in its test set")
             return {}
-        return {"evaluation": result.value["models"][0] | {"without": dict(sorted(without.items()))}}
+        self._evaluated = _first_passes([file], result.value)
+        (model,) = self.correct_aurocs(result.basis.survivors)
+        return {"evaluation": model | {"without": dict(sorted(without.items()))}}
 
     def compare(
         self, files: Sequence[Path], metrics: Sequence[str], answers: Participation, *, classes: int = 0
@@ -439,10 +442,7 @@ class Analytics:
                 raise TooFewSitesError(f"{problem}; {_CLASSES_HINT}; {err.message}") from err
             raise
         models = list(found["models"])
-        self._evaluated = [
-            _intervals.Evaluated(file=file, result=model, **field_values(sums))
-            for file, model, sums in zip(files, models, found["pooled"], strict=True)
-        ]
+        self._evaluated = _first_passes(files, found)
         for model, file, task in zip(models, files, tasks, strict=True):
             if self._config.privacy and private._lacks_accuracy(self._journal.state):
                 model["metrics"].pop("accuracy", None)
@@ -456,6 +456,13 @@ class Analytics:
                 is_mse = spec_of(task).standardises and not self._config.privacy
                 model["loss_unit"] = {"target_std": task["target_std"], "is_computed": is_computed, "is_mse": is_mse}
         return models
+
+    def correct_aurocs(self, sites: Sequence[str]) -> list[dict[str, Any]]:
+        """Return the results of the last comparison at these sites, each approximate AUROC corrected if possible."""
+        self._evaluated = [
+            corrected_auroc.correct(self.aggregator, model, sites, self._prepare_model) for model in self._evaluated
+        ]
+        return [dict(model.result) for model in self._evaluated]
 
     def _count_classes(self, credentials: Credentials | None) -> int:
         """Return the number of classes that the metrics need, if ``[task]`` does not list them; otherwise 0."""
@@ -583,6 +590,14 @@ class Analytics:
         own, section = _query_split(self._config, trained), self._config.measure
         common = _query_split(self._config, _split_of(Path(section.models[0]))) if section and section.models else own
         return own if data_checks.may_overlap(trained, common) else common
+
+
+def _first_passes(files: Sequence[Path], found: Mapping[str, Any]) -> list[_intervals.Evaluated]:
+    """Return each model's part of the result of ``EvaluateModels``."""
+    return [
+        _intervals.Evaluated(file=file, result=model, **field_values(sums))
+        for file, model, sums in zip(files, found["models"], found["pooled"], strict=True)
+    ]
 
 
 def _class_problem(tasks: Sequence[Mapping[str, Any]]) -> str:

@@ -7,14 +7,16 @@ from __future__ import annotations
 
 import itertools
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
 from fl.aggregation.aggregator import Aggregator, MetricSum
 from fl.aggregation.exchange import Exchange
 from fl.config._project.script import is_script
+from fl.errors import RunError
 from fl.journal import events
 from fl.metrics import pooled
+from fl.protocol._causes import Cause, has_cause
 from fl.protocol.operations import CountClasses
 from fl.runfile import RunConfig
 from fl.workflows.workflow import Runner
@@ -38,6 +40,7 @@ def count(exchange: Exchange, config: RunConfig, credentials: Credentials | None
 
     Raises:
         TooFewSitesError: If too few sites reply in each of ``round.attempts`` attempts.
+        RunError: If balanced weights need a class whose count every site has suppressed.
     """
     aggregator = Aggregator(exchange, config, credentials, linger_s=config.round.rejoin_s)
     attempts = itertools.count(1)
@@ -58,8 +61,22 @@ def count(exchange: Exchange, config: RunConfig, credentials: Credentials | None
     weight = round(sums.pop(pooled._KNOWS_OUTPUTS, 0)) if is_script(config.task["name"]) else total.num_examples
     num_classes = round(sums.get(pooled.OUTPUTS, 0) / max(1, weight))
     counts = tuple(round(sums.get(pooled.class_sum_name(label), 0)) for label in range(num_classes))
+    if config.kind.has_rounds and config.training.class_weights == "balanced":
+        _check_balanced(counts, exchange.journal.state.data_warnings)
     exchange.journal.append(
         events.ClassesCounted(sites=total.num_sites, num_examples=total.num_examples, counts=counts)
     )
     if any(counts):  # a script states only their number
         log.info("classes: %s", ", ".join(map(str, counts)))
+
+
+def _check_balanced(counts: Sequence[int], site_warnings: Mapping[str, Sequence[str]]) -> None:
+    """Refuse to balance the classes if the sites suppress all counts of one, which would then keep the weight 1."""
+    is_suppressed = any(has_cause(text, Cause.MERGED_CLASSES) for texts in site_warnings.values() for text in texts)
+    if is_suppressed and any(counts) and not all(counts):
+        raise RunError(
+            f'training.class_weights is "balanced", but class {list(counts).index(0)} (counting from 0) cannot be '
+            "counted: no site has as many examples of it as its data.min_cell",
+            hint="write one weight for each class, such as class_weights = [1, 20], or leave the key out",
+            key="training.class_weights",
+        )

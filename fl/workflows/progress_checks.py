@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from fl.aggregation.transport import list_reasons
 from fl.errors import RunError
 from fl.journal.state import RunState
-from fl.metrics import combining, loss_name
+from fl.metrics import APPROXIMATE_AUROC, combining, loss_name, pooled
 from fl.protocol._causes import Cause, has_cause, with_cause
 from fl.protocol.operations import IS_IDLE
 from fl.runfile import RunConfig
@@ -108,7 +108,16 @@ def check_best_by(config: RunConfig, state: RunState, *, sites_evaluate: bool) -
     counts = [sum(event.at == place for event in events) for place, is_used in places.items() if is_used]
     names = sorted({name for event in events for name in event.metrics})
     metric = evaluation.best_by or loss_name(names)
-    if min(counts, default=0) == 1 and names and metric not in names:
+    is_first = min(counts, default=0) == 1
+    if is_first and any(event.undefined.get(metric) == pooled.MERGED_BINS for event in events):
+        raise RunError(
+            with_cause(f"evaluation.best_by is {metric}, but {pooled.MERGED_BINS}", Cause.LACKS_METRIC),
+            hint="name auroc, brier or loss instead",
+            code="lacks_metric",
+            key="evaluation.best_by",
+        )
+    is_approximate = metric == "auroc" and APPROXIMATE_AUROC in names
+    if is_first and names and metric not in names and not is_approximate:
         raise RunError(
             with_cause(f"evaluation.best_by is {metric}, but the metrics are {', '.join(names)}", Cause.LACKS_METRIC),
             hint=combining.absence(metric, names) or "name one of these, or have the task report it",

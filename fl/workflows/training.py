@@ -69,6 +69,7 @@ from fl.workflows import (
     class_counts,
     complete_model,
     finer_bins,
+    kept_models,
     personalisation,
     progress_checks,
     standardisation,
@@ -133,8 +134,18 @@ class Engine(BaseEngine):
             number += 1
         if personalisation.is_pending(self.config, self.state):
             personalisation.FinalStep(self.exchange, self.config, self.credentials).run()
+        self._complete_kept_models()
         if _evidence.is_pending(self.config, self.state):
             _evidence.run(self.exchange, self.config, self.credentials)
+
+    def _complete_kept_models(self) -> None:
+        kept_models.warn_about_best_by(self.exchange, self.config)
+        for number in dict.fromkeys(filter(None, (self.state.committed_rounds, self._best_to_keep()))):
+            sites: Collection[str] = self.state.evaluating_sites(number)
+            following = self.state.rounds.get(number + 1)
+            if following and following.sum and not following.sum.evaluation_rows:  # a query evaluated this model
+                sites = self._evaluation_cohort(number)
+            kept_models.complete(self.exchange, self.config, self.credentials, number, sorted(sites))
 
     @property
     def _last_round(self) -> int:

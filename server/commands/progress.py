@@ -62,6 +62,8 @@ def line(record: Record) -> str | None:
             return f"round {event.round}: {formatting.plural(len(event.survivors), 'site')}{late}"
         case events.Evaluated() as event:
             return f"round {event.round}: {_words(event.metrics)} at {_place(event)}"
+        case events.AurocCorrected() as event:
+            return f"round {event.round}: {_words({'auroc': event.auroc})} at the sites, corrected for merged bins"
         case events.Personalised() as event:
             stored = f"personalised models stored at {formatting.plural(len(event.survivors), 'site')}"
             return f"{stored}: {_words(event.metrics)}" if event.metrics else stored

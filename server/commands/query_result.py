@@ -153,6 +153,6 @@ def _values(column: Mapping[str, Any], rows: int) -> Iterator[tuple[str, str, st
         yield (
             "" if index else column["name"],
             value,
-            data.count_text(number),
+            data.value_count_text(column, value, number),
             "" if number is None else data.share(number, rows),
         )

@@ -21,6 +21,8 @@ class Coverage:
 
     num_present: int
     missing: Mapping[str, str]
+    num_unnamed: int = 0
+    """The further sites that the value omits. A masked sum shows only their number."""
 
     @classmethod
     def of(cls, found: Mapping[str, Any], unusable: Mapping[str, str]) -> Coverage:
@@ -29,10 +31,14 @@ class Coverage:
         selected = {*found.get("selected", reasons), *unusable}  # without a selection, all sites that were asked
         return cls(len(present), {site: reasons.get(site, OFFLINE) for site in sorted(selected - present)})
 
+    def without_unnamed(self, num_sites: int) -> Coverage:
+        """Return the coverage of a metric whose counts this many of the present sites have withheld."""
+        return dataclasses.replace(self, num_present=self.num_present - num_sites, num_unnamed=num_sites)
+
     @property
     def total(self) -> int:
         """The number of selected sites."""
-        return self.num_present + len(self.missing)
+        return self.num_present + len(self.missing) + self.num_unnamed
 
     def needed(self, min_sites: float | None) -> int:
         """Return the number of sites that ``min_sites`` asks for; all if it is unset."""

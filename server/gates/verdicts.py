@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from fl.config import share_or_count
 from fl.errors import ConfigError, RunError
-from fl.metrics import CLIPPED_LOSS, combining
+from fl.metrics import APPROXIMATE_AUROC, CLIPPED_LOSS, combining
 from fl.metrics._estimates import Intervals, MetricEstimate
 from fl.metrics.thresholds import Bound
 from fl.protocol._causes import Cause, has_cause
@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from server.views.model.models import ModelRow
 
 NO_BASELINE = "nothing to compare with"
+APPROXIMATE = "only approximate, because sites merge small counts of scores (data.min_cell)"
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -85,6 +86,8 @@ def judge(
             verdict = dataclasses.replace(verdict, warnings=(*warnings, *verdict.warnings))
         if where != "centre" and verdict.words != NO_BASELINE:
             coverage = Coverage.of(found, without_value(models[0], name, needs_each=where == "worst_site"))
+            if where != "worst_site":
+                coverage = coverage.without_unnamed(models[0].get("tables", {}).get("left_out", {}).get(name, 0))
             needed = min(coverage.needed(quorum), coverage.total)
             if gate.min_sites or where == "worst_site":
                 needed = coverage.needed(gate.min_sites)
@@ -203,6 +206,8 @@ def _verdict(
         setting = "the strategy's evaluate_fn" if model.app else "evaluation.centre_every"
         value = _metric_value(model.metrics.get("centre", {}), name, f"was not measured at the centre, see {setting}")
         return _with_value(failed, bound, value * factor)
+    if _is_approximate(name, where, models):
+        return dataclasses.replace(failed, words=APPROXIMATE)
     metrics, noise = models[0]["metrics"], models[0].get("noise", {}).get(name)
     value = _metric_value(metrics, name, f"is not among this model's metrics: {', '.join(metrics)}")
     if cause := models[0].get("undefined", {}).get(name):
@@ -214,6 +219,8 @@ def _verdict(
             return dataclasses.replace(failed, words="not available for any single site")
         verdict = _with_value(failed, bound, worst[1] * factor)
         return dataclasses.replace(verdict, words=f"{verdict.words}, {worst[0]}")
+    if cause := models[1].get("undefined", {}).get(name):
+        return dataclasses.replace(failed, words=f"undefined for the other model: {cause}")
     other = _metric_value(models[1]["metrics"], name, "is not among the other model's metrics")
     if name in ("loss", CLIPPED_LOSS):
         if not (has_units and (factors := _units.to_baseline(*models))):
@@ -221,6 +228,16 @@ def _verdict(
         value, other = value * factors[0], other * factors[1]
     noise = noise and math.hypot(noise, models[1]["noise"].get(name, 0.0))
     return _with_value(failed, bound, value - other, noise=noise, magnitude=max(abs(value), abs(other)))
+
+
+def _is_approximate(name: str, where: str, models: Sequence[Mapping[str, Any]]) -> bool:
+    """Whether a threshold would be judged by an AUROC that is not corrected for merged bins."""
+    if name not in ("auroc", APPROXIMATE_AUROC):
+        return False
+    results = models if where == "against" else models[:1]
+    if where == "worst_site":
+        results = [*results, *models[0]["sites"].values()]
+    return name == APPROXIMATE_AUROC or any(APPROXIMATE_AUROC in one["metrics"] for one in results)
 
 
 def _worst_site(model: Mapping[str, Any], name: str, bound: Bound) -> tuple[str, float] | None:

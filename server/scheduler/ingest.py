@@ -326,6 +326,8 @@ class Ingest:
                 self._totals.add("reply_errors", event.code)
             case events.Evaluated():
                 self._record_metrics(event.at, event.round, event.metrics)
+            case events.AurocCorrected():
+                self._record_metrics("sites", event.round, {"auroc": event.auroc})
 
     def _count_round(self, entry: Round, event: events.RoundCommitted, at_s: float) -> None:
         self._totals.add("rounds")

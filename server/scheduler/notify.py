@@ -38,6 +38,8 @@ def publish(live: EventHub, name: str, project: str, records: Sequence[Record], 
                 emit("metric", round=event.round, place="training", values=event.metrics)
             case events.Evaluated() as event:
                 emit("metric", round=event.round, place=event.at, values=event.metrics)
+            case events.AurocCorrected() as event:
+                emit("metric", round=event.round, place="sites", values={"auroc": event.auroc})
             case events.UpdateLanded() | events.EvaluationLanded() | events.ReplyLanded() as event:
                 emit("reply", round=event.round, site=event.site, outcome="landed")
             case events.ReplyFailed() as event:

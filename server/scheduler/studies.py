@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Mapping
+from typing import Any
 
 from sqlalchemy import select
 
 from fl.protocol import protection
-from fl.protocol.study import Study
+from fl.protocol.study import FOR_AUROC, Study
 from server.scheduler.states import ACTIVE
 from server.store import Store, _ancestry
 from server.store.tables import Run
@@ -31,7 +33,6 @@ def study_of(store: Store, flower_run: int) -> Study | None:
             return None if is_submitting else Study()
         tables = {} if run.is_app else run.run_file
         has_baseline = tables.get("baseline") is not None
-        has_intervals = has_baseline or tables.get("evaluation", {}).get("intervals")
         return Study(
             run=run.name,
             project=run.project,
@@ -41,9 +42,23 @@ def study_of(store: Store, flower_run: int) -> Study | None:
             protection="" if run.is_app else protection.declared(run.run_file),
             state_id=_state_id(run) if run.is_app and run.has_journal else "",
             initial_model="supplied" if _ancestry.initial_path(run) else "",
-            intervals="requested" if has_intervals and tables.get("privacy") is None else "",
+            intervals=_further_sums(tables),
             baseline="requested" if has_baseline else "",
         )
+
+
+def _further_sums(tables: Mapping[str, Any]) -> str:
+    """Return ``Study.intervals`` for a run file."""
+    evaluation = tables.get("evaluation", {})
+    if tables.get("privacy") is not None:
+        return ""
+    if tables.get("baseline") is not None or evaluation.get("intervals"):
+        return "requested"
+    if measure := tables.get("measure"):
+        is_evaluated = measure.get("question") == "evaluation"
+    else:
+        is_evaluated = evaluation.get("sites_every") != 0 and (tables.get("holdout") or {}).get("fraction") != 0
+    return FOR_AUROC if is_evaluated and "auroc" in (evaluation.get("metrics") or ()) else ""
 
 
 def _state_id(run: Run) -> str:

@@ -9,7 +9,7 @@ from fastapi import APIRouter, Form, Request
 from fastapi.responses import Response
 
 from fl.errors import FLError
-from fl.metrics import main_metric
+from fl.metrics import APPROXIMATE_AUROC, main_metric
 from fl.report import formatting
 from fl.report.render.view import sorted_metrics
 from server.api.context import context_of
@@ -73,6 +73,8 @@ def key_metrics(model: views.ModelRow) -> list[tuple[str, str]]:
     for place in ("sites", "centre", "training"):
         values = model.metrics.get(place, {})
         names = {"accuracy": main_metric("accuracy", values), "auroc": "auroc", "loss": main_metric("loss", values)}
+        if "auroc" not in values:
+            names["auroc"] = APPROXIMATE_AUROC
         names["c_index"] = "c_index"
         for kind, name in names.items():
             if name and name in values:

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from fl.errors import ConfigError
-from fl.metrics import SITE_MEAN, direction_hint, direction_of
+from fl.metrics import direction_hint, direction_of, reported_name
 from fl.report.facts import Place
 from fl.report.formatting import is_share, labelled, names
 from fl.system._json_types import to_json_types
@@ -179,7 +179,7 @@ def _default_metric(trials: Sequence[Trial], places: Mapping[str, Place]) -> str
     held_out = [name for name, place in places.items() if place != "training"]
     tables = (trial.facts.config.get("evaluation") or {} for trial in trials)
     chosen = {table["best_by"] for table in tables if table.get("best_by")}
-    best_by = [name + suffix for name in chosen for suffix in ("", SITE_MEAN)] if len(chosen) == 1 else []
+    best_by = [reported_name(name, held_out or places) for name in chosen] if len(chosen) == 1 else []
     directions = _directions_of(trials)
     ranking = [name for name in held_out if direction_of(name, directions)]
     return next((name for name in (*best_by, *ranking, *held_out, *places) if name in (held_out or places)), None)

@@ -17,7 +17,7 @@ from fl.config._task_specs import ANALYSES, kinds_in, tables_of
 from fl.policy.loader import Policy
 from fl.privacy._overlap import epsilon_if_shared
 from fl.protocol.protection import MinimumProtection
-from fl.protocol.study import MAX_PURPOSE_CHARS
+from fl.protocol.study import FOR_AUROC, MAX_PURPOSE_CHARS
 
 _TRAINING = (
     "Training sends changes to the model in every round, with numbers of examples and measures of accuracy. Without "
@@ -26,6 +26,10 @@ _TRAINING = (
 _INTERVALS = (
     "For confidence intervals, the site also sends its number of patients, and sums of squares over them that show how "
     "much each measure varies. All sites receive the pooled counts and means of the evaluation for that."
+)
+_AUROC = (
+    "Merging small counts biases the AUROC. To correct it, the site sends one more sum: of how its unmerged scores "
+    "rank among those of all sites. This needs the consent for confidence intervals, so a later run may ask for those."
 )
 _BASELINE = (
     "The site also trains a model on its own data alone, which doubles the training. That model stays here, and the "
@@ -116,7 +120,10 @@ def evidence(entry: Entry, policy: Policy) -> list[str]:
     """Describe the intervals and the local baseline, if the latest run has asked for them."""
     sentences = []
     is_sent = bool(entry.study.intervals) and policy.data.intervals is not False
-    if is_sent:
+    if entry.study.intervals == FOR_AUROC:
+        if is_sent and (policy.data.intervals or policy.data.min_cell > 1):
+            sentences += [_AUROC, _INTERVALS]
+    elif is_sent:
         sentences.append(_INTERVALS)
     elif entry.study.intervals:
         sentences.append("The run asks for confidence intervals, whose sums this site's policy withholds.")

@@ -39,7 +39,9 @@ def curves(evidence: Evidence) -> list[charts.Chart]:
         charts.Series("spare", "chance", false_rates),
         charts.Series("sites", _roc_label(evidence), [100 * rate for _, rate in evidence.roc_curve]),
     ]
-    roc = charts.lines("ROC curve", false_rates, series, _percent, along=_FALSE_POSITIVE_RATE, limits=(0.0, 100.0))
+    roc = charts.lines(
+        _roc_title(evidence), false_rates, series, _percent, along=_FALSE_POSITIVE_RATE, limits=(0.0, 100.0)
+    )
     note = f"Sensitivity by false positive rate, from the pooled score histograms of {evidence.curve_rows:,} rows."
     shapes = tuple(dataclasses.replace(shape, dots=()) for shape in roc.shapes)
     calibration = diagnostics._chart("sites", evidence.calibration_curve)
@@ -105,6 +107,15 @@ def _percent(value: float | None) -> str:
     return formatting.NOTHING if value is None else f"{value:.3g} %"
 
 
+def roc_name(evidence: Evidence) -> str:
+    """Return the end of the names of the ROC curve's files."""
+    return "roc-approx" if evidence.intervals.is_merged else "roc"
+
+
+def _roc_title(evidence: Evidence) -> str:
+    return "Approximate ROC curve" if evidence.intervals.is_merged else "ROC curve"
+
+
 def _roc_label(evidence: Evidence) -> str:
     auroc = next((model["auroc"] for model in evidence.intervals.models if "auroc" in model), None)
     return f"AUROC {tables.with_interval(auroc)}" if auroc else "federated model"
@@ -114,7 +125,8 @@ def drawings(evidence: Evidence) -> Mapping[str, tuple[str, Callable[[Figure, bo
     """Return each figure's title and the function that draws it, by the end of its file's name."""
     found: dict[str, tuple[str, Callable[[Figure, bool], None]]] = {}
     if evidence.roc_curve:
-        found["roc"] = "ROC curve", functools.partial(_draw_roc, evidence)
+        found[roc_name(evidence)] = _roc_title(evidence), functools.partial(_draw_roc, evidence)
+    if evidence.calibration_curve:
         found["calibration"] = "Calibration", functools.partial(_draw_calibration, evidence)
     for name, plot in forests(evidence.baseline).items():
         found[f"forest-{name}"] = f"Federated against local models: {name}", functools.partial(_draw_forest, plot)

@@ -20,7 +20,12 @@ def makers(evidence: Evidence, methods: str) -> Iterator[tuple[Format, str, Call
         yield "csv", "baseline", functools.partial(tables.baseline_csv, evidence.baseline)
     if evidence.roc_curve:
         columns = ("false_positive_rate", "true_positive_rate")
-        yield "csv", "roc", functools.partial(table_csv, columns, evidence.roc_curve, is_exact=True)
+        yield (
+            "csv",
+            figures.roc_name(evidence),
+            functools.partial(table_csv, columns, evidence.roc_curve, is_exact=True),
+        )
+    if evidence.calibration_curve:
         groups = [(group.predicted, group.observed, group.count) for group in evidence.calibration_curve]
         yield "csv", "calibration", functools.partial(table_csv, ("predicted", "observed", "rows"), groups)
     for name, (title, draw) in figures.drawings(evidence).items():

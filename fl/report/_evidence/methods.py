@@ -95,8 +95,13 @@ def _evaluation(state: RunState, config: Mapping[str, Any], evidence: Evidence) 
             "The AUROC was computed from pooled histograms of the scores, and its variance by the method of "
             f"DeLong et al. (1988){clustered}."
         )
-    if evidence.intervals.is_merged:
-        yield "Sites merged histogram bins with small counts, and the AUROC's interval was widened to allow for that."
+    if evidence.intervals.is_corrected:
+        yield (
+            "Sites merged histogram bins with small counts, so the AUROC was corrected with the mean placement of each "
+            "class's unmerged scores in the pooled histogram of the other class."
+        )
+    elif evidence.intervals.is_merged:
+        yield "Sites merged histogram bins with small counts, so the AUROC is approximate."
     if 0 < evidence.curve_rows < units.rows:
         yield f"Metrics of classes cover {counted(evidence.curve_rows, 'row')}, because sites withheld small counts."
     if selection_note(state):

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from fl import console
 from fl.config.names import printable
 from fl.console import Table
+from fl.metrics import APPROXIMATE_AUROC
 from fl.metrics._estimates import NO_METRICS, Baseline, Evidence, Intervals, LocalComparison, MetricEstimate
 from fl.metrics.combining import SITE_MEAN
 from fl.metrics.pooled import MEAN_METRICS
@@ -18,7 +19,7 @@ from fl.report.csv_format import table_csv
 INTERVAL = "95 % CI"
 UNAVAILABLE = "unavailable"
 
-MAIN_METRICS = ("auroc", "accuracy", "rmse", "mae")
+MAIN_METRICS = ("auroc", APPROXIMATE_AUROC, "accuracy", "rmse", "mae")
 
 _ESTIMATE_KEYS = ("value", "lower", "upper", "standard_error", "p_value", "cause")
 
@@ -83,8 +84,10 @@ def intervals_notes(intervals: Intervals) -> list[str]:
     if not any(intervals.models):
         return [NO_METRICS]
     notes = [f"the intervals cover the sampling of {intervals.units}, but not the randomness of training"]
-    if intervals.is_merged:
-        notes.append("sites merge small counts of scores, which can raise the auroc; its interval allows for that")
+    if intervals.is_corrected:
+        notes.append("sites merge small counts of scores, and the auroc is corrected for that")
+    elif intervals.is_merged:
+        notes.append("sites merge small counts of scores, which can raise the auroc")
     of_models = {name: estimate for model in intervals.models for name, estimate in model.items() if estimate.cause}
     of_differences = {name: it for name, it in intervals.differences.items() if name not in of_models}
     return [

@@ -10,7 +10,7 @@ import math
 from collections import Counter
 from collections.abc import Collection, Iterable
 
-from fl.metrics import direction_of, main_metric
+from fl.metrics import APPROXIMATE_AUROC, direction_of, main_metric
 from fl.report import formatting
 
 PLACES = ("sites", "centre", "training")
@@ -98,6 +98,7 @@ def _main_keys(keys: Collection[str]) -> list[str]:
     privacy = [key for key in keys if name_of(key) == "epsilon"][:1]
     for place in PLACES:
         if names := sorted(name_of(key) for key in keys if key.startswith(f"{place}/") and key not in privacy):
-            main = {main_metric("accuracy", names), main_metric("loss", names), "auroc", "r2"}
+            auroc = "auroc" if "auroc" in names else APPROXIMATE_AUROC
+            main = {main_metric("accuracy", names), main_metric("loss", names), auroc, "r2"}
             return [f"{place}/{name}" for name in [name for name in names if name in main] or names[:2]] + privacy
     return privacy

@@ -233,3 +233,11 @@ def test_an_earlier_approval_does_not_cover_the_sums_for_intervals(site, approve
     assert "data.intervals is not set" in " ".join(site.fl("study", "show").split())
     site.approve(study)
     assert site.ask(STUDY, intervals="requested").is_approved
+
+
+def test_asking_for_an_auroc_puts_its_correction_into_the_review(site, approved):
+    study = approved(STUDY)
+    assert site.wait(STUDY, intervals="auroc") == study
+    assert "To correct it, the site sends one more sum" in " ".join(site.fl("study", "show").split())
+    site.approve(study)
+    assert site.ask(STUDY, intervals="auroc").is_approved

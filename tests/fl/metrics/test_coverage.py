@@ -13,10 +13,11 @@ import pytest
 from scipy import stats
 
 from fl.data.access import DataAccess
-from fl.metrics import pooled
+from fl.metrics import _influence, pooled
 from fl.queries import suppression
-from fl.queries._intervals import SquaredInfluences, _as_reported
+from fl.queries._intervals import SquaredInfluences
 from fl.queries._observation import observe
+from fl.queries.placements import MeanPlacements
 from fl.tasks._script.evaluation import result_of
 from fl.tasks._script.messages import Message
 from fl.tasks.base import Site
@@ -51,22 +52,21 @@ def first_pass(site, patients, labels, scores, num_sites):
     min_cell = site.access.min_cell
     sums = pooled.add_sums(suppression.suppress_sums(it.result.sums, min_cell, is_masked=True) for it in observations)
     metrics = {"accuracy": float(np.mean((scores > 0) == labels)), **pooled.values(ASKED, sums)}
+    if metrics.pop("auroc_approx", None):
+        placements = sum(_influence.mean_placements(it.rows.cells, sums) for it in observations)
+        metrics["auroc"] = MeanPlacements(model="", totals=sums).auroc(placements)
     model = _intervals.Evaluated(file=Path(), result={"metrics": metrics, "rows": len(labels)}, asked=ASKED, sums=sums)
     return model, observations
 
 
 def second_pass(site, model, observations):
-    """Return the pooled influences of each metric, and the sum of the sites' allowances."""
+    """Return the pooled influences of each metric."""
     query = SquaredInfluences(model="", metrics=("accuracy", "auroc"), asked=ASKED, totals=dict(model.totals))
     parts = collections.defaultdict(list)
-    merging = collections.Counter()
     for observation in observations:
-        rows = _as_reported(observation, site)
-        influences = dict(query._influences(observation, rows, site))
-        merging.update(dataclasses.asdict(query._allowance(rows, influences, site)))
-        for name, influence in influences.items():
+        for name, influence in query._influences(observation, site):
             parts[name].append(influence)
-    return parts, merging
+    return parts
 
 
 def estimates(random, mean_rows, min_cell):
@@ -78,19 +78,20 @@ def estimates(random, mean_rows, min_cell):
     first = {}
     for of_model in scores:
         model, observations = first_pass(site, patients, labels, of_model, num_sites)
-        influences, merging = second_pass(site, model, observations)
+        influences = second_pass(site, model, observations)
         metrics = {}
         for name, parts in influences.items():
             values = np.concatenate([part.values_U for part in parts])
             metrics[name] = {
                 "sites_without_values": 0,
+                "sites_without_matrix": 0,
                 "informative": sum(part.num_informative for part in parts),
                 "is_proportion": all(part.is_proportion for part in parts),
                 "squares": np.sum(values**2),
                 "paired_squares": np.sum((values - first.setdefault(name, values)) ** 2),
             }
         models.append(model)
-        answers.append({"metrics": metrics, "merging": merging})
+        answers.append({"metrics": metrics})
     difference = _intervals._differences(models, answers)["auroc"]
     return _intervals._of_model(models[0], answers[0]) | {"difference": difference}
 
@@ -114,7 +115,7 @@ def test_the_intervals_cover_93_to_97_percent(mean_rows):
 @pytest.mark.extended
 def test_the_intervals_still_cover_if_sites_merge_small_counts():
     found = coverage(1, min_cell=5, repeats=500)
-    assert all(share >= 0.93 for share in found.values()), found
+    assert all(0.93 <= share <= 0.97 for share in found.values()), found
 
 
 if __name__ == "__main__":

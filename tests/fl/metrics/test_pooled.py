@@ -80,14 +80,14 @@ def test_a_masked_sum_has_a_place_for_each_of_a_sites_sums():
 
 @pytest.mark.parametrize("classes", [2, 5])
 def test_derived_metrics_survive_a_masked_sum_that_does_not_know_the_number_of_classes(classes):
-    names = ["sensitivity", "brier"]
+    names = ["sensitivity", "brier", "calibration_error"]
     scores, targets = examples(classes)
     layout = pooled.layout(names, 0)
     sums = {name: it for name, it in pooled.classification_sums(names, scores, targets).items() if name in layout}
     recall = expected.recall_score(targets, scores.argmax(1), average="binary" if classes == 2 else "macro")
     assert pooled.values(names, sums)["sensitivity"] == pytest.approx(recall)
     cause = "with more than two classes, evaluation.metrics must also have calibration_curve"
-    assert pooled.undefined_causes(names, sums) == ({} if classes == 2 else {"brier": cause})
+    assert pooled.undefined_causes(names, sums) == ({} if classes == 2 else {"calibration_error": cause})
 
 
 def test_an_undefined_metric_is_nan():

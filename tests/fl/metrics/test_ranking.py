@@ -76,7 +76,7 @@ def test_usual_logits_need_one_pass(size, min_cell):
 def test_merged_bins_are_as_accurate_in_any_unit(scale):
     normal, labels = draw(1500)
     found = federated(SCALES[scale](normal), labels, min_cell=5)[0].metrics
-    assert found["auroc"] == pytest.approx(roc_auc_score(labels, normal), abs=0.01)
+    assert found["auroc_approx"] == pytest.approx(roc_auc_score(labels, normal), abs=0.01)
 
 
 def test_without_a_further_pass_there_is_no_value_but_a_reason():

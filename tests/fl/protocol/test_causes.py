@@ -70,6 +70,7 @@ own_units: each model's loss is in units of its own target_std; compare mae or r
 rounded_times: Times (days) are rounded up to multiples of 7 and censored at 364.
 rounded_entries: Warning: survival may be overstated and the unstratified log-rank test biased.
 merged_times: Times are merged into periods with at least 5 events (analysis.min_cell).
+merged_classes: such a class is counted as the largest one, so balanced class weights and class counts are approximate
 """
 
 

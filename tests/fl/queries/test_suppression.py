@@ -12,7 +12,8 @@ from fl.policy.owner_policy import OwnerPolicy
 from fl.queries import Moments, Statistics
 from fl.queries.log_histogram import LinearGrid
 from fl.queries.statistics import Refinement, Window
-from fl.queries.suppression import merge_buckets, suppress_sums
+from fl.queries.suppression import mark, merge_buckets, suppress_sums
+from fl.report import data
 from fl.secagg.errors import PolicyError
 from fl.tasks import Site, TrainingConfig
 from fl.tasks.data.survey import Column, Survey
@@ -130,15 +131,30 @@ def test_merged_score_histograms_give_nearly_the_same_auroc():
     sums, targets, scores = evaluated(60, 140, ["auroc"])
     kept = suppress_sums(sums, 5, is_masked=False)
     assert min(kept.values()) >= 5
-    assert pooled.values(["auroc"], kept)["auroc"] == pytest.approx(roc_auc_score(targets, scores), abs=0.02)
+    assert pooled.values(["auroc"], kept)["auroc_approx"] == pytest.approx(roc_auc_score(targets, scores), abs=0.02)
 
 
 @pytest.mark.parametrize("is_masked", [False, True])
 def test_the_counts_of_an_evaluation_with_a_small_class_are_withheld(is_masked):
-    assert suppress_sums(evaluated(3, 140, ["auroc", "f1"])[0], 5, is_masked=is_masked) == {}
+    sent = suppress_sums(evaluated(3, 140, ["auroc", "f1"])[0], 5, is_masked=is_masked)
+    assert sent == {pooled.WITHOUT_SCORES: 1, pooled.WITHOUT_COUNTS if is_masked else pooled.WITHHELD_COUNTS: 1}
 
 
 def test_a_small_number_of_errors_is_sent_only_masked():
     sums = {"there0": 50, "hit0": 49, "said0": 49, "there1": 20, "hit1": 20, "said1": 21}
-    assert suppress_sums(sums, 5, is_masked=False) == {}
+    assert suppress_sums(sums, 5, is_masked=False) == {pooled.WITHHELD_COUNTS: 1}
     assert suppress_sums(sums, 5, is_masked=True) == sums
+
+
+@pytest.mark.parametrize(
+    ("values", "num_sites", "texts"),
+    [
+        ({"no": 600, "yes": 0}, 3, ["at most 600", "suppressed"]),
+        ({"a": 102, "b": 50, "c": 0}, 1, ["at most 102", "50", "suppressed"]),
+        ({"a": 306, "b": 150, "c": 0}, 3, ["about 306", "about 150", "suppressed"]),
+    ],
+)
+def test_a_count_that_may_include_small_categories_is_marked(values, num_sites, texts):
+    description = {"columns": [{"name": "kind", "values": values, "missing": 0}]}
+    (column,) = mark(description, {"site-1": 5}, num_sites)["columns"]
+    assert [data.value_count_text(column, *count) for count in data.counts(column)] == texts
