@@ -80,6 +80,7 @@ RESERVED = (
     "data-access",
     "fedfleet-ranks",
     "fedfleet-interpreter",
+    "fedfleet-public-seeds",
     "fedfleet-run-secret",
     "fedfleet-work-dir",
 )
@@ -301,7 +302,8 @@ class SiteFile:
 
     public_seeds: bool = False
     """Whether custom code gets the [random numbers](custom-tasks.md#secret-random-numbers) of a simulation, as under
-    `fl up`. The centre can then compute any noise that the code adds, so this is only for test data."""
+    `fl up`, and masked updates get its rounding. The centre can then compute any noise that the code adds, so this is
+    only for test data."""
 
     serving: ServingSettings = dataclasses.field(default_factory=ServingSettings)
     """The [model server](../how-to/release-a-model.md). Relative paths start at the state directory."""

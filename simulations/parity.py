@@ -33,7 +33,7 @@ from simulations.engine import _isolation
 from simulations.engine.log_filter import deduplicated_logs
 from simulations.engine.sequential import Sequential
 from simulations.engine.site_stores import SiteStores
-from simulations.run import Progress, ProgressReporter, create_task
+from simulations.run import Progress, ProgressReporter, create_keys, create_task
 from simulations.world.clock import NO_DEADLINE_S
 from simulations.world.port import SimulatedSites
 from simulations.world.replay import Deployed, Replay
@@ -152,7 +152,7 @@ def prove(
 
     def worker_of(site: Site) -> Worker:
         site = dataclasses.replace(site, num_rounds=deployed.config.run.rounds)
-        return Worker(task, deployed.config.training, site, policy=OPEN)
+        return Worker(task, deployed.config.training, site, secure_sites.get(site.id), policy=OPEN)
 
     def amend(agreed: Mapping[str, Any]) -> None:
         nonlocal task
@@ -165,6 +165,7 @@ def prove(
         journal = stack.enter_context(Journal.create(directory, deployed.config.to_dict(), durable=False))
         if progress:
             journal.listener = ProgressReporter(journal, progress, None)
+        credentials, secure_sites = create_keys(config, names, stack)
         sequential = Sequential(worker_of)
         world = Replay(
             deployed,
@@ -178,7 +179,9 @@ def prove(
         port = SimulatedSites(world, sequential, lambda jobs, model: sequential, amend=amend, stores=stores)
         stack.callback(port.close)
         aggregator = create_aggregator(deployed.config.strategy, search_path)
-        engine = Engine(journal, _replay_config(deployed.config, deployed.state), port, aggregator)
+        engine = Engine(
+            journal, _replay_config(deployed.config, deployed.state), port, aggregator, credentials=credentials
+        )
         with contextlib.suppress(RunError):  # the rounds that did complete are still compared
             engine.run()
         return compare(deployed.state, journal.state)
@@ -233,6 +236,7 @@ def _replay_config(config: RunConfig, state: RunState) -> RunConfig:
         run=dataclasses.replace(config.run, rounds=state.committed_rounds, send_frozen=send_frozen),
         task=_with_recorded_split(config.task, state),
         round=table,
+        secagg=config.secagg and dataclasses.replace(config.secagg, stage_deadline_s=NO_DEADLINE_S),
         data=data,
         journal=dataclasses.replace(config.journal, keep_best=None),
         evaluation=dataclasses.replace(config.evaluation, sites_every=0, centre_every=0, split=split),
@@ -278,4 +282,6 @@ def _reason(deployed: RunState, simulated: RunState, number: int) -> str:
         lost = sorted({*(survived or ())} ^ {*replayed.closed.survivors})
         failed = replayed.failed.get(lost[0]) if lost else None
         return f"the update of {', '.join(lost)} is in only one of the runs{f': {failed.reason}' if failed else ''}"
+    if original.sum:
+        return "the masked sums differ, as they always do unless the sites round with public_seeds, like those of fl up"
     return "all updates are identical, so the strategy aggregates them differently"

@@ -255,7 +255,7 @@ def _run(
         stack.enter_context(_keeping_finished_rounds(directory, result_of))
         _attach_progress(journal, config, progress, virtual, stack)
 
-        credentials, secure_sites = _with_keys(config, site_names, stack)
+        credentials, secure_sites = create_keys(config, site_names, stack)
         executors = _Executors(
             scenario=scenario,
             config=config,
@@ -636,7 +636,7 @@ def _resumes_at_s(directory: Path) -> float:
     return records[-1].clock_s if records else 0.0
 
 
-def _with_keys(
+def create_keys(
     config: RunConfig, names: Sequence[str], stack: contextlib.ExitStack
 ) -> tuple[Credentials | None, Mapping[str, SecureSite]]:
     """Create the server's and sites' credentials if the run uses secure aggregation."""
@@ -644,7 +644,8 @@ def _with_keys(
         return None, {}
     from simulations.engine.secure import secure_federation  # imports cryptography, which other runs do not need
 
-    return secure_federation(Path(stack.enter_context(tempfile.TemporaryDirectory())), list(names))
+    directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+    return secure_federation(directory, list(names), has_public_rounding=True)
 
 
 def _without_deadlines(config: RunConfig) -> RunConfig:

@@ -35,7 +35,7 @@ from edge.status import _work_directories
 from edge.status.usage import Usage
 from fl import disclosure
 from fl.errors import FLError, InputError, NotNowError, RefusedError, StorageError
-from fl.flower.node import _INTERPRETER, RUN_SECRET
+from fl.flower.node import _INTERPRETER, PUBLIC_SEEDS, RUN_SECRET
 from fl.flower.records import Job, _read_keep_loaded, _read_min_cell, _read_sent_base, read_split, request_content
 from fl.flower.wire import heads, messages
 from fl.flower.wire._work import work_of
@@ -210,6 +210,9 @@ class Oversight:
         environment = app.project and app.project.script and app.project.script.get("environment")
         if environment in self._site.environments:
             node_config[_INTERPRETER] = self._site.environments[str(environment)]
+        node_config.pop(PUBLIC_SEEDS, None)
+        if self._request.is_run_file and self._site.public_seeds:
+            node_config[PUBLIC_SEEDS] = True
         node_config.pop(RUN_SECRET, None)
         if self._request.is_run_file and not self._request.is_builtin:
             dataset = admission.dataset.name

@@ -38,6 +38,8 @@ They are here because the runner reads them, and importing ``fl.flower.secagg`` 
 _INTERPRETER = "fedfleet-interpreter"
 """The key of ``node_config`` with the interpreter of a script's environment."""
 RUN_SECRET = "fedfleet-run-secret"  # noqa: S105  # a key's name
+PUBLIC_SEEDS = "fedfleet-public-seeds"
+"""The key of ``node_config`` that is true if the site's ``site.toml`` has ``public_seeds``."""
 
 
 def site_of(context: Context) -> Site:
@@ -67,7 +69,8 @@ def secure_site_of(context: Context) -> SecureSite | None:
     if not (directory := context.node_config.get("secagg-dir")):
         return None
     context.state.setdefault(RECORD, ConfigRecord())  # the site keeps it between the messages of a run
-    return SecureSite(Path(str(directory)), cast(MutableMapping[str, bytes], context.state.config_records[RECORD]))
+    memory = cast(MutableMapping[str, bytes], context.state.config_records[RECORD])
+    return SecureSite(Path(str(directory)), memory, has_public_rounding=context.node_config.get(PUBLIC_SEEDS) is True)
 
 
 def fingerprint_key(context: Context) -> bytes:

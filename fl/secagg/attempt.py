@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import hashlib
 
 from fl.secagg import keys, shamir
 from fl.secagg._masking import Masker
@@ -200,7 +201,7 @@ class Attempt:
             raise UpdateError(
                 f"the update has {update.num_examples} examples, but at least one is needed", code="no_examples"
             )
-        masker = self._masker(cohort, neighbours, model.noise_key)
+        masker = self._masker(cohort, neighbours, model)
         chunks = masker.chunks(update)
         masked: Vector | VectorFile
         if model.write_vector:
@@ -225,10 +226,12 @@ class Attempt:
                 check_nonce(cohort.members[header.site], header)
         return {header.site: header for header in headers}
 
-    def _masker(self, cohort: Cohort, neighbours: frozenset[str], key: bytes | None) -> Masker:
+    def _masker(self, cohort: Cohort, neighbours: frozenset[str], model: LocalModel) -> Masker:
         """Derive the rounding or noise of this site's update, and the seeds of its masks."""
         state, site, config = self.state, self.identity.name, self.config
-        steps = steps_of(config, key or self.random(32), cohort.thresholds)
+        rounding_key = None if config.terms else model.rounding_key
+        steps = steps_of(config, model.noise_key or rounding_key or self.random(32), cohort.thresholds)
+        random = hashlib.shake_256(rounding_key).digest if rounding_key else self.random
         sid2 = session_model_id(cohort.sid, state.model)
         plus = [keys.self_seed(bytes(state.self_secret), config.suite, sid2, site)]
         minus: list[bytes] = []
@@ -237,7 +240,7 @@ class Attempt:
             secret = keys.exchange(private, cohort.members[other].mask_key, other)
             # The lower id adds and the higher subtracts; a tie cannot happen (ids are distinct).
             (plus if site < other else minus).append(keys.pair_seed(secret, config.suite, sid2, site, other))
-        return Masker(config=config, steps=steps, plus=plus, minus=minus, random=self.random, threads=self.threads)
+        return Masker(config=config, steps=steps, plus=plus, minus=minus, random=random, threads=self.threads)
 
     # ---- R3: sign the survivors, once ----
 

@@ -50,10 +50,13 @@ class SecureSite:
         directory: Contains ``identity.key``, ``authority.pub`` (the pinned roster signing key) and optionally
             ``policy.toml``. ``ledger.json`` and ``receipts/`` are created in it.
         memory: Persists between messages, but not across a restart of the site.
+        has_public_rounding: Whether the stochastic rounding follows from the request's seed, so that a simulation can
+            repeat it. It is for test data only. Masks and privacy noise are always secret.
     """
 
     directory: Path
     memory: MutableMapping[str, bytes]
+    has_public_rounding: bool = False
 
     @property
     def ledger(self) -> Path:
@@ -137,6 +140,9 @@ def answer_securely(
     if request.stage == "mask" and arrays is not None:
         digest_with = functools.cache(functools.partial(_model_digest, arrays))
         layout = Layout.of(arrays)
+        rounding_key = None
+        if secure.has_public_rounding:
+            rounding_key = hashlib.sha256(f"rounding {request.seed} {site}".encode()).digest()
         if trains_on is not None:
             subjects = (differencing.training_subject(differencing.UPDATE, trains_on, digest_with("blake3")),)
 
@@ -157,6 +163,7 @@ def answer_securely(
             subjects=subjects,
             terms=terms,
             noise_key=noise_key,
+            rounding_key=rounding_key,
             on_accepted=accept,
             write_vector=write_vector,
         )

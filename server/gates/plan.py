@@ -71,13 +71,13 @@ def plan(
     Raises:
         ConfigError: If the gate cannot be checked for this model, or the models cannot be compared.
     """
+    if kind_of(model.run_file).has_estimates:
+        _check_analysis(gate, RunConfig.from_dict(model.run_file), model.label)
     if secagg is None:
         secagg = wanted_masking(gate, was_masked=model.is_secure)
     is_masked = model.run_file.get("secagg") is not False if secagg is None else secagg
     if gate.worst_site and is_masked and not model.row.app:  # which cannot be evaluated at all
         raise _needs_site_metrics()
-    if kind_of(model.run_file).has_estimates:
-        _check_analysis(gate, RunConfig.from_dict(model.run_file), model.label)
     if not gate.against or (baseline and baseline.row.number == model.row.number):
         baseline = None
     runs = {}

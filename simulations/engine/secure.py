@@ -35,7 +35,9 @@ MIN_SITES_TO_FORK = 64
 """Number of sites from which a stage takes longer than starting worker processes."""
 
 
-def secure_federation(directory: Path, names: list[str]) -> tuple[Credentials, dict[str, SecureSite]]:
+def secure_federation(
+    directory: Path, names: list[str], *, has_public_rounding: bool = False
+) -> tuple[Credentials, dict[str, SecureSite]]:
     """Create the server's credentials and each site's secure aggregation state, with keys stored in ``directory``.
 
     A resumed run gets new keys, so an attempt that was in progress is restarted. Each site has the open policy, which
@@ -51,7 +53,7 @@ def secure_federation(directory: Path, names: list[str]) -> tuple[Credentials, d
         (home / AUTHORITY).write_text(authority.public.hex())
         (home / FILE).write_text(PRESETS["open"])
         entries[name] = Entry(key.public_key().public_bytes_raw(), 1)
-        sites[name] = SecureSite(home, {})
+        sites[name] = SecureSite(home, {}, has_public_rounding)
     now_s = int(time.time())
     roster = Roster(
         version=1, authority=authority.public, issued_s=now_s - 60, expires_s=now_s + 30 * DAY_S, sites=entries

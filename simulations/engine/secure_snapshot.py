@@ -18,17 +18,19 @@ class SecureSnapshot:
 
     Attributes:
         files: The temporary keys and the ledger, by file name.
-        memory: See ``SecureSite``.
+        memory, has_public_rounding: See ``SecureSite``.
     """
 
     files: Mapping[str, bytes] = dataclasses.field(repr=False)
     memory: Mapping[str, bytes] = dataclasses.field(repr=False)
+    has_public_rounding: bool = False
 
     @classmethod
     def of(cls, secure: SecureSite) -> SecureSnapshot:
         """Copy a site."""
         paths = (secure.directory / name for name in (IDENTITY, AUTHORITY, LEDGER))
-        return cls({path.name: path.read_bytes() for path in paths if path.exists()}, dict(secure.memory))
+        files = {path.name: path.read_bytes() for path in paths if path.exists()}
+        return cls(files, dict(secure.memory), secure.has_public_rounding)
 
     def restore(self, secure: SecureSite) -> None:
         """Overwrite a site with this copy."""
@@ -42,5 +44,5 @@ class SecureSnapshot:
     def open(self) -> Iterator[SecureSite]:
         """Yield the copy as a site in a temporary directory."""
         with tempfile.TemporaryDirectory() as directory:
-            self.restore(secure := SecureSite(Path(directory), {}))
+            self.restore(secure := SecureSite(Path(directory), {}, self.has_public_rounding))
             yield secure

@@ -19,6 +19,7 @@ from fl.journal import events
 from fl.journal.app_run import AppRun
 from fl.journal.event_log import load_config, read
 from fl.journal.state import Record, RunState
+from fl.protocol._causes import DECLINED, has_cause
 from fl.protocol.hours import Spans
 from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.site_names import NumberedSiteNames
@@ -39,7 +40,7 @@ class Attempt:
 
     Attributes:
         opened: The event that lists the cohort.
-        answered: The sites whose update was received.
+        answered: The sites whose update was received. In a masked attempt that sites declined, those that took part.
         failed: The failures of the other sites.
         had: The sites whose update was received in an earlier attempt.
     """
@@ -92,11 +93,6 @@ class Deployed:
                 f"the run is {config.kind.noun}, which has no rounds to compare",
                 hint="fl sim run with population.data runs the same file on copies of the sites' tables",
             )
-        if config.secagg:
-            raise ConfigError(
-                "the run uses [secagg], whose stochastic rounding cannot be reproduced",
-                hint="run the same file without [secagg], and verify that run",
-            )
         if config.privacy:
             raise ConfigError(
                 "the run uses [privacy], whose noise cannot be reproduced",
@@ -115,6 +111,11 @@ class Deployed:
         state = RunState.of(records)
         if not state.committed_rounds:
             raise JournalError(f"no round of {directory} was committed", hint="resume it with fl run resume")
+        if config.secagg and (state.spent or state.round_offset):
+            raise ConfigError(
+                "a masked round was repeated with another seed, after a failure while unmasking or a restore",
+                hint="run the same file again, and verify that run",
+            )
         rounds = range(1, state.committed_rounds + 1)
         return cls(
             directory, config, state, tuple(attempt for attempt in _attempts(records) if attempt.opened.round in rounds)
@@ -186,7 +187,8 @@ class Replay:
     def trip(self, name: str, request: Request, *, down_bytes: int, up_bytes: int, now_s: float) -> RequestOutcome:
         """Replay whether the site replied. The order of updates does not matter, and failures come last."""
         attempt = self._by_number.get((request.round, request.attempt))
-        if request.phase != "train" or (attempt and name in attempt.answered):
+        is_training = request.phase == "train" or (request.phase == "secagg" and attempt is not None)
+        if not is_training or (attempt and name in attempt.answered):
             return RequestOutcome()
         return RequestOutcome(seconds=FAILURE_DELAY_S, failure=attempt.failed.get(name, SILENT) if attempt else SILENT)
 
@@ -242,8 +244,16 @@ def _attempts(records: Sequence[Record]) -> list[Attempt]:
         elif isinstance(event, events.UpdateLanded):
             received[event.round].add(event.site)
             answered[event.round, event.attempt].add(event.site)
-        elif isinstance(event, events.ReplyFailed) and event.phase == "train":
-            failed[event.round, event.attempt][event.site] = Failure(code=event.code, reason=event.reason)
+        elif isinstance(event, events.SumLanded):
+            answered[event.round, event.attempt].update(event.survivors)
+        elif isinstance(event, events.ReplyFailed) and event.phase in ("train", "secagg"):
+            failures = failed.get((event.round, event.attempt), {})  # a masked query has no round
+            failures[event.site] = Failure(code=event.code, reason=event.reason)
+        elif isinstance(event, events.RoundAbandoned) and has_cause(event.because, *DECLINED):
+            # The simulated sites must decline too, because that widens the ranges of the next attempt.
+            failures = failed[event.round, event.attempt]
+            absent = {site for site, failure in failures.items() if not has_cause(failure.reason, *DECLINED)}
+            answered[event.round, event.attempt].update(set(found[-1].opened.cohort) - absent)
     return [
         dataclasses.replace(entry, answered=frozenset(answered[entry.opened.round, entry.opened.attempt]))
         for entry in found

@@ -110,5 +110,6 @@ def test_a_head_on_a_frozen_base_matches_its_simulation_and_16_bit_secure_aggreg
     with ArrayFile(model_path(journals[0], 2)) as plain, ArrayFile(model_path(journals[1], 2)) as masked:
         assert Layout.of(trained_arrays(plain)).size == 650
         assert 0 < abs(plain.vector_P - masked.vector_P).max() < 1e-3
-    proved = subprocess.run([FL, "sim", "parity", journals[0], "--json"], capture_output=True, text=True, timeout=300)
-    assert json.loads(proved.stdout)["is_same"], proved.stderr
+    for journal in journals:
+        proved = subprocess.run([FL, "sim", "parity", journal, "--json"], capture_output=True, text=True, timeout=300)
+        assert json.loads(proved.stdout)["is_same"], proved.stderr

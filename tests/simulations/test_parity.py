@@ -14,10 +14,12 @@ from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
 from fl.journal.event_log import Journal, load_state, read
 from fl.runfile import RunConfig, options
+from fl.runfile.masking import with_default_masking
 from fl.tasks import registry
 from fl.worker.worker import Worker
 from fl.workflows.training import Engine
 from simulations import Scenario, simulate
+from simulations.engine.secure import secure_federation
 from simulations.engine.sequential import Sequential
 from simulations.parity import ParityError, prove
 from simulations.world.clock import VirtualTime
@@ -57,6 +59,40 @@ def test_a_run_without_failures_is_verified(tmp_path):
     assert [it.round for it in found.rounds] == [0, 1, 2, 3, 4]
     assert [it.survivors for it in found.rounds] == [0, 3, 3, 3, 3]
     assert load_state(tmp_path / "again").model_digest == found.rounds[-1].deployed
+
+
+def deploy_masked(directory, run, *, has_public_rounding=True, sites=5, **world):
+    """``deploy`` for a run that a centre has masked by default."""
+    config = with_default_masking(RunConfig.from_dict(run))
+    scenario = Scenario.from_dict({**run, "population": {"sites": sites}, **world})
+    built, task = build(scenario, registry.create(config.task["name"], options(config.task)))
+    (keys := directory.with_name("keys")).mkdir()
+    names, virtual = list(built.population.names), VirtualTime()
+    credentials, secure = secure_federation(keys, names, has_public_rounding=has_public_rounding)
+    alone = Sequential(lambda site: Worker(task, config.training, site, secure[site.id]))
+    port = SimulatedSites(built, alone, lambda jobs, model: alone, virtual)
+    with Journal.create(directory, config.to_dict(), clock=virtual.clock(), durable=False) as journal:
+        Engine(journal, config, port, create_aggregator(config.strategy), credentials=credentials).run()
+
+
+def test_a_masked_run_with_dropouts_is_verified(tmp_path):
+    run = {**RUN, "evaluation": {"sites_every": 1}, "round": {"attempts": 10}}
+    deploy_masked(tmp_path / "run", run, sites=7, faults={"dropout": 0.08})
+    assert {len(event.survivors) for event in of_kind(tmp_path / "run", events.SumLanded)} != {7}
+    prove(tmp_path / "run", tmp_path / "again").check()
+
+
+def test_a_masked_run_whose_ranges_were_widened_is_verified(tmp_path):
+    run = {**RUN, "run": {"rounds": 2}, "task": {"name": "digits", "network": "linear"}}
+    deploy_masked(tmp_path / "run", {**run, "training": {"learning_rate": 30.0}}, sites=3)
+    assert load_state(tmp_path / "run").round(1).declines
+    prove(tmp_path / "run", tmp_path / "again").check()
+
+
+def test_secret_rounding_is_named_as_the_cause_of_a_difference(tmp_path):
+    deploy_masked(tmp_path / "run", {**RUN, "run": {"rounds": 1}}, has_public_rounding=False, sites=3)
+    with pytest.raises(ParityError, match=r"round 1: the masked sums differ.*public_seeds"):
+        prove(tmp_path / "run", tmp_path / "again").check()
 
 
 def test_a_run_of_version_2_is_verified(tmp_path):
@@ -184,10 +220,6 @@ def test_runs_that_cannot_be_verified_are_rejected(tmp_path):
         prove(tmp_path / "new", tmp_path / "again")
     with pytest.raises(JournalError, match="is not a journal"):
         prove(tmp_path / "nothing", tmp_path / "again")
-    secure = RunConfig.from_dict({**RUN, "run": {"rounds": 1}, "secagg": {}})
-    simulate(secure, tmp_path / "secure")
-    with pytest.raises(ConfigError, match=r"the run uses \[secagg\]"):
-        prove(tmp_path / "secure", tmp_path / "again")
     simulate(RunConfig.from_dict(RUN), tmp_path / "run", sites=4)
     with pytest.raises(ConfigError, match=r"the run selected site-3, which is not one of the 2 sites"):
         prove(tmp_path / "run", tmp_path / "again", sites=2)

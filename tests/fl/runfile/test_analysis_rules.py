@@ -78,7 +78,7 @@ def test_an_ignored_setting_is_refused(task, tables, setting):
         ({"privacy": {"epsilon": 1.0, "mode": "central"}}, 'does not support privacy.mode "central"'),
         ({"privacy": {"epsilon": 1.0, "protects": "site"}}, 'does not support privacy.protects "site"'),
         ({"privacy": {"epsilon": 1.0, "clip": 2.0}}, "privacy.clip does not apply"),
-        ({"privacy": {"epsilon": 1.0}}, r"needs \[secagg\]"),
+        ({"privacy": {"epsilon": 1.0}, "secagg": False}, r"needs \[secagg\]"),
     ],
 )
 def test_a_curve_refuses_what_it_cannot_do(tables, message):

@@ -170,7 +170,7 @@ def test_an_owner_who_requires_privacy_refuses_requests_without_it(tmp_path):
 @pytest.mark.parametrize(
     ("tables", "words"),
     [
-        ({"secagg": None}, r'privacy.mode "distributed" needs \[secagg\]'),
+        ({"secagg": False}, r'privacy.mode "distributed" needs \[secagg\]'),
         ({"training": {"epochs": 3}}, "training.epochs is 3, must be 1 with"),
         ({"training": {"optimiser": "adam"}}, "training.optimiser is adam"),
         ({"training": {"weight_decay": 0.1}}, "training.weight_decay"),

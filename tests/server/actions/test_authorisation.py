@@ -138,7 +138,8 @@ def test_a_strategy_module_is_imported_only_after_it_was_granted(actions, tmp_pa
 
 
 def test_flowers_strategies_need_no_grant(actions):
-    assert submit(actions, strategy={"name": "flwr.serverapp.strategy:FedAvg", "weighted_by_key": "num-examples"})
+    strategy = {"name": "flwr.serverapp.strategy:FedAvg", "weighted_by_key": "num-examples"}
+    assert submit(actions, strategy=strategy, secagg=False)
 
 
 def test_a_path_in_the_untyped_simulation_table_needs_a_grant(actions):

@@ -15,7 +15,7 @@ from server.store import audit
 from server.store.tables import Run
 
 APP = Path(__file__).parents[2] / "e2e" / "apps" / "mean"
-CONFIG = {"run": {"name": "weekly", "rounds": 2}, "task": {"name": "digits"}}
+CONFIG = {"secagg": False, "run": {"name": "weekly", "rounds": 2}, "task": {"name": "digits"}}
 REQUESTS = {"run file": {"config": CONFIG}, "app": {"app": str(APP)}}
 
 

@@ -529,7 +529,7 @@ def test_every_setting_that_looks_like_a_path_has_a_path_type():
 
 
 def run_file(owner, key, hint, path):
-    tables = {"task": {"name": "digits"}, **copy.deepcopy(REQUIRED.get(owner, {}))}
+    tables = {"secagg": False, "task": {"name": "digits"}, **copy.deepcopy(REQUIRED.get(owner, {}))}
     if ":" in owner:
         kind, name = owner.split(":")
         tables.setdefault(kind, {})["name"] = name

@@ -11,7 +11,7 @@ from server.store.tables import Audit, Pipeline, Run
 from tests.support import control_planes
 
 API = "/api/v1"
-RUN = {"run": {"rounds": 3}, "task": {"name": "digits"}}
+RUN = {"secagg": False, "run": {"rounds": 3}, "task": {"name": "digits"}}
 GATE = {"sites": {"accuracy": {"at_least": 0.9}}}
 WEEKLY = {"run": RUN, "schedule": "0 20 * * FRI", "time_zone": "Europe/Berlin", "gate": GATE, "promote": "production"}
 PRIVATE = {**RUN, "privacy": {"epsilon": 3.0, "query_epsilon": 0.5}, "secagg": {}}
@@ -152,7 +152,7 @@ def test_an_apply_reports_epsilon_and_what_would_fail_later(control_plane):
                 "weekly": WEEKLY,
                 "private": {**WEEKLY, "run": PRIVATE},
                 "warm": {**WEEKLY, "warm_start": "production", "gate": voted},
-                "other-data": {**WEEKLY, "run": {"task": TABLE, "data": {"scale": "all"}}, "gate": voted},
+                "other-data": {**WEEKLY, "run": {**RUN, "task": TABLE, "data": {"scale": "all"}}, "gate": voted},
                 "labels": {**WEEKLY, "sites": {"gpu": "yes"}},
                 "metric": {**WEEKLY, "gate": {"sites": {"auroc": {"at_least": 0.9}}}},
                 "monitor": {"model": "staging", "gate": GATE},
@@ -162,6 +162,7 @@ def test_an_apply_reports_epsilon_and_what_would_fail_later(control_plane):
     )
     assert {name: change["epsilon"] for name, change in found.items() if change["epsilon"]} == {"private": 3.0 + 0.5}
     expected = {
+        "private": "secure aggregation needs at least 3 sites, but only 2 can take part",
         "warm": "warm_start: model 1 (production) was trained with another task.network",
         "other-data": "gate: the run's model and model 1 cannot be compared",
         "labels": "no site has the labels gpu=yes",

@@ -18,7 +18,7 @@ from tests.support.rounds.cohort import TASKS
 from tests.support.rounds.hospitals import answer
 from tests.support.rounds.working import WorkingSites, serve
 
-FIFTH = {"holdout": {"fraction": 0.2}}
+FIFTH = {"secagg": False, "holdout": {"fraction": 0.2}}
 CURVE = {"name": "kaplan_meier", "time": "days", "event": "died", "step": 30, "until": 300}
 SITE_EFFECTS = TASKS["binomial"] | {"site_effects": True}
 
@@ -83,7 +83,7 @@ def test_only_an_analysis_that_predicts_registers_a_model(centre):
 
 
 def test_a_backup_restores_a_promoted_model(centre, tmp_path):
-    centre.apply(run={"task": TASKS["gbdt"]}, promote="production")
+    centre.apply(run={"secagg": False, "task": TASKS["gbdt"]}, promote="production")
     centre.execute()
     card = centre.card("production")
     backup.write(centre.home, tmp_path / "backup.tar")

@@ -15,7 +15,7 @@ from tests.support.policies import compare_cohorts, opened
 from tests.support.rounds.hospitals import TASK, answer, table, write_tables
 from tests.support.rounds.working import WorkingSites, serve
 
-RUN = {"task": TASK | {"missing": "mean"}, "round": {"rejoin_s": 0, "wait_s": 0.2, "attempts": 1}}
+RUN = {"secagg": False, "task": TASK | {"missing": "mean"}, "round": {"rejoin_s": 0, "wait_s": 0.2, "attempts": 1}}
 
 
 class Federation:

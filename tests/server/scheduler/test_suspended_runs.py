@@ -80,7 +80,7 @@ class Fleet(Play):
         self.set_site(name, report=SiteReport(**report).to_json())
 
     def submit(self, *sites, project="default", rounds=2, **round_):
-        tables = {"task": {"name": "digits"}, "run": {"name": "trial", "rounds": rounds}}
+        tables = {"secagg": False, "task": {"name": "digits"}, "run": {"name": "trial", "rounds": rounds}}
         tables["round"] = {"sites": list(sites), "min_online": len(sites), **round_}
         return self.actions.runs.submit(ADA, tables, project=project)
 
@@ -301,7 +301,7 @@ def test_an_outdated_site_is_named_by_a_new_run_and_awaited_by_an_accepted_one(f
     fleet.set_site("lyon", report='{"version":1,"facts":{"fedfleet":"0.5.0"}}')
     for round_ in ({"sites": ["lyon", "oslo"]}, {}):
         with pytest.raises(ConfigError, match=r"^lyon needs an upgrade") as refusal:
-            fleet.actions.runs.submit(ADA, {"task": {"name": "digits"}, "round": round_})
+            fleet.actions.runs.submit(ADA, {"secagg": False, "task": {"name": "digits"}, "round": round_})
         assert "fl fleet apply" in refusal.value.hint
     fleet.serve()
     fleet.new_controller()
