@@ -40,6 +40,7 @@ MIN_EFFORT, MAX_EFFORT = 0.1, 4.0
 
 _SCORE_EDGES = "score_edges"
 _ONLY_WEIGHT = "only_weight"
+_ONLY_NUMBER = "only_number"
 _TRAIN_BASELINE = "train_baseline"
 _COMPARE_BASELINE = "compare_baseline"
 
@@ -127,10 +128,14 @@ class CountClasses(Operation):
     only_weight: bool = False
     """Report only the site's weight, rounded up to a power of two."""
 
+    only_number: bool = False
+    """Report only the model's number of classes, and no count."""
+
     phase: ClassVar[Phase] = "initialise"
 
     def options(self) -> dict[str, Any]:  # noqa: D102
-        return {COUNT: 1.0, _ONLY_WEIGHT: 1.0} if self.only_weight else {COUNT: 1.0}
+        flags = {COUNT: True, _ONLY_WEIGHT: self.only_weight, _ONLY_NUMBER: self.only_number}
+        return {key: 1.0 for key, is_set in flags.items() if is_set}
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -336,7 +341,7 @@ def operation_of(request: Request) -> Operation:
         case "measure":
             return CheckData(with_counts=bool(options.get(NUMBERS)))
         case "initialise" | "secagg" if COUNT in options:
-            return CountClasses(only_weight=_ONLY_WEIGHT in options)
+            return CountClasses(only_weight=_ONLY_WEIGHT in options, only_number=_ONLY_NUMBER in options)
         case "initialise" if FROZEN in options:
             return FetchBase(entry=options[FROZEN])
         case "initialise":

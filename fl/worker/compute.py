@@ -98,8 +98,8 @@ def _compute(job: Job) -> Result:
             return _check_data(job, with_counts)
         case operations.CountClasses(only_weight=True):
             return _rounded_weight(job)
-        case operations.CountClasses():
-            return _count_classes(job, trainer)
+        case operations.CountClasses() as operation:
+            return _count_classes(job, operation, trainer)
         case operations.Evaluate() | operations.EvaluatePersonalised() as operation:
             return _evaluate(job, operation)
         case operations._TrainBaseline() as operation:
@@ -185,11 +185,14 @@ def _rounded_weight(job: Job) -> Result:
     return Result(vector_P=placeholder_P, num_examples=rounded_up(weight), rows=num_examples)
 
 
-def _count_classes(job: Job, trainer: Trainer) -> Result:
+def _count_classes(job: Job, operation: operations.CountClasses, trainer: Trainer) -> Result:
     num_classes = trainer.stated_classes(job.site, job.training)
     if num_classes is None:
         rows, sums = _class_sums(job)
         weight = rows
+        if operation.only_number:
+            sums = {pooled.OUTPUTS: sums.get(pooled.OUTPUTS, 0.0) / rows}
+            weight = 1
     else:
         rows = trainer.stated_count(job.site) or 0
         minimums.check(job, "training", rows)

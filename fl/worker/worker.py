@@ -255,7 +255,7 @@ class Worker:
             arrays = job.query.layout.split(np.zeros(job.query.size, np.float32))
             subjects = () if job.private else job.query.subjects_at(job.site)
         access = job.site.access
-        if isinstance(job.operation, CountClasses) and not (job.operation.only_weight or job.private):
+        if job.operation == CountClasses() and not job.private:  # with the counts
             subjects = (differencing.training_subject(differencing.CLASS_COUNTS, access.dataset),)
         terms = job.private.terms if job.private else None
         noise_key = job.private.noise_key(request) if job.private else None

@@ -47,7 +47,7 @@ from fl.tasks.data.survey import Column
 from fl.tasks.registry import comparison
 from fl.tasks.weights import _adapters
 from fl.tasks.weights.frozen import IncompleteModelError, local_names
-from fl.workflows import _intervals, class_counts, complete_model, corrected_auroc, standardisation
+from fl.workflows import _intervals, class_counts, complete_model, corrected_auroc, earlier_scaling, standardisation
 from fl.workflows._retry import CohortPolicy
 from fl.workflows.queries import Describe, EvaluateModels, SingleQuery
 from fl.workflows.workflow import Result, Runner, Step, Workflow
@@ -182,6 +182,8 @@ def _await_quorum(analytics: Analytics, exchange: Exchange, config: RunConfig, a
 def compute_standardisation(exchange: Exchange, config: RunConfig, credentials: Credentials | None) -> events.Measured:
     """Compute the statistics that ``[data]`` needs. As for a round, wait for sites and their training windows.
 
+    An earlier run's are used instead if the query would reveal a site; see ``earlier_scaling``.
+
     Raises:
         RunError: If fewer than the quorum answer in ``round.attempts`` attempts, or fewer than two classes occur.
     """
@@ -190,15 +192,20 @@ def compute_standardisation(exchange: Exchange, config: RunConfig, credentials: 
     analytics = Analytics(exchange, config, credentials, linger_s=config.round.linger_s)
     analytics.aggregator._is_optional = bool(data.optional)
     purpose = "computing data statistics"
+    offer = earlier_scaling.load(exchange.journal.directory)
 
     def sample_cohort() -> Sequence[str]:
         return analytics.sample_cohort(
             exchange.await_sites(purpose, ahead_s=config.round.open_for_s or 0.0), data.cohort
         )
 
-    def attempt(asked: Sequence[str]) -> tuple[dict[str, Any], tuple[Column, ...], Participation]:
+    def attempt(asked: Sequence[str]) -> tuple[dict[str, Any], tuple[Column, ...], Participation] | None:
         answers = Participation()
         analytics.find_ready(answers, "refused", asked)
+        masking = analytics.aggregator.masking
+        if offer and masking and offer.replaces_query(sites := masking.roster().intersection(answers.ready)):
+            exchange.warn(offer.explain(sites))
+            return None
         num_available = len(set(asked) - exchange.closed().keys())
         quorum = min(num_available, share_or_count(config.round.quorum, num_available))
         analytics.aggregator.quorum = 1 if data.optional else quorum
@@ -214,7 +221,12 @@ def compute_standardisation(exchange: Exchange, config: RunConfig, credentials: 
         return result, query.columns, answers
 
     training_only = bool(data.training_only) and holdout_of(exchange.split).is_default  # any other holdout implies it
-    result, columns, answers = analytics.runner.retry(purpose, sample_cohort, attempt)
+    found = analytics.runner.retry(purpose, sample_cohort, attempt)
+    earlier_scaling.discard(exchange.journal.directory)
+    if found is None:
+        assert offer
+        return analytics.write(Moments.kind, offer.reused(), Participation(sites=tuple(offer.result["sites"])))
+    result, columns, answers = found
     has_target = bool(columns) and not columns[-1].is_input
     # "agreed" holds the overrides of [task] that all sites then use, such as feature scales and classes.
     min_cells = answers.min_cells()

@@ -1,6 +1,7 @@
 """Counts the training examples of each class before round 1, so that all sites use the same class weights.
 
 ``fl.workflows.training`` calls it. With secure aggregation the counts are masked, and the server only sees their sum.
+Metrics need only the number of classes. The counts are then left out, because two runs' totals could reveal a site's.
 """
 
 from __future__ import annotations
@@ -44,10 +45,12 @@ def count(exchange: Exchange, config: RunConfig, credentials: Credentials | None
     """
     aggregator = Aggregator(exchange, config, credentials, linger_s=config.round.rejoin_s)
     attempts = itertools.count(1)
+    is_balanced = config.kind.has_rounds and config.training.class_weights == "balanced"
+    operation = CountClasses(only_number=not is_balanced)
 
     def attempt(sites: Sequence[str]) -> MetricSum:
         return aggregator.sum_metrics(
-            CountClasses(), sites, label="classes", names=pooled.CLASS_SUMS, attempt=next(attempts)
+            operation, sites, label="classes", names=pooled.CLASS_SUMS, attempt=next(attempts)
         )
 
     total = Runner(aggregator, "classes").retry(
@@ -61,12 +64,11 @@ def count(exchange: Exchange, config: RunConfig, credentials: Credentials | None
     weight = round(sums.pop(pooled._KNOWS_OUTPUTS, 0)) if is_script(config.task["name"]) else total.num_examples
     num_classes = round(sums.get(pooled.OUTPUTS, 0) / max(1, weight))
     counts = tuple(round(sums.get(pooled.class_sum_name(label), 0)) for label in range(num_classes))
-    if config.kind.has_rounds and config.training.class_weights == "balanced":
+    if is_balanced:
         _check_balanced(counts, exchange.journal.state.data_warnings)
-    exchange.journal.append(
-        events.ClassesCounted(sites=total.num_sites, num_examples=total.num_examples, counts=counts)
-    )
-    if any(counts):  # a script states only their number
+    num_examples = total.num_examples if is_balanced else 0
+    exchange.journal.append(events.ClassesCounted(sites=total.num_sites, num_examples=num_examples, counts=counts))
+    if any(counts):  # otherwise only their number is known
         log.info("classes: %s", ", ".join(map(str, counts)))
 
 

@@ -44,6 +44,11 @@ class Offer:
         """Return whether these sites would hold a query."""
         return bool(differencing.exposed_sites(sites, self.cohorts))
 
+    def reused(self) -> dict[str, Any]:
+        """Return the statistics for the new run's result, without the earlier run's warnings."""
+        found = {key: value for key, value in self.result.items() if key not in ("warnings", "site_warnings")}
+        return found | {REUSED_FROM: self.run}
+
     def explain(self, sites: Collection[str]) -> str:
         """Return the run's warning."""
         exposed = ", ".join(differencing.exposed_sites(sites, self.cohorts))
