@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from edge import approvals, closed_policy, datasets
-from edge.approvals import _gaps, _identity
+from edge.approvals import _gaps, _identity, app_masks
 from edge.approvals.gate import Approval
 from edge.datasets import Dataset
 from edge.egress import _pause, ledger_guard
@@ -34,6 +34,7 @@ DATA_KEYS = ("data-dir", "task-rename", "data-access")
 """The keys of Flower's node config that describe the dataset; see ``fl.flower.node``."""
 
 _PRIVATE_WORK = "a work directory carries information between rounds, which differential privacy does not account for"
+_UNMASKED_APP = "the site's policy sets secagg.required, but the app masks nothing; add secagg_mod to its ClientApp"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -100,7 +101,7 @@ def _is_closed_by_upgrade(home: Home, policy: Policy, request: SiteRequest, data
         return False
     if request.job and policy.needs_noise and not former.needs_noise:
         return not _gaps.is_private(request)
-    if policy.approvals.enabled:
+    if policy.approvals.enabled or _gaps.of_code(former, request):
         return False
     return bool(_gaps.keys(policy, request, dataset) - _gaps.keys(former, request, dataset))
 
@@ -115,6 +116,9 @@ def _decide(home: Home, policy: Policy, request: SiteRequest, dataset: Dataset, 
     """Decide on a request for a dataset. ``edge._permits`` repeats this, and a repetition stores nothing."""
     if request.needs_work_directory and policy.needs_noise:
         raise RefusedError(_PRIVATE_WORK)
+    is_app = not request.is_run_file
+    if is_app and policy.secagg.required and app_masks.of_bundle(request.bundle) is app_masks.Masks.NONE:
+        raise RefusedError(_UNMASKED_APP)
     decide = _admit_by_approval if policy.approvals.enabled else _admit_by_policy
     return decide(home, policy, request, dataset, is_repeat=is_repeat)
 
@@ -129,7 +133,10 @@ def _admit_by_policy(
         if not is_repeat:
             approvals.keep_for_review(home, request, dataset.name, gaps[0])  # the owner may want to allow this code
         raise RefusedError(gaps[0])
-    return Admission(dataset, dataset.access(policy), shares_progress=_shares_progress(policy, request))
+    if not request.is_run_file and (gaps := _gaps.of_masks(policy, request)):  # no task of an app would refuse it
+        raise RefusedError(gaps[0])
+    access = dataset.access(policy)
+    return Admission(dataset, access, shares_progress=_shares_progress(policy, request, access))
 
 
 def _admit_by_approval(
@@ -150,7 +157,7 @@ def _admit_by_approval(
     access = dataset.access(policy)
     if approval.is_approved:
         access = _approved_access(access, approval, policy, request)
-    return Admission(dataset, access, approval=approval, shares_progress=_shares_progress(policy, request))
+    return Admission(dataset, access, approval=approval, shares_progress=_shares_progress(policy, request, access))
 
 
 def _approved_access(access: DataAccess, approval: Approval, policy: Policy, request: SiteRequest) -> DataAccess:
@@ -165,15 +172,18 @@ def _approved_access(access: DataAccess, approval: Approval, policy: Policy, req
         approved_intervals=bool(_gaps.of_intervals(policy, request)) or None,
         approved_selections=True,
         approved_cohorts=approval.cohorts or None,
+        approved_unmasked=_gaps.is_unmasked(request) or None,
     )
 
 
-def _shares_progress(policy: Policy, request: SiteRequest) -> bool:
+def _shares_progress(policy: Policy, request: SiteRequest, access: DataAccess) -> bool:
     """Whether the fraction done may leave the site. It can depend on the records, and is neither masked nor noised.
 
     A Flower app's never does, because the site cannot tell from one message how the app protects its results.
     """
-    if request.job is None or policy.needs_noise or policy.secagg.required or policy.data.secagg_only:
+    if request.job is None or policy.needs_noise or policy.data.secagg_only:
+        return False
+    if not policy.secagg.allows_unmasked(is_approved=bool(access.approved_unmasked)):
         return False
     if request.job.request.phase == "secagg" or privacy_terms(request.job.request) is not None:
         return False

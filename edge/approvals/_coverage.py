@@ -80,9 +80,13 @@ def of_study(home: Home, policy: Policy, entry: Entry) -> Need:
 
 
 def of_approval(entry: Entry) -> Coverage:
-    """Return what a study's approval covers."""
+    """Return what a study's approval covers.
+
+    Under any policy, a review shows whether results are masked, and the scope binds that. So every approval covers it.
+    """
     assert entry.decision
-    return entry.decision.coverage or LOST
+    coverage = entry.decision.coverage or LOST
+    return dataclasses.replace(coverage, gaps=coverage.gaps | {_gaps.UNMASKED})
 
 
 def excess(entry: Entry, need: Need, covered: Coverage) -> list[str]:

@@ -12,7 +12,8 @@ import json
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Self
 
-from edge.approvals import _base, _bundle, store
+from edge.approvals import _base, _bundle, app_masks, store
+from edge.approvals.app_masks import Masks
 from edge.datasets import Dataset
 from edge.home import Home
 from edge.request import SiteRequest
@@ -27,11 +28,15 @@ from fl.policy._request import is_fit_request
 from fl.policy.analyses import _BY_SITE, CUSTOM, DISCLOSES
 from fl.policy.loader import Policy
 from fl.policy.site_checks import app_gap
+from fl.protocol.approval import UNMASKED_RESULTS
 from fl.protocol.operations import CheckData, operation_of
 from fl.protocol.protection import MinimumProtection
 from fl.protocol.study import FOR_AUROC
 from fl.tasks import registry
 from fl.tasks.registry.columns import columns_of
+
+UNMASKED = "unmasked"
+"""The key of the gap of a study whose results are not masked."""
 
 _PLAIN = "text:"
 _VALUE_LISTS = ("task.categories", "task.classes", "task.missing_values")
@@ -64,6 +69,7 @@ class Gaps:
 def find(policy: Policy, request: SiteRequest, dataset: Dataset) -> Gaps:
     """Return a request's gaps; raises ``RefusedError`` if the request is invalid."""
     active = [*of_code(policy, request), *_of_offer(policy, request, dataset), *of_intervals(policy, request)]
+    active += of_masks(policy, request)
     of_analyses = _of_analyses(policy, request)
     undeclared = _undeclared(policy, request, dataset)
     if of_analyses and not _may_fit(request):  # evaluating a fitted model discloses none of the fit's sums
@@ -83,8 +89,31 @@ def is_private(request: SiteRequest) -> bool:
     Raises:
         RefusedError: If the declaration is invalid.
     """
+    return _declared(request).epsilon is not None
+
+
+def is_unmasked(request: SiteRequest) -> bool:
+    """Return whether a review shows that the request's study can have unmasked results. Raises as ``is_private``."""
+    if request.is_run_file:
+        return not _declared(request).masked
+    return app_masks.of_bundle(request.bundle) is not Masks.ALL
+
+
+def of_masks(policy: Policy, request: SiteRequest) -> list[str]:
+    """Trust in the code does not cover unmasked results. There is no gap if no approval could let them leave."""
+    if policy.secagg.allows_unmasked() or not is_unmasked(request):
+        return []
+    if request.is_run_file:
+        is_refused = policy.secagg.required or (policy.needs_noise and not is_private(request))
+    else:  # the mod then refuses all but training
+        is_refused = policy.secagg.required and app_masks.of_bundle(request.bundle) is Masks.TRAINING
+    text = f'{UNMASKED_RESULTS}, which needs an approval or secagg.unmasked = "allow"'
+    return [] if is_refused else [Gap.of(text, UNMASKED)]
+
+
+def _declared(request: SiteRequest) -> MinimumProtection:
     try:
-        return MinimumProtection.decode(request.study.protection).epsilon is not None
+        return MinimumProtection.decode(request.study.protection)
     except ConfigError as err:
         raise RefusedError(f"the request is invalid: {err.message}") from err
 
@@ -93,7 +122,7 @@ def of_study(home: Home, policy: Policy, entry: store.Entry, dataset: Dataset) -
     """Return the gaps of the widest request that a stored study includes. Raises ``FLError`` if it is invalid."""
     scope = entry.scope
     bundle = b""
-    if scope.app and policy.apps.trusted_keys:
+    if scope.app and (policy.apps.trusted_keys or scope.kind == "Flower app"):
         with contextlib.suppress(OSError):
             bundle = store.bundle_path(home, scope.app).read_bytes()
     job = Job(request=CheckData().request(round=0, attempt=1, seed=0), task=dict(scope.settings), training={})
@@ -113,6 +142,7 @@ def of_study(home: Home, policy: Policy, entry: store.Entry, dataset: Dataset) -
         *_of_base(policy, scope.base["digest"] if scope.base else ""),
         *_of_offer(policy, request, dataset),
         *of_intervals(policy, request),
+        *of_masks(policy, request),
         *_of_analyses(policy, request),
         *of_selections(_undeclared(policy, request, dataset), dataset),
     ]

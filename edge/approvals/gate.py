@@ -20,7 +20,7 @@ from fl.errors import ConfigError, FLError, NotNowError, RefusedError, StorageEr
 from fl.policy import _selections
 from fl.policy._request import is_fit_request
 from fl.protocol._causes import Cause, with_cause
-from fl.protocol.approval import PENDING, probe_interval_s
+from fl.protocol.approval import PENDING, UNMASKED_RESULTS, probe_interval_s
 from fl.protocol.protection import MinimumProtection
 from fl.tasks.registry.columns import columns_of
 
@@ -120,7 +120,10 @@ def decide(
         again = ", whose approval has expired" if entry.decision else ""
         if is_exceeded:
             again = ", whose approval must be confirmed"
-        why = f": {_selections.explain(undeclared)}" if undeclared else ""
+        causes = [UNMASKED_RESULTS] if _gaps.UNMASKED in need.items and not entry.decision else []
+        if undeclared:
+            causes.append(_selections.explain(undeclared))
+        why = f": {'; '.join(causes)}" if causes else ""
         retry_s = now_s + probe_interval_s(now_s - entry.first_s)  # for a centre that does not back off itself
         reason = with_cause(f"{PENDING} of study {entry.id}{again}{why}", Cause.APPROVAL)
         raise NotNowError(reason, until_s=retry_s, code="approval_pending")

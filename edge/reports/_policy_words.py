@@ -24,9 +24,12 @@ def _approvals(policy: Policy) -> list[str]:
         sentences = ["A study waits for you if it needs code, columns, a project or an analysis outside the policy."]
         if policy.data.selections == "declared":
             sentences.append("It also waits if it selects or recodes records in a way that the dataset does not list.")
+        if not (policy.secagg.required or policy.secagg.allows_unmasked()):
+            sentences.append("It waits if the centre would read this site's own results, without secure aggregation.")
         if policy.apps.builtin:
             sentences.append(
-                "Built-in training and simple statistics (counts, averages) on declared data need no approval. "
+                "Otherwise, built-in training and simple statistics (counts, averages) on declared data need no "
+                "approval. "
                 "To decide on those too, have approvals.every_study set to true."
             )
     else:
@@ -110,6 +113,12 @@ def _masks(policy: Policy) -> str:
         return (
             "Secure aggregation is required: the centre receives results as totals over at least "
             f"{counted(policy.secagg.min_aggregate, 'site')}, except for any estimates by site that are allowed."
+        )
+    if not policy.secagg.allows_unmasked():
+        outcome = "waits for your decision" if policy.approvals.enabled else "is refused"
+        return (
+            "With secure aggregation, the centre receives results as totals over at least "
+            f"{counted(policy.secagg.min_aggregate, 'site')}. A study without it {outcome} (secagg.unmasked)."
         )
     if policy.data.secagg_only:
         return "Statistics need secure aggregation, but the centre may read this site's own model updates."

@@ -100,6 +100,12 @@ OPENINGS = (
         lambda it: not (it.approvals.hold_small_changes or it.needs_noise),
     ),
     Opening(
+        "secagg.unmasked",
+        "unmasked results without your approval",
+        "the centre reads this site's own updates, metrics and counts",
+        lambda it: it.secagg.allows_unmasked(),
+    ),
+    Opening(
         "secagg.similar_cohorts",
         "runs that differ from an earlier one by one site",
         "their difference reveals that site's update or statistics",

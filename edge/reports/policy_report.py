@@ -83,7 +83,7 @@ def _opened(policy: Policy) -> Iterator[Gap]:
         if ANALYSIS_KINDS[kind].needs_opt_in:
             text = f"with {kind} in analyses.allow, the centre receives {ANALYSIS_KINDS[kind].discloses}"
             yield Gap("analyses.allow", text)
-    if kinds and not (policy.data.secagg_only or policy.secagg.required or policy.requires_noise):
+    if kinds and policy.secagg.allows_unmasked() and not (policy.data.secagg_only or policy.requires_noise):
         yield Gap("data.secagg_only", "an analysis can ask for this site's own sums; set data.secagg_only")
 
 
@@ -133,7 +133,7 @@ def protection_rows(policy: Policy, offered: Mapping[str, Dataset] | None, spend
         *policy.analyses.describe(has_approvals=policy.approvals.enabled),
         *policy.privacy.describe(needs_noise=policy.needs_noise),
         *(("", line) for line in spending),
-        *policy.secagg.describe(),
+        *policy.secagg.describe(has_approvals=policy.approvals.enabled),
         _progress_row(policy),
         *policy.serving.describe(),
     ]
@@ -152,7 +152,8 @@ def _small_changes(policy: Policy) -> str:
 
 def _progress_row(policy: Policy) -> Row:
     states = "the centre sees whether a request is queued, starting or working"
-    if policy.secagg.required or policy.data.secagg_only or policy.needs_noise:
+    may_be_unmasked = policy.secagg.allows_unmasked(is_approved=policy.approvals.enabled)
+    if not may_be_unmasked or policy.data.secagg_only or policy.needs_noise:
         return "progress", f"{states}, but not the fraction done"
     return "progress", f"{states}; without masks or noise, also the tenths done"
 

@@ -59,6 +59,9 @@ class DataAccess:
     approved_cohorts: tuple[str, ...] | None = dataclasses.field(default=None, kw_only=True)
     """The differences from other runs that the owner has accepted for this study; see ``fl.secagg.differencing``."""
 
+    approved_unmasked: bool | None = None
+    """Whether the owner has approved this study after a review that showed its results as unmasked."""
+
     # ``fl.policy.owner_policy.OwnerPolicy.restrict`` sets the following fields.
     confines_bases: bool = False
     """Whether every base model must be in ``data_dir`` or ``model_dirs``, and not only one that leaves the site."""

@@ -113,7 +113,11 @@ def recheck(job: DecodedRequest, before: Policy, *, rows: int | None, has_base: 
     limits = dict(_OF_BASES) if has_base else {}
     for group in _limits_of(job, rule):
         limits |= group
-    return _first_stricter(limits, before, job.policy)
+    key = _first_stricter(limits, before, job.policy)
+    has_counts = isinstance(job.operation, CheckData) and rows is not None
+    if has_counts and not (key or request_checks.allows_unmasked(job)):
+        return "secagg.unmasked"
+    return key
 
 
 def recheck_app(policy: Policy, before: Policy) -> str:

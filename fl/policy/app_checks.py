@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from fl.data.access import DataAccess
 from fl.policy.owner_policy import OwnerPolicy
 from fl.secagg.errors import PolicyError
 
@@ -21,10 +22,11 @@ def check_minimums(policy: OwnerPolicy, rows: int | None, people: int | None = N
     policy.data.check_people(people)
 
 
-def _check_unmasked(policy: OwnerPolicy, kind: str) -> None:
+def _check_unmasked(policy: OwnerPolicy, kind: str, access: DataAccess) -> None:
     """Refuse an unmasked reply to a message of this type, before the app runs."""
-    policy.secagg.check_unmasked(kind)
-    policy.check_non_private()
+    if not policy.secagg.required:  # first, because no approval could settle it
+        policy.check_non_private()
+    policy.secagg.check_unmasked(kind, is_approved=bool(access.approved_unmasked))
     if kind.partition(".")[0] != "evaluate":
         policy.data.check_unmasked()
         if policy.data.questions_per_day is not None:

@@ -33,7 +33,7 @@ class Rule:
 
     releases: str
     """Empty if the result contains no statistic of the records. Otherwise the verb for refusals: the operation is then
-    subject to ``secagg.required`` and ``privacy.required``, and is charged to the privacy budget if it has terms."""
+    subject to ``allows_unmasked`` and ``privacy.required``, and is charged to the privacy budget if it has terms."""
 
     can_be_private: bool = False
     """Whether it may come with terms of differential privacy."""
@@ -184,7 +184,12 @@ def hides_records(job: DecodedRequest) -> bool:
 
 def allows_counts(job: DecodedRequest) -> bool:
     """Whether a data check may report the site's own numbers of rows, people and missing values."""
-    return not (hides_records(job) or job.policy.data.secagg_only or job.policy.secagg.required)
+    return allows_unmasked(job) and not (hides_records(job) or job.policy.data.secagg_only)
+
+
+def allows_unmasked(job: DecodedRequest) -> bool:
+    """Whether the owner lets the site's own results leave it. Local noise is no permission: the centre chooses ε."""
+    return job.policy.secagg.allows_unmasked(is_approved=bool(job.site.access.approved_unmasked))
 
 
 def allows_sums(job: DecodedRequest) -> bool:
@@ -193,9 +198,9 @@ def allows_sums(job: DecodedRequest) -> bool:
 
 
 def _authorise_unmasked(job: DecodedRequest, rule: Rule) -> None:
-    job.policy.secagg.check_unmasked(rule.releases)
-    if not job.private:
+    if not (job.private or job.policy.secagg.required):  # first, because no approval could settle it
         job.policy.check_non_private()
+    job.policy.secagg.check_unmasked(rule.releases, is_approved=bool(job.site.access.approved_unmasked))
     if rule.is_update and job.secure:
         job.policy.secagg.check_cohort(job.request.cohort)
     if rule.is_query:

@@ -80,7 +80,7 @@ class AppsPolicy:
         if not self.builtin or not approvals.enabled or approvals.every_study:
             return []
         return [
-            "built-in training and statistics on declared data need no approval",
+            "masked built-in training and statistics on declared data need no approval",
             "to decide on those too, set approvals.every_study = true",
         ]
 
@@ -90,8 +90,8 @@ class ApprovalsPolicy:
     """The ``[approvals]`` table: which studies wait for the owner's decision."""
 
     enabled: bool = True
-    """Whether code, a project, columns, a selection or a kind of analysis that the policy does not cover become
-    pending. With `false` they are refused, and no stored approval counts."""
+    """Whether code, a project, columns, a selection, a kind of analysis or unmasked results that the policy does not
+    cover become pending. With `false` they are refused, and no stored approval counts."""
 
     every_study: bool = False
     """Whether a study that the policy covers needs approval too. Requires `enabled`."""

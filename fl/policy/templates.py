@@ -27,7 +27,7 @@ version = {upgrade.FORMAT}
 
 [secagg]
 {{secagg}}
-# required = true                                # refuse to send anything unmasked
+# required = true                                # refuse unmasked results, instead of asking you
 # min_sites = 5                                  # minimum number of sites in a sum
 
 [hours]
@@ -53,7 +53,7 @@ builtin = true                                   # allow fedfleet's built-in tas
 allow = []                                       # allow no custom code; list the SHA-256 of each app that you reviewed
 trusted_keys = []                                # public keys of developers whose signed apps may run
 
-# Built-in training and statistics on declared data need no approval, unless you set every_study to true.
+# Masked built-in training and statistics on declared data need no approval, unless you set every_study to true.
 [approvals]
 hold_small_changes = true                        # exact results wait for you after a change of a few people
 enabled = true                                   # true: what this policy does not cover waits for your decision

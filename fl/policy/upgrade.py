@@ -166,6 +166,8 @@ def _former_defaults(tables: Tables, *, restricts_columns: bool) -> Iterator[_Ke
         yield "apps", "allow", "any"
     yield "approvals", "hold_small_changes", False
     yield "data", "min_rows", 1
+    if not _value(tables, "secagg", "required"):
+        yield "secagg", "unmasked", "allow"
     if version < 3:
         yield "data", "selections", "any"
     if version == 1:

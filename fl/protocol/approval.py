@@ -6,7 +6,9 @@ window, and so waits too.
 
 from __future__ import annotations
 
-from fl.protocol._causes import Cause, has_cause, study_of, with_cause
+import re
+
+from fl.protocol._causes import Cause, has_cause, split_retry_time, study_of, with_cause, without_causes
 
 PENDING = "waiting for the owner's approval"
 DECIDED = with_cause("the owner has decided on the study", Cause.DECIDED)
@@ -17,6 +19,9 @@ _UNDECLARED = "undeclared selection of rows"
 
 _REVEALS = "the difference from an earlier run would reveal"
 """Starts the part of a reason that names the exposed sites."""
+
+UNMASKED_RESULTS = "the site's own results would leave it unmasked"
+"""The part of a reason for a study without secure aggregation."""
 
 PROBE_MESSAGE_TYPE = "query.fedfleet_approval"
 """The type of the message that asks whether a Flower app may run. The site's runner answers it, not the app."""
@@ -32,6 +37,12 @@ def probe_interval_s(waited_s: float) -> float:
 def is_pending(reason: str) -> bool:
     """Return whether the reason of a temporary refusal is a missing approval."""
     return has_cause(reason, Cause.APPROVAL)
+
+
+def pending_causes(reason: str) -> str:
+    """Return the end of such a refusal, which says what needs the approval; empty if it does not say."""
+    match = re.search(r"\bstudy \w+[^:]*: (.+)", split_retry_time(without_causes(reason))[0])
+    return match[1] if match else ""
 
 
 def pending_study(reason: str) -> str:

@@ -28,7 +28,8 @@ class SitePolicy:
 
     unmasked: Literal["ask", "allow"] = "ask"
     """Whether this site's own update, metrics, counts and statistics may leave it without masks. With `"ask"`, only for
-    a study that the owner has approved as unmasked. `required = true` refuses them in either case."""
+    a study that the owner has approved as unmasked. Local differential privacy is no
+    exception, and `required = true` refuses them in either case."""
 
     similar_cohorts: Literal["ask", "allow"] = "ask"
     """Whether a sum may be unmasked if another run's sum of the same data or model had one site more or less, or fewer
@@ -76,13 +77,23 @@ class SitePolicy:
     def __post_init__(self) -> None:
         check_bounds(self)
 
-    def check_unmasked(self, phase: str) -> None:
-        """Refuse to ``train`` or ``evaluate`` unmasked, if the site requires secure aggregation.
+    def allows_unmasked(self, *, is_approved: bool = False) -> bool:
+        """Whether the site's own results may leave it, given whether the owner has approved their study as unmasked."""
+        return not self.required and (is_approved or self.unmasked == "allow")
+
+    def check_unmasked(self, phase: str, *, is_approved: bool) -> None:
+        """Refuse to ``train`` or ``evaluate`` unmasked, unless ``allows_unmasked``.
 
         Raises:
-            PolicyError: If ``required`` is set.
+            PolicyError: Naming the key.
         """
         self._require(not self.required, "required", f"to {phase} without secure aggregation")
+        if not self.allows_unmasked(is_approved=is_approved):
+            raise PolicyError(
+                f"the site's owner has not permitted it to {phase} without secure aggregation; mask the run, or ask "
+                'for an approval of the study, or for secagg.unmasked = "allow" in the site\'s policy',
+                key="secagg.unmasked",
+            )
 
     def check_cohort(self, cohort: int) -> None:
         """Refuse to send an unmasked update in too small a cohort.
@@ -144,8 +155,18 @@ class SitePolicy:
                 key=f"secagg.{key}",
             )
 
-    def describe(self) -> list[tuple[str, str]]:
+    def describe(self, *, has_approvals: bool) -> list[tuple[str, str]]:
         """Return the table's rows of ``fl site policy check``."""
         sizes = f"min_sites = {self.min_sites}, min_aggregate = {self.min_aggregate}"
-        text = f"required = true, {sizes}" if self.required else f"required = false, {sizes}; updates may be unmasked"
-        return [("secure aggregation", text)]
+        if self.required:
+            unmasked = "refused"
+        elif self.unmasked == "allow":
+            unmasked = "allowed, so the centre may read this site's own updates and metrics (secagg.unmasked)"
+        elif has_approvals:
+            unmasked = "only for a study that you approve (secagg.unmasked)"
+        else:
+            unmasked = "refused, because approvals are off (secagg.unmasked)"
+        return [
+            ("secure aggregation", f"required = {str(self.required).lower()}, {sizes}"),
+            ("unmasked results", unmasked),
+        ]

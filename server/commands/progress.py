@@ -11,7 +11,7 @@ from fl.journal import events
 from fl.journal.state import Record, RoundState, RunState
 from fl.metrics import CLIPPED_LOSS, main_metric
 from fl.protocol._causes import DECLINED, Cause, has_cause
-from fl.protocol.approval import _REVEALS, _UNDECLARED, DECIDED, is_pending
+from fl.protocol.approval import DECIDED, is_pending, pending_causes
 from fl.report import formatting
 from fl.report.summary import RunSummary
 
@@ -48,7 +48,7 @@ def line(record: Record) -> str | None:
         case events.ReplyFailed() as event:
             return f"round {event.round}: {event.site} failed: {event.reason}"
         case events.SiteWaits() as event if event.attempt == 0 and is_pending(event.reason):
-            why = "".join(event.reason.partition(_UNDECLARED)[1:] + event.reason.partition(_REVEALS)[1:])
+            why = pending_causes(event.reason)
             line = f"waiting for approval by {event.site}{why and ': '}{why}"
             return line if event.until_s > record.time.timestamp() else None
         case events.SiteWaits() as event if has_cause(event.reason, Cause.DECIDED):

@@ -22,7 +22,9 @@ from tests.support.supernode import app_of
 pytestmark = pytest.mark.guarantee
 
 APPROVALS = "approvals.enabled = true\n"
+ASK = 'secagg.unmasked = "ask"'
 BASE = {"version": 3, "apps": {"allow": "any"}, "approvals": {"enabled": False}, "data": {"selections": "any"}}
+BASE["secagg"] = {"unmasked": "allow"}
 PRIVACY = {"run": "r", "terms": to_dict(PrivacySection(epsilon=4.0).terms(5))}
 
 
@@ -77,6 +79,9 @@ def site_with(tmp_path, policy, dataset):
         ("code", "apps.allow = []", {}, "refused", "waits", "runs"),
         ("code", f'apps.allow = ["{REQUESTS["code"].app_digest}"]', {}, "runs", "runs", "runs"),
         ("app", "apps.allow = []", {}, "refused", "waits", "runs"),
+        ("training", ASK, {}, "runs", "waits", "runs"),  # without approvals, the task refuses the result
+        ("code", ASK, {}, "runs", "waits", "runs"),
+        ("app", ASK, {}, "refused", "waits", "runs"),
         ("other dataset", "", {}, "refused", "refused", None),
     ],
 )
@@ -134,6 +139,7 @@ def test_a_new_request(tmp_path, name, policy, dataset, without_approvals, undec
         ("code", "apps.allow = []", {}, True),
         ("app", "data.min_rows = 500", {}, False),
         ("app", "secagg.required = true", {}, True),
+        *((name, ASK, {}, True) for name in ("training", "check", "fit", "code", "app")),
     ],
 )
 def test_an_admitted_request_after_an_edit(tmp_path, approvals, name, policy, dataset, ends):
@@ -165,7 +171,7 @@ def test_every_limit_of_a_task_is_checked_again_or_compared():
         "data": {"columns", "id_column", "holdouts", "selections", "expressions", "intervals", "questions_per_day"},
         "analyses": {"allow", "min_time_step", "max_depth", "site_estimates"},
         "privacy": {"required", "allow_unprotected"},
-        "secagg": {"min_cohort", "privacy_required"},
+        "secagg": {"unmasked", "min_cohort", "privacy_required"},
     }
     for table, keys in checked_again.items():
         fields = dataclasses.fields(getattr(Policy(), table))
@@ -183,7 +189,7 @@ vote.accuracy.at_least = 0.8
 def test_a_stored_permit_equals_the_original(tmp_path, policy):
     home = a_home(tmp_path / "site", policy)
     declare(home, task={"rename": {"age": "Alter"}, "value_map": {"hiv": {"ja": 1, "nein": 0}}})
-    admitted = permit_for(home, a_request(task={"name": "digits"}))
+    admitted = permit_for(home, a_request(sent(Train(), stage="mask"), {"name": "digits"}, tables={"secagg": {}}))
     store.write(home, tmp_path / "permit", admitted)
     assert store.read(home, tmp_path / "permit") == admitted
 

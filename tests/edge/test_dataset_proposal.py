@@ -12,7 +12,7 @@ from fl.data.access import DataAccess
 from fl.errors import ConfigError
 from fl.policy.loader import Policy
 from fl.policy.templates import PRESETS
-from tests.support.approvals import a_request
+from tests.support.approvals import MASKED, a_request
 from tests.support.owner import Owner
 
 
@@ -122,7 +122,9 @@ def test_a_data_dir_gets_a_proposal_and_keeps_its_mapping_and_budget(owner):
     assert "fl site dataset propose default" in owner.run("dataset", "check")
     assert "fl site dataset propose default --accept" in owner.run("dataset", "propose", "default")
     assert not owner.home.datasets.exists()
-    request = a_request(task={"name": "tabular", "target": "ill", "columns": ["age"], "classes": [0, 1]})
+    request = a_request(
+        MASKED, {"name": "tabular", "target": "ill", "columns": ["age"], "classes": [0, 1]}, tables={"secagg": {}}
+    )
     assert "now declares the dataset default" in owner.run("dataset", "propose", "default", "--accept")
     admitted = admit(owner.home, owner.home.site(), Policy(), request)
     assert not admitted.approval.is_approved

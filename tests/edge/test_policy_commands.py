@@ -7,7 +7,7 @@ import tomli_w
 
 from fl import cli
 from tests.support.owner import Owner
-from tests.support.policies import OPEN, STRICT
+from tests.support.policies import OPEN, STRICT, STRICT_UNMASKED
 
 pytestmark = pytest.mark.guarantee
 
@@ -50,7 +50,9 @@ def test_the_strict_policy_has_no_gap_once_a_dataset_lists_its_columns(owner):
 def test_the_check_states_which_analyses_are_allowed(owner):
     assert "analyses only if approved" in owner.run("policy", "check")
     table = '[analyses]\nallow = ["cox", "gbdt"]\nmax_depth = 4\n'
-    assert gaps(owner, STRICT + table) == ["analyses.allow", "analyses.allow", "data.secagg_only", "datasets"]
+    expected = ["secagg.unmasked", "analyses.allow", "analyses.allow", "data.secagg_only", "datasets"]
+    assert gaps(owner, STRICT_UNMASKED + table) == expected
+    assert gaps(owner, STRICT + table) == ["analyses.allow", "analyses.allow", "datasets"]
     limits = "at most 0.33 terms per row, at most 200 sums per fit (gbdt: 1000), trees of depth at most 4"
     assert f"analyses cox, gbdt; others if approved {limits}" in owner.run("policy", "check")
 

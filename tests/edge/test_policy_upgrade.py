@@ -34,6 +34,8 @@ pytestmark = [
     pytest.mark.filterwarnings("ignore:.*fork\\(\\) may lead to deadlocks:DeprecationWarning"),
 ]
 
+UNMASKED = '[secagg]\nunmasked = "allow"\n'
+
 
 def start(home):
     """Do what ``fl site run`` does before it starts a process, and return the status's warnings about the policy."""
@@ -47,9 +49,11 @@ def log_policy(home):
         record_policy(home, log)
 
 
-@pytest.mark.parametrize(("name", "is_closed"), [("berlin", False), ("lyon", True), ("porto", True)])
+@pytest.mark.parametrize(("name", "is_closed"), [("berlin", False), ("berlin", True), ("lyon", True), ("porto", True)])
 def test_the_owner_is_told_until_the_file_is_edited(tmp_path, name, is_closed):
     home = stored("f28274a1", tmp_path, name)
+    if not is_closed:  # unmasked results were all that the strict preset allowed by its silence
+        home.policy.write_text(home.policy.read_text().replace("[secagg]", "[secagg]\nrequired = true"))
     content = home.policy.read_bytes()
     for _ in range(2):
         assert start(home) == [closed_policy.NOTICE] * is_closed
@@ -228,14 +232,23 @@ def upgrade_with(cohort, text):
 @pytest.mark.parametrize(
     ("text", "task", "lines"),
     [
-        ("[privacy]\nepsilon = 8.0\n", TRAINING, "version = 3\n[privacy]\nepsilon = 8.0\nallow_unprotected = true\n"),
+        (
+            "[privacy]\nepsilon = 8.0\n",
+            TRAINING,
+            "version = 3\n[privacy]\nepsilon = 8.0\nallow_unprotected = true\n" + UNMASKED,
+        ),
         (
             "version = 2\n[approvals]\nenabled = false\n",
             TRAINING | {"missing_values": {"age": [77]}},
-            'version = 3\n[approvals]\nenabled = false\n[data]\nselections = "any"\n',
+            'version = 3\n[approvals]\nenabled = false\n[data]\nselections = "any"\n' + UNMASKED,
+        ),
+        (
+            "version = 3\n[approvals]\nenabled = false\n",
+            TRAINING,
+            "version = 3\n[approvals]\nenabled = false\n" + UNMASKED,
         ),
     ],
-    ids=["budget", "selection"],
+    ids=["budget", "selection", "unmasked"],
 )
 def test_what_silence_allowed_waits_even_if_no_approval_can_allow_it(tmp_path, capsys, text, task, lines):
     cohort = CohortSite(tmp_path, capsys)

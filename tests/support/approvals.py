@@ -21,12 +21,14 @@ from tests.support.rounds.hospitals import TASK
 
 POLICY = """version = 3
 data = { min_rows = 1, selections = "any", holdouts = "any" }
+secagg.unmasked = "allow"
 [approvals]
 hold_small_changes = false
 """
-"""Code, columns, projects, analyses and filters wait for the owner. Other selections do not."""
+"""Code, columns, projects, analyses and filters wait for the owner. Other selections and unmasked results do not."""
 GAP = "the column crp is not among the dataset's columns"
 TRAIN = Train().request(round=1, attempt=1, seed=1)
+MASKED = Train().request(round=1, attempt=1, seed=1, stage="mask")
 BUILTIN_BUNDLE = bundles.pack({"pyproject.toml": PYPROJECT.encode()})
 
 

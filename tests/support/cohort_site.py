@@ -12,12 +12,12 @@ from edge.approvals import store
 from fl import cli
 from fl.errors import NotNowError
 from fl.policy.loader import Policy, sign
-from fl.policy.templates import PRESETS
 from fl.protocol.approval import pending_study
 from fl.protocol.operations import CheckData
 from fl.secagg.identity import Identity
 from fl.secagg.storage import write_private_key
 from tests.support.approvals import a_home, a_request
+from tests.support.policies import STRICT_UNMASKED
 
 CHECK = CheckData(with_counts=False).request(round=0, attempt=1, seed=1)
 COLUMNS = "age,crp,hiv,smoker,arm,rare,months,died,ill"
@@ -54,7 +54,7 @@ def write_cohort(directory, size=200):
 
 class CohortSite:
     def __init__(self, directory, capsys):
-        self.home = a_home(directory / "site", PRESETS["strict"])
+        self.home = a_home(directory / "site", STRICT_UNMASKED)
         self.data = write_cohort(self.home.path / "data" / "cohort")
         self.capsys = capsys
         self.owner = None

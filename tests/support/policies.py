@@ -8,6 +8,8 @@ from fl.policy.templates import PRESETS
 
 OPEN = PRESETS["open"]
 STRICT = PRESETS["strict"]
+STRICT_UNMASKED = STRICT.replace('unmasked = "ask"', 'unmasked = "allow"')
+"""For a test of what else the strict policy asks about, with requests that are not masked."""
 
 
 def opened(text=""):
@@ -16,8 +18,8 @@ def opened(text=""):
 
 
 def closed(text=""):
-    """Return a policy with these keys and the defaults, except that the test's classes need no declaration."""
-    return merged('version = 3\ndata.selections = "any"', text)
+    """Return a policy with these keys and the defaults, except that classes and unmasked results need no approval."""
+    return merged('version = 3\ndata.selections = "any"\nsecagg.unmasked = "allow"', text)
 
 
 def merged(base, text):

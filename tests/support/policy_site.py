@@ -18,9 +18,9 @@ from fl.worker.secagg import SecureSite
 from fl.worker.worker import Worker
 from tests.support.policies import OPEN
 
-V2 = "version = 2\n"
-V3 = "version = 3\n"
-"""A policy with the defaults, to which a test appends tables."""
+V2 = 'version = 2\nsecagg.unmasked = "allow"\n'
+V3 = 'version = 3\nsecagg.unmasked = "allow"\n'
+"""A policy with the defaults, except that it permits unmasked results, to which a test appends tables."""
 TASK = {
     "name": "tabular",
     "target": "ill",

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from edge import datasets
-from edge.approvals import _code, _coverage, _people
+from edge.approvals import _code, _coverage, _people, app_masks
 from edge.approvals._people import People
 from edge.approvals._quoting import quote
 from edge.approvals._review import code, counts, execution, history, plan, refusals, study
@@ -71,12 +71,16 @@ def build(
     sets_may_overlap = False
     if scope.kind == "custom task" and scope.app and declared.epsilon is not None:
         sets_may_overlap = of_source(entry.name, _code.read_code(home, scope.app)).sets_may_overlap
+    if scope.kind == "Flower app":
+        protection = study.app_protection(app_masks.of_files(_code.read_code(home, scope.app)))
+    else:
+        protection = study.protection(summary, declared, sets_may_overlap=sets_may_overlap)
     request = [
         study.claims(summary),
         study.data(summary, checks.offer),
         plan.section(summary),
         study.disclosure(summary, people.inherent, evidence=study.evidence(entry, policy)),
-        study.protection(summary, declared, sets_may_overlap=sets_may_overlap),
+        protection,
         study.unbound(entry),
     ]
     if scope.app:

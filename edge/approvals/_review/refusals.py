@@ -45,7 +45,7 @@ def check(policy: Policy, scope: Scope, dataset: Dataset, task: Task) -> None:
         analysis_checks.check_options(job)
     if not declared.masked:
         rule = request_checks.RULES[type(job.operation)]
-        job.policy.secagg.check_unmasked(rule.releases)
+        job.policy.secagg.check_unmasked(rule.releases, is_approved=True)
         if rule.is_query:
             job.policy.data.check_unmasked()
     privacy = job.policy.privacy
@@ -76,6 +76,7 @@ def _main_request(
         columns=None if access.columns is None else (*access.columns, *(scope.columns or ())),
         approved_analysis=task.kind if isinstance(task, Analysis) else None,
         approved_selections=True,
+        approved_unmasked=not declared.masked,
     )
     split = load(Holdout, scope.holdout or {}).as_split()
     site = Site("review", dataset.path, task=dataset.task, split=split, access=access)

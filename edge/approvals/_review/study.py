@@ -10,6 +10,7 @@ from edge.approvals._quoting import quote
 from edge.approvals._review import plan
 from edge.approvals._review.model import Listing, Section, Statement, origin_of, quote_all, warning
 from edge.approvals._summary import CLAIMS, StudySummary
+from edge.approvals.app_masks import Masks
 from edge.approvals.store import Entry
 from edge.datasets import Dataset
 from fl.analyses.kaplan_meier import KaplanMeier
@@ -36,6 +37,15 @@ _BASELINE = (
     "page Results compares it with the federated one."
 )
 _DIFFERENCES = "The site sends the difference between both models in each measure, with its variance."
+_APP_MASKS = {
+    Masks.ALL: "Yes, as far as the code declares. Its ClientApp has a mod of fedfleet that masks every result.",
+    Masks.TRAINING: "Only for training. The centre reads this site's own evaluations and answers to queries.",
+    Masks.UNKNOWN: (
+        "Assume not. The code names a masking mod, but this site cannot establish that it covers every result. "
+        "Flower's own mods leave numbers of examples and metrics unmasked."
+    ),
+    Masks.NONE: "No. The centre reads this site's own results.",
+}
 _STATES = {
     "pending": "This study waits for your decision.",
     "allowed": "This site's policy allows this study without an approval.",
@@ -144,6 +154,15 @@ def protection(summary: StudySummary, declared: MinimumProtection, *, sets_may_o
     return Section("protection", "How it is protected", statements, origin=origin_of(summary))
 
 
+def app_protection(masks: Masks) -> Section:
+    """Return the protection of a Flower app, which runs as it is written."""
+    statements = [
+        Statement(_APP_MASKS[masks], "Secure aggregation"),
+        warning("The only protection is what the app's code applies. This site cannot enforce any."),
+    ]
+    return Section("protection", "How it is protected", statements)
+
+
 def _overlap(epsilon: float, delta: float, *, is_planned: bool) -> Statement:
     if is_planned:
         return Statement("This ε also holds for a record that the code uses for both training and evaluation.")
@@ -155,9 +174,6 @@ def _overlap(epsilon: float, delta: float, *, is_planned: bool) -> Statement:
 
 
 def _protections(summary: StudySummary, declared: MinimumProtection) -> Iterator[Statement]:
-    if summary.kind == "Flower app":
-        yield warning("The only protection is what the app's code applies. This site cannot enforce any.")
-        return
     masking = "No. The centre reads this site's own results."
     if declared.masked:
         masking = "Yes. Results are masked, so that the centre reads only totals over several sites."

@@ -97,7 +97,7 @@ def _answer_unmasked(message: Message, context: Context, call_next: ClientAppCal
         return call_next(message, context)
     try:
         policy = OwnerPolicy.read(secure.directory)
-        _check_unmasked(policy, kind)
+        _check_unmasked(policy, kind, site_of(context).access)
         reply = call_next(message, context)
         rows = None if reply.has_error() else _metrics_of(reply.content).get(records.NUM_EXAMPLES)
         rows = int(rows) if isinstance(rows, int | float) else None

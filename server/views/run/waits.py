@@ -18,7 +18,7 @@ from fl.journal import _live, _reconnecting, app_sites
 from fl.protocol import _room
 from fl.protocol._activity import State
 from fl.protocol._causes import Cause, has_cause, without_causes
-from fl.protocol.approval import is_pending
+from fl.protocol.approval import UNMASKED_RESULTS, is_pending
 from fl.system.text import counted
 from server._activity import SiteRequest
 from server.home import Home
@@ -229,7 +229,8 @@ def _for_reconnection(session: Session, now_s: float, run: Run) -> Waits | None:
 
 def _suspended(session: Session, now_s: float, run: Run, wait: StoredWait) -> Waits:
     if wait.cause == "approval":
-        return _for_approval(run, wait.sites, wait.since_s, wait.until_s, wait.num_sites)
+        reasons = _latest_waits(session, run, wait.sites).values()
+        return _for_approval(run, wait.sites, wait.since_s, wait.until_s, wait.num_sites, reasons=reasons)
     if wait.cause == "training_window":
         return _for_windows(session, now_s, run, wait.sites, wait.since_s, wait.until_s, wait.num_sites)
     full = _without_space(session, now_s, run)
@@ -289,18 +290,33 @@ def _for_windows(
 
 def _awaited_owners(session: Session, run: Run, sites: Sequence[str]) -> dict[str, str]:
     """Return the reason of each of these sites whose latest wait only its owner can end."""
+    waits = _latest_waits(session, run, sites)
+    return {site: reason for site, reason in waits.items() if has_cause(reason, Cause.OWNER)}
+
+
+def _latest_waits(session: Session, run: Run, sites: Sequence[str]) -> dict[str, str]:
     latest = (
         select(func.max(RoundReply.number))
         .where(RoundReply.run == run.number, RoundReply.outcome == "waits")
         .group_by(RoundReply.site)
     )
     waits = session.execute(select(RoundReply.site, RoundReply.reason).where(RoundReply.number.in_(latest)))
-    return {site: reason for site, reason in waits if site in sites and has_cause(reason, Cause.OWNER)}
+    return {site: reason for site, reason in waits if site in sites}
 
 
-def _for_approval(run: Run, sites: Sequence[str], since_s: float, until_s: float | None, total: int = 0) -> Waits:
+def _for_approval(
+    run: Run,
+    sites: Sequence[str],
+    since_s: float,
+    until_s: float | None,
+    total: int = 0,
+    *,
+    reasons: Iterable[str] = (),
+) -> Waits:
     names = ", ".join(sites) if len(sites) <= MAX_NAMED_SITES else format_site_names(sites, total)
     words = f"waiting for approval by {names}"
+    if any(UNMASKED_RESULTS in reason for reason in reasons):
+        words += "; the run is not masked"
     return dataclasses.replace(_held_up(run, words, sites, since_s, until_s), is_for_approval=True)
 
 
@@ -333,7 +349,7 @@ def _waits(session: Session, now_s: float, run: Run) -> Waits | None:
     latest = {change.site: change for change in changes}.values()
     if held := [change for change in latest if is_pending(change.reason) and (change.until_s or 0.0) > now_s]:
         since_s, until_s = min(change.at_s for change in held), max(change.until_s or 0.0 for change in held)
-        return _for_approval(run, [change.site for change in held], since_s, until_s)
+        return _for_approval(run, [it.site for it in held], since_s, until_s, reasons=[it.reason for it in held])
     return _for_replies(session, now_s, run, max((change.at_s for change in latest), default=0.0))
 
 

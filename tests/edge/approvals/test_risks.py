@@ -16,7 +16,7 @@ from fl.errors import ConfigError, NotNowError
 from fl.policy.loader import Policy
 from fl.policy.templates import PRESETS
 from fl.protocol.operations import CheckData
-from tests.support.approvals import a_home, a_request, task_bundle
+from tests.support.approvals import MASKED, a_home, a_request, task_bundle
 
 pytestmark = pytest.mark.guarantee
 
@@ -244,4 +244,4 @@ def test_the_owner_reads_that_training_needs_no_approval_only_if_that_is_so(home
     else:
         assert "need no approval" in shown
         assert "approvals.every_study = true" in shown
-        admit(home, home.site(), Policy.from_file(home.policy), a_request(task=task))
+        admit(home, home.site(), Policy.from_file(home.policy), a_request(MASKED, task, tables={"secagg": {}}))

@@ -20,7 +20,7 @@ from tests.support.policies import OPEN
 
 pytestmark = pytest.mark.guarantee
 
-STRICT = "version = 3\n"
+STRICT = 'version = 3\nsecagg.unmasked = "allow"\n'
 TABLE = {"name": "tabular", "target": "crp", "columns": ["age", "dx"]}
 CODED = TABLE | {"missing_values": {"age": [97]}}
 GLM = CODED | {"name": "glm", "family": "gaussian"}

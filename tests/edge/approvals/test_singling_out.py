@@ -23,10 +23,10 @@ from fl import cli
 from fl.errors import ConfigError, FLError, NotNowError
 from fl.policy._selections import HOLDOUT, SELECTING
 from fl.policy.loader import Policy
-from fl.policy.templates import PRESETS
 from fl.runfile import RunConfig, options
 from fl.tasks import registry
 from tests.support.approvals import a_home, a_request
+from tests.support.policies import STRICT_UNMASKED
 from tests.support.rounds.hospitals import answer
 from tests.support.rounds.working import WorkingSites, serve
 
@@ -44,8 +44,9 @@ ANALYSES = {
     "table_one": {"columns": ["days", "chol"], "complete_cases": True},
 }
 POLICIES = {
-    "strict": PRESETS["strict"],
-    "any selection": 'version = 3\napprovals.enabled = false\ndata = { selections = "any", holdouts = "any" }\n',
+    "strict": STRICT_UNMASKED,
+    "any selection": 'version = 3\napprovals.enabled = false\ndata = { selections = "any", holdouts = "any" }\n'
+    'secagg.unmasked = "allow"\n',
 }
 DESCRIBE = {"measure": {"question": "statistics"}}
 RUNS = {name: {"task": {"name": name, **task}, "analysis": {"min_cell": 1}} for name, task in ANALYSES.items()} | {

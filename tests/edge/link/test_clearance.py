@@ -28,7 +28,7 @@ from tests.support.permits import TRAINING, decide, declare, permit_for
 
 pytestmark = pytest.mark.guarantee
 
-POLICY = "version = 3\ndata.selections = 'any'\n"
+POLICY = "version = 3\ndata.selections = 'any'\nsecagg.unmasked = 'allow'\n"
 UPDATE = random.Random(1).randbytes(300_000)
 on_both_routes = pytest.mark.parametrize("route", ["direct", "superlink"])
 

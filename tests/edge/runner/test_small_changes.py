@@ -11,7 +11,6 @@ from edge.home import Home
 from edge.runner import _data_versions
 from edge.spool import studies
 from fl.flower import records
-from fl.policy.templates import PRESETS
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import CheckData, Ping, RunQuery
 from fl.protocol.study import Study
@@ -19,9 +18,10 @@ from fl.queries.row_count import RowCount
 from tests.support import egress
 from tests.support.approvals import BUILTIN_BUNDLE
 from tests.support.owner import Owner
+from tests.support.policies import STRICT_UNMASKED
 from tests.support.runner import on_both_routes
 
-STRICT = PRESETS["strict"]
+STRICT = STRICT_UNMASKED
 TASK = {"name": "tabular", "columns": ["age"], "target": "crp"}
 COUNTS = CheckData(with_counts=True)
 QUERY = RunQuery(query=RowCount().to_options())

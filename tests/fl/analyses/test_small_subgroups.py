@@ -15,11 +15,11 @@ from fl.config import to_dict
 from fl.data.access import DataAccess
 from fl.errors import TooFewSitesError
 from fl.journal.event_log import load_state
-from fl.policy.templates import PRESETS
 from fl.protocol.operations import RunQuery
 from fl.protocol.port import Failure
 from fl.workflows import _withheld
 from fl.workflows.analysis import FitAnalysis, _FitStudy
+from tests.support.policies import STRICT_UNMASKED
 from tests.support.rounds import fits
 
 GLM = {"id": "model", "name": "glm", "formula": "y ~ drug", "treatment": "drug", "subgroups": ["old", "male == 1"]}
@@ -53,7 +53,7 @@ def create(tmp_path):
             study.write(site, patients(rows))
         worker = study.sites.workers["site-1"]
         home = worker.secure.directory if secure else folder
-        (home / "policy.toml").write_text(PRESETS["strict"])
+        (home / "policy.toml").write_text(STRICT_UNMASKED)
         site = dataclasses.replace(worker.site, access=APPROVED)
         study.sites.workers["site-1"] = dataclasses.replace(worker, home=home, site=site, policy=None)
         return study

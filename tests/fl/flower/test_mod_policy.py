@@ -125,6 +125,9 @@ def test_an_apps_unmasked_reply_is_refused_unless_the_site_is_open(tmp_path, tab
 def test_a_plain_supernode_without_a_policy_file_is_strict(tmp_path):
     context = context_with(tmp_path, "")
     (tmp_path / "policy.toml").unlink()
+    with pytest.raises(PolicyError, match=r"secagg\.unmasked"):
+        unmasked(context, "evaluate", {"num-examples": 10})
+    context.node_config["data-access"] = DataAccess(approved_unmasked=True).encode()
     with pytest.raises(PolicyError, match="min_rows = 10"):
         unmasked(context, "evaluate", {"num-examples": 9})
     assert unmasked(context, "evaluate", {"num-examples": 10}).protection == "plain"

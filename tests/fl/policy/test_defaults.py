@@ -12,11 +12,14 @@ from tests.support.policy_probes import CODES, FILTER, Probes
 
 pytestmark = pytest.mark.guarantee
 
-BY_DEFAULT = {"built-in code", "listed built-in code", "other column", "query of all rows", "training on all rows"}
+BY_DEFAULT = {"built-in code", "listed built-in code", "other column"}
+ON_ENOUGH_ROWS = {"query of all rows", "training on all rows"}
+ON_FEW_ROWS = {"query of 8 rows", "training on 8 rows", "query of 3 rows", "training on 3 rows"}
 OPENED_BY = {
+    "secagg.unmasked": {*ON_ENOUGH_ROWS, *ON_FEW_ROWS, "small count", "wide fit"},  # the probes are not masked
     "apps.allow": {"listed code", "signed code", "other code"},
     "apps.sent_bases": {"sent base"},
-    "data.min_rows": {"query of 8 rows", "training on 8 rows", "query of 3 rows", "training on 3 rows"},
+    "data.min_rows": ON_FEW_ROWS,
     "data.min_cell": {"small count", "query of 3 rows", "training on 3 rows"},
     "data.selections": {"codes", "private codes"},
     "data.expressions": {"filter"},
@@ -45,6 +48,7 @@ def test_the_strict_preset_is_the_defaults(tmp_path):
 
 def test_the_defaults_allow_only_built_in_work_on_enough_rows(probes):
     assert probes.allowed({"version": 3}, {}) == BY_DEFAULT
+    assert probes.allowed({"version": 3, "secagg": {"unmasked": "allow"}}, {}) == BY_DEFAULT | ON_ENOUGH_ROWS
 
 
 def test_the_open_preset_allows_everything(probes):

@@ -30,6 +30,7 @@ import numpy as np
 from torch import nn
 from fl.tasks import Task
 from fl.tasks.builtin.digits import Digits
+from tests.support.policies import closed
 
 def read(site):
     return np.zeros((20, 10_000), np.float32), np.random.default_rng().permutation(20) % 2
@@ -90,6 +91,7 @@ def test_a_sites_noise_covers_both_sets_at_the_charged_cost(tmp_path, create, ke
     """All gradients are zero. 20,000 values estimate the variance to 1 %."""
     run = config(**keys)
     task = create("two")
+    (tmp_path / "policy.toml").write_text(closed())
     reply = Worker(task, run.training, Site("a"), home=tmp_path).answer(request(run), initial_arrays(task, 0))
     variance = np.var(reply.arrays["weight"] * reply.num_examples / run.training.learning_rate)
     charged = Ledger(ledger_path(tmp_path)).read().rho

@@ -19,7 +19,7 @@ from fl.worker.secagg import SecureSite
 from fl.worker.worker import Worker
 from tests.fl.tasks.test_habits import X, Y, auroc, inline, simulated, warned
 from tests.support.habits import SITES, Plain, rows
-from tests.support.policies import OPEN
+from tests.support.policies import OPEN, closed
 from tests.support.policy_site import privacy
 
 MODES = pytest.mark.parametrize("mode", [{}, {"secagg": {}}], ids=["plain", "secure"])
@@ -113,7 +113,7 @@ def test_minimum_counts_and_the_egress_log_use_the_examples(tmp_path):
     task = inline(site_weight=lambda data: 5000)
     reply = ask(tmp_path, task)
     assert (reply.num_examples, reply.release.rows) == (5000, 120)
-    assert "data.min_rows" in ask(tmp_path, task, policy="version = 3\n[data]\nmin_rows = 121").failure.reason
+    assert "data.min_rows" in ask(tmp_path, task, policy=closed("data.min_rows = 121")).failure.reason
 
 
 @pytest.mark.parametrize("weight", [0, 1.5, float("nan"), None, 10**10])

@@ -7,6 +7,7 @@ import numpy as np
 import pytest
 
 from fl.arrays import vector_of
+from fl.policy.owner_policy import OPEN
 from fl.protocol.port import Request
 from fl.secagg.ciphers import cipher, fill
 from fl.secagg.profiles import AES_SUITE
@@ -70,7 +71,7 @@ def test_an_invalid_update_is_refused_with_the_cause(update, message):
 
 def test_a_worker_applies_its_steps_to_an_unmasked_update():
     task, training = create("digits", {"network": "mlp"}), TrainingConfig(max_batches=2)
-    worker = Worker(task, training, Site("site-1", partition_id=0, num_partitions=10))
+    worker = Worker(task, training, Site("site-1", partition_id=0, num_partitions=10), policy=OPEN)
     model = worker.answer(Request(phase="initialise", round=0, attempt=1, seed=1), None).arrays
     request = Request(phase="train", round=1, attempt=1, seed=1)
     plain = vector_of(worker.answer(request, model).arrays)

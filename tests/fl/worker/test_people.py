@@ -28,7 +28,7 @@ from tests.support.rounds.working import measuring, serve
 
 pytestmark = pytest.mark.guarantee
 
-POLICY = 'version = 3\n[data]\nid_column = "id"\nmin_cell = {}\nholdouts = "any"\n'
+POLICY = 'version = 3\nsecagg.unmasked = "allow"\n[data]\nid_column = "id"\nmin_cell = {}\nholdouts = "any"\n'
 POLICY += '[analyses]\nallow = ["glm", "cox", "kaplan_meier", "gbdt"]\n'
 USUAL = POLICY.format(5)
 LEVELS = {"categories": {"dx": ["lung", "renal", "wilson"]}}

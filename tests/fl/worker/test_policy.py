@@ -50,6 +50,7 @@ EVALUATIONS = {"Evaluate", "EvaluatePersonalised"}
 # A restriction that forbids everything it applies to: its value, and the operations it refuses without and with noise.
 RESTRICTIONS = {
     "secagg.required": ("true", STATISTICS, CHARGED),
+    "secagg.unmasked": ('"ask"', STATISTICS, CHARGED),
     "secagg.min_cohort": ("50", {"Train"}, {"Train"}),
     "data.min_rows": ("100000", STATISTICS - EVALUATIONS, CHARGED),
     "data.secagg_only": ("true", {*QUERY, "CountClasses"}, QUERY),

@@ -17,6 +17,7 @@ from fl.aggregation import private
 from fl.config import to_dict
 from fl.errors import ConfigError, StorageError, TaskError
 from fl.flower import records
+from fl.policy.owner_policy import OPEN
 from fl.protocol.operations import Evaluate, Train
 from fl.protocol.rounding import Rounding
 from fl.protocol.site_state import StateRef
@@ -255,7 +256,7 @@ MODEL = initial_arrays(TASK, 1)
 
 def answer(tmp_path, operation, number, ref, *, has_store=True, privacy=None, **fields):
     store = DirectoryStore(tmp_path / "store") if has_store else None
-    worker = Worker(TASK, TrainingConfig(), Site("a", num_partitions=40), store=store, **fields)
+    worker = Worker(TASK, TrainingConfig(), Site("a", num_partitions=40), store=store, **{"policy": OPEN} | fields)
     return worker.answer(operation.request(round=number, attempt=1, seed=1, privacy=privacy), MODEL, state=ref)
 
 
