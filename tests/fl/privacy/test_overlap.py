@@ -22,6 +22,7 @@ from fl.tasks._user_code._outline import of_source, of_task
 from fl.tasks.trainer.loop import initial_arrays
 from fl.worker.worker import Worker
 from tests.support.errors import raises_error
+from tests.support.policies import closed
 
 pytestmark = pytest.mark.guarantee
 
@@ -30,7 +31,6 @@ import numpy as np
 from torch import nn
 from fl.tasks import Task
 from fl.tasks.builtin.digits import Digits
-from tests.support.policies import closed
 
 def read(site):
     return np.zeros((20, 10_000), np.float32), np.random.default_rng().permutation(20) % 2
