@@ -140,7 +140,9 @@ def test_a_site_without_a_file_needs_ten_rows_and_an_open_one_any(tmp_path):
     site = PolicySite(tmp_path, rows=9)
     assert site.ask(Train(), split="position").failure is None
     site.state = tmp_path / "without"
-    assert "data.min_rows = 10" in refusal(site.ask(Train(), split="position"))
+    assert "secagg.unmasked" in refusal(site.ask(Train(), split="position"))
+    approved = DataAccess(approved_unmasked=True)
+    assert "data.min_rows = 10" in refusal(site.ask(Train(), split="position", access=approved))
 
 
 def test_one_row_is_refused_even_without_min_rows_because_the_reply_would_state_that_count(tmp_path):
