@@ -135,7 +135,7 @@ def _admit_by_policy(
         raise RefusedError(gaps[0])
     if not request.is_run_file and (gaps := _gaps.of_masks(policy, request)):  # no task of an app would refuse it
         raise RefusedError(gaps[0])
-    access = dataset.access(policy)
+    access = _offered_access(policy, request, dataset)
     return Admission(dataset, access, shares_progress=_shares_progress(policy, request, access))
 
 
@@ -154,10 +154,18 @@ def _admit_by_approval(
         undeclared=gaps.undeclared,
         is_repeat=is_repeat,
     )
-    access = dataset.access(policy)
+    access = _offered_access(policy, request, dataset)
     if approval.is_approved:
         access = _approved_access(access, approval, policy, request)
     return Admission(dataset, access, approval=approval, shares_progress=_shares_progress(policy, request, access))
+
+
+def _offered_access(policy: Policy, request: SiteRequest, dataset: Dataset) -> DataAccess:
+    """Pass on a written permission, because the task of a site without keys for masks has only the default policy."""
+    access = dataset.access(policy)
+    if request.is_run_file and policy.secagg.allows_unmasked():
+        return dataclasses.replace(access, permits_unmasked=True)
+    return access
 
 
 def _approved_access(access: DataAccess, approval: Approval, policy: Policy, request: SiteRequest) -> DataAccess:
@@ -172,7 +180,7 @@ def _approved_access(access: DataAccess, approval: Approval, policy: Policy, req
         approved_intervals=bool(_gaps.of_intervals(policy, request)) or None,
         approved_selections=True,
         approved_cohorts=approval.cohorts or None,
-        approved_unmasked=_gaps.is_unmasked(request) or None,
+        permits_unmasked=_gaps.is_unmasked(request) or access.permits_unmasked,
     )
 
 
@@ -183,7 +191,7 @@ def _shares_progress(policy: Policy, request: SiteRequest, access: DataAccess) -
     """
     if request.job is None or policy.needs_noise or policy.data.secagg_only:
         return False
-    if not policy.secagg.allows_unmasked(is_approved=bool(access.approved_unmasked)):
+    if not policy.secagg.allows_unmasked(is_approved=bool(access.permits_unmasked)):
         return False
     if request.job.request.phase == "secagg" or privacy_terms(request.job.request) is not None:
         return False

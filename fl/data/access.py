@@ -59,8 +59,8 @@ class DataAccess:
     approved_cohorts: tuple[str, ...] | None = dataclasses.field(default=None, kw_only=True)
     """The differences from other runs that the owner has accepted for this study; see ``fl.secagg.differencing``."""
 
-    approved_unmasked: bool | None = None
-    """Whether the owner has approved this study after a review that showed its results as unmasked."""
+    permits_unmasked: bool | None = None
+    """Whether the owner permits this study's unmasked results: in the policy, or after a review that showed them."""
 
     # ``fl.policy.owner_policy.OwnerPolicy.restrict`` sets the following fields.
     confines_bases: bool = False

@@ -26,7 +26,7 @@ def _check_unmasked(policy: OwnerPolicy, kind: str, access: DataAccess) -> None:
     """Refuse an unmasked reply to a message of this type, before the app runs."""
     if not policy.secagg.required:  # first, because no approval could settle it
         policy.check_non_private()
-    policy.secagg.check_unmasked(kind, is_approved=bool(access.approved_unmasked))
+    policy.secagg.check_unmasked(kind, is_approved=bool(access.permits_unmasked))
     if kind.partition(".")[0] != "evaluate":
         policy.data.check_unmasked()
         if policy.data.questions_per_day is not None:

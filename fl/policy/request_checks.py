@@ -189,7 +189,7 @@ def allows_counts(job: DecodedRequest) -> bool:
 
 def allows_unmasked(job: DecodedRequest) -> bool:
     """Whether the owner lets the site's own results leave it. Local noise is no permission: the centre chooses ε."""
-    return job.policy.secagg.allows_unmasked(is_approved=bool(job.site.access.approved_unmasked))
+    return job.policy.secagg.allows_unmasked(is_approved=bool(job.site.access.permits_unmasked))
 
 
 def allows_sums(job: DecodedRequest) -> bool:
@@ -200,7 +200,7 @@ def allows_sums(job: DecodedRequest) -> bool:
 def _authorise_unmasked(job: DecodedRequest, rule: Rule) -> None:
     if not (job.private or job.policy.secagg.required):  # first, because no approval could settle it
         job.policy.check_non_private()
-    job.policy.secagg.check_unmasked(rule.releases, is_approved=bool(job.site.access.approved_unmasked))
+    job.policy.secagg.check_unmasked(rule.releases, is_approved=bool(job.site.access.permits_unmasked))
     if rule.is_update and job.secure:
         job.policy.secagg.check_cohort(job.request.cohort)
     if rule.is_query:

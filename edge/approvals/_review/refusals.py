@@ -76,7 +76,7 @@ def _main_request(
         columns=None if access.columns is None else (*access.columns, *(scope.columns or ())),
         approved_analysis=task.kind if isinstance(task, Analysis) else None,
         approved_selections=True,
-        approved_unmasked=not declared.masked,
+        permits_unmasked=not declared.masked,
     )
     split = load(Holdout, scope.holdout or {}).as_split()
     site = Site("review", dataset.path, task=dataset.task, split=split, access=access)

@@ -27,6 +27,7 @@ from tests.edge.runner.test_long_tasks import NEEDS_NOISE, task_policy  # noqa: 
 from tests.fl.tasks.script.test_trainer import ZEROS
 from tests.support import approvals, egress
 from tests.support.local_pods import LocalPods
+from tests.support.policies import merged
 from tests.support.runner import sites
 from tests.support.script_projects import SCRIPT, bundled, line_of, script, table_of, write_sites
 from tests.support.supernode import HEAD, PROJECT
@@ -58,7 +59,7 @@ def stateless(source=SCRIPT):
     return source.replace("keep=[state], ", "")
 
 
-ANY_CODE = 'version = 3\napps.allow = "any"\napprovals.enabled = false\n'
+ANY_CODE = 'version = 3\nsecagg.unmasked = "allow"\napps.allow = "any"\napprovals.enabled = false\n'
 
 
 @pytest.fixture(scope="module")
@@ -102,7 +103,7 @@ def test_a_permission_covers_only_the_bundles_own_command(site, tmp_path):
     as_module = signing._task_bundle({"train.py": source.encode()})
     no_code = signing._task_bundle({})
     allowed = [hashlib.sha256(content).hexdigest() for content in (bundle, as_module, no_code)]
-    site.policy.write_text(f"version = 3\napprovals.enabled = false\napps.allow = {json.dumps(allowed)}\n")
+    site.policy.write_text(merged(ANY_CODE, f"apps.allow = {json.dumps(allowed)}"))
     mismatch = "not the one in its bundle"
     assert mismatch in ask(site, project, task=table | {"arguments": ["--noise", "9"]}, run_id=11)
     assert mismatch in ask(site, project, task={"name": "train:Task"}, run_id=11)

@@ -127,7 +127,7 @@ def test_a_plain_supernode_without_a_policy_file_is_strict(tmp_path):
     (tmp_path / "policy.toml").unlink()
     with pytest.raises(PolicyError, match=r"secagg\.unmasked"):
         unmasked(context, "evaluate", {"num-examples": 10})
-    context.node_config["data-access"] = DataAccess(approved_unmasked=True).encode()
+    context.node_config["data-access"] = DataAccess(permits_unmasked=True).encode()
     with pytest.raises(PolicyError, match="min_rows = 10"):
         unmasked(context, "evaluate", {"num-examples": 9})
     assert unmasked(context, "evaluate", {"num-examples": 10}).protection == "plain"

@@ -141,7 +141,7 @@ def test_a_site_without_a_file_needs_ten_rows_and_an_open_one_any(tmp_path):
     assert site.ask(Train(), split="position").failure is None
     site.state = tmp_path / "without"
     assert "secagg.unmasked" in refusal(site.ask(Train(), split="position"))
-    approved = DataAccess(approved_unmasked=True)
+    approved = DataAccess(permits_unmasked=True)
     assert "data.min_rows = 10" in refusal(site.ask(Train(), split="position", access=approved))
 
 
