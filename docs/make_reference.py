@@ -131,9 +131,10 @@ FIELDS: Mapping[str, str] = {
     "since_s": "when the run began to wait for this cause; Unix time",
     "site": "the site's ID",
     "site_metrics": "the metrics of each site's personalised model; empty with `[secagg]`",
-    "sites": "number of sites that replied, 1 for the centre; in `stage_closed` and `cohort_extended`, their IDs",
+    "sites": "number of sites that replied, 1 for the centre; in `model_initialised`, "
+    "`stage_closed` and `cohort_extended`, their IDs",
     "size_bytes": "size of the update, or of the truncated data",
-    "source": "a path, or the site that made it",
+    "source": "a path, the site that sent it, or the tensors that are a mean over sites",
     "split": "the train/evaluation split method; absent for `position`",
     "stage": "stage of secure aggregation",
     "start_timeout_s": "when the wait for approvals before the first round ends; Unix time, or 0",

@@ -182,6 +182,8 @@ def prove(
         engine = Engine(
             journal, _replay_config(deployed.config, deployed.state), port, aggregator, credentials=credentials
         )
+        if deployed.state.initialised:
+            engine.initial_model.sites = [site for site in deployed.state.initialised.built_by if site in names]
         with contextlib.suppress(RunError):  # the rounds that did complete are still compared
             engine.run()
         return compare(deployed.state, journal.state)

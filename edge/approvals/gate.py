@@ -165,7 +165,7 @@ def scope_of(request: SiteRequest, dataset: str) -> Scope:
             if job is None:
                 raise RefusedError("the message is not a request of fedfleet")
             protection = MinimumProtection.decode(study.protection)
-            if not protection.is_met_by(job.request):
+            if not protection.is_met_by(job.request, is_custom=not request.is_builtin):
                 raise RefusedError(
                     f"the request is less protected than the centre declared: {protection.describe()}",
                     code="less_protected",

@@ -14,7 +14,7 @@ import math
 from collections.abc import Callable, Collection, Generator, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 
@@ -40,6 +40,9 @@ from fl.secagg.parameters import MIN_SITES
 if TYPE_CHECKING:
     from fl.aggregation.credentials import Credentials
     from fl.secagg.aggregator import AggregatorSession
+    from fl.secagg.masked_sum import RoundSum
+
+T = TypeVar("T")
 
 LINGER_S = 20.0
 """How long to wait for stragglers once half of the sites have replied, if a user is waiting for the result."""
@@ -131,11 +134,15 @@ class Aggregator:
             TooFewSitesError: If fewer than the quorum answer, or too few for secure aggregation.
             RunError: If honest sites cannot have produced the sum.
         """
+        return self.repeat_if_held(partial(self._sum, query, sites, model, excluded), excluded)
+
+    def repeat_if_held(self, attempt: Callable[[], T], excluded: dict[str, str]) -> T:
+        """Compute a sum. If sites hold it because of its cohort, repeat it once their owners have decided."""
         excluded_before = dict(excluded)
         while True:
             self._held.clear()
             try:
-                return self._sum(query, sites, model, excluded)
+                return attempt()
             except TooFewSitesError:
                 if not (self._held and self._await_decisions(sorted(self._held))):
                     raise
@@ -228,6 +235,33 @@ class Aggregator:
         num_examples = result.side.num_examples
         sums = {name: mean * num_examples for name, mean in result.side.metrics.items()}
         return MetricSum(sums, num_examples, len(result.survivors))
+
+    def attempt_masked(
+        self,
+        operation: Operation,
+        session: AggregatorSession,
+        sites: Sequence[str],
+        model: Path,
+        excluded: dict[str, str],
+        *,
+        attempt: int,
+    ) -> RoundSum:
+        """Make one attempt at the caller's own session. The sites that fail are added to ``excluded``.
+
+        Raises:
+            TooFewSitesError: If it fails.
+        """
+        assert self.masking
+        self._open_session = session
+        request = partial(self._request, operation, attempt)
+        replies = partial(self._replies, excluded)
+        transport = PortTransport(self.exchange.sites, request, replies, partial(_open_model, model))
+        try:
+            return self.masking.attempt(session, transport, sites)
+        except SecAggError as err:
+            excluded |= {site: fault.reason for site, fault in session.faults.items()}
+            message = f"secure aggregation failed: {err.message}{list_reasons(excluded)}"
+            raise TooFewSitesError(with_cause(message, Cause.UNAVAILABLE)) from err
 
     def check_quorum(self, sites: Collection[str], excluded: Mapping[str, str]) -> None:
         """Raise ``TooFewSitesError`` if these sites are fewer than the quorum."""

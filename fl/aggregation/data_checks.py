@@ -193,7 +193,7 @@ class Lineage:
                     split = [state.split, *source_of(load_config(journal))]
                     for site in trained:
                         lineage._add_splits(site, [split])
-                if state.initialised is None or state.initialised.source.startswith("site "):
+                if state.initialised is None or state.initialised.built_by:
                     return lineage
                 root = state_directory.current() or journal.resolve().parent.parent
                 model = journal / state_directory.expand(state.initialised.source, root)

@@ -23,7 +23,7 @@ from fl.journal.event_log import Journal, load_config
 from fl.journal.spool import UnusableError
 from fl.protocol._causes import Cause, has_cause
 from fl.protocol.approval import is_pending
-from fl.protocol.operations import CountClasses, RunQuery, computes, operation_of
+from fl.protocol.operations import CountClasses, InitialStep, RunQuery, computes, operation_of
 from fl.protocol.port import Amendable, Failure, Reply, Request, Sites, SplitAware
 from fl.runfile import RoundConfig
 from fl.runfile._timeouts import OFFLINE_WAIT_S as OFFLINE_WAIT_S
@@ -324,4 +324,4 @@ class Exchange(Waiter):
 
 def _is_query(request: Request) -> bool:
     """Return whether a request queries a site's data, in which case a late reply is useless."""
-    return request.phase == "measure" or isinstance(operation_of(request), CountClasses | RunQuery)
+    return request.phase == "measure" or isinstance(operation_of(request), CountClasses | InitialStep | RunQuery)

@@ -131,6 +131,13 @@ class ModelInitialised(Event):
     """The cap that ``secagg.count_rows`` has chosen for all rounds; 0 if ``secagg.weight_cap`` applies."""
     guarantee: dict[str, Any] | None = None
     """In a private run: this model's ``fl.privacy.guarantee.Guarantee``, which is that of its ancestors."""
+    sites: tuple[str, ...] = ()
+    """The sites whose models were compared, and averaged where they differ; empty if one site or a file gave it."""
+
+    @property
+    def built_by(self) -> tuple[str, ...]:
+        """The sites that the model comes from; empty for a file."""
+        return self.sites or ((self.source.removeprefix("site "),) if self.source.startswith("site ") else ())
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -23,6 +23,7 @@ from fl.secagg.errors import PolicyError
 from fl.tasks.builtin._filter import built_in_option
 from fl.tasks.data.units import Part, count_people
 from fl.tasks.registry._unloaded import UnloadedTask
+from fl.tasks.weights import provenance
 
 NO_KEYS = "this site has no keys for secure aggregation"
 
@@ -47,10 +48,17 @@ class Rule:
     is_counts: bool = False
     """Whether the result consists of counts, which ``data.secagg_only`` covers."""
 
+    needs_masks: bool = False
+    """Whether it exists only as a masked sum."""
+
 
 RULES: Mapping[type[Operation], Rule] = {
     operations.Initialise: Rule(releases=""),
     operations.FetchBase: Rule(releases=""),
+    operations.DescribeModel: Rule(releases=""),
+    operations.CompareModels: Rule(releases="compare an initial model", needs_masks=True),
+    operations.SendIdentical: Rule(releases=""),  # the site verifies that other sites have the same tensors
+    operations.AverageModels: Rule(releases="average an initial model", needs_masks=True),
     operations.Ping: Rule(releases="", can_be_private=True),
     operations.CheckData: Rule(releases="", can_be_private=True),  # its detail is limited below
     operations.CountClasses: Rule(releases="evaluate", is_counts=True),
@@ -62,6 +70,9 @@ RULES: Mapping[type[Operation], Rule] = {
     operations.Train: Rule(releases="train", can_be_private=True, is_update=True),
     operations.RunQuery: Rule(releases="answer queries", can_be_private=True, is_query=True),
 }
+
+_OF_OWN_MODEL = Rule(releases="send a model that may depend on its data")
+"""Replaces the rules of ``Initialise`` and ``FetchBase`` for such a model, which is a result like an update."""
 
 
 def authorise(job: DecodedRequest, *, checks_budget: bool = True) -> Rule:
@@ -75,6 +86,13 @@ def authorise(job: DecodedRequest, *, checks_budget: bool = True) -> Rule:
     rule = RULES.get(type(job.operation))
     if rule is None:
         raise PolicyError(f"the site has no policy rule for the request {type(job.operation).__name__}", code="no_rule")
+    if _asks_for_own_model(job):
+        check_initial_model(job)
+        rule = _OF_OWN_MODEL
+    if rule.needs_masks and not job.is_masked:
+        raise ConfigError(f"a site can only {rule.releases} with secure aggregation", public=True)
+    if job.is_masked and isinstance(job.operation, operations.InitialStep) and not rule.needs_masks:
+        raise ConfigError(f"{type(job.operation).__name__} is not a masked sum", public=True)
     if job.is_masked and job.secure is None:
         raise ConfigError(NO_KEYS, public=True, code="no_secagg_keys")
     if job.private and not rule.can_be_private:
@@ -157,13 +175,27 @@ def _check_both_parts(job: DecodedRequest, training: Counts) -> None:
         raise PolicyError(f"in its evaluation set, {err.message}", key=err.key) from err
 
 
-def _check_initial_model(job: DecodedRequest) -> None:
-    """Refuse to send an initial model that may depend on the records, if the owner requires noise.
+def check_initial_model(job: DecodedRequest) -> None:
+    """Refuse to build a run's initial model if it may depend on the records, and the owner requires noise.
 
     Raises:
         PolicyError: Naming the key.
     """
-    job.policy.check_non_private()
+    try:
+        if provenance.may_depend_on_data(job.task, job.site):
+            job.policy.check_non_private()
+    except PolicyError as err:
+        problem = f"the task's model may depend on the records, so the run needs run.initial_model: {err.message}"
+        raise PolicyError(problem, hint="name the untrained model's file there", code=err.code, key=err.key) from err
+
+
+def _asks_for_own_model(job: DecodedRequest) -> bool:
+    """Whether a request asks for unmasked tensors that may depend on the records. Only a loaded task can tell."""
+    operation = job.operation
+    is_initial_model = isinstance(operation, operations.Initialise) and not operation.list_buffers
+    if not (is_initial_model or isinstance(operation, operations.FetchBase)) or isinstance(job.task, UnloadedTask):
+        return False
+    return provenance.may_depend_on_data(job.task, job.site)
 
 
 def _intervals_refusal(job: DecodedRequest) -> str:

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Mapping, Sequence
-from typing import Any, ClassVar
+from typing import Any, ClassVar, TypeVar
 
-from fl.config import load
+from fl.config import load, to_dict
 from fl.errors import ConfigError
 from fl.protocol import requirements
 from fl.protocol.port import Phase, Request
@@ -24,6 +24,11 @@ VARIABLES, METHOD, _BUFFERS, _PROTECTS = "variables", "method", "buffers", "prot
 INTEGERS = "integers"
 """In the report of an initial model: the names of its integer and Boolean buffers."""
 """The keys of ``Request.options``. Any other key of a request to train overrides a key of ``[training]``."""
+
+OUTLINE = "outline"
+"""In the report of ``DescribeModel``: the encoded ``fl.tasks.weights.outline.Outline``."""
+BASE_ENTRY = "base entry"
+"""In the report of ``SendIdentical``: the entry with the frozen base's digest, if all sites have that base."""
 
 ANALYSIS = "analysis"
 """The kind of the query that carries a step of an analysis."""
@@ -119,6 +124,79 @@ class FetchBase(Operation):
 
     def options(self) -> dict[str, Any]:  # noqa: D102
         return {FROZEN: self.entry}
+
+
+_Step = TypeVar("_Step", bound="InitialStep")
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class InitialStep(Operation):
+    """Build the model as ``Initialise`` does, for a step of ``fl.workflows.initial_model``."""
+
+    send_frozen: bool = False
+    protects: str = ""
+
+    base: str = ""
+    """If set, build the model that ``FetchBase`` sends for this entry."""
+
+    phase: ClassVar[Phase] = "initialise"
+    key: ClassVar[str]
+
+    def options(self) -> dict[str, Any]:  # noqa: D102
+        return {self.key: to_dict(self)}
+
+    def as_step(self, step: type[_Step], **fields: Any) -> _Step:
+        """Return another step for the same model."""
+        return step(send_frozen=self.send_frozen, protects=self.protects, base=self.base, **fields)
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class DescribeModel(InitialStep):
+    """Report the model's names and shapes."""
+
+    only_local: bool = False
+    """Report only the names of its local tensors, because the run has an initial model."""
+
+    key: ClassVar[str] = "describe_model"
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class CompareModels(InitialStep):
+    """Add the digests of the model's tensors to a masked comparison; see ``fl.secagg.comparison``."""
+
+    outline: str
+    """The digest of the names and shapes that the model must have."""
+
+    sender: str
+    """The site that can verify the sums."""
+
+    sites: tuple[str, ...] = ()
+    """The frozen base is also compared without each of these sites, which finds a single damaged copy."""
+
+    key: ClassVar[str] = "compare_models"
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class SendIdentical(InitialStep):
+    """Send the tensors that a comparison's sums prove identical at all of its sites."""
+
+    sums: tuple[str, ...]
+    """One for each of the outline's names."""
+
+    key: ClassVar[str] = "send_identical"
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class AverageModels(InitialStep):
+    """Add the tensors that the request's model names to a masked sum."""
+
+    bounded: tuple[str, ...] = ()
+    """If set, add only a bound on each of these tensors, from which the centre derives their ranges."""
+
+    key: ClassVar[str] = "average_models"
+
+
+_INITIAL_STEPS = (DescribeModel, CompareModels, SendIdentical, AverageModels)
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -321,6 +399,9 @@ def operation_of(request: Request) -> Operation:
         ConfigError: If this release does not know its phase.
     """
     options = request.options
+    for step in _INITIAL_STEPS:
+        if step.key in options and request.phase in ("initialise", "secagg"):
+            return load(step, options[step.key], table=step.key)
     match request.phase:
         case "measure" | "secagg" if QUESTION in options:
             return RunQuery(query=options[QUESTION])

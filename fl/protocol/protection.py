@@ -19,10 +19,13 @@ from fl.privacy.section import PrivacySection
 from fl.privacy.terms import UNITS, Terms, Unit
 from fl.protocol.operations import (
     CheckData,
+    CompareModels,
+    DescribeModel,
     FetchBase,
     Initialise,
     Personalise,
     Ping,
+    SendIdentical,
     Train,
     operation_of,
     privacy_terms,
@@ -67,14 +70,19 @@ class MinimumProtection:
             )
         return " and ".join(parts) or "none: exact, unmasked results"
 
-    def is_met_by(self, request: Request) -> bool:
+    def is_met_by(self, request: Request, *, is_custom: bool = False) -> bool:
         """Return whether a request asks for at least this protection, or for no statistic of the records.
+
+        With ``is_custom``, the task's model counts as such a statistic, because its code can read the records.
 
         Raises:
             ConfigError: If the request is invalid.
         """
         operation, privacy = operation_of(request), privacy_terms(request)
-        if isinstance(operation, Initialise | FetchBase | Ping):
+        if isinstance(operation, Ping | DescribeModel | CompareModels | SendIdentical):
+            return True
+        is_names = isinstance(operation, Initialise) and operation.list_buffers
+        if is_names or (isinstance(operation, Initialise | FetchBase) and not is_custom):
             return True
         is_check = isinstance(operation, CheckData)
         has_no_counts = isinstance(operation, CheckData) and (not operation.with_counts or privacy is not None)

@@ -176,6 +176,8 @@ class Attempt:
                 cached_channel[:] = bytes(len(cached_channel))
                 shares = keys.open_share(secret, config.suite, cohort.sid, dealer, site, ciphertext)
                 state.shares[dealer] = bytearray(b"".join(shares))
+                if model and model.on_pair_key:
+                    model.on_pair_key(dealer, keys.comparison_key(secret, config.suite, cohort.sid, site, dealer))
         neighbours = Neighbours(config, cohort, headers).of(site)
         if model is None:
             raise ModelMismatchError("no global model came with the request to mask an update", code="model_missing")

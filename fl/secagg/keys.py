@@ -45,6 +45,11 @@ def pair_seed(secret: bytes, suite: str, sid2: bytes, one: str, other: str) -> b
     return kdf(secret, suite, sid2, "pair", min(one, other), max(one, other))
 
 
+def comparison_key(secret: bytes, suite: str, sid: bytes, one: str, other: str) -> bytes:
+    """Derive two sites' key for ``fl.secagg.comparison`` from their channel secret, which is never reconstructed."""
+    return kdf(secret, suite, sid, "comparison", min(one, other), max(one, other))
+
+
 def self_seed(secret: bytes, suite: str, sid2: bytes, site: str) -> bytes:
     """Derive the seed of a site's self mask."""
     return kdf(secret, suite, sid2, "self", site)

@@ -153,13 +153,13 @@ class Ledger:
 
         Raises:
             PolicyDifferenceError: If the earlier sum is another run's.
-            PolicyError: If it is a query of this run, or the subject is ``ROW_COUNT``.
+            PolicyError: If it is a query or an initial model of this run, or the subject is ``ROW_COUNT``.
         """
         run = differencing.run_of(config.run_id)
         min_difference = max(differencing.MIN_DIFFERENCE, policy.min_difference)
         for subject in self.runs.get(config.run_id, RunEntry()).subjects:
             kind = differencing.kind_of(subject)
-            if not kind:
+            if kind in ("", differencing.INITIAL_TENSORS):  # a repetition gives exactly the same values
                 self._check_own_queries(run, subject, survivors)
             if policy.similar_cohorts == "allow":
                 continue

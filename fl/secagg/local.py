@@ -44,6 +44,9 @@ class LocalModel:
     on_accepted: Callable[[RoundConfig, tuple[str, ...], bytes], None] | None = None
     """Called just before ``train``, with the verified proposal, the sites that advertised keys, and ``digest``."""
 
+    on_pair_key: Callable[[str, bytes], None] | None = None
+    """Called before ``train`` with each other site that has dealt shares, and their key for a comparison."""
+
     digest_with: Callable[[Algorithm], bytes] | None = None
     """Computes the digest with the session's algorithm, in place of ``digest``, which suits only SHA-256."""
 

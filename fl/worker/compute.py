@@ -33,7 +33,7 @@ from fl.tasks.interface.hooks import TrainingHook
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.interface.variables import StrategyVariables
 from fl.tasks.personalisation.description import save_description
-from fl.tasks.personalisation.site import evaluate, initial_arrays, personalise, train
+from fl.tasks.personalisation.site import evaluate, personalise, train
 from fl.tasks.runtime import site_seeds
 from fl.tasks.trainer import _ranks
 from fl.tasks.trainer._selection import trainer_of
@@ -41,7 +41,7 @@ from fl.tasks.trainer.loop import EvaluationResult
 from fl.tasks.trainer.site_methods import SITE_METHODS, check_method
 from fl.updates.variables import Variable
 from fl.updates.weigh import rounded_up
-from fl.worker import _baseline
+from fl.worker import _baseline, initial_model
 from fl.worker.job import Job, Result
 
 DATA_MISMATCH = "the site's data does not match the run file; its owner can run `fl data inspect` for details"
@@ -88,10 +88,10 @@ def _compute(job: Job) -> Result:
     match job.operation:
         case operations.Initialise(list_buffers=True):
             return Result(report={operations._BUFFERS: trainer.buffer_names(job.request.seed)})
-        case operations.Initialise() as operation:
-            return _initialise(job, operation, trainer)
-        case operations.FetchBase(entry=entry):
-            return Result(arrays=trainer.whole_model(entry))
+        case operations.Initialise() | operations.FetchBase() as operation:
+            return initial_model.send_whole(job, operation, trainer)
+        case operations.InitialStep() as operation:
+            return initial_model.answer(job, operation, trainer)
         case operations.Ping() as operation:
             return _ping(job, operation)
         case operations.CheckData(with_counts=with_counts):
@@ -120,7 +120,7 @@ def _needed_features(job: Job) -> list[Feature]:
     needed = features_of(job.training)
     if job.private:
         needed.append(privacy_feature(job.private.terms.protects))
-    elif isinstance(job.operation, operations.Initialise) and job.operation.protects:
+    elif isinstance(job.operation, operations.Initialise | operations.InitialStep) and job.operation.protects:
         needed.append(privacy_feature(job.operation.protects))
     return needed
 
@@ -132,26 +132,6 @@ def _ping(job: Job, operation: operations.Ping) -> Result:
     if operation.with_intervals:
         report[operations._INTERVALS] = request_checks._intervals_refusal(job)
     return Result(report=report)
-
-
-def _initialise(job: Job, operation: operations.Initialise, trainer: Trainer) -> Result:
-    rows = 0
-    if trainer.reads_data_first:  # its initial model may hold a statistic of the records, such as their mean
-        request_checks._check_initial_model(job)
-        rows = trainer.stated_count(job.site) or 0
-        minimums.check(job, "training", rows)
-    if operation.protects and not trainer.private_names(job.site):
-        from fl.tasks.per_example._preflight import rehearse  # imports torch
-
-        rehearse(job.task, job.site, operation.protects)
-    method = job.training.personalisation
-    arrays = initial_arrays(job.task, method, job.request.seed, with_frozen=operation.send_frozen)
-    # With record or patient privacy, the weights apply to each record's gradient, with any loss.
-    trainer_weights_classes = job.training.class_weights and operation.protects in ("", "site")
-    if trainer_weights_classes and (obstacle := trainer.obstacle(Feature.CLASS_WEIGHTS)):
-        raise obstacle.as_error()
-    integers = trainer.integer_names(arrays, job.request.seed)
-    return Result(arrays=arrays, rows=rows, report={operations.INTEGERS: integers} if integers else {})
 
 
 def _check_data(job: Job, with_counts: bool) -> Result:

@@ -34,6 +34,8 @@ class Job(DecodedRequest):
     """The version of the site's state to use, if the run has site state."""
     state_warning: str = ""
     """Set if the site does not have that version."""
+    pair_keys: dict[str, bytes] = dataclasses.field(default_factory=dict, repr=False)
+    """In a masked comparison: the key that the site shares with each other site of the session."""
 
     @property
     def model(self) -> Arrays:

@@ -22,6 +22,10 @@ from fl.worker.job import Job, Result
 NAMES: Mapping[type[operations.Operation], str] = {
     operations.Initialise: "initialise",
     operations.FetchBase: "fetch base model",
+    operations.DescribeModel: "describe initial model",
+    operations.CompareModels: "compare initial models",
+    operations.SendIdentical: "send identical tensors",
+    operations.AverageModels: "average initial models",
     operations.Ping: "ping",
     operations.CheckData: "data check",
     operations.CountClasses: "count classes",
@@ -69,10 +73,10 @@ def of_result(job: Job, rule: Rule, exact: Result) -> Release:
         protection, rows = "plain" if "rows" in exact.report else "none", exact.report.get("rows")
     elif isinstance(job.operation, operations.Personalise) and exact.rows:  # the fine-tuned model stays at the site
         protection, rows = "none", exact.rows
-    elif isinstance(job.operation, operations.Initialise) and exact.rows:  # a script builds it after reading the data
-        protection, rows = "plain", exact.rows
-    elif not rule.releases:
+    elif not rule.releases or isinstance(job.operation, operations.CompareModels):  # it shows only what is equal
         return job.release
+    elif isinstance(job.operation, operations.Initialise | operations.FetchBase | operations.AverageModels):
+        protection, rows = "masked" if job.is_masked else "plain", exact.rows or None
     elif job.private:
         protection, rows = "masked+noised" if job.is_masked else "noised", exact.rows or None
     elif analysis_checks.is_fit(job) and _reveals_site(job):

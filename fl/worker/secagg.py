@@ -90,6 +90,7 @@ def answer_securely(
     *,
     policy: SitePolicy | None = None,
     on_accepted: Callable[[RoundConfig, tuple[str, ...], bytes], None] | None = None,
+    on_pair_key: Callable[[str, bytes], None] | None = None,
     write_vector: Callable[[Iterable[Vector], Algorithm], VectorFile] | None = None,
     trains_on: str | None = None,
     approved: tuple[str, ...] = (),
@@ -108,6 +109,7 @@ def answer_securely(
         noise_key: See ``LocalModel``.
         policy: The owner's policy, if the caller has already read it.
         on_accepted: See ``LocalModel``. It always gets the model's BLAKE3, so that attempts can be compared.
+        on_pair_key: See ``LocalModel``.
         write_vector: See ``LocalModel``.
         trains_on: The dataset, if the sum is an exact update. Together with the model, that is its subject.
         approved: See ``SiteSession``.
@@ -165,6 +167,7 @@ def answer_securely(
             noise_key=noise_key,
             rounding_key=rounding_key,
             on_accepted=accept,
+            on_pair_key=on_pair_key,
             write_vector=write_vector,
         )
     state_key = secure._derive_key(site, b"fedfleet sealed session")

@@ -36,6 +36,7 @@ from fl.protocol._time_parts import IS_RESUMED
 from fl.protocol.operations import (
     _BASELINE_OPERATIONS,
     CheckData,
+    CompareModels,
     CountClasses,
     Operation,
     computes,
@@ -56,7 +57,7 @@ from fl.tasks.interface.site import use_site
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.weights.frozen import OTHER_BASE, BaseMismatchError
 from fl.updates import LocalUpdate, Step, at_site
-from fl.worker import releases, site_state
+from fl.worker import initial_model, releases, site_state
 from fl.worker._update_slot import Offer
 from fl.worker.compute import compute, training_config_for
 from fl.worker.job import Job, Result
@@ -250,7 +251,7 @@ class Worker:
         assert job.secure
         request = job.request
         arrays = job.arrays
-        subjects: tuple[str, ...] = ()
+        subjects = initial_model.subjects(job)
         if rule.is_query and computes(request):  # the answer takes the place of an update
             arrays = job.query.layout.split(np.zeros(job.query.size, np.float32))
             subjects = () if job.private else job.query.subjects_at(job.site)
@@ -272,6 +273,7 @@ class Worker:
                 noise_key,
                 policy=job.policy.secagg,
                 on_accepted=kept.accept if kept else None,
+                on_pair_key=job.pair_keys.__setitem__ if isinstance(job.operation, CompareModels) else None,
                 write_vector=self.write_vector,
                 trains_on=access.dataset if rule.is_update and not job.private else None,
                 approved=access.approved_cohorts or (),

@@ -26,7 +26,7 @@ from fl.protocol.operations import FetchBase
 from fl.protocol.port import Reply
 from fl.system._file_errors import writing
 from fl.system.files import sync_directory
-from fl.tasks.weights.frozen import base_of, local_names
+from fl.tasks.weights.frozen import FrozenBase, base_of
 
 log = logging.getLogger(__name__)
 
@@ -47,29 +47,36 @@ INCOMPLETE = (
 )
 
 
-def fetch_base(exchange: Exchange, trained: Layout, seed: int, deadline_s: float, *, first: str = "") -> None:
-    """Store a site's copy of all tensors in the journal, unless the task's own roles keep them at the sites.
+def store_base(journal: Journal, arrays: Arrays, base: FrozenBase, trained: Layout) -> None:
+    """Keep a fresh model with all its tensors until the run completes.
+
+    Raises:
+        UnusableError: If it lacks a trained tensor, or is not finite.
+    """
+    shapes = dict(Layout.of(arrays).entries)
+    if any(shapes.get(name) != shape for name, shape in trained.entries if name != base.entry):
+        raise spool.UnusableError("wrong_shape", "the whole model lacks a trained tensor")
+    spool.spool(journal.directory / BASE_FILE, arrays, None)
+
+
+def fetch_base(
+    exchange: Exchange, base: FrozenBase, trained: Layout, seed: int, deadline_s: float, *, first: str = ""
+) -> None:
+    """Store one site's copy of all tensors in the journal, unless the task's own roles keep them at the sites.
 
     Args:
         exchange: The connection to the sites.
+        base: The base of the run's model.
         trained: The layout of the run's model.
         seed: The seed of the run's request for initial parameters.
         deadline_s: How long to wait for each site.
         first: The site to ask first.
     """
-    names = dict(trained.entries)
-    if (base := base_of(names)) is None or local_names(names):  # without its local tensors a model is never complete
-        return
-    path = exchange.journal.directory / BASE_FILE
     request = FetchBase(entry=base.entry).request(round=0, attempt=2, seed=seed)
 
     def store(reply: Reply) -> bool:
-        if not reply.arrays or base_of(reply.arrays):
-            return True  # the task overrides ``role`` or ``is_shared``
-        shapes = dict(Layout.of(reply.arrays).entries)
-        if any(shapes.get(name) != shape for name, shape in trained.entries if name != base.entry):
-            raise spool.UnusableError("wrong_shape", "the whole model lacks a trained tensor")
-        spool.spool(path, reply.arrays, None)
+        if reply.arrays and not base_of(reply.arrays):  # otherwise the task overrides ``role`` or ``is_shared``
+            store_base(exchange.journal, reply.arrays, base, trained)
         return True
 
     online = exchange.await_sites("the frozen parameters")

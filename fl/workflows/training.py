@@ -36,7 +36,6 @@ from fl.aggregation._outages import is_interruption
 from fl.aggregation._reply_window import BUSY, ReplyWindow
 from fl.aggregation.overrides import strategy_options
 from fl.aggregation.plain import PlainCollector
-from fl.aggregation.transport import list_reasons
 from fl.aggregation.variables import Broadcast, check_variables
 from fl.arrays import ArrayFile, Arrays, FileArrays, Layout
 from fl.config import load, share_or_count, to_dict
@@ -53,7 +52,7 @@ from fl.privacy.guarantee import Guarantee
 from fl.protocol import _time_parts
 from fl.protocol._activity import ReportsActivity
 from fl.protocol._causes import Cause, has_cause, with_cause
-from fl.protocol.operations import INTEGERS, Evaluate, Initialise
+from fl.protocol.operations import Evaluate
 from fl.protocol.port import Amendable, Reply, Request, Sites
 from fl.runfile import RunConfig
 from fl.secagg.parameters import MIN_SITES
@@ -77,15 +76,13 @@ from fl.workflows import (
 from fl.workflows._engine import BaseEngine
 from fl.workflows._engine import CentreEvaluation as CentreEvaluation
 from fl.workflows._value_checks import ValueChecks
+from fl.workflows.initial_model import Created, InitialModel
 from fl.workflows.modes import mode_for
 
 if TYPE_CHECKING:
     from fl.aggregation.credentials import Credentials
 
 log = logging.getLogger(__name__)
-
-MAX_BASE_CANDIDATES = 5
-"""If this many sites each report a different frozen base model, the run uses the last one."""
 
 
 class Engine(BaseEngine):
@@ -108,6 +105,7 @@ class Engine(BaseEngine):
         self.mode = mode_for(self.exchange, config, credentials)
         self.terms = self.mode.terms
         self.collect = self.mode.collector(strategy)
+        self.initial_model = InitialModel(self.exchange, config, self.credentials)
         self._kept_best: int | None = None
 
     def _recover(self) -> None:
@@ -283,27 +281,27 @@ class Engine(BaseEngine):
             initial = FileArrays(Path(self.config.run.initial_model), "")  # releases its pages as they are read
             with initial.file:
                 _adapters.check_table(self.config.task, initial.file)
-                if self.terms and ":" in self.config.task["name"]:  # a site checks that the model can train privately
-                    self._fetch_initial_model(path)
                 arrays = complete_model.trained_arrays(initial.file) or initial
-                if self.config.personalisation or local_names(arrays):  # only a site can tell which tensors are local
-                    local = local_names(dict(self._fetch_initial_model(path)[0].entries))
+                must_rehearse = self.terms and ":" in self.config.task["name"]  # whether it can train privately
+                if must_rehearse or self.config.personalisation or local_names(arrays):
+                    local = self.initial_model.local_names()  # only a site can tell
                     if local or local_names(arrays):
                         arrays = personalisation.warm_start(self.exchange, arrays, local)
                 layout, digest = self._spool_model(path, arrays, integer_header.names_in(initial.file.metadata))
                 del arrays
-            source = self.config.run.initial_model
+            created = Created(layout, digest, self.config.run.initial_model)
         else:
-            layout, digest, source = self._fetch_initial_model(path)
+            created = self.initial_model.create(partial(self._spool_model, path))
+        layout = created.layout
         names = dict(layout.entries)
         personalisation.check_model(self.config, names)
+        event = events.ModelInitialised(
+            source=created.source, digest=created.digest, parameters=layout.size, sites=created.sites
+        )
         if self.config.run.send_frozen is not False:
-            seed, site = seeding.derive(self.config.run.seed, "initialise"), source.removeprefix("site ")
-            first = "" if self.config.run.initial_model else site
-            complete_model.fetch_base(self.exchange, layout, seed, self._deadline_s(0), first=first)
+            self.initial_model.fetch_base(layout, first=next(iter(event.built_by), ""))
         split = "" if self.exchange.split == data_checks.POSITION else self.exchange.split
-        event = events.ModelInitialised(source=source, digest=digest, parameters=layout.size, split=split)
-        event = dataclasses.replace(event, local_tensors=len(local_names(names)))
+        event = dataclasses.replace(event, split=split, local_tensors=len(local_names(names)))
         if self._initial_guarantee:
             event = dataclasses.replace(event, guarantee=to_dict(self._initial_guarantee))
         if (base := base_of(names)) and base.size_bytes:
@@ -328,50 +326,6 @@ class Engine(BaseEngine):
         header |= integer_header.as_header(integers)
         header |= ancestry.as_header(self._initial_guarantee)
         return spool.spool(path, arrays, None, metadata=header)
-
-    def _fetch_initial_model(self, path: Path) -> tuple[Layout, str, str]:
-        """Fetch the initial parameters from the first site that returns them; the seed makes all sites' identical.
-
-        With a frozen base model, ask until two sites agree, so that a damaged base cannot exclude all other sites.
-        """
-        seed = seeding.derive(self.config.run.seed, "initialise")
-        protects = self.terms.protects if self.terms else ""
-        operation = Initialise(send_frozen=bool(self.config.run.send_frozen), protects=protects)
-        request = operation.request(round=0, attempt=1, seed=seed)
-        candidates: list[tuple[Layout, str, str]] = []
-        refused, max_wait = set[str](), self.exchange.training_window_timeout()
-        space_wait = self.exchange.window(self.config.round.wait_s)
-        while True:
-            online = self.exchange.await_sites("initial parameters")  # possibly millions; one is needed
-            site = next((site for site in online if site not in refused), None)
-            if site is None:
-                if candidates:
-                    return candidates[-1]
-                if self.exchange.await_hours("initial parameters", self.exchange.online(), max_wait):
-                    continue
-                if self.exchange.await_space(refused, space_wait):
-                    refused.clear()
-                    continue
-                raise TooFewSitesError(
-                    f"no site could create the initial parameters{list_reasons(self.state.never_trained)}",
-                    hint="the journal records each site's error",
-                )
-            self.exchange.sites.ask([site], request, None)
-            for reply, waited_s in ReplyWindow(self.exchange, self._deadline_s(0)).replies(request, {site}):
-                spooled = self.exchange.process_reply(
-                    reply,
-                    waited_s,
-                    lambda reply: self._spool_model(path, reply.arrays or {}, reply.report.get(INTEGERS)),
-                )
-                if spooled:
-                    is_agreed = any(spooled[0] == layout for layout, _, _ in candidates)
-                    candidates.append((*spooled, f"site {site}"))
-                    if is_agreed or len(candidates) == MAX_BASE_CANDIDATES or not base_of(dict(spooled[0].entries)):
-                        return candidates[-1]
-            if site in self.exchange._outages.lacking_room:
-                continue
-            if site not in self.exchange.closed() or not max_wait.left_s:
-                refused.add(site)
 
     # ---- train: from sites' updates to the next model ----
 

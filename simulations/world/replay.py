@@ -131,7 +131,8 @@ class Deployed:
             ConfigError: If a site that the run selected is not among them.
         """
         measured = self.state.measured.survivors if self.state.measured else ()
-        seen = sorted({name for attempt in self.attempts for name in attempt.opened.cohort}.union(measured))
+        builders = self.state.initialised.sites if self.state.initialised else ()
+        seen = sorted({name for attempt in self.attempts for name in attempt.opened.cohort}.union(measured, builders))
         count = sites or max(len(seen), *(attempt.opened.online for attempt in self.attempts))
         names: Sequence[str] = seen if len(seen) == count else NumberedSiteNames(count)
         if unknown_site := next((name for name in seen if name not in names), None):

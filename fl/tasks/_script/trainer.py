@@ -47,7 +47,6 @@ class ScriptTrainer(Trainer):
     """Trains and evaluates through ``fedfleet_script.rounds``."""
 
     features = frozenset({Feature.POOLED_METRICS, Feature.SITE_PRIVACY})
-    reads_data_first = True
     task: command.LocatedScript
 
     def obstacle(self, feature: Feature) -> Obstacle | None:
@@ -82,7 +81,7 @@ class ScriptTrainer(Trainer):
     def initial_arrays(self, seed: int, *, with_frozen: bool) -> dict[str, F32]:
         site = current_site()
         if any((directory / TRAINED).exists() for directory in self._directories(site)):
-            # The script may resume from its checkpoint, and the initial model leaves without masking.
+            # The script may resume from its checkpoint, and the run would then start from a trained model.
             problem = "the script has already trained here, so its model may no longer be the initial one"
             raise TaskError(problem, hint="start a new run, or set run.initial_model", public=True)
         with self._script(site, is_new=True) as script:

@@ -92,9 +92,6 @@ class Trainer(abc.ABC):
     features: ClassVar[frozenset[Feature]] = frozenset()
     """What the class implements. A run that needs anything else is refused."""
 
-    reads_data_first: ClassVar[bool] = False
-    """Whether the initial model is built by code that has read the site's data, so that it may depend on records."""
-
     def __init__(self, task: Any) -> None:
         self.task = task
         if _opt_in.methods_of(task):

@@ -60,10 +60,12 @@ class BaseMismatchError(TaskError):
     """The local frozen base differs from the one that the run was trained on."""
 
     def __init__(self, here: str, wanted: str) -> None:
+        hint = "use the same files of the base model, and the same versions of its libraries, everywhere"
         super().__init__(
             f"base model mismatch: the frozen part has sha256 {here[:16]} here, but {wanted[:16]} in the run",
-            hint="use the same files of the base model, and the same versions of its libraries, everywhere",
-            public=True,
+            hint=hint,
+            # Guesses about a frozen tensor that was built from the data could be tested against the site's digest.
+            public=f"base model mismatch: the frozen part does not have the run's sha256 {wanted[:16]}; {hint}",
         )
 
 

@@ -42,6 +42,7 @@ pytestmark = [pytest.mark.guarantee, pytest.mark.guarantee]
 
 TASK = Digits(network="linear")
 OPERATIONS = sorted(name for name, it in vars(operations).items() if isinstance(it, type) and Operation in it.__bases__)
+OPERATIONS.remove("InitialStep")
 NO_STATISTICS = {"Initialise", "FetchBase", "Ping", "CheckData", "Personalise"}
 HAVE_A_PRIVATE_FORM = {"Train", "RunQuery", "Ping", "CheckData", "Personalise"}
 STATISTICS, QUERY, CHARGED = set(OPERATIONS) - NO_STATISTICS, {"RunQuery"}, {"Train", "RunQuery"}
@@ -109,7 +110,9 @@ def answer(directory, request, model, restriction=""):
 
 def test_every_operation_has_a_rule_and_every_key_of_the_policy_a_test():
     baselines = set(operations._BASELINE_OPERATIONS)  # kinds of Personalise
-    assert sorted(it.__name__ for it in request_checks.RULES.keys() - baselines) == OPERATIONS
+    steps = set(operations._INITIAL_STEPS)  # in tests/fl/workflows/test_initial_model.py
+    assert steps <= request_checks.RULES.keys()
+    assert sorted(it.__name__ for it in request_checks.RULES.keys() - baselines - steps) == OPERATIONS
     assert {request_checks.RULES[it] for it in baselines} == {request_checks.RULES[operations.Personalise]}
     assert releases.NAMES.keys() == request_checks.RULES.keys()
     tables = {"secagg": SitePolicy, "data": DataPolicy, "analyses": AnalysisPolicy, "privacy": PrivacyPolicy}

@@ -1,0 +1,159 @@
+"""The masked sums behind an initial model: the comparison of the sites' tensors, and the mean of those that differ."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import itertools
+import math
+from collections.abc import Collection, Mapping, Sequence
+from typing import Any
+
+import numpy as np
+
+from fl.aggregation.aggregator import PLACEHOLDER_LAYOUT, Aggregator, digest_of
+from fl.arrays import F32, Layout, write_arrays
+from fl.errors import TooFewSitesError
+from fl.protocol.operations import AverageModels, CompareModels, InitialStep
+from fl.runfile import RunConfig
+from fl.secagg import comparison
+from fl.secagg.masked_sum import RoundSum
+from fl.secagg.parameters import MIN_SITES
+from fl.secagg.sidevector import SUM
+from fl.tasks.weights.frozen import base_of
+from fl.tasks.weights.outline import Outline
+
+MAX_WIDE_ELEMENTS = 1 << 18
+"""The wide encoding needs no range, but is slow. The smallest tensors get it, because statistics are among them."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Comparison:
+    """The result of a masked comparison.
+
+    Attributes:
+        sites: The sites that were compared.
+        sums: For each of the outline's names, the sum that only the sender can interpret.
+        odd_site: The site whose frozen base differs from the one that all others have; empty if there is none.
+    """
+
+    sites: tuple[str, ...]
+    sums: tuple[str, ...]
+    odd_site: str
+
+
+class InitialSums:
+    """Computes masked sums of the models that the sites build. Each adds the sites that fail to ``excluded``."""
+
+    def __init__(self, aggregator: Aggregator, config: RunConfig) -> None:
+        self._aggregator = aggregator
+        self._config = config
+        self._numbers = itertools.count(1)
+
+    def compare(
+        self, build: InitialStep, outline: Outline, sites: Sequence[str], excluded: dict[str, str]
+    ) -> Comparison:
+        """Compare the sites' models for the first of them.
+
+        Raises:
+            TooFewSitesError: If too few sites take part, or one drops out after it has dealt its shares.
+        """
+        slots = range(len(outline.names))
+        left_out = {site: f"without {site}" for site in sites} if base_of(outline.names) else {}
+        names = [name for slot in (*slots, *left_out.values()) for name in comparison.names(slot)]
+        step = build.as_step(CompareModels, outline=outline.digest, sender=sites[0], sites=tuple(left_out))
+        total = self._sum(step, PLACEHOLDER_LAYOUT, sites, excluded, max_dropout_fraction=0.0, metrics=names)
+        totals = total.side.totals
+        odd_sites = []
+        if left_out and len(total.survivors) > MIN_SITES:
+            odd_sites = [site for site in total.survivors if comparison.is_zero(left_out[site], totals)]
+        return Comparison(
+            sites=total.survivors,
+            sums=tuple(comparison.total_of(slot, totals) for slot in slots),
+            odd_site=odd_sites[0] if len(odd_sites) == 1 else "",
+        )
+
+    def mean(
+        self, build: InitialStep, layout: Layout, sites: Sequence[str], excluded: dict[str, str]
+    ) -> tuple[dict[str, F32], tuple[str, ...]]:
+        """Return the unweighted mean of some tensors, and the sites in it.
+
+        Raises:
+            TooFewSitesError: If too few sites take part.
+        """
+        if wide := _smallest(layout):
+            try:
+                return self._mean(build, layout, sites, dict(excluded), wide)
+            except TooFewSitesError:
+                pass  # a value exceeds the wide range, or that range exceeds the owners' secagg.max_clip
+        return self._mean(build, layout, sites, excluded, ())
+
+    def _mean(
+        self, build: InitialStep, layout: Layout, sites: Sequence[str], excluded: dict[str, str], wide: Collection[str]
+    ) -> tuple[dict[str, F32], tuple[str, ...]]:
+        names = [name for name, _ in layout.entries]
+        clips: Mapping[str, float] = {}
+        if narrow := tuple(name for name in names if name not in wide):
+            bounds = {name: f"{SUM}{index}" for index, name in enumerate(narrow)}
+            step = build.as_step(AverageModels, bounded=narrow)
+            total = self._sum(step, PLACEHOLDER_LAYOUT, sites, excluded, metrics=list(bounds.values()))
+            clips = {name: total.side.totals.get(bound) or 1.0 for name, bound in bounds.items()}
+            sites = total.survivors
+        step = build.as_step(AverageModels)
+        total = self._sum(step, layout, sites, excluded, metrics=(), clips=clips, wide=wide, strict=names)
+        return layout.split(total.mean_P), total.survivors
+
+    def _sum(
+        self, step: InitialStep, layout: Layout, sites: Sequence[str], excluded: dict[str, str], **options: Any
+    ) -> RoundSum:
+        attempt = functools.partial(self._attempt, step, layout, sites, excluded, **options)
+        return self._aggregator.repeat_if_held(attempt, excluded)
+
+    def _attempt(
+        self,
+        step: InitialStep,
+        layout: Layout,
+        sites: Sequence[str],
+        excluded: dict[str, str],
+        *,
+        max_dropout_fraction: float = 1.0,
+        **options: Any,
+    ) -> RoundSum:
+        """Make one attempt in a session of its own. The sites get zeros with this layout in place of a model."""
+        masking = self._aggregator.masking
+        assert masking
+        assert self._config.secagg
+        journal = self._aggregator.exchange.journal
+        number = next(self._numbers)
+        section = dataclasses.replace(
+            self._config.secagg,
+            profile=self._config.secagg.profile if layout is PLACEHOLDER_LAYOUT else "standard",
+            l2_clip=0.0,
+            weight_cap=0,
+            max_dropout_fraction=min(self._config.secagg.max_dropout_fraction, max_dropout_fraction),
+        )
+        zeros_P = np.zeros(layout.size, np.float32)
+        session = masking.credentials.session(
+            section,
+            layout,
+            zeros_P,
+            run_id=journal.state.session_id(f"initial model {number}"),
+            round=1,
+            attempt=1,
+            sites=sites,
+            task=digest_of(self._config.task),
+            **options,
+        )
+        path = journal.round_directory(0) / f"secagg-initial-{number}.safetensors"
+        write_arrays(path, layout, [zeros_P], durable=False)
+        try:
+            return self._aggregator.attempt_masked(step, session, sites, path, excluded, attempt=number)
+        finally:
+            path.unlink()
+
+
+def _smallest(layout: Layout) -> list[str]:
+    sizes = {name: math.prod(shape) for name, shape in layout.entries}
+    names = sorted(sizes, key=sizes.__getitem__)
+    totals = itertools.accumulate(sizes[name] for name in names)
+    return [name for name, total in zip(names, totals, strict=True) if total <= MAX_WIDE_ELEMENTS]
