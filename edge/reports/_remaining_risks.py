@@ -1,4 +1,4 @@
-"""What others can still learn under a policy. A test keeps ``docs/remaining-risks.md`` identical to these texts."""
+"""What others can still learn under a policy. A test checks that ``docs/remaining-risks.md`` has these texts."""
 
 from __future__ import annotations
 

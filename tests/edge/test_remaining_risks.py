@@ -8,16 +8,29 @@ from fl.policy.templates import PRESETS
 from tests.support.owner import Owner
 
 PAGE = Path(__file__).parents[2] / "docs" / "remaining-risks.md"
-POLICIES = {f"The {name} preset": text for name, text in PRESETS.items()} | {
-    "A required privacy budget": PRESETS["strict"].replace("[privacy]", "[privacy]\nrequired = true\nepsilon = 3"),
-}
+POLICIES = PRESETS | {"budget": PRESETS["strict"].replace("[privacy]", "[privacy]\nrequired = true\nepsilon = 3")}
 
 
-@pytest.mark.parametrize("heading", POLICIES)
-def test_the_command_prints_the_pages_section(heading, tmp_path, capsys):
+def printed(policy, tmp_path, capsys):
     owner = Owner(tmp_path, capsys)
-    owner.home.policy.write_text(POLICIES[heading])
-    section = PAGE.read_text().split(f"## {heading}\n")[1].split("##")[0]
-    rows = dict(line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith(("| a", "| the")))
-    assert owner.json("policy", "check")["remaining_risks"] == rows
-    assert " ".join(f"{who} {risk}" for who, risk in rows.items()) in owner.run("policy", "check")
+    owner.home.policy.write_text(POLICIES[policy])
+    risks = owner.json("policy", "check")["remaining_risks"]
+    assert " ".join(f"{who} {risk}" for who, risk in risks.items()) in owner.run("policy", "check")
+    return risks
+
+
+def test_the_pages_only_table_has_the_rows_that_a_strict_site_prints(tmp_path, capsys):
+    lines = PAGE.read_text().splitlines()
+    assert sum(line.startswith("|---") for line in lines) == 1
+    rows = {tuple(line.strip("| ").split(" | ")[::2]) for line in lines if line.startswith("| ")}
+    risks = printed("strict", tmp_path, capsys)
+    assert list(risks) == ["a project member", "an operator", "a malicious centre", "the limit"]
+    assert risks.items() <= rows
+
+
+@pytest.mark.parametrize(("policy", "start"), [("open", "Under the open"), ("budget", "With a required")])
+def test_the_page_states_what_another_policy_prints(policy, start, tmp_path, capsys):
+    item = " ".join(PAGE.read_text().split(f"* **{start}")[1].split("\n* ")[0].split())
+    risks = printed(policy, tmp_path, capsys)
+    assert len(risks) == 3
+    assert all(risk in item for risk in risks.values())
