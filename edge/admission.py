@@ -133,7 +133,8 @@ def _admit_by_policy(
         if not is_repeat:
             approvals.keep_for_review(home, request, dataset.name, gaps[0])  # the owner may want to allow this code
         raise RefusedError(gaps[0])
-    if not request.is_run_file and (gaps := _gaps.of_masks(policy, request)):  # no task of an app would refuse it
+    # No task of an app would refuse it.
+    if not request.is_run_file and (gaps := _gaps.of_masks(policy, request, dataset)):
         raise RefusedError(gaps[0])
     access = _offered_access(policy, request, dataset)
     return Admission(dataset, access, shares_progress=_shares_progress(policy, request, access))
@@ -163,7 +164,7 @@ def _admit_by_approval(
 def _offered_access(policy: Policy, request: SiteRequest, dataset: Dataset) -> DataAccess:
     """Pass on a written permission, because the task of a site without keys for masks has only the default policy."""
     access = dataset.access(policy)
-    if request.is_run_file and policy.secagg.allows_unmasked():
+    if request.is_run_file and policy.secagg.allows_unmasked(is_approved=bool(dataset.allow.unmasked)):
         return dataclasses.replace(access, permits_unmasked=True)
     return access
 

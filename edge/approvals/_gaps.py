@@ -69,7 +69,7 @@ class Gaps:
 def find(policy: Policy, request: SiteRequest, dataset: Dataset) -> Gaps:
     """Return a request's gaps; raises ``RefusedError`` if the request is invalid."""
     active = [*of_code(policy, request), *_of_offer(policy, request, dataset), *of_intervals(policy, request)]
-    active += of_masks(policy, request)
+    active += of_masks(policy, request, dataset)
     of_analyses = _of_analyses(policy, request)
     undeclared = _undeclared(policy, request, dataset)
     if of_analyses and not _may_fit(request):  # evaluating a fitted model discloses none of the fit's sums
@@ -99,9 +99,9 @@ def is_unmasked(request: SiteRequest) -> bool:
     return app_masks.of_bundle(request.bundle) is not Masks.ALL
 
 
-def of_masks(policy: Policy, request: SiteRequest) -> list[str]:
+def of_masks(policy: Policy, request: SiteRequest, dataset: Dataset) -> list[str]:
     """Trust in the code does not cover unmasked results. There is no gap if no approval could let them leave."""
-    if policy.secagg.allows_unmasked() or not is_unmasked(request):
+    if policy.secagg.allows_unmasked(is_approved=bool(dataset.allow.unmasked)) or not is_unmasked(request):
         return []
     if request.is_run_file:
         is_refused = policy.secagg.required or (policy.needs_noise and not is_private(request))
@@ -142,7 +142,7 @@ def of_study(home: Home, policy: Policy, entry: store.Entry, dataset: Dataset) -
         *_of_base(policy, scope.base["digest"] if scope.base else ""),
         *_of_offer(policy, request, dataset),
         *of_intervals(policy, request),
-        *of_masks(policy, request),
+        *of_masks(policy, request, dataset),
         *_of_analyses(policy, request),
         *of_selections(_undeclared(policy, request, dataset), dataset),
     ]

@@ -17,7 +17,8 @@ FILE = f"{DIRECTORY}/points.csv"
 
 RUN_FILE = f"""\
 # fl fleet apply trains this on the first wave, before it changes the other sites.
-# The dataset is synthetic (smoke_data in the fleet file), because this run has no secure aggregation.
+# The dataset is synthetic (smoke_data in the fleet file), because the first wave may be too small for masks.
+secagg = false
 
 [run]
 name = "smoke"
@@ -42,15 +43,18 @@ def table() -> str:
     return "".join(["x,y,side\n", *rows])
 
 
-def added_to(values: dict[str, Any]) -> dict[str, Any]:
-    """Return chart values that also offer the dataset."""
+def added_to(values: dict[str, Any], *, takes_runs: bool) -> dict[str, Any]:
+    """Return chart values that also offer the dataset. A site that gets no request needs no permission for its run."""
+    allow: dict[str, Any] = {"categories": {"side": ["below", "above"]}}
+    if takes_runs:
+        allow["unmasked"] = True
     volume = {"name": NAME, "hostPath": DIRECTORY, "readOnly": True}
     dataset = {
         "name": NAME,
         "volume": NAME,
         "description": "Synthetic points for smoke runs",
         "population": NAME,
-        "allow": {"categories": {"side": ["below", "above"]}},
+        "allow": allow,
     }
     volumes = values.get("data") or ()
     datasets = values.get("datasets") or ()

@@ -167,7 +167,7 @@ def wanted(fleet: Fleet) -> dict[str, DesiredState]:
         policy = _policy(site)
         files, images = _parts(manifest, site)
         images = task_images.select(site, images, cuda)
-        parsed = chart_values(fleet, site, images)
+        parsed = chart_values(fleet, site, images, revision)
         if site.is_serving and "image" not in parsed["serving"]:
             raise ConfigError(
                 f"site {site.id} has no image for its model servers",
@@ -203,7 +203,9 @@ def wanted(fleet: Fleet) -> dict[str, DesiredState]:
     return found
 
 
-def chart_values(fleet: Fleet, site: Site, images: tuple[Image, ...]) -> dict[str, Any]:
+def chart_values(
+    fleet: Fleet, site: Site, images: tuple[Image, ...], revision: int = handshake.REVISION
+) -> dict[str, Any]:
     """Return the ``fl-site`` chart values generated from the fleet file, overridden by the site's ``values``."""
     values: dict[str, Any] = {
         "site": {"id": site.id},
@@ -245,7 +247,7 @@ def chart_values(fleet: Fleet, site: Site, images: tuple[Image, ...]) -> dict[st
                 image_values = {key: image_values}
             values = merged(values, image_values)
     values = merged(values, site.values)
-    return _smoke_data.added_to(values) if site.smoke_data else values
+    return _smoke_data.added_to(values, takes_runs=revision >= handshake.REVISION) if site.smoke_data else values
 
 
 def _parts(manifest: Manifest, site: Site) -> tuple[tuple[File, ...], tuple[Image, ...]]:

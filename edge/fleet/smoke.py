@@ -9,6 +9,7 @@ from typing import Any
 
 import tomli_w
 
+from edge.fleet import _smoke_data
 from fl.errors import ConfigError
 from fl.runfile import RunConfig
 
@@ -16,7 +17,8 @@ from fl.runfile import RunConfig
 def text_for(run_file: Path, sites: Sequence[str]) -> str:
     """Return the run file's text, restricted to these sites.
 
-    Site counts above the number of canaries are reduced to that number, so that all canaries must then reply.
+    Site counts above the number of canaries are reduced to that number, so that all canaries must then reply. A run
+    on the synthetic dataset is unmasked unless its file says otherwise, so that one canary is enough.
 
     Args:
         run_file: The fleet file's ``rollout.smoke``.
@@ -43,7 +45,10 @@ def text_for(run_file: Path, sites: Sequence[str]) -> str:
         cohort=_at_most(config.round.cohort, len(chosen)),
         quorum=_at_most(config.round.quorum, len(chosen)),
     )
-    return tomli_w.dumps(_without_none(dataclasses.replace(config, round=rounds).to_dict()))
+    tables = _without_none(dataclasses.replace(config, round=rounds).to_dict())
+    if config.run.dataset == _smoke_data.NAME:
+        tables.setdefault("secagg", False)
+    return tomli_w.dumps(tables)
 
 
 def _at_most(requested: int | float, count: int) -> int | float:

@@ -109,8 +109,11 @@ def _check_one(
         yield "path", "failed", f"no such file or directory: {path}"
         return
     yield "path", "ok", str(path)
+    if dataset.allow.unmasked and not policy.secagg.required:
+        yield "unmasked", "ok", "the centre may read this site's own results without an approval (allow.unmasked)"
     if policy.data.selections == "declared":
-        listed = "; ".join(f"{key}: {', '.join(value)}" for key, value in _allowed(dataset).items())
+        selections = {key: value for key, value in _allowed(dataset).items() if key != "unmasked"}
+        listed = "; ".join(f"{key}: {', '.join(value)}" for key, value in selections.items())
         advice = f"every selection needs an approval; see fl site dataset propose {name}"
         yield "allow", "ok" if listed else "warning", listed or advice
     with data_warnings.collect() as warnings:

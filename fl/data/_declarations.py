@@ -32,6 +32,10 @@ class Declarations:
     settings: Mapping[str, Any] = dataclasses.field(default_factory=dict, hash=False)
     """The values that a run may give to other selecting keys of `[task]`, such as `{ step = [30], until = [360] }`."""
 
+    unmasked: bool | None = None
+    """Whether results of this dataset may leave the site without masks, as `secagg.unmasked = "allow"` permits for all
+    datasets. It is meant for public or synthetic data, and `secagg.required` still refuses."""
+
     def __post_init__(self) -> None:
         for key, allowed in self.settings.items():
             if not isinstance(allowed, (list, tuple)):

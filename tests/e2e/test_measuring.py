@@ -34,14 +34,14 @@ def test_each_site_reports_whether_it_is_ready(running):
     assert sum(site["people"] for site in ready.values()) == 120
 
 
-@pytest.mark.parametrize("how", [[], ["--secagg"]])
+@pytest.mark.parametrize("how", [["--no-secagg"], []])
 def test_federated_statistics_match_the_pooled_table(running, how, tmp_path):
     done = fl("data", "describe", RUN, "--json", "--html", tmp_path / "data.html", *how, home=running.home)
     assert done.returncode == 0, done.stderr
     found = json.loads(done.stdout)
     visits = pd.concat(pd.read_parquet(path) for path in running.home.rglob("shard.parquet"))
     columns = {column["name"]: column for column in found["columns"]}
-    assert (found["rows"], found["people"], found["secure"]) == (len(visits), 120, bool(how))
+    assert (found["rows"], found["people"], found["secure"]) == (len(visits), 120, not how)
     assert columns["age"]["mean"] == pytest.approx(visits.age.mean(), rel=1e-6)
     assert columns["sepsis"]["values"]["ja"] == (visits.sepsis == "ja").sum()
     assert "120 people" in (tmp_path / "data.html").read_text()

@@ -3,10 +3,22 @@
 import tomllib
 
 import pytest
+import tomli_w
 
+from edge.admission import admit
+from edge.fleet import _smoke_data
 from edge.fleet.smoke import text_for
-from fl.errors import ConfigError
-from fl.runfile import RunConfig
+from edge.reports import dataset_check
+from fl.errors import ConfigError, NotNowError
+from fl.policy.loader import Policy
+from fl.runfile import RunConfig, options
+from fl.tasks import registry
+from fl.tasks.base import Site
+from fl.tasks.interface.training import TrainingConfig
+from fl.tasks.trainer.loop import initial_arrays
+from fl.worker.worker import Worker
+from tests.support.approvals import TRAIN, a_home, a_request
+from tests.support.policies import STRICT, merged
 
 RUN = """
 [run]
@@ -41,3 +53,36 @@ def test_sites_that_the_file_names_stay_if_they_are_canaries(run_file):
     assert config.round.sites == ("lyon",)
     with pytest.raises(ConfigError, match=r"has none of the sites that were upgraded, berlin"):
         text_for(run_file, ["berlin"])
+
+
+def test_only_a_run_on_the_synthetic_dataset_is_unmasked_without_saying_so(run_file):
+    assert "secagg" not in tomllib.loads(text_for(run_file, ["berlin"]))
+    run_file.write_text(_smoke_data.RUN_FILE.replace("secagg = false\n", ""))
+    assert tomllib.loads(text_for(run_file, ["berlin"]))["secagg"] is False
+
+
+def test_a_strict_canary_trains_on_the_synthetic_dataset_unasked_but_not_on_its_records(tmp_path):
+    home = a_home(tmp_path / "site", STRICT)
+    (entry,) = _smoke_data.added_to({}, takes_runs=True)["datasets"]
+    allowed = {"smoke": entry["allow"], "records": {"categories": entry["allow"]["categories"]}}
+    datasets = {}
+    for name, allow in allowed.items():
+        (directory := home.path / "data" / name).mkdir(parents=True)
+        (directory / "points.csv").write_text(_smoke_data.table())
+        datasets[name] = {"path": str(directory), "population": name, "allow": allow}
+    home.datasets.write_text(tomli_w.dumps({"datasets": datasets}))
+    table = tomllib.loads(_smoke_data.RUN_FILE)["task"]
+
+    def train(dataset):
+        admission = admit(home, home.site(), Policy.from_file(home.policy), a_request(TRAIN, table, dataset=dataset))
+        task = registry.create("tabular", options(table))
+        site = Site("berlin", admission.dataset.path, access=admission.access)
+        return Worker(task, TrainingConfig(), site, home=home.path).answer(TRAIN, initial_arrays(task, 1))
+
+    assert train("smoke").release.protection == "plain"
+    with pytest.raises(NotNowError, match="unmasked"):
+        train("records")
+    assert "failed" not in {finding.status for finding in dataset_check.check(home, "smoke")}
+
+    home.policy.write_text(merged(STRICT, "secagg.required = true"))
+    assert "secagg.required" in train("smoke").failure.reason
