@@ -66,6 +66,7 @@ FIELDS: Mapping[str, str] = {
     "clipped": "number of update elements that were clipped at `secagg.clip`",
     "evaluation_rows": "examples on which the survivors have evaluated the previous round's model",
     "failed_evaluations": "number of survivors whose task failed in that evaluation",
+    "count": "the metrics that three but not all survivors contribute to, with each site's encrypted token",
     "is_idle": "whether the training has changed nothing at any survivor",
     "next_clips": "the ranges that the next round proposes instead of `secagg.clip`, by tensor or strategy variable",
     "code": "machine-readable failure code; see below",

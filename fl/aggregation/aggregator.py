@@ -26,9 +26,11 @@ from fl.aggregation.transport import PortTransport, list_reasons
 from fl.arrays import I64, ArrayFile, Layout, write_arrays
 from fl.errors import RunError, TooFewSitesError
 from fl.metrics import pooled
+from fl.protocol import contributors, metric_parts
 from fl.protocol._causes import Cause, with_cause
 from fl.protocol.approval import is_pending
-from fl.protocol.operations import Operation, RunQuery
+from fl.protocol.contributors import UNCOUNTED, Count
+from fl.protocol.operations import Operation, RunQuery, with_opening
 from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.private_sum import BUDGET_SPENT
 from fl.queries import Query
@@ -65,6 +67,7 @@ class Sum:
         per_site: Each site's answer, if it was sent unmasked and the query ``is_short``.
         receipt: The signed transcript of a masked sum.
         noise: The standard deviation of the noise, in records.
+        absent: The cause of each of ``Query.parts`` that lacks three contributors. Its numbers are zeros.
     """
 
     vector_P: I64
@@ -73,6 +76,7 @@ class Sum:
     per_site: dict[str, I64] = dataclasses.field(default_factory=dict)
     receipt: bytes = b""
     noise: float = 0.0
+    absent: dict[str, str] = dataclasses.field(default_factory=dict)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -82,6 +86,8 @@ class MetricSum:
     sums: Mapping[str, float]
     num_examples: int
     num_sites: int
+    absent: Mapping[str, str] = dataclasses.field(default_factory=dict)
+    """As for a ``Sum``."""
 
 
 class Aggregator:
@@ -113,6 +119,9 @@ class Aggregator:
         self._open_session: AggregatorSession | None = None
         self._held: set[str] = set()
         """The sites that have postponed the open sum when they learnt its survivors."""
+        self._count: Count | None = None
+        """That of the last masked query. Only sums that need all their sites can rely on it without a dropout."""
+        self._tokens: dict[str, str] = {}
         self.masking = None
         if credentials:
             from fl.aggregation.masking import SecureAggregator  # imports cryptography
@@ -163,14 +172,21 @@ class Aggregator:
         self._queries += 1
         self.quorum = len(sites) if self.needs_all else self.quorum
         self.check_quorum(sites, excluded)  # before any site discloses an answer in vain
-        total = (self._masked if self.masking else self._plain)(query, sites, model, excluded)
+        total = (self._counted if self.masking else self._plain)(query, sites, model, excluded)
         self.check_quorum(total.survivors, excluded)
         if not query.is_plausible(total.vector_P, len(total.survivors)):
             raise RunError(f"the sum of the {query.kind} is impossible: a site sent an invalid answer")
         return total
 
     def sum_metrics(
-        self, operation: Operation, sites: Sequence[str], *, label: str, names: Sequence[str], attempt: int
+        self,
+        operation: Operation,
+        sites: Sequence[str],
+        *,
+        label: str,
+        names: Sequence[str],
+        attempt: int,
+        count: Count | None = None,
     ) -> MetricSum:
         """Make one attempt to sum the metrics that sites report for an operation. Failed replies are journaled.
 
@@ -178,8 +194,9 @@ class Aggregator:
             operation: An operation whose reply has metrics and no vector.
             sites: The sites that are online.
             label: Distinguishes the seed and the secure aggregation session from others of the run.
-            names: The metrics that a masked sum contains.
+            names: The metrics that a masked sum contains, and the tally if their contributors are counted.
             attempt: The number of the attempt, from 1.
+            count: That of an earlier sum of these sites. This one then opens its parts, and needs all the sites.
 
         Raises:
             TooFewSitesError: If too few sites reply, or secure aggregation fails.
@@ -187,7 +204,8 @@ class Aggregator:
         seed, failures = seeding.derive(self._config.run.seed, label), dict[str, str]()
 
         def request(stage: str) -> Request:
-            return operation.request(round=0, attempt=attempt, seed=seed, stage=stage)
+            sent = operation.request(round=0, attempt=attempt, seed=seed, stage=stage)
+            return with_opening(sent, count.opening(sites)) if count else sent
 
         def on_failure(reply: Reply, failure: Failure, waited_s: float) -> None:
             if failure.until_s is None:
@@ -215,13 +233,14 @@ class Aggregator:
         transport = PortTransport(self.exchange.sites, request, replies, partial(_open_model, path))
         try:
             session = self.masking.credentials.session(
-                self._config.secagg,
+                dataclasses.replace(self._config.secagg, max_dropout_fraction=0.0) if count else self._config.secagg,
                 PLACEHOLDER_LAYOUT,
                 zero_P,
                 run_id=self.exchange.journal.state.session_id(label),
-                round=1,
+                round=1 + bool(count),
                 attempt=attempt,
                 sites=sites,
+                n_min=len(sites) if count else MIN_SITES,
                 metrics=names,
                 task=digest_of(self._config.task),
             )
@@ -232,9 +251,14 @@ class Aggregator:
             raise TooFewSitesError(with_cause(message, Cause.UNAVAILABLE)) from err
         finally:
             path.unlink()
-        num_examples = result.side.num_examples
-        sums = {name: mean * num_examples for name, mean in result.side.metrics.items()}
-        return MetricSum(sums, num_examples, len(result.survivors))
+        side, verdict = metric_parts.read_side(tuple(names), result.side, result.survivors, self._tokens)
+        if verdict.needs_opening and verdict.count and not count:
+            with contextlib.suppress(TooFewSitesError):  # the parts are then absent
+                return self.sum_metrics(
+                    operation, result.survivors, label=label, names=names, attempt=attempt, count=verdict.count
+                )
+        sums = {name: mean * side.num_examples for name, mean in side.metrics.items()}
+        return MetricSum(sums, side.num_examples, len(result.survivors), verdict.absent)
 
     def attempt_masked(
         self,
@@ -334,20 +358,49 @@ class Aggregator:
             noise=self._noise(len(survivors), 1),
         )
 
-    def _masked(self, query: Query, sites: Sequence[str], model: Path | None, excluded: dict[str, str]) -> Sum:
+    def _counted(self, query: Query, sites: Sequence[str], model: Path | None, excluded: dict[str, str]) -> Sum:
+        """Return a masked sum, and repeat it if its tally allows parts to be opened.
+
+        The second sum needs all sites of the first, because their difference would reveal the missing ones.
+        """
+        opening = self._count.opening(sites) if self._count and self.needs_all else {}
+        total = self._masked(query, sites, model, excluded, opening, needs_all=self.needs_all)
+        if UNCOUNTED not in total.absent.values():
+            return total
+        self._queries += 1
+        sites = total.survivors
+        opening = self._count.opening(sites) if self._count else {}
+        try:
+            return self._masked(query, sites, model, excluded, opening, needs_all=True)
+        except TooFewSitesError:
+            if self.needs_all:
+                raise
+            return total
+
+    def _masked(
+        self,
+        query: Query,
+        sites: Sequence[str],
+        model: Path | None,
+        excluded: dict[str, str],
+        opening: Mapping[str, Any],
+        *,
+        needs_all: bool,
+    ) -> Sum:
         def begin(attempt: int, remaining_sites: Sequence[str]) -> tuple[AggregatorSession, PortTransport]:
             def request(stage: str) -> Request:
                 encoded: Mapping[str, Any] = {} if stage == "forget" else {"number": self._queries}
-                return self._request(RunQuery(query=query.to_options() if stage == "mask" else encoded), attempt, stage)
+                operation = RunQuery(query=query.to_options() if stage == "mask" else encoded)
+                return with_opening(self._request(operation, attempt, stage), opening)
 
             if self._held:  # a sum without them would depend on which sites remember the earlier cohort
                 raise TooFewSitesError(with_cause(f"the sum is held{list_reasons(excluded)}", Cause.UNAVAILABLE))
             replies, open_model = partial(self._replies, excluded), partial(_open_model, model)
-            self._open_session = self._session(query, remaining_sites, attempt)
+            self._open_session = self._session(query, remaining_sites, attempt, needs_all=needs_all)
             return self._open_session, PortTransport(self.exchange.sites, request, replies, open_model)
 
         assert self.masking
-        if self.needs_all:
+        if needs_all:
             result = self.masking.sum_all(sites, begin, excluded=excluded, refusals=self.refusals)
         else:
             attempts = self._config.round.attempts
@@ -359,13 +412,20 @@ class Aggregator:
                 len(survivors), private.guaranteed_noisy_sites(self._config, len(survivors) + len(result.dropped))
             )
         assert sum_P is not None
-        return Sum(vector_P=sum_P, survivors=survivors, excluded=dict(excluded), receipt=result.receipt, noise=noise)
+        total = Sum(vector_P=sum_P, survivors=survivors, excluded=dict(excluded), receipt=result.receipt, noise=noise)
+        if self.terms:
+            return total
+        sum_P, tally = np.split(sum_P, [query.size])
+        verdict = contributors.judge(query.parts, tally.tolist(), survivors, self._tokens)
+        sum_P[verdict.concealed] = 0
+        self._count = verdict.count
+        return dataclasses.replace(total, vector_P=sum_P, absent=verdict.absent)
 
     def _noise(self, survivors: int, noisy_sites: int) -> float:
         """Return the standard deviation of a sum's noise, if ``noisy_sites`` sites together add that of central DP."""
         return self.terms.cost.noise_multiplier * math.sqrt(survivors / noisy_sites) if self.terms else 0.0
 
-    def _session(self, query: Query, sites: Sequence[str], attempt: int) -> AggregatorSession:
+    def _session(self, query: Query, sites: Sequence[str], attempt: int, *, needs_all: bool) -> AggregatorSession:
         from fl.secagg.profiles import profile_named
 
         assert self.masking
@@ -380,13 +440,16 @@ class Aggregator:
         # A run sends queries before its first round and after its last, each time counting from 1.
         name, number, n_min = f"{self.label} {state.committed_rounds}.{self._queries}", 1, MIN_SITES
         if self.needs_all:  # the sums are the rounds of one session, so that a site's ledger has one entry for them
-            name, number, n_min = self.label, self._queries, len(sites)
+            name, number = self.label, self._queries
+        if needs_all:
+            n_min = len(sites)
             section = dataclasses.replace(section, max_dropout_fraction=0.0)
+        layout = query.layout if self.terms else query.counted_layout
         max_quantised = ring.q_max(len(sites))
         return self.masking.credentials.session(
             dataclasses.replace(section, profile="standard", clip=float(max_quantised), l2_clip=0.0, weight_cap=0),
-            query.layout,
-            np.zeros(query.size, np.float32),
+            layout,
+            np.zeros(layout.size, np.float32),
             run_id=state.session_id(name),
             round=number,
             attempt=attempt,
@@ -456,6 +519,7 @@ class Aggregator:
                     window.end_after(LINGER_S)  # the sum has failed, but other sites may report their reasons
             else:
                 shortfall -= 1
+                contributors.note_token(reply, self._tokens)
                 yield reply
             counted += not reply.failure or (count_failures and not is_pending(reply.failure.reason))
             are_needed = 0 < shortfall <= len(pending)

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+import itertools
+from collections.abc import Iterable, Mapping, Sequence
 
 from fl.journal import events
-from fl.metrics import _PERSONALISED, combining, pooled
+from fl.journal.state import RunState
+from fl.metrics import _PERSONALISED, combining, pooled, ranking
+from fl.protocol import metric_parts
+from fl.protocol.contributors import UNCOUNTED, Count
 from fl.runfile import RunConfig, SecAggSection
 from fl.secagg.sidevector import EVALUATION, WITHHELD, SideSum
 from fl.system.text import counted
@@ -41,6 +45,29 @@ def warnings(side: SideSum) -> Sequence[str]:
         f"secure aggregation withholds some metrics: {counted(sites, 'site has', 'sites have')} a list, or a name that "
         "is computed or not in secagg.metrics; report single numbers, and list all their names there"
     ]
+
+
+def absence_warnings(absent: Mapping[str, str]) -> list[str]:
+    """Return the causes of a round's absent training metrics. Those of the evaluation are part of its result."""
+    parts = (name for name in absent if name.startswith(metric_parts.TRAINING))
+    return [f"the {name} is left out of some rounds: {absent[name]}" for name in parts]
+
+
+def last_count(state: RunState, number: int, *, evaluates: bool) -> Count | None:
+    """Return the count of the latest sum before a round that had the same metrics."""
+    sums = (total for before in range(number - 1, 0, -1) if (total := state.round(before).sum))
+    latest = next(sums, None)
+    if latest and evaluates:
+        has_evaluation = (
+            total for total in itertools.chain([latest], sums) if total.evaluation_rows or total.undefined
+        )
+        latest = next(has_evaluation, latest)
+    return latest.count if latest else None
+
+
+def needs_repeating(sum_event: events.SumLanded) -> bool:
+    """Return whether a query must repeat the evaluation in a round's sum: with finer bins, or to open its parts."""
+    return ranking.is_unresolved(sum_event.undefined) or UNCOUNTED in sum_event.undefined.values()
 
 
 def evaluation_in(sum_event: events.SumLanded) -> events.Evaluated:

@@ -39,10 +39,10 @@ from fl.arrays import F32, Layout
 from fl.errors import ConfigError, RunError
 from fl.journal import _live, events, spool
 from fl.journal.checkpoint import BlockAggregator
-from fl.metrics import ranking
-from fl.protocol import private_sum, round_metrics
-from fl.protocol._causes import Cause, has_cause
+from fl.protocol import contributors, metric_parts, private_sum, round_metrics
+from fl.protocol._causes import Cause, has_cause, with_cause
 from fl.protocol._time_parts import IS_RESUMED
+from fl.protocol.operations import with_opening
 from fl.protocol.port import Failure, Reply, Request
 from fl.runfile import RunConfig
 from fl.secagg import _flags
@@ -144,7 +144,7 @@ class SecureCollector:
                     self._exclude(opened, site, "no_shares", NO_SHARES)
             log.warning("round %d: %s", opened.round, err.message)
             return Collected(err.message, (), answered=len(attempt._latency_s), stage=attempt.stage)
-        self._store_sum(opened, session, result, self.journal.clock.monotonic() - started)
+        self._store_sum(opened, session, result, attempt.tokens, self.journal.clock.monotonic() - started)
         return Collected("every site had answered", result.survivors)
 
     def _negotiate(self, opened: events.RoundOpened) -> None:
@@ -258,12 +258,33 @@ class SecureCollector:
         if self._evaluates(opened.round):
             operation = dataclasses.replace(operation, evaluate=True, classes=self._classes)
         privacy = private.run_option(self.terms, state)
-        return self._broadcast.describe(operation).request(
+        request = self._broadcast.describe(operation).request(
             round=opened.round, attempt=opened.attempt, seed=opened.seed, stage=stage, privacy=privacy
         )
+        count = self._count(opened)
+        return with_opening(request, count.opening(opened.cohort)) if count else request
+
+    def _count(self, opened: events.RoundOpened) -> contributors.Count | None:
+        """Return the count by which an attempt opens parts. After a failed attempt none is, so no dropout ends it."""
+        state = self.journal.state
+        if opened.attempt > 1 + len(state.round(opened.round).declines):
+            return None
+        return masked_metrics.last_count(state, opened.round, evaluates=self._evaluates(opened.round))
+
+    def _check_contributors(self, opened: events.RoundOpened, sites: Sequence[str]) -> None:
+        """Raise a ``TooFewSurvivorsError`` if an opened part may lack three contributors among these sites."""
+        count = self._count(opened)
+        if count and not set(count.allowed(sites)).issuperset(count.allowed(opened.cohort)):
+            message = "after dropouts, a metric might have fewer than three contributors"
+            raise TooFewSurvivorsError(with_cause(message, Cause.LOST_CONTRIBUTORS))
 
     def _store_sum(
-        self, opened: events.RoundOpened, session: AggregatorSession, result: RoundSum, waited_s: float
+        self,
+        opened: events.RoundOpened,
+        session: AggregatorSession,
+        result: RoundSum,
+        tokens: Mapping[str, str],
+        waited_s: float,
     ) -> None:
         """Write the mean and the receipt to disk, then journal them."""
         directory = self.journal.round_directory(opened.round)
@@ -272,13 +293,18 @@ class SecureCollector:
         undefined: dict[str, str] = {}
         tables = None
         next_clips = {}
+        count = None
         if self.terms:
             side = result.side
             rate = self.config.training.learning_rate_in(opened.round, self.config.run.rounds)
             mean_P, metrics = private_sum.read(self.terms, layout, result.mean_P, side.num_examples, side.metrics, rate)
         else:
             mean_P = result.mean_P
-            metrics, undefined, tables = round_metrics.read(result.side, self._listed, self._classes)
+            side, verdict = metric_parts.read_side(session.config.metrics, result.side, result.survivors, tokens)
+            metrics, undefined, tables = round_metrics.read_without(side, self._listed, self._classes, verdict.absent)
+            count = verdict.count
+            for warning in masked_metrics.absence_warnings(verdict.absent):
+                self.exchange.warn(warning)
             self._warn(opened.round, session, result, layout)
             if self.section.clip_grows:
                 next_clips = self._next_ranges(opened.round, mean_P)
@@ -299,9 +325,10 @@ class SecureCollector:
             metrics=metrics,
             undefined=undefined,
             tables=tables,
-            evaluation_rows=int(result.side.totals.get(round_metrics.ROWS, 0)),
+            evaluation_rows=int(side.totals.get(round_metrics.ROWS, 0)),
             failed_evaluations=int(result.side.totals.get(round_metrics.FAILED, 0)),
             is_idle=result.side.totals.get(round_metrics.IDLE) == len(result.survivors),
+            count=count,
             next_clips=next_clips,
             clipped=result.side.clipped,
             size_bytes=session.config.length * session.config.ring.dtype.itemsize,
@@ -344,7 +371,9 @@ class SecureCollector:
         names = round_metrics.training_names(metrics)
         if self._evaluates(number):
             names += round_metrics.evaluation_names(metrics, self._listed, self._classes)
-        return *dict.fromkeys(names), round_metrics.IDLE, round_metrics.WITHHELD, *_flags.NAMES
+        return metric_parts.with_tally(
+            (*dict.fromkeys(names), round_metrics.IDLE, round_metrics.WITHHELD, *_flags.NAMES)
+        )
 
     @property
     def _listed(self) -> tuple[str, ...]:
@@ -363,8 +392,8 @@ class SecureCollector:
         return is_due and "sites" not in self.journal.state.round(number - 1).evaluated
 
     def _record_evaluation(self, sum_event: events.SumLanded) -> None:
-        """Journal the evaluation in a round's sum, unless the engine must first repeat it with finer score bins."""
-        if self._evaluates(sum_event.round) and not ranking.is_unresolved(sum_event.undefined):
+        """Journal the evaluation in a round's sum, unless the engine must first repeat it."""
+        if self._evaluates(sum_event.round) and not masked_metrics.needs_repeating(sum_event):
             self.journal.append(masked_metrics.evaluation_in(sum_event))
 
 
@@ -391,6 +420,8 @@ class _Attempt(SessionCallbacks):
         """The latency of each accepted reply of this stage, in order of arrival."""
         self._own_s: dict[str, float] = {}
         """The latency of each site's latest reply, without the time in its queue. A kept update has none."""
+        self.tokens: dict[str, str] = {}
+        """Each site's token for ``fl.protocol.contributors``. A restart loses them, which only causes a new count."""
         self.stage = ""
         """The stage whose requests were sent last."""
         self._published_at = 0.0
@@ -416,6 +447,7 @@ class _Attempt(SessionCallbacks):
                 self._collector._record_failure(reply, self._with_cause(reply.failure), waited_s)
             else:
                 self._reply = reply, waited_s
+                contributors.note_token(reply, self.tokens)
                 self._own_s[reply.site] = round(waited_s - window.queued_s(reply.site), 3)
                 if reply.report.get(IS_RESUMED):
                     del self._own_s[reply.site]
@@ -480,7 +512,7 @@ class _Attempt(SessionCallbacks):
         """Journal the end of a stage.
 
         Raises:
-            TooFewSurvivorsError: If fewer sites are left than the round's quorum.
+            TooFewSurvivorsError: If fewer sites are left than the round's quorum, or than an opened part needs.
         """
         session = self._session
         opened = self._opened
@@ -488,6 +520,8 @@ class _Attempt(SessionCallbacks):
         if session.stage in ("share", "mask", "agree") and len(session.asked) < opened.quorum:
             sites_are = counted(len(session.asked), "site is", "sites are")
             raise TooFewSurvivorsError(f"{sites_are} left after {stage}, quorum is {opened.quorum}")
+        if session.stage in ("share", "mask", "agree"):
+            self._collector._check_contributors(opened, session.asked)
         table = self._collector.config.round
         needs_latencies = stage == "mask" and (table.work == "equal_time" or table.deadline_s == "auto")
         timed = sorted(self._latency_s.keys() & self._own_s.keys())

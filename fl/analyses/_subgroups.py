@@ -171,7 +171,10 @@ def _explain(by: str, *, is_withheld: bool) -> str:
     if is_withheld:
         cause = "has too few data for a site's policy"
     else:
-        cause = "is empty, cannot be fitted, or has too few data for analysis.min_cell in the outcome or a covariate"
+        cause = (
+            "is empty, cannot be fitted, has rows at fewer than three sites of a masked sum, "
+            "or has too few data for analysis.min_cell in the outcome or a covariate"
+        )
     return (
         f"The subgroups by {by} are {NOT_ESTIMABLE}: a subgroup of the same columns {cause}. "
         "No level is shown, because the others would reveal it by subtraction. "

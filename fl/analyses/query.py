@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
 
 import numpy as np
@@ -26,8 +26,10 @@ from fl.arrays import I64, Arrays, vector_of
 from fl.config import load, to_dict
 from fl.config._bounds import PositiveInt, check_bounds
 from fl.errors import ConfigError, TaskError
+from fl.protocol.contributors import Part
 from fl.protocol.operations import ANALYSIS
 from fl.queries.base import HEAD, Query
+from fl.queries.limbs import COUNT_DIGITS
 from fl.queries.statistics import data_subjects
 from fl.secagg.vectors import vector_digest
 from fl.tasks.base import Site, Task
@@ -39,6 +41,9 @@ MAX_LENGTH = 1 << 23
 CHECKSUM_BYTES = 6
 PREFIX = Integers(3, 8 * CHECKSUM_BYTES)
 """The dropped rows, the checksum and the overflow flag."""
+
+_JOINED = "parts"
+"""The step of a study's query."""
 
 _ROWS = RowCache()
 
@@ -121,7 +126,7 @@ class AnalysisQuery(Query):
             arguments[_omission.KEY] = to_dict(omission)
         length = HEAD + PREFIX.size + sum(it.length for it in queries)
         query = dataclasses.replace(
-            queries[0], step="parts", arguments=arguments, arrays=_digest(arrays), length=length
+            queries[0], step=_JOINED, arguments=arguments, arrays=_digest(arrays), length=length
         )
         return query, arrays or None
 
@@ -130,6 +135,12 @@ class AnalysisQuery(Query):
         names = sorted(self.arguments.keys() - {_omission.KEY})
         ends = np.cumsum([HEAD + PREFIX.size, *(self.arguments[name]["length"] for name in names)])
         return dict(zip(names, np.split(sum_P, ends)[1:-1], strict=True))
+
+    @property
+    def _is_joined(self) -> bool:
+        """Whether it is a study's query, and not a custom step of the same name."""
+        parts = [it for name, it in self.arguments.items() if name != _omission.KEY]
+        return self.step == _JOINED and all(isinstance(it, Mapping) and "length" in it for it in parts)
 
     def _omitted(self) -> Omission:
         """Return what a joined query leaves out of its study."""
@@ -163,6 +174,28 @@ class AnalysisQuery(Query):
     def size(self) -> int:
         """See ``Query``."""
         return self.length
+
+    @property
+    def parts(self) -> Sequence[Part[int]]:
+        """The whole answer, and in a study also each analysis. A site contributes to one if it has rows for it.
+
+        The levels of a subgroup variable are the groups of one part, because each follows from the others.
+        """
+        parts = [Part("", range(self.length), [range(COUNT_DIGITS)], is_blank=False)]
+        if not self._is_joined:
+            return parts
+        answers: dict[str, list[list[int]]] = {}
+        for name, places in self._split(np.arange(self.length)).items():
+            answers.setdefault(self.part_of(name), []).append(places.tolist())
+        for name, levels in answers.items():
+            span = [place for level in levels for place in level]
+            parts.append(Part(name, span, [level[:COUNT_DIGITS] for level in levels], is_blank=False))
+        return parts
+
+    @staticmethod
+    def part_of(name: str) -> str:
+        """Return the one of ``parts`` that has an analysis of a study: a ``Subgroup.name`` without its level."""
+        return name.partition(": ")[0]
 
     @property
     def subjects(self) -> tuple[str, ...]:

@@ -52,6 +52,7 @@ from fl.journal.events import Event
 from fl.journal.state import Record, RunState
 from fl.metrics._estimates import Evidence
 from fl.metrics.diagnostic import Tables
+from fl.protocol.contributors import Count
 from fl.system import state_directory
 from fl.system._file_errors import reading, writing
 from fl.system._handles import Closing, open_descriptor, write_all
@@ -70,6 +71,7 @@ OPTIONAL_FIELDS = (
     "sums", "open_until_s", "late_from", "work", "effort", "each_s", "agreed", "base", "base_bytes",
     "split", "guarantee", "undefined", "phase", "sent_bytes", "received_bytes", "origin", "num_parameters", "tables",
     "local_tensors", "next_clips", "weight_cap", "transfer_s", "evaluation_rows", "failed_evaluations", "is_idle",
+    "count",
 )  # fmt: skip
 """Event fields that are omitted from a line when they are empty or zero."""
 
@@ -438,7 +440,7 @@ def _encode(record: Record, previous: str) -> tuple[bytes, str]:
         value = getattr(event, name)
         if name not in optional or value:
             fields[name] = value
-        if isinstance(value, Evidence) or (isinstance(value, Tables) and name in fields):
+        if isinstance(value, Evidence | Count) or (isinstance(value, Tables) and name in fields):
             fields[name] = to_dict(value)
     for name in texts:
         if isinstance(text := fields.get(name), str):

@@ -14,6 +14,7 @@ from fl.config import load
 from fl.errors import JournalError
 from fl.metrics._estimates import Evidence
 from fl.metrics.diagnostic import Tables
+from fl.protocol.contributors import Count
 
 FORMAT = 2
 """The newest version of the journal's format; a reader refuses a newer one. Version 2 adds Flower apps."""
@@ -265,6 +266,8 @@ class SumLanded(Event):
     """As in ``Evaluated``."""
     is_idle: bool = False
     """Whether the training has changed nothing at any survivor."""
+    count: Count | None = None
+    """The parts that only some survivors contribute to, and that a later sum may open."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -20,7 +20,6 @@ MIN_UNITS = 5
 UNDEFINED = "the metric is undefined or not finite"
 NOT_BY_EXAMPLE = "the evaluation does not give each example's value and patient"
 TOO_FEW = f"a class or the whole set has fewer than {MIN_UNITS} patients or rows"
-FEW_SITES = "fewer than three sites report counts of classes, so their sum would reveal a site's own"
 SMALL_MATRIX = "a site withholds small counts of its confusion matrix (data.min_cell)"
 NO_METRICS = "the sites revealed none of the task's metrics; with [secagg], list them in secagg.metrics of the run file"
 VARYING_ORDER = "two evaluations of one model give the examples' values in another order, or other values"

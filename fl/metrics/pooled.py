@@ -80,7 +80,9 @@ MERGED_BINS = (
 )
 SMALL_CELLS = "a site withholds small confusion counts (data.min_cell), which it sends only with secure aggregation"
 SMALL_CLASSES = "each site withholds its counts, because a class has fewer cases than its data.min_cell"
-WITHHELD_CAUSES = (MERGED_BINS, SMALL_CELLS, SMALL_CLASSES)
+FEW_SITES = "fewer than three sites contribute to it, so its sum would reveal a site's own"
+UNCOUNTED = "its present contributors had not been counted, so its sum might have revealed a site's own"
+WITHHELD_CAUSES = (MERGED_BINS, SMALL_CELLS, SMALL_CLASSES, FEW_SITES, UNCOUNTED)
 """The causes for which a metric has no value although the model and the data are valid."""
 
 MAX_CLASSES = 100

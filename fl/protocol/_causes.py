@@ -49,6 +49,8 @@ class Cause(enum.StrEnum):
     """A site declined a masked sum whose ranges would clip its update."""
     OVER_CAP = enum.auto()
     """A site declined a masked sum whose cap would clip its weight."""
+    LOST_CONTRIBUTORS = enum.auto()
+    """After dropouts, a metric in a masked sum might have had fewer than three contributors."""
 
     # The failure of a run
     UNAVAILABLE = enum.auto()

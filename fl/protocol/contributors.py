@@ -18,17 +18,17 @@ import dataclasses
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Generic, TypeVar
 
+from fl.metrics.pooled import FEW_SITES as FEW_SITES
+from fl.metrics.pooled import UNCOUNTED as UNCOUNTED
 from fl.protocol.port import Reply
 from fl.secagg.parameters import MIN_SITES
 
 Key = TypeVar("Key")
 
-FEW_SITES = "fewer than three sites contribute to it, so its sum would reveal a site's own"
-UNCOUNTED = "its contributors changed after they were counted, so its sum might reveal a site's own"
 CAUSES = (FEW_SITES, UNCOUNTED)
-"""Why a part is absent. The second is also the cause of a part that has yet to be opened."""
+"""Why a part is absent. With the second, another sum can open it."""
 
-TOKEN = "contribution"
+TOKEN = "contribution"  # noqa: S105
 """The key of a site's token in its report."""
 PARTS, TOKENS = "parts", "tokens"
 """The keys of an opening."""

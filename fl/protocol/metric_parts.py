@@ -9,7 +9,8 @@ import re
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
-from fl.metrics import SITE_MEAN, pooled
+from fl.metrics import pooled, requested_name
+from fl.metrics.diagnostic import CURVE, MATRIX
 from fl.protocol import contributors
 from fl.protocol.contributors import Key, Part, Verdict
 from fl.secagg import _flags
@@ -19,11 +20,24 @@ ROWS = "evaluation rows"
 CLASSES = "class counts"
 TRAINING = "training "
 """The prefix of a training metric's part. An evaluation metric that is a mean or a ratio names its own."""
-_CONFUSION, _SCORES, _ERRORS, _OUTPUTS = "confusion counts", "score histograms", "squared errors", "model outputs"
+_CONFUSION, _SCORES, _OUTPUTS = "confusion counts", "score histograms", "model outputs"
+_ERRORS, _RISKS = "squared errors", "errors of risks"
+_USERS: Mapping[str, Collection[str]] = {
+    _CONFUSION: pooled.NEED_COUNTS,
+    _SCORES: pooled.NEED_HISTOGRAMS,
+    _ERRORS: pooled.REGRESSION_METRICS,
+    _RISKS: ("brier",),
+}
+"""The pooled metrics that are computed from each part."""
+_PART_OF = {
+    **dict.fromkeys((pooled.MERGED, pooled.MERGED_PEOPLE, pooled.TIED, pooled.UNEQUAL), _SCORES),
+    **dict.fromkeys(("examples", "error2", "target", "target2"), _ERRORS),
+    **dict.fromkeys((pooled.RISKS, pooled.RISK_ERROR2), _RISKS),
+}
 
 FAILED, IDLE = "evaluation failed", "idle"
 _OF_SITES = re.compile(r".*/(sites|not_finite|site_mean|of_batches)", re.DOTALL)
-_UNCOUNTED = (pooled.BAD, pooled.OUTPUTS, FAILED, IDLE, WITHHELD.removeprefix(COUNT))
+_UNCOUNTED = {pooled.BAD, pooled.OUTPUTS, FAILED, IDLE, WITHHELD.removeprefix(COUNT), *pooled.SUPPRESSION_SUMS}
 """With the previous pattern, the sums that count sites or describe the model, and so belong to no part."""
 _OF_CLASS = re.compile(r"(hit|there|said|cell|of|not|model|class)(\d+)(\.\d+)?")
 
@@ -35,7 +49,7 @@ def of_sums(keys: Mapping[str, Sequence[Key]]) -> list[Part[Key]]:
     spans: dict[str, list[Key]] = defaultdict(list)
     groups: dict[str, dict[str, list[Key]]] = defaultdict(lambda: defaultdict(list))
     for name, own_keys in keys.items():
-        if name in _UNCOUNTED or _OF_SITES.fullmatch(name):
+        if (name in _UNCOUNTED and name not in _PART_OF) or _OF_SITES.fullmatch(name):
             continue
         part, group = _place(name)
         spans[part] += own_keys
@@ -56,23 +70,27 @@ def _place(name: str) -> tuple[str, str]:
         if kind == "class":
             return CLASSES, label
         return (_OUTPUTS, "") if kind == "model" else (_CONFUSION, label if kind == "there" else "")
-    if name in (pooled.MERGED, pooled.TIED, pooled.UNEQUAL):
-        return _SCORES, ""
-    if name in ("examples", "error2", "target", "target2"):
-        return _ERRORS, ""
+    if name in _PART_OF:
+        return _PART_OF[name], ""
     metric, _, side = name.rpartition("/")
     return (metric, side if side == "below" else "") if side in ("above", "below") else (name, "")
 
 
-def causes(names: Iterable[str], listed: Collection[str], absent: Mapping[str, str]) -> dict[str, str]:
-    """Return the cause of each of an evaluation's metrics and tables that needs an absent part."""
-    shared = {_CONFUSION: pooled.NEED_COUNTS, _SCORES: pooled.NEED_HISTOGRAMS, _ERRORS: pooled.REGRESSION_METRICS}
+def causes(
+    metrics: Mapping[str, float], undefined: Collection[str], listed: Collection[str], absent: Mapping[str, str]
+) -> dict[str, str]:
+    """Return the cause of each of an evaluation's metrics, and of the ``listed`` tables, that needs an absent part.
+
+    A metric that is not finite at some site keeps that fault instead.
+    """
+    names = [name for name, value in metrics.items() if math.isfinite(value) or name in undefined]
+    names += (name for name in listed if name in (MATRIX, CURVE) or ROWS in absent)
     found = {}
     for name in names:
-        own_name = name.removesuffix(SITE_MEAN)
+        own_name = requested_name(name)
         parts = [own_name]
         if own_name in listed:
-            parts += [ROWS, *(part for part, users in shared.items() if own_name in users)]
+            parts += [ROWS, *(part for part, users in _USERS.items() if own_name in users)]
         if own_causes := [absent[part] for part in parts if part in absent]:
             found[name] = min(own_causes, key=contributors.CAUSES.index)
     return found

@@ -13,7 +13,7 @@ from typing import Any, ClassVar, TypeVar
 
 from fl.config import load, to_dict
 from fl.errors import ConfigError
-from fl.protocol import requirements
+from fl.protocol import contributors, requirements
 from fl.protocol.port import Phase, Request
 from fl.secagg._flags import MAX_CLIP
 
@@ -38,7 +38,10 @@ OUTPUT_CONTROL = "output-control"
 WITHHELD_SUBGROUPS = "withheld-subgroups"
 """In the report of a data check: the columns whose subgroups the site withholds from a study."""
 
-NOT_TRAINING = (EVALUATE, CLASSES, WORK, EFFORT, QUESTION, KNOWN, NUMBERS, PRIVACY, VARIABLES, METHOD)
+OPENING = "opening"
+"""The option with the parts of a masked sum that the centre has counted; see ``fl.protocol.contributors``."""
+
+NOT_TRAINING = (EVALUATE, CLASSES, WORK, EFFORT, QUESTION, KNOWN, NUMBERS, PRIVACY, VARIABLES, METHOD, OPENING)
 
 MIN_EFFORT, MAX_EFFORT = 0.1, 4.0
 """A site clamps ``Train.effort`` to this range, so that the centre cannot make one site dominate a masked sum."""
@@ -50,10 +53,9 @@ _TRAIN_BASELINE = "train_baseline"
 _COMPARE_BASELINE = "compare_baseline"
 
 _INTERVALS = "intervals"
-_REPORTING = "reporting sites"
 _DIFFERENCES = "baseline differences"
 _PLACEMENTS = "corrected auroc"
-_INTERVAL_QUERIES = (_INTERVALS, _REPORTING, _DIFFERENCES, _PLACEMENTS)
+_INTERVAL_QUERIES = (_INTERVALS, _DIFFERENCES, _PLACEMENTS)
 """The kinds of the queries that need the owner's ``data.intervals``. The first is also the key with which a ``Ping``
 asks why the site would refuse them."""
 
@@ -453,6 +455,20 @@ def privacy_terms(request: Request) -> Mapping[str, Any] | None:
     return (request.options[PRIVACY] or {}) if PRIVACY in request.options else None
 
 
+def opening_of(request: Request) -> Mapping[str, Any]:
+    """The parts of a masked sum that a request opens, with the sites' tokens."""
+    opening: Mapping[str, Any] = request.options.get(OPENING, {})
+    return opening
+
+
+def with_opening(request: Request, opening: Mapping[str, Any]) -> Request:
+    """The request with this opening instead of any other. Only the stage ``mask`` has one."""
+    options = {key: value for key, value in request.options.items() if key != OPENING}
+    if opening and request.stage == "mask":
+        options[OPENING] = opening
+    return dataclasses.replace(request, options=options)
+
+
 def computes(request: Request) -> bool:
     """Whether a site computes its result now, rather than in another stage of secure aggregation."""
     return request.phase != "secagg" or request.stage == "mask"
@@ -464,7 +480,9 @@ def asks_for_update(request: Request) -> bool:
 
 
 def as_sent(request: Request, site: str) -> Request:
-    """A request as one site receives it, without the amounts of work of the other sites."""
+    """A request as one site receives it, without the amounts of work and the tokens of the other sites."""
+    if opening := opening_of(request):
+        request = with_opening(request, contributors.for_site(opening, site))
     if not request.options.keys() & {WORK, EFFORT}:
         return request
     options = dict(request.options)

@@ -10,14 +10,15 @@ import math
 from collections.abc import Mapping, Sequence
 
 from fl.metrics import combining, pooled
-from fl.metrics.diagnostic import Tables
+from fl.metrics.diagnostic import CURVE, MATRIX, Tables
+from fl.protocol import metric_parts
 from fl.secagg.sidevector import COUNT, EVALUATION, RATIO, SUM, SideSum
 from fl.secagg.sidevector import WITHHELD as WITHHELD
 
-ROWS = COUNT + "evaluation rows"
-FAILED = COUNT + "evaluation failed"
+ROWS = COUNT + metric_parts.ROWS
+FAILED = COUNT + metric_parts.FAILED
 """Counts the sites whose task failed in the evaluation. They still train, as they would without masks."""
-IDLE = COUNT + "idle"
+IDLE = COUNT + metric_parts.IDLE
 """Counts the sites whose training has changed nothing; see ``TrainResult.is_idle``."""
 
 
@@ -84,6 +85,17 @@ def read(side: SideSum, listed: Sequence[str], classes: int) -> tuple[dict[str, 
     metrics |= {EVALUATION + name: value for name, value in pooled.values(listed, sums).items()}
     undefined |= pooled.undefined_causes(listed, sums) if all(map(math.isfinite, sums.values())) else {}
     return metrics, undefined, pooled.tables(listed, sums) or None
+
+
+def read_without(
+    side: SideSum, listed: Sequence[str], classes: int, absent: Mapping[str, str]
+) -> tuple[dict[str, float], dict[str, str], Tables | None]:
+    """As ``read``, given the causes of the parts that the sum lacks. A training metric among them is left out."""
+    metrics, undefined, tables = read(side, listed, classes)
+    evaluated = {name.removeprefix(EVALUATION): metrics[name] for name in metrics if name.startswith(EVALUATION)}
+    causes = metric_parts.causes(evaluated, undefined, listed, absent)
+    metrics |= {EVALUATION + name: math.nan for name in causes if name not in (MATRIX, CURVE)}
+    return metrics, undefined | causes, tables
 
 
 def _sum_names(listed: Sequence[str], classes: int) -> dict[str, str]:

@@ -14,7 +14,7 @@ from fl.arrays import I64, Arrays
 from fl.errors import ConfigError, TaskError
 from fl.metrics import _influence, pooled, score_bins
 from fl.metrics._influence import Influence
-from fl.protocol.operations import _INTERVALS, _REPORTING
+from fl.protocol.operations import _INTERVALS
 from fl.queries import suppression
 from fl.queries._observation import OTHER_EXAMPLES, KeptInfluences, Observation, observe
 from fl.queries.base import HEAD, Query
@@ -168,38 +168,6 @@ class SquaredInfluences(Query):
         if earlier.alignment != observation.alignment():
             raise TaskError(OTHER_EXAMPLES, public=True)
         return earlier
-
-
-@dataclasses.dataclass(frozen=True, kw_only=True)
-class ReportingSites(Query):
-    """For each metric of classes, the number of sites that do not withhold its counts."""
-
-    model: str
-    asked: tuple[str, ...]
-
-    kind: ClassVar[str] = _REPORTING
-
-    @property
-    def size(self) -> int:
-        return HEAD + COUNT_DIGITS * len(self.asked)
-
-    @property
-    def subjects(self) -> tuple[str, ...]:
-        return (f"model {self.model[:16]}",)
-
-    def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
-        with suppression._counting_people(task, site) as people:
-            result = evaluate_model(task, site, training, model, digest=self.model, asked=self.asked)
-        suppression.check_size(Survey(rows=result.num_examples), suppression.min_cell_of(site))
-        withheld = _withheld_metrics(self.asked, result.sums, people, site)
-        writer = Writer(result.num_examples)
-        for name in self.asked:
-            writer.count(int(name not in withheld))
-        return writer.answer()
-
-    def read(self, sum_P: I64) -> dict[str, Any]:
-        reader = Reader(sum_P)
-        return {"rows": reader.rows, "counts": {name: reader.count() for name in self.asked}}
 
 
 def _revealing_matrix(asked: Sequence[str], observation: Observation, site: Site) -> set[str]:

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import abc
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any, ClassVar
 
 from fl.arrays import F32, I64, Arrays, Layout
 from fl.config import load, to_dict
 from fl.errors import ConfigError
+from fl.protocol.contributors import Part, tally_size
 from fl.queries.limbs import COUNT_DIGITS, digits_of, number_of
 from fl.tasks.base import Site, Task
 from fl.tasks.interface.training import TrainingConfig
@@ -77,6 +78,19 @@ class Query(abc.ABC):
     def read(self, sum_P: I64) -> dict[str, Any]:
         """Decode the sum of the sites' answers into plain data."""
 
+    @property
+    def parts(self) -> Sequence[Part[int]]:
+        """The parts of an answer that a site may have nothing for. Under masks, each needs three contributors."""
+        return ()
+
+    def contributions(self, answer_P: I64) -> list[list[bool]]:
+        """Return whether a site's answer contributes to each group of each part."""
+        return [[bool(answer_P[list(group)].any()) for group in part.groups] for part in self.parts]
+
+    def read_without(self, sum_P: I64, absent: Mapping[str, str]) -> dict[str, Any]:
+        """As ``read``, given the causes of the parts that the sum lacks."""
+        return self.read(sum_P)
+
     def is_plausible(self, sum_P: I64, sites: int) -> bool:
         """Return whether this many honest sites could have produced the sum."""
         return True
@@ -95,6 +109,11 @@ class Query(abc.ABC):
     def layout(self) -> Layout:
         """The layout of an answer, as a model with a single tensor."""
         return Layout(((self.kind, (self.size,)),))
+
+    @property
+    def counted_layout(self) -> Layout:
+        """The layout of a masked answer without noise, which ends with the tally of its parts."""
+        return Layout(((self.kind, (self.size + tally_size(self.parts),)),))
 
     def as_arrays(self, numbers_P: I64) -> dict[str, F32]:
         """Convert an answer to its unmasked wire format. float32 is exact for integers up to 16 million."""

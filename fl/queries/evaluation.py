@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import abc
 import dataclasses
+import functools
 import math
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -14,6 +15,8 @@ from fl.arrays import I64, Arrays, vector_of
 from fl.config import to_dict
 from fl.errors import RunError, TaskError
 from fl.metrics import combining, pooled, score_bins
+from fl.protocol import metric_parts
+from fl.protocol.contributors import Part
 from fl.queries import suppression
 from fl.queries.base import HEAD, Query
 from fl.queries.limbs import COUNT_DIGITS, FLOAT_SUM, FLOAT_UNIT, digits_of, fixed_point, number_of
@@ -69,6 +72,16 @@ class Evaluation(Query):
         """The model. Answers about different models cannot be used for a differencing attack."""
         return (f"{'personalised ' * bool(self.personalised)}model {self.model[:16]}",)
 
+    @functools.cached_property
+    def parts(self) -> Sequence[Part[int]]:
+        """See ``Query``."""
+        places = {}
+        start = HEAD
+        for name, is_count in (*self._own_layout.items(), *self._pooled_layout.items()):
+            places[name] = range(start, start + (COUNT_DIGITS if is_count else FLOAT_SUM))
+            start = places[name].stop
+        return metric_parts.of_sums(places)
+
     @property
     def _own_layout(self) -> Layout:
         names = combining.sum_names(name for name in combining.own_names(self.metrics) if name not in self.asked)
@@ -112,6 +125,15 @@ class Evaluation(Query):
                 result["tables"] = to_dict(tables)
         result["metrics"] = {name: value if math.isfinite(value) else None for name, value in metrics.items()}
         return result | ({"undefined": undefined} if undefined else {})
+
+    def read_without(self, sum_P: I64, absent: Mapping[str, str]) -> dict[str, Any]:
+        """See ``Query``."""
+        result = self.read(sum_P)
+        metrics = {name: math.nan if value is None else value for name, value in result["metrics"].items()}
+        if causes := metric_parts.causes(metrics, result.get("undefined", {}), self.asked, absent):
+            result["metrics"] |= {name: None for name in causes if name in result["metrics"]}
+            result["undefined"] = result.get("undefined", {}) | causes
+        return result
 
     def _pooled_sums(self, sum_P: I64) -> dict[str, float]:
         """Return the sums behind the ``asked`` metrics, and those of the task's own."""

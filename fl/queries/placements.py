@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Sequence
 from typing import Any, ClassVar
 
 import numpy as np
@@ -10,6 +11,7 @@ import numpy as np
 from fl.arrays import I64, Arrays
 from fl.errors import TaskError
 from fl.metrics import _examples, _influence, pooled, score_bins
+from fl.protocol.contributors import Part
 from fl.protocol.operations import _PLACEMENTS
 from fl.queries import suppression
 from fl.queries._intervals import Reader, Writer, check_totals
@@ -48,6 +50,12 @@ class MeanPlacements(Query):
     def subjects(self) -> tuple[str, ...]:
         """The model, as for its evaluation."""
         return (f"model {self.model[:16]}",)
+
+    @property
+    def parts(self) -> Sequence[Part[int]]:
+        """See ``Query``."""
+        span = range(HEAD, self.size)
+        return [Part(self.kind, span, [span])]
 
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         """See ``Query``."""

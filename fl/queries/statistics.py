@@ -10,7 +10,7 @@ Shape letters: N values, P numbers of an answer.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, ClassVar
 
 import numpy as np
@@ -18,6 +18,7 @@ import numpy as np
 from fl.arrays import F64, I64, Arrays
 from fl.data import _people, data_warnings
 from fl.errors import ConfigError, TaskError
+from fl.protocol.contributors import Part
 from fl.queries import moments, suppression
 from fl.queries.base import HEAD, Query
 from fl.queries.distribution import Distribution
@@ -83,6 +84,16 @@ class Statistics(Query):
         """See ``Query``."""
         return data_subjects(site)
 
+    @property
+    def parts(self) -> Sequence[Part[int]]:
+        """The columns. Each starts with its number of missing values, which shows that of the others."""
+        return _column_parts({column.name: self._size(column) for column in self.columns}, is_blank=False)
+
+    def contributions(self, answer_P: I64) -> list[list[bool]]:
+        """A site contributes to a column that is not missing in all its rows, even if its values are zeros."""
+        rows = self.examples(answer_P)[0]
+        return [[number_of(answer_P[list(part.groups[0])]) < rows] for part in self.parts]
+
     def answer(self, task: Task, site: Site, training: TrainingConfig, model: Arrays | None) -> I64:
         """See ``Query``."""
         survey, min_cell = _survey(task, site, self.columns), suppression.min_cell_of(site)
@@ -106,10 +117,14 @@ class Statistics(Query):
 
     def read(self, sum_P: I64) -> dict[str, Any]:
         """See ``Query``. Quantiles that need a ``Refinement`` are omitted."""
-        return self.decode(sum_P).as_dict()
+        return self.read_without(sum_P, {})
 
-    def decode(self, sum_P: I64) -> Description:
-        """Decode the sum of all answers.
+    def read_without(self, sum_P: I64, absent: Mapping[str, str]) -> dict[str, Any]:
+        """See ``Query``."""
+        return self.decode(sum_P, absent).as_dict()
+
+    def decode(self, sum_P: I64, absent: Mapping[str, str] | None = None) -> Description:
+        """Decode the sum of all answers. An ``absent`` column has only its cause.
 
         Raises:
             RunError: On an overflow.
@@ -121,7 +136,9 @@ class Statistics(Query):
             count = description.rows - missing
             facts: dict[str, Any] = {"name": column.name, "kind": column.kind, "count": count, "missing": missing}
             description.counts.append(facts)
-            if not _is_numeric(column):
+            if absent and column.name in absent:
+                facts |= {"count": None, "missing": None, "absent": absent[column.name]}
+            elif not _is_numeric(column):
                 counts = [number_of(digits) for digits in numbers.reshape(-1, COUNT_DIGITS)]
                 facts["values"] = dict(zip(column.values, counts, strict=False))
                 facts |= {} if column.kind == "yes_no" else {"other": counts[-1]}
@@ -175,9 +192,9 @@ class Moments(Statistics):
         with _survey_scope.restricted(training_only=bool(self.training_only)):
             return super().answer(task, site, training, model)
 
-    def read(self, sum_P: I64) -> dict[str, Any]:
+    def read_without(self, sum_P: I64, absent: Mapping[str, str]) -> dict[str, Any]:
         """See ``Query``."""
-        return self.decode(sum_P).as_dict(omitted="")
+        return self.decode(sum_P, absent).as_dict(omitted="")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -234,6 +251,11 @@ class Refinement(Query):
         return data_subjects(site)
 
     @property
+    def parts(self) -> Sequence[Part[int]]:
+        """The refined columns. Each starts with its number of values."""
+        return _column_parts({window.column: window.size for window in self.windows}, is_blank=True)
+
+    @property
     def follows(self) -> Query:
         """The first pass."""
         return Statistics(columns=self.columns, criteria=self.criteria)
@@ -272,6 +294,15 @@ class Refinement(Query):
         for window in self.windows:
             count, total, buckets, rest = np.split(rest, [COUNT_DIGITS, COUNT_DIGITS + FLOAT_SUM, window.size])
             yield window.column, (number_of(count), number_of(total), buckets)
+
+
+def _column_parts(sizes: Mapping[str, int], *, is_blank: bool) -> list[Part[int]]:
+    parts = []
+    start = HEAD
+    for name, size in sizes.items():
+        parts.append(Part(name, range(start, start + size), [range(start, start + COUNT_DIGITS)], is_blank))
+        start += size
+    return parts
 
 
 def _is_numeric(column: Column) -> bool:

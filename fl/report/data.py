@@ -112,7 +112,7 @@ def figures(column: Mapping[str, Any]) -> dict[str, str]:
 
 def omission(column: Mapping[str, Any]) -> str:
     """Explain why statistics of a column are omitted, and how to get them; empty if none are."""
-    cause = column.get("omitted")
+    cause = column.get("omitted") or column.get("absent")
     if cause == "noise":
         return "too few counts exceed the noise; raise privacy.query_epsilon"
     if cause in ("clipped", "coarse"):

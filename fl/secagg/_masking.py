@@ -9,10 +9,12 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 import numpy as np
+import numpy.typing as npt
 
-from fl.arrays import F32
+from fl.arrays import F32, I64
 from fl.secagg import _flags, _wide
 from fl.secagg.config import RoundConfig
 from fl.secagg.errors import RangeError, UpdateError, WeightError
@@ -20,7 +22,7 @@ from fl.secagg.keystream import Stream, add_streams
 from fl.secagg.profiles import _WIDE_CLIP, Vector
 from fl.secagg.quantise import masked_form
 from fl.secagg.shamir import Random
-from fl.secagg.sidevector import encode_side
+from fl.secagg.sidevector import encode_side, words_of
 from fl.updates import ClipNorm, InvalidUpdateError, LocalUpdate, Quantise, Step, at_site
 
 CHUNK = 1 << 21
@@ -63,7 +65,9 @@ class Masker:
         added = [Stream(seed, "vector", config.suite) for seed in self.plus]
         subtracted = [Stream(seed, "vector", config.suite) for seed in self.minus]
         offset_bytes = 0
+        concealed = np.asarray(update.concealed, np.int64)
         for sent in self._quantised(update, parts):
+            self._randomise(sent.vector_P, concealed - offset_bytes // sent.vector_P.itemsize)
             add_streams(sent.vector_P, added, subtracted, threads=self.threads, offset_bytes=offset_bytes)
             offset_bytes += sent.vector_P.nbytes
             yield sent.vector_P
@@ -83,10 +87,17 @@ class Masker:
             n_max=config.n_max,
             flags=[_flags.NORM] if sent.is_norm_clipped else [],
         )
+        self._randomise(side, words_of(config.metrics, update.concealed_metrics))
         _wide.mask_rest(config, wide, side, self.plus, self.minus)
         self.side = side.astype("<u8").tobytes()
         if wide.size:
             yield wide
+
+    def _randomise(self, words: npt.NDArray[Any], places: I64) -> None:
+        """Replace the words at those of the places that lie within them, uniformly in the whole ring."""
+        places = places[(places >= 0) & (places < words.size)]
+        if places.size:
+            words[places] = np.frombuffer(self.random(places.size * words.itemsize), words.dtype)
 
     def _quantised(self, update: LocalUpdate, parts: Sequence[F32]) -> Iterator[LocalUpdate]:
         """Yield the narrow elements as integers. The last chunk has the trailer, and the count of clipped values."""

@@ -92,6 +92,26 @@ def unrequested(names: Collection[str], metrics: Mapping[str, float]) -> tuple[s
     return tuple(sorted(name for name in means if RATIO + name not in requested))
 
 
+def has_value(name: str, metrics: Mapping[str, float], num_examples: int) -> bool:
+    """Return whether a site adds something to a name's sum, or to the denominator of a ratio."""
+    if name.startswith(RATIO):
+        return any(_encode_sums(*_ratio(name.removeprefix(RATIO), metrics, num_examples))[1 + DIGITS :])
+    value = metrics.get(name, 0.0)
+    return any(_encode_sums(value)[1:]) if value and name.startswith(SUM) else bool(value)
+
+
+def words_of(names: Sequence[str], chosen: Collection[str]) -> npt.NDArray[np.int64]:
+    """Return the positions of some names' words, without those that say whether a value is out of range."""
+    places: list[int] = []
+    start = HEAD
+    for name in names if chosen else ():
+        stop = start + _num_words(name)
+        if name in chosen:
+            places += range(start + name.startswith((SUM, RATIO)), stop)
+        start = stop
+    return np.array(places, np.int64)
+
+
 def encode_side(
     names: Sequence[str],
     metrics: Mapping[str, float],

@@ -47,6 +47,12 @@ class LocalUpdate:
     keep_error: Callable[[Vector], None] | None = dataclasses.field(default=None, repr=False, compare=False)
     """Called with the rounding error, float32, shape ``(P,)``, to store it for error feedback."""
 
+    concealed: Sequence[int] = dataclasses.field(default=(), repr=False, kw_only=True)
+    """For a masked sum: the positions in the vector that are replaced by random numbers, as their sums then are."""
+
+    concealed_metrics: frozenset[str] = dataclasses.field(default=frozenset(), repr=False, kw_only=True)
+    """The same for names of the side vector."""
+
 
 class Step:
     """A transformation of updates. Subclasses are frozen dataclasses of settings; the defaults change nothing."""

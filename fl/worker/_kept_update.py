@@ -28,6 +28,7 @@ from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from fl.config import to_dict
 from fl.data import data_warnings
 from fl.errors import StorageError, TaskError
+from fl.protocol.operations import with_opening
 from fl.secagg.config import RoundConfig
 from fl.secagg.parameters import exclude_each_other
 from fl.secagg.site_state import NONCE_BYTES
@@ -111,7 +112,7 @@ class KeptUpdate(Closing):
         if data is None:
             data_warnings.log_once("updates are not kept for a repeated attempt: the dataset has too many files")
             return None
-        request = dataclasses.replace(job.request, attempt=0)
+        request = dataclasses.replace(with_opening(job.request, {}), attempt=0)
         described = [FORMAT, self._round, dataclasses.asdict(request), to_dict(job.training), job.site.split, data]
         digest = hashlib.sha256(json.dumps(described, sort_keys=True).encode())
         for chunk in state_versions.encode(job.site.state.next_values()):

@@ -92,6 +92,7 @@ def answer_securely(
     on_accepted: Callable[[RoundConfig, tuple[str, ...], bytes], None] | None = None,
     on_pair_key: Callable[[str, bytes], None] | None = None,
     write_vector: Callable[[Iterable[Vector], Algorithm], VectorFile] | None = None,
+    finish: Callable[[RoundConfig, LocalUpdate], LocalUpdate] = lambda config, update: update,
     trains_on: str | None = None,
     approved: tuple[str, ...] = (),
 ) -> Reply:
@@ -111,6 +112,7 @@ def answer_securely(
         on_accepted: See ``LocalModel``. It always gets the model's BLAKE3, so that attempts can be compared.
         on_pair_key: See ``LocalModel``.
         write_vector: See ``LocalModel``.
+        finish: Adapts the result of ``train`` to the configuration that the protocol has accepted.
         trains_on: The dataset, if the sum is an exact update. Together with the model, that is its subject.
         approved: See ``SiteSession``.
 
@@ -145,6 +147,7 @@ def answer_securely(
         rounding_key = None
         if secure.has_public_rounding:
             rounding_key = hashlib.sha256(f"rounding {request.seed} {site}".encode()).digest()
+        accepted: list[RoundConfig] = []
         if trains_on is not None:
             subjects = (differencing.training_subject(differencing.UPDATE, trains_on, digest_with("blake3")),)
 
@@ -154,6 +157,7 @@ def answer_securely(
                 raise ModelMismatchError(
                     "the global model's tensors differ from those in the configuration", code="layout_differs"
                 )
+            accepted.append(config)
             if on_accepted:
                 on_accepted(config, cohort, digest_with("blake3"))
 
@@ -161,7 +165,7 @@ def answer_securely(
             digest=b"",
             digest_with=digest_with,
             schema=schema_hash(layout.entries),
-            train=lambda: train(arrays),
+            train=lambda: finish(accepted[0], train(arrays)),
             subjects=subjects,
             terms=terms,
             noise_key=noise_key,

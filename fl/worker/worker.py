@@ -33,6 +33,7 @@ from fl.privacy.ledger import note_unprotected
 from fl.protocol._causes import DECLINED, Cause, has_cause, with_cause
 from fl.protocol._texts import redacted
 from fl.protocol._time_parts import IS_RESUMED
+from fl.protocol.contributors import TOKEN
 from fl.protocol.operations import (
     _BASELINE_OPERATIONS,
     CheckData,
@@ -236,8 +237,10 @@ class Worker:
 
     def _mask(self, job: Job, rule: Rule, payload: bytes) -> Reply:
         """Answer one stage of secure aggregation."""
+        from fl.worker.contributions import Contribution
         from fl.worker.secagg import answer_securely  # imports cryptography, which other runs do not need
 
+        contribution = Contribution(job)
         kept = self._kept_update(job, rule)
 
         def compute_update(_: Arrays) -> LocalUpdate:
@@ -253,7 +256,8 @@ class Worker:
         arrays = job.arrays
         subjects = initial_model.subjects(job)
         if rule.is_query and computes(request):  # the answer takes the place of an update
-            arrays = job.query.layout.split(np.zeros(job.query.size, np.float32))
+            layout = job.query.layout if job.private else job.query.counted_layout
+            arrays = layout.split(np.zeros(layout.size, np.float32))
             subjects = () if job.private else job.query.subjects_at(job.site)
         access = job.site.access
         if job.operation == CountClasses() and not job.private:  # with the counts
@@ -275,9 +279,12 @@ class Worker:
                 on_accepted=kept.accept if kept else None,
                 on_pair_key=job.pair_keys.__setitem__ if isinstance(job.operation, CompareModels) else None,
                 write_vector=self.write_vector,
+                finish=contribution.apply,
                 trains_on=access.dataset if rule.is_update and not job.private else None,
                 approved=access.approved_cohorts or (),
             )
+        if contribution.token:
+            reply = dataclasses.replace(reply, report={**reply.report, TOKEN: contribution.token})
         refusal = reply.release.refusal if reply.release else ""
         if kept and refusal and not has_cause(refusal, *DECLINED):
             kept.erase()  # the update itself may be the cause

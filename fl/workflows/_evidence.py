@@ -17,7 +17,7 @@ from fl.errors import TooFewSitesError
 from fl.journal import checkpoint, events
 from fl.journal.state import RunState
 from fl.metrics import APPROXIMATE_AUROC, pooled, ranking
-from fl.metrics._estimates import FEW_SITES, Baseline, Evidence, Intervals
+from fl.metrics._estimates import Baseline, Evidence, Intervals
 from fl.runfile import RunConfig
 from fl.workflows import _baseline, _intervals, analytics
 
@@ -75,15 +75,13 @@ def _from_sums(exchange: Exchange, config: RunConfig, credentials: Credentials |
     (model,) = queries._evaluated
     if refusal := _intervals.check_sites(queries.aggregator, answers.sites):
         evidence = dataclasses.replace(_without_sums(config, state, refusal), sites=answers.sites)
-        return evidence if config.secagg and model.lacks_rows else _with_curves(evidence, model)
+        return _with_curves(evidence, model)
     if answers.without:
         exchange.warn(f"the intervals omit some sites{list_reasons(answers.without)}")
     intervals = _intervals.estimate(queries.aggregator, [model], answers.sites, queries._prepare_model, is_paired=False)
     baseline = _baseline.summarise(queries.aggregator, config, model, answers.sites) if config.baseline else None
     evidence = Evidence(round=state.committed_rounds, sites=answers.sites, intervals=intervals, baseline=baseline)
-    causes = {estimate.cause for of_model in intervals.models for estimate in of_model.values()}
-    may_be_of_few_sites = config.secagg and model.lacks_rows and (intervals.cause or FEW_SITES in causes)
-    return evidence if may_be_of_few_sites else _with_curves(evidence, model)
+    return _with_curves(evidence, model)
 
 
 def _mean_metrics(exchange: Exchange, config: RunConfig) -> tuple[str, ...]:

@@ -14,14 +14,12 @@ from typing import Any
 from fl.aggregation.aggregator import Aggregator, Sum
 from fl.aggregation.transport import list_reasons
 from fl.errors import RunError, TooFewSitesError
-from fl.metrics import APPROXIMATE_AUROC, _estimates, _influence, pooled, requested_name
+from fl.metrics import APPROXIMATE_AUROC, _estimates, _influence, pooled
 from fl.metrics._estimates import Intervals, MetricEstimate, Units, Variance
 from fl.protocol.operations import _INTERVALS, Ping
 from fl.protocol.port import Reply
-from fl.queries._intervals import ReportingSites, SquaredInfluences
+from fl.queries._intervals import SquaredInfluences
 from fl.queries.suppression import _HISTOGRAM
-from fl.secagg.parameters import MIN_SITES
-from fl.workflows.queries import SingleQuery
 from fl.workflows.workflow import Result, Runner, Step, Workflow
 
 DATA_CHANGED = "the sites' data changed during the evaluation"
@@ -39,18 +37,6 @@ class Evaluated:
     finer_sums: Mapping[str, float] | None = None
     score_edges: dict[str, tuple[float, ...]] | None = None
     """See ``PooledSums``."""
-    concealed: frozenset[str] = frozenset()
-    """The masked metrics that too few sites have reported."""
-
-    @property
-    def lacks_rows(self) -> bool:
-        """Whether a site has withheld its counts for a metric of classes."""
-        wanted = set(pooled.of_classes(self.asked, self.sums))
-        curves = list(pooled.histograms(self.sums).values())[:1]
-        in_histograms = sum(counts_K.sum() for curve in curves for counts_K in curve)
-        in_confusion = sum(pooled._by_class(self.sums, "there").values())
-        covered = {_influence.OF_HISTOGRAMS: in_histograms, _influence.OF_CONFUSION: in_confusion}
-        return any(0 < round(rows) < self.result["rows"] for names, rows in covered.items() if wanted & set(names))
 
     @property
     def is_merged(self) -> bool:
@@ -66,8 +52,6 @@ class Evaluated:
 
     def cause(self, name: str) -> str:
         """Return why a metric can have no interval, whatever the sites answer."""
-        if requested_name(name) in self.concealed:
-            return _estimates.FEW_SITES
         if self.result["metrics"].get(name) is None:
             return str(self.result.get("undefined", {}).get(name, _estimates.UNDEFINED))
         return _influence.obstacle(name, self.asked, self.sums)
@@ -128,7 +112,6 @@ def estimate(
         is_paired: Whether there are two models, with the same examples.
     """
     try:
-        models = [_concealing(aggregator, model, sites, prepare) for model in models]
         found = run_at_all(aggregator, "intervals", _SecondPass(models, prepare, is_paired), sites).value["models"]
     except RunError as err:
         return Intervals(cause=err.message)
@@ -148,17 +131,6 @@ def estimate(
         is_merged=bool(merged),
         is_corrected=bool(merged) and all("auroc" in model.result["metrics"] for model in merged),
     )
-
-
-def _concealing(
-    aggregator: Aggregator, model: Evaluated, sites: Sequence[str], prepare: Callable[[Path], str]
-) -> Evaluated:
-    """Find the masked metrics that are those of one or two sites, so that their counts are not passed on."""
-    if not (aggregator.masking and model.lacks_rows):
-        return model
-    query = ReportingSites(model=prepare(model.file), asked=model.asked)
-    counts = run_at_all(aggregator, "reporting sites", SingleQuery(Step(query, model.file)), sites).value["counts"]
-    return dataclasses.replace(model, concealed=frozenset(name for name, count in counts.items() if count < MIN_SITES))
 
 
 @dataclasses.dataclass
@@ -238,7 +210,7 @@ def _of_model(model: Evaluated, sums: Mapping[str, Any]) -> dict[str, MetricEsti
     found = {}
     for name, value in model.result["metrics"].items():
         if cause := _cause(name, model, sums):
-            found[name] = MetricEstimate(value=None if requested_name(name) in model.concealed else value, cause=cause)
+            found[name] = MetricEstimate(value=value, cause=cause)
         elif (answer := sums["metrics"][name]).get("is_proportion"):
             found[name] = _estimates.of_proportion(value, answer["squares"], answer["informative"])
         else:
@@ -252,8 +224,7 @@ def _differences(models: Sequence[Evaluated], sums: Sequence[Mapping[str, Any]])
     found = {}
     for name in (name for name in first["metrics"] if name in second["metrics"]):
         values = first["metrics"][name], second["metrics"][name]
-        is_concealed = any(requested_name(name) in model.concealed for model in models)
-        difference = None if None in values or is_concealed else values[0] - values[1]
+        difference = None if None in values else values[0] - values[1]
         if name == "loss" and _loss_unit(first) != _loss_unit(second):
             found[name] = MetricEstimate(cause="each model's loss is in units of its own target_std")
         elif cause := _cause(name, models[0], sums[0]) or _cause(name, models[1], sums[1]):

@@ -36,6 +36,7 @@ from fl.data import _logarithms, _row_rule
 from fl.data.holdout import holdout_of
 from fl.errors import FLError, RunError, TooFewSitesError
 from fl.journal import checkpoint, events, spool, upgrade
+from fl.protocol.contributors import FEW_SITES
 from fl.protocol.operations import OUTPUT_CONTROL
 from fl.protocol.port import Reply
 from fl.runfile import RunConfig, options
@@ -53,6 +54,10 @@ if TYPE_CHECKING:
 
 WORKFLOW = "measure"
 """The name of a fit's sums in the journal."""
+
+_CONTRIBUTORS_HINT = (
+    "widen task.filter, add sites that have such rows, or set secagg = false, which the owners must allow"
+)
 
 
 @dataclasses.dataclass(frozen=True)
@@ -107,6 +112,7 @@ class FitAnalysis(Workflow[_Progress]):
 
     def absorb(self, state: _Progress, total: Sum) -> _Progress:  # noqa: D102
         assert isinstance(state.pending, analyses.Step)
+        _check_contributors(total)
         query = self._query(state)
         first, identity = _check_same_rows(query, total, state.first)
         if not identity["rows"] and self.analysis._criteria():
@@ -203,11 +209,17 @@ class _FitStudy(Workflow[_StudyProgress]):
     def absorb(self, state: _StudyProgress, total: Sum) -> _StudyProgress:
         asked, parts = state.query(), dict(state.parts)
         assert asked
+        _check_contributors(total)
         first = _check_same_rows(asked[0], total, state.first)
         subgroups = self.study._subgroups()
         failed = []
         for name, sum_P in asked[0]._split(total.vector_P).items():
             fit, progress = parts[name]
+            if cause := total.absent.get(AnalysisQuery.part_of(name)):
+                del parts[name]
+                self._warn_of_absence(name, cause)
+                failed += [subgroups[name]] if name in subgroups else []
+                continue
             own_total = dataclasses.replace(total, vector_P=sum_P)
             with _naming(name):
                 _check_same_rows(asked[0], own_total, progress.first)  # this ends the run in a subgroup too
@@ -223,7 +235,22 @@ class _FitStudy(Workflow[_StudyProgress]):
         for name, subgroup in subgroups.items():
             if any(subgroup.reveals(other) for other in failed):
                 parts.pop(name, None)
+        if not parts.keys() - subgroups.keys():
+            raise RunError(f"no analysis of the study has estimates: {FEW_SITES}", hint=_CONTRIBUTORS_HINT)
         return _StudyProgress(parts, state.omission, first)
+
+    def _warn_of_absence(self, name: str, cause: str) -> None:
+        """Name a subgroup's variable, but not its level."""
+        subgroup = self.study._subgroups().get(name)
+        subject = f"in {subgroup.parent}, a subgroup by {subgroup.by}" if subgroup else f"the analysis {name}"
+        if self.settings._warn:
+            self.settings._warn(f"{subject} has no estimates: {cause}")
+
+
+def _check_contributors(total: Sum) -> None:
+    """Raise a ``RunError`` if too few sites have rows for the whole of a masked sum."""
+    if cause := total.absent.get(""):
+        raise RunError(f"the analysis has no estimates: {cause}", hint=_CONTRIBUTORS_HINT, code="few_contributors")
 
 
 def _check_same_rows(

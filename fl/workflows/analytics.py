@@ -211,14 +211,19 @@ def compute_standardisation(exchange: Exchange, config: RunConfig, credentials: 
         analytics.aggregator.quorum = 1 if data.optional else quorum
         try:
             query = Moments(columns=analytics.agree_on_columns(answers), training_only=training_only or None)
-            result = analytics.run(SingleQuery(Step(query)), answers).value
+            found = analytics.run(SingleQuery(Step(query)), answers)
         except TooFewSitesError as err:
             if data.optional and exchange.closed().keys().isdisjoint(asked):  # otherwise a later attempt has more sites
                 raise _DeclinedError(err.message) from err
             raise
+        for name, cause in found.basis.absent.items():
+            exchange.warn(
+                f"column {name} has no statistics for [data]: {cause}; each site therefore uses its own, which "
+                "prevents an export, unless task.scale or task.shares has the column"
+            )
         if data.optional and (len(answers.sites) < quorum or analytics.aggregator.refusals):
             exchange.warn(f"the statistics for [data] apply to all sites, but omit some{list_reasons(answers.without)}")
-        return result, query.columns, answers
+        return found.value, query.columns, answers
 
     training_only = bool(data.training_only) and holdout_of(exchange.split).is_default  # any other holdout implies it
     found = analytics.runner.retry(purpose, sample_cohort, attempt)

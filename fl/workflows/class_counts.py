@@ -17,6 +17,7 @@ from fl.config._project.script import is_script
 from fl.errors import RunError
 from fl.journal import events
 from fl.metrics import pooled
+from fl.protocol import metric_parts
 from fl.protocol._causes import Cause, has_cause
 from fl.protocol.operations import CountClasses
 from fl.runfile import RunConfig
@@ -47,11 +48,11 @@ def count(exchange: Exchange, config: RunConfig, credentials: Credentials | None
     attempts = itertools.count(1)
     is_balanced = config.kind.has_rounds and config.training.class_weights == "balanced"
     operation = CountClasses(only_number=not is_balanced)
+    is_of_script = is_script(config.task["name"])
+    names = metric_parts.with_tally(pooled.CLASS_SUMS) if is_balanced and not is_of_script else pooled.CLASS_SUMS
 
     def attempt(sites: Sequence[str]) -> MetricSum:
-        return aggregator.sum_metrics(
-            operation, sites, label="classes", names=pooled.CLASS_SUMS, attempt=next(attempts)
-        )
+        return aggregator.sum_metrics(operation, sites, label="classes", names=names, attempt=next(attempts))
 
     total = Runner(aggregator, "classes").retry(
         PURPOSE,
@@ -60,8 +61,13 @@ def count(exchange: Exchange, config: RunConfig, credentials: Credentials | None
         await_hours=False,
         hint="the journal records each site's error",
     )
+    if cause := total.absent.get(metric_parts.CLASSES):
+        exchange.warn(
+            f"all classes have the weight 1, because a class has no count: {cause}; "
+            "write numbers in training.class_weights"
+        )
     sums = dict(total.sums)
-    weight = round(sums.pop(pooled._KNOWS_OUTPUTS, 0)) if is_script(config.task["name"]) else total.num_examples
+    weight = round(sums.pop(pooled._KNOWS_OUTPUTS, 0)) if is_of_script else total.num_examples
     num_classes = round(sums.get(pooled.OUTPUTS, 0) / max(1, weight))
     counts = tuple(round(sums.get(pooled.class_sum_name(label), 0)) for label in range(num_classes))
     if is_balanced:

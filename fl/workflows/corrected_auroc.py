@@ -15,7 +15,6 @@ from fl.errors import RunError
 from fl.metrics import APPROXIMATE_AUROC, merged_bins, pooled
 from fl.queries.placements import MeanPlacements
 from fl.queries.suppression import _HISTOGRAM
-from fl.secagg.parameters import MIN_SITES
 from fl.workflows import _intervals
 from fl.workflows._intervals import Evaluated
 from fl.workflows.queries import SingleQuery
@@ -51,8 +50,6 @@ def correct(
     if metrics.get(APPROXIMATE_AUROC) is None:
         return model
     try:
-        if aggregator.masking and len(sites) - left_out.get("auroc", 0) < MIN_SITES:
-            raise RunError("fewer than three sites send their histograms")
         curves = list(pooled.histograms(model.sums).values())
         if not merged_bins.is_correctable(curves, model.sums.get(pooled.MERGED, 0.0)):
             raise RunError("both classes have too few test cases at each site; hold out more examples")
@@ -70,7 +67,8 @@ def _ask(aggregator: Aggregator, model: Evaluated, sites: Sequence[str], prepare
     histograms = {name: count for name, count in model.totals.items() if _HISTOGRAM.fullmatch(name)}
     query = MeanPlacements(model=prepare(model.file), totals=histograms, score_edges=model.score_edges)
     name = f"corrected auroc {query.model[:8]}"
-    found = _intervals.run_at_all(aggregator, name, SingleQuery(Step(query, model.file)), sites).value
-    if found["rows"] != model.result["rows"]:
+    result = _intervals.run_at_all(aggregator, name, SingleQuery(Step(query, model.file)), sites)
+    found = result.value
+    if found["rows"] != model.result["rows"] or result.basis.absent:
         raise RunError(_intervals.DATA_CHANGED)
     return float(found["auroc"])

@@ -12,6 +12,7 @@ from fl.aggregation.transport import list_reasons
 from fl.errors import RunError
 from fl.journal.state import RunState
 from fl.metrics import APPROXIMATE_AUROC, combining, loss_name, pooled
+from fl.protocol import contributors
 from fl.protocol._causes import Cause, has_cause, with_cause
 from fl.protocol.operations import IS_IDLE
 from fl.runfile import RunConfig
@@ -92,6 +93,8 @@ def check_masked_evaluation(config: RunConfig, state: RunState, number: int) -> 
     total = state.round(number).sum
     evaluated = state.round(number - 1).evaluated.get("sites") if number > 1 else None
     if total is None or evaluated is None or evaluated.num_examples or config.privacy:
+        return
+    if any(cause in contributors.CAUSES for cause in evaluated.undefined.values()):  # some site has examples
         return
     warnings = ((site, warning) for site in total.survivors for warning in state.data_warnings.get(site, ()))
     failures = {site: warning for site, warning in warnings if has_cause(warning, Cause.NOT_EVALUATED)}

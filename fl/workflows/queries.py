@@ -68,7 +68,7 @@ class Describe(Workflow[_Passes]):
 
     def absorb(self, state: _Passes, total: Sum) -> _Passes:  # noqa: D102
         if not (state.first and isinstance(state.pending, Refinement)):
-            description = self.query.decode(total.vector_P)
+            description = self.query.decode(total.vector_P, total.absent)
             return _Passes(self.query.refinement(description), (total, description), state.failures)
         first, description = state.first
         if total.survivors == first.survivors and state.pending.matches(description, total.vector_P):
@@ -169,8 +169,8 @@ def _with_finer_pass(state: _Evaluations, total: Sum) -> _Evaluations:
     assert query
     assert state.last
     model = state.models[-1]
-    found = query.read(total.vector_P)
-    if total.survivors != state.last.survivors or found["rows"] != model["rows"]:
+    found = _read(query, total)
+    if total.survivors != state.last.survivors or found["rows"] != model["rows"] or total.absent:
         return dataclasses.replace(state, finer=None)
     sites = {site: _with_ranking(own, query.read(total.per_site[site])) for site, own in model["sites"].items()}
     sums = query._pooled_sums(total.vector_P)
@@ -194,7 +194,7 @@ def _with_ranking(result: Mapping[str, Any], finer: Mapping[str, Any]) -> dict[s
 def _read(query: Query, total: Sum) -> dict[str, Any]:
     if isinstance(query, NoisedEvaluation | NoisedStatistics):
         return query.read(total.vector_P, total.noise)
-    return query.read(total.vector_P)
+    return query.read_without(total.vector_P, total.absent)
 
 
 def _first_dropout(before: Sum, excluded: Mapping[str, str]) -> str:

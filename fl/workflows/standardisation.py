@@ -35,7 +35,7 @@ def from_moments(
     Args:
         data: The ``[data]`` table.
         task: The ``[task]`` table.
-        columns: The result of ``Moments``, with the target last.
+        columns: The result of ``Moments``, with the target last. One that is ``absent`` gets no overrides.
         is_suppressed: Whether a site suppresses small counts. All classes are then kept, because a class with the
             count 0 may occur, and the site that has it would refuse to train without it.
         has_target: If false, the last column is an input too.
@@ -45,8 +45,9 @@ def from_moments(
     """
     if not columns:
         return {}
-    inputs = columns[:-1] if has_target else columns
+    inputs = [column for column in (columns[:-1] if has_target else columns) if "absent" not in column]
     target = columns[-1]
+    has_target = has_target and "absent" not in target
     overrides: dict[str, Any] = {}
     counts = {
         feature["name"]: [*feature["values"].values(), feature.get("other", 0)]
@@ -55,6 +56,9 @@ def from_moments(
     }
     if data.categories == "found":
         for name, values in task.get("categories", {}).items():
+            if name not in counts:
+                overrides.setdefault("categories", {})[name] = list(values)
+                continue
             category_counts = counts[name][:-1]
             min_count = min(data.min_count, max(category_counts, default=0))
             kept_indices = [index for index, count in enumerate(category_counts) if count >= min_count]

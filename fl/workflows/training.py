@@ -381,7 +381,8 @@ class Engine(BaseEngine):
                     quorum=opened.quorum,
                 )
             )
-            if has_cause(reason, Cause.OUT_OF_RANGE, Cause.OVER_CAP):  # the collector limits these attempts
+            # The collector limits these attempts.
+            if has_cause(reason, Cause.OUT_OF_RANGE, Cause.OVER_CAP, Cause.LOST_CONTRIBUTORS):
                 log.info("round %d is masked again, because %s", number, reason)
                 continue
             if self._would_fail_again(entry, opened):
@@ -614,15 +615,15 @@ class Engine(BaseEngine):
         )
 
     def _complete_evaluation(self, number: int) -> None:
-        """Repeat with finer score bins an evaluation that overlapped the next round, whose updates have now arrived."""
+        """Repeat an evaluation that overlapped the next round, if it needs finer score bins or has parts to open."""
         if not number or "sites" in self.state.round(number).evaluated:
             return
         total = self.state.round(number + 1).sum
         if self.state.round(number).evaluation:
             self._record_unmasked(number)
-        elif total and ranking.is_unresolved(total.undefined):
-            try:
-                self._evaluate_masked(number, total.survivors, is_repeated=True)
+        elif total and masked_metrics.needs_repeating(total):
+            try:  # a sum without rows has revealed nothing, and the sites that lack them will refuse
+                self._evaluate_masked(number, total.survivors, is_repeated=bool(total.evaluation_rows))
             except TooFewSitesError:
                 self.journal.append(masked_metrics.evaluation_in(total))
 

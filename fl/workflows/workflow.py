@@ -211,6 +211,7 @@ class Runner:
             per_site={site: np.array(numbers, np.int64) for site, numbers in fields["per_site"].items()},
             receipt=bytes.fromhex(fields["receipt"]),
             noise=fields["noise"],
+            absent=fields.get("absent", {}),
         )
 
     def _path(self, number: int) -> Path:

@@ -15,6 +15,7 @@ from fl.errors import TooFewSitesError
 from fl.journal import events
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import load_state, read
+from fl.protocol.contributors import TOKEN
 from fl.protocol.port import Failure, Reply
 from fl.report import data
 from fl.report.facts.gather import gather
@@ -68,7 +69,7 @@ def test_the_masked_answer_is_all_that_the_server_learns(tmp_path, hospitals):
     serve(tmp_path / "run", config, sites, credentials)
     for reply in sites.seen:
         assert (reply.arrays, reply.metrics, reply.sums, reply.num_examples) == (None, {}, {}, 0)
-        assert reply.report.keys() <= {"columns", "unreadable", "refused"}
+        assert reply.report.keys() <= {"columns", "unreadable", "refused", TOKEN}
     vectors = [np.asarray(reply.vector) for reply in sites.seen if reply.vector is not None]
     assert len(vectors) == 3
     for vector in vectors:  # counts of a table are mostly 0; masked, no value is more frequent than others
