@@ -106,6 +106,15 @@ class Parity:
             )
 
 
+class _ReplayEngine(Engine):
+    """Takes the deployed run's weight cap, because the journal does not record which sites were counted for it."""
+
+    weight_cap = 0
+
+    def _choose_weight_cap(self) -> int:
+        return self.weight_cap
+
+
 @_nvml_check.enabled()
 def prove(
     run: Path,
@@ -179,11 +188,12 @@ def prove(
         port = SimulatedSites(world, sequential, lambda jobs, model: sequential, amend=amend, stores=stores)
         stack.callback(port.close)
         aggregator = create_aggregator(deployed.config.strategy, search_path)
-        engine = Engine(
+        engine = _ReplayEngine(
             journal, _replay_config(deployed.config, deployed.state), port, aggregator, credentials=credentials
         )
         if deployed.state.initialised:
             engine.initial_model.sites = [site for site in deployed.state.initialised.built_by if site in names]
+        engine.weight_cap = deployed.state.initialised.weight_cap if deployed.state.initialised else 0
         with contextlib.suppress(RunError):  # the rounds that did complete are still compared
             engine.run()
         return compare(deployed.state, journal.state)

@@ -20,7 +20,16 @@ def upgrade_site(home, release):
 
 
 def upgrade_files(path, release):
-    """The author of a gate for a model without fingerprints states that the data is the same."""
+    """Keep unmasked run files and gates unmasked, and state that a model without fingerprints has the same data."""
+    for file in path.rglob("*.toml"):
+        text = file.read_text()
+        tables = tomllib.loads(text)
+        if "secagg" in tables:
+            continue
+        if "task" in tables:
+            file.write_text(f"secagg = false\n{text}")
+        elif file.name == "gate.toml":
+            file.write_text(f'secagg = "as_trained"\n{text}')
     file = path / "gate.toml"
     if release.startswith(("43af465", "47a502a")) and file.exists():
         file.write_text(f"assume_unchanged_data = true\n{file.read_text()}")

@@ -307,10 +307,11 @@ class Engine(BaseEngine):
         if (base := base_of(names)) and base.size_bytes:
             event = dataclasses.replace(event, base=base.digest, base_bytes=base.size_bytes)
         if not Broadcast(self.journal, self.strategy).is_uniform:
-            event = dataclasses.replace(
-                event, weight_cap=_weight_cap.choose(self.exchange, self.config, self.credentials)
-            )
+            event = dataclasses.replace(event, weight_cap=self._choose_weight_cap())
         self.journal.append(event)
+
+    def _choose_weight_cap(self) -> int:
+        return _weight_cap.choose(self.exchange, self.config, self.credentials)
 
     @functools.cached_property
     def _initial_guarantee(self) -> Guarantee | None:

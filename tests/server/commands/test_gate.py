@@ -56,6 +56,7 @@ def plain_model(client) -> str:
 
 def test_each_threshold_is_checked_in_its_scope(client, answers, read):
     wanted = read(
+        "secagg = false\n"
         "[sites.accuracy]\nat_least = 0.9\n[worst_site.accuracy]\nat_least = 0.81\n[against.accuracy]\nat_least = 0\n"
     )
     model = plain_model(client)

@@ -39,7 +39,7 @@ from tests.support.uploads import needs_confinement
 pytestmark = pytest.mark.guarantee
 
 PROJECTS = {"bob": ["xray"], "eve": ["sepsis"], "both": ["xray", "sepsis"]}
-DIGITS = '[task]\nname = "digits"\n'
+DIGITS = 'secagg = false\n[task]\nname = "digits"\n'
 MODULE = (
     b"\xef\xbb\xbfimport sys\r\n"
     b"if 'pytest' in sys.modules: raise SystemExit('the centre imported an upload')\r\n"
@@ -99,7 +99,7 @@ class Centre:
     def add_model(self, project, tables=None, *, of_run=None):
         """Register a model, of a new run unless one is named."""
         of_run = of_run or self.client("local").start_run(
-            config={"task": {"name": "digits"}, **(tables or {})}, project=project
+            config={"secagg": False, "task": {"name": "digits"}, **(tables or {})}, project=project
         )
         with self.control_plane.store.write() as session:
             number = session.scalar(select(Run.number).where(Run.name == of_run))

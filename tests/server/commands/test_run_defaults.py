@@ -1,4 +1,4 @@
-"""Every way to submit a run file gives it the same defaults, and refuses a secure run with too few listed sites."""
+"""Every way to submit a run file gives it the same defaults, and refuses a secure run with too few sites."""
 
 import sys
 import tomllib
@@ -11,6 +11,7 @@ from fl.errors import ConfigError
 from fl.journal.event_log import load_state
 from fl.runfile import RunConfig
 from server import web
+from server.commands import data_client
 from server.commands.pipeline import pipeline_files
 from server.commands.run._sweep import plan
 from server.settings.pipeline import PipelineConfig
@@ -126,18 +127,93 @@ def test_a_task_object_is_sent_with_its_modules_whatever_the_version(federation,
     assert federation.run(run.name).config["run"]["keep_loaded"]
 
 
-def test_a_configuration_from_the_constructor_is_submitted_with_the_defaults(federation):
+def enrol_third_site(control_plane):
+    with control_plane.store.write() as session:
+        session.add(control_planes.a_site("west"))
+
+
+def test_a_configuration_from_the_constructor_is_submitted_with_the_defaults(control_plane, federation):
+    enrol_third_site(control_plane)
     config = fl.RunConfig(task={"name": "digits"}, training=fl.TrainingConfig(optimiser="adam"))
-    stored = federation.run(federation.submit(config, overrides={"secagg": {}}).name).config
+    stored = federation.run(federation.submit(config).name).config
     assert (stored["training"]["learning_rate"], stored["secagg"]["count_rows"]) == (0.001, True)
 
 
-def test_two_sites_are_refused_for_a_secure_run_only_if_they_are_listed(control_plane, federation, capsys):
-    tables = {"task": {"name": "digits"}, "secagg": {}}
+@pytest.mark.parametrize("written", [{}, {"secagg": {}}])
+def test_two_sites_are_refused_for_a_masked_run(control_plane, federation, written):
+    tables = {"task": {"name": "digits"}, **written}
+    with raises_error(ConfigError, "too_few_sites", key="secagg") as refusal:
+        federation.submit(tables)
+    assert "secagg = false" in refusal.value.hint
+    enrol_third_site(control_plane)
     listed = tables | {"round": {"sites": ["north", "south"]}}
-    with raises_error(ConfigError, "too_few_sites", key="secagg"):
-        federation.submit(listed)
-    assert control_plane.client().post("/api/v1/runs", json={"config": listed}).json()["code"] == "too_few_sites"
-    assert fl.RunConfig.from_dict(listed).secagg  # a stored run still loads
+    for route in ("runs", "forecasts"):
+        assert (
+            control_plane.client().post(f"/api/v1/{route}", json={"config": listed}).json()["code"] == "too_few_sites"
+        )
+    assert fl.RunConfig.from_dict(listed | {"secagg": {}}).secagg  # a stored run still loads
+    assert federation.submit(listed | {"secagg": False}).status == "queued"
     assert federation.submit(tables).status == "queued"
-    assert "warning: secure aggregation needs at least 3 sites, but only 2" in capsys.readouterr().err
+
+
+def test_every_way_to_submit_masks_a_file_as_an_empty_table_does(control_plane, federation, tmp_path):
+    enrol_third_site(control_plane)
+    text = '[task]\nname = "digits"\n[run]\nseed = 1\n'
+    tables = tomllib.loads(text)
+    names = [federation.start_run(file=text), federation.start_run(config=tables), federation.submit(tables).name]
+    browser = sign_in(control_plane, "rosa")
+    answer = browser.post("/runs/new", data={"file": text, "project": "default", "csrf": csrf_of(browser)})
+    names.append(answer.headers["location"].partition("?")[0].rpartition("/")[2])
+    written = federation.run(federation.start_run(file=f"{text}[secagg]")).config
+    assert written["secagg"]["count_rows"]
+    assert [federation.run(name).config for name in names] == [written] * 4
+
+    expected = RunConfig.from_dict(written).secagg
+    assert PipelineConfig.from_dict({"run": tables}).run_config().secagg == expected
+    (tmp_path / "sweep.toml").write_text(text)
+    assert [variant.config.secagg for variant in plan.variants(tmp_path / "sweep.toml", {}, [1, 2])] == [expected] * 2
+
+
+DIGITS = '[task]\nname = "digits"\n'
+UNMASKABLE = {
+    "median": DIGITS + '[strategy]\nname = "median"',
+    "FedAvg": DIGITS + '[strategy]\nname = "flwr.serverapp.strategy:FedAvg"',
+    "max_batches": DIGITS + '[strategy]\nname = "scaffold"',
+    "count_late": DIGITS + "[round]\ncount_late = true",
+    "open_for_s": DIGITS + "[round]\nopen_for_s = 60",
+    "encoding": DIGITS + '[round]\nencoding = "float16"',
+    "only 2": DIGITS + '[round]\nsites = ["site-1", "site-2"]',
+    "keep_updates": DIGITS + "[journal]\nkeep_updates = true",
+    "by_site": '[task]\nname = "glm"\nformula = "y ~ x"\nsite_effects = true\nby_site = "x"',
+}
+
+
+@pytest.mark.parametrize(("cause", "text"), UNMASKABLE.items(), ids=UNMASKABLE)
+def test_a_run_that_cannot_be_masked_is_refused_with_the_line_to_add(control_plane, tmp_path, capsys, cause, text):
+    enrol_third_site(control_plane)
+    client = control_plane.client()
+    refusal = client.post("/api/v1/runs", json={"file": text})
+    assert (refusal.status_code, cause in refusal.text, "secagg = false" in refusal.text) == (422, True, True)
+    (file := tmp_path / "run.toml").write_text(text)
+    assert cli.run(["run", "check", str(file)]) == 2
+    assert refusal.json()["detail"] in capsys.readouterr().err
+    assert cli.run(["run", "check", str(file), "--set", "secagg=false"]) == 0
+    assert client.post("/api/v1/runs", json={"file": f"secagg = false\n{text}"}).status_code == 201
+
+
+def test_a_data_check_needs_no_third_site_and_statistics_do(federation, tmp_path):
+    (file := tmp_path / "run.toml").write_text(UNMASKABLE["median"])
+    check = federation.start_run(config=data_client.query_config(file, "readiness").to_dict())
+    assert federation.run(check).config["secagg"]  # so that the sites send no counts
+    with raises_error(ConfigError, "too_few_sites", key="secagg"):
+        federation.start_run(config=data_client.query_config(file, "statistics").to_dict())
+    unmasked = federation.start_run(config=data_client.query_config(file, "statistics", secagg=False).to_dict())
+    assert federation.run(unmasked).config["secagg"] is False
+
+
+def test_distributed_noise_needs_no_table_and_local_noise_is_masked_too(control_plane, federation):
+    enrol_third_site(control_plane)
+    for mode in ("distributed", "local"):
+        tables = {"task": {"name": "digits"}, "privacy": {"epsilon": 4, "mode": mode}}
+        assert federation.run(federation.start_run(config=tables)).is_secure
+        assert bool(RunConfig.from_dict(tables).secagg) == (mode == "distributed")  # as in a simulation

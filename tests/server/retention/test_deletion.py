@@ -265,7 +265,8 @@ def test_a_run_file_with_the_old_checkpoint_path_starts_from_the_kept_model_in_i
 
     def start(http, number):
         path = f"runs/old/rounds/000{number}/model.safetensors"
-        return http.post(f"{API}/runs", json={"config": {"run": {"initial_model": path}, "task": {"name": "digits"}}})
+        tables = {"secagg": False, "run": {"initial_model": path}, "task": {"name": "digits"}}
+        return http.post(f"{API}/runs", json={"config": tables})
 
     member, outsider = (centre.control_plane.user(name, "operator", [name]) for name in ("sepsis", "xray"))
     config = member.get(f"{API}/runs/{start(member, 3).json()['name']}").json()["config"]
@@ -279,7 +280,9 @@ def test_a_run_is_refused_if_its_model_is_deleted_while_it_is_being_submitted(ce
     monkeypatch.setattr(centre.actions.runs, "_check_app_models", lambda config: delete(centre, "old"))
     path = str(model_path(centre.home.runs / "old", 3))
     with pytest.raises(ConfigError, match="was deleted"):
-        centre.actions.runs.submit(OPERATOR, {"run": {"initial_model": path}, "task": {"name": "digits"}})
+        centre.actions.runs.submit(
+            OPERATOR, {"secagg": False, "run": {"initial_model": path}, "task": {"name": "digits"}}
+        )
     assert not any(centre.home.runs.iterdir())
 
 
@@ -288,7 +291,7 @@ def test_an_evaluation_gets_the_uploaded_task_of_a_deleted_run_as_an_upload(cent
     uploads.save(upload, centre.home.runs / "old")
     delete(centre, "old")
     measure = {"question": "evaluation", "models": [f"models/{model}.safetensors"]}
-    name = centre.actions.runs.submit(OPERATOR, {"task": {"name": "signs:Signs"}, "measure": measure})
+    name = centre.actions.runs.submit(OPERATOR, {"secagg": False, "task": {"name": "signs:Signs"}, "measure": measure})
     assert uploads.load(centre.home.runs / name) == upload
     centre.actions.runs.stop(OPERATOR, name)
     delete(centre, name)
@@ -408,7 +411,7 @@ def test_fl_run_start_leaves_the_checkpoint_of_a_deleted_run_to_the_centre(centr
     for number, status in ((2, 2), (3, 0)):
         path = model_path(centre.home.runs / "old", number)
         (tmp_path / "run.toml").write_text(f'run = {{ initial_model = "{path}" }}\ntask = {{ name = "digits" }}\n')
-        assert cli.run(["run", "start", str(tmp_path / "run.toml"), "--detach"]) == status
+        assert cli.run(["run", "start", str(tmp_path / "run.toml"), "--detach", "--set", "secagg=false"]) == status
     assert "run.initial_model: no such file" in capsys.readouterr().err
     (run,) = client.runs()
     assert client.run(run.name).config["run"]["initial_model"].endswith(f"/models/{model}.safetensors")

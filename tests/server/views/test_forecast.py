@@ -329,7 +329,9 @@ def test_the_commands_and_the_run_page_show_forecasts(centre, monkeypatch, tmp_p
         return " ".join(CliRunner().invoke(run_commands.app, arguments, catch_exceptions=False).stdout.split())
 
     web.install(centre.control_plane.app)
-    (file := tmp_path / "run.toml").write_text('[task]\nname = "digits"\n[evaluation]\nsites_every = 0\n')
+    (file := tmp_path / "run.toml").write_text(
+        'secagg = false\n[task]\nname = "digits"\n[evaluation]\nsites_every = 0\n'
+    )
     assert fl("forecast", str(file)).startswith("no forecast no earlier run")
     assert json.loads(fl("forecast", str(file), "--json"))["estimate"] is None
     centre.add_run()
