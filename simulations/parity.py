@@ -172,6 +172,8 @@ def prove(
         stack.enter_context(deduplicated_logs())
         stack.enter_context(_isolation.of_run(config, search_path, task))
         journal = stack.enter_context(Journal.create(directory, deployed.config.to_dict(), durable=False))
+        if reused := deployed.reused_scaling:
+            journal.append(reused)
         if progress:
             journal.listener = ProgressReporter(journal, progress, None)
         credentials, secure_sites = create_keys(config, names, stack)

@@ -72,6 +72,14 @@ def discard(journal: Path) -> None:
     (journal / FILE).unlink(missing_ok=True)
 
 
+def is_reused(result: Path) -> bool:
+    """Return whether the file of a run's result exists, and has another run's statistics."""
+    try:
+        return REUSED_FROM in json.loads(result.read_bytes())
+    except (OSError, ValueError):
+        return False
+
+
 def may_reuse(run_file: Mapping[str, Any]) -> bool:
     """Return whether a stored configuration has the default query of a built-in task, under masks."""
     data = run_file.get("data") or {}

@@ -25,6 +25,8 @@ from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.site_names import NumberedSiteNames
 from fl.runfile import RunConfig
 from fl.tasks.base import Site
+from fl.workflows import earlier_scaling
+from fl.workflows.analytics import RESULT
 from simulations.scenario import SIMULATION
 from simulations.world.port import RequestOutcome
 
@@ -121,6 +123,11 @@ class Deployed:
             directory, config, state, tuple(attempt for attempt in _attempts(records) if attempt.opened.round in rounds)
         )
 
+    @property
+    def reused_scaling(self) -> events.Measured | None:
+        """The run's statistics, if they are an earlier run's, whose sites and data may be gone."""
+        return self.state.measured if earlier_scaling.is_reused(self.directory / RESULT) else None
+
     def names(self, sites: int | None = None) -> Sequence[str]:
         """The names of all sites, sorted.
 
@@ -130,7 +137,7 @@ class Deployed:
         Raises:
             ConfigError: If a site that the run selected is not among them.
         """
-        measured = self.state.measured.survivors if self.state.measured else ()
+        measured = self.state.measured.survivors if self.state.measured and not self.reused_scaling else ()
         builders = self.state.initialised.sites if self.state.initialised else ()
         seen = sorted({name for attempt in self.attempts for name in attempt.opened.cohort}.union(measured, builders))
         count = sites or max(len(seen), *(attempt.opened.online for attempt in self.attempts))

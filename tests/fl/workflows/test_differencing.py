@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import shutil
 
 import numpy as np
 import pandas as pd
@@ -26,6 +27,7 @@ from server.actions.seeds import with_drawn_seed
 from server.scheduler import scaling_offers
 from server.store.tables import Run
 from simulations.engine.secure import secure_federation
+from simulations.parity import prove
 from tests.support import control_planes
 from tests.support.approvals import a_home, a_request
 from tests.support.policies import OPEN, closed, merged
@@ -54,7 +56,7 @@ class Federation:
         self.data = {site: write_table(root / site / "data", rows, seed=rows) for site, rows in ROWS.items()}
         self.homes = {site: a_home(root / site / "home") for site in ROWS}
         (root / "keys").mkdir()
-        self.credentials, self.secure = secure_federation(root / "keys", list(ROWS))
+        self.credentials, self.secure = secure_federation(root / "keys", list(ROWS), has_public_rounding=True)
         self.set_policy(POLICY)
         self.journal = None
         self.number = 0
@@ -246,6 +248,15 @@ def test_a_default_run_asks_nobody_and_reveals_nobody_after_a_site_has_joined_an
 
     write_table(federation.data["a"], 300)  # the same sites are asked again
     assert federation.run(tables, "abcd").measured.num_examples > first.measured.num_examples
+
+
+def test_parity_uses_the_drawn_seed_and_the_reused_scaling_without_the_offline_sites_data(federation, tmp_path):
+    tables = {"task": TASK, "run": {"rounds": 1}}
+    federation.run(tables, "abcd")
+    assert federation.run(tables, "abc").created.seed != 1
+    for site in "abc":
+        shutil.copytree(federation.data[site], tmp_path / "copies" / site)
+    prove(federation.journal, tmp_path / "again", data=tmp_path / "copies").check()
 
 
 @pytest.mark.parametrize(
