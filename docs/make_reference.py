@@ -146,7 +146,8 @@ FIELDS: Mapping[str, str] = {
     "survivors": "sites whose updates are aggregated, or that have a personalised model, sorted",
     "transfer_s": "the part of `waited_s` in which the site downloaded the model",
     "timeout_s": "when `round.owner_wait_s` is used up; Unix time, or 0 if the wait does not count",
-    "tables": "the confusion matrix and the calibration curve, if `evaluation.metrics` asks for them",
+    "tables": "the confusion matrix and the calibration curve, if `evaluation.metrics` asks for them; "
+    "`left_out` has the number of sites that each metric omits",
     "undefined": "the cause of each metric that the evaluation set cannot define",
     "until_s": "Unix time at which the site's policy allows work again",
     "values": "the numbers and texts in a Flower strategy's state, by name",

@@ -88,8 +88,8 @@ class DataPolicy:
     which reveals it. It has no effect where the policy demands noise."""
 
     intervals: bool | None = None
-    """Whether the site sends the sums behind confidence intervals, paired tests and the comparison with its local
-    baseline. Unset: only with the owner's approval."""
+    """Whether the site sends the sums behind confidence intervals, paired tests, the corrected AUROC and the comparison
+    with its local baseline. Unset: only with the owner's approval."""
 
     def __post_init__(self) -> None:
         check_bounds(self, "data.")

@@ -214,7 +214,7 @@ def test_a_run_continues_without_the_small_site_and_the_metrics_of_the_middle_on
     state, _ = run(tmp_path, V3 + FLOORS, [400, 400, 400, 100, 1], is_masked=is_masked, **tables)
     assert state.classes.sites == 4
     assert set(state.round(2).closed.survivors) == {"s0", "s1", "s2", "s3"}
-    assert 0 < state.round(1).evaluated["sites"].metrics["auroc"] < 1
+    assert 0 < state.round(1).evaluated["sites"].metrics["auroc_approx"] < 1
     assert any("no evaluation metrics" in warning for warning in state.data_warnings["s3"])
 
 
@@ -244,7 +244,7 @@ def test_under_secagg_only_a_plain_run_trains_and_a_masked_run_also_gets_its_cou
         run(tmp_path / "balanced", policy, [300] * 3, **balanced)
     state, _ = run(tmp_path / "masked", policy, [300] * 3, is_masked=True, **balanced)
     assert state.classes.sites == 3
-    assert 0 < state.round(1).evaluated["sites"].metrics["auroc"] < 1
+    assert 0 < state.round(1).evaluated["sites"].metrics["auroc_approx"] < 1
 
 
 @pytest.mark.parametrize("policy", [V3, ""])

@@ -2,7 +2,6 @@
 
 import dataclasses
 import itertools
-import json
 
 import numpy as np
 import pandas as pd
@@ -10,7 +9,7 @@ import pytest
 
 from fl.data.access import DataAccess
 from fl.data.column_mapping import SiteTask
-from fl.errors import TooFewSitesError
+from fl.errors import RunError, TooFewSitesError
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import load_state
 from fl.report import data
@@ -159,14 +158,12 @@ def test_a_data_check_reports_no_small_number_of_missing_values(federation):
 
 
 @pytest.mark.parametrize("secure", [False, True])
-def test_a_run_keeps_a_suppressed_class_and_warns_about_its_weight(federation, secure):
+def test_a_suppressed_class_is_kept_but_cannot_get_a_balanced_weight(federation, secure):
     federation.set_policy(DEFAULTS)
     tables = {"data": {"classes": "found", "scale": "all"}, "training": {"class_weights": "balanced", "epochs": 1}}
-    state = federation.run(RARE_CLASS, secure=secure, **tables)
-    assert state.status == "completed"
-    counted = [json.loads(line) for line in (federation.journal / "events.jsonl").read_text().splitlines()]
-    assert [event["counts"][2] for event in counted if "counts" in event] == [0]
-    assert any("class weights" in warning for warning in state.data_warnings["b"])
+    with pytest.raises(RunError, match=r"class 2 \(counting from 0\) cannot be counted") as raised:
+        federation.run(RARE_CLASS, secure=secure, **tables)
+    assert "one weight for each class" in raised.value.hint
 
 
 def test_no_score_histogram_of_a_run_has_a_small_bin(federation):
