@@ -231,6 +231,7 @@ class Aggregator:
         path = self.exchange.journal.round_directory(0) / f"secagg-{label}.safetensors"
         write_arrays(path, PLACEHOLDER_LAYOUT, [zero_P], durable=False)
         transport = PortTransport(self.exchange.sites, request, replies, partial(_open_model, path))
+        session = None
         try:
             session = self.masking.credentials.session(
                 dataclasses.replace(self._config.secagg, max_dropout_fraction=0.0) if count else self._config.secagg,
@@ -247,7 +248,9 @@ class Aggregator:
             self._open_session = session
             result = self.masking.attempt(session, transport, sites)
         except SecAggError as err:
-            message = f"too few sites replied: {err.message}{list_reasons(failures)}"
+            faults = session.faults if session else {}  # a site's refusal is a message of the protocol
+            reasons = {site: fault.reason for site, fault in faults.items()} | failures
+            message = f"too few sites replied: {err.message}{list_reasons(reasons)}"
             raise TooFewSitesError(with_cause(message, Cause.UNAVAILABLE)) from err
         finally:
             path.unlink()

@@ -196,9 +196,9 @@ def test_a_flower_app_cannot_bypass_required_protection(federation):
     entries = [entry for site in SITES for entry in federation.log(site, "--project", "bypass")]
     assert entries
     assert {entry["outcome"] for entry in entries} == {"refused"}
-    assert all("is not in apps.allow" in entry["refusal"] for entry in entries)
+    assert all("the app masks nothing" in entry["refusal"] for entry in entries)
     federation.centre.wait(
-        lambda: "is not in apps.allow" in federation.fl("site", "status", site="site-1"), "the status"
+        lambda: "the app masks nothing" in federation.fl("site", "status", site="site-1"), "the status"
     )
 
 
