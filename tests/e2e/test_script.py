@@ -7,6 +7,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 import tomli_w
+from safetensors.numpy import load_file
 
 from edge.home import Home
 from edge.status import _work_directories
@@ -50,6 +51,7 @@ if not (args.work / "done").exists():
     with open(signals / "preprocessed", "a") as file:
         file.write(os.environ["SITE"] + " ")
     (args.work / "done").touch()
+model["low"] = train.min(0)
 """
     inside = """\
 (signals / f"reached-{os.environ['SITE']}-{epoch}").touch()
@@ -85,6 +87,8 @@ def test_kills_change_neither_the_model_nor_the_number_of_preprocessings(centre,
 
     assert state.sessions == 2
     np.testing.assert_allclose(final_model(journal), federated_average(4), atol=1e-4)
+    low = load_file(max(journal.glob("rounds/*/model.safetensors")))["low"]
+    np.testing.assert_allclose(low, np.mean([table_of(site)[5:].min(0) for site in SIZES], axis=0), atol=1e-4)
     assert sorted((tmp_path / "preprocessed").read_text().split()) == sorted(SIZES)
     homes = [Home(centre.folder / site) for site in SIZES]
     centre.wait(lambda: not any(map(_work_directories.entries, homes)), "the deletion of the work directories")
