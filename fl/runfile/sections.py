@@ -41,7 +41,7 @@ class RunSection:
 
     initial_model: ModelPath | None = None
     """Path of a safetensors file or a PyTorch state dictionary to start from; a local file is uploaded.
-    Unset: one site generates the initial parameters from the seed."""
+    Unset: the sites build the model from the seed, and tensors that differ between them start as their mean."""
 
     send_frozen: bool | None = None
     """Whether frozen parameters are sent. Unset: one site sends them once, so that the final model file is complete.
