@@ -170,6 +170,7 @@ def _dataset_rows(policy: Policy, offered: Mapping[str, Dataset]) -> list[Row]:
             f"columns: {listed(access.columns)}",
             *([f"id column: {access.id_column}"] if access.id_column else []),
             *([f"population: {dataset.population}"] if dataset.population else []),
+            *(["unmasked results allowed"] if dataset.allow.unmasked and not policy.secagg.required else []),
         ]
         found.append((f"dataset {name}", "; ".join(facts)))
     return found

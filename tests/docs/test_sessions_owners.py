@@ -71,8 +71,11 @@ def test_an_owner_restricts_a_local_site_and_sees_what_left_it(session):
 
     def require_secure_aggregation():
         policy = session.directory / home / "policy.toml"
-        policy.write_text(policy.read_text().replace("[secagg]\n# required", "[secagg]\nrequired"))
+        policy.write_text(
+            policy.read_text().replace("# required = true" + " " * 32 + "# refuse unmasked", "required = true #")
+        )
+        run_file = session.directory / "examples/tabular/run.toml"
+        run_file.write_text(f"secagg = false\n{run_file.read_text()}")
 
     session.follow(TRIAL, before={f"fl site policy check --home {home}": require_secure_aggregation})
-    session.prepare("echo '[secagg]' >> examples/tabular/run.toml", "fl run start examples/tabular/run.toml")
-    assert " masked " in session.prepare(f"fl site log --last 1 --home {home}")
+    assert " plain " not in session.prepare(f"fl site log --home {home}")

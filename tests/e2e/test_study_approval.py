@@ -87,7 +87,8 @@ def newest(centre):
 
 def await_pending(centre, names):
     """Wait until the newest run waits for exactly these sites, and return its name."""
-    centre.wait(lambda: (run := newest(centre)) and run.words.endswith(f"waiting for approval by {names}"), "the wait")
+    endings = tuple(f"waiting for approval by {names}{cause}" for cause in ("", "; the run is not masked"))
+    centre.wait(lambda: (run := newest(centre)) and run.words.endswith(endings), "the wait")
     return newest(centre).name
 
 
@@ -122,6 +123,21 @@ def test_a_secure_run_waits_for_every_owner_and_starts_after_the_last_approval(c
     journal = centre.home.runs / name
     assert {(len(it.opened), it.closed.survivors) for it in load_state(journal).rounds.values()} == {(1, SITES)}
     assert not [it for it in read(journal) if isinstance(it.event, events.ReplyFailed)]
+
+
+@pytest.mark.extended
+def test_an_unmasked_run_waits_for_owners_who_would_not_be_asked_about_a_masked_one(centre, fl, start, tmp_path):
+    set_policies(centre)
+    (tmp_path / "run.toml").write_text("secagg = false\n" + RUN)
+    process, output = start(tmp_path / "run.toml")
+    name = await_pending(centre, "site-1, site-2, site-3")
+    assert newest(centre).words.endswith("; the run is not masked")
+    assert not list((centre.home.runs / name).rglob("update-*"))
+    for site in SITES:
+        decide(centre, fl, site, "approve", "--until", "2999-01-01", "--accept-risk")
+    centre.wait(lambda: process.poll() is not None, "the run")
+    assert process.returncode == 0, output()
+    assert "plain" in fl("site", "log", "--home", centre.folder / "site-1")
 
 
 def test_rejected_code_runs_after_a_trusted_publisher_signs_it(centre, fl, start, tmp_path):

@@ -13,6 +13,7 @@ from fl.errors import ConfigError, JournalError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
 from fl.journal.event_log import Journal, load_state, read
+from fl.policy.owner_policy import OPEN
 from fl.runfile import RunConfig, options
 from fl.runfile.masking import with_default_masking
 from fl.tasks import registry
@@ -41,7 +42,7 @@ def deploy(directory: Path, run: dict[str, Any], sites: int = 8, **world: Any) -
     scenario = Scenario.from_dict({**run, "population": {"sites": sites}, **world})
     built, task = build(scenario, registry.create(config.task["name"], options(config.task)))
     virtual = VirtualTime()
-    alone = Sequential(lambda site: Worker(task, config.training, site))
+    alone = Sequential(lambda site: Worker(task, config.training, site, policy=OPEN))
     port = SimulatedSites(built, alone, lambda jobs, model: alone, virtual)
     with Journal.create(directory, config.to_dict(), clock=virtual.clock(), durable=False) as journal:
         Engine(journal, config, port, create_aggregator(config.strategy)).run()

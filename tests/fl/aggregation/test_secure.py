@@ -366,7 +366,7 @@ def test_a_site_that_requires_secure_aggregation_refuses_unmasked_requests(tmp_p
 )
 def test_a_site_refuses_unmasked_training_below_its_minimum_cohort(tmp_path: Path, cohort: int, said: str) -> None:
     _, simulator = secure_simulator(tmp_path / "keys", secure_sites(3))
-    policy(simulator, "site-1", "min_cohort = 5")
+    policy(simulator, "site-1", 'min_cohort = 5\nunmasked = "allow"')
     task = registry.create("digits", {"network": "mlp"})
     worker = Worker(task, TrainingConfig(), Site(id="site-1"), simulator.secure["site-1"])
     reply = worker.answer(Request(phase="train", round=1, attempt=1, seed=1, cohort=cohort), {})

@@ -17,6 +17,7 @@ from fl.tasks.trainer import _custom_metrics
 from tests.fl.tasks.test_habits import simulated
 from tests.fl.tasks.test_opt_in import ask
 from tests.support.habits import SITES, Plain
+from tests.support.policies import closed
 
 MODES = pytest.mark.parametrize("mode", [{}, {"secagg": {}}], ids=["plain", "secure"])
 SIZES = (120, 200, 90)
@@ -151,7 +152,7 @@ def test_one_sites_marker_renames_the_values_of_all():
 @pytest.mark.guarantee
 def test_a_site_that_sends_counts_only_under_masks_sends_no_pair(tmp_path):
     task = fl.Task.from_datasets(Plain().model, Plain().train_data, Plain().evaluation_data, evaluate=evaluate)
-    reply = ask(tmp_path, task, Evaluate(), policy="version = 3\n[data]\nsecagg_only = true\nmin_cell = 1")
+    reply = ask(tmp_path, task, Evaluate(), policy=closed("[data]\nsecagg_only = true\nmin_cell = 1"))
     assert not [name for name in reply.sums if name.endswith(("/above", "/below"))]
     other = EvaluationResult(10, {"recall": 0.5}, sums={"recall/above": 1, "recall/below": 2})
     mean = np.average([reply.metrics["recall"], 0.5], weights=[reply.num_examples, 10])

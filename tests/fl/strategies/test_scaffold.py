@@ -14,6 +14,7 @@ from fl.arrays import ArrayFile
 from fl.config import to_dict
 from fl.errors import ConfigError
 from fl.journal import checkpoint
+from fl.policy.owner_policy import OPEN
 from fl.protocol.operations import Train
 from fl.strategies import RoundResult, create
 from fl.tasks.interface.hooks import TrainingHook
@@ -233,7 +234,7 @@ def test_a_site_refuses_too_if_the_centre_has_not(tmp_path, privacy, cause):
     terms = {"run": "r", "terms": to_dict(terms_of(config))} if privacy else None
     operation = Train(variables=[{"name": "control"}], method="scaffold")
     arrays = loop.initial_arrays(OwnFit(), 0) | {"__strategy__/control": np.zeros((), np.float32)}
-    worker = Worker(OwnFit(), config.training, Site("a"), home=tmp_path)
+    worker = Worker(OwnFit(), config.training, Site("a"), home=tmp_path, policy=OPEN)
 
     reply = worker.answer(operation.request(round=1, attempt=1, seed=0, privacy=terms), arrays)
 

@@ -20,6 +20,7 @@ from fl.worker.worker import Worker
 from fl.workflows._kinds import engine_for
 from simulations import simulate
 from simulations.engine.secure import secure_federation
+from tests.support.policies import closed
 
 pytestmark = pytest.mark.guarantee
 
@@ -140,7 +141,7 @@ def test_an_error_caused_by_a_record_is_redacted(tmp_path):
 def test_a_spent_budget_ends_the_run_with_its_last_model(tmp_path, mode):
     sites = Sites(tmp_path)
     for worker in sites.workers.values():
-        (worker.secure.directory / "policy.toml").write_text("[privacy]\nepsilon = 4.5")
+        (worker.secure.directory / "policy.toml").write_text(closed("[privacy]\nepsilon = 4.5"))
 
     def other_run(site, request):
         if request.round == 3 and not len(sites.ledger(site).read().runs) > 1:
@@ -157,7 +158,7 @@ def test_a_spent_budget_ends_the_run_with_its_last_model(tmp_path, mode):
 
 def test_an_owner_who_requires_privacy_refuses_requests_without_it(tmp_path):
     worker, model = Sites(tmp_path).workers["site-1"], initial_arrays(Digits(network="linear"), 1)
-    (worker.secure.directory / "policy.toml").write_text("[privacy]\nrequired = true\nepsilon_per_run = 4.1")
+    (worker.secure.directory / "policy.toml").write_text(closed("[privacy]\nrequired = true\nepsilon_per_run = 4.1"))
     for phase in ("train", "evaluate"):
         failure = worker.answer(Request(phase=phase, round=1, attempt=1, seed=1, cohort=4), model).failure
         assert failure.code == "refused"

@@ -149,7 +149,7 @@ def test_a_private_run_accepts_invalid_rows_and_charges_each_site_once(
         text = rows[["who", "time", "died", "stage"]].to_csv(index=False)
         (directory / "rows.csv").write_text(text + "x,-1,1,0\nx,5,perhaps,0\n")
         sites.workers[name] = dataclasses.replace(worker, task=task, site=Site(name, directory))
-    policy = "\n".join(POLICY)
+    policy = "\n".join([*POLICY, '[secagg]\nunmasked = "allow"'])
     (sites.workers["site-1"].secure.directory / "policy.toml").write_text(policy)
     privacy = {"epsilon": 4, "mode": mode, "protects": protects}
     config = RunConfig.from_dict({"task": table, "privacy": privacy} | ({"secagg": {}} if is_secure else {}))

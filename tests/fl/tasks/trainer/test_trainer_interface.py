@@ -171,12 +171,13 @@ def test_a_site_refuses_an_undeclared_feature_before_the_first_round():
 WITHOUT_TORCH = """
 import sys
 import fl
+from fl.policy.owner_policy import OPEN
 from fl.protocol.operations import Evaluate, Initialise, Train
 from fl.protocol.port import Request
 from fl.worker.worker import Worker
 from tests.fl.tasks.trainer.numpy_task import Regression
 
-worker = Worker(Regression(), fl.TrainingConfig(), fl.Site("a"))
+worker = Worker(Regression(), fl.TrainingConfig(), fl.Site("a"), policy=OPEN)
 arrays = worker.answer(Request(phase=Initialise.phase, round=0, attempt=1, seed=0), None).arrays
 for operation in (Train, Evaluate):
     print(worker.answer(Request(phase=operation.phase, round=1, attempt=1, seed=0), arrays).num_examples)
