@@ -56,7 +56,7 @@ WORKFLOW = "measure"
 """The name of a fit's sums in the journal."""
 
 _CONTRIBUTORS_HINT = (
-    "widen task.filter, add sites that have such rows, or set secagg = false, which the owners must allow"
+    "check the sites' coding with fl data describe, widen task.filter, or add sites that have such rows"
 )
 
 

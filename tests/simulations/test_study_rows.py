@@ -36,7 +36,7 @@ def run(tmp_path):
 
     def run(task, *tables, **more):
         (tmp_path / "sites").mkdir()
-        for site, table in zip("abc", tables, strict=False):
+        for site, table in zip("abcd", tables, strict=False):
             table.to_csv(tmp_path / "sites" / f"{site}.csv", index=False)
         (tmp_path / "run.toml").write_text(tomli_w.dumps({"task": task, "population": {"data": "sites"}, **more}))
         simulate(Scenario.from_file(tmp_path / "run.toml"), tmp_path / "out")
@@ -81,9 +81,9 @@ def test_a_filter_does_not_hide_another_spelling(run, task, own, other):
 
 def test_a_masked_fit_counts_another_spelling_and_names_no_site(run):
     task = GLM | {"formula": "y ~ age", "filter": 'arm == "drug"'}
-    result, warning, by_site = run(task, trial(5), trial(15, "verum"), trial(5), secagg={})
+    result, warning, by_site = run(task, trial(5), trial(15, "verum"), trial(5), trial(5), secagg={})
     assert "column arm has unlisted values and few or no rows of a listed level at 1 site" in warning
-    assert result["notes"][-1].startswith("1 of 3 sites has no rows")
+    assert result["notes"][-1].startswith("1 of 4 sites has no rows")
     assert not by_site
 
 
@@ -132,13 +132,13 @@ def test_the_warning_does_not_confirm_a_rare_value(tmp_path, drug, verum, count)
 
 @pytest.mark.parametrize("secagg", [{}, {"secagg": {}}])
 def test_a_site_that_lacks_a_filtered_column_is_counted_and_named_only_without_masks(run, secagg):
-    result, warning, by_site = run(ADULTS, trial(5), trial(15).assign(age=None), trial(5), **secagg)
+    result, warning, by_site = run(ADULTS, trial(5), trial(15).assign(age=None), trial(5), trial(5), **secagg)
     assert "column age is empty in all or nearly all rows of 1 site" in warning
-    assert result["notes"][-1].startswith("1 of 3 sites has no rows")
+    assert result["notes"][-1].startswith("1 of 4 sites has no rows")
     assert list(by_site) == ([] if secagg else ["b"])
     assert [tuple(line.values()) for line in result["tables"]["exclusions"][1:3]] == [
-        ("not met: age >= 18", 0, 120),
-        ("undecided for a missing value: age >= 18", 40, 80),
+        ("not met: age >= 18", 0, 160),
+        ("undecided for a missing value: age >= 18", 40, 120),
     ]
 
 

@@ -11,6 +11,7 @@ from torch import nn
 
 import fl
 from fl.errors import RunError
+from fl.metrics.pooled import FEW_SITES
 from tests.simulations.test_script import final_model, simulate
 from tests.support import training_scripts as scripts
 from tests.support.errors import raises_error
@@ -19,8 +20,8 @@ from tests.support.script_projects import SCRIPT, script
 MASKS = pytest.mark.parametrize("masks", [{}, {"secagg": {}}], ids=["plain", "masked"])
 
 
-def run(task, directory, rounds=3, **overrides):
-    fl.simulate(task, directory, sites=3, rounds=rounds, overrides={"engine.mode": "sequential", **overrides})
+def run(task, directory, rounds=3, sites=3, **overrides):
+    fl.simulate(task, directory, sites=sites, rounds=rounds, overrides={"engine.mode": "sequential", **overrides})
     return fl.load_state(directory)
 
 
@@ -116,7 +117,9 @@ class OneIdle(scripts.Script):
 )
 def test_a_rate_of_zero_convergence_and_a_single_idle_site_are_no_fault(tmp_path, task, masks):
     state = run(task, tmp_path, **masks)
-    assert (state.committed_rounds, state.warnings) == (3, [])
+    has_two_losses = masks and isinstance(task, OneIdle)
+    expected = [f"the training loss is left out of some rounds: {FEW_SITES}"] if has_two_losses else []
+    assert (state.committed_rounds, state.warnings) == (3, expected)
     if type(task) in (Separable, SeparableByHand):
         assert state.round(1).committed.model_digest == state.model_digest
 
@@ -187,11 +190,13 @@ def test_such_a_run_resumes_once_the_sites_can_evaluate(tmp_path, monkeypatch, m
     assert resumed.round(3).evaluated["sites"].metrics == pytest.approx(whole.round(3).evaluated["sites"].metrics)
 
 
-def test_a_site_whose_masked_evaluation_fails_still_trains(tmp_path, monkeypatch):
+@pytest.mark.parametrize(("sites", "rows"), [(3, 0), (4, 120)])
+def test_a_site_whose_masked_evaluation_fails_still_trains(tmp_path, monkeypatch, sites, rows):
     monkeypatch.setenv("BROKEN_SITES", "site-2")
-    state = run(Breaks(), tmp_path, secagg={})
+    state = run(Breaks(), tmp_path, sites=sites, secagg={})
     evaluated = state.round(1).evaluated["sites"]
-    assert (len(state.round(2).closed.survivors), evaluated.sites, evaluated.num_examples) == (3, 2, 80)
+    assert (len(state.round(2).closed.survivors), evaluated.sites, evaluated.num_examples) == (sites, sites - 1, rows)
+    assert evaluated.undefined.get("loss") == (None if rows else FEW_SITES)
 
 
 @MASKS
