@@ -30,7 +30,7 @@ from server.web.run import _PAGES
 from tests.support import control_planes, journals, recorded_apps
 from tests.support.errors import raises_error
 from tests.support.rounds import hospitals
-from tests.support.rounds.working import WorkingSites
+from tests.support.rounds.working import WorkingSites, serve
 
 COLUMNS = 'target = "urgent"\nclasses = ["no", "yes"]\ncolumns = ["age"]\n'
 TABULAR = (
@@ -144,11 +144,22 @@ def test_the_journal_the_store_and_the_views_agree_on_the_kind(centre, name):
     assert run.row.rounds_wanted == (2 if stored.has_rounds else 0)
 
 
-@pytest.mark.parametrize("name", [name for name, kind in KIND_OF.items() if kind is not APP])
+@pytest.mark.parametrize("name", [name for name, kind in KIND_OF.items() if kind is not APP and name != "readiness"])
 def test_no_engine_starts_a_secure_run_without_credentials(centre, tmp_path, name):
     config = RunConfig.from_dict(load_config(centre.home.runs / name) | {"secagg": {}})
     with raises_error(ConfigError, values=["[secagg]"]):
         execute(tmp_path / "run", config, {})
+
+
+def test_a_masked_data_check_needs_no_keys_or_third_site_and_gets_no_counts(centre, tmp_path):
+    config = RunConfig.from_dict(load_config(centre.home.runs / "readiness") | {"secagg": {}})
+    _, directories = hospitals.write_tables(tmp_path / "sites", 61, 73)
+    sites = WorkingSites(config, directories)
+    assert serve(tmp_path / "run", config, sites).measured.survivors == ("site-1", "site-2")
+    assert [reply.report.get("rows") for reply in sites.seen] == [None, None]
+    unmasked = dataclasses.replace(config, secagg=False)
+    serve(tmp_path / "unmasked", unmasked, sites := WorkingSites(unmasked, directories))
+    assert [reply.report.get("rows") for reply in sites.seen] == [61, 73]
 
 
 @every_kind
