@@ -27,7 +27,7 @@ def test_the_local_operator_can_submit_a_flower_app(control_plane):
 
 
 def test_simulation_tables_are_ignored_with_a_note(control_plane):
-    client, file = control_plane.client(), 'secagg = false\n[task]\nname = "digits"\n'
+    client, file = control_plane.client(), 'secagg = false\nrun.seed = 1\n[task]\nname = "digits"\n'
     answers = [client.post("/api/v1/runs", json={"file": text}) for text in (file, f"{file}[population]\nsites = 9")]
     notes = [answer.headers.get("Fedfleet-Note") for answer in answers]
     assert notes == [None, "ignoring the simulation settings in [population]"]

@@ -80,7 +80,7 @@ class Fleet(Play):
         self.set_site(name, report=SiteReport(**report).to_json())
 
     def submit(self, *sites, project="default", rounds=2, **round_):
-        tables = {"secagg": False, "task": {"name": "digits"}, "run": {"name": "trial", "rounds": rounds}}
+        tables = {"secagg": False, "task": {"name": "digits"}, "run": {"name": "trial", "rounds": rounds, "seed": 1}}
         tables["round"] = {"sites": list(sites), "min_online": len(sites), **round_}
         return self.actions.runs.submit(ADA, tables, project=project)
 

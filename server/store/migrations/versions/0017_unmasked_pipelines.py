@@ -30,7 +30,10 @@ def _rewrite(change: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
     connection = op.get_bind()
     for name, key in (("pipelines", "number"), ("executions", "id")):
         table = sa.table(name, sa.column(key), sa.column("definition"))
-        for row in connection.scalars(sa.select(table.c[key])).all():  # a definition may hold megabytes of code
+        has_runs = table.c.definition.contains('"run"') | table.c.definition.contains('"gate"')
+        for row in connection.scalars(
+            sa.select(table.c[key]).where(has_runs)
+        ).all():  # a definition may hold megabytes of code
             is_row = table.c[key] == row
             definition = json.loads(connection.scalars(sa.select(table.c.definition).where(is_row)).one())
             if (changed := change(definition)) != definition:
