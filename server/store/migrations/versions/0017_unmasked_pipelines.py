@@ -31,9 +31,8 @@ def _rewrite(change: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
     for name, key in (("pipelines", "number"), ("executions", "id")):
         table = sa.table(name, sa.column(key), sa.column("definition"))
         has_runs = table.c.definition.contains('"run"') | table.c.definition.contains('"gate"')
-        for row in connection.scalars(
-            sa.select(table.c[key]).where(has_runs)
-        ).all():  # a definition may hold megabytes of code
+        # One at a time, because a definition may hold megabytes of code.
+        for row in connection.scalars(sa.select(table.c[key]).where(has_runs)).all():
             is_row = table.c[key] == row
             definition = json.loads(connection.scalars(sa.select(table.c.definition).where(is_row)).one())
             if (changed := change(definition)) != definition:
