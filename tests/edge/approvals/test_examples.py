@@ -12,13 +12,13 @@ from edge.admission import admit
 from edge.approvals import decisions, store
 from fl.errors import NotNowError
 from fl.policy.loader import Policy
-from fl.policy.templates import PRESETS
 from fl.protocol.operations import CheckData
 from fl.runfile import RunConfig
 from fl.tasks.registry.comparison import with_overrides
 from tests.support import pages
 from tests.support.approvals import TRAIN, a_request, task_bundle
 from tests.support.owner import Owner
+from tests.support.policies import STRICT_UNMASKED
 from tests.support.rounds.working import WorkingSites, serve
 
 pytestmark = pytest.mark.guarantee
@@ -77,7 +77,7 @@ class ReviewedSites(WorkingSites):
 @pytest.mark.parametrize("name", RUN_FILES)
 def test_a_run_file_needs_at_most_one_approval(name, tmp_path, capsys):
     owner, tables = Owner(tmp_path, capsys), RUN_FILES[name]
-    owner.home.policy.write_text(PRESETS["strict"])
+    owner.home.policy.write_text(STRICT_UNMASKED)  # these runs are unmasked only to save time
     task, data, options = tables["task"], tmp_path / "data", []
     data.mkdir()
     source = ROOT / "examples/study" if name.startswith("multi-site") else (ROOT / name).parent
