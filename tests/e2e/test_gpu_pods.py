@@ -63,7 +63,8 @@ def test_a_secure_run_needs_one_pod_with_a_dedicated_gpu_and_else_one_for_each_u
     logs = {site: (centre.folder / site / PRIVATE_LOG).read_text() for site in SITES}
     assert state.round(ROUNDS).evaluated["sites"].sites == 3
     assert [stored_history(centre, site, state) for site in SITES] == [[1, 2]] * 3
-    assert count_pods(pods.created, SHARED) == (1 + ROUNDS + 1, 1)  # the initial model, the rounds, the evaluation
+    # To describe, compare and send the initial model, for the rounds, and for the evaluation.
+    assert count_pods(pods.created, SHARED) == (3 + ROUNDS + 1, 1)
     assert count_pods(pods.created, DEDICATED)[0] == 1
     assert count_pods(pods.created, NO_GPU) == (0, 1)
     pids = [set(re.findall(r"training in process (\d+)", logs[site])) for site in SITES]

@@ -13,6 +13,7 @@ from torch.utils.data import DataLoader, IterableDataset, SubsetRandomSampler, T
 import fl
 from fl.data import data_warnings
 from fl.errors import FLError, TaskError
+from fl.policy.owner_policy import OPEN
 from fl.protocol.operations import Initialise
 from fl.tasks import Site, Task, TrainingConfig
 from fl.tasks.data import batches
@@ -292,4 +293,4 @@ def test_a_helper_named_collate_does_not_form_batches():
 )
 def test_a_site_refuses_a_private_run_before_its_first_round(task, reason):
     request = Initialise(protects="record").request(round=0, attempt=1, seed=1)
-    assert reason in Worker(task, CPU, SITE).answer(request, None).failure.reason
+    assert reason in Worker(task, CPU, SITE, policy=OPEN).answer(request, None).failure.reason

@@ -10,6 +10,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import TensorDataset
 
 from fl.data import data_warnings
+from fl.policy.owner_policy import OPEN
 from fl.protocol.operations import Initialise
 from fl.tasks import Site, Task, TrainingConfig
 from fl.tasks.interface.hooks import ProximalTerm, trainable
@@ -33,7 +34,8 @@ def update_of(task, **training):
 
 
 def initialise(task, **options):
-    return Worker(task, TrainingConfig(), SITE).answer(Initialise(**options).request(round=0, attempt=1, seed=1), None)
+    worker = Worker(task, TrainingConfig(), SITE, policy=OPEN)
+    return worker.answer(Initialise(**options).request(round=0, attempt=1, seed=1), None)
 
 
 @pytest.mark.parametrize("optimiser", ["sgd", "adam", "adamw"])
