@@ -11,11 +11,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 import tomli_w
+from safetensors.numpy import save_file
 
 from edge.home import Home
 from edge.spool import _kept_replies
 from fl.journal.event_log import load_state
 from fl.privacy.ledger import Ledger, ledger_path
+from fl.tasks.builtin.digits import Digits
+from fl.tasks.trainer.loop import initial_arrays
 from server import _activity
 from tests.fl.workflows.test_training import final_model
 from tests.support.egress import entries, findings
@@ -225,7 +228,10 @@ def test_scaffold_survives_a_crash_of_its_serverapp_while_another_run_is_queued(
 
 
 def test_a_private_update_is_charged_once(centre, tmp_path):
-    run = HeldRun(centre, tmp_path, "BuiltInLoop", [1], privacy={"epsilon": 8.0, "mode": "local"})
+    start = tmp_path / "start.safetensors"  # custom code with noise and without masks needs one
+    save_file(initial_arrays(Digits(network="linear"), 1), start)
+    table = {"rounds": 2, "seed": 1, "initial_model": str(start)}
+    run = HeldRun(centre, tmp_path, "BuiltInLoop", [1], run=table, privacy={"epsilon": 8.0, "mode": "local"})
     run.await_working(1)
     centre.kill_part("flwr-serverapp")
     run.await_working(1, [LOCAL, IN_POD], is_resumed=True)

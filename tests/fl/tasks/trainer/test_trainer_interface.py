@@ -13,6 +13,7 @@ from safetensors.numpy import load_file
 import fl
 from fl.errors import FLError
 from fl.journal.checkpoint import model_path
+from fl.policy.owner_policy import OPEN
 from fl.protocol.operations import Initialise
 from fl.protocol.port import Request
 from fl.worker.worker import Worker
@@ -163,7 +164,7 @@ def test_a_simulation_that_needs_an_undeclared_feature_is_refused(tmp_path, over
 
 
 def test_a_site_refuses_an_undeclared_feature_before_the_first_round():
-    worker = Worker(Regression(), fl.TrainingConfig(proximal_mu=0.1), fl.Site("a"))
+    worker = Worker(Regression(), fl.TrainingConfig(proximal_mu=0.1), fl.Site("a"), policy=OPEN)
     reply = worker.answer(Request(phase=Initialise.phase, round=0, attempt=1, seed=0), None)
     assert "does not support training.proximal_mu" in reply.failure.reason
 
