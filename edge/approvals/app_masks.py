@@ -100,7 +100,7 @@ def _declaration(tree: ast.Module, name: str) -> ast.Call | None:
 
 def _imported_mods(tree: ast.Module) -> dict[str, str]:
     """Return fedfleet's mods by their names in a module. Flower has a mod that is also called ``secagg_mod``."""
-    found = {}
+    found: dict[str, str] = {}
     for statement in tree.body:
         if isinstance(statement, ast.ImportFrom) and (statement.module or "").startswith("fl.flower"):
             mods = [alias for alias in statement.names if alias.name in (_SECAGG_MOD, _PRIVACY_MOD)]

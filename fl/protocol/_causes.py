@@ -25,6 +25,8 @@ class Cause(enum.StrEnum):
     # A site's reply
     APPROVAL = enum.auto()
     """The study waits for the owner's decision."""
+    UNMASKED = enum.auto()
+    """It waits because the site's own results would leave it."""
     DECIDED = enum.auto()
     OWNER = enum.auto()
     """The whole site waits for a command of its owner."""
@@ -89,9 +91,9 @@ class Cause(enum.StrEnum):
     MERGED_TIMES = enum.auto()
     MERGED_CLASSES = enum.auto()
     OVERLAP = enum.auto()
+    """The evaluation set may contain training examples, which fails a gate."""
     UNKNOWN_DATA = enum.auto()
     """No fingerprint shows whether a site's data has changed since training."""
-    """The evaluation set may contain training examples, which fails a gate."""
 
 
 DECLINED = Cause.OUT_OF_RANGE, Cause.OVER_CAP
@@ -99,6 +101,7 @@ DECLINED = Cause.OUT_OF_RANGE, Cause.OVER_CAP
 
 _WORDING = {
     Cause.APPROVAL: r"waiting for the owner's approval",
+    Cause.UNMASKED: r"own results would leave it unmasked",
     Cause.DECIDED: r"^the owner has decided on the study$",
     Cause.TRAINING_WINDOW: r"outside hours\.|training window",
     Cause.DISK_FULL: r"be written to the site's disk|files to the site's disk|the site cannot write the reply"

@@ -18,7 +18,6 @@ import collections
 import contextlib
 import dataclasses
 import functools
-import math
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
@@ -246,7 +245,7 @@ class InitialModel:
             sites, arrays = self._identical(build, outline, online, excluded, stack)
             with_digest = {without_digest(name): name for name in arrays}
             entries = [(with_digest.get(name, name), shape) for name, shape in outline.layout.entries]
-            differing = Layout(tuple(entry for entry in entries if entry[0] not in arrays and math.prod(entry[1])))
+            differing = Layout(tuple((name, shape) for name, shape in entries if name not in arrays and all(shape)))
             averaged = [name for name, _ in differing.entries if name not in trained]
             if averaged and build.base:
                 raise _BasesDifferError(differing.size_bytes)

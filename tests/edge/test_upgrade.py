@@ -45,7 +45,7 @@ pytestmark = [
 CHANGES = ("os.rename", "os.mkdir", "os.remove", "os.rmdir", "os.utime")
 MAY_CHANGE = re.compile(
     r"approvals/(coverage/|datasets\.json|studies/.*\.shown)|site-state/|runs/rounding/|secagg/privacy-answers/"
-    r"|policy-upgrade\.json|\.had-policy-v3"
+    r"|policy-upgrade\.json|public-seeds\.json|\.had-policy-v3"
 )
 
 

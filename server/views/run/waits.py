@@ -18,7 +18,7 @@ from fl.journal import _live, _reconnecting, app_sites
 from fl.protocol import _room
 from fl.protocol._activity import State
 from fl.protocol._causes import Cause, has_cause, without_causes
-from fl.protocol.approval import UNMASKED_RESULTS, is_pending
+from fl.protocol.approval import is_pending
 from fl.system.text import counted
 from server._activity import SiteRequest
 from server.home import Home
@@ -315,7 +315,7 @@ def _for_approval(
 ) -> Waits:
     names = ", ".join(sites) if len(sites) <= MAX_NAMED_SITES else format_site_names(sites, total)
     words = f"waiting for approval by {names}"
-    if any(UNMASKED_RESULTS in reason for reason in reasons):
+    if any(has_cause(reason, Cause.UNMASKED) for reason in reasons):
         words += "; the run is not masked"
     return dataclasses.replace(_held_up(run, words, sites, since_s, until_s), is_for_approval=True)
 
