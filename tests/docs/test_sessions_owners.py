@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from fl.errors import NotNowError
-from fl.protocol.operations import Initialise
+from fl.protocol.operations import DescribeModel
 from fl.system.ports import free_port
 from tests.support import approvals, egress, owner_console, pages
 from tests.support.sessions import READER, also_installed, steps
@@ -28,7 +28,7 @@ def test_a_study_is_reviewed_and_signed_as_the_page_says(session):
     home = approvals.a_home(session.directory / ".fedfleet/site", pages.fences(APPROVALS, "toml")[0])
     shutil.copytree(pages.ROOT / "examples/own_task", session.directory, dirs_exist_ok=True)
     bundle = approvals.task_bundle({"flowers.py": (session.directory / "flowers.py").read_bytes()})
-    first = Initialise().request(round=0, attempt=1, seed=1)
+    first = DescribeModel().request(round=0, attempt=1, seed=1)
     with pytest.raises(NotNowError):
         approvals.ask(
             home, approvals.a_request(first, {"name": "flowers:Flowers"}, tables={"secagg": {}}, bundle=bundle)

@@ -13,7 +13,7 @@ from fl.errors import NotNowError, RefusedError, StorageError
 from fl.policy.loader import Policy
 from fl.privacy.section import PrivacySection
 from fl.protocol.approval import is_pending
-from fl.protocol.operations import CheckData, CountClasses, Evaluate, Initialise, Ping, RunQuery, Train
+from fl.protocol.operations import CheckData, CountClasses, DescribeModel, Evaluate, Initialise, Ping, RunQuery, Train
 from server.flower import fab
 from tests.support.approvals import POLICY, TRAIN, a_home, a_request, an_app_request, ask, task_bundle
 from tests.support.errors import raises_error
@@ -97,7 +97,7 @@ def test_global_standardisation_stays_within_the_approval(home):
     ids=lambda changes: str(next(iter(changes))),
 )
 def test_an_approval_does_not_cover_another_study(home, changes):
-    first = {"request": sent(Initialise()), "tables": PRIVATE}
+    first = {"request": sent(DescribeModel()), "tables": PRIVATE}
     approved = approve(home, a_request(**first))
     assert submit(home, a_request(**first | changes)).id != approved.id
 

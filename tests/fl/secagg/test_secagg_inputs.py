@@ -343,7 +343,9 @@ def test_a_ledger_is_read_as_it_was_written_and_a_damaged_one_is_refused() -> No
 def test_every_error_has_a_status() -> None:
     tree = [value for value in vars(errors).values() if isinstance(value, type) and issubclass(value, Exception)]
     statuses = {error.__name__: error.exit_status for error in tree if issubclass(error, errors.SecAggError)}
-    refused = {"PolicyError", "RingError", "UpdateError"} | {name for name in statuses if name.startswith("Roster")}
+    refused = {"PolicyError", "PolicyDifferenceError", "RingError", "UpdateError"} | {
+        name for name in statuses if name.startswith("Roster")
+    }
     assert {name for name, status in statuses.items() if status == 2} == refused
     assert {name for name, status in statuses.items() if status not in (1, 2)} == set()
     for name in statuses:
