@@ -35,8 +35,8 @@ import torch
 from safetensors.torch import load_file
 from fl import Task
 
-def signs(rows):
-    x = torch.randn(rows, 300, generator=torch.Generator().manual_seed(rows))
+def signs(rows, number=0):
+    x = torch.randn(rows, 300, generator=torch.Generator().manual_seed(rows + number))
     return torch.utils.data.TensorDataset(x, (x[:, 0] > 0).long())
 
 @dataclass(frozen=True)
@@ -50,9 +50,9 @@ class Probe(Task):
         encoder.load_state_dict(load_file(self.base))
         return torch.nn.Sequential(encoder, torch.nn.Linear(300, 2))
     def train_data(self, site):
-        return signs(64)
+        return signs(64, int(site.id[-1]))
     def evaluation_data(self, site):
-        return signs(40)
+        return signs(40, int(site.id[-1]))
     def centre_data(self):
         return signs(20)
 """
