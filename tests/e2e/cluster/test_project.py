@@ -155,10 +155,11 @@ def test_a_simulated_project_gives_the_same_model_in_task_pods_after_one_approva
     researcher.run(*documented("fl run check"))
     researcher.sign_in(centre)
 
-    only_hospitals = ("--set", f"round.sites={json.dumps(SITES)}")  # the centre has the other tests' sites too
+    options = ("--set", f"round.sites={json.dumps(SITES)}")  # the centre has the other tests' sites too
+    options += ("--set", "run.seed=1")  # the simulation's
     # The controller's thread needs its own client, because a command in a pod switches a client to WebSockets.
     with network_policies.enforced(Kube(), namespaces=[f"fl-tasks-{site}" for site in SITES]):
-        submission = researcher.start(*documented("fl run start"), *only_hospitals, "--json", stdout=subprocess.PIPE)
+        submission = researcher.start(*documented("fl run start"), *options, "--json", stdout=subprocess.PIPE)
         try:
             for site in SITES:
                 review_and_approve(hospitals, site, submission)
