@@ -31,6 +31,7 @@ COHORT = "cohort"
 _LABEL = "fedfleet data version release v1"
 _REVEALED = {
     differencing.UPDATE: ("starts from the same model as an earlier run", "update"),
+    differencing.METRICS: ("evaluates the same model as an earlier run", "metrics"),
     differencing.CLASS_COUNTS: ("counts the classes of the same data as an earlier run", "class counts"),
     differencing.INITIAL_TENSORS: ("builds its model from the same data as an earlier run", "initial tensors"),
 }

@@ -2,7 +2,8 @@
 
 Two exact sums of the same subject, over cohorts that differ by one site, give that site's part. For a query, the
 subject is the data or the model that it is about. For a training, it is the dataset and the model that the round starts
-from, and not the seed: another order of batches changes an update too little to hide it.
+from, and not the seed: another order of batches changes an update too little to hide it. A round and a query can
+evaluate the same model, so both also have the subject ``METRICS``.
 
 ``fl.secagg.ledger`` keeps the history and applies the rule. A site's runner asks the owner
 (``edge.runner._cohort_holds``), and the centre uses the same rule to avoid a query (``fl.workflows.earlier_scaling``).
@@ -18,13 +19,13 @@ from collections.abc import Collection, Iterable, Sequence
 MIN_DIFFERENCE = 2
 """The fewest sites in which the cohorts of two runs may differ without an approval."""
 
-UPDATE, CLASS_COUNTS, INITIAL_TENSORS = "update", "class-counts", "initial-tensors"
+UPDATE, METRICS, CLASS_COUNTS, INITIAL_TENSORS = "update", "metrics", "class-counts", "initial-tensors"
 """The kinds of a training's sums, with which their subjects start."""
 
-MAX_SUBJECTS = 256
-"""How many subjects a site keeps for one run and cohort: the first three, and the latest."""
+MAX_SUBJECTS = 512
+"""How many subjects a site keeps for one run and cohort: the first three, and the latest. A round has up to two."""
 MAX_ITEMS = 8192
-"""How many subjects and site names it keeps for all trainings: those of 500 runs with ten rounds and five sites."""
+"""How many subjects and site names it keeps for all trainings: those of 300 runs with ten rounds and five sites."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -59,7 +60,7 @@ def training_subject(kind: str, dataset: str, model: bytes = b"") -> str:
 def kind_of(subject: str) -> str:
     """Return the kind in a training's subject, or an empty string for that of a query."""
     kind = subject.partition(":")[0]
-    return kind if kind in (UPDATE, CLASS_COUNTS, INITIAL_TENSORS) else ""
+    return kind if kind in (UPDATE, METRICS, CLASS_COUNTS, INITIAL_TENSORS) else ""
 
 
 def run_of(session_id: str) -> str:

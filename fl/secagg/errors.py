@@ -38,7 +38,7 @@ The messages contain no secrets, only site ids, numbers and public digests.
 from __future__ import annotations
 
 from fl.errors import FLError, InputError
-from fl.secagg.differencing import UPDATE, Exposure
+from fl.secagg.differencing import METRICS, UPDATE, Exposure
 
 
 class SecAggError(FLError):
@@ -152,7 +152,7 @@ class PolicyDifferenceError(PolicyError):
         earlier = f"{subject} was already queried"
         if exposure.kind:
             earlier = f"another run has summed the {exposure.kind.replace('-', ' ')}"
-            earlier += " from this model" if exposure.kind == UPDATE else " of this dataset"
+            earlier += " from this model" if exposure.kind in (UPDATE, METRICS) else " of this dataset"
         sites = "one site" if len(exposure.exposed) == 1 else "a few sites"
         remedy = "leave run.seed out, " if exposure.kind == UPDATE else ""
         super().__init__(

@@ -93,7 +93,9 @@ def answer_securely(
     on_pair_key: Callable[[str, bytes], None] | None = None,
     write_vector: Callable[[Iterable[Vector], Algorithm], VectorFile] | None = None,
     finish: Callable[[RoundConfig, LocalUpdate], LocalUpdate] = lambda config, update: update,
-    trains_on: str | None = None,
+    dataset: str = "",
+    is_update: bool = False,
+    evaluates: Arrays | None = None,
     approved: tuple[str, ...] = (),
 ) -> Reply:
     """Answer one stage. If the protocol refuses it, the reply's ``release`` has the reason.
@@ -113,7 +115,9 @@ def answer_securely(
         on_pair_key: See ``LocalModel``.
         write_vector: See ``LocalModel``.
         finish: Adapts the result of ``train`` to the configuration that the protocol has accepted.
-        trains_on: The dataset, if the sum is an exact update. Together with the model, that is its subject.
+        dataset: The dataset's name. Together with a model, it is the subject of an update and of metrics.
+        is_update: Whether the sum has an exact update.
+        evaluates: The model whose exact metrics the sum has, if any.
         approved: See ``SiteSession``.
 
     Raises:
@@ -148,8 +152,11 @@ def answer_securely(
         if secure.has_public_rounding:
             rounding_key = hashlib.sha256(f"rounding {request.seed} {site}".encode()).digest()
         accepted: list[RoundConfig] = []
-        if trains_on is not None:
-            subjects = (differencing.training_subject(differencing.UPDATE, trains_on, digest_with("blake3")),)
+        if is_update:
+            subjects = (differencing.training_subject(differencing.UPDATE, dataset, digest_with("blake3")),)
+        if evaluates is not None:
+            digest = digest_with("blake3") if evaluates is arrays else _model_digest(evaluates, "blake3")
+            subjects += (differencing.training_subject(differencing.METRICS, dataset, digest),)
 
         def accept(config: RoundConfig, cohort: tuple[str, ...], _: bytes) -> None:
             # With sizes of its choice, the centre could make a decline depend on any single element.

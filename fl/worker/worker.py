@@ -40,6 +40,7 @@ from fl.protocol.operations import (
     CompareModels,
     CountClasses,
     Operation,
+    Train,
     computes,
     operation_of,
     privacy_terms,
@@ -48,6 +49,7 @@ from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.release import Release
 from fl.protocol.site_state import StateRef
 from fl.queries.base import HEAD
+from fl.queries.evaluation import Evaluation
 from fl.secagg import differencing
 from fl.secagg.errors import PolicyError
 from fl.system import _assigned_gpu
@@ -58,6 +60,7 @@ from fl.tasks.interface.site import use_site
 from fl.tasks.interface.training import TrainingConfig
 from fl.tasks.weights.frozen import OTHER_BASE, BaseMismatchError
 from fl.updates import LocalUpdate, Step, at_site
+from fl.updates.variables import PREFIX
 from fl.worker import initial_model, releases, site_state
 from fl.worker._update_slot import Offer
 from fl.worker.compute import compute, training_config_for
@@ -280,7 +283,9 @@ class Worker:
                 on_pair_key=job.pair_keys.__setitem__ if isinstance(job.operation, CompareModels) else None,
                 write_vector=self.write_vector,
                 finish=contribution.apply,
-                trains_on=access.dataset if rule.is_update and not job.private else None,
+                dataset=access.dataset,
+                is_update=rule.is_update and not job.private,
+                evaluates=_evaluated_model(job, rule),
                 approved=access.approved_cohorts or (),
             )
         if contribution.token:
@@ -394,6 +399,17 @@ def _unmasked_reply(job: Job, result: Result) -> Reply:
         arrays=result.arrays if result.vector_P is None else job.query.as_arrays(result.vector_P),
         report=result.report,
     )
+
+
+def _evaluated_model(job: Job, rule: Rule) -> Arrays | None:
+    """Return the global model whose exact metrics a masked sum has, be it a round's sum or a query's."""
+    model, operation = job.arrays, job.operation
+    if model is None or job.private or not computes(job.request):
+        return None
+    if isinstance(operation, Train) and operation.evaluate:
+        return {name: model[name] for name in model if not name.startswith(PREFIX)} if operation.variables else model
+    is_evaluation = rule.is_query and isinstance(job.query, Evaluation) and not job.query.personalised
+    return model if is_evaluation else None
 
 
 def _as_update(result: Result) -> LocalUpdate:

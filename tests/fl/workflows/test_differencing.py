@@ -12,6 +12,7 @@ from edge import admission
 from edge.approvals import _people, decisions, store
 from edge.runner import _cohort_holds
 from fl.aggregation import suspension
+from fl.aggregation.site_state import state_ref_for
 from fl.arrays import ArrayFile, vector_of
 from fl.errors import RefusedError, TooFewSitesError
 from fl.flower.strategy_factory import create_aggregator
@@ -21,6 +22,7 @@ from fl.policy.loader import Policy
 from fl.protocol.port import Failure, Reply
 from fl.runfile import RunConfig
 from fl.secagg.storage import load_ledger
+from fl.worker.state_store import DirectoryStore
 from fl.workflows import earlier_scaling
 from fl.workflows._kinds import engine_for
 from server.actions.seeds import with_drawn_seed
@@ -87,6 +89,7 @@ class Federation:
             if suspends:
                 suspension.permit(self.journal)
             with Journal(self.journal, clock=self.time.clock) as journal:
+                self.state = journal.state
                 strategy = create_aggregator(self.config.strategy)
                 engine = engine_for(self.config.kind)
                 state = engine(journal, self.config, self, strategy, credentials=self.credentials).run()
@@ -111,7 +114,9 @@ class Federation:
         admitted = admission.admit(home, home.site(), policy, received)
         _cohort_holds.check_waiting(home, policy, received, admitted)
         worker = dataclasses.replace(worker, site=dataclasses.replace(worker.site, access=admitted.access))
-        reply = worker.answer(request, arrays, payload)
+        if state := state_ref_for(self.config, self.state, site, request):
+            worker = dataclasses.replace(worker, store=DirectoryStore(home.path / "state", durable=False))
+        reply = worker.answer(request, arrays, payload, state)
         if reply.release.exposure:
             _cohort_holds.hold(home, received, admitted, reply.release.exposure)
         return reply
@@ -208,6 +213,17 @@ def test_an_evaluation_waits_for_the_owners(federation):
     measure = {"question": "evaluation", "models": [str(model_path(federation.journal, 1))]}
     federation.run({"task": SCALED, "measure": measure}, "abc", verdict="approve")
     assert (answer(federation.journal)["sites"], set(federation.warnings)) == (list("abc"), set("abc"))
+
+
+@pytest.mark.parametrize("strategy", ["fedavg", "scaffold"])
+def test_a_model_that_the_next_round_has_evaluated_waits_for_the_owners_at_other_sites(federation, strategy):
+    tables = {"task": SCALED, "run": {"rounds": 2}, "training": {"max_batches": 2}, "strategy": {"name": strategy}}
+    assert federation.run(tables, "abcd").round(2).sum.evaluation_rows
+    query = {"task": SCALED, "measure": {"question": "evaluation", "models": [str(model_path(federation.journal, 1))]}}
+    federation.run(query, "abc", verdict="approve")
+    assert (answer(federation.journal)["sites"], set(federation.warnings)) == (list("abc"), set("abc"))
+    assert "can reveal the metrics of d alone" in " ".join(federation.warnings["a"])
+    assert (federation.run(query, "abc").status, federation.warnings) == ("completed", {})
 
 
 def test_balanced_class_weights_wait_for_the_owners(federation):
