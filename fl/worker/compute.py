@@ -168,11 +168,8 @@ def _rounded_weight(job: Job) -> Result:
 def _count_classes(job: Job, operation: operations.CountClasses, trainer: Trainer) -> Result:
     num_classes = trainer.stated_classes(job.site, job.training)
     if num_classes is None:
-        rows, sums = _class_sums(job)
-        weight = rows
-        if operation.only_number:
-            sums = {pooled.OUTPUTS: sums.get(pooled.OUTPUTS, 0.0) / rows}
-            weight = 1
+        rows, sums = _class_sums(job, only_number=operation.only_number)
+        weight = 1 if operation.only_number else rows
     else:
         rows = trainer.stated_count(job.site) or 0
         minimums.check(job, "training", rows)
@@ -184,9 +181,11 @@ def _count_classes(job: Job, operation: operations.CountClasses, trainer: Traine
     return Result(vector_P=np.zeros(1, np.float32), num_examples=weight, metrics=means, rows=rows)
 
 
-def _class_sums(job: Job) -> tuple[int, dict[str, float]]:
+def _class_sums(job: Job, *, only_number: bool = False) -> tuple[int, dict[str, float]]:
     num_examples, sums = count_classes(job.task, job.site)
     minimums.check(job, "training", num_examples)
+    if only_number:  # no count leaves, so none is suppressed
+        return num_examples, {pooled.OUTPUTS: sums.get(pooled.OUTPUTS, 0.0) / num_examples}
     identified = _classes_and_people(job.task, job.site, "training")
     people = _People(classes=_people.count(*identified).tolist()) if identified else None
     return num_examples, suppress_sums(sums, job.site.access.min_cell, is_masked=job.is_masked, people=people)

@@ -73,6 +73,7 @@ def test_the_kept_models_have_the_corrected_auroc(tmp_path, secagg):
     assert (summary.best.metric, summary.best.value) == ("auroc", at_sites(state, summary.best.round).metrics["auroc"])
     assert f"auprc has no value: {pooled.MERGED_BINS}" in summary.run_warnings
     summary.check_metrics("run", summary.not_finite, as_json=False)  # the run is valid
+    assert not any("class weights" in text for texts in state.data_warnings.values() for text in texts)
 
 
 @pytest.mark.guarantee
