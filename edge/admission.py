@@ -164,7 +164,8 @@ def _admit_by_approval(
 def _offered_access(policy: Policy, request: SiteRequest, dataset: Dataset) -> DataAccess:
     """Pass on a written permission, because the task of a site without keys for masks has only the default policy."""
     access = dataset.access(policy)
-    if request.is_run_file and policy.secagg.allows_unmasked(is_approved=bool(dataset.allow.unmasked)):
+    is_offered = bool(dataset.allow.unmasked)  # an app's mod reads the policy, but not the dataset's declaration
+    if (request.is_run_file or is_offered) and policy.secagg.allows_unmasked(is_approved=is_offered):
         return dataclasses.replace(access, permits_unmasked=True)
     return access
 

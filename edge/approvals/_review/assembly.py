@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from edge import datasets
-from edge.approvals import _code, _coverage, _people, app_masks
+from edge.approvals import _code, _coverage, _gaps, _people, app_masks
 from edge.approvals._people import People
 from edge.approvals._quoting import quote
 from edge.approvals._review import code, counts, execution, history, plan, refusals, study
@@ -110,6 +110,8 @@ def build(
             *counts.refusals(people, is_printable=is_printable),
         ]
         findings += [warning(risk.sentence) for risk in people.risks]
+        if _gaps.UNMASKED in need.items:
+            findings.append(Statement("Its results are not masked, so the centre reads this site's own."))
         findings.append(_conclusion(findings, body, people, earlier))
         if entry.decision and entry.decision.by:
             findings.insert(0, Statement(entry.decision.by, f"Last {entry.decision.verdict} by"))

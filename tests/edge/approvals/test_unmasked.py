@@ -1,8 +1,10 @@
 """A site's own results leave it only with its owner's approval of that study, or a written permission."""
 
+import tomllib
 from pathlib import Path
 
 import pytest
+import tomli_w
 
 from edge.admission import admit
 from edge.approvals import app_masks
@@ -66,6 +68,8 @@ def test_a_strict_site_asks_before_it_sends_its_own_update(site):
     shown = site.fl("study", "show", study)
     assert "The centre reads this site's own results" in shown
     assert 'secagg.unmasked = "allow"' in shown
+    assert "Its results are not masked" in shown.partition("Who asks")[0]
+    assert "gave no warning" not in shown
     site.approve(study)
     admission = admitted(site, a_request(TRAIN, TRAINING))
     assert answer(site, admission, TRAIN).release.protection == "plain"
@@ -203,6 +207,17 @@ def test_a_listed_app_waits_unless_it_masks_everything(site, name, is_asked, ans
     assert answer_in_review in site.fl("study", "show", study)
     site.approve(study)
     assert bool(admitted(site, request).access.permits_unmasked) == is_asked
+
+
+def test_a_datasets_permission_reaches_the_mod_of_an_app(site):
+    set_policy(site, 'apps.allow = "any"')
+    datasets = tomllib.loads(site.home.datasets.read_text())
+    for dataset in datasets["datasets"].values():
+        dataset.setdefault("allow", {})["unmasked"] = True
+    site.home.datasets.write_text(tomli_w.dumps(datasets))
+    assert admitted(site, app_request("evaluating")).access.permits_unmasked
+    set_policy(site, 'apps.allow = "any"\nsecagg.required = true')
+    assert not admitted(site, app_request("evaluating")).access.permits_unmasked
 
 
 def test_required_masks_refuse_an_app_without_any_even_if_it_is_approved(site):
