@@ -542,7 +542,7 @@ def _parameter(parameter: click.Parameter, helps: Mapping[str | None, str]) -> t
     default = parameter.default
     if parameter.required:
         shown = "required"
-    elif is_flag and parameter.secondary_opts:
+    elif is_flag and parameter.secondary_opts and default is not None:
         shown = f"`{(parameter.opts if default else parameter.secondary_opts)[0]}`"
     else:
         shown = "" if default in (None, "") or is_flag else f"`{default}`"
