@@ -256,10 +256,11 @@ class Aggregator:
             path.unlink()
         side, verdict = metric_parts.read_side(tuple(names), result.side, result.survivors, self._tokens)
         if verdict.needs_opening and verdict.count and not count:
-            with contextlib.suppress(TooFewSitesError):  # the parts are then absent
-                return self.sum_metrics(
-                    operation, result.survivors, label=label, names=names, attempt=attempt, count=verdict.count
-                )
+            for number in range(attempt, attempt + self._config.round.attempts):  # sites do not repeat the first sum
+                with contextlib.suppress(TooFewSitesError):  # after the last attempt, the parts are absent
+                    return self.sum_metrics(
+                        operation, result.survivors, label=label, names=names, attempt=number, count=verdict.count
+                    )
         sums = {name: mean * side.num_examples for name, mean in side.metrics.items()}
         return MetricSum(sums, side.num_examples, len(result.survivors), verdict.absent)
 

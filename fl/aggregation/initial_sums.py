@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import itertools
@@ -19,6 +20,7 @@ from fl.runfile import RunConfig
 from fl.secagg import comparison
 from fl.secagg.masked_sum import RoundSum
 from fl.secagg.parameters import MIN_SITES
+from fl.secagg.profiles import _WIDE_CLIP
 from fl.secagg.sidevector import SUM
 from fl.tasks.weights.frozen import base_of
 from fl.tasks.weights.outline import Outline
@@ -82,26 +84,38 @@ class InitialSums:
             TooFewSitesError: If too few sites take part.
         """
         if wide := _smallest(layout):
-            try:
+            with contextlib.suppress(TooFewSitesError):  # a value exceeds the wide range
                 return self._mean(build, layout, sites, dict(excluded), wide)
-            except TooFewSitesError:
-                pass  # a value exceeds the wide range, or that range exceeds the owners' secagg.max_clip
+            with contextlib.suppress(TooFewSitesError):  # that range exceeds the owners' secagg.max_clip
+                return self._mean(build, layout, sites, dict(excluded), wide, is_shifted=True)
         return self._mean(build, layout, sites, excluded, ())
 
     def _mean(
-        self, build: InitialStep, layout: Layout, sites: Sequence[str], excluded: dict[str, str], wide: Collection[str]
+        self,
+        build: InitialStep,
+        layout: Layout,
+        sites: Sequence[str],
+        excluded: dict[str, str],
+        wide: Collection[str],
+        *,
+        is_shifted: bool = False,
     ) -> tuple[dict[str, F32], tuple[str, ...]]:
+        """``is_shifted`` scales the wide tensors into their range. A narrow one would lose a scaler's small columns."""
         names = [name for name, _ in layout.entries]
-        clips: Mapping[str, float] = {}
-        if narrow := tuple(name for name in names if name not in wide):
-            bounds = {name: f"{SUM}{index}" for index, name in enumerate(narrow)}
-            step = build.as_step(AverageModels, bounded=narrow)
-            total = self._sum(step, PLACEHOLDER_LAYOUT, sites, excluded, metrics=list(bounds.values()))
-            clips = {name: total.side.totals.get(bound) or 1.0 for name, bound in bounds.items()}
+        bounds: Mapping[str, float] = {}
+        if bounded := tuple(name for name in names if is_shifted or name not in wide):
+            keys = {name: f"{SUM}{index}" for index, name in enumerate(bounded)}
+            step = build.as_step(AverageModels, bounded=bounded)
+            total = self._sum(step, PLACEHOLDER_LAYOUT, sites, excluded, metrics=list(keys.values()))
+            bounds = {name: total.side.totals.get(key) or 1.0 for name, key in keys.items()}
             sites = total.survivors
-        step = build.as_step(AverageModels)
+        clips = {name: bound for name, bound in bounds.items() if name not in wide}
+        shifts = {name: max(0, math.frexp(bound / _WIDE_CLIP)[1]) for name, bound in bounds.items() if name in wide}
+        step = build.as_step(AverageModels, shifts=shifts)
         total = self._sum(step, layout, sites, excluded, metrics=(), clips=clips, wide=wide, strict=names)
-        return layout.split(total.mean_P), total.survivors
+        means = layout.split(total.mean_P)
+        means |= {name: np.asarray(np.ldexp(means[name], shift)) for name, shift in shifts.items()}
+        return means, total.survivors
 
     def _sum(
         self, step: InitialStep, layout: Layout, sites: Sequence[str], excluded: dict[str, str], **options: Any

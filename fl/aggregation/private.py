@@ -27,6 +27,9 @@ if TYPE_CHECKING:
     from fl.journal.state import RunState
     from fl.runfile import RunConfig
 
+UNPROTECTED_MODEL = "with [privacy] but without secure aggregation, a site's initial model would leave it unprotected"
+SET_MODEL = "save the untrained model as safetensors, and name that file in run.initial_model"
+
 
 def terms_of(config: RunConfig) -> Terms | None:
     """Return the privacy terms to send to sites; ``None`` if the run is not private."""
@@ -113,6 +116,17 @@ def skipped_sites(terms: Terms | None, number: int, sites: Sequence[str]) -> dic
         return {}
     skipping = (site for site in sites if seeding.derive(0, "turn", site) % terms.turns != terms.turn(number))
     return dict.fromkeys(skipping, "it is not its turn (privacy.rounds_each)")
+
+
+def check_initial_model(config: RunConfig) -> None:
+    """Refuse a deployed training of custom code with noise but without masks, unless it names its initial model.
+
+    Raises:
+        ConfigError: Naming the key.
+    """
+    is_unmasked = config.privacy and not config.secagg
+    if is_unmasked and config.kind.has_rounds and ":" in config.task["name"] and not config.run.initial_model:
+        raise ConfigError(UNPROTECTED_MODEL, hint=SET_MODEL, key="run.initial_model")
 
 
 def check_deployed(config: RunConfig) -> None:

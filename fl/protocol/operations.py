@@ -195,6 +195,9 @@ class AverageModels(InitialStep):
     bounded: tuple[str, ...] = ()
     """If set, add only a bound on each of these tensors, from which the centre derives their ranges."""
 
+    shifts: dict[str, int] = dataclasses.field(default_factory=dict, hash=False)
+    """Divide each of these tensors by two to this power, so that it fits the wide encoding."""
+
     key: ClassVar[str] = "average_models"
 
 

@@ -161,7 +161,9 @@ def _average(job: Job, step: operations.AverageModels, arrays: Arrays, rows: int
     if step.bounded:
         bounds = {f"{SUM}{index}": _bound(arrays[name]) for index, name in enumerate(names)}
         return Result(vector_P=np.zeros(1, np.float32), num_examples=1, metrics=bounds, rows=rows)
-    return Result(vector_P=vector_of({name: arrays[name] for name in names}), num_examples=1, rows=rows)
+    tensors = {name: arrays[name] for name in names}
+    tensors |= {name: np.ldexp(arrays[name], -step.shifts[name]) for name in names if name in step.shifts}
+    return Result(vector_P=vector_of(tensors), num_examples=1, rows=rows)
 
 
 def _bound(array: F32) -> float:

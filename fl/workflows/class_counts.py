@@ -29,6 +29,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 PURPOSE = "counting the classes"
+_WEIGHTS_HINT = "write one weight for each class, such as class_weights = [1, 20], or leave the key out"
 
 
 def are_needed(config: RunConfig) -> bool:
@@ -42,7 +43,8 @@ def count(exchange: Exchange, config: RunConfig, credentials: Credentials | None
 
     Raises:
         TooFewSitesError: If too few sites reply in each of ``round.attempts`` attempts.
-        RunError: If balanced weights need a class whose count every site has suppressed.
+        RunError: If balanced weights need a class whose count every site has suppressed, or that fewer than
+            three sites contribute to.
     """
     aggregator = Aggregator(exchange, config, credentials, linger_s=config.round.rejoin_s)
     attempts = itertools.count(1)
@@ -62,9 +64,10 @@ def count(exchange: Exchange, config: RunConfig, credentials: Credentials | None
         hint="the journal records each site's error",
     )
     if cause := total.absent.get(metric_parts.CLASSES):
-        exchange.warn(
-            f"all classes have the weight 1, because a class has no count: {cause}; "
-            "write numbers in training.class_weights"
+        raise RunError(
+            f'training.class_weights is "balanced", but a class cannot be counted: {cause}',
+            hint=_WEIGHTS_HINT,
+            key="training.class_weights",
         )
     sums = dict(total.sums)
     weight = round(sums.pop(pooled._KNOWS_OUTPUTS, 0)) if is_of_script else total.num_examples
@@ -85,6 +88,6 @@ def _check_balanced(counts: Sequence[int], site_warnings: Mapping[str, Sequence[
         raise RunError(
             f'training.class_weights is "balanced", but class {list(counts).index(0)} (counting from 0) cannot be '
             "counted: no site has as many examples of it as its data.min_cell",
-            hint="write one weight for each class, such as class_weights = [1, 20], or leave the key out",
+            hint=_WEIGHTS_HINT,
             key="training.class_weights",
         )

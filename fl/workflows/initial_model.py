@@ -29,6 +29,7 @@ from fl.aggregation import _limits, cohort
 from fl.aggregation._reply_window import ReplyWindow
 from fl.aggregation.aggregator import Aggregator
 from fl.aggregation.exchange import Exchange
+from fl.aggregation.private import SET_MODEL, UNPROTECTED_MODEL
 from fl.aggregation.transport import list_reasons
 from fl.arrays import F32, ArrayFile, Arrays, Layout, LazyArrays
 from fl.config import share_or_count
@@ -65,8 +66,6 @@ MAX_BASE_CANDIDATES = 5
 """If this many sites each report a different frozen base of a built-in task, the run uses the last one."""
 MAX_SHARED_BASE_BYTES = 1 << 20
 """A frozen base that differs between the sites is averaged up to this size. A larger one is a wrong pretrained file."""
-
-_SET_MODEL = "save the untrained model as safetensors, and name that file in run.initial_model"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -136,8 +135,7 @@ class InitialModel:
         if not (self._is_custom or self._is_compared):
             return self._from_one_site(store, send_frozen)
         if self._would_expose_site:
-            problem = "with [privacy] but without secure aggregation, a site's initial model would leave it unprotected"
-            raise RunError(problem, hint=_SET_MODEL, key="run.initial_model")
+            raise RunError(UNPROTECTED_MODEL, hint=SET_MODEL, key="run.initial_model")
         try:
             return self._from_sites(store, send_frozen)
         except _BasesDifferError as err:
@@ -373,7 +371,7 @@ class InitialModel:
         if names and self._protects:
             raise RunError(
                 f"the sites' initial models differ in {join_names(names, 3)}, and [privacy] would not cover their mean",
-                hint=f"build the model without the data, or {_SET_MODEL}",
+                hint=f"build the model without the data, or {SET_MODEL}",
                 key="run.initial_model",
             )
 

@@ -41,6 +41,13 @@ def complete(
     for name, cause in evaluated.undefined.items():
         if cause in pooled.WITHHELD_CAUSES:
             exchange.warn(f"{name} has no value: {cause}")
+    if evaluated.num_examples and any(
+        evaluated.undefined[name] == pooled.FEW_SITES for name in pooled.of_classes(evaluated.undefined)
+    ):
+        exchange.warn(
+            "a metric of classes needs three sites with enough test examples of each class; add sites, merge rare "
+            "classes, or enlarge the test sets"
+        )
     left_out = evaluated.tables.left_out if evaluated.tables else None
     for warning in corrected_auroc.coverage_warnings(left_out, evaluated.sites):
         exchange.warn(warning)

@@ -19,7 +19,7 @@ from typing import Any, Unpack, cast
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
-from fl.aggregation import data_checks
+from fl.aggregation import data_checks, private
 from fl.aggregation.cohort import min_sites_online
 from fl.arrays import ArrayFile
 from fl.config import plugins, uploads
@@ -114,6 +114,7 @@ class RunActions:
         labels = submission.get("sites") or {}
         config = self.validate(actor, wanted, row.project, beside=beside, upload=upload)
         check_base(self._context.home, row.project, config)
+        private.check_initial_model(config)  # not in validate, because a pipeline's warm start supplies the model later
         config = self.select_sites(config, row.project, labels)
         self.check_site_count(config, row.project)
         if not is_continuation:

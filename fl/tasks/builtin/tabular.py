@@ -161,7 +161,8 @@ class Tabular(TabularData):
                 raise TaskError(
                     f"cannot export this model: each site {verb} {', '.join(columns[:3])}{more} with its own "
                     "statistics, which the model does not contain",
-                    hint='train again with data.scale = "all" in the run file',
+                    hint='train again with data.scale = "all" in the run file; list a column that fewer than three '
+                    "sites have in task.scale or task.shares",
                 )
 
     def serving_module(self, model: nn.Module) -> ServingModule:

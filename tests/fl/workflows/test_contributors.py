@@ -88,6 +88,7 @@ def test_the_metrics_of_one_sites_cases_are_absent_and_the_centre_never_has_thei
     federation = training(tmp_path, [table(1), with_cases(table(2), num_cases), with_cases(table(3), num_cases)])
     state = federation.run()
     assert state.committed_rounds == 3
+    assert any("three sites with enough test examples of each class" in warning for warning in state.warnings)
     for number in (1, 2, 3):
         evaluated = state.round(number).evaluated["sites"]
         assert {evaluated.undefined[name] for name in ("auroc", "sensitivity")} == {FEW_SITES}
@@ -177,13 +178,35 @@ def test_an_opened_part_is_not_unmasked_after_a_dropout_and_the_round_is_repeate
     assert state.round(3).evaluated["sites"].metrics["sensitivity"] == sensitivity(federation, 3, (1, 2, 3))
 
 
-@pytest.mark.parametrize("num_sites", [1, 3])
-def test_the_count_of_a_class_needs_three_sites(tmp_path, num_sites):
+def balanced(folder, num_sites):
+    """Return a run of four sites, of which this many have training cases."""
     frames = [table(number) if number <= num_sites else with_cases(table(number), 0, "train") for number in range(1, 5)]
-    state = training(tmp_path, frames, rounds=1, training={"class_weights": "balanced"}).run()
-    expected = pd.concat(frames).query("set == 'train'")["ill"].value_counts()
-    assert state.classes.counts == ((expected["no"], expected["yes"]) if num_sites == 3 else (0, 0))
-    assert any("weight 1" in warning and FEW_SITES in warning for warning in state.warnings) == (num_sites == 1)
+    return training(folder, frames, rounds=1, training={"class_weights": "balanced"})
+
+
+@pytest.mark.parametrize("has_dropout", [False, True])
+def test_a_class_that_three_sites_have_is_counted(tmp_path, has_dropout):
+    federation = balanced(tmp_path, 3)
+    dropouts = ["site-4"] if has_dropout else []
+
+    def drop_out_once(reply):
+        if not (reply.site in dropouts and reply.request.stage == "mask" and opening_of(reply.request)):
+            return reply
+        dropouts.clear()
+        return Reply(site=reply.site, request=reply.request, failure=Failure(code="task_crashed", reason="killed"))
+
+    federation.sites.alter = drop_out_once
+    expected = pd.concat(federation.frames.values()).query("set == 'train'")["ill"].value_counts()
+    assert federation.run().classes.counts == (expected["no"], expected["yes"])
+    assert not dropouts
+
+
+def test_a_run_does_not_train_without_the_balanced_weights_that_it_asks_for(tmp_path):
+    federation = balanced(tmp_path, 2)
+    with pytest.raises(RunError, match=f"a class cannot be counted: {FEW_SITES}") as raised:
+        federation.run()
+    assert "one weight for each class" in raised.value.hint
+    assert not load_state(federation.journal).rounds
 
 
 SCRIPT = """\

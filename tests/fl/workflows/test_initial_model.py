@@ -145,10 +145,9 @@ def test_only_identical_tensors_leave_a_site_without_masks(tmp_path):
     assert [release.protection for release in averages] == ["masked"] * 4
 
 
-@pytest.mark.parametrize("cause", ["large tensor", "large value", "max_clip"])
+@pytest.mark.parametrize("cause", ["large tensor", "max_clip"])
 def test_a_tensor_outside_the_wide_encoding_gets_a_range_from_the_sites(tmp_path, monkeypatch, cause):
-    scale = 1e9 if cause == "large value" else 1.0
-    config, sites, credentials = federation(tmp_path, scale=scale)
+    config, sites, credentials = federation(tmp_path)
     if cause == "large tensor":
         monkeypatch.setattr(initial_sums, "MAX_WIDE_ELEMENTS", 5)
     if cause == "max_clip":
@@ -159,7 +158,16 @@ def test_a_tensor_outside_the_wide_encoding_gets_a_range_from_the_sites(tmp_path
         run(tmp_path, config, sites, credentials)
     model = load_file(model_path(tmp_path / "run", 0))
     np.testing.assert_allclose(model["prototypes"], mean_of(lambda rows: rows[:4]), atol=0.2)
-    np.testing.assert_allclose(model["mean"], scale * mean_of(lambda rows: rows.mean(0)), atol=0.3 * scale)
+    np.testing.assert_allclose(model["mean"], mean_of(lambda rows: rows.mean(0)), atol=0.3)
+
+
+@pytest.mark.parametrize("scale", [2e6, 1e9, 1e20])
+def test_a_value_beyond_the_wide_range_costs_no_other_column_its_precision(tmp_path, scale):
+    """Such as a time in milliseconds, or the variance of an amount of money."""
+    state, model = run(tmp_path, *federation(tmp_path, scale=scale))
+    assert state.status == "completed"
+    np.testing.assert_allclose(model["prototypes"], mean_of(lambda rows: rows[:4]), rtol=1e-6)
+    np.testing.assert_allclose(model["mean"], scale * mean_of(lambda rows: rows.mean(0)), rtol=1e-6)
 
 
 def test_the_sum_of_a_comparison_proves_equality_and_nothing_else():

@@ -217,3 +217,13 @@ def test_distributed_noise_needs_no_table_and_local_noise_is_masked_too(control_
         tables = {"task": {"name": "digits"}, "privacy": {"epsilon": 4, "mode": mode}}
         assert federation.run(federation.start_run(config=tables)).is_secure
         assert bool(RunConfig.from_dict(tables).secagg) == (mode == "distributed")  # as in a simulation
+
+
+def test_custom_code_with_noise_but_without_masks_is_refused_without_an_initial_model(federation, tmp_path):
+    (tmp_path / "noised.py").write_text("from fl import Digits\n\n\nclass Noised(Digits):\n    pass\n")
+    text = 'secagg = false\ntask.name = "noised:Noised"\nprivacy = { epsilon = 4.0, mode = "local" }\n'
+    (file := tmp_path / "run.toml").write_text(text)
+    with pytest.raises(ConfigError, match="initial model would leave it unprotected") as refusal:
+        federation.submit(file)
+    assert "run.initial_model" in refusal.value.hint
+    assert federation.submit(file, overrides={"task.name": "digits"}).status == "queued"

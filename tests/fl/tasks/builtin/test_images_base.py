@@ -14,12 +14,15 @@ from torch.nn import functional
 from fl.config import to_dict
 from fl.data.access import DataAccess
 from fl.errors import TaskError
+from fl.journal.checkpoint import model_path
+from fl.protocol.operations import SendIdentical, operation_of
 from fl.tasks import Site, TrainingConfig, hub, registry
 from fl.tasks.base import assigns_roles
 from fl.tasks.builtin.images import Images
 from fl.tasks.export.torch_model import export_task
 from fl.tasks.trainer.loop import initial_arrays, train
 from tests.support.pretrained import pretrained
+from tests.support.rounds.working import measuring, serve
 
 CLASSES = ("circle", "square", "triangle")
 MEAN, STD = torch.tensor([[0.485, 0.456, 0.406], [0.229, 0.224, 0.225]]).view(2, 3, 1, 1)
@@ -78,6 +81,23 @@ def test_only_fine_tuning_uploads_the_base(tmp_path, fine_tune):
     assert all(it.any() for it in update.values() if it.size)
     sent = {name.partition(".")[0] for name, it in update.items() if it.size}
     assert sent == ({"head", "backbone"} if fine_tune else {"head"})
+
+
+@pytest.mark.parametrize("fine_tune", [False, True])
+def test_a_masked_run_gets_the_sites_base_unchanged_and_only_through_a_comparison(tmp_path, fine_tune):
+    original = save(tmp_path / "base").resnet.state_dict()
+    runpy.run_path(str(Path(__file__).parents[4] / "examples/backbone/make_images.py"))["main"](tmp_path)
+    task = {"name": "images", "base": str(tmp_path / "base"), "classes": CLASSES, "size": 16, "fine_tune": fine_tune}
+    tables = {"task": task, "run": {"rounds": 1}, "training": {"max_batches": 1}, "evaluation": {"sites_every": 0}}
+    config, sites, credentials = measuring(tmp_path, tables, dict.fromkeys("abc", tmp_path / "shapes"), secure=True)
+    assert serve(tmp_path / "run", config, sites, credentials).status == "completed"
+    model = load_file(model_path(tmp_path / "run", 0))
+    kernels = {name: tensor for name, tensor in original.items() if tensor.dim() == 4}
+    assert kernels
+    for name, tensor in kernels.items():
+        are_equal = [torch.equal(model[key], tensor) for key in model if key.endswith(name)]
+        assert are_equal == ([True] if fine_tune else [])  # a frozen base stays at the sites
+    assert {type(operation_of(reply.request)) for reply in sites.seen if reply.arrays} == {SendIdentical}
 
 
 @pytest.mark.extended
