@@ -5,9 +5,12 @@ import shutil
 from pathlib import Path
 
 import tomli_w
+from safetensors.numpy import save_file
 
 from fl.journal.event_log import load_state
 from fl.system.files import write_atomic
+from fl.tasks import create
+from fl.tasks.trainer.loop import initial_arrays
 from tests.support.up import fl
 
 
@@ -64,6 +67,10 @@ def write_run_file(folder, config):
     shutil.copy(Path(__file__).with_name("gated_task.py"), folder)
     task = {**config["task"], "name": "gated_task:Gated"}
     run = {"keep_loaded": False, **config.get("run", {})}  # the gate is in the reader
+    if "privacy" in config and config.get("secagg") is False:  # no site may then send the model of custom code
+        options = {key: value for key, value in task.items() if key != "name"}
+        run["initial_model"] = str(folder / "initial.safetensors")
+        save_file(initial_arrays(create("digits", options), 1), run["initial_model"])
     (folder / "run.toml").write_text(tomli_w.dumps({**config, "task": task, "run": run}))
     return folder / "run.toml"
 
