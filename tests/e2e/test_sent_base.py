@@ -197,7 +197,6 @@ def test_private_runs_personalised_models_and_pipelines_share_one_download(centr
     assert "accuracy" in fl(
         "site", "personal", "evaluate", name, "--code", tmp_path, "--home", centre.folder / "site-2"
     )
-    set_policies(centre, "[apps]\nsent_bases = true\n")  # version 2 would need source_rows for privacy
     finish(centre, submit(probe, secagg={}, privacy={"epsilon": 4.0}))
     run = {"run": {"rounds": 1, "send_base": True, "keep_loaded": True}, "task": probe}
     gate = {"sites": {"accuracy": {"at_least": 0.1}}}
