@@ -17,6 +17,7 @@ from typing import Protocol, runtime_checkable
 
 from fl.journal import events
 from fl.journal.event_log import Journal
+from fl.protocol._causes import Cause, has_cause
 from fl.protocol.approval import DECIDED, is_pending, probe_interval_s
 from fl.protocol.operations import Ping
 from fl.protocol.port import Reply, Request, Sites
@@ -68,6 +69,12 @@ class Approvals:
         if among is None or not found:
             return found
         return sorted(set(found).intersection(among))
+
+    def asked_midway(self) -> list[str]:
+        """Return the pending sites that have trained in the run, and only now need consent to unmasked results."""
+        state = self._journal.state
+        with_results = [site for site in self.pending() if site in state.trained]
+        return [site for site in with_results if has_cause(state.waits[site].reason, Cause.UNMASKED)]
 
     def discover(self, available: Sequence[str]) -> bool:
         """Probe the sites that have approvals enabled, once, and return whether a reply is still worth waiting for."""

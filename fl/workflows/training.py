@@ -361,8 +361,9 @@ class Engine(BaseEngine):
             reason = collected.because
             survivors = collected.survivors
             answered = len(survivors) or collected.answered  # a failed secure sum has replies, but no survivors
-            if len(survivors) >= opened.quorum:
-                missing = tuple(site for site in opened.cohort if site not in survivors)
+            missing = tuple(site for site in opened.cohort if site not in survivors)
+            awaits_consent = not set(missing).isdisjoint(self.exchange.approvals.asked_midway())
+            if len(survivors) >= opened.quorum and not awaits_consent:
                 self.journal.append(
                     events.RoundClosed(
                         round=number,
@@ -399,9 +400,8 @@ class Engine(BaseEngine):
             shortfall = opened.quorum - max(answered, max_survivors)
             if resumed and self.config.secagg and not collected.stage:  # the centre has restarted
                 continue
-            unanswered = [site for site in opened.cohort if site not in survivors]
             # One outage can end a secure attempt before the other sites have answered.
-            if self.exchange._is_outage(unanswered, needed=1 if self.config.secagg else shortfall):
+            if self.exchange._is_outage(missing, needed=1 if self.config.secagg else shortfall):
                 continue  # _open_round waits for the sites
             waited_for_space = self.exchange.await_space(entry.failed, space_wait, needed=shortfall)
             if not waited_for_space:  # a full disk does not use up an attempt

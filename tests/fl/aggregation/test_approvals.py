@@ -2,18 +2,20 @@
 
 import pytest
 
-from edge.approvals import store
+from edge.approvals import _gaps, store
 from edge.approvals.store import Decision
+from edge.datasets import Dataset
 from fl.aggregation import suspension
 from fl.errors import NotNowError, RefusedError, TooFewSitesError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
 from fl.journal.event_log import Journal, read
+from fl.policy.loader import Policy
 from fl.protocol.port import Failure, Reply
 from fl.workflows._kinds import engine_for
 from server.views.health import status
 from tests.support import control_planes, members
-from tests.support.approvals import a_home, a_request, ask, store_decision
+from tests.support.approvals import GAP, POLICY, a_home, a_request, ask, store_decision
 from tests.support.ingest import take_all
 from tests.support.rounds.hospitals import TASK, answer, write_tables
 from tests.support.rounds.simulator import SimulatedTime
@@ -61,8 +63,10 @@ class Federation:
             if name == site and decision.at_s <= self.now_s:
                 for entry in store.entries(self.homes[site]):
                     store_decision(self.homes[site], entry, decision)
+        home, asked = self.homes[site], a_request(request, self.task, tables=self.config.to_dict())
+        unmasked = _gaps.of_masks(Policy.from_file(home.policy), asked, Dataset(name="heart", path=home.path))
         try:
-            return ask(self.homes[site], a_request(request, self.task, tables=self.config.to_dict()), now_s=self.now_s)
+            return ask(home, asked, (GAP, *unmasked), now_s=self.now_s)
         except RefusedError as err:
             until_s = err.until_s if isinstance(err, NotNowError) else None
             failure = Failure(code="refused", reason=err.message, until_s=until_s)
@@ -233,6 +237,27 @@ def test_a_run_with_enough_other_sites_continues_when_an_approval_expires(tmp_pa
         sites.decide(site, for_s=HOUR_S if site == "site-2" else DAY_S)
     sites.on_request = lambda site, request: sites.time.sleep(HOUR_S * ((site, request.round) == ("site-1", 2)))
     assert sites.run().rounds[3].opened[0].cohort == ("site-1", "site-3")
+
+
+@pytest.mark.parametrize("run", [Federation.run, Federation.run_suspending])
+def test_a_run_waits_for_a_site_that_has_trained_and_then_needs_consent_to_unmasked_results(tmp_path, run):
+    twin, sites = Federation(tmp_path / "twin", TRAINING), Federation(tmp_path / "asked", TRAINING)
+    for site in SITES:
+        twin.decide(site)
+        sites.decide(site)
+
+    def close_policy(site, request):
+        if (site, request.round, request.phase) == ("site-2", 2, "train"):
+            sites.homes[site] = a_home(tmp_path / "closed", POLICY.replace('secagg.unmasked = "allow"', ""))
+            sites.plans.clear()
+            sites.decide(site, after_s=HOUR_S)
+            sites.on_request = lambda site, request: None
+
+    sites.on_request = close_policy
+    state = run(sites)
+    assert {entry.closed.survivors for entry in state.rounds.values()} == {SITES}
+    assert sites.now_s > sites.began_s + HOUR_S
+    assert state.rounds[3].committed.model_digest == twin.run().rounds[3].committed.model_digest
 
 
 def test_the_last_evaluation_waits_for_a_renewed_approval(tmp_path):
