@@ -197,6 +197,7 @@ def test_private_runs_personalised_models_and_pipelines_share_one_download(centr
     assert "accuracy" in fl(
         "site", "personal", "evaluate", name, "--code", tmp_path, "--home", centre.folder / "site-2"
     )
+    set_policies(centre, f'{ACCEPTING}[data]\ngroups = "any"\n')  # the task has no source_rows
     finish(centre, submit(probe, secagg={}, privacy={"epsilon": 4.0}))
     run = {"run": {"rounds": 1, "send_base": True, "keep_loaded": True}, "task": probe}
     gate = {"sites": {"accuracy": {"at_least": 0.1}}}
