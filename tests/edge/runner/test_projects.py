@@ -49,7 +49,7 @@ class Probe(fl.Task):
         return torch.nn.Linear(width, 1 + has_cache)
 
     def train_data(self, site):
-        return []
+        return [([float(row)], [0.0]) for row in range(20)]
 
     evaluation_data = train_data
 """

@@ -17,7 +17,7 @@ class Script(fl.Task):
         {in_model}
         return torch.nn.Linear(2, 1)
     def train_data(self, site):
-        return []
+        return [([float(row)], [0.0]) for row in range(20)]
     evaluation_data = train_data
 """
 
