@@ -113,7 +113,9 @@ class Fleet:
     def await_log(self, text):
         def has_logged():
             assert load_state(self.journal).status != "completed", "the run did not wait"
-            return text in fl("run", "log", self.journal.name, home=self.centre.home.path, check=True).stdout
+            shown = fl("run", "log", self.journal.name, home=self.centre.home.path)
+            assert shown.returncode == 0 or "has not started" in shown.stderr, shown.stderr
+            return text in shown.stdout
 
         self.centre.wait(has_logged, text)
 
