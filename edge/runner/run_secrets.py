@@ -10,12 +10,15 @@ import contextlib
 import json
 import os
 from collections.abc import Iterable
+from typing import TYPE_CHECKING
 
 from edge.home import Home, SiteFile
-from edge.request import SiteRequest
 from fl.system._file_errors import reading
 from fl.system.files import write_atomic
 from fl.system.standalone.fedfleet_generators import subkey
+
+if TYPE_CHECKING:
+    from edge.request import SiteRequest  # imports Flower, which the upgrade before a command must not
 
 _UNENROLLED_KEY = os.urandom(32)
 """For a runner that was started without a site's keys."""

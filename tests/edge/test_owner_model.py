@@ -73,7 +73,8 @@ class World:
         model = self.model
         required = str(model.requires_masks).lower()
         unrelated = f"limits.mib_per_day = {self.random.randint(1, 99)}"
-        self.home.policy.write_text(f"version = 3\ndata.selections = 'any'\nsecagg.required = {required}\n{unrelated}")
+        masks = f"secagg = {{ required = {required}, unmasked = 'allow' }}"
+        self.home.policy.write_text(f"version = 3\ndata.selections = 'any'\n{masks}\n{unrelated}")
         if model.folder:
             columns = sorted({"ill", "hiv", "crp", "smoker"} - model.hidden)
             projects = ["cardio" if "project" in model.hidden else "sepsis"]

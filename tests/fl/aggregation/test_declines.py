@@ -17,6 +17,7 @@ from fl.errors import RunError
 from fl.journal import events
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import Journal
+from fl.protocol.operations import CountClasses, operation_of
 from fl.report import advice
 from fl.report.facts.gather import gather
 from fl.runfile import RunConfig
@@ -293,7 +294,7 @@ class ManyWorkers(Workers):
         return [site for site in super().online() if site not in self.late]
 
     def _reply(self, name, site, request, arrays):
-        if request.stage == "unmask":
+        if request.stage == "unmask" and isinstance(operation_of(request), CountClasses):
             self.late.clear()
         options = dict(self.config.task)
         task = registry.create(options.pop("name"), options)

@@ -7,12 +7,20 @@ import pytest
 from flwr.app import Context, Message, RecordDict
 
 from fl.arrays import Layout, flat_blocks, write_arrays
+from fl.data.access import DataAccess
 from fl.flower import files, records
 from fl.flower.client_app import app
 from fl.flower.node import site_of
 from fl.flower.wire.messages import ensure_identity, file_named, with_file
 from fl.protocol.port import Reply, Request
 from fl.system.digests import file_digest
+
+WARD = {
+    "site": "ward-7",
+    "partition-id": 0,
+    "num-partitions": 3,
+    "data-access": DataAccess(permits_unmasked=True).encode(),
+}
 
 
 @pytest.fixture(autouse=True)
@@ -33,7 +41,7 @@ def ask(request: Request, model: dict[str, np.ndarray] | None, task: dict[str, o
     )
     kind = {"initialise": "query", "train": "train", "evaluate": "evaluate"}[request.phase]
     message = Message(records.encode_job(job, records.pack(model) if model else None), 7, kind)
-    reply = app(message, context(site="ward-7", **{"partition-id": 0, "num-partitions": 3}))
+    reply = app(message, context(**WARD))
     return records.decode_reply("ward-7", request, reply.content)
 
 
@@ -104,7 +112,7 @@ def test_an_attached_update_is_bit_identical_to_an_embedded_one(tmp_path: Path) 
     content = records.encode_job(job, None, files=True)
     message = Message(content, 7, "train", group_id=with_file("1", digest))
     with files.use_blob_store(store):
-        reply = app(message, context(site="ward-7", **{"partition-id": 0, "num-partitions": 3}))
+        reply = app(message, context(**WARD))
     assert not reply.content.array_records
     named = file_named(reply.metadata.group_id)
     assert named == file_digest(store.reply)

@@ -62,7 +62,7 @@ def test_unusable_centre_data_fails_the_run_once_without_quoting_it(play, tmp_pa
 
 def test_an_initial_model_that_is_no_model_fails_the_run_once(play, tmp_path):
     (tmp_path / "model.safetensors").write_text("not a safetensors file")
-    tables = {"task": {"name": "digits"}, "run": {"initial_model": "model.safetensors"}}
+    tables = {"task": {"name": "digits"}, "run": {"initial_model": "model.safetensors"}, "secagg": False}
     name = play.actions.runs.submit(LOCAL, tables, beside=tmp_path)
     fail(play, name)
     run = play.run(name)

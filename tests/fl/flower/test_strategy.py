@@ -164,7 +164,9 @@ def test_a_valid_setting_reaches_the_sites_next_to_a_discarded_one(tmp_path, cus
 @pytest.mark.parametrize("command", ["run check", "sim run --dry-run"])
 def test_a_check_warns_about_the_rounds_of_the_run(tmp_path, custom, capsys, command):
     name = custom('config[f"key-{server_round}"] = 1')["name"]
-    (tmp_path / "run.toml").write_text(f'[run]\nrounds = 2\n[task]\nname = "digits"\n[strategy]\nname = "{name}"')
+    (tmp_path / "run.toml").write_text(
+        f'secagg = false\n[run]\nrounds = 2\n[task]\nname = "digits"\n[strategy]\nname = "{name}"'
+    )
     assert cli.run([*command.split(), str(tmp_path / "run.toml")]) == 0
     assert capsys.readouterr().err.count("warning: strategy Custom: configure_train sets 'key-") == 2
 
