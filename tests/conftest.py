@@ -86,6 +86,17 @@ def one_git_status(pytestconfig):
         yield
 
 
+@pytest.fixture(autouse=True)
+def counted_seeds(request):
+    """A centre in this process counts its runs' seeds, as a forked one does."""
+    from tests.support.suite import forks
+
+    with pytest.MonkeyPatch.context() as patch:
+        if not request.node.get_closest_marker("cold"):
+            forks.count_seeds(patch.setattr)
+        yield
+
+
 @pytest.fixture(scope="module", autouse=True)
 def small_heap():
     """Hide earlier modules' objects from the full collections that Flower's strategies and the model server force."""

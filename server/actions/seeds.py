@@ -20,4 +20,9 @@ def with_drawn_seed(config: RunConfig) -> RunConfig:
     """Give a training a new seed, unless it has a written one. Other runs start from no model, and stay repeatable."""
     if is_written(config.run.seed) or not config.kind.has_rounds:
         return config
-    return dataclasses.replace(config, run=dataclasses.replace(config.run, seed=secrets.randbits(SEED_BITS)))
+    return dataclasses.replace(config, run=dataclasses.replace(config.run, seed=draw()))
+
+
+def draw() -> int:
+    """Return a new seed."""
+    return secrets.randbits(SEED_BITS)

@@ -66,8 +66,6 @@ def test_the_quickstart_simulates_a_run_and_writes_its_report(session):
 def test_tabular_training_analytics_and_the_model_registry_work_as_the_pages_say(session, monkeypatch):
     write_ward(session)
     session.copy("tabular")
-    run_file = session.directory / "examples/tabular/run.toml"
-    run_file.write_text(run_file.read_text().replace("[run]\n", "[run]\nseed = 1\n"))  # the gate's margins are small
     session.follow(TABLES)
     (run,) = (session.directory / ".fedfleet/runs").iterdir()
     session.names |= {"20261126-121541-digits": run.name, " 12 ": " 1 ", " run.toml": " examples/tabular/run.toml"}

@@ -25,7 +25,7 @@ ROOT = Actor(who="local", via="cli")
 PROJECT = "heart"
 RUN = {
     "secagg": False,  # for two sites
-    "run": {"name": "heart", "rounds": 2},
+    "run": {"name": "heart", "rounds": 2, "seed": 1},
     "task": {
         "name": "tabular",
         "target": "ill",

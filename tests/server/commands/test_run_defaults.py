@@ -77,6 +77,7 @@ def test_the_api_the_dashboard_and_python_store_the_same_keys(control_plane, fed
     assert "version" not in first
 
 
+@pytest.mark.cold
 def test_a_training_gets_a_new_seed_unless_one_is_written(control_plane, federation, tmp_path):
     def seed_of(name):
         journal = control_plane.actions.home.runs / name

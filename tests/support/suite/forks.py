@@ -3,8 +3,9 @@
 Imports are most of a federation's CPU time. ``install`` replaces ``subprocess.Popen``, in the tests and in every forked
 program. A command that ``PROGRAMS`` lists is forked from ``fl.system.fork_server``; any other starts as usual. A fork
 has its own PID, command line, environment, streams, limits, process group and exit status, and receives real signals.
-It differs from a cold start in four ways: its modules are loaded, its parent is not the caller, it shares its hash seed
-with other forks, and it does not free its objects at exit. A test that depends on one of these has the marker ``cold``.
+It differs from a cold start in five ways: its modules are loaded, its parent is not the caller, it shares its hash seed
+with other forks, it counts the seeds of runs instead of drawing them, and it does not free its objects at exit. A test
+that depends on one of these has the marker ``cold``.
 
 As a script, this file is the fork server. It may run in another environment, so it imports nothing from ``tests``.
 """
@@ -18,6 +19,7 @@ import dataclasses
 import fcntl
 import hashlib
 import inspect
+import itertools
 import json
 import os
 import pkgutil
@@ -31,6 +33,7 @@ import struct
 import subprocess
 import sys
 import time
+from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -105,6 +108,12 @@ def install(servers: Servers) -> None:
     """Make ``subprocess`` use these servers."""
     Popen.servers = servers
     subprocess.Popen = Popen  # type: ignore[misc]
+
+
+def count_seeds(assign: Callable[[object, str, object], None] = setattr) -> None:
+    """Make this process's centre give its runs the seeds 1, 2, 3 and so on, so that no test depends on chance."""
+    if seeds := sys.modules.get("server.actions.seeds"):
+        assign(seeds, "draw", itertools.count(1).__next__)
 
 
 class Popen(_ColdPopen):  # type: ignore[misc]
@@ -332,6 +341,7 @@ def _serve() -> None:
             connection.send(b"%d" % os.getpid())
     python, *argv = request["argv"]
     _reset_interpreter(request["argv"])
+    count_seeds()
     if "server.flower.superlink.requeue" in argv:  # it executes SuperLink, whose modules are loaded
         os.execv = run_in_place  # type: ignore[assignment]
     fork_server._run([python, *argv] if argv[0] == "-P" else [python, "-P", *argv])
