@@ -123,7 +123,7 @@ def test_only_class_scores_with_labels_have_an_accuracy(notebook, outputs, targe
 )
 def test_a_task_with_only_its_own_loss_reports_only_that(notebook, tmp_path, tables):
     entry = simulate(scenario_of("OneOutput", **tables), tmp_path / "run").round(2)
-    assert list(entry.evaluated["sites"].metrics) == ["loss"]
+    assert list(entry.evaluated["sites"].metrics) == ["clipped_loss" if "privacy" in tables else "loss"]
     assert "accuracy" not in entry.committed.metrics
 
 

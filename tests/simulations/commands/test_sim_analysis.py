@@ -80,7 +80,10 @@ def test_faults_delay_a_fit_without_changing_it(tmp_path, table, secagg):
     assert any(isinstance(record.event, events.ReplyFailed) for record in read(tmp_path / "out"))
 
 
-@pytest.mark.parametrize("tables", [{"secagg": {}}, {"privacy": {"epsilon": 4.0, "mode": "local"}}])
+LOCAL = {"privacy": {"epsilon": 4.0, "mode": "local"}}
+
+
+@pytest.mark.parametrize("tables", [{}, LOCAL | {"secagg": {}}, LOCAL | {"secagg": False}])
 def test_the_planned_noise_is_that_of_the_run(tmp_path, capfd, tables):
     tables = {"task": CURVE, "privacy": {"epsilon": 4.0}, **tables}
     assert cli.run(["run", "privacy", write(tables), "--num-sites", "3", "--examples", str(ROWS), "--json"]) == 0
