@@ -45,10 +45,13 @@ class Lost(Digits):
 @pytest.fixture(scope="module")
 def data(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """Non-IID tables of three sites; the first has no positive cases in its evaluation set."""
-    folder = tmp_path_factory.mktemp("wards")
+    return write_wards(tmp_path_factory.mktemp("wards"), SITES)
+
+
+def write_wards(folder: Path, shares: dict[str, float]) -> Path:
     chance = random.Random(5)
-    for site, share in SITES.items():
-        (folder / site).mkdir()
+    for site, share in shares.items():
+        (folder / site).mkdir(parents=True)
         with (folder / site / "patients.csv").open("w", newline="") as file:
             rows = csv.writer(file)
             rows.writerow(["crp", "pulse", "ill"])
@@ -136,13 +139,14 @@ def test_a_resumed_run_does_not_count_again(plain: Path, data: Path, tmp_path: P
     assert load_state(directory).model_digest == load_state(plain).model_digest
 
 
-def test_masked_counts_and_metrics_are_the_same(data: Path, tmp_path: Path) -> None:
+def test_masked_counts_and_metrics_are_the_same(tmp_path: Path) -> None:
     """Sites evaluate the model that a round begins with, so it is compared with that one."""
+    data = write_wards(tmp_path / "wards", SITES | {"north": 0.2})  # each class needs three sites
     made = scenario(data, secagg={})
     simulate(made, tmp_path / "run")
     state = load_state(tmp_path / "run")
     assert state.classes
-    assert sum(state.classes.counts) == state.classes.num_examples == 367
+    assert sum(state.classes.counts) == state.classes.num_examples == 368
     assert not [record for record in read(tmp_path / "run") if isinstance(record.event, events.EvaluationLanded)]
     evaluated = [number for number, entry in state.rounds.items() if "sites" in entry.evaluated]
     assert evaluated

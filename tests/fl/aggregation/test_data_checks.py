@@ -151,12 +151,12 @@ def test_the_lineage_follows_warm_starts_and_copies(tmp_path):
 @pytest.mark.extended
 @pytest.mark.parametrize("secure", [False, True])
 def test_a_site_without_evaluation_examples_trains_and_does_not_distort_the_metrics(tmp_path, secure):
-    data = write(tmp_path / "data", names="abcd")
+    data = write(tmp_path / "data", names="abcdef")
     kept = divide(60, Site("d"), "training", keys=[f"d{row}" for row in range(60)])
-    write(tmp_path / "data", names="abcd", change=lambda frame: frame.iloc[kept] if frame.id[0] == "d0" else frame)
+    write(tmp_path / "data", names="abcdef", change=lambda frame: frame.iloc[kept] if frame.id[0] == "d0" else frame)
     tables = {"task": {"group": "id"}, "run": {"rounds": 2}, "evaluation": {"metrics": ["auroc"]}}
     state = run(tmp_path / "all", data, secure=secure, **tables)
-    assert (state.trained, state.never_trained) == (set("abcd"), {})
+    assert (state.trained, state.never_trained) == (set("abcdef"), {})
     del data["d"]
     for number in (1, 2):
         others = ask(tmp_path / str(number), data, model_path(tmp_path / "all/run", number), **tables)["models"][0]
