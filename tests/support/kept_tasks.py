@@ -202,7 +202,7 @@ class Frozen(Plain):
         return model
 
 
-class WithTrainer(OwnFit):
+class WithTrainer(OwnFit, lightning=False):
     def model(self):
         import lightning
 

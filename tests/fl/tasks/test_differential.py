@@ -166,5 +166,6 @@ def test_a_task_equals_a_plain_loop_or_has_a_warning(seed):
         torch.testing.assert_close(result.model()(whole_sets[0][0]), model(whole_sets[0][0]), atol=1e-4, rtol=0)
         name = names[-1] if names[-1] in ("accuracy", "margin") else f"{names[-1]}_site_mean"
         expected = {name: np.mean([metric(model(inputs), targets) for inputs, targets in whole_sets])}
-        expected["loss"] = np.mean([loss(model, *pair).item() for pair in whole_sets]) / (90 if "sum" in names else 1)
+        divisor = len(whole_sets[0][1]) if "sum" in names else 1  # a subset has fewer than 90 examples
+        expected["loss"] = np.mean([loss(model, *pair).item() for pair in whole_sets]) / divisor
     assert {name: result.metrics[name] for name in expected} == pytest.approx(expected, abs=1e-4), names

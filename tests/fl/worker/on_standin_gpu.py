@@ -34,7 +34,7 @@ from tests.support.rounds.working import WorkingSites
 
 SEED = 7
 ROUNDS = 3
-PRIVACY = {"epsilon": 50.0, "delta": 1e-5}
+PRIVACY = {"epsilon": 50.0, "delta": 1e-5, "clip": 0.5}
 PROTECTIONS = {
     "plain": {},
     "masked": {"secagg": {}},
@@ -102,6 +102,7 @@ def run_file(case):
         "task": {"name": "tests.support.combined_task:Combined", **options},
         "run": {"rounds": ROUNDS, "seed": SEED, "site_state": case.site_state},
         "training": {"device": case.device, "learning_rate": 0.2},
+        "strategy": {"name": "fedavg"},
         "round": {"attempts": 1},
         **PROTECTIONS[case.protection],
     }

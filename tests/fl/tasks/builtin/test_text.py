@@ -334,8 +334,9 @@ def one_round(place, directory, initial_model=None, tables=(), **more):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("tables", [{}, {"privacy": {"epsilon": 8.0}, "secagg": {}}])
-def test_a_run_warns_of_a_discarded_classifier(place, tmp_path, tables):
-    assert "task.keep_head" in str(one_round(place, tmp_path / "run", None, tables, base="classifier").data_warnings)
+def test_a_run_refuses_to_discard_a_classifier_unasked(place, tmp_path, tables):
+    with pytest.raises(FLError, match=r"pretrained layers.*task\.keep_head"):
+        one_round(place, tmp_path / "run", None, tables, base="classifier")
 
 
 @pytest.fixture(scope="module")
@@ -428,7 +429,7 @@ for options, file in json.loads(sys.argv[1]):
 def test_a_model_file_has_the_same_base_and_logits_in_an_earlier_release(place, tmp_path, commit):
     models = []
     for base in ("bert", "modernbert", "classifier"):
-        one_round(place, tmp_path / base, base=base, alpha=128)
+        one_round(place, tmp_path / base, base=base, alpha=128, keep_head=False)
         models.append((options(place, base, alpha=128, **CLASSIFY), str(model_path(tmp_path / base, 1))))
     argv = [old_release.install(tmp_path / "release", commit), "-I", "-c", RELEASED_LOGITS, json.dumps(models)]
     printed = subprocess.run(argv, stdout=subprocess.PIPE, text=True, check=True).stdout

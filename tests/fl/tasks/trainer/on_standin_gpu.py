@@ -199,7 +199,8 @@ def test_a_librarys_metrics_have_the_values_of_the_cpu(function, library):
         metrics["macro"] = lambda outputs, targets: f1_score(targets, outputs.argmax(1), average="macro")
     task = fl.Task.from_datasets(Largest().model, Largest().train_data, metrics=metrics)
     on_gpu = function(task).metrics
-    assert on_gpu.keys() == {"loss", *metrics}
+    reported = {"macro": "macro_site_mean"} if function is trained else {}  # an evaluation marks it in its sums
+    assert on_gpu.keys() == {"loss", *(reported.get(name, name) for name in metrics)}
     assert on_gpu == pytest.approx(function(task, "cpu").metrics, rel=1e-5)
 
 

@@ -227,7 +227,8 @@ def test_a_simulation_equals_that_of_a_task_whose_own_loss_replaces_the_steps(tm
     expected = simulated(tmp_path / "plain", plain, overrides, loss=loss)
     found = simulated(tmp_path / "steps", module(**members), overrides)
     torch.testing.assert_close(found.model().state_dict(), expected.model().state_dict())
-    assert found.metrics["loss"] == pytest.approx(expected.metrics["loss"])
+    name = "clipped_loss" if "privacy.epsilon" in overrides else "loss"
+    assert found.metrics[name] == pytest.approx(expected.metrics[name])
 
 
 @pytest.mark.parametrize(
