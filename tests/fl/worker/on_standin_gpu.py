@@ -12,6 +12,7 @@ import random
 import numpy as np
 import pytest
 import torch
+from safetensors.numpy import save_file
 
 from fl.arrays import ArrayFile
 from fl.errors import FLError
@@ -24,11 +25,13 @@ from fl.secagg import attempt
 from fl.system._task_process import TaskProcess, described_as
 from fl.tasks._keep_loaded import run
 from fl.tasks.interface import _kept
+from fl.tasks.trainer.loop import initial_arrays
 from fl.worker.error_feedback import ErrorFeedback
 from fl.worker.privacy import PrivateSite
 from fl.worker.state_store import DirectoryStore
 from fl.workflows.training import Engine
 from simulations.engine.secure import secure_federation
+from tests.support.combined_task import Combined
 from tests.support.kept_site import state_after
 from tests.support.rounds.working import WorkingSites
 
@@ -96,7 +99,7 @@ def covering_array():
 CASES = covering_array()
 
 
-def run_file(case):
+def run_file(case, directory):
     options = {name: getattr(case, name) for name in ("frozen_base", "buffers", "site_state", "loader_workers")}
     tables = {
         "task": {"name": "tests.support.combined_task:Combined", **options},
@@ -106,6 +109,9 @@ def run_file(case):
         "round": {"attempts": 1},
         **PROTECTIONS[case.protection],
     }
+    if case.protection == "records":  # without masks, no site may send the model of custom code
+        tables["run"]["initial_model"] = str(directory / "initial.safetensors")
+        save_file(initial_arrays(Combined(**options), SEED, with_frozen=False), tables["run"]["initial_model"])
     if encoding_of(case) == "packed16":
         tables["secagg"] = {"profile": "packed16"}
     elif case.encoding != "float32":
@@ -116,8 +122,8 @@ def run_file(case):
 class Sites(WorkingSites):
     """Gives each worker its own store, and what its own process would keep."""
 
-    def __init__(self, case, directories, secure, journal):
-        super().__init__(run_file(case), directories, secure)
+    def __init__(self, case, config, directories, secure, journal):
+        super().__init__(config, directories, secure)
         self.case = case
         self.journal = journal
         self.kept = {name: [] for name in directories}
@@ -159,10 +165,10 @@ def train(tmp_path_factory, monkeypatch):
             np.save(directory / name, generator.normal(size=(24 + 8 * number, 4)).astype("f4"))
 
     def train(case):
-        config = run_file(case)
+        config = run_file(case, tmp_path_factory.mktemp("start"))
         credentials, secure = secure_federation(tmp_path_factory.mktemp("keys"), list(directories))
         with Journal.create(tmp_path_factory.mktemp("run") / "journal", config.to_dict(), durable=False) as journal:
-            sites = Sites(case, directories, secure, journal)
+            sites = Sites(case, config, directories, secure, journal)
             state = Engine(journal, config, sites, create_aggregator(config.strategy), credentials=credentials).run()
         assert [reply.failure for reply in sites.seen if reply.failure] == []
         assert state.committed_rounds == ROUNDS
