@@ -429,9 +429,18 @@ class ShufflesOwnArray(Plain):
 
     def read(self, site, part):
         order = self.order()
-        np.random.default_rng(5).shuffle(order)
-        return TensorDataset(*table(site)[order[:40] if part == "training" else order[40:]])
+        for pool in self.pools(order):
+            np.random.default_rng(5).shuffle(pool)
+        return TensorDataset(*table(site)[order[:30] if part == "training" else order[45:]])
+
+    def pools(self, order):
+        return order[:40], order[40:]
 
 
 class ShufflesSharedArray(ShufflesOwnArray):
     order = functools.cache(ShufflesOwnArray.order)
+
+
+class ShufflesAcrossSets(ShufflesSharedArray):
+    def pools(self, order):
+        return (order,)

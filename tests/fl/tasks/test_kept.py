@@ -227,6 +227,14 @@ def test_readers_that_share_state_equal_independent_ones_wherever_the_process_en
         assert list(losses(task, stays=True, killed_before=killed_before)) == expected
 
 
+@pytest.mark.parametrize("stays", [False, True])
+def test_readers_that_shuffle_a_shared_array_across_both_sets_are_refused(site, stays):
+    """A masked round calls both readers in one request, so it would train on evaluation examples."""
+    one = site("ShufflesAcrossSets", stays=stays)
+    request = operations.Train().request(round=1, attempt=1, seed=1, cohort=3)
+    assert training_set.OVERLAP in one.send(request, one.initial_model()).failure.reason
+
+
 def test_an_evaluation_reader_that_changes_a_shared_array_is_reported_without_the_key(site):
     one = site("ScalesCache", stays=False)
     one.rounds(1)
