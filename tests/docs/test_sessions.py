@@ -69,6 +69,7 @@ def test_tabular_training_analytics_and_the_model_registry_work_as_the_pages_say
     session.follow(TABLES)
     (run,) = (session.directory / ".fedfleet/runs").iterdir()
     session.names |= {"20261126-121541-digits": run.name, " 12 ": " 1 ", " run.toml": " examples/tabular/run.toml"}
+    session.names["vote 12"] = "vote 1"
     monkeypatch.setenv("MLFLOW_ALLOW_FILE_STORE", "true")
     monkeypatch.setenv("MLFLOW_TRACKING_URI", (session.directory / "mlruns").as_uri())
     session.follow(REPORT, without=["fl run report"])
