@@ -409,7 +409,7 @@ class Waiter(abc.ABC):
         """Whether the first round has neither a result nor an open attempt, which is always so for a query.
 
         That includes the time after an abandoned attempt, because sites hold a cohort only once they know it.
-        A run also starts anew for an owner who sees it for the first time.
+        A run also starts again for an owner who sees it for the first time.
         """
         first = self.journal.state.rounds.get(1)
         return not (first and first.opened) or first.abandoned or bool(self.approvals.asked_midway())

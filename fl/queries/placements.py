@@ -27,7 +27,7 @@ ASKED = ("auroc",)
 
 @dataclasses.dataclass(frozen=True, kw_only=True)
 class MeanPlacements(Query):
-    """Where a site's unmerged scores lie in the pooled histograms. A site that withholds its own histograms adds 0."""
+    """The ranks of a site's unmerged scores in the pooled histograms. A site that withholds its histograms adds 0."""
 
     model: str
     """SHA-256 of its parameters."""
