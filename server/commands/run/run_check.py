@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from fl import console
+from fl.aggregation.private import check_initial_model
 from fl.config import plugins
 from fl.config.overrides import parse_overrides
 from fl.errors import ConfigError
@@ -48,6 +49,7 @@ def check(what: Path, *, as_json: bool, overrides: Sequence[str] = (), data: Pat
 def _run_file(path: Path, overrides: Sequence[str]) -> RunConfig:
     loaded = RunConfig.from_file(path, overrides=_tables.settings(overrides))
     config, base_dir = journals._prepare(loaded, path), path.resolve().parent
+    check_initial_model(config)
     _preview_warnings(config, base_dir)
     name = config.task["name"]
     if ":" in name:

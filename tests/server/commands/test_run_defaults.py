@@ -227,4 +227,5 @@ def test_custom_code_with_noise_but_without_masks_is_refused_without_an_initial_
     with pytest.raises(ConfigError, match="initial model would leave it unprotected") as refusal:
         federation.submit(file)
     assert "run.initial_model" in refusal.value.hint
+    assert cli.run(["run", "check", str(file)]) == 2
     assert federation.submit(file, overrides={"task.name": "digits"}).status == "queued"
