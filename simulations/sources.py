@@ -181,7 +181,8 @@ def prepared_journal(scenario: Scenario, directory: Path, *, search_path: Path) 
     is_new = not (directory / EVENTS).exists()
     if is_new:
         name = scenario.config.task["name"]
-        modules = plugins.module_files(name, search_path, code=scenario.config.code) if ":" in name else {}
+        code = scenario.config.code
+        modules = plugins.module_files(name, search_path, code=code, is_sent=False) if ":" in name else {}
         modules |= plugins.local_module_files(scenario.config.strategy["name"], search_path)
         config = scenario.run_config()
         outline = of_task(create_task(config, search_path)) if ":" in name else Outline()

@@ -89,18 +89,22 @@ def find_class(
     return cls
 
 
-def module_files(name: str, directory: Path | None, *, code: CodeSection | None = None) -> dict[str, bytes]:
+def module_files(
+    name: str, directory: Path | None, *, code: CodeSection | None = None, is_sent: bool = True
+) -> dict[str, bytes]:
     """Read the files of a custom task: its project, or else the top-level module or package of its import path.
 
     Args:
         name: The task's import path.
         directory: The run file's directory, or a journal's copy.
         code: The run file's ``[code]``. The copy of a project does not need it.
+        is_sent: Whether the files are for real sites. If not, and ``code`` is empty as by default, a project that
+            could not be sent is read as the task's own module or package.
 
     Raises:
         ConfigError: If there is no such module in the directory, or the project cannot be sent.
     """
-    files = _task_files(name, directory, code)
+    files = _task_files(name, directory, code, is_sent=is_sent)
     if directory is not None and not files:
         package = name.partition(":")[0].partition(".")[0]
         is_in_source = bool(local_module_files(name, directory / manifest.SOURCE_DIRECTORY))
@@ -109,11 +113,23 @@ def module_files(name: str, directory: Path | None, *, code: CodeSection | None 
     return files
 
 
-def _task_files(name: str, directory: Path | None, code: CodeSection | None = None) -> dict[str, bytes]:
+def _task_files(
+    name: str, directory: Path | None, code: CodeSection | None = None, *, is_sent: bool = False
+) -> dict[str, bytes]:
     """As ``module_files``, but empty for a task that is built in or installed."""
     if directory is None or ":" not in name:
         return {}
-    return collection.read(name, directory, code) or local_module_files(name, directory)
+    return read_project(name, directory, code, is_sent=is_sent) or local_module_files(name, directory)
+
+
+def read_project(name: str, directory: Path, code: CodeSection | None, *, is_sent: bool) -> dict[str, bytes]:
+    """Read a task's project; empty if it has none. See ``module_files``."""
+    try:
+        return collection.read(name, directory, code) or {}
+    except ConfigError:
+        if is_sent or code != CodeSection() or not local_module_files(name, directory):
+            raise
+        return {}
 
 
 def local_module_files(name: str, directory: Path | None) -> dict[str, bytes]:

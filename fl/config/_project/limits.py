@@ -44,8 +44,9 @@ def check(module: str, files: Mapping[str, bytes]) -> None:
         check_path(path)
         if _PICKLE_CONTENT.match(files[path]):
             raise _pickle_error(path)
-        _check_module_name(path)
-        if described.uses_src:
+        if not _is_task_named_server(path, module, files):
+            _check_module_name(path)
+        if described.uses_src and path.startswith(f"{manifest.SOURCE_DIRECTORY}/"):
             _check_module_name(path.removeprefix(f"{manifest.SOURCE_DIRECTORY}/"))
     directories = {str(parent) for path in files for parent in PurePosixPath(path).parents}
     if both := directories & files.keys():
@@ -101,6 +102,13 @@ def _pickle_error(path: str) -> ConfigError:
         f"cannot send {path!r}: a pickle can run code that an owner cannot review",
         hint="name weights in run.initial_model, and save other values as safetensors, .npy or JSON",
     )
+
+
+def _is_task_named_server(path: str, module: str, files: Mapping[str, bytes]) -> bool:
+    """Sites do not import fedfleet's ``server``, so a task may replace it. ``uploads.check`` refuses that remotely."""
+    if module.partition(".")[0] != "server":
+        return False
+    return path == "server.py" or (path.startswith("server/") and "server/__init__.py" in files)
 
 
 def _check_module_name(path: str) -> None:

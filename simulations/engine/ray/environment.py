@@ -22,7 +22,7 @@ from pathlib import Path
 
 import fl
 from fl.config import plugins
-from fl.config._project import collection, imports, manifest
+from fl.config._project import imports, manifest
 from fl.errors import ConfigError
 from fl.journal.event_log import EVENTS
 from fl.runfile import RunConfig
@@ -163,7 +163,7 @@ def imported_files(packages: Iterable[str], root: Path) -> dict[str, bytes]:
 def _project_files(runs: Iterable[RunConfig], directory: Path) -> dict[str, bytes]:
     files: dict[str, bytes] = {}
     for task, code in {(run.task["name"], run.code) for run in runs if ":" in run.task["name"]}:
-        files |= collection.read(task, directory, code) or {}
+        files |= plugins.read_project(task, directory, code, is_sent=False)
     if not manifest.of_directory(directory):  # the runs of a sweep may have different ones
         files.pop(manifest.FILE, None)
     return files

@@ -108,6 +108,23 @@ def test_a_file_that_cannot_be_sent_is_refused_by_name(tmp_path, path, entry, me
         listing(tmp_path, [path], entry)
 
 
+@pytest.mark.parametrize("helper", ["import edge.utils", "import server", "import large"])
+def test_a_simulation_accepts_imported_modules_that_cannot_be_sent(tmp_path, helper):
+    write(tmp_path, {"t.py": helper, "edge/utils.py": "", "server.py": "", "large.py": "#" * limits.MAX_BYTES})
+    assert plugins.module_files("t:T", tmp_path, code=CodeSection(), is_sent=False).keys() == {"t.py"}
+    for code, is_sent in ((CodeSection(), True), (CodeSection(requirements=("monai",)), False)):
+        with pytest.raises(ConfigError, match=r"their own module|the limit is"):
+            plugins.module_files("t:T", tmp_path, code=code, is_sent=is_sent)
+
+
+@pytest.mark.parametrize("path", ["server.py", "server/__init__.py"])
+def test_a_task_named_server_is_a_project_but_no_upload(tmp_path, path):
+    files = collect(tmp_path, {path: "import b", "src/b.py": ""}, "server:T")
+    assert files.keys() == {path, "src/b.py", manifest.FILE}
+    with pytest.raises(ConfigError, match="the name of the library server"):
+        uploads.check("server:T", files)
+
+
 def test_a_link_out_of_the_project_is_sent_only_by_name(tmp_path):
     project = write(tmp_path / "project", {"c/a.txt": ""})
     (project / "c/b.txt").symlink_to(write(tmp_path, {"rows": "1"}) / "rows")
