@@ -35,7 +35,11 @@ def running(tmp_path_factory):
 @pytest.mark.parametrize(
     ("task", "what", "location"),
     [
-        ('name = "scans.needs_library:Task"', "absent is not installed", "(at scans/needs_library.py:1)"),
+        (
+            'name = "scans.task:Scans"\nfails_in = "own loader, import"',
+            "absent is not installed",
+            failing_project.line_of("import"),
+        ),
         ('name = "scans.task:Scans"\nfails_in = "own loader"', "KeyError", failing_project.line_of("look up")),
     ],
     ids=["import", "worker"],
@@ -52,6 +56,14 @@ def test_the_researcher_sees_the_class_and_line_but_not_the_text(
         output = " ".join((done.stdout + done.stderr).split())
         assert re.search(rf"{what}: see the site's log, error code \w+ {re.escape(location)}", output), output
         assert failing_project.RECORD not in output
+
+
+def test_an_undeclared_library_is_refused_at_submission_with_its_line(running: Up, tmp_path: Path) -> None:
+    plugins.write_files({name: text.encode() for name, text in failing_project.FILES.items()}, tmp_path)
+    (tmp_path / "run.toml").write_text(f'[task]\nname = "scans.needs_library:Task"{RUN}')
+    started = fl("run", "start", tmp_path / "run.toml", home=running.home)
+    assert started.returncode == 2, started.stderr
+    assert "scans/needs_library.py:1 imports absent, which is neither sent nor declared" in started.stderr
 
 
 def test_a_projects_file_is_named_by_its_path_in_the_project(running: Up, tmp_path: Path) -> None:

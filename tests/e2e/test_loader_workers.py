@@ -20,18 +20,21 @@ from torch.utils.data import DataLoader, Dataset, get_worker_info
 import fl
 
 class Noise(Dataset):
+    def __init__(self, scale):
+        self.scale = scale
+
     def __len__(self):
         return 64
 
     def __getitem__(self, index):
-        return torch.rand(3) + (get_worker_info() is not None), index % 2
+        return self.scale * torch.rand(3) + (get_worker_info() is not None), index % 2
 
 class Augmented(fl.Task):
     def model(self):
         return torch.nn.Linear(3, 2)
 
     def train_data(self, site):
-        return DataLoader(Noise(), 8, shuffle=True, num_workers=2)
+        return DataLoader(Noise(int(site.id[-1])), 8, shuffle=True, num_workers=2)
 
     evaluation_data = train_data
 

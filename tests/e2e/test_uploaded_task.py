@@ -63,6 +63,7 @@ except ImportError:
 """
 
 RUN = f"""
+secagg = false
 run = {{ name = "signs", rounds = 2 }}
 task = {{ name = "{MODULE}:Signs" }}
 training = {{ learning_rate = 0.5, epochs = 3 }}
@@ -150,6 +151,7 @@ def check(centre, folder):
     task_projects.write(laptop / "project", task_projects.FILES)
     for as_bob in (True, False):
         options = ["--set", "evaluation.centre_every=2", "--set", "secagg.clip=8.0", "--json"]
+        options += ["--set", "training.momentum=0.0"]  # so that two rounds converge from any drawn seed
         started = json.loads(fl("run", "start", "project/run.toml", *options, as_bob=as_bob))
         evaluated = load_state(home.runs / started["run"]).round(2).evaluated
         assert max(evaluated[place].metrics["loss"] for place in ("centre", "sites")) < 1e-3

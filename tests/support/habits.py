@@ -92,7 +92,7 @@ class Augmented(Plain):
     """The training metric ``drawn`` is the mean of a round's random numbers."""
 
     def train_data(self, site):
-        return Draws(1 + site.partition_id / 8)
+        return Draws(1 + int(site.id[-1]) / 8)
 
     def loss(self, model, inputs, targets):
         return model(inputs).square().mean()
