@@ -214,7 +214,7 @@ def test_private_runs_personalised_models_and_pipelines_share_one_download(centr
 def test_an_image_model_is_checked_trained_and_exported_without_naming_its_base_again(centre, bob, submit, tmp_path):
     from PIL import Image
 
-    set_policies(centre, ACCEPTING)
+    set_policies(centre, ACCEPTING + '[data]\nselections = "any"\n')  # task.classes selects rows
     for site in SITES:
         for shade in range(0, 256, 2):
             folder = centre.folder / site / "data" / ("dark" if shade < 128 else "light")
