@@ -16,7 +16,7 @@ from types import FrameType
 
 from fl import disclosure
 from fl.errors import FLError, RunError, TooFewSitesError
-from fl.protocol.operations import computes
+from fl.protocol.operations import CountClasses, computes, operation_of
 from fl.protocol.port import Request
 from fl.tasks._user_code._outline import OWN_PACKAGES
 from fl.tasks.base import Site, Task
@@ -135,6 +135,8 @@ class SiteErrors:
         site, error = min(self._errors.items())
         if self._request.round and self.all_raised(sites) and is_in_round:
             err.message = f"round {self._request.round}: the task failed at every site"
+        elif self.all_raised(sites) and isinstance(operation_of(self._request), CountClasses):
+            err.message = "the task failed at every site"  # a count only happens to be the first to read the data
         if error.message not in err.message:
             err.message += f"; {site}: {error.message}"
         err.args, err.__cause__ = (err.message,), error

@@ -15,6 +15,7 @@ from torch.utils.data import TensorDataset
 
 import fl
 from fl import cli, disclosure, predict
+from fl.aggregation.aggregator import Aggregator
 from fl.errors import ConfigError, JournalError, RunError, TooFewSitesError
 from tests.support.errors import raises_error
 
@@ -149,11 +150,26 @@ def test_a_query_and_an_analysis_have_figures_and_no_rounds(tmp_path, monkeypatc
 @pytest.mark.parametrize(
     ("setting", "step"), [(it, step) for it in SETTINGS for step in ("data", "loss")[: 1 if "private" in it else 2]]
 )
-def test_an_exception_at_every_site_ends_the_run_after_one_attempt(setting, step, tmp_path, caplog):
+def test_an_exception_at_every_site_ends_the_run_after_one_attempt(setting, step, tmp_path, caplog, monkeypatch):
+    counts = []
+    sum_metrics = Aggregator.sum_metrics
+
+    def count(*args, attempt, **options):
+        counts.append(attempt)
+        return sum_metrics(*args, attempt=attempt, **options)
+
+    monkeypatch.setattr(Aggregator, "sum_metrics", count)
     with pytest.raises(TooFewSitesError) as caught:
         fl.simulate(Sums(fault=step), tmp_path, rounds=2, sites=5, overrides=SETTINGS[setting])
-    assert str(caught.value) == f"round 1: the task failed at every site; site-1: {shown(step)}"
-    assert len(fl.load_state(tmp_path).rounds[1].opened) == 1
+    message = f"the task failed at every site; site-1: {shown(step)}"
+    if setting.startswith("secagg") and step == "data":  # the rows are counted before round 1
+        assert str(caught.value) == message
+        assert counts == [1]
+        assert "weight_cap" not in caught.value.hint
+        assert not fl.load_state(tmp_path).round(1).opened
+    else:
+        assert str(caught.value) == f"round 1: {message}"
+        assert len(fl.load_state(tmp_path).rounds[1].opened) == 1
     assert caplog.text.count("Traceback") == 1
     assert "worker.py" not in caplog.text
     assert "wrong" not in disclosure.redact_error(KeyError("wrong"))
