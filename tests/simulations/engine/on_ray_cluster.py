@@ -103,7 +103,7 @@ class Stateful(Blobs):
     def train_data(self, site):
         if site.round > 1:
             CALLS.append(site.id)
-        return super().train_data(dataclasses.replace(site, partition_id=len(CALLS)))
+        return super().train_data(dataclasses.replace(site, partition_id=site.partition_id + len(CALLS)))
 """
 
 EXAMPLES = """
@@ -291,12 +291,18 @@ def test_a_task_with_python_side_state_continues_in_the_driver(cluster, work, ca
 
 
 @pytest.mark.parametrize("mode", ["auto", "pool"])
-def test_isolated_sites_that_write_files_continue_in_the_driver(cluster, work, caplog, mode):
+@pytest.mark.parametrize("file", ["opt.pth", "cached_train.pt"])
+def test_isolated_sites_continue_in_the_driver_only_if_they_keep_a_file(cluster, work, caplog, monkeypatch, file, mode):
+    monkeypatch.delitem(sys.modules, "script", raising=False)
+    is_kept = file == "cached_train.pt"  # a reader's file outlasts the request, and a training's does not
     task = test_isolated_sites.OPTIMISER.format(path="'opt.pth'", save="SAVE")
+    if is_kept:
+        task = 'SAVE = getattr(torch, "save")' + test_isolated_sites.CACHED_FILE.replace("torch.save", "SAVE")
     project = task_projects.write(work / "project", {"script.py": test_isolated_sites.SOURCE + task})
     settings = {"task": {"name": "script:Script"}, "code": {}, "engine": {"mode": mode, "isolate_sites": True}}
     on_ray = simulate(settings, sites=3, rounds=3, search_path=project, ray_address=ADDRESS)
-    assert "instead of on Ray: the task may keep state in files (it writes opt.pth)" in caplog.text
+    assert ("instead of on Ray" in caplog.text) == is_kept
+    assert (f"the task may keep state in files (it writes {file})" in caplog.text) == is_kept
     assert on_ray.metrics == simulate(settings, sites=3, rounds=3, search_path=project).metrics
 
 
@@ -406,7 +412,8 @@ def test_a_sweep_repeats_the_run_of_a_dead_node_and_accepts_differential_privacy
         "Eventful",
         options={"event": "kill the node", "once": str(cluster.shared / "killed-in-sweep")},
         engine={"mode": "sequential"},
-        privacy={"epsilon": 8.0, "delta": 1e-5, "mode": "local"},
+        strategy={"name": "fedavg"},
+        privacy={"epsilon": 8.0, "delta": 1e-5, "mode": "local", "clip": 1.0},
     )
     file = scenario_file(cluster, "private", settings)
     assert cli.run(["sim", "sweep", file, "--seeds", "1", "--out", str(work), "--ray-address", ADDRESS, "--json"]) == 0
