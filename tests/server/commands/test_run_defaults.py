@@ -114,7 +114,10 @@ def test_a_pipeline_sends_the_expanded_run_file(tmp_path):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("version", [None, 2])
-def test_a_task_object_is_sent_with_its_modules_whatever_the_version(federation, tmp_path, monkeypatch, version):
+def test_a_task_object_is_sent_with_its_modules_whatever_the_version(
+    control_plane, federation, tmp_path, monkeypatch, version
+):
+    enrol_third_site(control_plane)
     project = tmp_path / "project"
     project.mkdir()
     (project / "versioned_network.py").write_text("import torch\nnetwork = lambda: torch.nn.Linear(2, 2)\n")

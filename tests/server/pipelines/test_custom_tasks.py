@@ -126,7 +126,7 @@ def test_a_submitted_run_has_the_warnings_and_failed_evaluations_of_its_sites(ce
 def test_a_submitted_task_gives_its_model_and_the_tables_of_a_simulation(centre, ada, capsys):
     from slopes import task
 
-    settings = {"rounds": 2, "overrides": {"training.learning_rate": 0.3, "training.epochs": 60}}
+    settings = {"rounds": 2, "overrides": {"training.learning_rate": 0.3, "training.epochs": 60, "secagg": False}}
     run = ada.submit(task, **settings)
     assert (run.status, run.metrics, len(run.history())) == ("queued", {}, 0)
     with pytest.raises(TimeoutError, match=run.name):

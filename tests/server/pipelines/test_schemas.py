@@ -74,7 +74,7 @@ def test_the_centre_derives_the_schema_that_the_export_has(centre, tmp_path, kin
         header, *rows = (directory / "table.csv").read_text().splitlines()
         rows = [f"{row},{'xy'[number % 2]}" for number, row in enumerate(rows)]
         (directory / "table.csv").write_text("\n".join([f"{header},ward", *rows]))
-    centre.apply(run=GLM if kind == "glm" else found)
+    centre.apply(run=GLM | {"secagg": False} if kind == "glm" else found)
     execution = centre.execute()
     assert execution.state == "succeeded", execution.reason
     with centre.store.read() as session:

@@ -27,8 +27,8 @@ TABLE = "old,drug,y\n" + "0,0,0\n0,0,1\n0,1,0\n0,1,1\n" * 10 + "1,0,0\n1,1,0\n" 
 @pytest.mark.extended
 def test_every_output_marks_both_levels(tmp_path, capsys):
     (tmp_path / "sites").mkdir()
-    for site in "ab":
-        (tmp_path / "sites" / f"{site}.csv").write_text(TABLE)
+    (tmp_path / "sites/a.csv").write_text(TABLE)
+    (tmp_path / "sites/b.csv").write_text(TABLE + "0,0,0\n0,1,1\n")
     (tmp_path / "run.toml").write_text(RUN)
     control_plane = control_planes.create(tmp_path)
     web.install(control_plane.app)
