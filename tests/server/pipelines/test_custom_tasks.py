@@ -156,7 +156,7 @@ def test_waiting_raises_the_reason_of_a_run_that_did_not_complete(centre, ada):
     with pytest.raises(RunError, match="stop"):
         stopped.wait()
     task = {"name": "tabular", "target": "absent", "classes": ["no", "yes"], "columns": ["a"], "scale": {"a": [0, 1]}}
-    failed = ada.submit({"task": task, "round": {"attempts": 1}})
+    failed = ada.submit({"task": task, "round": {"attempts": 1}, "secagg": False})
     centre.serve()
     for call in (failed.wait, failed.model):
         with pytest.raises(RunError, match="absent"):
