@@ -114,7 +114,7 @@ def test_a_tasks_writes_change_neither_the_project_nor_another_run(make_site, tm
 
     assert shape() == (1, 6)
     assert shape(run_id=2) == (1, 6)
-    assert shape(overwrites=True) == (2, 6)
+    assert shape(overwrites=True) == (1, 6)  # without the cache, as in a new pod
     assert shape() == (1, 6)
 
 

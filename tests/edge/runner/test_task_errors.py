@@ -11,6 +11,7 @@ from edge.runner.config import Limits
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.executor import PodExecutor
 from fl.config import load
+from fl.data.access import DataAccess
 from fl.flower import records
 from fl.flower.wire import bundles
 from fl.protocol.operations import CheckData, Train
@@ -115,7 +116,8 @@ def test_a_pod_reports_the_same_lines(cluster, tmp_path):  # noqa: F811
     app = clientapp.unpack(BUNDLE, hashlib.sha256(BUNDLE).hexdigest(), tmp_path / "work")
 
     def reason_in_pod(task, ranks=1):
-        write_message(tmp_path / "received", app.digest, {"site": "berlin", "fedfleet-ranks": ranks}, content_of(task))
+        node = {"site": "berlin", "fedfleet-ranks": ranks, "data-access": DataAccess(permits_unmasked=True).encode()}
+        write_message(tmp_path / "received", app.digest, node, content_of(task))
         executor.run(app, tmp_path / "received", tmp_path / "answered", beat=list)
         return without_code(clientapp.failure_of(tmp_path / "answered", reads_content=True))
 

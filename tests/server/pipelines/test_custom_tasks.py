@@ -317,6 +317,7 @@ def test_invalid_code_is_refused(centre, laptop, code):
 @pytest.mark.extended
 def test_a_project_is_gated_and_released_by_a_pipeline(centre, ada, laptop, own_imports, monkeypatch, tmp_path):
     task_projects.write(laptop, task_projects.FILES | {"settings/atlas.npy": bytes(3 << 20)})
+    (laptop / "run.toml").write_text("secagg = false\n" + (laptop / "run.toml").read_text())  # for two sites
     monkeypatch.syspath_prepend(laptop / "src")  # for the in-process sites
     ada.apply_pipelines(definitions(laptop))
     assert "gradients" not in sys.modules
