@@ -143,7 +143,8 @@ def test_boosted_trees_survive_a_crash_of_the_centre_and_equal_their_simulation(
     centre.start()
     found, state = finish(centre, journal), load_state(journal)
     steps = [it.event.step for it in read(journal) if isinstance(it.event, events.SumRecorded)]
-    assert (state.sessions, steps) == (2, [*range(1, found["sums"] + 1), 1])  # the last one is the evaluation
+    evaluation_steps = [1, 2]  # the second refines the AUROC
+    assert (state.sessions, steps) == (2, [*range(1, found["sums"] + 1), *evaluation_steps])
 
     (data := tmp_path / "data").mkdir()
     for site in SITES:

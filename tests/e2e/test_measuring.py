@@ -31,7 +31,9 @@ def test_each_site_reports_whether_it_is_ready(running):
     assert done.returncode == 0, done.stderr
     ready = json.loads(done.stdout)["ready"]
     assert list(ready) == ["site-1", "site-2", "site-3"]
-    assert sum(site["people"] for site in ready.values()) == 120
+    assert not any("people" in site for site in ready.values())
+    counted = fl("data", "check", RUN, "--json", "--set", "secagg=false", home=running.home)
+    assert sum(site["people"] for site in json.loads(counted.stdout)["ready"].values()) == 120
 
 
 @pytest.mark.parametrize("how", [["--no-secagg"], []])
