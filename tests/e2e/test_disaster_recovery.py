@@ -54,7 +54,7 @@ def test_sites_reconnect_and_the_run_resumes_without_the_site_that_was_revoked_a
         restored_s = time.time()
         output_of("server", "restore", file, home=home)
         backed_up = load_state(home.runs / name).committed_rounds
-        assert 1 <= backed_up < next(iter(ledger().runs.values())).round
+        assert 1 <= backed_up < max(entry.round for entry in ledger().runs.values())
         centre.start()
         centre.wait(lambda: sites_seen_since(restored_s) >= SITES - {"site-4"}, "the reconnection")
         assert online_nodes(home) == set()
