@@ -28,7 +28,7 @@ plugins:
         python:
           paths: [.]
           options:
-            filters: ["!^_"]
+            filters: ["!^_", "!^(view|reserve|allocate|adopt)$"]  # SiteState has these for the trainers
             members_order: source
             separate_signature: true
             show_root_heading: true

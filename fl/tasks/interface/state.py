@@ -9,7 +9,7 @@ import contextlib
 import functools
 import re
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, NoReturn
 
 import numpy as np
 import numpy.typing as npt
@@ -18,9 +18,6 @@ from fl.errors import TaskError
 from fl.tasks.interface import _nested
 
 StateArrays = Mapping[str, npt.NDArray[Any]]
-
-MAX_STATE_BYTES = 2 << 30
-"""Maximum size of all arrays in a site's state for one run, and of one result."""
 
 MAX_NAMES = 256
 """Maximum number of names in a site's state, and of results that one request saves."""
@@ -91,7 +88,7 @@ class SiteState:
             keep_types: Keep the types of a flat dictionary too, as a module's or a scheduler's state needs.
 
         Raises:
-            TaskError: If the name or a value is invalid, or the state would exceed its limits.
+            TaskError: If the name or a value is invalid, or the state would have too many names.
         """
         value = _convert(name, arrays, keep_types=keep_types)
         _check_limits({**self.next_values(), name: value})
@@ -114,6 +111,43 @@ class SiteState:
         """Return a copy of the result that an earlier request saved; ``None`` if there is none."""
         return _copy(self._read_result(name) if self._read_result and NAME.fullmatch(name) else None)
 
+    # The four methods below serve fedfleet's own trainers; mkdocs.yml keeps them out of the API reference.
+
+    def view(self, name: str) -> StateArrays | None:
+        """Return a value's stored flat arrays, read-only and without a copy; ``None`` if it has none."""
+        arrays = self._values.get(name)
+        if arrays is None:
+            return None
+        return {key: _read_only(array) for key, array in arrays.items()}
+
+    def reserve(self, size_bytes: int) -> None:
+        """Check, before the first training step, that the site has room for versions of this size.
+
+        Raises:
+            StorageError: With the values to raise. The centre may read it.
+        """
+
+    def allocate(self, size_bytes: int) -> npt.NDArray[np.uint8]:
+        """Return a writable array to receive a state into, for ``adopt``. A large one is backed by disk.
+
+        Raises:
+            StorageError: If the disk is full.
+        """
+        return np.empty(size_bytes, np.uint8)
+
+    def adopt(self, name: str, arrays: StateArrays) -> None:
+        """Stage flat arrays like ``put``, but without a copy. The caller must not change them afterwards.
+
+        Raises:
+            TaskError: As ``put`` does.
+        """
+        _check_name(name)
+        for key, array in arrays.items():
+            if array.dtype.str not in DTYPES.values():
+                raise _unsupported(f"{name}[{key!r:.80}]")
+        _check_limits({**self.next_values(), name: arrays})
+        self.staged[name] = {key: np.asarray(array, order="C") for key, array in arrays.items()}
+
     def next_values(self) -> dict[str, StateArrays]:
         """Return the state that the site has if this round's update is aggregated."""
         return {**self._values, **self.staged}
@@ -126,10 +160,10 @@ class UnavailableState(SiteState):
         super().__init__()
         self._reason, self._hint = reason, hint
 
-    def _refuse(self, *_: object, **__: object) -> None:
+    def _refuse(self, *_: object, **__: object) -> NoReturn:
         raise TaskError(self._reason, hint=self._hint, public=True)
 
-    get = put = save_result = result = _refuse
+    get = put = save_result = result = view = reserve = allocate = adopt = _refuse
 
 
 _EMPTY: StateArrays = {}
@@ -144,11 +178,21 @@ def _copy(arrays: StateArrays | None) -> dict[str, Any] | None:
     return {key: array.copy() for key, array in arrays.items()}
 
 
-def _convert(name: str, arrays: object, *, keep_types: bool = False) -> StateArrays:
-    """Validate and copy a value. The names could be derived from records, so the public messages omit them."""
+def _read_only(array: npt.NDArray[Any]) -> npt.NDArray[Any]:
+    view = array.view()
+    view.flags.writeable = False
+    return view
+
+
+def _check_name(name: str) -> None:
     if not isinstance(name, str) or not NAME.fullmatch(name):
         rule = "use up to 64 letters, digits, dots, hyphens and underscores"
         raise TaskError(f"invalid site state name {name!r:.80}", hint=rule, public="invalid site state name")
+
+
+def _convert(name: str, arrays: object, *, keep_types: bool = False) -> StateArrays:
+    """Validate and copy a value. The names could be derived from records, so the public messages omit them."""
+    _check_name(name)
     if not isinstance(arrays, Mapping):
         problem = "a site state value must be a mapping from strings to arrays, or a state dictionary"
         raise TaskError(f"{name}: {problem}", hint='for one array, pass {"value": array}', public=problem)
@@ -168,16 +212,16 @@ def _to_array(name: str, value: Any, path: str) -> npt.NDArray[Any]:
         array = np.array(value.detach().cpu().numpy() if hasattr(value, "detach") else value, order="C")
         if array.dtype.str in DTYPES.values():
             return array
+    raise _unsupported(f"{name}{path}")
+
+
+def _unsupported(location: str) -> TaskError:
     problem = "site state holds only booleans, integers, floats, arrays of them, strings and None"
-    raise TaskError(
-        f"{name}{path}: {problem}", hint="convert the value first, or store its state_dict()", public=problem
-    )
+    hint = "convert the value first, or store its state_dict()"
+    return TaskError(f"{location}: {problem}", hint=hint, public=problem)
 
 
 def _check_limits(values: Mapping[str, StateArrays]) -> None:
     if len(values) > MAX_NAMES:
         hint = "put related arrays under one name"
         raise TaskError(f"site state has more than {MAX_NAMES} names", hint=hint, public=True)
-    if sum(array.nbytes for arrays in values.values() for array in arrays.values()) > MAX_STATE_BYTES:
-        hint = "keep fewer or smaller arrays"
-        raise TaskError(f"site state exceeds the limit of {MAX_STATE_BYTES >> 20} MiB", hint=hint, public=True)

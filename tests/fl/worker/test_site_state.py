@@ -23,7 +23,6 @@ from fl.protocol.rounding import Rounding
 from fl.protocol.site_state import StateRef
 from fl.runfile import RunConfig
 from fl.tasks import Site, SiteState, TrainingConfig, current_site
-from fl.tasks.interface import state as limits
 from fl.tasks.trainer.loop import initial_arrays
 from fl.worker import error_feedback
 from fl.worker.error_feedback import ErrorFeedback
@@ -221,12 +220,10 @@ def test_error_feedback_shares_the_store_with_the_state(site, tmp_path):
         ("a", {"secret": np.array(["text"])}, "holds only booleans"),
         ("a", {"secret": [[1], {"inner": object()}]}, "holds only booleans"),
         ("a", {"secret": torch.ones(1, dtype=torch.complex64)}, "holds only booleans"),
-        ("a", {"secret": np.zeros(1 << 18)}, "exceeds the limit of 1 MiB"),
     ],
 )
 @pytest.mark.parametrize("method", ["put", "save_result"])
-def test_an_invalid_value_is_refused_without_telling_the_centre_its_names(monkeypatch, method, name, value, words):
-    monkeypatch.setattr(limits, "MAX_STATE_BYTES", 1 << 20)
+def test_an_invalid_value_is_refused_without_telling_the_centre_its_names(method, name, value, words):
     state = SiteState()
     with pytest.raises(TaskError, match=words) as raised:
         getattr(state, method)(name, value)
