@@ -28,7 +28,7 @@ plugins:
         python:
           paths: [.]
           options:
-            filters: ["!^_", "!^(view|reserve|allocate|adopt)$"]  # SiteState has these for the trainers
+            filters: ["!^_", "!^(view|view_result|reserve|allocate|adopt|adopt_result|branch)$"]  # of SiteState
             members_order: source
             separate_signature: true
             show_root_heading: true

@@ -3,6 +3,7 @@
 It replaces only ``compute`` in the pipeline, so every check of the new attempt still applies. The file is encrypted
 with AES-256-GCM, and the inputs of the training are its associated data: for any other input it does not decrypt.
 ``edge.runner._kept_update`` stores it between tasks, compares the code and the policy, and erases it.
+It refers to the training's site state by the fingerprint of the version that the earlier attempt has stored.
 
 Guarantee: of the attempts in which one stored update is masked, at most one can be unmasked. A new training may still
 give the same numbers. See "Kept updates" in ``docs/design/secure-aggregation.md``.
@@ -36,20 +37,20 @@ from fl.system._handles import Closing
 from fl.tasks.data import fingerprints
 from fl.tasks.interface.state import StateArrays
 from fl.tasks.runtime._file_changes import metadata_digest
-from fl.worker import state_versions
+from fl.worker import state_file
 from fl.worker._update_slot import UPDATE, Offer
 from fl.worker.job import Job, Result
 from fl.worker.state_store import Content, StateStore
+from fl.worker.state_versions import StoredState
 
 log = logging.getLogger(__name__)
 
-FORMAT = "fedfleet kept update 1"
+FORMAT = "fedfleet kept update 2"
 STORED_BYTES_PER_S = 100e6
 """A training that produces its update faster than this is cheaper to repeat than to store in every round."""
 _TAG_BYTES = 16
 _BLOCK_BYTES = 1 << 20
 _RESULT_FIELDS = ("num_examples", "metrics", "effort", "rows", "is_counted", "withheld")
-_STAGED = "staged:"
 
 
 class KeptUpdate(Closing):
@@ -67,6 +68,8 @@ class KeptUpdate(Closing):
         self._key = key
         self._round: tuple[str, int, str, str] | None = None
         self._cohort: list[str] = []
+        self._new: tuple[bytes, dict[str, StateArrays], dict[str, Any]] | None = None
+        """The arguments of ``_write`` for a result that waits for ``keep``."""
         self._writing: Future[None] | None = None
         self.is_reused = False
 
@@ -81,7 +84,7 @@ class KeptUpdate(Closing):
         self._cohort = sorted(cohort)
 
     def result(self, job: Job, compute: Callable[[Job], Result]) -> Result:
-        """Return the kept result if it may be used, or else compute the result and keep it.
+        """Return the kept result if it may be used, or else compute the result for ``keep``.
 
         Raises:
             TaskError: If there is none, and this process may not train.
@@ -98,8 +101,18 @@ class KeptUpdate(Closing):
         with data_warnings.collect() as warnings:
             result = compute(job)
         if inputs:
-            self._keep(job, inputs, result, warnings, time.monotonic() - began)
+            self._prepare(inputs, result, warnings, time.monotonic() - began)
         return result
+
+    def keep(self, state_fingerprint: str) -> None:
+        """Start writing a new result, once its site state is stored. Without site state, the fingerprint is empty."""
+        if self._new is None:
+            return
+        inputs, values, facts = self._new
+        self._new = None
+        writer = ThreadPoolExecutor(1, "kept update")
+        self._writing = writer.submit(self._write, inputs, values, facts | {"state": state_fingerprint})
+        writer.shutdown(wait=False)
 
     def erase(self) -> None:
         """Delete the file."""
@@ -114,18 +127,13 @@ class KeptUpdate(Closing):
             return None
         request = dataclasses.replace(with_opening(job.request, {}), attempt=0)
         described = [FORMAT, self._round, dataclasses.asdict(request), to_dict(job.training), job.site.split, data]
-        digest = hashlib.sha256(json.dumps(described, sort_keys=True).encode())
-        for chunk in state_versions.encode(job.site.state.next_values()):
-            digest.update(chunk)
-        return digest.digest()
+        state = job.site.state
+        described.append(state.fingerprint if isinstance(state, StoredState) else "")
+        return hashlib.sha256(json.dumps(described, sort_keys=True).encode()).digest()
 
-    def _keep(
-        self, job: Job, inputs: bytes, result: Result, warnings: list[data_warnings.DataWarning], took_s: float
-    ) -> None:
+    def _prepare(self, inputs: bytes, result: Result, warnings: list[data_warnings.DataWarning], took_s: float) -> None:
         assert result.arrays is not None
-        values: dict[str, StateArrays] = {_STAGED + name: arrays for name, arrays in job.site.state.staged.items()}
-        values["update"] = result.arrays
-        size_bytes = sum(array.nbytes for arrays in values.values() for array in arrays.values())
+        size_bytes = sum(array.nbytes for array in result.arrays.values())
         if took_s < size_bytes / STORED_BYTES_PER_S:
             return
         if size_bytes > self._offer.max_bytes:
@@ -138,24 +146,24 @@ class KeptUpdate(Closing):
             "warnings": [dataclasses.astuple(warning) for warning in warnings],
             "fingerprint": recording.fingerprint if recording else "",
         }
-        writer = ThreadPoolExecutor(1, "kept update")
-        self._writing = writer.submit(self._write, inputs, values, copy.deepcopy(facts))
-        writer.shutdown(wait=False)
+        self._new = inputs, {"update": result.arrays}, copy.deepcopy(facts)
 
     def _reuse(self, job: Job, inputs: bytes) -> Result | None:
         """Return the kept result, and repeat the other effects of its training."""
-        values = state_versions.decode(_decrypt(self._key, inputs, self._store.read(UPDATE)), is_authenticated=True)
+        values = state_file.decode(_decrypt(self._key, inputs, self._store.read(UPDATE)), is_authenticated=True)
         if values is None:
             return None
         facts = json.loads(values["facts"]["json"].tobytes())
         if not all(exclude_each_other(cohort, self._cohort) for cohort in facts["cohorts"]):
             return None
+        state = job.site.state
+        if isinstance(state, StoredState):
+            state.resumed = state.versions.find(facts["state"]) if facts["state"] else None
+            if state.resumed is None:
+                return None
         if self._cohort not in facts["cohorts"]:
             facts["cohorts"].append(self._cohort)
             self._write(inputs, values, facts)
-        for name, arrays in values.items():
-            if name.startswith(_STAGED):
-                job.site.state.staged[name.removeprefix(_STAGED)] = arrays
         for message, public in facts["warnings"]:
             data_warnings.warn(message, public=public)
         if recording := fingerprints._recording.get():
@@ -165,7 +173,7 @@ class KeptUpdate(Closing):
     def _write(self, inputs: bytes, values: dict[str, StateArrays], facts: dict[str, Any]) -> None:
         text = json.dumps(facts, default=lambda number: number.item())  # a task's metric may be a NumPy scalar
         values = values | {"facts": {"json": np.frombuffer(text.encode(), np.uint8)}}
-        chunks = state_versions.encode(values, is_authenticated=True)
+        chunks = state_file.encode(values, is_authenticated=True)
         try:
             self._store.write(UPDATE, _encrypt(self._key, inputs, chunks))
         except StorageError as err:

@@ -15,20 +15,18 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import math
 import re
-import struct
-import zlib
 from collections.abc import Mapping
 
 import numpy as np
+import numpy.typing as npt
 
-from fl.errors import StorageError
 from fl.protocol.rounding import Rounding
 from fl.protocol.site_state import StateRef
-from fl.tasks.interface.state import DTYPES, SiteState, StateArrays
-from fl.worker import error_feedback
-from fl.worker.state_store import Content, MemoryStore, StateStore, run_key
+from fl.tasks.interface.state import SiteState, StateArrays
+from fl.worker import error_feedback, state_file, state_space
+from fl.worker.state_draft import LARGE_BYTES, Draft
+from fl.worker.state_store import DirectoryStore, MemoryStore, StateStore, run_key
 
 INDEX = "index.json"
 
@@ -41,9 +39,60 @@ Version = tuple[int, int]
 _VERSION_FILE = re.compile(r".*/state-(\d+)-(\d+)\.safetensors")
 _RESULT_FILE = re.compile(r".*/result-(.+)\.safetensors")
 
-FORMAT = 1
+_BASELINE_COPIES = 3
+"""A baseline has its stored progress, and the states before and after the round that it trains."""
 
-_DTYPE_NAMES = {dtype: name for name, dtype in DTYPES.items()}
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Outlook:
+    """What a request and the rest of its run will store, for ``SiteState.reserve``."""
+
+    version: Version | None = None
+    """The version that the request writes; ``None`` if it can store only results."""
+    later_rounds: int = 0
+    other_bytes: int = 0
+    """The size of the request's files that are not state."""
+
+
+class StoredState(SiteState):
+    """A request's state that is backed by a store.
+
+    Attributes:
+        outlook: Set by the worker.
+        fingerprint: Identifies the content that the request starts from; empty if there is none.
+        resumed: A version of an earlier attempt that takes the place of the staged values.
+    """
+
+    def __init__(
+        self, versions: StateVersions, values: Mapping[str, StateArrays] | None = None, round: int = 0
+    ) -> None:
+        super().__init__(values, round, versions.result)
+        self.versions = versions
+        self.outlook = Outlook()
+        self.fingerprint = ""
+        self.resumed: Version | None = None
+        self._draft: Draft | None = None
+        self._reserved_bytes = [0]
+        """The largest size that has passed, shared with the branches, whose drafts already take some of it."""
+
+    def reserve(self, size_bytes: int) -> None:  # noqa: D102
+        if size_bytes > self._reserved_bytes[0]:
+            self.versions.make_room(size_bytes, self.outlook)
+            self._reserved_bytes[0] = size_bytes
+
+    def allocate(self, size_bytes: int) -> npt.NDArray[np.uint8]:  # noqa: D102
+        if size_bytes < LARGE_BYTES:
+            return super().allocate(size_bytes)
+        if self._draft is None or self._draft.is_complete:
+            self._draft = self.versions.store.new_draft(state_file.header_room(size_bytes))
+        return self._draft.allocate(size_bytes) if self._draft else super().allocate(size_bytes)
+
+    def branch(self, values: Mapping[str, StateArrays], round: int) -> SiteState:  # noqa: D102
+        state = StoredState(self.versions, values, round)
+        state.outlook = self.outlook
+        state._read_result = None
+        state._reserved_bytes = self._reserved_bytes
+        return state
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -58,7 +107,7 @@ class StateVersions:
     store: StateStore
     run: str
 
-    def open(self, ref: StateRef) -> tuple[SiteState, str]:
+    def open(self, ref: StateRef) -> tuple[StoredState, str]:
         """Load the version that the centre names, and record that it was aggregated.
 
         If that version is missing or damaged, the nearest aggregated one is used, or else an empty state.
@@ -69,26 +118,62 @@ class StateVersions:
         wanted, aggregated = (ref.round, ref.attempt), self.aggregated()
         if not ref.round:
             self._write_index([])
-            return SiteState(read_result=self.result), ""
+            return StoredState(self), ""
         problem = f"its state of round {ref.round} is missing or damaged, so it continues with"
         for version in _by_distance(wanted, aggregated):
             if (values := self._read(version)) is not None:
                 self._write_index([*(other for other in aggregated if other != version), version][-AGGREGATED_KEPT:])
                 warning = "" if version == wanted else f"{problem} that of round {version[0]}"
-                return SiteState(values, version[0], self.result), warning
-        return SiteState(read_result=self.result), f"{problem} an empty state"
+                state = StoredState(self, values, version[0])
+                state.fingerprint = self.fingerprint(version)
+                return state, warning
+        return StoredState(self), f"{problem} an empty state"
 
     def save(self, state: SiteState, version: Version | None) -> None:
         """Store a request's results and, if it produced an update, its version; delete outdated versions."""
         for name, arrays in state.results.items():
-            self.store.write(self._key(f"result-{name}.safetensors"), encode({name: arrays}))
-        if version is not None:
-            self.store.write(self._version_key(version), encode(state.next_values()))
-            aggregated = self.aggregated()
-            # Later versions stay, because this request may be a delayed one.
-            for old in self.versions():
-                if old < version and old not in aggregated:
-                    self.store.delete(self._version_key(old))
+            state_file.write(self.store, self._key(f"result-{name}.safetensors"), {name: arrays})
+        if version is None:
+            return
+        if isinstance(state, StoredState) and state.resumed:
+            self.store.link(self._version_key(version), self._version_key(state.resumed))
+            self._delete_outdated(version)
+        else:
+            self._delete_outdated(version)  # first, so that the disk holds one version fewer
+            state_file.write(self.store, self._version_key(version), state.next_values())
+
+    def make_room(self, size_bytes: int, outlook: Outlook) -> None:
+        """Delete outdated versions, and raise a ``StorageError`` unless the rest of the run has room for this size."""
+        size_bytes += state_file.header_room(size_bytes) if size_bytes >= LARGE_BYTES else 0
+        if outlook.version:
+            self._delete_outdated(outlook.version)
+            kind = "state-"
+            num_earlier = len(self.aggregated()) + outlook.later_rounds
+            # A pod's or a simulated site's deletions take effect only after its new version is stored.
+            is_direct = isinstance(self.store, DirectoryStore) and state_space.PodSpace.read(self.store) is None
+            most_earlier = AGGREGATED_KEPT if is_direct else AGGREGATED_KEPT + 1
+            peak_copies = min(num_earlier, most_earlier) + 1
+            request_copies = 1
+        else:
+            kind = "result-"
+            peak_copies = _BASELINE_COPIES
+            request_copies = _BASELINE_COPIES - 1
+        need = state_space.Need(
+            peak_bytes=peak_copies * size_bytes,
+            key_start=self._key(kind),
+            request_bytes=request_copies * size_bytes,
+            other_bytes=outlook.other_bytes,
+        )
+        state_space.check(self.store, need)
+
+    def fingerprint(self, version: Version) -> str:
+        """Identify a version's content without reading its data; empty if it is missing."""
+        return state_file.fingerprint(self.store.read(self._version_key(version)))
+
+    def find(self, fingerprint: str) -> Version | None:
+        """Return the latest intact version with this fingerprint."""
+        matching = (version for version in reversed(self.versions()) if self.fingerprint(version) == fingerprint)
+        return next((version for version in matching if self._read(version) is not None), None)
 
     def latest(self) -> SiteState:
         """Return the version that the centre named last, for reading after the run; empty if there is none."""
@@ -99,7 +184,8 @@ class StateVersions:
 
     def result(self, name: str) -> StateArrays | None:
         """Return what ``SiteState.save_result`` stored; ``None`` if it is missing or damaged."""
-        return (decode(self.store.read(self._key(f"result-{name}.safetensors"))) or {}).get(name)
+        values = state_file.decode(self.store.read(self._key(f"result-{name}.safetensors")))
+        return (values or {}).get(name)
 
     def result_names(self) -> list[str]:
         """Return the names of the stored results."""
@@ -118,13 +204,17 @@ class StateVersions:
         except (ValueError, KeyError, TypeError):
             return []
 
-    def needed_keys(self, ref: StateRef) -> list[str]:
-        """Return the keys of the files that a request with this reference can read."""
-        keys = self.store.keys(run_key(self.run))
-        candidates = _by_distance((ref.round, ref.attempt), self.aggregated()) if ref.round else []
-        base = next((version for version in candidates if self._read(version) is not None), None)
-        results = [key for key in keys if key.partition("/")[2].startswith(("result-", INDEX))]
-        return [*results, self._version_key(base)] if base else results
+    def candidate_keys(self, ref: StateRef) -> list[str]:
+        """Return the stored versions that a request may start from, in order. It uses the first that is intact."""
+        if not ref.round:
+            return []
+        stored = self.versions()
+        candidates = dict.fromkeys(_by_distance((ref.round, ref.attempt), self.aggregated()))
+        return [self._version_key(version) for version in candidates if version in stored]
+
+    def later_keys(self, ref: StateRef) -> list[str]:
+        """Return the stored versions after the one that a request names, in order."""
+        return [self._version_key(version) for version in self.versions() if version > (ref.round, ref.attempt)]
 
     def resumable_files(self) -> set[str]:
         """Return the file names of the last aggregated version and of later ones, which may have been aggregated."""
@@ -132,7 +222,14 @@ class StateVersions:
         return {self._version_key(version).partition("/")[2] for version in self.versions() if version >= last}
 
     def _read(self, version: Version) -> dict[str, StateArrays] | None:
-        return decode(self.store.read(self._version_key(version)))
+        return state_file.decode(self.store.read(self._version_key(version)))
+
+    def _delete_outdated(self, version: Version) -> None:
+        """Delete what the centre will no longer name. Later versions stay, because the request may be a delayed one."""
+        aggregated = self.aggregated()
+        for old in self.versions():
+            if old < version and old not in aggregated:
+                self.store.delete(self._version_key(old))
 
     def _write_index(self, aggregated: list[Version]) -> None:
         index = json.dumps({"run": self.run, "aggregated": aggregated}).encode()
@@ -146,72 +243,44 @@ class StateVersions:
         return f"{run_key(self.run)}/{name}"
 
 
+def is_version(key: str) -> bool:
+    """Return whether a key is that of a version."""
+    return bool(_VERSION_FILE.fullmatch(key))
+
+
 def needed_keys(store: StateStore, ref: StateRef | None, rounding: Rounding | None = None) -> list[str]:
-    """Return the keys of the files that a request can read."""
-    keys = StateVersions(store, ref.run).needed_keys(ref) if ref else []
-    return [*keys, error_feedback.previous_key(rounding)] if rounding and rounding.carries else keys
+    """Return the keys of the files that a request can read, apart from versions."""
+    keys = store.keys(run_key(ref.run)) if ref else []
+    needed = [key for key in keys if key.partition("/")[2].startswith(("result-", INDEX))]
+    if rounding and rounding.carries:
+        needed.append(error_feedback.previous_key(rounding))
+    return needed
 
 
 def checkout(store: StateStore, ref: StateRef | None, rounding: Rounding | None = None) -> MemoryStore:
-    """Copy what one request needs, for a worker in another process. ``apply_changes`` takes its changes back."""
-    needed, runs = needed_keys(store, ref, rounding), {part.run for part in (ref, rounding) if part}
-    keys = [key for run in runs for key in store.keys(run_key(run))]
+    """Copy what one request needs, for a worker on another machine. ``apply_changes`` takes its changes back."""
+    needed = needed_keys(store, ref, rounding)
+    for key in StateVersions(store, ref.run).candidate_keys(ref) if ref else ():
+        if state_file.decode(store.read(key)) is not None:
+            needed.append(key)
+            break
+    keys = _keys_of(store, ref, rounding)
     return MemoryStore({key: bytes(store.read(key) or b"") if key in needed else None for key in keys})
+
+
+def overlay(store: StateStore, ref: StateRef | None, rounding: Rounding | None = None) -> MemoryStore:
+    """Like ``checkout``, for a worker on this machine: large files are mapped, and large changes wait on disk."""
+    needed = needed_keys(store, ref, rounding)
+    if ref:
+        needed += StateVersions(store, ref.run).candidate_keys(ref)
+    keys = _keys_of(store, ref, rounding)
+    return MemoryStore({key: store.read(key) if key in needed else None for key in keys}, directory=store.directory)
+
+
+def _keys_of(store: StateStore, ref: StateRef | None, rounding: Rounding | None) -> list[str]:
+    runs = {part.run for part in (ref, rounding) if part}
+    return [key for run in runs for key in store.keys(run_key(run))]
 
 
 def _by_distance(wanted: Version, aggregated: list[Version]) -> list[Version]:
     return [wanted, *sorted(aggregated, key=lambda version: abs(version[0] - wanted[0]))]
-
-
-def encode(values: Mapping[str, StateArrays], *, is_authenticated: bool = False) -> list[bytes | memoryview]:
-    """Return the chunks of a file with one tensor ``<name>/<key>`` for each array.
-
-    With ``is_authenticated``, a cipher's tag protects the file, and the checksum covers only the header.
-    """
-    table: dict[str, object] = {}
-    chunks: list[bytes | memoryview] = []
-    start = checksum = 0
-    for name, arrays in values.items():
-        for key, array in arrays.items():
-            span = [start, start := start + array.nbytes]
-            table[f"{name}/{key}"] = {
-                "dtype": _DTYPE_NAMES[array.dtype.str],
-                "shape": array.shape,
-                "data_offsets": span,
-            }
-            chunks.append(array.reshape(-1).view(np.uint8).data)
-            if not is_authenticated:
-                checksum = zlib.crc32(chunks[-1], checksum)
-    metadata = {"format": str(FORMAT), "names": " ".join(values)}
-    metadata["crc32"] = str(zlib.crc32(json.dumps([metadata["names"], table]).encode(), checksum))
-    header = json.dumps({"__metadata__": metadata, **table}, separators=(",", ":")).encode()
-    header += b" " * (-len(header) % 8)
-    return [struct.pack("<Q", len(header)) + header, *chunks]
-
-
-def decode(content: Content | None, *, is_authenticated: bool = False) -> dict[str, StateArrays] | None:
-    """Return read-only views of a file's arrays; ``None`` if the file is missing or damaged.
-
-    Raises:
-        StorageError: If a later release wrote it.
-    """
-    if content is None:
-        return None
-    try:
-        (length,) = struct.unpack_from("<Q", content)
-        table, data = json.loads(bytes(content[8 : 8 + length])), memoryview(content)[8 + length :]
-        metadata = table.pop("__metadata__")
-        if int(metadata["format"]) > FORMAT:
-            problem = f"the site's state has format {int(metadata['format'])}, but this release reads {FORMAT}"
-            raise StorageError(problem, hint="upgrade fedfleet at this site", public=True)
-        checksum = 0 if is_authenticated else zlib.crc32(data)
-        if zlib.crc32(json.dumps([metadata["names"], table]).encode(), checksum) != int(metadata["crc32"]):
-            return None
-        values: dict[str, dict[str, np.ndarray]] = {name: {} for name in metadata["names"].split()}
-        for tensor, entry in table.items():
-            name, _, key = tensor.partition("/")
-            flat = np.frombuffer(data, DTYPES[entry["dtype"]], math.prod(entry["shape"]), entry["data_offsets"][0])
-            values[name][key] = flat.reshape(entry["shape"])
-    except (ValueError, KeyError, TypeError, AttributeError, IndexError, struct.error):
-        return None
-    return dict(values)

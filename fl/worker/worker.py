@@ -65,6 +65,7 @@ from fl.worker import initial_model, releases, site_state
 from fl.worker._update_slot import Offer
 from fl.worker.compute import compute, training_config_for
 from fl.worker.job import Job, Result
+from fl.worker.state_space import DISK_TOO_SMALL
 from fl.worker.state_store import StateStore, StoredAnswers
 
 if TYPE_CHECKING:
@@ -94,6 +95,7 @@ class Worker:
         policy: The owner's policy; by default it is read from the site's directory for each request.
         store: Holds the site's state for the dataset in ``site``; needed for requests that refer to state.
         write_vector: Stores a masked vector as it is computed; otherwise the reply has it in memory.
+        last_round: The last round that the site will be asked to train, if that is not the run's last.
     """
 
     task: Task
@@ -110,6 +112,7 @@ class Worker:
     write_vector: Callable[[Iterable[Vector], Algorithm], VectorFile] | None = dataclasses.field(
         default=None, kw_only=True
     )
+    last_round: int | None = dataclasses.field(default=None, kw_only=True)
 
     def answer(
         self, request: Request, arrays: Arrays | None, payload: bytes = b"", state: StateRef | None = None
@@ -200,7 +203,8 @@ class Worker:
         if rule.releases and job.stored_answer:
             job.release = releases.of_stored_answer(job)
             return Result(noised=job.stored_answer)
-        versions = site_state.load(job, self.store)
+        version = (job.request.round, job.request.attempt) if rule.is_update else None
+        versions = site_state.load(job, self.store, version, self.last_round or job.site.num_rounds)
         with (
             use_site(job.private.site if job.private else job.site),
             disclosure._adding_locations(is_allowed=not request_checks.hides_records(job)),
@@ -209,7 +213,9 @@ class Worker:
         request_checks.check_result(job, rule, exact)
         result = self._post_process(job, rule, exact)
         if versions:
-            versions.save(job.site.state, (job.request.round, job.request.attempt) if rule.is_update else None)
+            versions.save(job.site.state, version)
+        if kept:
+            kept.keep(versions.fingerprint(version) if versions and version else "")
         _count_query(job, rule, exact)
         release = releases.of_result(job, rule, exact)
         return _charge(job, release, result)
@@ -314,7 +320,7 @@ class Worker:
         reason = disclosure.redact_error(err)
         if job and not request_checks.hides_records(job):
             reason = disclosure._with_location(reason, err)
-        if isinstance(err, StorageError) and lacks_space(err):
+        if isinstance(err, StorageError) and (lacks_space(err) or err.code == DISK_TOO_SMALL):
             reason = with_cause(reason, Cause.DISK_FULL)
         elif isinstance(err, PolicyError) and err.key == "secagg.max_clip":
             reason = with_cause(reason, Cause.RANGES)

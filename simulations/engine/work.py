@@ -20,7 +20,7 @@ from fl.protocol.site_state import StateRef
 from fl.tasks.base import Site
 from fl.updates.half_precision import HalfArrays
 from fl.worker.state_store import Changes, MemoryStore, StateStore
-from fl.worker.state_versions import checkout
+from fl.worker.state_versions import checkout, overlay
 
 if TYPE_CHECKING:
     from simulations.engine._task_errors import SiteError
@@ -79,12 +79,14 @@ class Job:
         return "its sites round their updates" if self.rounding else None
 
     def copy_store(self) -> MemoryStore | None:
-        """Return a copy of the files that this job reads; ``None`` if it has no store."""
-        return None if self.store is None else checkout(self.store, self.state, self.rounding)
+        """Return a store in which this job's changes have no effect yet; ``None`` if it has no store."""
+        return None if self.store is None else overlay(self.store, self.state, self.rounding)
 
     def by_value(self) -> Job:
         """Return the job with a copy of its files, for a process on another machine."""
-        return self if self.store is None else dataclasses.replace(self, store=self.copy_store())
+        if self.store is None:
+            return self
+        return dataclasses.replace(self, store=checkout(self.store, self.state, self.rounding))
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import shutil
 import time
 import typing
 from collections.abc import Iterator
@@ -20,6 +21,7 @@ from fl.flower.wire import messages
 from fl.link import task_file
 from fl.protocol.port import Request
 from fl.system import _task_times
+from fl.system._file_errors import writing
 from fl.worker._update_slot import OFFER, UPDATE, Offer
 
 MAX_REPORTED = 1e9
@@ -43,6 +45,7 @@ class Jobs:
     numbers: Iterator[int]
     work_mib: int = 0
     """The limit of a run's work directory."""
+    scratch_mib: int
 
     def create(self, task: PodTask) -> Job:
         """Write a task's input files, and return its job."""
@@ -52,21 +55,25 @@ class Jobs:
         secagg_files.pack(self.secagg, inputs["secagg"])
         if (model := task_file.attachment_path(task.received)).exists():
             inputs["model"] = model
-        if task.state:
-            inputs["state"] = self.work / "state.out"
-            state_files.pack(task.state, inputs["state"])
+        state = state_files.offer(task.state, inputs, self.scratch_mib) if task.state else None
         base = _base_files.offer(task.received, inputs)
         work_files = None if task.is_check else _work_files.offer(task.received, inputs, self.work_mib)
         outputs = {
             "answered": task.answered,
             "file": task_file.attachment_path(task.answered),
             "secagg": self.work / "secagg.in",
-            "state": self.work / "state.in",
+            state_files.NAME: self.work / "state.in",
         }
         if work_files:
             outputs[_work_files.NAME] = self.work / "work.in"
         for path in outputs.values():  # an earlier attempt, or a crash of the runner, may have left it
             path.unlink(missing_ok=True)
+        directories = {}
+        if state:
+            shutil.rmtree(self._uploads, ignore_errors=True)
+            with writing(self._uploads):
+                self._uploads.mkdir(mode=0o700, exist_ok=True)
+            directories[state_files.NAME] = self._uploads
         left_s = max(1.0, task.began + self.limits.time_s - time.monotonic())
         order = self.settings | {
             "digest": workload.app.digest,
@@ -76,20 +83,20 @@ class Jobs:
             "check": task.is_check,
             "data_version": task.asks_data_version,
             "model": "model" in inputs,
-            "state": "state" in inputs,
+            state_files.NAME: state,
             "base": base,
             _work_files.NAME: work_files,
             "reuse_key": task.reuse_key,
             "keep_loaded": task.keep_loaded,
             "step": dataclasses.asdict(task.step) if task.step else None,
         }
-        return Job(number=next(self.numbers), order=order, inputs=inputs, outputs=outputs)
+        return Job(number=next(self.numbers), order=order, inputs=inputs, outputs=outputs, directories=directories)
 
     def store(self, job: Job, task: PodTask) -> None:
         """Durably store the site state and the ledgers that the pod has uploaded."""
         # The state comes first, so that a private answer is on disk before the ledger charges for it.
-        if task.state and job.outputs["state"].exists():
-            state_files.keep(job.outputs["state"], task.state)
+        if task.state and (changes := job.outputs[state_files.NAME]).exists():
+            state_files.keep(changes, self._uploads, task.state, job.order[state_files.NAME])
         if job.outputs["secagg"].exists():
             secagg_files.keep(job.outputs["secagg"], self.secagg)
         if (upload := job.outputs.get(_work_files.NAME)) and upload.exists():
@@ -97,8 +104,13 @@ class Jobs:
 
     def clear(self) -> None:
         """Delete the copies of the site's keys and state."""
-        for name in ("secagg.out", "secagg.in", "state.out", "state.in", "work.in"):
+        for name in ("secagg.out", "secagg.in", "state.in", "work.in"):
             (self.work / name).unlink(missing_ok=True)
+        shutil.rmtree(self._uploads, ignore_errors=True)
+
+    @property
+    def _uploads(self) -> Path:
+        return self.work / "state-files.in"
 
 
 def limit_kept_update(task: PodTask, config: PodConfig, *, may_train: bool) -> None:

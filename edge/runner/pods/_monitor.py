@@ -149,7 +149,7 @@ class Monitor:
                 pod.note_unscheduled()
                 if now - offered > within_s:
                     raise NoRoomError(awaited, problem.detail)
-            is_over = now - max(offered, pod.unscheduled_at) > within_s
+            is_over = now - max(offered, pod.unscheduled_at, job.transferred_at) > within_s
             if problem is not None and image_bad_since and now - image_bad_since > self._config.pull_within_s:
                 raise FailedError(problem.summary, problem.detail)
             if is_over:

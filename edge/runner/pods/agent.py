@@ -46,7 +46,7 @@ from fl.privacy.ledger import ANSWERS  # noqa: E402
 from fl.system import _nvml_check  # noqa: E402
 from fl.tasks.runtime._file_changes import metadata_digest  # noqa: E402
 from fl.tasks.weights._sent_base.cache import Cache  # noqa: E402
-from fl.worker.state_store import DirectoryStore  # noqa: E402
+from fl.worker.state_space import SCRATCH_TOO_SMALL  # noqa: E402
 
 HEARTBEAT_S = 2.0
 TERMINATION_LOG = "/dev/termination-log"
@@ -71,6 +71,7 @@ class Agent:
         self._work = work
         self._bases = Cache(work / "bases")
         self._work_copy = _work_files.PodCopy(work)
+        self._state_copy = state_files.PodCopy(work)
         (work / "apps").mkdir(parents=True, exist_ok=True)
         self._beat_at = 0.0
         self._sequence = itertools.count(1)
@@ -99,6 +100,7 @@ class Agent:
             for run in released_runs:
                 self._executor.release(run=run)
                 self._work_copy.delete(run)
+                self._state_copy.delete(run)
             self._executor.idle()
 
     def _executor_for(self, order: dict[str, Any]) -> Executor:
@@ -116,9 +118,10 @@ class Agent:
         message_file, reply_file = self._work / "received.parcel", self._work / "answered.parcel"
         secagg_input, secagg_output = self._work / "secagg.out", self._work / "secagg.in"
         model, file = task_file.attachment_path(message_file), task_file.attachment_path(reply_file)
-        bundle, state_file = self._work / "bundle.fab", self._work / "state.parcel"
-        state_directory = self._work / "site-state"
-        state = TaskState(DirectoryStore(state_directory)) if order.get("state") else None
+        bundle = self._work / "bundle.fab"
+        answers = self._work / "answers"
+        listing = order.get(state_files.NAME)
+        state = TaskState(self._state_copy.store) if listing else None
         secagg = Path(order["secagg"])
         executor = self._executor_for(order)
         if self._app and not (self._app.digest == order["digest"] and self._app.directory.is_dir()):
@@ -129,7 +132,7 @@ class Agent:
                 self._runner.fetch(number, "model", model)
             fetch = functools.partial(self._runner.fetch, number)
             _base_files.receive(order.get("base"), self._bases, message_file, fetch)
-            state_keys = self._fetch_state(number, state_file, state_directory) if state else []
+            self._receive_state(order)
             if self._app is None:
                 self._runner.fetch(number, "bundle", bundle)
             for name, path in (("secagg", secagg_input), ("received", message_file)):
@@ -141,8 +144,8 @@ class Agent:
             self._receive_work_files(order, message_file, executor)
             before = secagg_files.unpack(secagg_input, secagg)
             if state is None:  # a ledger then stores its answer itself, and the in-memory volume is too small for it
-                state_directory.mkdir(mode=0o700, exist_ok=True)
-                (secagg / ANSWERS).symlink_to(state_directory.absolute())
+                answers.mkdir(mode=0o700, exist_ok=True)
+                (secagg / ANSWERS).symlink_to(answers.absolute())
             try:
                 app = self._app or clientapp.unpack(bundle.read_bytes(), order["digest"], self._work / "apps")
             except AppError as err:
@@ -178,8 +181,8 @@ class Agent:
             if not outcome.failure:
                 if entry := order.get(_work_files.NAME):
                     work_version = self._work_copy.send(entry, functools.partial(self._runner.upload, number))
-                if state and state_files.changed(state_directory, state_keys, state_file):
-                    self._runner.upload(number, "state", state_file)
+                if listing:
+                    self._state_copy.send(listing, functools.partial(self._runner.upload, number))
                 if secagg_files.changed(secagg, before, secagg_output):
                     self._runner.upload(number, "secagg", secagg_output)
                 if file.exists():
@@ -203,18 +206,24 @@ class Agent:
         except (ConfigError, RefusedError) as err:
             self._runner.post_status(number, "outcome", {"failure": f"in the task's pod: {disclosure.public(err)}"})
         except (OSError, StorageError) as err:
-            cause = err.__cause__ if isinstance(err, StorageError) else err
-            report = {"failure": f"the task's pod could not write or send: {getattr(cause, 'strerror', None) or cause}"}
-            self._runner.post_status(number, "outcome", report)
+            self._runner.post_status(number, "outcome", self._describe_storage_error(err))
         finally:
             executor.settle()
-            for path in (message_file, reply_file, model, file, secagg_input, secagg_output, bundle, state_file):
+            for path in (message_file, reply_file, model, file, secagg_input, secagg_output, bundle):
                 path.unlink(missing_ok=True)
             (secagg / ANSWERS).unlink(missing_ok=True)
-            shutil.rmtree(state_directory, ignore_errors=True)
+            shutil.rmtree(answers, ignore_errors=True)
+            self._state_copy.tidy()
             for file in secagg.rglob("*") if secagg.is_dir() else ():
                 if file.is_file():
                     file.unlink()
+
+    def _describe_storage_error(self, err: OSError | StorageError) -> dict[str, str]:
+        """Return the outcome. Its ``output`` reaches only the site's log."""
+        if isinstance(err, StorageError) and err.code == SCRATCH_TOO_SMALL:
+            return {"failure": disclosure.public(err), "output": disclosure.private(err)}
+        cause = err.__cause__ if isinstance(err, StorageError) else err
+        return {"failure": f"the task's pod could not write or send: {getattr(cause, 'strerror', None) or cause}"}
 
     def _receive_work_files(self, order: dict[str, Any], message_file: Path, executor: Executor) -> None:
         entry = order.get(_work_files.NAME)
@@ -228,12 +237,12 @@ class Agent:
             release=lambda run: executor.release(run=run),
         )
 
-    def _fetch_state(self, number: int, file: Path, directory: Path) -> list[str]:
-        """Download the run's site state to the pod's disk, and return the keys of its files."""
-        self._runner.fetch(number, "state", file)
-        keys = state_files.unpack(file, directory)
-        file.unlink()
-        return keys
+    def _receive_state(self, order: dict[str, Any]) -> None:
+        if order.get("check"):  # it has no run, and runs none of the app's code
+            return
+        step = _step_of(order)
+        stream = functools.partial(self._runner.stream, int(order["number"]))
+        self._state_copy.receive(order.get(state_files.NAME), step.run if step else "", stream)
 
     def _note_progress(self, fraction: float | None) -> None:
         self._progress = {"fraction": fraction}

@@ -8,7 +8,6 @@ import http.client
 import json
 import os
 import re
-import shutil
 import ssl
 import time
 from collections.abc import Iterator
@@ -96,9 +95,17 @@ class RunnerClient:
 
     def fetch(self, number: int, name: str, path: Path) -> None:
         """Download one of a task's input files to ``path``."""
-        with self._call("GET", f"/v1/task/{number}/{name}") as response, path.open("wb") as file:
-            shutil.copyfileobj(response, file, 1 << 20)
-            if file.tell() != int(response.headers["Content-Length"]):
+        with path.open("wb") as file:
+            file.writelines(self.stream(number, name))
+
+    def stream(self, number: int, name: str) -> Iterator[bytes]:
+        """Yield one of a task's input files in blocks."""
+        with self._call("GET", f"/v1/task/{number}/{name}") as response:
+            received_bytes = 0
+            while block := response.read(1 << 20):
+                received_bytes += len(block)
+                yield block
+            if received_bytes != int(response.headers["Content-Length"]):
                 raise OSError(f"{name} was truncated")
 
     def upload(self, number: int, name: str, path: Path) -> None:

@@ -7,11 +7,12 @@
     GET  /v1/task/N/{bundle,received,secagg}     the app, the message, the secure aggregation state
     GET  /v1/task/N/model               the model attached to the message, if the task has one
     GET  /v1/task/N/base-NAME           a file of the base model that the run sends, unless the pod has it
-    GET  /v1/task/N/state               the run's site state, if the task uses any
+    GET  /v1/task/N/state-KEY           a file of the run's site state, unless the pod has it
     POST /v1/task/N/alive               heartbeat with progress and output, every 2 s; 200 continue, 410 cancel
     PUT  /v1/task/N/{answered,secagg}   the reply; the changed secure aggregation state
     PUT  /v1/task/N/file                the update or masked vector attached to the reply
-    PUT  /v1/task/N/state               the changes to the site state
+    PUT  /v1/task/N/state-M             a file of the site state that the task has written
+    PUT  /v1/task/N/state               the list of changes to the site state
     POST /v1/task/N/outcome             the result, which ends the task
 
 Each pod has its own bearer token and can access only its own current task. The runner generates a new certificate at
@@ -28,8 +29,8 @@ import hashlib
 import http.server
 import json
 import os
+import re
 import secrets
-import shutil
 import socket
 import ssl
 import threading
@@ -49,6 +50,9 @@ from fl.system.files import write_atomic
 POLL_S = 20.0
 STALLED_S = 60.0
 LONGEST_JSON_BYTES = 1024 * 1024
+_BLOCK_BYTES = 1 << 20
+_SYNC_BYTES = 256 << 20
+"""Site state is synced while it arrives, because one sync of many GB would hold up the runner's own heartbeats."""
 HAS_TASK, NO_TASK, GONE = 200, 204, 410
 
 
@@ -63,13 +67,24 @@ class Job:
     """Files that the pod may fetch, by name."""
     outputs: dict[str, Path]
     """Destinations of the files that the pod may upload, by name."""
+    directories: dict[str, Path] = dataclasses.field(default_factory=dict)
+    """Destinations of numbered files: the upload ``NAME-7`` becomes the file ``7`` in the directory of ``NAME``."""
     needs_isolation: bool = False
     """Whether only a pod that has found its NetworkPolicy enforced may receive the task."""
     taken_at: float | None = None
     """Monotonic time at which the pod fetched its message, which is when the task starts."""
+    transferred_at: float = 0.0
+    """Monotonic time at which a block of one of its files was last sent or received."""
     outcome: dict[str, Any] | None = None
     is_withdrawn: bool = False
     _heartbeats: Heartbeats = dataclasses.field(default_factory=Heartbeats, init=False)
+
+    def destination(self, name: str) -> Path | None:
+        """Return where an upload is stored; ``None`` if the pod may not upload it."""
+        numbered = re.fullmatch(r"(.+)-([0-9]{1,3})", name)
+        if numbered and numbered[1] in self.directories:
+            return self.directories[numbered[1]] / numbered[2]
+        return self.outputs.get(name)
 
 
 class PodSession:
@@ -96,6 +111,11 @@ class PodSession:
     def job(self) -> Job | None:
         """The pod's current task."""
         return self._job
+
+    def note_transfer(self, job: Job) -> None:
+        """Count a block of a file as a sign of life, because a pod sends no heartbeat during a transfer."""
+        job.transferred_at = time.monotonic()
+        self.last_request_at = job.transferred_at
 
     def offer(self, job: Job) -> None:
         """Assign a task, which the pod's long poll returns."""
@@ -260,7 +280,9 @@ class _Handler(http.server.BaseHTTPRequestHandler):
             self.send_response(200)
             self.send_header("Content-Length", str(os.fstat(file.fileno()).st_size))
             self.end_headers()
-            shutil.copyfileobj(file, self.wfile, 1 << 20)
+            while block := file.read(_BLOCK_BYTES):
+                self.wfile.write(block)
+                session.note_transfer(job)
         if name == "received" and job.taken_at is None:
             job.taken_at = time.monotonic()
 
@@ -269,17 +291,23 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         if (session := self._authenticate()) is None or (found := self._job(session)) is None:
             return
         job, name = found
-        if name not in job.outputs:
+        path = job.destination(name)
+        if path is None:
             self._json(404)
             return
-        path = job.outputs[name]
         part = path.with_suffix(f"{path.suffix}.{secrets.token_hex(4)}.part")
         try:
             with os.fdopen(os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
                 left = self._length()
-                while left and (data := self.rfile.read(min(left, 1 << 20))):
+                unsynced_bytes = 0
+                while left and (data := self.rfile.read(min(left, _BLOCK_BYTES))):
                     file.write(data)
                     left -= len(data)
+                    unsynced_bytes += len(data)
+                    if unsynced_bytes >= _SYNC_BYTES and name not in job.outputs:
+                        os.fsync(file.fileno())
+                        unsynced_bytes = 0
+                    session.note_transfer(job)
             if left:
                 self.close_connection = True  # the pod disconnected during the upload
                 return

@@ -4,7 +4,7 @@ A pod is created with its Secret, connects to the runner's endpoint, executes ta
 sequence, and is dismissed. No crash leaves resources behind: a pod exits after a minute without the runner, Kubernetes
 stops it at its deadline, it is deleted with its owner and its Secret with it, and a restarted runner deletes leftovers.
 
-A warm pod may keep a run's process with its data. Sessions, ledgers and site state stay with the runner, so any other
+A warm pod may keep a run's process with its data. The runner stores sessions, ledgers and site state, so any other
 pod can take the run's next task.
 """
 
@@ -140,6 +140,7 @@ class PodExecutor:
             settings=settings,
             numbers=itertools.count(1),
             work_mib=work_mib,
+            scratch_mib=config.scratch_mib,
         )
         self.sweep()
         self._devices = DeviceWatch(cluster, config, Home(home), say)

@@ -90,9 +90,7 @@ class SiteState:
         Raises:
             TaskError: If the name or a value is invalid, or the state would have too many names.
         """
-        value = _convert(name, arrays, keep_types=keep_types)
-        _check_limits({**self.next_values(), name: value})
-        self.staged[name] = value
+        self.adopt(name, _convert(name, arrays, keep_types=keep_types))
 
     def save_result(self, name: str, arrays: Mapping[str, Any]) -> None:
         """Save a result for the site's owner, such as a personalised model.
@@ -103,15 +101,14 @@ class SiteState:
         Raises:
             TaskError: As ``put`` does.
         """
-        value = _convert(name, arrays)
-        _check_limits({**dict.fromkeys(self.results, _EMPTY), name: value})
-        self.results[name] = value
+        self.adopt_result(name, _convert(name, arrays))
 
     def result(self, name: str) -> dict[str, npt.NDArray[Any]] | None:
         """Return a copy of the result that an earlier request saved; ``None`` if there is none."""
-        return _copy(self._read_result(name) if self._read_result and NAME.fullmatch(name) else None)
+        return _copy(self.view_result(name))
 
-    # The four methods below serve fedfleet's own trainers; mkdocs.yml keeps them out of the API reference.
+    # From here to ``branch``, the methods serve fedfleet's own trainers, and mkdocs.yml hides them.
+    # ``fl.worker.state_versions.StoredState`` implements those that need a disk.
 
     def view(self, name: str) -> StateArrays | None:
         """Return a value's stored flat arrays, read-only and without a copy; ``None`` if it has none."""
@@ -141,12 +138,23 @@ class SiteState:
         Raises:
             TaskError: As ``put`` does.
         """
-        _check_name(name)
-        for key, array in arrays.items():
-            if array.dtype.str not in DTYPES.values():
-                raise _unsupported(f"{name}[{key!r:.80}]")
-        _check_limits({**self.next_values(), name: arrays})
-        self.staged[name] = {key: np.asarray(array, order="C") for key, array in arrays.items()}
+        value = _checked(name, arrays)
+        _check_limits({**self.next_values(), name: value})
+        self.staged[name] = value
+
+    def view_result(self, name: str) -> StateArrays | None:
+        """Return a result's stored flat arrays like ``view``."""
+        return self._read_result(name) if self._read_result and NAME.fullmatch(name) else None
+
+    def adopt_result(self, name: str, arrays: StateArrays) -> None:
+        """Save a result like ``save_result``, but without a copy, as ``adopt`` does."""
+        value = _checked(name, arrays)
+        _check_limits({**self.results, name: value})
+        self.results[name] = value
+
+    def branch(self, values: Mapping[str, StateArrays], round: int) -> SiteState:
+        """Return an independent state that uses the same disk, for a training beside the run's own."""
+        return SiteState(values, round)
 
     def next_values(self) -> dict[str, StateArrays]:
         """Return the state that the site has if this round's update is aggregated."""
@@ -163,10 +171,7 @@ class UnavailableState(SiteState):
     def _refuse(self, *_: object, **__: object) -> NoReturn:
         raise TaskError(self._reason, hint=self._hint, public=True)
 
-    get = put = save_result = result = view = reserve = allocate = adopt = _refuse
-
-
-_EMPTY: StateArrays = {}
+    get = put = save_result = result = view = reserve = allocate = adopt = view_result = adopt_result = _refuse
 
 
 def _copy(arrays: StateArrays | None) -> dict[str, Any] | None:
@@ -188,6 +193,14 @@ def _check_name(name: str) -> None:
     if not isinstance(name, str) or not NAME.fullmatch(name):
         rule = "use up to 64 letters, digits, dots, hyphens and underscores"
         raise TaskError(f"invalid site state name {name!r:.80}", hint=rule, public="invalid site state name")
+
+
+def _checked(name: str, arrays: StateArrays) -> StateArrays:
+    _check_name(name)
+    for key, array in arrays.items():
+        if array.dtype.str not in DTYPES.values():
+            raise _unsupported(f"{name}[{key!r:.80}]")
+    return {key: np.asarray(array, order="C") for key, array in arrays.items()}
 
 
 def _convert(name: str, arrays: object, *, keep_types: bool = False) -> StateArrays:

@@ -49,12 +49,12 @@ class Progress:
         for name, value in self.values.items():
             arrays |= {f"state/{name}/{part}": array for part, array in value.items()}
         counts = np.array([self.round, self.num_examples])
-        state.save_result(PROGRESS, {**arrays, "counts": counts, "key": np.frombuffer(key, np.uint8)})
+        state.adopt_result(PROGRESS, {**arrays, "counts": counts, "key": np.frombuffer(key, np.uint8)})
 
     @classmethod
     def read(cls, state: SiteState, key: bytes) -> Progress | None:
         """Return the stored progress, if it has this key."""
-        stored = state.result(PROGRESS)
+        stored = state.view_result(PROGRESS)
         if not stored or stored["key"].tobytes() != key:
             return None
         arrays: dict[str, F32] = {}
@@ -62,7 +62,7 @@ class Progress:
         for path, array in stored.items():
             kind, _, name = path.partition("/")
             if kind == "model":
-                arrays[name] = array
+                arrays[name] = array.copy()  # aligned, unlike the file's
             elif kind == "state":
                 name, _, part = name.partition("/")
                 values.setdefault(name, {})[part] = array
@@ -76,7 +76,7 @@ def alone(site: Site, training: TrainingConfig, num_rounds: int, progress: Progr
     if work_dir:
         with writing(work_dir):
             work_dir.mkdir(exist_ok=True)
-    state = SiteState(progress.values, progress.round)
+    state = site.state.branch(progress.values, progress.round)
     return dataclasses.replace(
         site, state=state, round=progress.round, num_rounds=num_rounds, work_dir=work_dir, _training=training
     )

@@ -136,7 +136,8 @@ class _Session:
             state = StateRef(run="rehearsal", round=aggregated, attempt=min(1, aggregated))
         kept = for_request("rehearsal", self._create_task)
         store = DirectoryStore(self._order.state, durable=False)
-        worker = _RaisingWorker(kept.task, training, self._site(), policy=OPEN, store=store)
+        last_round = max((step.round for step in self._order.steps), default=None)
+        worker = _RaisingWorker(kept.task, training, self._site(), policy=OPEN, store=store, last_round=last_round)
         request = operation.request(round=number, attempt=1, seed=seeding.derive(self._config.run.seed, seed))
         with _kept.using(kept):
             return worker.answer(request, arrays, state=state)

@@ -16,16 +16,17 @@ from edge.runner.pods import state_files
 from fl.errors import ConfigError, StorageError
 from fl.flower import records
 from fl.flower.wire import messages
-from fl.link import task_file
 from fl.privacy.ledger import Charge, Ledger, ledger_path
 from fl.protocol.operations import Train
 from fl.protocol.rounding import Rounding
 from fl.protocol.site_state import StateRef
 from fl.worker.error_feedback import ErrorFeedback
+from fl.worker.state_space import POD_SPACE
 from fl.worker.state_store import DirectoryStore, StoredAnswers, run_key
 from fl.worker.state_versions import StateVersions
 from tests.support.owner import Owner
 from tests.support.permits import declare
+from tests.support.state_pod import StatePod
 
 RUN = "heart 2026-01-01T00:00:00"
 UPDATE = {"w": np.linspace(0, 1, 50, dtype=np.float32)}
@@ -64,8 +65,11 @@ def train(home, rounds, run=RUN, dataset=""):
 def test_a_pod_receives_only_the_files_of_its_run_and_dataset_that_it_reads(home, tmp_path):
     for run, dataset in ((RUN, "heart"), (RUN, "lung"), ("other", "heart")):
         train(home, 3 if dataset == "heart" else 5, run, dataset)
-    state_files.pack(task_state(home, "heart", state=StateRef(run=RUN, round=3, attempt=1)), tmp_path / "out")
-    sent = dict(task_file.read(tmp_path / "out"))
+    state = task_state(home, "heart", state=StateRef(run=RUN, round=3, attempt=1))
+    sent = StatePod(tmp_path / "pod").run(
+        state, lambda store: {key: store.read(key) for run in os.listdir(store.path) for key in store.keys(run)}
+    )
+    del sent[POD_SPACE]
     assert {key.partition("/")[0] for key in sent} == {run_key(RUN)}
     names = [key.partition("/")[2] for key, content in sent.items() if content]
     assert names == ["index.json", "result-model.safetensors", "state-3-1.safetensors"]
@@ -73,18 +77,36 @@ def test_a_pod_receives_only_the_files_of_its_run_and_dataset_that_it_reads(home
     assert not task_state(home, "heart").prefixes
 
 
-@pytest.mark.parametrize(
-    "name",
-    [f"{run_key('other')}/index.json", f"-{run_key('other')}/index.json", f"{run_key(RUN)}/../../site.toml", "a"],
-)
-def test_an_upload_with_a_file_outside_the_run_changes_nothing(home, tmp_path, name):
-    writer = task_file.Writer(tmp_path / "upload")
-    writer.add(f"{run_key(RUN)}/index.json", b"allowed")
-    writer.add(name, b"")
-    writer.finish()
+@pytest.mark.parametrize("name", [f"{run_key('other')}/index.json", f"{run_key(RUN)}/../../site.toml", "a", 7])
+@pytest.mark.parametrize("role", ["written", "deleted", "link", "source"])
+def test_an_upload_with_a_file_outside_the_run_changes_nothing(home, tmp_path, name, role):
+    allowed = f"{run_key(RUN)}/index.json"
+    changes = {
+        "written": [allowed, name] if role == "written" else [allowed],
+        "linked": {"link": {name: allowed}, "source": {allowed: name}}.get(role, {}),
+        "deleted": [name] if role == "deleted" else [],
+    }
     with pytest.raises(StorageError, match="which it may not change"):
-        state_files.keep(tmp_path / "upload", task_state(home, state=StateRef(run=RUN)))
+        keep_upload(home, tmp_path, json.dumps(changes))
     assert not home.site_state.exists()
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["", "[]", json.dumps({"written": [f"{run_key(RUN)}/{name}" for name in "abc"], "linked": {}, "deleted": []})],
+    ids=["empty", "a list", "a missing file"],
+)
+def test_a_malformed_upload_changes_nothing(home, tmp_path, text):
+    with pytest.raises(StorageError, match=r"cannot be read|incomplete"):
+        keep_upload(home, tmp_path, text)
+    assert not home.site_state.exists()
+
+
+def keep_upload(home, directory, changes):
+    for name, content in (("changes", changes), ("0", "first"), ("1", "second")):
+        (directory / name).write_text(content)
+    state = task_state(home, state=StateRef(run=RUN))
+    state_files.keep(directory / "changes", directory, state, state_files.offer(state, {}, 2048))
 
 
 @pytest.mark.parametrize("budget", ["", "adults"])
@@ -93,14 +115,11 @@ def test_a_repeated_answer_spends_no_budget_in_a_new_pod(home, tmp_path, budget)
     payment = Charge(run=RUN, round=2, rho=0.1, answers=9, terms="", question="q")
 
     def charge_in_a_pod(answer):
-        state, file, pod = task_state(home, "heart", {"run": RUN}), tmp_path / "transfer", tmp_path / "pod"
-        state_files.pack(state, file)
-        before = state_files.unpack(file, pod)
-        ledger.answer_cache = StoredAnswers(DirectoryStore(pod))
-        sent = ledger.charge(payment, answer)
-        if state_files.changed(pod, before, file):
-            state_files.keep(file, state)
-        return sent
+        def charge(store):
+            ledger.answer_cache = StoredAnswers(store)
+            return ledger.charge(payment, answer)
+
+        return StatePod(tmp_path / "pod").run(task_state(home, "heart", {"run": RUN}), charge)
 
     assert charge_in_a_pod(b"first") == b"first"
     assert charge_in_a_pod(b"second") == b"first"

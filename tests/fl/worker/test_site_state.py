@@ -11,7 +11,6 @@ import pytest
 import torch
 from safetensors.numpy import load_file
 
-from edge.runner.pods import state_files
 from edge.runner.task_state import TaskState
 from fl.aggregation import private
 from fl.config import to_dict
@@ -27,10 +26,11 @@ from fl.tasks.trainer.loop import initial_arrays
 from fl.worker import error_feedback
 from fl.worker.error_feedback import ErrorFeedback
 from fl.worker.state_store import DirectoryStore, apply_changes, run_key
-from fl.worker.state_versions import StateVersions, checkout
+from fl.worker.state_versions import StateVersions, checkout, overlay
 from fl.worker.worker import Worker
 from tests.support.errors import raises_error
 from tests.support.rounds.killed import in_child, kill_at
+from tests.support.state_pod import StatePod
 from tests.support.stateful_task import History, history_in
 
 pytestmark = pytest.mark.guarantee
@@ -51,12 +51,13 @@ def in_memory(store, ref, rounding, work):
 
 def in_a_pod(store, ref, rounding, work):
     state = TaskState(store, frozenset({run_key((ref or rounding).run)}), ref, rounding)
-    file, pod = store.path.with_name("transfer"), store.path.with_name("pod")
-    state_files.pack(state, file)
-    before = state_files.unpack(file, pod)
-    result = work(DirectoryStore(pod))
-    if state_files.changed(pod, before, file):
-        state_files.keep(file, state)
+    return StatePod(store.path.with_name("pod")).run(state, work)
+
+
+def in_an_overlay(store, ref, rounding, work):
+    copy = overlay(store, ref, rounding)
+    result = work(copy)
+    apply_changes(store, copy.changes)
     return result
 
 
@@ -96,7 +97,7 @@ class StatefulSite:
         return self.store.path / run_key(RUN) / name
 
 
-@pytest.fixture(params=[in_directory, in_memory, in_a_pod])
+@pytest.fixture(params=[in_directory, in_memory, in_an_overlay, in_a_pod])
 def site(request, tmp_path):
     return StatefulSite(DirectoryStore(tmp_path / "store"), request.param)
 
