@@ -487,7 +487,7 @@ class _Executors:
         if scripts := _isolation.script_sites():
             from simulations.engine import _script_executor
 
-            return _script_executor.create(scripts.processes, self.sequential, self.scenario.engine, config.training)
+            return _script_executor.create(scripts, self.sequential, self.scenario.engine)
         jobs_left = (config.run.rounds - self.journal.state.committed_rounds) * len(jobs)
         factory = ExecutorFactory(self.site_task.task, config.training, self.sequential, model.layout)
         settings = recorded(self.directory, self.scenario.engine)

@@ -172,7 +172,9 @@ def of_run(config: RunConfig, search_path: Path | None, task: Task | None = None
             if is_script(name):
                 from simulations.engine._scripts import ScriptSites
 
-                scripts = ScriptSites(may_stay=bool(config.run.keep_loaded) and not config.privacy)
+                workers = (config.simulation or {}).get("engine", {}).get("workers")
+                may_stay = bool(config.run.keep_loaded) and not config.privacy
+                scripts = ScriptSites(config.training, workers, may_stay=may_stay)
                 project = dataclasses.replace(project, folders=(), scripts=scripts)
             stack.enter_context(_using(project, stack.enter_context(_scratch())))
             stack.enter_context(around_sites(_enter))

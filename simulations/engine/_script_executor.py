@@ -8,19 +8,18 @@ import contextvars
 from collections.abc import Iterator, Sequence
 
 from fl.protocol.port import Reply
-from fl.system.portable import cpu_count
 from fl.tasks._script import kept
-from fl.tasks.interface.training import TrainingConfig
+from simulations.engine._scripts import ScriptSites
 from simulations.engine.config import EngineConfig
 from simulations.engine.work import Executor, Job, Model
 
 
-def create(processes: kept.Processes, sequential: Executor, engine: EngineConfig, training: TrainingConfig) -> Executor:
+def create(scripts: ScriptSites, sequential: Executor, engine: EngineConfig) -> Executor:
     """Return the executor for ``[engine]``. There is no trial, because it would run the script once more."""
-    workers = engine.workers or max(1, cpu_count() // training.cpu_threads)
+    workers = engine.workers or scripts.default_workers
     if engine.mode == "sequential" or workers == 1:
         return sequential
-    return _Threads(sequential, workers, processes)
+    return _Threads(sequential, workers, scripts.processes)
 
 
 class _Threads:

@@ -12,7 +12,7 @@ import contextvars
 import dataclasses
 import logging
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from fl.system import _task_process
@@ -46,6 +46,8 @@ class Processes:
     @contextlib.contextmanager
     def lending(self, launch: Launch, place: Place, data: Path | None, *, is_new: bool) -> Iterator[ScriptProcess]:
         """Yield the script's process. With ``is_new``, it still has the model that the script built."""
+        if place.assign_gpus:
+            launch = place.assign_gpus(launch)
         entry = self._take(launch, is_new=is_new)
         if entry is None:
             files = WatchedFiles(data) if data and place.may_stay else None
@@ -83,6 +85,11 @@ class Processes:
         process.close()
         return None
 
+    def is_waiting(self, directory: Path) -> bool:
+        """Return whether a process waits in this directory."""
+        with self._lock:
+            return directory in self._waiting
+
     def interrupt(self) -> None:
         """Kill the scripts that other threads wait for."""
         with self._lock:
@@ -111,6 +118,8 @@ class Place:
     """A copy of the project, and the script's working directory."""
     may_stay: bool
     log: Path | None = None
+    assign_gpus: Callable[[Launch], Launch] | None = None
+    """Limits a launch to the site's GPUs, where sites share a computer."""
 
 
 _own = Processes(capacity=1)
