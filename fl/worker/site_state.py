@@ -4,18 +4,14 @@ from __future__ import annotations
 
 import dataclasses
 
-from fl.arrays import Layout
 from fl.errors import ConfigError, RefusedError
 from fl.protocol.operations import Personalise
 from fl.tasks.interface.state import SiteState, UnavailableState
 from fl.worker.job import Job
 from fl.worker.state_store import StateStore
-from fl.worker.state_versions import Outlook, StateVersions, Version
+from fl.worker.state_versions import Outlook, StateVersions
 
 WITH_PRIVACY = "site state cannot be used with [privacy], because it carries information about records between rounds"
-
-_FILES_PER_UPDATE = 3
-"""Beside its state, a training may write the update, the kept update and the rounding error."""
 
 _PRIVATE = UnavailableState(WITH_PRIVACY, "remove [privacy], or use a task and methods without site state")
 _DISABLED = UnavailableState(
@@ -29,14 +25,8 @@ def unavailable(is_private: bool) -> SiteState:
     return _PRIVATE if is_private else _DISABLED
 
 
-def load(job: Job, store: StateStore | None, version: Version | None, last_round: int) -> StateVersions | None:
+def load(job: Job, store: StateStore | None, outlook: Outlook) -> StateVersions | None:
     """Put the state that an authorised job refers to into ``job.site``; return where to save it, if there is any.
-
-    Args:
-        job: The job.
-        store: The site's store.
-        version: The version that the job writes, if it produces an update.
-        last_round: The last round for which the store needs room.
 
     Raises:
         RefusedError: If the job is differentially private.
@@ -51,8 +41,6 @@ def load(job: Job, store: StateStore | None, version: Version | None, last_round
         raise ConfigError("this site has no directory for the run's site state", hint=hint, public=True)
     versions = StateVersions(store, job.state_ref.run)
     state, job.state_warning = versions.open(job.state_ref)
-    model_bytes = Layout.of(job.arrays).size_bytes if job.arrays else 0
-    later_rounds = max(0, last_round - job.request.round)
-    state.outlook = Outlook(version=version, later_rounds=later_rounds, other_bytes=_FILES_PER_UPDATE * model_bytes)
+    state.outlook = outlook
     job.site = dataclasses.replace(job.site, state=state)
     return versions

@@ -72,7 +72,7 @@ class StoredState(SiteState):
         self.fingerprint = ""
         self.resumed: Version | None = None
         self._draft: Draft | None = None
-        self._reserved_bytes = [0]
+        self._reserved_bytes = [-1]
         """The largest size that has passed, shared with the branches, whose drafts already take some of it."""
 
     def reserve(self, size_bytes: int) -> None:  # noqa: D102

@@ -67,6 +67,7 @@ from fl.worker.compute import compute, training_config_for
 from fl.worker.job import Job, Result
 from fl.worker.state_space import DISK_TOO_SMALL
 from fl.worker.state_store import StateStore, StoredAnswers
+from fl.worker.state_versions import Outlook, Version
 
 if TYPE_CHECKING:
     from fl.secagg._vector_file import VectorFile
@@ -204,7 +205,7 @@ class Worker:
             job.release = releases.of_stored_answer(job)
             return Result(noised=job.stored_answer)
         version = (job.request.round, job.request.attempt) if rule.is_update else None
-        versions = site_state.load(job, self.store, version, self.last_round or job.site.num_rounds)
+        versions = site_state.load(job, self.store, self._outlook(job, version))
         with (
             use_site(job.private.site if job.private else job.site),
             disclosure._adding_locations(is_allowed=not request_checks.hides_records(job)),
@@ -219,6 +220,22 @@ class Worker:
         _count_query(job, rule, exact)
         release = releases.of_result(job, rule, exact)
         return _charge(job, release, result)
+
+    def _outlook(self, job: Job, version: Version | None) -> Outlook:
+        """Describe what a job and the rest of its run write at the site, beside the state itself."""
+        if job.state_ref is None or job.arrays is None:
+            return Outlook(version=version)
+        model_files = 1  # the update, or a baseline's model
+        if job.is_masked or version is None:  # the kept update or a wider vector, or a baseline's progress
+            model_files += 1
+        if version and self.rounder(job.request):  # the rounding error
+            model_files += 1
+        last_round = self.last_round or job.site.num_rounds
+        return Outlook(
+            version=version,
+            later_rounds=max(0, last_round - job.request.round),
+            other_bytes=model_files * Layout.of(job.arrays).size_bytes,
+        )
 
     def _post_process(self, job: Job, rule: Rule, result: Result) -> Result:
         """Add local noise, or encode an update. The protocol clips, quantises and adds noise to a masked result."""

@@ -53,7 +53,7 @@ def centre(tmp_path_factory, pods):
 def start(centre, folder, rounds, spoiled="", **tables):
     config = {
         "run": {"rounds": rounds, "site_state": True},
-        "task": {"name": "stateful_task:History", "network": "linear", "spoiled": spoiled},
+        "task": {"name": "stateful_task:History", "network": "linear", "spoiled": spoiled, "ballast_bytes": 200_000},
         "round": {"min_online": 3, "quorum": 2, "deadline_s": 300.0, **tables.pop("round", {})},
         "secagg": False,
         **tables,

@@ -16,11 +16,15 @@ class History(Digits):
     """Keeps the list of its rounds. ``spoiled`` names a site and a round whose update the centre must reject."""
 
     spoiled: str = ""
+    ballast_bytes: int = 0
+    """Further state, such as enough for a task pod to keep it."""
 
     def fit(self, model, data, training, seed):
         site = current_site()
         rounds = [*(site.state.get("history") or {"rounds": []})["rounds"], site.round]
         site.state.put("history", {"rounds": np.array(rounds, np.int64)})
+        if self.ballast_bytes:
+            site.state.put("ballast", {"bytes": np.zeros(self.ballast_bytes, np.uint8)})
         if site.data_dir and (hold := site.data_dir.parent / f"hold-{site.round}").exists():
             hold.with_name(f"reached-{site.round}").touch()
             while hold.exists():

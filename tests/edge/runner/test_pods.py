@@ -32,6 +32,7 @@ from fl.privacy.ledger import FILE, Charge, Ledger
 from fl.protocol.handshake import REVISION
 from tests.support.local_pods import LocalPods
 from tests.support.supernode import app_of
+from tests.support.waiting import wait_until
 
 IMAGE = "registry.example/fl-site@sha256:" + "0" * 64
 WANTED = PodParameters(
@@ -497,3 +498,18 @@ def test_a_pod_may_upload_only_ledgers_and_receipts(tmp_path):
             secagg_files.keep(tmp_path / "forged", home)
     assert (home / "identity.key").read_text() == "mine"
     assert sorted(path.name for path in tmp_path.iterdir()) == ["forged", "home"]
+
+
+def test_numbered_uploads_stay_in_their_directory_and_each_transfer_is_a_sign_of_life(endpoint, tmp_path):
+    seat, job = endpoint.seat(), job_of(tmp_path)
+    job.directories["state"] = tmp_path / "uploads"
+    job.directories["state"].mkdir()
+    seat.offer(job)
+    for name in ("state-1000", "state-..", "state-", "other-1"):
+        assert ask(endpoint, seat.token, f"/v1/task/1/{name}", b"", "PUT")[0] == 404
+    assert ask(endpoint, seat.token, "/v1/task/1/state-7", b"content", "PUT")[0] == 200
+    assert {path.name: path.read_bytes() for path in job.directories["state"].iterdir()} == {"7": b"content"}
+    uploaded_at = job.transferred_at
+    assert seat.last_request_at == uploaded_at > 0
+    ask(endpoint, seat.token, "/v1/task/1/bundle")
+    wait_until(lambda: job.transferred_at > uploaded_at, 60, "the download")

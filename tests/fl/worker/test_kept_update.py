@@ -196,3 +196,18 @@ def test_an_update_beyond_the_offer_is_sent_but_not_kept(sites):
     Offer(max_bytes=10).write(sites.store)
     assert sites.attempt().vector is not None
     assert sites.store.read(UPDATE) is None
+
+
+def test_the_offer_does_not_have_to_hold_the_site_state(sites):
+    Offer(max_bytes=32).write(sites.store)  # the update has 8 floats, and so has the state
+    sites.attempt()
+    assert sites.attempt().report == {"is_resumed": True}
+
+
+@pytest.mark.parametrize("damage", [lambda path: path.unlink(), lambda path: path.write_bytes(path.read_bytes()[:-1])])
+def test_an_update_whose_site_state_is_lost_is_trained_again(sites, damage):
+    sites.attempt()
+    damage(*sites.store.path.glob("*/state-*"))
+    sites.attempt()
+    state, _ = StateVersions(sites.store, "run").open(StateRef(run="run", round=1, attempt=2))
+    assert list(state.get("last")["step"]) == list(STEPS["a"][1])
