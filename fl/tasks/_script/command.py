@@ -101,7 +101,7 @@ def launch_of(command: Command, path: str, directory: Path, site: Site) -> Launc
         **{name: script.expand(text, values) for name, text in command.variables.items()},
         "PATH": os.pathsep.join([*map(str, programs), os.environ.get("PATH", os.defpath)]),
         "PYTHONPATH": os.pathsep.join(map(str, import_path)),
-        fedfleet_script._SETTINGS_VARIABLE: json.dumps(settings),
+        fedfleet_script.SETTINGS_VARIABLE: json.dumps(settings),
     }
     return Launch(
         interpreter=interpreter,

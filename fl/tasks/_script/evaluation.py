@@ -67,7 +67,7 @@ def result_of(message: Message, names: Sequence[str]) -> EvaluationResult:
     if not num_examples:
         return EvaluationResult(0, {})
     returned = metrics | _values_of(message)
-    own_metrics, own_sums = _opt_in.split_metrics(returned, num_examples, names)
+    own_metrics, own_sums = _opt_in.split_metrics(returned, num_examples, names, message.field("site_means", list))
     derived = [name for name in pooled.derivable(names) if f"{name}/above" not in own_sums]
     classification = [*pooled.of_classes(names), *derived]
     regression = [name for name in names if name in pooled.REGRESSION_METRICS]

@@ -10,6 +10,7 @@ import sys
 import types
 
 from fl.errors import TaskError
+from fl.tasks._script.command import SUPPLIED
 from fl.tasks._script.messages import Message, malformed
 from fl.tasks._script.supplied import fedfleet_script
 
@@ -29,7 +30,7 @@ def rebuild(message: Message) -> Exception:
         error.name = str(message.header.get("module") or "")
     if isinstance(error, OSError) and message.header.get("filename"):
         error.filename = str(message.header["filename"])
-    problem = fedfleet_script._PROBLEMS.get(str(message.header.get("problem")))
+    problem = fedfleet_script.PROBLEMS.get(str(message.header.get("problem")))
     if problem is None:
         return error
     return TaskError(text, public=problem).with_traceback(error.__traceback__)
@@ -56,7 +57,7 @@ def _traceback(frames: list[tuple[str, int, str]]) -> types.TracebackType | None
     template = compile("sys._getframe()", "", "eval")
     inner = None
     for filename, line, function in reversed(frames):
-        if filename == fedfleet_script.__file__:
+        if filename.startswith(str(SUPPLIED)):
             continue
         code = template.replace(co_filename=filename, co_name=function)
         frame = eval(code, {"sys": sys, "__name__": "__main__"})  # noqa: S307  # the code is the template's

@@ -1,7 +1,7 @@
 """Notices that a script has run without the GPU that its site gives to tasks, and reacts as a task does.
 
 The script's process is asked, because its environment may have another framework than the site's. The device of its
-weights proves nothing: Lightning moves them to the CPU after each training.
+weights proves nothing, because a script may choose the CPU.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from fl.tasks.runtime import device
 
 def is_expected(training: TrainingConfig) -> bool:
     """Return whether the script should be able to use a GPU."""
-    return training.device != "cpu" and _assigned_gpu.is_assigned()
+    return _assigned_gpu.is_assigned() if training.device == "auto" else training.device != "cpu"
 
 
 def check(training: TrainingConfig, result: Message) -> None:
@@ -36,5 +36,5 @@ def check(training: TrainingConfig, result: Message) -> None:
         return
     if training.device != "auto":
         problem = f"training.device is {training.device}, but the script cannot use the site's GPU"
-        raise ConfigError(problem, hint="at the site: fl site conformance", public=True)
+        raise ConfigError(problem, hint='set it to "auto", or at the site: fl site conformance', public=True)
     data_warnings.warn(_assigned_gpu.UNUSABLE, public=_assigned_gpu.UNUSABLE)

@@ -21,10 +21,13 @@ from fl.errors import TaskError
 from fl.tasks.interface.state import DTYPES
 
 Array = npt.NDArray[Any]
+Allocate = Callable[[int], npt.NDArray[np.uint8]]
+"""Returns room for so many bytes of a state."""
 
 POLL_S = 0.1
 MAX_HEADER_BYTES = 64 << 20
 MAX_MESSAGE_BYTES = 64 << 30
+"""Without the state, which only the site's disk bounds."""
 MAX_DIMENSIONS = 32
 
 _LENGTH = struct.Struct("<Q")
@@ -94,8 +97,8 @@ class Connection:
         for array in arrays.values():
             self._transfer(self._socket.send, _bytes_of(np.asarray(array, order="C")))
 
-    def receive(self) -> Message:
-        """Return the next message.
+    def receive(self, allocate: Allocate | None = None) -> Message:
+        """Return the next message. With ``allocate``, its arrays below ``state/`` go where that says.
 
         Raises:
             ClosedError: If there is none.
@@ -106,7 +109,7 @@ class Connection:
             raise malformed()
         try:
             header = json.loads(self._read(header_bytes))
-            arrays = _allocate(header["arrays"])
+            arrays = _allocate(header["arrays"], allocate)
         except (ValueError, TypeError, LookupError, RecursionError) as err:
             raise malformed() from err
         for array in arrays.values():
@@ -139,8 +142,9 @@ def is_shape(shape: object) -> bool:
     return all(type(length) is int and length >= 0 for length in shape)
 
 
-def _allocate(listing: Any) -> dict[str, Array]:
+def _allocate(listing: Any, allocate: Allocate | None) -> dict[str, Array]:
     arrays: dict[str, Array] = {}
+    state_sizes: dict[str, int] = {}
     total_bytes = 0
     for name, dtype_name, shape in listing:
         if not isinstance(name, str) or name in arrays or not is_shape(shape):
@@ -148,10 +152,18 @@ def _allocate(listing: Any) -> dict[str, Array]:
         if dtype_name not in _DTYPES:
             problem = "the script sent an array that does not consist of numbers"
             raise TaskError(problem, hint="return labels as the numbers of their classes", public=True)
+        if allocate and name.startswith("state/") and dtype_name == "uint8":
+            state_sizes[name] = math.prod(shape)
+            arrays[name] = np.empty(0)  # holds its place in the order
+            continue
         total_bytes += math.prod(shape) * _DTYPES[dtype_name].itemsize
         if total_bytes > MAX_MESSAGE_BYTES:
             raise ValueError("the arrays are too large")
         arrays[name] = np.empty(shape, _DTYPES[dtype_name])
+    if allocate and state_sizes:
+        rest = allocate(sum(state_sizes.values()))
+        for name, size_bytes in state_sizes.items():
+            arrays[name], rest = np.split(rest, [size_bytes])
     return arrays
 
 

@@ -16,7 +16,7 @@ import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import NoReturn
 
@@ -25,7 +25,7 @@ from fl.system.portable import socket_name
 from fl.system.processes import describe_status
 from fl.tasks._script import failures
 from fl.tasks._script.command import Launch
-from fl.tasks._script.messages import POLL_S, ClosedError, Connection, Message, is_shape, malformed
+from fl.tasks._script.messages import POLL_S, Allocate, Array, ClosedError, Connection, Message, is_shape, malformed
 from fl.tasks._script.supplied import fedfleet_script
 from fl.tasks.interface._opt_in import MAX_WEIGHT
 
@@ -47,6 +47,12 @@ class Description:
     trained: tuple[str, ...]
     has_keep: bool
     has_evaluate: bool
+    is_library: bool
+    """Whether it calls ``fit``, whose evaluations need no state."""
+    optional: frozenset[str]
+    """The tensors that the run's model may lack."""
+    problem: str | None
+    """Why it cannot begin a run."""
 
     @classmethod
     def of(cls, message: Message) -> Description:
@@ -68,7 +74,17 @@ class Description:
             trained=tuple(name for name in shapes if name not in fixed),
             has_keep=message.field("has_keep", bool),
             has_evaluate=message.field("has_evaluate", bool),
+            is_library=bool(message.header.get("is_library")),
+            optional=frozenset(map(str, message.field("optional", list) if "optional" in message.header else ())),
+            problem=fedfleet_script.PROBLEMS.get(str(message.header.get("problem"))),
         )
+
+
+class StartAgainError(Exception):
+    """Only a new process can carry out the order: this one has another state, or a trial has spoiled it."""
+
+    def __init__(self, *, has_tried: bool) -> None:
+        self.has_tried = has_tried
 
 
 class ScriptProcess:
@@ -81,6 +97,7 @@ class ScriptProcess:
     Attributes:
         is_ready: Whether the script has reached its loop.
         has_global_model: Whether an order has replaced the model that the script built.
+        held_state: Identifies the state that the process has: empty before any training, and ``None`` if unknown.
     """
 
     description: Description
@@ -88,6 +105,7 @@ class ScriptProcess:
     def __init__(self, launch: Launch, log: Path | None = None) -> None:
         self.launch = launch
         self.has_global_model = False
+        self.held_state: bytes | None = b""
         self._log = log
         self._launchers: list[Connection] = []
         self._ranks: dict[int, Connection] = {}
@@ -111,19 +129,44 @@ class ScriptProcess:
         """Whether the process still exists."""
         return self._process is not None and self._process.poll() is None
 
-    def ask(self, order: Message) -> Message:
-        """Send an order to all ranks, and return the result of rank 0. Raises as ``start`` does."""
+    def ask(
+        self,
+        order: Message,
+        state_of: Callable[[int], Mapping[str, Array]] = lambda _: {},
+        *,
+        on_start: Callable[[Message], None] = lambda _: None,
+        allocate: Allocate | None = None,
+    ) -> list[Message]:
+        """Send an order to all ranks, and return their results by rank.
+
+        Args:
+            order: Without the state.
+            state_of: Returns a rank's arrays of the state.
+            on_start: Gets the message that rank 0 sends before the first step of a training.
+            allocate: For the states in the results.
+
+        Raises:
+            StartAgainError: If a rank asks for that. Otherwise as ``start``.
+        """
         self.has_global_model |= bool(order.arrays)
         results: dict[Connection, Message] = {}
         try:
-            for connection in self._ranks.values():
-                connection.send(order)
+            for rank, connection in self._ranks.items():
+                state = {f"state/{name}": array for name, array in state_of(rank).items()}
+                connection.send(Message(order.header, order.arrays | state))
             while len(results) < len(self._ranks):
                 for connection in self._readable([rank for rank in self._ranks.values() if rank not in results]):
-                    results[connection] = connection.receive()
+                    message = connection.receive(allocate)
+                    kind = message.header.get("kind")
+                    if kind == "again":
+                        raise StartAgainError(has_tried=bool(message.header.get("has_tried")))
+                    if kind != "starting":
+                        results[connection] = message
+                    elif connection is self._ranks[0]:
+                        on_start(message)
         except ClosedError:
             self._explain_end()
-        return results[self._ranks[0]]
+        return [results[self._ranks[rank]] for rank in sorted(self._ranks)]
 
     def kill(self) -> None:
         """Kill the script's process group. Unlike the other methods, any thread may call this."""
@@ -142,7 +185,7 @@ class ScriptProcess:
 
     def _spawn(self, socket_path: Path) -> None:
         inherited = {name: value for name, value in os.environ.items() if name not in _FOREIGN_VARIABLES}
-        variables = {**inherited, **self.launch.variables, fedfleet_script._SOCKET_VARIABLE: str(socket_path)}
+        variables = {**inherited, **self.launch.variables, fedfleet_script.SOCKET_VARIABLE: str(socket_path)}
         with self._log.open("ab") if self._log else contextlib.nullcontext() as output:
             self._process = subprocess.Popen(
                 self.launch.command_line(),

@@ -3,34 +3,30 @@
 from __future__ import annotations
 
 import contextlib
-import math
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import TypeVar
 
 import numpy as np
 
-from fl.arrays import F32, Arrays, Layout
+from fl.arrays import F32, Arrays
 from fl.data import data_warnings
 from fl.errors import TaskError
-from fl.seeding import SecretSeed
 from fl.system._file_errors import writing
-from fl.tasks._script import command, evaluation, gpu, kept
-from fl.tasks._script.messages import Array, Message, malformed
-from fl.tasks._script.process import Description, ScriptProcess
+from fl.tasks._script import command, evaluation, gpu, kept, orders, states
+from fl.tasks._script.messages import Message, malformed
+from fl.tasks._script.process import Description, ScriptProcess, StartAgainError
 from fl.tasks.interface._results import EvaluationResult, LoopReport, TrainResult
 from fl.tasks.interface._trainer import Feature, Obstacle, Trainer, Work
 from fl.tasks.interface.site import Site, current_site
-from fl.tasks.interface.state import UnavailableState
 from fl.tasks.interface.training import TrainingConfig
-
-STATE = "fedfleet.script"
-"""The name of the objects in ``keep`` in the site's state."""
 
 TRAINED = ".fedfleet-trained"
 """Marks a directory in which the script may have saved a trained model."""
 
 LACKS_KEEP = "the script's optimiser or scheduler carries values between rounds, which a new process would lose"
+LOST_POSITION = "the script reads from an iterator that outlasts a round, which a new process would start again"
 STALE_RATE = 'the script reads setting("learning_rate") only before its loop, so it does not follow training.schedule'
 CONVERGED = (
     "the script's loop has stopped changing the model; unless it has converged, it changes a copy of the model's arrays"
@@ -41,6 +37,10 @@ NO_EVALUATION = "the script has no evaluation, so the run has no metrics; pass e
 _DEVICES = ("cpu", "cuda", "xpu", "mps")
 _BATCH_STATISTICS = ("running_mean", "moving_mean")
 """The names in torch and in Keras."""
+_MAX_STARTS = 3
+"""For one order: a process with another state, one that a trial spoils, and the one that carries it out."""
+
+_T = TypeVar("_T")
 
 
 class ScriptTrainer(Trainer):
@@ -74,9 +74,10 @@ class ScriptTrainer(Trainer):
             if not script.description.has_evaluate:
                 return 0
             shapes = script.description.shapes
-            own_model = _weights(script.ask(Message({"kind": "weights"})), shapes)
-            header = {"kind": "evaluate", "settings": command.settings_of(training, site)}
-            return evaluation.num_classes(script.ask(_order(header, own_model, shapes, None)))
+            own_model = orders.weights_of(script.ask(Message({"kind": "weights"}))[0], shapes)
+        header = {"kind": "evaluate", "settings": command.settings_of(training, site)}
+        result = self._with_script(site, lambda script, _: orders.evaluate(script, header, own_model, {}))
+        return evaluation.num_classes(result)
 
     def initial_arrays(self, seed: int, *, with_frozen: bool) -> dict[str, F32]:
         site = current_site()
@@ -85,7 +86,8 @@ class ScriptTrainer(Trainer):
             problem = "the script has already trained here, so its model may no longer be the initial one"
             raise TaskError(problem, hint="start a new run, or set run.initial_model", public=True)
         with self._script(site, is_new=True) as script:
-            weights = _weights(script.ask(Message({"kind": "weights"})), script.description.shapes)
+            orders.check_beginning(script.description)
+            weights = orders.weights_of(script.ask(Message({"kind": "weights"}))[0], script.description.shapes)
         for name, array in weights.items():
             if not np.isfinite(array).all():
                 hint = "do not share a constant such as a mask: register it with persistent=False"
@@ -102,7 +104,7 @@ class ScriptTrainer(Trainer):
         _check_private(description)
         if arrays is None:
             return description.trained
-        _check_shapes(dict(Layout.of(arrays).entries), description.shapes)
+        orders.check_model(arrays, description)
         if description.has_keep:
             data_warnings.warn(data_warnings._RESTARTS_KEEP, public=data_warnings._RESTARTS_KEEP)
         trained = set(description.trained)
@@ -111,38 +113,28 @@ class ScriptTrainer(Trainer):
     def train(self, work: Work) -> TrainResult:
         site = work.site
         began = time.monotonic()
-        with self._script(site) as script:
-            description = script.description
-            needs_state = description.has_keep and not work.is_private
-            has_state = needs_state or not isinstance(site.state, UnavailableState)
-            header = {
-                "kind": "train",
-                "settings": command.settings_of(work.training, site, number=site.round, seed=work.seed),
-                "secret": work.seed.key.hex() if isinstance(work.seed, SecretSeed) else "",
-                "earlier_epochs": max(0, site.round - 1) * work.training.epochs,
-                "asks_gpu": gpu.is_expected(work.training),
-            }
-            order = _order(header, work.arrays, description.shapes, site.state.get(STATE) if has_state else None)
-            for directory in self._directories(site):
-                with writing(directory / TRAINED):
-                    (directory / TRAINED).touch()
-            ordered = time.monotonic()
-            result = script.ask(order)
-            trained = _weights(result, description.shapes)
-            metrics = evaluation.metrics_of(result)
+        for directory in self._directories(site):
+            with writing(directory / TRAINED):
+                (directory / TRAINED).touch()
+        training = self._with_script(site, lambda script, has_tried: orders.Training(script, work, has_tried=has_tried))
+        description = training.description
+        result = training.results[0]
+        trained = training.weights
+        metrics = evaluation.metrics_of(result)
         gpu.check(work.training, result)
         if not all(type(value) is float for value in metrics.values()):
             raise malformed()
         if result.header.get("has_changed_counter"):
-            _report_counter(site)
-        if has_state:
-            site.state.put(STATE, result.below("state"))
+            hint = "make it a floating-point buffer, or register it with persistent=False if no output depends on it"
+            _refuse_new_run(site, CHANGED_COUNTER, hint)  # sharing is no option: a script may fill it from its records
+        if any(rank.header.get("has_lost_position") for rank in training.results) and not work.is_private:
+            _refuse_new_run(site, LOST_POSITION, "replace it with fedfleet_script.stream(data), before the loop")
         for name, array in trained.items():
             np.subtract(array, work.arrays[name], out=array)
         if work.is_private and any(trained[name].any() for name in trained.keys() - set(description.trained)):
             hint = "make it a parameter, or register it with persistent=False"
             raise TaskError("the script changes a buffer or a frozen tensor, which [privacy] leaves out", hint=hint)
-        is_zero = not any(trained[name].any() for name in description.trained or trained)
+        is_zero = not any(trained[name].any() for name in trained.keys() & description.trained or trained)
         has_written = result.header.get("has_written")  # unknown for a model that does not count its writes
         may_be_right = has_written or (has_written is None and site.round > 1) or not work.training.learning_rate
         if result.header.get("lacks_keep") and not work.is_private:
@@ -157,28 +149,46 @@ class ScriptTrainer(Trainer):
             precision="float32",
             micro_batch_size=work.training.batch_size,
             out_of_memory=0,
-            peak_memory_bytes=int(_amount(result, "peak_memory_bytes")),
-            samples_per_s=round(description.examples * work.training.epochs / (ended - ordered), 3),
+            peak_memory_bytes=int(orders.amount(result, "peak_memory_bytes")),
+            samples_per_s=round(description.examples * work.training.epochs / (ended - training.began_s), 3),
             wall_s=round(ended - began, 6),
             energy_j=None,
-            cpu_s=_amount(result, "cpu_s"),
+            cpu_s=sum(orders.amount(rank, "cpu_s") for rank in training.results),
         )
         return TrainResult(trained, description.examples, metrics, report, is_idle=is_zero and not may_be_right)
 
     def evaluate(self, arrays: Arrays, site: Site, training: TrainingConfig) -> EvaluationResult:
-        with self._script(site) as script:
-            if not script.description.has_evaluate:
-                data_warnings.warn(NO_EVALUATION, public=NO_EVALUATION)
-                return EvaluationResult(0, {})
-            state = None if isinstance(site.state, UnavailableState) else site.state.get(STATE)
-            header = {
-                "kind": "evaluate",
-                "settings": command.settings_of(training, site, number=site.round),
-                "asks_gpu": gpu.is_expected(training),
-            }
-            result = script.ask(_order(header, arrays, script.description.shapes, state))
+        header = {
+            "kind": "evaluate",
+            "settings": command.settings_of(training, site, number=site.round),
+            "asks_gpu": gpu.is_expected(training),
+        }
+
+        def ask(script: ScriptProcess, _: bool) -> Message | None:
+            return (
+                orders.evaluate(script, header, arrays, states.read(site)) if script.description.has_evaluate else None
+            )
+
+        result = self._with_script(site, ask)
+        if result is None:
+            data_warnings.warn(NO_EVALUATION, public=NO_EVALUATION)
+            return EvaluationResult(0, {})
         gpu.check(training, result)
         return evaluation.result_of(result, training.metrics or ())
+
+    def _with_script(self, site: Site, work: Callable[[ScriptProcess, bool], _T]) -> _T:
+        """Do some work with the script's process, or with new ones if it asks for that.
+
+        The second argument of ``work`` says whether a process has passed the trial of its optimisers.
+        """
+        has_tried = False
+        for _ in range(_MAX_STARTS):
+            try:
+                with self._script(site) as script:
+                    return work(script, has_tried)
+            except StartAgainError as err:
+                has_tried |= err.has_tried
+        raise malformed()
 
     @contextlib.contextmanager
     def _script(self, site: Site, *, is_new: bool = False) -> Iterator[ScriptProcess]:
@@ -193,44 +203,11 @@ class ScriptTrainer(Trainer):
         return [directory, site.work_dir.parent] if site.work_dir else [directory]
 
 
-def _report_counter(site: Site) -> None:
-    """Refuse a run that begins so. Sharing is no option, because a script may fill such a buffer from its records."""
-    hint = "make it a floating-point buffer, or register it with persistent=False if the outputs do not depend on it"
+def _refuse_new_run(site: Site, problem: str, hint: str) -> None:
     if site.round <= 1:
-        data_warnings.refuse(CHANGED_COUNTER, public=CHANGED_COUNTER, hint=hint)
+        data_warnings.refuse(problem, public=problem, hint=hint)
     else:
-        data_warnings.warn(f"{CHANGED_COUNTER}; {hint}", public=f"{CHANGED_COUNTER}; {hint}")
-
-
-def _order(
-    header: Mapping[str, object],
-    model: Arrays,
-    shapes: Mapping[str, tuple[int, ...]],
-    state: Mapping[str, Array] | None,
-) -> Message:
-    """Return an order with the global model, which must have the script's own tensors."""
-    _check_shapes(dict(Layout.of(model).entries), shapes)
-    arrays: dict[str, Array] = {f"model/{name}": np.asarray(model[name], np.float32) for name in model}
-    arrays |= {f"state/{name}": array for name, array in (state or {}).items()}
-    return Message(header, arrays)
-
-
-def _check_shapes(expected: Mapping[str, tuple[int, ...]], own: Mapping[str, tuple[int, ...]]) -> None:
-    """Raise a ``TaskError`` for a difference. Only the run's names and shapes leave, since others come from data."""
-    if expected == own:
-        return
-    name = next(name for name in (*expected, *own) if expected.get(name) != own.get(name))
-    if name not in own:
-        difference = detail = f"it lacks {name}"
-    elif name not in expected:
-        difference = "it has an additional tensor"
-        detail = f"{difference}, {name}"
-    else:
-        difference = f"its {name} does not have the shape {list(expected[name])}"
-        detail = f"{difference}, but {list(own[name])}"
-    problem = "the script's model differs from the run's"
-    hint = "its tensors must not depend on a site's data; pass a size, such as the classes, as an argument"
-    raise TaskError(f"{problem}: {detail}", hint=hint, public=f"{problem}: {difference}; {hint}")
+        data_warnings.warn(f"{problem}; {hint}", public=f"{problem}; {hint}")
 
 
 def _check_private(description: Description) -> None:
@@ -239,20 +216,3 @@ def _check_private(description: Description) -> None:
         raise TaskError("the script's model keeps batch statistics, which noise would spoil", hint=hint, public=True)
     if not description.trained:
         raise TaskError("the script's model has no trainable tensor", hint="unfreeze a layer", public=True)
-
-
-def _weights(result: Message, shapes: Mapping[str, tuple[int, ...]]) -> dict[str, F32]:
-    weights = result.below("model")
-    if any(array.dtype != np.float32 for array in weights.values()):
-        raise malformed()
-    if {name: array.shape for name, array in weights.items()} != shapes:
-        hint = "build the whole model before the loop"
-        raise TaskError("the script has added, removed or resized a tensor inside its loop", hint=hint, public=True)
-    return weights
-
-
-def _amount(result: Message, name: str) -> float:
-    value = result.header.get(name)
-    if not isinstance(value, int | float) or not 0 <= value < 2**63 or not math.isfinite(value):
-        raise malformed()
-    return float(value)

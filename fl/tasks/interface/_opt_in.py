@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -89,9 +89,12 @@ def evaluate(
 
 
 def split_metrics(
-    returned: Mapping[str, Any], num_examples: int, names: Sequence[str]
+    returned: Mapping[str, Any], num_examples: int, names: Sequence[str], site_means: Collection[str] = ()
 ) -> tuple[dict[str, float], dict[str, float]]:
-    """Return the site's value of each of a user's metrics, and the sums that ``fl.metrics.combining`` needs."""
+    """Return the site's value of each of a user's metrics, and the sums that ``fl.metrics.combining`` needs.
+
+    ``site_means`` may be no means over examples, whatever their names suggest.
+    """
     built_in = (*pooled.of_classes(names), *(name for name in names if name in pooled.REGRESSION_METRICS))
     ratios = _as_ratios(returned, num_examples)
     values = {str(name): value for name, value in returned.items()}
@@ -102,7 +105,7 @@ def split_metrics(
             continue
         is_pair = isinstance(values[name], tuple)
         is_number = not (is_pair or _has_one_for_each(values[name], num_examples))
-        if is_number and combining.is_known_non_mean(name):
+        if is_number and (name in site_means or combining.is_known_non_mean(name)):
             if name in names and name not in pooled.derivable(names):
                 problem = f"evaluation.metrics has {name}, but evaluate returns a number, which cannot be pooled"
                 hint = "return a pair of sums (numerator, denominator), or leave it out of evaluation.metrics"

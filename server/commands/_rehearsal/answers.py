@@ -57,7 +57,7 @@ FOR_SCRIPTS = {
     'seed each generator that the script creates with setting("seed") inside its loop, and sort its file lists',
     _IGNORES_MODEL: "training ignores the global model; pass the model that the script trains to rounds",
     _CARRIES_STATE: "round 2 differs between a kept and a new process, so a restart or a task pod changes the model; "
-    "list each optimiser, scheduler and generator in keep, and create iterators inside the loop",
+    "list each array, generator and object that training changes in keep, and read data with stream()",
 }
 """The warnings whose fix differs for a script."""
 _UNSTABLE = "the {} set changes between processes or rounds; split with fl.divide, or sort the data and seed the split"

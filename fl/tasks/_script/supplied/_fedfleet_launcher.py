@@ -19,9 +19,9 @@ from importlib.machinery import ModuleSpec
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from fl.tasks._script.supplied import fedfleet_script
+    from fl.tasks._script.supplied.fedfleet_site import api, connection, seeds
 else:
-    import fedfleet_script  # first, so that the script cannot get another copy
+    from fedfleet_site import api, connection, seeds  # first, so that the script cannot get another copy
 
 MAX_FRAMES = 100
 MAX_TEXT_CHARS = 20_000
@@ -52,28 +52,24 @@ class _Seeder:
             del loader.exec_module
             execute(module)
             getattr(module, _SEEDERS[name])(0)
-            key = fedfleet_script._run.key
-            if key:  # the library is imported inside the loop
-                generators = fedfleet_script._generators()
-                generators.fill_library(name, key)
-                generators.protect(generators.Training(key, fedfleet_script.setting("seed")))
+            seeds.seed_import(name)
 
         loader.exec_module = execute_and_seed
         return spec
 
 
-def _start_watchdog(connection: socket.socket) -> None:
+def _start_watchdog(site: socket.socket) -> None:
     if os.fork():
         return
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     with contextlib.suppress(OSError):
-        connection.recv(1)  # the site never writes to this connection
+        site.recv(1)  # the site never writes to this connection
     os.killpg(0, signal.SIGKILL)
 
 
 def _describe(err: BaseException) -> dict[str, Any]:
     frames = traceback.extract_tb(err.__traceback__)[-MAX_FRAMES:]
-    is_usage_error = isinstance(err, fedfleet_script._UsageError)
+    is_usage_error = isinstance(err, api.UsageError)
     places = [[frame.filename, frame.lineno or 0, frame.name] for frame in frames if frame.filename != __file__]
     if isinstance(err, SyntaxError) and err.filename:
         places.append([err.filename, err.lineno or 0, "<module>"])
@@ -117,9 +113,9 @@ def _run_ranks(allowed: str, port: str, *arguments: str) -> None:
 
 
 def _main() -> None:
-    connection = fedfleet_script._connect()
-    fedfleet_script._send(connection, {"kind": "launcher"})
-    _start_watchdog(connection)
+    site = connection.Connection()
+    site.send({"kind": "launcher"})
+    _start_watchdog(site.socket)
     del sys.argv[0]
     try:
         if sys.argv[0] == "--torchrun":
@@ -130,7 +126,7 @@ def _main() -> None:
         traceback.print_exc()
         sys.stdout.flush()
         sys.stderr.flush()
-        fedfleet_script._send(connection, _describe(err))
+        site.send(_describe(err))
         sys.exit(1)
 
 

@@ -32,7 +32,7 @@ ZEROS = {"slopes": np.zeros(3, np.float32)}
 class ScriptSite:
     """One site with a script, whose requests follow the rounds of a run."""
 
-    def __init__(self, directory, source, *, may_stay=True, training=None, **options):
+    def __init__(self, directory, source, *, may_stay=True, training=None, num_rounds=3, **options):
         table, bundle = script_projects.bundled(directory, source, **options)
         write_manifest(bundle, directory)
         self.directory = directory
@@ -41,7 +41,7 @@ class ScriptSite:
         self.place = kept.Place(processes=self.processes, directory=directory, may_stay=may_stay, log=self.log)
         self.data = script_projects.write_sites(directory) / "north"
         task = create(table.pop("name"), table, search_path=directory)
-        site = Site("north", self.data, num_rounds=3)
+        site = Site("north", self.data, num_rounds=num_rounds)
         self.worker = Worker(task, training or TrainingConfig(), site, policy=OPEN, store=MemoryStore())
 
     def ask(self, operation, arrays=None, *, number=0, attempt=1):
@@ -229,11 +229,11 @@ def test_an_exception_leaves_as_its_class_and_line(make_site, place, statement, 
         ({"before": "model['slopes'] = np.zeros(4)"}, "run's: its slopes does not have the shape [3]; its tensors"),
         ({"before": "model['Kari'] = np.zeros(4)"}, "differs from the run's: it has an additional tensor;"),
         ({"before": "model['Kari'] = model.pop('slopes')"}, "differs from the run's: it lacks slopes;"),
-        ({"inside": "state['Kari'] = print"}, "holds something other than arrays"),
+        ({"inside": "state['Kari'] = lambda: 1"}, "a value that cannot be stored"),
         ({"inside": "model['more'] = np.zeros(2)"}, "added, removed or resized a tensor"),
         ({"before": "model['count'] = np.zeros(2, int)"}, "dictionary of floating-point arrays"),
         ({"before": "train = train[:0]"}, "number of examples is not from 1"),
-        ({"inside": "state['Kari'] = object()"}, "holds something other than arrays"),
+        ({"inside": "state['Kari'] = (row for row in train)"}, "a value that cannot be stored"),
         ({"inside": "report(Kari='ill')"}, "neither a number nor a pair"),
         ({"inside": "setting('Kari')"}, "not a key of [training]"),
     ],

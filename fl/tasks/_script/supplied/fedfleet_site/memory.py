@@ -1,0 +1,126 @@
+"""A script's state between two rounds: all that training has changed, apart from the shared weights.
+
+Each rank has a part ``own``. The part ``common`` has the optimisers of a model that each rank holds whole, and only
+rank 0 sends it. A part consists of the blocks of ``storing``, and ``own`` also has ``progress``, as JSON.
+"""
+
+from __future__ import annotations
+
+import json
+from typing import Any, Container, Iterable, Mapping
+
+from . import api, optimisers, parts, position, resources, storing
+from .connection import Outgoing
+from .objects import Objects
+
+FORMAT = 2
+_COMMON = "optimiser"
+"""Starts the names of the roots in the part ``common``."""
+
+
+def below(prefix: str, blocks: dict[str, api.Block]) -> dict[str, api.Block]:
+    """Remove the blocks whose names start with ``prefix/``, and return them without that part."""
+    names = [name for name in blocks if name.startswith(f"{prefix}/")]
+    return {name[len(prefix) + 1 :]: blocks.pop(name) for name in names}
+
+
+def progress_of(state: Mapping[str, api.Block]) -> dict[str, Any]:
+    """Return the numbers that were stored with a rank's state."""
+    progress: dict[str, Any] = json.loads(state["own/progress"].data)
+    if progress["format"] != FORMAT:
+        raise api.UsageError("changed")
+    return progress
+
+
+class Memory:
+    """The objects that carry values between rounds, compared with how they were before any training.
+
+    Args:
+        weights: The model, which is always a root.
+        steppers: The optimisers and schedulers.
+        roots: Further ones, as for ``Objects``, which explains the other arguments too.
+    """
+
+    def __init__(
+        self,
+        weights: api.Weights,
+        steppers: list[Any],
+        roots: Mapping[str, Any],
+        *,
+        opaque: Mapping[str, Any],
+        kept: Iterable[str] = (),
+        rewinds: bool = False,
+    ) -> None:
+        self._weights = weights
+        self._kept = list(kept)
+        self._rewinds = rewinds
+        self._steps = optimisers.Steps(weights)
+        self.find(steppers, roots, opaque)
+        self._untrained = self.objects
+
+    def find(self, steppers: list[Any], roots: Mapping[str, Any], opaque: Mapping[str, Any]) -> None:
+        """Find the objects again, after a library has built its own. Each process must do so at the same point."""
+        self.steppers = steppers
+        self._roots = roots
+        self._opaque = opaque
+        named = {f"{_COMMON if self._is_common(it) else 'stepper'} {index}": it for index, it in enumerate(steppers)}
+        self.objects = objects_of(self._weights, {**named, **roots}, opaque, kept=self._kept, rewinds=self._rewinds)
+
+    def _is_common(self, stepper: Any) -> bool:
+        if not parts.is_optimiser(stepper) or hasattr(stepper, "process_group"):
+            return False
+        shared = {id(array) for array in self._weights.arrays().values() if not api.is_sharded(array)}
+        return all(id(tensor) in shared or not tensor.requires_grad for tensor in optimisers.tensors_of(stepper))
+
+    def stored_objects(self) -> Container[int]:
+        """Return the objects that the state would contain now, by ``id``."""
+        return objects_of(self._weights, {"steppers": tuple(self.steppers), **self._roots}, self._opaque).paths
+
+    def begin(self) -> None:
+        """Note the start of a round."""
+        self._steps.begin(self.steppers)
+        self._iterators = [(iterator, position.progress_of(iterator)) for iterator in self.objects.iterators]
+
+    def has_lost_position(self) -> bool:
+        """Whether the round has advanced an iterator that a new process would start again."""
+        return any(position.progress_of(iterator) != progress for iterator, progress in self._iterators)
+
+    def dump(self, progress: Mapping[str, Any], extra: Any = None) -> dict[str, Outgoing]:
+        """Return this rank's blocks."""
+        changes = self.objects.changes(self._untrained)
+        for key in self._steps.spent() & self.objects.paths.keys():
+            changes.get(self.objects.paths[key], {}).pop("gradient", None)  # type: ignore[attr-defined]
+        common = {path: changes.pop(path) for path in list(changes) if path.startswith(_COMMON)}
+        rank, size = resources.rank_and_size()
+        stored = {"own": storing.dump((changes, extra), self.objects.paths)}
+        text = json.dumps({**progress, "format": FORMAT, "ranks": size})
+        stored["own"]["progress"] = storing.bytes_block(text.encode())
+        if rank == 0:
+            stored["common"] = storing.dump(common, self.objects.paths)
+        return {f"{part}/{name}": block for part, blocks in stored.items() for name, block in blocks.items()}
+
+    def load(self, state: dict[str, api.Block], *, is_within_pass: bool) -> Any:
+        """Apply the blocks of ``dump`` to untrained objects, and return its ``extra``."""
+        is_resized = progress_of(state)["ranks"] != resources.rank_and_size()[1]
+        if is_resized and (is_within_pass or any(map(api.is_sharded, self._weights.arrays().values()))):
+            raise api.UsageError("resized")
+        device = resources.torch_device(self._weights)
+        common = storing.load(below("common", state), self.objects.values, device)
+        changes, extra = storing.load(below("own", state), self.objects.values, device)
+        self.objects.apply({**changes, **common})
+        return extra
+
+
+def objects_of(weights: api.Weights, roots: Mapping[str, Any], opaque: Mapping[str, Any], **options: Any) -> Objects:
+    """Return the objects of a model, of the script's streams, and of some further roots."""
+    model = weights.model
+    if isinstance(model, dict):
+        own = {f"array {name}": array for name, array in model.items()}
+        opaque = {"model": model, **opaque}
+    elif weights.module is None:
+        own = {f"layer {index}": layer for index, layer in enumerate(model._flatten_layers())}
+        own.update({f"weight {name}": variable for name, variable in weights.entries().items()})
+    else:
+        own = {"model": weights.module}
+    streams = {f"stream {index}": stream for index, stream in enumerate(position.streams)}
+    return Objects({**own, **streams, **roots}, shared=weights.arrays().values(), opaque=opaque, **options)

@@ -1,0 +1,207 @@
+"""Says which parts of a script's object can carry values from one step to the next.
+
+An object is one of four kinds: it has named slots, it has items, it is an array, or it has methods that get and set its
+state. Anything else is opaque: its identity is known, and its content is taken to be constant.
+"""
+
+from __future__ import annotations
+
+import collections
+import dis
+import functools
+import numbers
+import sys
+import types
+from typing import Any, Callable, Iterable, Iterator, Mapping, NamedTuple, TypeVar
+
+from . import PROJECT, api
+
+CONTAINERS = (dict, list, set, collections.deque)
+
+_INFRASTRUCTURE = (
+    *("logging", "threading", "_thread", "multiprocessing", "concurrent", "queue", "_io", "_csv", "weakref", "socket"),
+    *("tqdm", "rich", "matplotlib", "tensorboard", "tensorboardX", "torch.utils.tensorboard", "torch.profiler"),
+    *("wandb", "mlflow", "comet_ml", "neptune", "clearml", "aim", "dvclive", "codecarbon"),
+    *("torch.utils.data", "datasets"),
+)
+"""The modules of output and of data. A new process builds its own objects of these, and ``position`` continues data."""
+
+_T = TypeVar("_T")
+_TORCH_TABLES = ("_parameters", "_buffers", "_modules")
+_PROTOCOLS = (("state_dict", "load_state_dict"), ("get_state", "set_state"), ("getstate", "setstate"))
+
+
+def _by_class(function: Callable[[type], _T]) -> Callable[[type], _T]:
+    return functools.lru_cache(maxsize=None)(function)
+
+
+class Accessors(NamedTuple):
+    """The functions that get and set an object's whole state."""
+
+    get: Callable[[], Any]
+    set: Callable[[Any], Any]
+
+
+class View(NamedTuple):
+    """Some attributes of an object whose others are opaque, such as a trainer's counters."""
+
+    owner: Any
+    names: Iterable[str] | None = None
+    """By default all, even if the object has a ``state_dict``."""
+
+
+def is_scalar(value: Any) -> bool:
+    """Whether a value is immutable and has no parts."""
+    return value is None or isinstance(value, (str, bytes, numbers.Number))
+
+
+def is_count(value: Any) -> bool:
+    """Whether a value is a number. A flag is none, because it may stand for something that only this process has."""
+    return isinstance(value, numbers.Real) and not isinstance(value, bool)
+
+
+def is_array(value: Any) -> bool:
+    """Whether a value is an array that can change in place."""
+    return api.is_tensor(value) or api.is_instance(value, "numpy", "ndarray")
+
+
+def is_module(value: Any) -> bool:
+    """Whether a value is a module of torch. A layer of Keras may be one too."""
+    return api.is_instance(value, "torch.nn", "Module")
+
+
+def is_optimiser(value: Any) -> bool:
+    """Whether a value is an optimiser of torch."""
+    return api.is_instance(value, "torch.optim", "Optimizer")
+
+
+def is_scheduler(value: Any) -> bool:
+    """Whether a value is a scheduler of torch."""
+    return any(api.is_instance(value, "torch.optim.lr_scheduler", name) for name in ("LRScheduler", "_LRScheduler"))
+
+
+def is_infrastructure(value: Any) -> bool:
+    """Whether a value writes output or holds data."""
+    return _is_infrastructure(type(value))
+
+
+@_by_class
+def _is_infrastructure(cls: type) -> bool:
+    prefixes = tuple(f"{name}." for name in _INFRASTRUCTURE)
+    return any(f"{base.__module__}.".startswith(prefixes) for base in cls.__mro__)
+
+
+def accessors_of(value: Any) -> Accessors | None:
+    """Return the accessors of an object that has some, unless its attributes say more."""
+    if is_module(value) or is_optimiser(value) or is_scheduler(value) or isinstance(value, (type, types.ModuleType)):
+        return None
+    cls = type(value)
+    if api.is_keras(value) and hasattr(cls, "apply_gradients"):
+        return Accessors(functools.partial(_keras_optimiser_state, value), functools.partial(_set_keras_state, value))
+    if hasattr(cls, "assign") and hasattr(cls, "numpy"):
+        return Accessors(value.numpy, value.assign)
+    if hasattr(cls, "bit_generator"):
+        return Accessors(lambda: value.bit_generator.state, functools.partial(setattr, value.bit_generator, "state"))
+    for getter, setter in _PROTOCOLS:
+        if hasattr(cls, getter) and hasattr(cls, setter):
+            return Accessors(functools.partial(_without_functions, getattr(value, getter)), getattr(value, setter))
+    return None
+
+
+def _without_functions(get: Callable[[], Any]) -> Any:
+    """A function is code, and a scheduler that loads a state without it keeps its own."""
+    state = get()
+    if isinstance(state, Mapping) and any(map(callable, state.values())):
+        return {key: value for key, value in state.items() if not callable(value)}
+    return state
+
+
+def _keras_optimiser_state(optimiser: Any) -> tuple[list[Any], list[Any]]:
+    trained = list(getattr(optimiser, "_trainable_variables", ()))
+    return trained, [variable.numpy() for variable in optimiser.variables]
+
+
+def _set_keras_state(optimiser: Any, state: tuple[list[Any], list[Any]]) -> None:
+    trained, arrays = state
+    if trained and not optimiser.built:  # a custom train_step builds its optimisers in its first call
+        optimiser.build(trained)
+    for variable, array in zip(optimiser.variables, arrays):
+        variable.assign(array)
+
+
+def is_own(code: types.CodeType) -> bool:
+    """Whether the script's project contains some code."""
+    return code.co_filename.startswith(PROJECT) and "-packages" not in code.co_filename[len(PROJECT) :]
+
+
+@_by_class
+def own_methods(cls: type) -> tuple[types.FunctionType, ...]:
+    """Return the methods of a class that the project defines."""
+    return tuple(method for base in cls.__mro__ for method in methods_of(base) if is_own(method.__code__))
+
+
+def methods_of(cls: type) -> Iterator[types.FunctionType]:
+    """Yield the functions in the body of a class, without their decorators."""
+    for member in vars(cls).values():
+        function = member.__func__ if isinstance(member, (staticmethod, classmethod)) else member
+        while isinstance(function, types.FunctionType) and hasattr(function, "__wrapped__"):
+            function = function.__wrapped__
+        if isinstance(function, types.FunctionType):
+            yield function
+
+
+@functools.lru_cache(maxsize=None)
+def names_in(code: types.CodeType, operations: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the names to which a function, or one inside it, applies these operations of the bytecode."""
+    names = [instruction.argval for instruction in dis.get_instructions(code) if instruction.opname in operations]
+    for constant in code.co_consts:
+        if isinstance(constant, types.CodeType):
+            names += names_in(constant, operations)
+    return tuple(dict.fromkeys(names))
+
+
+def assigned_by(methods: Iterable[types.FunctionType]) -> set[str]:
+    """Return the attributes that some methods assign."""
+    return {name for method in methods for name in names_in(method.__code__, ("STORE_ATTR",))}
+
+
+def has_slots(value: Any, owner: Any) -> bool:
+    """Whether an object's attributes count: it belongs to a model, an optimiser or the project, or helps its owner."""
+    if isinstance(value, (type, types.ModuleType)) or not hasattr(value, "__dict__") or is_infrastructure(value):
+        return False
+    if is_module(value) or is_optimiser(value) or is_scheduler(value) or is_layer(value):
+        return True
+    cls = type(value)
+    if own_methods(cls) or cls.__module__ == "__main__" or cls.__name__ in ("Namespace", "SimpleNamespace"):
+        return True
+    module = sys.modules.get(cls.__module__)
+    if (getattr(module, "__file__", None) or "").startswith(PROJECT):
+        return True
+    package = cls.__module__.partition(".")[0]
+    is_helper = package == type(owner).__module__.partition(".")[0] and package not in ("torch", "builtins")
+    return is_helper and not (is_module(owner) or is_layer(owner))
+
+
+def is_layer(value: Any) -> bool:
+    """Whether a value is a layer or a model of Keras."""
+    return hasattr(type(value), "_flatten_layers")
+
+
+def slots_of(value: Any) -> dict[str, Any]:
+    """Return the attributes that count. A library's private ones do not, in a layer: they are caches and hooks."""
+    attributes = vars(value)
+    if not (is_module(value) or is_layer(value)):
+        return dict(attributes)
+    own = _own_attributes(type(value))
+    if is_layer(value):
+        return {name: part for name, part in attributes.items() if name in own or (name[0] != "_" and is_count(part))}
+    return {
+        name: part
+        for name, part in attributes.items()
+        if name in own or name in _TORCH_TABLES or (name[0] != "_" and not callable(part))
+    }
+
+
+@_by_class
+def _own_attributes(cls: type) -> set[str]:
+    return assigned_by(own_methods(cls))

@@ -1,0 +1,150 @@
+"""``rounds`` at a site: the script owns the loop, and each round is a stretch of its epochs."""
+
+from __future__ import annotations
+
+import collections.abc
+import ctypes
+import sys
+import types
+import weakref
+from typing import Any, Callable, Iterator, Mapping
+
+from . import api, memory, optimisers, parts, position, upgrade
+from .session import Order, Session, claim_loop
+
+
+def start(
+    model: Any,
+    examples: Any,
+    keep: Any,
+    evaluate: Callable[[], Mapping[str, Any]] | None,
+    alone: Any,
+    caller: types.FrameType,
+) -> Iterator[int]:
+    """Return the epochs of ``rounds``."""
+    claim_loop()
+    listed = keep if isinstance(keep, (list, tuple)) else [keep]
+    kept = [value for value in listed if value is not None]
+    return _Loop(api.Weights(model), examples, kept, evaluate, _first_epoch(alone), caller).epochs()
+
+
+def _first_epoch(alone: Any) -> int:
+    if isinstance(alone, range):
+        return alone.start
+    return int(next(iter(alone), 0)) if isinstance(alone, collections.abc.Iterable) else 0
+
+
+class _Variables:
+    """The numbers among the variables of the function that calls ``rounds``, such as a count of steps."""
+
+    def __init__(self, frame: types.FrameType) -> None:
+        self._frame = frame
+        self._built = {name: value for name, value in self.visible().items() if value is None or _is_number(value)}
+
+    def visible(self) -> dict[str, Any]:
+        """Return all its variables, with those of its module."""
+        variables = {**self._frame.f_globals, **self._frame.f_locals}
+        return {name: value for name, value in variables.items() if not name.startswith("__")}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return those that have changed."""
+        numbers = {name: value for name, value in self.visible().items() if name in self._built and _is_number(value)}
+        changed = {name: value for name, value in numbers.items() if value is not self._built[name]}
+        return {name: value.detach() if api.is_tensor(value) else value for name, value in changed.items()}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Set those, and give the other numbers their first values."""
+        values = {name: self._built[name] for name in self.state_dict()}
+        values.update({name: value for name, value in state.items() if name in self._built})
+        own = self._frame.f_locals
+        for name, value in values.items():
+            (own if name in own else self._frame.f_globals)[name] = value
+        if sys.version_info < (3, 13):  # where f_locals is a copy
+            ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self._frame), ctypes.c_int(0))
+
+
+def _is_number(value: Any) -> bool:
+    return parts.is_count(value) or (api.is_tensor(value) and not value.ndim and not value.requires_grad)
+
+
+class _Loop:
+    def __init__(
+        self,
+        weights: api.Weights,
+        examples: Any,
+        kept: list[Any],
+        evaluate: Callable[[], Mapping[str, Any]] | None,
+        first_epoch: int,
+        caller: types.FrameType,
+    ) -> None:
+        self._session = Session(weights, examples, evaluate, has_keep=bool(kept or position.streams))
+        self._kept = kept
+        self._first_epoch = first_epoch
+        self._variables = _Variables(caller)
+        visible = self._variables.visible()
+        self._model_names = [name for name, value in visible.items() if value is weights.model]
+        found = optimisers.search(weights)
+        self._loaders = found.loaders
+        self._candidates = [*kept, *visible.values()]
+        listed = {f"keep {index}": value for index, value in enumerate(kept)}
+        self._roots = {**listed, "variables": self._variables}
+        for name, value in sorted(visible.items()):
+            if parts.is_module(value) or issubclass(type(value), collections.abc.Iterator):
+                self._roots[f"variable {name}"] = value
+        steppers = [*found.steppers, *(it for it in kept if api.is_keras(it) and hasattr(it, "apply_gradients"))]
+        self._memory = memory.Memory(weights, steppers, self._roots, opaque={}, kept=listed, rewinds=True)
+        objects = self._memory.objects
+        for value in kept:
+            if objects.paths.get(id(value)) not in objects.nodes and value is not weights.model:
+                raise api.UsageError("keep", type(value).__name__)
+        self._is_untrained = True
+        self._searches_left = 2  # they are slow; the second finds what the first epoch has built
+
+    def epochs(self) -> Iterator[int]:
+        session = self._session
+        session.connect()
+        while True:
+            order = session.next_order()
+            if not order.is_held:
+                self._restore(order)
+            position.restart_workers(self._loaders)
+            session.begin(order)  # after the state, because an object in keep may contain the model
+            if not order.is_training:
+                session.evaluate(order, self._memory.steppers, self._roots, {})
+                continue
+            unkept = self._unkept(order)
+            session.start_training(order, self._memory, self._candidates)
+            self._is_untrained = False
+            first = self._first_epoch + order.header["earlier_epochs"]
+            yield from range(first, first + order.header["settings"]["epochs"])
+            self._finish(order, unkept)
+
+    def _restore(self, order: Order) -> None:
+        """Make this process equal to a new one that has received the same order."""
+        if not self._is_untrained and (position.streams or not self._memory.objects.rewind()):
+            self._session.start_again()
+        self._is_untrained = not order.state
+        if upgrade.is_needed(order.state):
+            self._first_epoch = upgrade.restore_loop(order.state, self._session.weights, self._kept)
+        elif order.state:
+            self._first_epoch = memory.progress_of(order.state)["first_epoch"]
+            self._memory.load(order.state, is_within_pass=bool(position.streams))
+
+    def _unkept(self, order: Order) -> list[tuple[weakref.ref[Any], object]]:
+        """Return the optimisers and schedulers whose steps would be lost, each with its progress."""
+        steppers = [] if order.header["stores_state"] else self._memory.steppers
+        if self._searches_left == 1:
+            found = optimisers.search(self._session.weights).steppers
+            stored = self._memory.stored_objects()
+            steppers = [*steppers, *(stepper for stepper in found if id(stepper) not in stored)]
+        self._searches_left -= 1
+        return [(weakref.ref(it), optimisers.progress_of(it)) for it in steppers if not api.is_keras(it)]
+
+    def _finish(self, order: Order, unkept: list[tuple[weakref.ref[Any], object]]) -> None:
+        steppers = [(reference(), progress) for reference, progress in unkept]
+        facts = {"lacks_keep": any(it is not None and optimisers.progress_of(it) != before for it, before in steppers)}
+        visible = self._variables.visible()
+        if any(visible.get(name) is not self._session.weights.model for name in self._model_names):
+            facts["has_written"] = False
+        progress = {"first_epoch": self._first_epoch}
+        self._session.finish_training(order, self._memory, lambda: self._memory.dump(progress), **facts)

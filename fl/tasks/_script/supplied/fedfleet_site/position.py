@@ -1,0 +1,237 @@
+"""Continues data where an earlier process stopped.
+
+An iterator cannot be stored, so a new process opens the same pass again, and reads past the batches that were used. For
+that to give the same batches, the pass has generators of its own, and the counters and generators inside the data are
+those of its start. Data that can be read only once is read past all earlier passes too.
+"""
+
+from __future__ import annotations
+
+import collections
+import collections.abc
+import gc
+import io
+import itertools
+import operator
+import types
+from typing import Any, Callable, Iterable, Iterator
+
+from . import api, parts, seeds
+
+_MAX_DEPTH = 6
+_MAX_PARTS = 100
+
+streams: list[Stream] = []
+"""Those that the script has created before its loop."""
+
+
+def _parts_of(data: Any, path: str = "", depth: int = 0, seen: set[int] | None = None) -> Iterator[tuple[str, Any]]:
+    """Yield a loader, and its samplers, datasets, generators and iterators."""
+    seen = set() if seen is None else seen
+    is_code = isinstance(data, (type, types.ModuleType, types.FunctionType))
+    if depth > _MAX_DEPTH or id(data) in seen or is_code or parts.is_scalar(data) or parts.is_array(data):
+        return
+    seen.add(id(data))
+    yield path, data
+    children: Iterable[tuple[Any, Any]] = ()
+    if isinstance(data, (list, tuple)):
+        children = enumerate(data) if len(data) <= _MAX_PARTS else ()
+    elif not (parts.is_module(data) or parts.is_layer(data) or isinstance(data, collections.abc.Iterator)):
+        children = _attributes(data).items()
+    for name, child in children:
+        yield from _parts_of(child, f"{path}.{name}", depth + 1, seen)
+
+
+def _attributes(part: Any) -> dict[str, Any]:
+    """A library's private attributes belong to its process, as a loader's workers do."""
+    is_own = bool(parts.own_methods(type(part)))
+    attributes = getattr(part, "__dict__", {}).items()
+    return {name: value for name, value in attributes if (is_own or name[0] != "_") and name != "gradient_state"}
+
+
+def _is_generator(part: Any) -> bool:
+    return type(part).__name__ in ("Generator", "RandomState", "Random") and bool(parts.accessors_of(part))
+
+
+class Position:
+    """A position in some data.
+
+    Args:
+        name: Tells it from the script's other data.
+        may_pause: Whether a round can end within a pass.
+    """
+
+    def __init__(self, name: str, *, may_pause: bool) -> None:
+        self._name = name
+        self._may_pause = may_pause
+        self._data: Any = None
+        self._built: dict[str, Any] = {}
+        self._lengths: list[int] = []
+        self._key = b""
+        self._at_start: dict[str, Any] = {}
+        self.generators: seeds.OwnGenerators | None = None
+        self.used = 0
+        """The batches of the present pass that training has used; 0 between passes."""
+
+    def watch(self, data: Any) -> None:
+        """Name the data, before it is read. A library that builds its loader again calls this again."""
+        self._data = data
+        for path, part in _parts_of(data):
+            for name, value in _attributes(part).items():
+                if parts.is_count(value):
+                    self._built.setdefault(f"{path}.{name}", value)
+
+    def open(self, start: Callable[[], Iterator[Any]]) -> Iterator[Any]:
+        """Start a pass, or continue the one that was restored."""
+        skipped = self.used
+        if not skipped:
+            self._key = seeds.new_key(self._name, len(self._lengths))
+            self._at_start = self._inner_state() if self._may_pause else {}
+            self._lengths.append(0)
+        self._lengths[-1] = 0
+        restart_workers(part for _, part in _parts_of(self._data))
+        self.generators = seeds.OwnGenerators(self._key) if self._may_pause else None
+        batches = self._counted(self.generators.reading(start) if self.generators else start())
+        collections.deque(itertools.islice(batches, skipped), maxlen=0)
+        return batches
+
+    def _counted(self, batches: Iterator[Any]) -> Iterator[Any]:
+        for batch in _rest(batches):
+            self._lengths[-1] += 1
+            yield batch
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return what ``load_state_dict`` needs."""
+        inner = self._at_start if self.used else self._inner_state()
+        return {"used": self.used, "lengths": list(self._lengths), "key": self._key, "inner": inner}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Prepare data that this process has not read yet, so that ``open`` continues."""
+        self.used = state["used"]
+        self._lengths = list(state["lengths"])
+        self._key = state["key"]
+        self._at_start = state["inner"]
+        if any(isinstance(part, collections.abc.Iterator) for _, part in _parts_of(self._data)):
+            sources = self._data if isinstance(self._data, list) else [self._data]
+            earlier = self._lengths[:-1] if self.used else self._lengths
+            for length, source in itertools.product(earlier, sources):
+                collections.deque(itertools.islice(source, length), maxlen=0)
+        for path, part in _parts_of(self._data):
+            if _is_generator(part) and path in self._at_start:
+                parts.accessors_of(part).set(self._at_start[path])  # type: ignore[union-attr]
+            for name in _attributes(part):
+                if f"{path}.{name}" in self._built:
+                    vars(part)[name] = self._at_start.get(f"{path}.{name}", self._built[f"{path}.{name}"])
+
+    def _inner_state(self) -> dict[str, Any]:
+        """Return the data's generators, and its numbers that have changed. Records are never stored."""
+        state = {}
+        for path, part in _parts_of(self._data):
+            if _is_generator(part):
+                state[path] = parts.accessors_of(part).get()  # type: ignore[union-attr]
+            for name, value in _attributes(part).items():
+                if parts.is_count(value) and self._built.get(f"{path}.{name}", value) != value:
+                    state[f"{path}.{name}"] = value
+        return state
+
+
+def _rest(batches: Iterator[Any]) -> Iterator[Any]:
+    """Yield without calling ``iter``, which would start one of Lightning's combined loaders again."""
+    batch = next(batches, _rest)
+    while batch is not _rest:
+        yield batch
+        batch = next(batches, _rest)
+
+
+def restart_workers(loaders: Iterable[Any]) -> None:
+    """Make loaders start new workers, as in a new process, because persistent ones keep their generators."""
+    for loader in loaders:
+        if api.is_instance(loader, "torch.utils.data", "DataLoader") and vars(loader).get("persistent_workers"):
+            loader._iterator = None
+
+
+class Stream:
+    """The iterator of ``fedfleet_script.stream``. Data with ``state_dict`` continues without being read again."""
+
+    def __init__(self, data: Iterable[Any]) -> None:
+        self._data: Any = data
+        self._position = Position(f"stream {len(streams)}", may_pause=True)
+        self._position.watch(data)
+        self._epoch = 0
+        self._batches: Iterator[Any] | None = None
+        self._saved: Any = None
+        self._is_stateful = hasattr(data, "state_dict") and hasattr(data, "load_state_dict")
+        self._is_stateful &= getattr(data, "use_stateful_dataloader", True)  # Accelerate's loaders only pretend
+        if not api.run.has_loop:
+            streams.append(self)
+
+    def __iter__(self) -> Stream:
+        return self
+
+    def __next__(self) -> Any:
+        while True:
+            if self._batches is None:
+                self._batches = self._open()
+            batch = next(self._batches, self)
+            if batch is not self:
+                self._position.used += 1
+                return batch
+            if not self._position.used:
+                raise api.UsageError("empty")
+            self._position.used = 0
+            self._batches = None
+            self._epoch += 1
+
+    def _open(self) -> Iterator[Any]:
+        api.set_epoch(self._data, self._epoch)
+        if self._saved is None:
+            return self._position.open(lambda: iter(self._data))
+        data_state, generator_states = self._saved
+        self._saved = None
+        self._data.load_state_dict(data_state)
+        placeholders = itertools.repeat(None, self._position.used)
+        batches = self._position.open(lambda: itertools.chain(placeholders, self._data))
+        assert self._position.generators
+        self._position.generators.states = generator_states
+        return batches
+
+    def state_dict(self) -> dict[str, Any]:
+        """Return the position."""
+        saved = self._saved
+        if self._is_stateful and self._batches is not None and self._position.generators:
+            saved = self._data.state_dict(), self._position.generators.states
+        return {"epoch": self._epoch, "position": self._position.state_dict(), "saved": saved}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        """Continue at a position."""
+        here = self._epoch, self._position.used
+        there = state["epoch"], state["position"]["used"]
+        if here == there:
+            return
+        if self._batches is not None and here[0] == there[0] and here < there:  # the script has looked at a batch
+            collections.deque(itertools.islice(self, there[1] - here[1]), maxlen=0)
+            return
+        self._epoch = state["epoch"]
+        self._saved = state["saved"]
+        self._batches = None
+        self._position.load_state_dict(state["position"])
+
+
+def progress_of(iterator: Any, depth: int = 0) -> object:
+    """Return a value that changes when an iterator advances, as far as Python shows that."""
+    if isinstance(iterator, io.IOBase):
+        try:
+            return None if iterator.closed or iterator.writable() or not iterator.seekable() else iterator.tell()
+        except OSError:  # a text file refuses while it is iterated
+            return "reading"
+    if isinstance(iterator, itertools.count):
+        return repr(iterator)
+    values = gc.get_referents(iterator)
+    for holder in [value for value in values if isinstance(value, (types.FrameType, tuple))]:
+        values += gc.get_referents(holder)[:_MAX_PARTS]
+    values += getattr(iterator, "__dict__", {}).values()
+    inner = [value for value in values if isinstance(value, collections.abc.Iterator) and not isinstance(value, Stream)]
+    nested = [progress_of(value, depth + 1) for value in inner] if depth < _MAX_DEPTH else []
+    is_builtin = type(iterator).__module__ == "builtins"
+    hint = operator.length_hint(iterator) if is_builtin else 0
+    return hint, {value for value in values if type(value) is int}, set(map(repr, nested))
