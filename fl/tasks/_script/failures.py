@@ -9,13 +9,15 @@ import builtins
 import sys
 import types
 
-from fl.errors import TaskError
+from fl.errors import FaultError, TaskError
 from fl.tasks._script.command import SUPPLIED
 from fl.tasks._script.messages import Message, malformed
 from fl.tasks._script.supplied import fedfleet_script
 
 _MAX_CLASSES = 20
 _MAX_FRAMES = 200
+_FAULTS = ("devices", "few_steps", "layer_copy", "optimiser_copy", "resized", "sharded", "stopping")
+"""They end the run, because they would exclude the site from every round."""
 
 
 def rebuild(message: Message) -> Exception:
@@ -33,7 +35,8 @@ def rebuild(message: Message) -> Exception:
     problem = fedfleet_script.PROBLEMS.get(str(message.header.get("problem")))
     if problem is None:
         return error
-    return TaskError(text, public=problem).with_traceback(error.__traceback__)
+    kind = FaultError if message.header["problem"] in _FAULTS else TaskError
+    return kind(text, public=problem).with_traceback(error.__traceback__)
 
 
 def _exception(class_names: list[str], text: str) -> Exception:

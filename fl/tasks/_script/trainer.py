@@ -102,6 +102,8 @@ class ScriptTrainer(Trainer):
         with self._script(site) as script:
             description = script.description
         _check_private(description)
+        if site.round <= 1:  # here too, because a private training that fails only contributes zero
+            orders.check_beginning(description)
         if arrays is None:
             return description.trained
         orders.check_model(arrays, description)

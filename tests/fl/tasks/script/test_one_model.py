@@ -176,7 +176,7 @@ class Stopping(TrainerCallback):
         control.should_training_stop = True
 fit(Trainer(Model(), settings, callbacks=[Stopping()],"""
 REFUSED = {
-    "best": TRANSFORMERS.replace("fit(Trainer(", "settings.load_best_model_at_end = True\nfit(Trainer("),
+    "best": TRANSFORMERS.replace("use_cpu=True", 'use_cpu=True, load_best_model_at_end=True, eval_strategy="steps"'),
     "few_steps": TRANSFORMERS.replace("num_train_epochs=3", "max_steps=2"),
     "devices": LIGHTNING.replace('accelerator="cpu"', 'accelerator="cpu", devices=2'),
     "stopping": LIGHTNING.replace("logger=False", 'callbacks=lightning.pytorch.callbacks.EarlyStopping("val_loss")'),

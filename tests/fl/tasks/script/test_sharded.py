@@ -11,7 +11,7 @@ from fl.protocol.operations import Evaluate, Initialise, Train
 from fl.tasks._script.supplied.fedfleet_script import PROBLEMS
 from fl.tasks.trainer import _ranks
 from tests.fl.tasks.script.programs import sharded
-from tests.fl.tasks.script.test_libraries import TORCH_HEAD
+from tests.fl.tasks.script.test_libraries import LIGHTNING, TORCH_HEAD, TRANSFORMERS
 from tests.fl.tasks.script.test_trainer import make_site  # noqa: F401  # a fixture
 
 # ruff: noqa: F811
@@ -62,6 +62,22 @@ def test_sharded_ranks_train_as_one_model_in_kept_and_new_processes(make_site):
     assert loss == pytest.approx(sharded.loss_of(whole, torch.from_numpy(sharded.Texts(site.data, 0, 1).tokens)).item())
     with _ranks.allowed(1):
         assert PROBLEMS["resized"] in site.ask(Train(), model, number=4).failure.reason
+
+
+REPLICATED = {
+    "transformers": TRANSFORMERS.replace("num_train_epochs=3", 'max_steps=6, ddp_backend="gloo"'),
+    "lightning": LIGHTNING.replace("max_epochs=3", "max_steps=6, devices=2"),
+}
+
+
+@pytest.mark.parametrize("library", REPLICATED)
+def test_a_trainer_on_two_ranks_continues_in_a_new_process_and_evaluates_each_example_once(make_site, library):
+    site = make_site(REPLICATED[library], torchrun=True, arguments="--data {data} --random 0.3")
+    with _ranks.allowed(2):
+        model = site.run(1)
+        kept = site.succeed(Train(), model, number=2)
+        assert site.succeed(Evaluate(), model, number=2).num_examples == 5
+        np.testing.assert_equal(dict(site.succeed(Train(), model, number=2, attempt=2).arrays), dict(kept.arrays))
 
 
 def test_an_engine_of_deepspeed_is_refused_before_round_1(make_site):
