@@ -18,18 +18,21 @@ import pytest
 from flwr.app import Message
 
 from edge.runner import clientapp
-from edge.runner.pods import failures, secagg_files, spec
+from edge.runner.pods import failures, secagg_files, spec, state_files
 from edge.runner.pods.client import REVISION_HEADER
 from edge.runner.pods.cluster import Cluster
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.endpoint import Endpoint, Job
 from edge.runner.pods.spec import Owner, PodParameters
+from edge.runner.task_state import TaskState
 from fl.config import load
 from fl.errors import ConfigError, RefusedError, StorageError
 from fl.flower.wire.superlink_route.runtime import Task
 from fl.link import task_file
 from fl.privacy.ledger import FILE, Charge, Ledger
 from fl.protocol.handshake import REVISION
+from fl.protocol.site_state import StateRef
+from fl.worker.state_store import DirectoryStore, run_key
 from tests.support.local_pods import LocalPods
 from tests.support.supernode import app_of
 from tests.support.waiting import wait_until
@@ -420,6 +423,64 @@ def test_the_agent_executes_a_task_and_exits_when_dismissed(endpoint, tmp_path):
             process.kill()
     assert list(secagg.glob("*")) == []
 
+
+def test_the_agent_keeps_the_state_that_it_wrote_until_its_run_is_released(endpoint, tmp_path):
+    seat = endpoint.seat()
+    secrets, work, kept = tmp_path / "secrets", tmp_path / "work", tmp_path / "kept"
+    for directory in (secrets, kept):
+        directory.mkdir()
+    (secrets / "token").write_text(seat.token)
+    (secrets / "authority.pem").write_bytes(endpoint.authority)
+    fab = app_of(COUNTER)
+    digest = hashlib.sha256(fab).hexdigest()
+    state = TaskState(DirectoryStore(tmp_path / "store"), frozenset({run_key("a")}), StateRef(run="a"))
+
+    def run(number, *, may_fetch, scratch_mib=64):
+        job = job_of(
+            tmp_path, number, digest=digest, threads=1, gpu_left_s=None, secagg=str(tmp_path / "home" / "secagg"),
+            limits={"memory_mib": None, "time_s": 60.0, "cpu_s": None}, step={"run": "a"},
+        )  # fmt: skip
+        job.inputs["bundle"].write_bytes(fab)
+        write_message(job.inputs["received"], digest)
+        secagg_files.pack(kept, job.inputs["secagg"])
+        job.order["state"] = state_files.offer(state, job.inputs if may_fetch else {}, scratch_mib)
+        job.outputs["state"] = tmp_path / f"{number}-changes"
+        job.directories["state"] = tmp_path / f"{number}-uploads"
+        job.directories["state"].mkdir()
+        seat.offer(job)
+        seat.wait(job, 120)
+        if job.outputs["state"].exists():
+            state_files.keep(job.outputs["state"], job.directories["state"], state, job.order["state"])
+        return job.outcome
+
+    argv = [sys.executable, "-m", "edge.runner.pod_agent", "--address", f"127.0.0.1:{endpoint.port}"]
+    argv += ["--secrets", str(secrets), "--work", str(work)]
+    with subprocess.Popen(argv, env={**os.environ, "FLWR_HOME": str(work)}, stdout=subprocess.DEVNULL) as process:
+        try:
+            for number in (1, 2):
+                assert run(number, may_fetch=False)["failure"] == ""
+            seat.release("a")
+            wait_until(lambda: not (work / "site-state").exists(), 60, "the deletion")
+            refused = run(3, may_fetch=True, scratch_mib=1)
+            assert "tasks.scratchMiB" in refused["failure"]
+            assert ("it needs" in refused["failure"], "it needs" in refused["output"]) == (False, True)
+            assert run(4, may_fetch=True)["failure"] == ""
+            seat.dismiss()
+            assert process.wait(30) == 0
+        finally:
+            process.kill()
+    assert state.store.read(f"{run_key('a')}/result-count")[:] == b"x" * 3_000_000
+
+
+COUNTER = """
+@app.train()
+def train(message, context):
+    from fl.flower import files
+    from fl.worker.state_store import run_key
+    store, key = files.state_store(), run_key("a") + "/result-count"
+    store.write(key, [store.read(key) or b"", b"x" * 1_000_000])
+    return reply(message, done=True)
+"""
 
 LEDGER = """
 import pathlib
