@@ -111,7 +111,7 @@ properties:
       port: {type: integer, minimum: 1024, maximum: 65535, default: 9443, description: "Port at which task pods reach the runner, over TLS. They test their NetworkPolicy on the next port."}
       resources: {common: resources, description: "Requests and limits of a task. The default memory limit rises to a higher request; `4096Mi` does not.", defaults: {requests: {cpu: "1", memory: 1Gi}, limits: {memory: 4Gi}}}
       autoSize: {type: boolean, default: false, description: "After three rounds of a run, give its pods the CPU and memory requests that `fl site status` recommends. A request never exceeds its limit or, without a limit, its value in `resources.requests`."}
-      scratchMiB: {type: integer, minimum: 16, default: 2048, description: "Ephemeral storage for a task's files, in MiB."}
+      scratchMiB: {type: integer, minimum: 16, default: 2048, description: "Ephemeral storage for a task's files, in MiB. A task pod holds the model, the update, and two versions of the site state, such as a script's optimiser."}
       sharedMemoryMiB: {type: integer, minimum: 1, default: 256, description: "Size of `/dev/shm` for torch's loader workers, in MiB, also in mode `warm`. Its used part counts towards the pod's memory."}
       labels: {type: object, additionalProperties: {type: string}, default: {}, description: "Extra labels of task pods."}
       annotations: {type: object, additionalProperties: {type: string}, default: {}, description: "Annotations of task pods."}

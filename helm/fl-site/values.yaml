@@ -194,7 +194,8 @@ tasks:
   # After three rounds of a run, give its pods the CPU and memory requests that `fl site status` recommends. A request
   # never exceeds its limit or, without a limit, its value in `resources.requests`.
   autoSize: false
-  # Ephemeral storage for a task's files, in MiB.
+  # Ephemeral storage for a task's files, in MiB. A task pod holds the model, the update, and two versions of the site
+  # state, such as a script's optimiser.
   scratchMiB: 2048
   # Size of `/dev/shm` for torch's loader workers, in MiB, also in mode `warm`. Its used part counts towards the pod's
   # memory.

@@ -113,7 +113,8 @@ class PodConfig:
     these paths. A task on a named dataset mounts only that dataset."""
 
     scratch_mib: Annotated[int, Range(at_least=16)] = 2048
-    """Scratch space on the node's disk, including the downloaded model and the update."""
+    """Scratch space on the node's disk, including the downloaded model, the update, and two versions of the site
+    state."""
 
     shared_memory_mib: PositiveInt = 256
     """Size of `/dev/shm`, through which torch's own workers pass batches. Its used part counts towards the pod's
