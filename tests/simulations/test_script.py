@@ -2,10 +2,12 @@
 
 import json
 import shutil
+import signal
 import subprocess
 import sys
 
 import numpy as np
+import psutil
 import pytest
 from safetensors.numpy import load_file, save_file
 from sklearn.metrics import f1_score
@@ -20,6 +22,7 @@ from tests.support import script_projects
 from tests.support.errors import raises_error
 from tests.support.script_projects import SCRIPT, SIZES, federated_average, line_of, script
 from tests.support.task_projects import write
+from tests.support.waiting import wait_until
 
 RUN = """
 version = 2
@@ -161,6 +164,25 @@ def test_an_interrupted_run_resumes_exactly_and_drops_the_cache_of_changed_data(
     fl.simulate(tmp_path / "run.toml", tmp_path / "journal")
     np.testing.assert_allclose(final_model(tmp_path / "journal"), federated_average(3), atol=1e-6)
     assert log_of(tmp_path / "journal").count("preprocessing") == 1 + changes_data
+
+
+@pytest.mark.parametrize("number", [None, signal.SIGTERM])
+def test_a_helper_in_another_process_group_ends_with_the_simulation(tmp_path, number):
+    pids = tmp_path / "pids"
+    helper = "subprocess.Popen(['sleep', '600'], process_group=0)"
+    before = f"import subprocess, time; print({helper}.pid, file=open({str(pids)!r}, 'a'), flush=True)"
+    run_file = project(tmp_path, script(before=before, inside="time.sleep(600)" if number else ""))
+    program = "import fl, sys; fl.simulate(*sys.argv[1:], overrides={'run.rounds': 1})"
+    with subprocess.Popen([sys.executable, "-c", program, run_file, tmp_path / "journal"]) as simulation:
+        if number:
+            wait_until(lambda: pids.exists() and pids.read_text(), 120)
+            simulation.send_signal(number)
+    helpers = set(map(int, pids.read_text().split()))
+
+    def running():
+        return {it.pid for it in psutil.process_iter(["status"]) if it.info["status"] != psutil.STATUS_ZOMBIE}
+
+    wait_until(lambda: not helpers & running())
 
 
 def test_a_wrong_argument_ends_the_simulation_with_the_message_of_argparse(tmp_path, capsys):

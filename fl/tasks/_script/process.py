@@ -1,7 +1,7 @@
 """Starts a script, passes orders to its ranks, and notices when it fails or ends.
 
 Each launcher and each rank connects to a Unix socket in a private directory. A launcher sends only an exception.
-Closing its connection makes its watchdog kill its process group, which also happens if this process is killed.
+Closing its connection makes its watchdog kill its session, which also happens if this process is killed.
 """
 
 from __future__ import annotations

@@ -167,9 +167,9 @@ class ScriptTrainer(Trainer):
         }
 
         def ask(script: ScriptProcess, _: bool) -> Message | None:
-            return (
-                orders.evaluate(script, header, arrays, states.read(site)) if script.description.has_evaluate else None
-            )
+            if not script.description.has_evaluate:
+                return None
+            return orders.evaluate(script, header, arrays, states.read(site))
 
         result = self._with_script(site, ask)
         if result is None:

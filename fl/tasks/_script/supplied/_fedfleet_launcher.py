@@ -1,7 +1,7 @@
 """Runs a script as ``__main__``: ``python _fedfleet_launcher.py [--torchrun RANKS PORT] SCRIPT ARGUMENT…``.
 
 The launcher also seeds the libraries when they are imported, sends an uncaught exception to the site, and leaves a
-watchdog that ends the script's process group when the site's process is gone.
+watchdog that ends the script's session when the site closes the connection, or is gone.
 """
 
 from __future__ import annotations
@@ -61,10 +61,33 @@ class _Seeder:
 def _start_watchdog(site: socket.socket) -> None:
     if os.fork():
         return
+    os.setpgid(0, 0)  # so that it survives the site's kill of the script's group
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     with contextlib.suppress(OSError):
         site.recv(1)  # the site never writes to this connection
-    os.killpg(0, signal.SIGKILL)
+    killed = {os.getpid()}
+    while others := _session_members() - killed:  # again, because one may have started another
+        for pid in others:
+            with contextlib.suppress(OSError):
+                os.kill(pid, signal.SIGKILL)
+        killed |= others
+    os._exit(0)
+
+
+def _session_members() -> set[int]:
+    """Return the script's processes. A helper such as ninja gives its children process groups of their own."""
+    if os.path.isdir("/proc/self"):
+        names = os.listdir("/proc")
+    else:
+        import subprocess
+
+        names = subprocess.check_output(["/bin/ps", "-A", "-o", "pid="], text=True, start_new_session=True).split()
+    members = set()
+    for pid in map(int, filter(str.isdigit, names)):
+        with contextlib.suppress(OSError):
+            if pid and os.getsid(pid) == os.getsid(0):
+                members.add(pid)
+    return members
 
 
 def _describe(err: BaseException) -> dict[str, Any]:

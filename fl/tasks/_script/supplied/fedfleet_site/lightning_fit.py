@@ -192,6 +192,7 @@ class Adapter(Fit):
             "logged steps": parts.View(epoch_loop, ["_batches_that_stepped"]),
             "reloading": parts.View(self._loop, ["_last_train_dl_reload_epoch"]),
             "epoch's metrics": epoch_loop._results,
+            "logging": parts.View(trainer._logger_connector, ["_first_loop_iter", "_current_fx"]),
             "monitored metrics": trainer._logger_connector._callback_metrics,
         }
         if datamodule:
