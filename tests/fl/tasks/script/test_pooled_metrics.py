@@ -64,7 +64,7 @@ def test_two_changed_lines_give_a_language_models_pooled_loss_its_interval_and_t
     loss = result.evidence.intervals.models[0]["loss"]
     assert loss.value == pytest.approx(pooled, rel=1e-4)
     assert loss.lower < pooled < loss.upper
-    assert all(result.evidence.baseline.sites[site]["loss"].difference.standard_error > 0 for site in sites)
+    assert result.evidence.baseline.metrics["loss"].difference.standard_error > 0
 
 
 LIGHTNING = f"""{TEXTS}

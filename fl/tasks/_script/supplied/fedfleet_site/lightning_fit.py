@@ -33,7 +33,6 @@ class Adapter(Fit):
         self._module = getattr(options["model"], "_orig_mod", options["model"])
         self._check_strategy()
         self._set_up()
-        self._turn_off_checkpoints()
         self.weights = api.Weights(self._module)
         training = self._loop._data_source.dataloader()
         self.examples = length_of(training)
@@ -59,15 +58,15 @@ class Adapter(Fit):
         trainer._data_connector.attach_data(self._module, **data)
         trainer.strategy.connect(self._module)
         trainer._callback_connector._attach_model_callbacks()
-        trainer._callback_connector._attach_model_callbacks = do_nothing
+        self._turn_off_checkpoints()
         trainer.strategy.setup_environment()
         trainer._data_connector.prepare_data()
-        for source in (it for it in (trainer.datamodule, self._module) if it is not None):
-            source.setup(stage=trainer.state.fn)
-            vars(source).update(prepare_data=do_nothing, setup=do_nothing)
-        if self._library.utilities.model_helpers.is_overridden("configure_model", self._module):
-            self._module.configure_model()
-            vars(self._module).update(configure_model=do_nothing)
+        hooks = importlib.import_module(f"{self._package}.trainer.call")
+        for name in ("_call_setup_hook", "_call_configure_model"):
+            getattr(hooks, name, do_nothing)(trainer)  # the second is from Lightning 2.1
+            setattr(hooks, name, do_nothing)
+        trainer._callback_connector._attach_model_callbacks = do_nothing
+        trainer._data_connector.prepare_data = do_nothing
         trainer.precision_plugin.convert_module(self._module).to(trainer.strategy.root_device)
 
     def _turn_off_checkpoints(self) -> None:

@@ -112,6 +112,8 @@ def needs_trial(candidate: Any) -> bool:
         return False
     if _is_stock(candidate) or "accelerate" in api.packages_of(candidate):  # which wraps another one
         return False
+    if hasattr(type(candidate), "unscale_"):  # a gradient scaler, whose step is that of an optimiser
+        return False
     is_optimiser = hasattr(type(candidate), "zero_grad") or hasattr(type(candidate), "state_dict")
     return parts.is_optimiser(candidate) or (is_optimiser and not hasattr(candidate, "optimizer"))
 

@@ -83,4 +83,4 @@ data = {
 }[case.data]
 options = {"epochs": common.EPOCHS, "shuffle": False, "verbose": 0, "callbacks": callbacks}
 fit(net, **data, **options, validation_data=(common.held_x, common.held_y), examples=40)
-common.finish(net.get_weights(), net.predict(common.held_x, verbose=0))
+common.finish([array for array in net.get_weights() if array.dtype.kind == "f"], net.predict(common.held_x, verbose=0))

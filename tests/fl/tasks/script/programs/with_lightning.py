@@ -31,6 +31,8 @@ class Model(lightning.LightningModule):
         super().__init__()
         self.automatic_optimization = not is_manual
         self.validations = 0
+        if case.callback == "averaging":  # which copies the model before its setup
+            self.net = net
 
     def setup(self, stage):
         self.net = net
