@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import collections.abc
 import math
-from typing import Any, Callable, Iterable, Iterator, Mapping, NamedTuple
+from typing import Any, Callable, Iterator, Mapping, NamedTuple, Sequence
 
 import numpy as np
 
@@ -111,7 +111,7 @@ class Splitter:
         loss: float | None,
         candidates: list[Split],
         loss_alone: Callable[[int], float],
-        counts: Iterable[Any] = (),
+        counts: Sequence[Any] = (),
     ) -> list[Example]:
         """Return the examples of a batch.
 
@@ -125,9 +125,10 @@ class Splitter:
         outputs = candidates[0].outputs if len(candidates) == 1 else {}
         if loss is None:
             return _examples(Split.unknown(size, outputs)._replace(below_B=np.zeros(size)), is_exact=False)
-        chosen = next((candidate for candidate in candidates if candidate.gives(loss)), None)
-        if chosen:
-            return _examples(chosen, is_exact=True)
+        for candidate in candidates:
+            # Transformers may divide by the labels before their shift, which has one too many for each example.
+            if any(candidate._replace(below_B=below_B).gives(loss) for below_B in (candidate.below_B, *counts)):
+                return _examples(candidate, is_exact=True)
         denominators = [*(candidate.below_B for candidate in candidates), *counts, np.ones(size)]
         losses_B = self._losses_alone(size, loss_alone)
         tolerance = max([_TOLERANCE, *(candidate.tolerance for candidate in candidates)])
