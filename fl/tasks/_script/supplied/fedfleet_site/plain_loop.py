@@ -85,7 +85,7 @@ class _Loop:
         self._model_names = [name for name, value in visible.items() if value is weights.model]
         found = optimisers.search(weights)
         self._loaders = found.loaders
-        self._candidates = [*kept, *visible.values()]
+        self._candidates = [it for it in (*kept, *visible.values()) if optimisers.needs_trial(it)]
         listed = {f"keep {index}": value for index, value in enumerate(kept)}
         self._roots = {**listed, "variables": self._variables}
         for name, value in sorted(visible.items()):
