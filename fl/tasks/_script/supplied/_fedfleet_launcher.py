@@ -19,9 +19,9 @@ from importlib.machinery import ModuleSpec
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from fl.tasks._script.supplied.fedfleet_site import api, connection, seeds
+    from fl.tasks._script.supplied.fedfleet_site import api, connection, seeds, sessions
 else:
-    from fedfleet_site import api, connection, seeds  # first, so that the script cannot get another copy
+    from fedfleet_site import api, connection, seeds, sessions  # first, so that the script cannot get another copy
 
 MAX_FRAMES = 100
 MAX_TEXT_CHARS = 20_000
@@ -65,29 +65,8 @@ def _start_watchdog(site: socket.socket) -> None:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     with contextlib.suppress(OSError):
         site.recv(1)  # the site never writes to this connection
-    killed = {os.getpid()}
-    while others := _session_members() - killed:  # again, because one may have started another
-        for pid in others:
-            with contextlib.suppress(OSError):
-                os.kill(pid, signal.SIGKILL)
-        killed |= others
+    sessions.kill_others()
     os._exit(0)
-
-
-def _session_members() -> set[int]:
-    """Return the script's processes. A helper such as ninja gives its children process groups of their own."""
-    if os.path.isdir("/proc/self"):
-        names = os.listdir("/proc")
-    else:
-        import subprocess
-
-        names = subprocess.check_output(["/bin/ps", "-A", "-o", "pid="], text=True, start_new_session=True).split()
-    members = set()
-    for pid in map(int, filter(str.isdigit, names)):
-        with contextlib.suppress(OSError):
-            if pid and os.getsid(pid) == os.getsid(0):
-                members.add(pid)
-    return members
 
 
 def _describe(err: BaseException) -> dict[str, Any]:

@@ -40,6 +40,7 @@ PROBLEMS = {
     "changed": "the script has other objects than in an earlier round; build the same ones at each start",
     "optimiser_copy": "the optimiser overwrites the global model with its own copy of the weights; use one without",
     "layer_copy": "a layer has its own copy of a tensor that the run has changed; compute from the tensor itself",
+    "adapted": "a layer has adapted to one site's data, which the run's model would lack; pass its vocabulary or bins",
     "empty": "the training data has no batch left; pass a loader or a dataset that can be read again",
     "evaluate": 'evaluate must return a dictionary, such as {"loss": loss, "examples": len(dataset)}',
     "metric": "a metric is neither a number nor a pair of sums; return each number under a name of its own",

@@ -275,10 +275,15 @@ def test_a_keras_scaler_follows_the_global_model_and_the_file(make_site):
     ("old", "new", "problem"),
     [
         ("verbose=0", "callbacks=[keras.callbacks.EarlyStopping()]", "stopping"),
+        (
+            "[keras.Input((3,)), ",
+            "[keras.Input((3,)), (bins := layers.Discretization(num_bins=4), bins.adapt(x))[0], ",
+            "adapted",
+        ),
         ("net.compile(optimiser", 'net.compile("ftrl"', "optimiser_copy"),
     ],
 )
-def test_keras_is_refused_early_stopping_and_an_optimiser_that_ignores_the_weights(make_site, old, new, problem):
+def test_keras_is_refused_what_would_differ_between_the_sites(make_site, old, new, problem):
     site = make_site(KERAS.replace("BACKEND_NAME", "torch").replace(old, new), environment="own")
     initial = site.ask(Initialise())
     failure = initial.failure or site.ask(Train(), initial.arrays, number=1).failure

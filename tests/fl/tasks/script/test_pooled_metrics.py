@@ -86,6 +86,10 @@ class Model(lightning.LightningModule):
         self.log("val_loss", LOSS)
         self.count.update(len(batch))
         self.log_dict(dict(val_count=self.count, val_length=(batch > 0).sum(1).float().mean()))
+        self.log("val_largest", float(len(batch)), reduce_fx="max")
+    def on_validation_epoch_end(self):
+        print(self.trainer.callback_metrics["val_loss"])
+        self.count.reset()
     def configure_optimizers(self):
         return torch.optim.SGD(self.parameters(), 0.1)
 
@@ -94,8 +98,9 @@ fit(lightning.Trainer(logger=False), Model(), loader, loader)
 """
 
 
-def token_losses(table):
+def token_losses(table, unpadded=0):
     tokens = torch.from_numpy(texts(11, 9))
+    tokens[:unpadded] = 1
     logits = torch.from_numpy(table)[tokens[:, :-1]].transpose(1, 2)
     return functional.cross_entropy(logits, tokens[:, 1:], reduction="none")[tokens[:, 1:] > 0]
 
@@ -115,9 +120,10 @@ def test_lightnings_loss_is_a_ratio_of_tokens_and_its_other_metrics_are_means_ov
     for _ in range(2):
         reply = site.succeed(Evaluate(), model)
         length = (texts(11, 9) > 0).sum(1).mean()
-        assert reply.metrics == pytest.approx({"loss": losses.mean().item(), "count": 11, "length": length}, rel=1e-5)
+        others = {"count": 11, "length": length, "largest": 4}
+        assert reply.metrics == pytest.approx({"loss": losses.mean().item(), **others}, rel=1e-5)
         sums = {"loss/above": losses.sum().item(), "loss/below": len(losses)}
-        assert reply.sums == pytest.approx({**sums, "count/site_mean": 1, "length/site_mean": 1}, rel=1e-5)
+        assert reply.sums == pytest.approx(sums | {f"{name}/site_mean": 1 for name in others}, rel=1e-5)
 
 
 KERAS = f"""{TEXTS}
@@ -127,6 +133,7 @@ import keras
 from fedfleet_script import fit
 
 tokens = texts(11, 9)
+tokens[:4] = 1  # so that the first batch has no padding
 net = keras.Sequential([keras.Input((11,)), keras.layers.Embedding(10, 10)])
 net.compile("sgd", keras.losses.SparseCategoricalCrossentropy(from_logits=True, ignore_class=0))
 fit(net, tokens[:, :-1], tokens[:, 1:], 4, validation_data=(tokens[:, :-1], tokens[:, 1:]))
@@ -138,6 +145,6 @@ def test_kerass_loss_is_a_ratio_of_tokens(make_site, monkeypatch):
     monkeypatch.setenv("FEDFLEET_ENVIRONMENT_OWN", str(peers.python("keras")))
     site = make_site(KERAS, environment="own")
     model = {name: 50 * array for name, array in site.succeed(Initialise()).arrays.items()}
-    losses = token_losses(*model.values())
+    losses = token_losses(*model.values(), unpadded=4)
     sums = site.succeed(Evaluate(), model).sums
     assert sums == pytest.approx({"loss/above": losses.sum().item(), "loss/below": len(losses)}, rel=1e-5)

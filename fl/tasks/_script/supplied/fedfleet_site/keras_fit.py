@@ -48,6 +48,7 @@ class Adapter(Fit):
         self._logs: Mapping[str, Any] = {}
 
     def call(self, used_batches: int) -> None:
+        self.position.watch(self.loader())  # before Keras calls its on_epoch_end for the first time
         hook = self._library.callbacks.LambdaCallback
         before = hook(on_epoch_begin=self._on_epoch_begin)
         after = hook(on_epoch_end=self._on_epoch_end, on_train_end=lambda logs=None: self.at_end())
@@ -58,11 +59,15 @@ class Adapter(Fit):
     def _on_epoch_begin(self, *_: object, **__: object) -> None:
         is_first = not self.has_started
         self.at_epoch()
-        if is_first and self._options.get("steps_per_epoch"):
+        if is_first and (self._options.get("steps_per_epoch") or self._is_pipeline()):
             self._skip_epochs(_local_of_caller("epoch_iterator"))
 
     def _on_epoch_end(self, _: int, logs: Mapping[str, Any]) -> None:
         self._logs = logs
+
+    def _is_pipeline(self) -> bool:
+        """Whether the data is a ``tf.data.Dataset``, whose order follows from the number of its earlier iterators."""
+        return hasattr(self._library, "ops") and hasattr(self._options.get("x"), "as_numpy_iterator")
 
     def _skip_epochs(self, iterator: Any) -> None:
         backend = self._library.backend.backend()
@@ -74,12 +79,13 @@ class Adapter(Fit):
         fetches = {"tensorflow": iterator.steps_per_execution, "jax": 1}.get(backend, 0)  # the others have fetched
         for _ in range(self.epoch):
             with iterator.catch_stop_iteration():
-                for *_, batches in iterator:
-                    for _ in range(fetches):
+                reads_all = iterator.steps_per_epoch or not iterator.num_batches
+                for step, *_, batches in iterator:
+                    for _ in range(fetches if reads_all or not step else 0):
                         next(batches)
 
     def loader(self) -> Any:
-        return None if self._options.get("steps_per_epoch") else self._options.get("x")
+        return None if self._options.get("steps_per_epoch") or self._is_pipeline() else self._options.get("x")
 
     def steppers(self) -> list[Any]:
         return [self.model.optimizer]

@@ -17,7 +17,7 @@ _OF_TARGETS = ("mean_squared_error", "mean_absolute_error", "huber", "log_cosh")
 
 
 class Validation:
-    """The evaluation of one model. Its first batch shows how the loss can be split."""
+    """The evaluation of one model. Unless it has sequences, its first batch shows how the loss can be split."""
 
     def __init__(self, keras: Any, model: Any, batch_size: int) -> None:
         self._keras = keras
@@ -40,7 +40,8 @@ class Validation:
                 loss = float(np.sum(candidates[0].above_B) / np.sum(candidates[0].below_B))
             else:
                 loss = self._loss(chunk)
-                is_proven = bool(candidates) and candidates[0].gives(loss)
+                # A mask may appear only in a later batch of sequences.
+                is_proven = bool(candidates) and outputs.ndim <= 2 and candidates[0].gives(loss)
 
             def loss_alone(index: int, chunk: Any = chunk, size: int = size) -> float:
                 return self._loss(_part(chunk, index, index + 1, size))
@@ -56,6 +57,7 @@ class Validation:
         unpack = self._keras.utils.unpack_x_y_sample_weight
         if isinstance(data, (tuple, list)):
             size = examples.size_of(data) or 0
+            data = _without_frames(data)
             end = min(size, max_batches * self._batch_size) if max_batches else size
             start = 0
             while start < end:
@@ -123,6 +125,14 @@ class Validation:
         ignored = getattr(self._model.loss, "_fn_kwargs", {}).get("ignore_class")
         masked = examples.token_counts(x, size, 0)[1:]
         return masked if ignored is None else [*examples.token_counts(y, size, ignored)[1:], *masked]
+
+
+def _without_frames(data: Any) -> Any:
+    if isinstance(data, dict):
+        return {name: _without_frames(part) for name, part in data.items()}
+    if isinstance(data, (list, tuple)):
+        return type(data)(map(_without_frames, data))
+    return data.to_numpy() if hasattr(data, "iloc") else data
 
 
 def _part(chunk: tuple[Any, Any, Any], start: int, stop: int, size: int) -> tuple[Any, Any, Any]:

@@ -12,11 +12,10 @@ import os
 import sys
 from typing import Any, Callable, Iterator, Mapping
 
-from . import api, parts
+from . import api, examples, parts
 from .fitting import Fit, do_nothing, length_of, patched
 from .lightning_validation import Validation, count_batches
 
-_TRAINING_LOSSES = ("train_loss", "train/loss", "loss")
 _OUTPUT_CALLBACKS = ("ProgressBar", "ModelSummary", "LearningRateMonitor", "DeviceStatsMonitor", "ThroughputMonitor")
 
 
@@ -37,6 +36,8 @@ class Adapter(Fit):
         training = self._loop._data_source.dataloader()
         self.examples = length_of(training)
         self._set_limits(training)
+        self._loss: Any = 0.0
+        self._trained = 0
 
     def _check_strategy(self) -> None:
         strategies = self._library.strategies
@@ -108,6 +109,7 @@ class Adapter(Fit):
         begin_epoch = loop.on_advance_start
         end_training = loop.on_run_end
         advance = epoch_loop.advance
+        training_step = self.trainer.strategy.training_step
 
         def on_advance_start() -> None:
             is_first = not self.has_started
@@ -126,8 +128,18 @@ class Adapter(Fit):
             self.at_step(epoch_loop.batch_progress.current.ready)
             advance(*arguments)
 
+        def summed_step(batch: Any, *arguments: Any, **options: Any) -> Any:
+            output = training_step(batch, *arguments, **options)
+            loss = output.get("loss") if isinstance(output, Mapping) else output
+            if api.is_tensor(loss):
+                size = examples.size_of(batch) or 1
+                self._loss += size * loss.detach().float().mean()
+                self._trained += size
+            return output
+
         vars(loop).update(on_advance_start=on_advance_start, on_run_end=on_run_end)
         vars(epoch_loop).update(advance=next_batch)
+        vars(self.trainer.strategy).update(training_step=summed_step)
 
     def _continue_epoch(self) -> None:
         epoch_loop = self._loop.epoch_loop
@@ -205,8 +217,10 @@ class Adapter(Fit):
         return {"trainer": self.trainer, "strategy": self.trainer.strategy, **named}
 
     def training_metrics(self) -> dict[str, Any]:
-        logged = self.trainer.callback_metrics
-        return next(({"loss": logged[name]} for name in _TRAINING_LOSSES if name in logged), {})
+        metrics = {"loss": self._loss / self._trained} if self._trained else {}
+        self._loss = 0.0
+        self._trained = 0
+        return metrics
 
     def evaluation(self) -> Callable[[], Mapping[str, Any]] | None:
         source = self._loop.epoch_loop.val_loop._data_source

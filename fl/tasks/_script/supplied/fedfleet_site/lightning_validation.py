@@ -11,6 +11,7 @@ import itertools
 import math
 from typing import Any, Mapping
 
+import numpy as np
 import torch
 
 from . import api, examples, memory, parts, torch_losses
@@ -35,6 +36,18 @@ def _short(name: str) -> str:
     return next((name[len(prefix) :] for prefix in _PREFIXES if name.startswith(prefix)), name)
 
 
+def _loss_in(logged: Mapping[str, Any]) -> Any:
+    return next((value for name, value in logged.items() if _short(name) == "loss"), None)
+
+
+def _reduced(pairs: list[tuple[float, int]], reduction: str) -> float:
+    """Combine the values of batches, each with its size."""
+    values, sizes = zip(*pairs)
+    if reduction in ("sum", "min", "max"):
+        return float(getattr(np, reduction)(values))
+    return float(np.average(values, weights=sizes))
+
+
 class Validation:
     """One evaluation."""
 
@@ -43,34 +56,37 @@ class Validation:
         self._weights = weights
         self._module = weights.module
         self._logged: dict[str, Any] = {}
+        self._reductions: dict[str, str] = {}
 
     def run(self, loader: Any) -> Mapping[str, Any]:
         """Return what ``evaluate`` would."""
         module = self._module
         limit = count_batches(loader, self._trainer.limit_val_batches)
-        stage = patched(self._trainer.state, stage=None)
-        with torch.no_grad(), patched(module, log=self._log), stage:
+        loop = self._trainer.fit_loop.epoch_loop.val_loop
+        no_results = patched(loop, _results=type(loop._results)(training=False))
+        with torch.no_grad(), patched(module, log=self._log), patched(self._trainer.state, stage=None), no_results:
             self._trainer.validating = True
             module.on_validation_model_eval()
             module.on_validation_start()
             module.on_validation_epoch_start()
             found, metrics = self._steps(itertools.islice(loader, None if limit == math.inf else int(limit)))
+            self._trainer.callback_metrics.update({name: torch.as_tensor(value) for name, value in metrics.items()})
             self._logged = {}
             module.on_validation_epoch_end()
+            metrics.update({name: it.compute() if parts.is_module(it) else it for name, it in self._logged.items()})
+            self._trainer.callback_metrics.update({name: torch.as_tensor(value) for name, value in metrics.items()})
             module.on_validation_end()
-            metrics.update(self._logged)
-            computed = {name: it.compute() if parts.is_module(it) else it for name, it in metrics.items()}
-        return examples.result_of(found, computed)
+        return examples.result_of(found, {_short(name): value for name, value in metrics.items()})
 
-    def _log(self, name: str, value: Any, *_: object, **__: object) -> None:
-        self._logged[_short(name)] = value
+    def _log(self, name: str, value: Any, *_: object, reduce_fx: Any = "mean", **__: object) -> None:
+        self._logged[name] = value
+        self._reductions[name] = getattr(reduce_fx, "__name__", reduce_fx)
 
     def _steps(self, batches: Any) -> tuple[list[examples.Example], dict[str, Any]]:
-        """Return the examples, and the means or the ``torchmetrics`` objects that the steps have logged."""
+        """Return the examples, and the values that the steps have logged, for the whole set."""
         splitter = examples.Splitter()
         found: list[examples.Example] = []
-        sums: dict[str, float] = collections.defaultdict(float)
-        counts: dict[str, int] = collections.defaultdict(int)
+        values = collections.defaultdict(list)
         objects = {}
         for index, loaded in enumerate(batches):
             batch = self._module._on_before_batch_transfer(self._trainer.precision_plugin.convert_input(loaded))
@@ -80,14 +96,14 @@ class Validation:
             with torch_losses.Recorder(size) as recorder:
                 output, logged = self._step(batch, index)
             self._module.on_validation_batch_end(output, batch, index)
-            found += self._split(splitter, batch, index, size, logged.get("loss"), recorder.splits)
+            found += self._split(splitter, batch, index, size, _loss_in(logged), recorder.splits)
             for name, value in logged.items():
-                if parts.is_module(value):
+                if parts.is_module(value):  # of torchmetrics
                     objects[name] = value
                 else:
-                    sums[name] += size * api.as_number(value, name)
-                    counts[name] += size
-        return found, {**{name: total / counts[name] for name, total in sums.items()}, **objects}
+                    values[name].append((api.as_number(value, name), size))
+        reduced = {name: _reduced(pairs, self._reductions[name]) for name, pairs in values.items()}
+        return found, {**reduced, **{name: metric.compute() for name, metric in objects.items()}}
 
     def _step(self, batch: Any, index: int) -> tuple[Any, dict[str, Any]]:
         step = self._module.validation_step
@@ -113,7 +129,7 @@ class Validation:
         def loss_alone(number: int) -> float:
             if not before:  # a step may add to metrics and lists
                 before.append(memory.objects_of(self._weights, {}, {"trainer": self._trainer}, rewinds=True))
-            return float(self._step(examples.part_of(batch, number, number + 1, size), index)[1]["loss"])
+            return float(_loss_in(self._step(examples.part_of(batch, number, number + 1, size), index)[1]))
 
         labels = batch.get("labels") if isinstance(batch, Mapping) else None
         counts = examples.token_counts(labels, size)

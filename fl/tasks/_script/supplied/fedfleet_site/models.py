@@ -74,6 +74,13 @@ def _layers(weights: api.Weights) -> list[Any]:
     return [] if isinstance(weights.model, dict) else list(weights.model._flatten_layers())
 
 
+def has_adapted_layer(weights: api.Weights) -> bool:
+    """Whether a layer of Keras has taken a vocabulary or bins from the data, and keeps them outside its weights."""
+    layers = [layer for layer in _layers(weights) if parts.is_layer(layer) and hasattr(layer, "adapt")]
+    has_bins = any(getattr(layer, "num_bins", None) for layer in layers)
+    return has_bins or not all(getattr(layer, "_has_input_vocabulary", True) for layer in layers)
+
+
 def _content(array: Any) -> bytes:
     block = api.block_of(array, as_float32=True)
     return bytes(block.data)

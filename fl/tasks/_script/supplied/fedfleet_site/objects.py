@@ -171,7 +171,7 @@ class Array(Node):
         self.array = array
         self._is_shared = is_shared
         self._is_kept = is_kept
-        self.digest = None if is_shared or is_kept else _digest(array)
+        self.digest = None if is_shared or is_kept else digest_of(array)
         self._copy = _copy_of(array) if is_copied and not is_shared else None
         self._is_leaf = api.is_tensor(array) and array.is_leaf
         self.requires_grad = self._is_leaf and array.requires_grad
@@ -183,7 +183,7 @@ class Array(Node):
     def _has_other_values(self, since: Any) -> bool:
         if self._is_shared:
             return False
-        return self._is_kept or not since or not since.digest == self.digest == _digest(self.array)
+        return self._is_kept or not since or not since.digest == self.digest == digest_of(self.array)
 
     def change(self, since: Any) -> Change:
         change = {}
@@ -212,7 +212,7 @@ class Array(Node):
             return True
         if self._copy is not None:
             _assign(self.array, self._copy)
-            self.digest = self.digest and _digest(self.array)
+            self.digest = self.digest and digest_of(self.array)
         return self._copy is not None
 
 
@@ -232,7 +232,7 @@ def _assign(array: Any, values: Any) -> None:
         array.data = values.to(array.device, copy=True)
 
 
-def _digest(array: Any) -> object:
+def digest_of(array: Any) -> object:
     """Return a value that changes with an array. A tensor's version misses a write through ``data``."""
     if not api.is_tensor(array):
         return array.shape, zlib.crc32(array.flat[:: 1 + array.size // _SAMPLE].tobytes())

@@ -1,14 +1,15 @@
 """Continues data where an earlier process stopped.
 
 An iterator cannot be stored, so a new process opens the same pass again, and reads past the batches that were used. For
-that to give the same batches, the pass has generators of its own, and the counters and generators inside the data are
-those of its start. Data that can be read only once is read past all earlier passes too.
+that to give the same batches, the pass has generators of its own, and what has changed inside the data is
+as at its start. Data that can be read only once is read past all earlier passes too.
 """
 
 from __future__ import annotations
 
 import collections
 import collections.abc
+import copy
 import gc
 import io
 import itertools
@@ -17,9 +18,11 @@ import types
 from typing import Any, Callable, Iterable, Iterator
 
 from . import api, parts, seeds
+from .objects import digest_of
 
 _MAX_DEPTH = 6
 _MAX_PARTS = 100
+_SAMPLE = 100_000
 
 streams: list[Stream] = []
 """Those that the script has created before its loop."""
@@ -47,6 +50,17 @@ def _attributes(part: Any) -> dict[str, Any]:
     is_own = bool(parts.own_methods(type(part)))
     attributes = getattr(part, "__dict__", {}).items()
     return {name: value for name, value in attributes if (is_own or name[0] != "_") and name != "gradient_state"}
+
+
+def _summary(part: Any, value: Any) -> Any:
+    """Return a number itself, a digest for an array or a list of numbers in the project's own class, and else None."""
+    if parts.is_count(value):
+        return value
+    if not parts.own_methods(type(part)) or type(value).__name__ == "memmap":
+        return None
+    if isinstance(value, list) and value and parts.is_count(value[0]) and parts.is_count(value[-1]):
+        return len(value), hash(tuple(filter(parts.is_count, value[:: 1 + len(value) // _SAMPLE])))
+    return digest_of(value) if parts.is_array(value) and str(value.dtype) != "object" else None
 
 
 def _is_generator(part: Any) -> bool:
@@ -78,8 +92,8 @@ class Position:
         self._data = data
         for path, part in _parts_of(data):
             for name, value in _attributes(part).items():
-                if parts.is_count(value):
-                    self._built.setdefault(f"{path}.{name}", value)
+                if f"{path}.{name}" not in self._built:
+                    self._built[f"{path}.{name}"] = _summary(part, value)
 
     def open(self, start: Callable[[], Iterator[Any]]) -> Iterator[Any]:
         """Start a pass, or continue the one that was restored."""
@@ -120,18 +134,23 @@ class Position:
             if _is_generator(part) and path in self._at_start:
                 parts.accessors_of(part).set(self._at_start[path])  # type: ignore[union-attr]
             for name in _attributes(part):
-                if f"{path}.{name}" in self._built:
-                    vars(part)[name] = self._at_start.get(f"{path}.{name}", self._built[f"{path}.{name}"])
+                built = self._built.get(f"{path}.{name}")
+                origin, value = self._at_start.get(f"{path}.{name}", (None, None))
+                if origin is not None and origin == built:  # or else the site's data has changed since
+                    vars(part)[name] = copy.deepcopy(value)
+                elif parts.is_count(built):
+                    vars(part)[name] = built
 
     def _inner_state(self) -> dict[str, Any]:
-        """Return the data's generators, and its numbers that have changed. Records are never stored."""
-        state = {}
+        """Return the data's generators, and its numbers and arrays that have changed, each with what it was."""
+        state: dict[str, Any] = {}
         for path, part in _parts_of(self._data):
             if _is_generator(part):
                 state[path] = parts.accessors_of(part).get()  # type: ignore[union-attr]
             for name, value in _attributes(part).items():
-                if parts.is_count(value) and self._built.get(f"{path}.{name}", value) != value:
-                    state[f"{path}.{name}"] = value
+                built = self._built.get(f"{path}.{name}")
+                if built is not None and _summary(part, value) not in (built, None):
+                    state[f"{path}.{name}"] = built, copy.deepcopy(value)
         return state
 
 

@@ -70,6 +70,8 @@ class Session:
             "has_evaluate": evaluate is not None,
             **facts,
         }
+        if models.has_adapted_layer(weights):
+            self._description["problem"] = "adapted"
 
     def connect(self) -> None:
         """Tell the site that the script has reached its loop."""

@@ -2,6 +2,7 @@ import itertools
 import os
 
 import common
+import numpy as np
 from common import case, x, y
 from fedfleet_script import fit
 
@@ -29,16 +30,18 @@ class Batches(keras.utils.PyDataset):
     def __init__(self):
         super().__init__()
         self.shift = 0
+        self.order = np.arange(40)
 
     def __len__(self):
         return 4
 
     def __getitem__(self, index):
         start = 8 * index + self.shift
-        return x[start : start + 8], y[start : start + 8]
+        return x[self.order[start : start + 8]], y[self.order[start : start + 8]]
 
     def on_epoch_end(self):
         self.shift = (self.shift + 1) % 8
+        self.order[:] = self.order * 7 % 40
 
 
 class Shrinking(keras.callbacks.Callback):
