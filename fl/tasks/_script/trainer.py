@@ -140,7 +140,9 @@ class ScriptTrainer(Trainer):
         has_written = result.header.get("has_written")  # unknown for a model that does not count its writes
         may_be_right = has_written or (has_written is None and site.round > 1) or not work.training.learning_rate
         if result.header.get("lacks_keep") and not work.is_private:
-            data_warnings.refuse(LACKS_KEEP, public=LACKS_KEEP, hint="pass keep=[optimiser, scheduler] to rounds")
+            data_warnings.refuse(
+                LACKS_KEEP, public=LACKS_KEEP, hint="build it before the loop, and leave run.site_state on"
+            )
         if result.header.get("has_stale_rate"):
             data_warnings.refuse(STALE_RATE, public=STALE_RATE, hint="read it in each epoch", key="training.schedule")
         if is_zero and site.round > 1 and has_written is None and not work.is_private:

@@ -54,6 +54,7 @@ GRIDS = {
         "schedule": ["by step", "by epoch", "plateau"],
         "callback": ["none", "shrinking"],
         "steps_per_execution": [1, 1, 2],
+        "shuffles": [True, True, True, False],
     },
 }
 

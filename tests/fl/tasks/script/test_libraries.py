@@ -211,9 +211,16 @@ def test_site_level_privacy_gives_a_frozen_parameter_no_noise(make_site):
     assert names == ("1.weight", "1.bias", "3.weight", "3.bias")
 
 
-def test_an_optimiser_that_is_not_kept_is_refused(make_site):
-    site = make_site(TORCH.replace("keep=[optimiser, *schedules, None], ", ""))
-    assert "pass keep=" in site.ask(Train(), site.succeed(Initialise()).arrays, number=1).failure.reason
+def test_an_optimiser_that_the_loop_builds_once_must_be_kept(make_site):
+    loop = """
+optimiser = None
+for _ in rounds(net, examples=40):
+    optimiser = optimiser or torch.optim.SGD(net.parameters(), 0.1, momentum=0.9)
+    nn.functional.cross_entropy(net(x), y).backward()
+    optimiser.step()
+"""
+    site = make_site(TORCH_HEAD + loop)
+    assert "before the loop" in site.ask(Train(), site.run(1), number=2).failure.reason
 
 
 def test_an_optimiser_without_memory_or_of_one_epoch_needs_no_keep(make_site):

@@ -74,13 +74,15 @@ def part_of(batch: Any, start: int, stop: int, size: int) -> Any:
     if isinstance(batch, collections.abc.Mapping):
         return {name: part_of(part, start, stop, size) for name, part in batch.items()}
     if isinstance(batch, (list, tuple)):
-        if len(batch) == size and not any(
-            len(getattr(leaf, "shape", ())) and len(leaf) == size for leaf in _leaves(batch)
-        ):
+        if len(batch) == size and not any(_has_rows(leaf, size) for leaf in _leaves(batch)):
             return batch[start:stop]
         pieces = [part_of(part, start, stop, size) for part in batch]
         return type(batch)(*pieces) if hasattr(batch, "_fields") else type(batch)(pieces)
-    return batch[start:stop] if len(getattr(batch, "shape", ())) and batch.shape[0] == size else batch
+    return batch[start:stop] if _has_rows(batch, size) else batch
+
+
+def _has_rows(value: Any, size: int) -> bool:
+    return tuple(getattr(value, "shape", ()))[:1] == (size,)
 
 
 def as_array(value: Any) -> Any:

@@ -61,6 +61,10 @@ class Adapter(Fit):
         self.at_epoch()
         if is_first and (self._options.get("steps_per_epoch") or self._is_pipeline()):
             self._skip_epochs(_local_of_caller("epoch_iterator"))
+        elif is_first and hasattr(self._library, "ops"):
+            adapter = _local_of_caller("epoch_iterator").data_adapter
+            if hasattr(adapter, "_epoch"):  # which seeds its shuffle, and ignores initial_epoch
+                adapter._epoch += self.epoch + self.unstored_epochs()
 
     def _on_epoch_end(self, _: int, logs: Mapping[str, Any]) -> None:
         self._logs = logs

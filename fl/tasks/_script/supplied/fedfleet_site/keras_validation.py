@@ -1,18 +1,19 @@
 """Evaluates a Keras model for each example.
 
-Shape letters: B examples of a chunk, which has as many batches as a bound on its outputs allows.
+Shape letters: B examples of a chunk, which has as many batches as a bound on its inputs and outputs allows.
 """
 
 from __future__ import annotations
 
 import itertools
+import math
 from typing import Any, Iterator, Mapping
 
 import numpy as np
 
 from . import api, examples
 
-_MAX_OUTPUTS = 1 << 22
+_MAX_VALUES = 1 << 22
 _OF_TARGETS = ("mean_squared_error", "mean_absolute_error", "huber", "log_cosh")
 
 
@@ -48,7 +49,8 @@ class Validation:
 
             found += splitter.split(size, loss, candidates, loss_alone, self._token_counts(*chunk[:2], size))
             if is_proven and isinstance(data, (tuple, list)):
-                self._chunk_size = max(self._batch_size, _MAX_OUTPUTS * size // max(1, np.size(outputs)))
+                values = np.size(outputs) + math.prod(getattr(chunk[0], "shape", ()))
+                self._chunk_size = max(self._batch_size, _MAX_VALUES * size // max(1, values))
         metrics = self._metrics(data, max_batches)
         self._model.reset_metrics()
         return examples.result_of(found, metrics)
@@ -57,12 +59,11 @@ class Validation:
         unpack = self._keras.utils.unpack_x_y_sample_weight
         if isinstance(data, (tuple, list)):
             size = examples.size_of(data) or 0
-            data = _without_frames(data)
             end = min(size, max_batches * self._batch_size) if max_batches else size
             start = 0
             while start < end:
                 stop = min(end, start + self._chunk_size)
-                yield _part(unpack(tuple(data)), start, stop, size)
+                yield _as_arrays(_part(unpack(tuple(data)), start, stop, size))
                 start = stop
             return
         is_indexed = api.is_keras(data) and hasattr(data, "__getitem__") and not hasattr(data, "__iter__")
@@ -127,11 +128,14 @@ class Validation:
         return masked if ignored is None else [*examples.token_counts(y, size, ignored)[1:], *masked]
 
 
-def _without_frames(data: Any) -> Any:
+def _as_arrays(data: Any) -> Any:
+    """Convert data frames and sparse matrices, which the methods for single batches do not accept."""
     if isinstance(data, dict):
-        return {name: _without_frames(part) for name, part in data.items()}
+        return {name: _as_arrays(part) for name, part in data.items()}
     if isinstance(data, (list, tuple)):
-        return type(data)(map(_without_frames, data))
+        return type(data)(map(_as_arrays, data))
+    if hasattr(data, "tocsr"):
+        return data.toarray()
     return data.to_numpy() if hasattr(data, "iloc") else data
 
 

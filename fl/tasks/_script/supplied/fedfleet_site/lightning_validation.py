@@ -56,6 +56,7 @@ class Validation:
         self._weights = weights
         self._module = weights.module
         self._logged: dict[str, Any] = {}
+        self._sizes: dict[str, int | None] = {}
         self._reductions: dict[str, str] = {}
 
     def run(self, loader: Any) -> Mapping[str, Any]:
@@ -78,8 +79,11 @@ class Validation:
             module.on_validation_end()
         return examples.result_of(found, {_short(name): value for name, value in metrics.items()})
 
-    def _log(self, name: str, value: Any, *_: object, reduce_fx: Any = "mean", **__: object) -> None:
+    def _log(
+        self, name: str, value: Any, *_: object, reduce_fx: Any = "mean", batch_size: int | None = None, **__: object
+    ) -> None:
         self._logged[name] = value
+        self._sizes[name] = batch_size
         self._reductions[name] = getattr(reduce_fx, "__name__", reduce_fx)
 
     def _steps(self, batches: Any) -> tuple[list[examples.Example], dict[str, Any]]:
@@ -101,7 +105,7 @@ class Validation:
                 if parts.is_module(value):  # of torchmetrics
                     objects[name] = value
                 else:
-                    values[name].append((api.as_number(value, name), size))
+                    values[name].append((api.as_number(value, name), self._sizes[name] or size))
         reduced = {name: _reduced(pairs, self._reductions[name]) for name, pairs in values.items()}
         return found, {**reduced, **{name: metric.compute() for name, metric in objects.items()}}
 

@@ -3,6 +3,7 @@ import os
 
 import common
 import numpy as np
+import pandas
 from common import case, x, y
 from fedfleet_script import fit
 
@@ -84,6 +85,12 @@ data = {
     "generator": {"x": generate(), "steps_per_epoch": 4},
     "dataset": {"x": Batches()},
 }[case.data]
-options = {"epochs": common.EPOCHS, "shuffle": False, "verbose": 0, "callbacks": callbacks}
-fit(net, **data, **options, validation_data=(common.held_x, common.held_y), examples=40)
+held_x = pandas.DataFrame(common.held_x) if case.shuffles else common.held_x
+options = {
+    "epochs": common.EPOCHS,
+    "shuffle": case.data != "generator" and case.shuffles,
+    "verbose": 0,
+    "callbacks": callbacks,
+}
+fit(net, **data, **options, validation_data=(held_x, common.held_y), examples=40)
 common.finish([array for array in net.get_weights() if array.dtype.kind == "f"], net.predict(common.held_x, verbose=0))
