@@ -22,6 +22,7 @@ import numpy.typing as npt
 from fl.system._file_errors import writing
 from fl.system._handles import open_descriptor
 from fl.system.files import sync_directory
+from fl.system.portable import _descriptor_path
 
 LARGE_BYTES = 16 << 20
 """Less than this stays in memory."""
@@ -99,8 +100,8 @@ class Draft:
             if sync:
                 os.fsync(self._descriptor)
             with open_descriptor(path.parent, os.O_RDONLY | os.O_DIRECTORY) as directory:
-                try:  # without a directory's descriptor, Python would not follow the link in /proc
-                    os.link(f"/proc/self/fd/{self._descriptor}", part.name, dst_dir_fd=directory)
+                try:  # without a directory's descriptor, Python would not follow that link
+                    os.link(_descriptor_path(self._descriptor), part.name, dst_dir_fd=directory)
                 except OSError:
                     return False
             part.replace(path)

@@ -102,6 +102,7 @@ def launch_of(command: Command, path: str, directory: Path, site: Site) -> Launc
         "PATH": os.pathsep.join([*map(str, programs), os.environ.get("PATH", os.defpath)]),
         "PYTHONPATH": os.pathsep.join(map(str, import_path)),
         fedfleet_script.SETTINGS_VARIABLE: json.dumps(settings),
+        fedfleet_script.PIPELINE_SEED_VARIABLE: str(_pipeline_seed(site)),
     }
     return Launch(
         interpreter=interpreter,
@@ -110,6 +111,12 @@ def launch_of(command: Command, path: str, directory: Path, site: Site) -> Launc
         variables=variables,
         ranks=_ranks.allowed_size() if command.torchrun else None,
     )
+
+
+def _pipeline_seed(site: Site) -> int:
+    """Return TensorFlow's first seed. It decides a split, and also any noise that a pipeline adds during training."""
+    key = site._run_secret and fedfleet_generators.subkey(site._run_secret, "TensorFlow's pipelines")
+    return int.from_bytes(key[:7])
 
 
 def _placeholders(command: Command, site: Site, total_epochs: int) -> dict[str, str]:

@@ -16,7 +16,7 @@ import sys
 import traceback
 import types
 from importlib.machinery import ModuleSpec
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Callable
 
 if TYPE_CHECKING:
     from fl.tasks._script.supplied.fedfleet_site import api, connection, seeds, sessions
@@ -26,7 +26,11 @@ else:
 MAX_FRAMES = 100
 MAX_TEXT_CHARS = 20_000
 
-_SEEDERS = {"numpy.random": "seed", "torch": "manual_seed"}
+_SEEDERS: dict[str, Callable[[Any], object]] = {
+    "numpy.random": lambda module: module.seed(0),
+    "torch": lambda module: module.manual_seed(0),
+    "tensorflow": lambda module: module.random.set_seed(int(os.environ[api.PIPELINE_SEED_VARIABLE])),
+}
 
 
 class _Seeder:
@@ -51,7 +55,7 @@ class _Seeder:
         def execute_and_seed(module: types.ModuleType) -> None:
             del loader.exec_module
             execute(module)
-            getattr(module, _SEEDERS[name])(0)
+            _SEEDERS[name](module)
             seeds.seed_import(name)
 
         loader.exec_module = execute_and_seed

@@ -23,6 +23,7 @@ __all__ = ["fit", "load", "report", "rounds", "setting", "stream"]
 
 SETTINGS_VARIABLE = "FEDFLEET_SCRIPT_SETTINGS"
 SOCKET_VARIABLE = "FEDFLEET_SCRIPT_SOCKET"
+PIPELINE_SEED_VARIABLE = "FEDFLEET_SCRIPT_PIPELINE_SEED"
 LENGTH = struct.Struct("<Q")
 
 PROBLEMS = {

@@ -213,11 +213,10 @@ def test_site_level_privacy_gives_a_frozen_parameter_no_noise(make_site):
 
 def test_an_optimiser_that_the_loop_builds_once_must_be_kept(make_site):
     loop = """
-optimiser = None
 for _ in rounds(net, examples=40):
-    optimiser = optimiser or torch.optim.SGD(net.parameters(), 0.1, momentum=0.9)
+    args.optimiser = getattr(args, "optimiser", None) or torch.optim.SGD(net.parameters(), 0.1, momentum=0.9)
     nn.functional.cross_entropy(net(x), y).backward()
-    optimiser.step()
+    args.optimiser.step()
 """
     site = make_site(TORCH_HEAD + loop)
     assert "before the loop" in site.ask(Train(), site.run(1), number=2).failure.reason

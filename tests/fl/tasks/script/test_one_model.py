@@ -277,7 +277,7 @@ def test_a_keras_scaler_follows_the_global_model_and_the_file(make_site):
         ("verbose=0", "callbacks=[keras.callbacks.EarlyStopping()]", "stopping"),
         (
             "[keras.Input((3,)), ",
-            "[keras.Input((3,)), (bins := layers.Discretization(num_bins=4), bins.adapt(x))[0], ",
+            "[keras.Input((3,)), (bins := layers.Discretization(num_bins=4), setattr(bins, 'bin_boundaries', [x.mean()]))[0], ",
             "adapted",
         ),
         ("net.compile(optimiser", 'net.compile("ftrl"', "optimiser_copy"),

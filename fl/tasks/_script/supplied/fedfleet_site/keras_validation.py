@@ -1,6 +1,7 @@
 """Evaluates a Keras model for each example.
 
-Shape letters: B examples of a chunk, which has as many batches as a bound on its inputs and outputs allows.
+Shape letters: B examples of a chunk, which has as many batches as a bound on its inputs and outputs allows; T the tokens of an
+example, or 1.
 """
 
 from __future__ import annotations
@@ -102,10 +103,10 @@ class Validation:
         labels = examples.as_array(y)
         found = _outputs(loss, outputs, labels, size)
         try:
-            losses_B = self._losses(loss, labels, outputs, sample_weight, size)
+            losses_BT = self._losses(loss, labels, outputs, sample_weight, size)
         except Exception:  # the script's own loss may need what only Keras's step gives it
             return outputs, [examples.Split.unknown(size, found)]
-        return outputs, [examples.Split(losses_B, np.ones(size), found)]
+        return outputs, [examples.Split(losses_BT.sum(1), np.full(size, losses_BT.shape[1]), found)]
 
     def _losses(self, loss: Any, labels: Any, outputs: Any, sample_weight: Any, size: int) -> Any:
         if labels.ndim == outputs.ndim - 1 and outputs.shape[-1] == 1:
@@ -119,7 +120,7 @@ class Validation:
         regularisers = [
             (it.regularizer, it) for it in self._model.trainable_weights if getattr(it, "regularizer", None)
         ]
-        return losses_BT.mean(1) + sum(float(examples.as_array(penalty(it))) for penalty, it in regularisers)
+        return losses_BT + sum(float(examples.as_array(penalty(it))) for penalty, it in regularisers)
 
     def _token_counts(self, x: Any, y: Any, size: int) -> list[Any]:
         """Return the counts of a loss that ignores a class, and of one that an embedding's zeros mask."""

@@ -54,7 +54,7 @@ class Memory:
         self._weights = weights
         self._kept = list(kept)
         self._rewinds = rewinds
-        self._steps = optimisers.Steps(weights)
+        self.steps = optimisers.Steps(weights)
         self.find(steppers, roots, opaque)
         self._untrained = self.objects
 
@@ -72,13 +72,14 @@ class Memory:
         shared = {id(array) for array in self._weights.arrays().values() if not api.is_sharded(array)}
         return all(id(tensor) in shared or not tensor.requires_grad for tensor in optimisers.tensors_of(stepper))
 
-    def stored_objects(self) -> Container[int]:
-        """Return the objects that the state would contain now, by ``id``."""
-        return objects_of(self._weights, {"steppers": tuple(self.steppers), **self._roots}, self._opaque).paths
+    def stored_objects(self, further: Any) -> Container[int]:
+        """Return the objects that the state would contain now with some ``further`` ones, by ``id``."""
+        roots = {"steppers": tuple(self.steppers), **self._roots, "further": further}
+        return objects_of(self._weights, roots, self._opaque).paths
 
     def begin(self) -> None:
         """Note the start of a round."""
-        self._steps.begin(self.steppers)
+        self.steps.begin(self.steppers)
         self._iterators = [(iterator, position.progress_of(iterator)) for iterator in self.objects.iterators]
 
     def has_lost_position(self) -> bool:
@@ -88,7 +89,7 @@ class Memory:
     def dump(self, progress: Mapping[str, Any], extra: Any = None) -> dict[str, Outgoing]:
         """Return this rank's blocks."""
         changes = self.objects.changes(self._untrained)
-        for key in self._steps.spent() & self.objects.paths.keys():
+        for key in self.steps.spent() & self.objects.paths.keys():
             changes.get(self.objects.paths[key], {}).pop("gradient", None)  # type: ignore[attr-defined]
         common = {path: changes.pop(path) for path in list(changes) if path.startswith(_COMMON)}
         rank, size = resources.rank_and_size()

@@ -254,7 +254,8 @@ class Stateful(Node):
         self._copy = [self._copied(accessors.get())] if is_copied else []
 
     def _copied(self, state: Any) -> Any:
-        return copy.deepcopy(state, collections.ChainMap({}, self._known))  # type: ignore[arg-type]
+        known = {id(it): it for it in state.values() if parts.is_stepper(it)} if isinstance(state, dict) else {}
+        return copy.deepcopy(state, collections.ChainMap(known, self._known))  # type: ignore[arg-type]
 
     def change(self, since: Any) -> Change:
         return {"state": self._accessors.get()}

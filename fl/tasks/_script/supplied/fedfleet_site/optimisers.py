@@ -229,6 +229,10 @@ class Steps:
             follows_clearing = last is not None and last.tensor.grad is not last.gradient
             self._last[optimiser] = _LastStep(tensor, tensor.grad, tensor.grad._version, follows_clearing)
 
+    def optimisers(self) -> list[Any]:
+        """Return those that have taken a step, and still exist."""
+        return list(self._last)
+
     def spent(self) -> set[int]:
         """Return the tensors, by ``id``, whose gradients a step has used and the script will clear."""
         return {

@@ -80,6 +80,11 @@ def is_scheduler(value: Any) -> bool:
     return any(api.is_instance(value, "torch.optim.lr_scheduler", name) for name in ("LRScheduler", "_LRScheduler"))
 
 
+def is_stepper(value: Any) -> bool:
+    """Whether a value is an optimiser or a scheduler of torch."""
+    return is_optimiser(value) or is_scheduler(value)
+
+
 def is_infrastructure(value: Any) -> bool:
     """Whether a value writes output or holds data."""
     return _is_infrastructure(type(value))
@@ -93,7 +98,7 @@ def _is_infrastructure(cls: type) -> bool:
 
 def accessors_of(value: Any) -> Accessors | None:
     """Return the accessors of an object that has some, unless its attributes say more."""
-    if is_module(value) or is_optimiser(value) or is_scheduler(value) or isinstance(value, (type, types.ModuleType)):
+    if is_module(value) or is_stepper(value) or isinstance(value, (type, types.ModuleType)):
         return None
     cls = type(value)
     if api.is_keras(value) and hasattr(cls, "apply_gradients"):
@@ -169,7 +174,7 @@ def has_slots(value: Any, owner: Any) -> bool:
     """Whether an object's attributes count: it belongs to a model, an optimiser or the project, or helps its owner."""
     if isinstance(value, (type, types.ModuleType)) or not hasattr(value, "__dict__") or is_infrastructure(value):
         return False
-    if is_module(value) or is_optimiser(value) or is_scheduler(value) or is_layer(value):
+    if is_module(value) or is_stepper(value) or is_layer(value):
         return True
     cls = type(value)
     if own_methods(cls) or cls.__module__ == "__main__" or cls.__name__ in ("Namespace", "SimpleNamespace"):

@@ -35,11 +35,11 @@ def _first_epoch(alone: Any) -> int:
 
 
 class _Variables:
-    """The numbers among the variables of the function that calls ``rounds``, such as a count of steps."""
+    """The numbers and optimisers among the variables of the function that calls ``rounds``."""
 
     def __init__(self, frame: types.FrameType) -> None:
         self._frame = frame
-        self._built = {name: value for name, value in self.visible().items() if value is None or _is_number(value)}
+        self._built = {name: value for name, value in self.visible().items() if value is None or _is_carried(value)}
 
     def visible(self) -> dict[str, Any]:
         """Return all its variables, with those of its module."""
@@ -48,12 +48,12 @@ class _Variables:
 
     def state_dict(self) -> dict[str, Any]:
         """Return those that have changed."""
-        numbers = {name: value for name, value in self.visible().items() if name in self._built and _is_number(value)}
-        changed = {name: value for name, value in numbers.items() if value is not self._built[name]}
+        carried = {name: value for name, value in self.visible().items() if name in self._built and _is_carried(value)}
+        changed = {name: value for name, value in carried.items() if value is not self._built[name]}
         return {name: value.detach() if api.is_tensor(value) else value for name, value in changed.items()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Set those, and give the other numbers their first values."""
+        """Set those, and give the others their first values."""
         values = {name: self._built[name] for name in self.state_dict()}
         values.update({name: value for name, value in state.items() if name in self._built})
         own = self._frame.f_locals
@@ -63,8 +63,10 @@ class _Variables:
             ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self._frame), ctypes.c_int(0))
 
 
-def _is_number(value: Any) -> bool:
-    return parts.is_count(value) or (api.is_tensor(value) and not value.ndim and not value.requires_grad)
+def _is_carried(value: Any) -> bool:
+    if api.is_tensor(value):
+        return not value.ndim and not value.requires_grad
+    return parts.is_count(value) or parts.is_stepper(value)
 
 
 class _Loop:
@@ -98,7 +100,7 @@ class _Loop:
             if objects.paths.get(id(value)) not in objects.nodes and value is not weights.model:
                 raise api.UsageError("keep", type(value).__name__)
         self._is_untrained = True
-        self._searches_left = 2  # they are slow; the second finds what the first epoch has built
+        self._trainings = 0
 
     def epochs(self) -> Iterator[int]:
         session = self._session
@@ -110,7 +112,8 @@ class _Loop:
             position.restart_workers(self._loaders)
             session.begin(order)  # after the state, because an object in keep may contain the model
             if not order.is_training:
-                session.evaluate(order, self._memory.steppers, self._roots, {})
+                built = [it for it in self._variables.state_dict().values() if parts.is_stepper(it)]
+                session.evaluate(order, [*self._memory.steppers, *built], self._roots, {})
                 continue
             unkept = self._unkept(order)
             session.start_training(order, self._memory, self._candidates)
@@ -132,12 +135,16 @@ class _Loop:
 
     def _unkept(self, order: Order) -> list[tuple[weakref.ref[Any], object]]:
         """Return the optimisers and schedulers whose steps would be lost, each with its progress."""
-        steppers = [] if order.header["stores_state"] else self._memory.steppers
-        if self._searches_left == 1:
-            found = optimisers.search(self._session.weights).steppers
-            stored = self._memory.stored_objects()
-            steppers = [*steppers, *(stepper for stepper in found if id(stepper) not in stored)]
-        self._searches_left -= 1
+        self._trainings += 1
+        steppers = self._memory.steps.optimisers()
+        if self._trainings == 2:  # a search is slow, so only this one finds the schedulers that the loop has built
+            steppers += optimisers.search(self._session.weights).steppers
+        if not order.header["stores_state"]:
+            steppers += self._memory.steppers
+        else:
+            steppers = [stepper for stepper in steppers if id(stepper) not in self._memory.objects.paths]
+            stored = self._memory.stored_objects(self._variables.state_dict()) if steppers else ()
+            steppers = [stepper for stepper in steppers if id(stepper) not in stored]
         return [(weakref.ref(it), optimisers.progress_of(it)) for it in steppers if not api.is_keras(it)]
 
     def _finish(self, order: Order, unkept: list[tuple[weakref.ref[Any], object]]) -> None:

@@ -135,8 +135,10 @@ class Position:
                 parts.accessors_of(part).set(self._at_start[path])  # type: ignore[union-attr]
             for name in _attributes(part):
                 built = self._built.get(f"{path}.{name}")
+                if built is None:
+                    continue
                 origin, value = self._at_start.get(f"{path}.{name}", (None, None))
-                if origin is not None and origin == built:  # or else the site's data has changed since
+                if origin == built:  # or else the site's data has changed since
                     vars(part)[name] = copy.deepcopy(value)
                 elif parts.is_count(built):
                     vars(part)[name] = built

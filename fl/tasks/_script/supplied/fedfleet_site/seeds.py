@@ -66,7 +66,7 @@ def seed_setup(key: bytes, own_seed: int) -> None:
 
 def seed_import(name: str) -> None:
     """Fill the generator of a library that is imported during a training with a secret."""
-    if Current.secret:
+    if Current.secret and name in generators.LIBRARIES:
         generators.fill_library(name, Current.secret)
         generators.protect(generators.Training(Current.secret, api.run.settings["seed"]))
 

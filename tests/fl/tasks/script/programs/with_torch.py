@@ -46,6 +46,9 @@ def main():
                     optimiser.zero_grad()
         if epoch == 0:
             net.norm.eval()
+            if not case.keeps_optimiser:  # a second stage
+                optimiser = torch.optim.Adam(net.parameters(), 0.01)
+                schedule = torch.optim.lr_scheduler.StepLR(optimiser, 2, 0.8)
 
 
 main()
