@@ -196,6 +196,9 @@ def test_a_callback_that_stops_the_training_fails_its_round(make_site):
     assert "evaluation.patience" in site.failure(arrays=site.succeed(Initialise()).arrays)
 
 
+BINS = "bins = layers.Discretization(num_bins=2)\nbins.bin_boundaries = [x.mean()]  # as adapt does\nnet = "
+
+
 def loaded_outputs(site, model, loading, python=sys.executable):
     """Run a variant of the script by hand, which loads a model and saves its outputs."""
     save_file(dict(model), site.directory / "model.safetensors")
@@ -277,14 +280,16 @@ def test_a_keras_scaler_follows_the_global_model_and_the_file(make_site):
         ("verbose=0", "callbacks=[keras.callbacks.EarlyStopping()]", "stopping"),
         (
             "[keras.Input((3,)), ",
-            "[keras.Input((3,)), (bins := layers.Discretization(num_bins=4), setattr(bins, 'bin_boundaries', [x.mean()]))[0], ",
+            "[keras.Input((3,)), bins, ",
             "adapted",
         ),
         ("net.compile(optimiser", 'net.compile("ftrl"', "optimiser_copy"),
     ],
 )
 def test_keras_is_refused_what_would_differ_between_the_sites(make_site, old, new, problem):
-    site = make_site(KERAS.replace("BACKEND_NAME", "torch").replace(old, new), environment="own")
+    site = make_site(
+        KERAS.replace("BACKEND_NAME", "torch").replace(old, new).replace("net = ", BINS), environment="own"
+    )
     initial = site.ask(Initialise())
     failure = initial.failure or site.ask(Train(), initial.arrays, number=1).failure
     assert PROBLEMS[problem] in failure.reason

@@ -1,6 +1,6 @@
 """Evaluates a Keras model for each example.
 
-Shape letters: B examples of a chunk, which has as many batches as a bound on its inputs and outputs allows; T the tokens of an
+Shape letters: B examples of a chunk, which has as many batches as a bound on its values allows; T the tokens of an
 example, or 1.
 """
 
