@@ -43,7 +43,7 @@ def header_room(size_bytes: int) -> int:
 
 
 def write(store: StateStore, key: str, values: Mapping[str, StateArrays]) -> None:
-    """Store values. If most of them lie in a draft, that becomes the file."""
+    """Store values. If most of them are stored in a draft, that becomes the file."""
     draft = _main_draft(values)
     if draft is not None and _complete(draft, values):
         store.write_draft(key, draft)

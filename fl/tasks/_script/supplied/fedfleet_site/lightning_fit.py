@@ -130,7 +130,7 @@ class Adapter(Fit):
 
         def summed_step(batch: Any, *arguments: Any, **options: Any) -> Any:
             output = training_step(batch, *arguments, **options)
-            loss = output.get("loss") if isinstance(output, Mapping) else output
+            loss: Any = output.get("loss") if isinstance(output, Mapping) else output
             if api.is_tensor(loss):
                 size = examples.size_of(batch) or 1
                 self._loss += size * loss.detach().float().mean()

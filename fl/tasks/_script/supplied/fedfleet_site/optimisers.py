@@ -73,7 +73,7 @@ def progress_of(stepper: Any) -> object:
 def state_bytes(optimisers: Iterable[Any]) -> int:
     """Estimate what some optimisers of torch or Keras will store, at all ranks together."""
     total: int = 0
-    sizes = {}
+    sizes: dict[int, float] = {}
     for optimiser in optimisers:
         if api.is_keras(optimiser):
             total += sum(4 * math.prod(variable.shape) for variable in optimiser.variables)
