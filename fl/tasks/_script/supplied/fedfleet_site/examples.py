@@ -128,9 +128,10 @@ class Splitter:
         if loss is None:
             return _examples(Split.unknown(size, outputs)._replace(below_B=np.zeros(size)), is_exact=False)
         for candidate in candidates:
-            # Transformers may divide by the labels before their shift, which has one too many for each example.
-            if any(candidate._replace(below_B=below_B).gives(loss) for below_B in (candidate.below_B, *counts)):
-                return _examples(candidate, is_exact=True)
+            for below_B in (candidate.below_B, *counts):
+                if candidate._replace(below_B=below_B).gives(loss):
+                    # The larger count includes padding, or the label that a language model's shift drops.
+                    return _examples(candidate._replace(below_B=np.minimum(below_B, candidate.below_B)), is_exact=True)
         denominators = [*(candidate.below_B for candidate in candidates), *counts, np.ones(size)]
         losses_B = self._losses_alone(size, loss_alone)
         tolerance = max([_TOLERANCE, *(candidate.tolerance for candidate in candidates)])
