@@ -209,7 +209,8 @@ def _row(parameter: click.Parameter) -> tuple[str, str]:
         return (parameter.metavar or str(parameter.name).upper()).strip("[]"), text
     names = ", ".join(sorted(parameter.opts, key=len))
     if parameter.is_flag:
-        default = parameter.secondary_opts and (names if default else parameter.secondary_opts[0])
+        if default is not None:  # otherwise the command decides, as the option's text explains
+            default = parameter.secondary_opts and (names if default else parameter.secondary_opts[0])
         names = " / ".join([names, *parameter.secondary_opts])
     elif isinstance(kind, click.Choice):
         names += f" {parameter.metavar or '|'.join(map(str, kind.choices))}"
