@@ -58,7 +58,8 @@ def test_a_task_on_a_spot_node_is_retried_after_a_preemption_and_then_right_size
     fab = app_of(HANGS_ONCE.replace("STARTED", str(started)))
     with contextlib.closing(LocalPods(tmp_path / "pods")) as cluster, sites(tmp_path) as make_site:
         monkeypatch.setenv("KUBECONFIG", str(cluster.kubeconfig))
-        site = make_site(route="direct", pods=cluster.config_for(tmp_path / "site-0", **pods_file(*EXAMPLE)))
+        settings = pods_file(*EXAMPLE, "--set=networkPolicy.required=false")  # local pods share this machine's network
+        site = make_site(route="direct", pods=cluster.config_for(tmp_path / "site-0", **settings))
         (site.home / "secagg").mkdir(exist_ok=True)
 
         def preempt():
