@@ -66,7 +66,7 @@ class Fleet:
         self.centre = centre
         self.sites = sites
 
-    def values(self, site, **more):
+    def values(self, site, /, **more):
         number = self.sites.index(site)
         return {
             "site": {
@@ -91,7 +91,7 @@ class Fleet:
             **more,
         }
 
-    def install(self, site, *options, **more):
+    def install(self, site, /, *options, **more):
         """Install or upgrade a site with its chart."""
         file = self.directory / f"{site}.yaml"
         file.write_text(yaml.safe_dump(self.values(site, **more)))
