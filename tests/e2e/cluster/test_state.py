@@ -86,8 +86,12 @@ def move_state(*arguments):
 def held(fleet):
     """Return the egress log, the policy, and a personalised model with its mode."""
     entries = json.loads(inside(fleet, "fl", "site", "log", "--json"))
-    files = inside(fleet, "sh", "-ec", f"cd {SITE_HOME}; cat policy.toml; stat -c %a model; sha256sum model")
-    return entries, files
+    return entries, stored_files(fleet)
+
+
+def stored_files(fleet):
+    commands = "cat policy.toml egress/000001.jsonl; stat -c %a model; sha256sum model"
+    return inside(fleet, "sh", "-ec", f"cd {SITE_HOME}; {commands}")
 
 
 def test_an_upgrade_keeps_the_state_of_an_empty_dir_or_is_refused(fleet):
@@ -134,4 +138,5 @@ def test_an_upgrade_keeps_the_state_of_an_empty_dir_or_is_refused(fleet):
     assert "has the state of another pod" in move_state().stderr
     fleet.install(SITE, storage={"abandon": 3})
     fleet.wait_ready(SITE)
-    assert held(fleet) == before
+    # The abandoned pod may have continued the egress log, and fl site log then rightly reports a gap.
+    assert stored_files(fleet) == before[1]
