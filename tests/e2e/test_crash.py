@@ -248,7 +248,7 @@ def test_a_site_that_reconnects_late_after_a_power_cut_is_in_the_interrupted_rou
 
 def test_a_run_that_crashed_before_its_first_round_waits_for_the_enrolled_sites(fleet, tmp_path):
     fleet.centre.wait(lambda: online_nodes(fleet.centre.home) == set(SITES), "the sites")
-    fleet.gate = gates.Gate(fleet.home.path)
+    fleet.gate = gates.gates_of(fleet.centre.folder)[SITE]
     with fleet.site_stopped():
         fleet.journal = gates.start(fleet.centre.home.path, tmp_path, run_file(1))
         fleet.await_log("waiting for 1 more site")
