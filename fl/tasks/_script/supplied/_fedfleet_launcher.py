@@ -115,7 +115,8 @@ def _run_ranks(allowed: str, port: str, *arguments: str) -> None:
     # Without a rendezvous, torchrun needs no host name, which a pod or a laptop may be unable to resolve.
     options = ["--nnodes=1", f"--nproc_per_node={size}", "--master_addr=127.0.0.1", f"--master_port={port}"]
     main: Any = run.main
-    main([*options, "--no_python", sys.executable, __file__, *arguments])
+    # Without "--", torchrun would take an option of the script for an abbreviation of its own.
+    main([*options, "--no_python", "--", sys.executable, __file__, *arguments])
 
 
 def _main() -> None:
