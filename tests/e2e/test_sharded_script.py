@@ -47,9 +47,9 @@ def test_the_model_is_that_of_a_hand_written_federated_average(centre, tmp_path)
     centre.wait(lambda: len(list(tmp_path.glob("reached-*-1"))) == 6, "round 2 at six ranks", timeout_s=600)
     kill(centre, centre.folder / "south")
     (tmp_path / "hold-1").unlink()
-    state = finish(centre, journal)
+    finish(centre, journal)
 
-    assert state.config["secagg"]
+    assert json.loads((journal / "config.json").read_text())["secagg"]
     model = load_file(journal / "rounds/0003/model.safetensors")
     for name, expected in federated_average([centre.folder / site / "data" for site in SIZES], 3).items():
         np.testing.assert_allclose(model[name], expected, atol=2e-5, err_msg=name)
