@@ -221,7 +221,7 @@ def is_waiting_for_approval(centre, site, journal):
     assert not load_state(journal).ended, load_state(journal).ended
     with centre.client() as client:
         (row,) = (row for row in client.runs() if row.name == journal.name)
-    return row.words.endswith(f"waiting for approval by {site.id}")
+    return row.words.endswith(f"waiting for approval by {site.id}; the run is not masked")
 
 
 @pytest.mark.parametrize("installation", ["chart", "join", "container", "fleet"])
