@@ -96,7 +96,7 @@ class Federation:
     def sign_roster(self):
         """Sign the centre's draft with the offline key, and install it."""
         shutil.copy(self.home.secagg / "draft.roster", self.folder)
-        self.fl("fl server roster sign-file --roster install draft.roster", home=None)
+        self.fl("fl server roster sign-file --roster draft.roster", home=None)
         self.fl("fl server roster install draft.roster")
 
     def copy_authorities(self):
