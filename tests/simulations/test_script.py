@@ -213,14 +213,17 @@ def test_neither_the_engine_nor_a_site_imports_torch(tmp_path):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("has_keep", [True, False])
-def test_the_rehearsal_finds_state_that_is_missing_from_keep(tmp_path, capsys, has_keep):
-    run = project(tmp_path, SCRIPT if has_keep else SCRIPT.replace("keep=[state], ", ""))
+@pytest.mark.parametrize("is_found", [True, False])
+def test_the_rehearsal_finds_state_that_a_site_cannot_find(tmp_path, capsys, is_found):
+    hidden = script(
+        inside='os.environ["STEP"] = os.environ.get("STEP", "") + "1"; model["slopes"] *= int(os.environ["STEP"])'
+    )
+    run = project(tmp_path, SCRIPT.replace("keep=[state], ", "") if is_found else hidden)
     assert cli.run(["run", "check", str(run), "--data", str(tmp_path / "sites/north"), "--json"]) == 0
     answers = json.loads(capsys.readouterr().out)["rehearsal"]
     assert answers["global_model"]
-    assert answers["new_process"] is has_keep
-    assert any("keep" in warning for warning in answers["warnings"]) is not has_keep
+    assert answers["new_process"] is is_found
+    assert any("keep" in warning for warning in answers["warnings"]) is not is_found
 
 
 @pytest.mark.parametrize(("count", "kind"), [(1, "np.array"), (2, "tuple")])

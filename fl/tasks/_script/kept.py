@@ -19,7 +19,7 @@ from fl.system import _task_process
 from fl.system._task_times import timed
 from fl.tasks._script.command import Launch
 from fl.tasks._script.process import ScriptProcess
-from fl.tasks.runtime._file_changes import WatchedFiles
+from fl.tasks.runtime._file_changes import WatchedFiles, metadata_digest
 
 log = logging.getLogger(__name__)
 
@@ -52,6 +52,7 @@ class Processes:
         if entry is None:
             files = WatchedFiles(data) if data and place.may_stay else None
             entry = _Entry(ScriptProcess(launch, place.log), files)
+            entry.process.data_version = metadata_digest(data) if data else None
         with self._lock:
             self._working.add(entry.process)
         stays = False

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import math
 import time
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -29,7 +29,7 @@ class Training:
         began_s: When the first step began, on the monotonic clock.
     """
 
-    def __init__(self, script: ScriptProcess, work: Work, *, has_tried: bool) -> None:
+    def __init__(self, script: ScriptProcess, work: Work, findings: Sequence[str]) -> None:
         site = work.site
         self.description = description = script.description
         self._work = work
@@ -46,7 +46,7 @@ class Training:
             "earlier_epochs": max(0, site.round - 1) * work.training.epochs,
             "asks_gpu": gpu.is_expected(work.training),
             "stores_state": self._stores_state,
-            "tries_copies": site.round <= 1 and not has_tried,
+            "findings": list(findings),
         }
         allocate = site.state.allocate if self._stores_state else None
         self.results = _ask(script, header, work.arrays, state, on_start=self._check_start, allocate=allocate)
@@ -77,7 +77,7 @@ def _ask(
     check_model(model, script.description)
     arrays: dict[str, Array] = {f"model/{name}": np.asarray(model[name], np.float32) for name in model}
     is_held = script.held_state is not None and script.held_state == states.identity(state)
-    order = Message({**header, "is_held": is_held}, arrays)
+    order = Message({**header, "is_held": is_held, "data": script.data_version}, arrays)
     return script.ask(order, functools.partial(states.of_rank, {} if is_held else state), **options)
 
 

@@ -83,8 +83,8 @@ class Description:
 class StartAgainError(Exception):
     """Only a new process can carry out the order: this one has another state, or a trial has spoiled it."""
 
-    def __init__(self, *, has_tried: bool) -> None:
-        self.has_tried = has_tried
+    def __init__(self, findings: list[str]) -> None:
+        self.findings = findings
 
 
 class ScriptProcess:
@@ -98,6 +98,7 @@ class ScriptProcess:
         is_ready: Whether the script has reached its loop.
         has_global_model: Whether an order has replaced the model that the script built.
         held_state: Identifies the state that the process has: empty before any training, and ``None`` if unknown.
+        data_version: Identifies the files that the process has read.
     """
 
     description: Description
@@ -106,6 +107,7 @@ class ScriptProcess:
         self.launch = launch
         self.has_global_model = False
         self.held_state: bytes | None = b""
+        self.data_version: str | None = None
         self._log = log
         self._launchers: list[Connection] = []
         self._ranks: dict[int, Connection] = {}
@@ -159,7 +161,7 @@ class ScriptProcess:
                     message = connection.receive(allocate)
                     kind = message.header.get("kind")
                     if kind == "again":
-                        raise StartAgainError(has_tried=bool(message.header.get("has_tried")))
+                        raise StartAgainError(message.field("findings", list))
                     if kind != "starting":
                         results[connection] = message
                     elif connection is self._ranks[0]:

@@ -32,13 +32,16 @@ CONVERGED = (
     "the script's loop has stopped changing the model; unless it has converged, it changes a copy of the model's arrays"
 )
 CHANGED_COUNTER = "the script's training changes an integer or Boolean buffer, which the run's model would lack"
+DROPPED_VARIABLES = (
+    "the data has changed, so the script's arrays and objects that are not in keep start again from their first values"
+)
 NO_EVALUATION = "the script has no evaluation, so the run has no metrics; pass evaluate= to rounds"
 
 _DEVICES = ("cpu", "cuda", "xpu", "mps")
 _BATCH_STATISTICS = ("running_mean", "moving_mean")
 """The names in torch and in Keras."""
-_MAX_STARTS = 3
-"""For one order: a process with another state, one that a trial spoils, and the one that carries it out."""
+_MAX_STARTS = 4
+"""For one order: a process with another state, two that find out about copies of the weights, and the last one."""
 
 _T = TypeVar("_T")
 
@@ -118,7 +121,7 @@ class ScriptTrainer(Trainer):
         for directory in self._directories(site):
             with writing(directory / TRAINED):
                 (directory / TRAINED).touch()
-        training = self._with_script(site, lambda script, has_tried: orders.Training(script, work, has_tried=has_tried))
+        training = self._with_script(site, lambda script, findings: orders.Training(script, work, findings))
         description = training.description
         result = training.results[0]
         trained = training.weights
@@ -143,6 +146,8 @@ class ScriptTrainer(Trainer):
             data_warnings.refuse(
                 LACKS_KEEP, public=LACKS_KEEP, hint="build it before the loop, and leave run.site_state on"
             )
+        if any(rank.header.get("has_dropped_variables") for rank in training.results):
+            data_warnings.warn(DROPPED_VARIABLES, public=DROPPED_VARIABLES)
         if result.header.get("has_stale_rate"):
             data_warnings.refuse(STALE_RATE, public=STALE_RATE, hint="read it in each epoch", key="training.schedule")
         if is_zero and site.round > 1 and has_written is None and not work.is_private:
@@ -168,7 +173,7 @@ class ScriptTrainer(Trainer):
             "asks_gpu": gpu.is_expected(training),
         }
 
-        def ask(script: ScriptProcess, _: bool) -> Message | None:
+        def ask(script: ScriptProcess, _: object) -> Message | None:
             if not script.description.has_evaluate:
                 return None
             return orders.evaluate(script, header, arrays, states.read(site))
@@ -180,18 +185,18 @@ class ScriptTrainer(Trainer):
         gpu.check(training, result)
         return evaluation.result_of(result, training.metrics or ())
 
-    def _with_script(self, site: Site, work: Callable[[ScriptProcess, bool], _T]) -> _T:
+    def _with_script(self, site: Site, work: Callable[[ScriptProcess, list[str]], _T]) -> _T:
         """Do some work with the script's process, or with new ones if it asks for that.
 
-        The second argument of ``work`` says whether a process has passed the trial of its optimisers.
+        The second argument of ``work`` has what the earlier processes have found out about copies of the weights.
         """
-        has_tried = False
+        findings: list[str] = []
         for _ in range(_MAX_STARTS):
             try:
                 with self._script(site) as script:
-                    return work(script, has_tried)
+                    return work(script, findings)
             except StartAgainError as err:
-                has_tried |= err.has_tried
+                findings += err.findings
         raise malformed()
 
     @contextlib.contextmanager

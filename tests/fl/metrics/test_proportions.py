@@ -21,7 +21,7 @@ def second_pass(monkeypatch, arrays_of, asked, site, **options):
     """Return the first pass of a script that returns ``arrays_of()`` at one site, and the sums for its intervals."""
 
     def evaluate(*_, **__):
-        return result_of(Message({"metrics": {}}, arrays_of()), asked)
+        return result_of(Message({"metrics": {}, "site_means": []}, arrays_of()), asked)
 
     monkeypatch.setattr(queries, "evaluate_model", evaluate)
     result = evaluate()

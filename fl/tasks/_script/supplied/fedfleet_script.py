@@ -104,7 +104,8 @@ def rounds(
         model: A torch module, a Keras model, or a dictionary of named arrays or tensors.
         examples: The number of training examples, which is the site's weight.
         keep: The objects whose state lasts between rounds: optimisers, schedulers, gradient scalers, generators,
-            arrays, your own objects, and dictionaries and lists of these and of values. ``None`` is ignored.
+            arrays, your own objects, and dictionaries and lists of these and of values. ``None`` is ignored. The site
+            finds the loop's other variables itself, but only these always outlast a change of its data.
         evaluate: Measures ``model`` on held-out data; it is called only at a site. It returns ``examples``, and by name
             means or pairs of sums. With ``labels``, and ``logits``, ``probabilities``, ``scores`` or
             ``predictions``, the site computes ``evaluation.metrics``. For intervals, give a mean or both sums as arrays

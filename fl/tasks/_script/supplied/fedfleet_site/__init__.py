@@ -2,7 +2,7 @@
 
 ``session`` carries out the site's orders, for ``plain_loop`` and for ``fitting``, which has an adapter for each
 library. ``objects`` finds what training has changed, ``memory`` stores it, and ``position`` continues the data.
-``docs/design/scripts.md`` has the reasons.
+``variables`` and ``followers`` serve a plain loop. ``docs/design/scripts.md`` has the reasons.
 """
 
 import os

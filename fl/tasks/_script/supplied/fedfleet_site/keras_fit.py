@@ -95,7 +95,7 @@ class Adapter(Fit):
         return [self.model.optimizer]
 
     def roots(self) -> dict[str, Any]:
-        callbacks = [callback for callback in self._callbacks if not _is_output(callback)]
+        callbacks = [callback for callback in self._callbacks if not parts.has_base(callback, _OUTPUT_CALLBACKS)]
         roots: dict[str, Any] = {f"callback {index}": parts.View(callback) for index, callback in enumerate(callbacks)}
         history = getattr(self.model, "history", None)
         if history is not None:
@@ -103,7 +103,7 @@ class Adapter(Fit):
         return {**roots, "data": self._data, "loss": (self.model.loss,)}
 
     def opaque(self) -> dict[str, Any]:
-        outputs = filter(_is_output, self._callbacks)
+        outputs = (it for it in self._callbacks if parts.has_base(it, _OUTPUT_CALLBACKS))
         return {f"output {index}": output for index, output in enumerate(outputs)}
 
     def training_metrics(self) -> dict[str, Any]:
@@ -117,10 +117,6 @@ class Adapter(Fit):
         batch_size = self._options.get("validation_batch_size") or self._options.get("batch_size") or 32
         validation = keras_validation.Validation(self._library, self.model, batch_size)
         return functools.partial(validation.run, self._validation, self._options.get("validation_steps"))
-
-
-def _is_output(callback: Any) -> bool:
-    return any(base.__name__ in _OUTPUT_CALLBACKS for base in type(callback).__mro__)
 
 
 def _local_of_caller(name: str) -> Any:

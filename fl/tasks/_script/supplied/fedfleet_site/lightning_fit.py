@@ -191,7 +191,7 @@ class Adapter(Fit):
     def roots(self) -> dict[str, Any]:
         trainer = self.trainer
         epoch_loop = self._loop.epoch_loop
-        callbacks = [it for it in trainer.callbacks if not _is_output(it)]
+        callbacks = [it for it in trainer.callbacks if not parts.has_base(it, _OUTPUT_CALLBACKS)]
         datamodule = trainer.datamodule
         roots = {
             **dict(self.counters()),
@@ -212,7 +212,8 @@ class Adapter(Fit):
         return roots
 
     def opaque(self) -> dict[str, Any]:
-        outputs = [*self.trainer.loggers, *filter(_is_output, self.trainer.callbacks)]
+        callbacks = [it for it in self.trainer.callbacks if parts.has_base(it, _OUTPUT_CALLBACKS)]
+        outputs = [*self.trainer.loggers, *callbacks]
         named = {f"output {index}": output for index, output in enumerate(outputs)}
         return {"trainer": self.trainer, "strategy": self.trainer.strategy, **named}
 
@@ -233,7 +234,3 @@ class Adapter(Fit):
         if isinstance(loader, (list, tuple, dict)):
             raise api.UsageError("validation")
         return lambda: Validation(self.trainer, self.weights).run(loader)
-
-
-def _is_output(callback: Any) -> bool:
-    return any(base.__name__ in _OUTPUT_CALLBACKS for base in type(callback).__mro__)

@@ -2,6 +2,9 @@
 
 Each rank has a part ``own``. The part ``common`` has the optimisers of a model that each rank holds whole, and only
 rank 0 sends it. A part consists of the blocks of ``storing``, and ``own`` also has ``progress``, as JSON.
+
+The changes of unlisted objects come last, because they may be records, such as an array that the loop has shuffled. If
+the site's files have changed, they are applied only where the script has built the same values as before.
 """
 
 from __future__ import annotations
@@ -54,6 +57,8 @@ class Memory:
         self._weights = weights
         self._kept = list(kept)
         self._rewinds = rewinds
+        self._unlisted: Mapping[str, Any] = {}
+        self.has_dropped_unlisted = False
         self.steps = optimisers.Steps(weights)
         self.find(steppers, roots, opaque)
         self._untrained = self.objects
@@ -66,6 +71,11 @@ class Memory:
         named = {f"{_COMMON if self._is_common(it) else 'stepper'} {index}": it for index, it in enumerate(steppers)}
         self.objects = objects_of(self._weights, {**named, **roots}, opaque, kept=self._kept, rewinds=self._rewinds)
 
+    def add_unlisted(self, roots: Mapping[str, Any]) -> None:
+        """Add roots that may reach records."""
+        self._unlisted = roots
+        self.objects.add_unlisted(roots, position.streamed())
+
     def _is_common(self, stepper: Any) -> bool:
         if not parts.is_optimiser(stepper) or hasattr(stepper, "process_group"):
             return False
@@ -74,8 +84,13 @@ class Memory:
 
     def stored_objects(self, further: Any) -> Container[int]:
         """Return the objects that the state would contain now with some ``further`` ones, by ``id``."""
-        roots = {"steppers": tuple(self.steppers), **self._roots, "further": further}
-        return objects_of(self._weights, roots, self._opaque).paths
+        return self.present(further=further).paths
+
+    def present(self, **further: Any) -> Objects:
+        """Return the objects that the roots, and some further ones, reach now."""
+        objects = objects_of(self._weights, {"steppers": tuple(self.steppers), **self._roots, **further}, self._opaque)
+        objects.add_unlisted(self._unlisted, position.streamed())
+        return objects
 
     def begin(self) -> None:
         """Note the start of a round."""
@@ -86,37 +101,57 @@ class Memory:
         """Whether the round has advanced an iterator that a new process would start again."""
         return any(position.progress_of(iterator) != progress for iterator, progress in self._iterators)
 
-    def dump(self, progress: Mapping[str, Any], extra: Any = None) -> dict[str, Outgoing]:
-        """Return this rank's blocks."""
+    def dump(self, progress: Mapping[str, Any], extra: Any = None, *, data: str | None = None) -> dict[str, Outgoing]:
+        """Return this rank's blocks. ``data`` identifies the version of the site's files."""
         changes = self.objects.changes(self._untrained)
         for key in self.steps.spent() & self.objects.paths.keys():
             changes.get(self.objects.paths[key], {}).pop("gradient", None)  # type: ignore[attr-defined]
         common = {path: changes.pop(path) for path in list(changes) if path.startswith(_COMMON)}
         rank, size = resources.rank_and_size()
-        stored = {"own": storing.dump((changes, extra), self.objects.paths)}
+        unlisted = {path: changes.pop(path) for path in list(changes) if path in self.objects.unlisted}
+        slots = {path: _slots_in(change) for path, change in unlisted.items()}
+        paths = {**self.objects.paths, **{id(array): name for name, array in _arrays_of(self._weights).items()}}
+        listed = changes, extra, data, slots, self.objects.origin(slots)
+        stored = {"own": storing.dump([listed, unlisted], paths)}
         text = json.dumps({**progress, "format": FORMAT, "ranks": size})
         stored["own"]["progress"] = storing.bytes_block(text.encode())
         if rank == 0:
-            stored["common"] = storing.dump(common, self.objects.paths)
+            stored["common"] = storing.dump([common], paths)
         return {f"{part}/{name}": block for part, blocks in stored.items() for name, block in blocks.items()}
 
-    def load(self, state: dict[str, api.Block], *, is_within_pass: bool) -> Any:
+    def load(self, state: dict[str, api.Block], *, is_within_pass: bool, data: str | None = None) -> Any:
         """Apply the blocks of ``dump`` to untrained objects, and return its ``extra``."""
         is_resized = progress_of(state)["ranks"] != resources.rank_and_size()[1]
         if is_resized and (is_within_pass or any(map(api.is_sharded, self._weights.arrays().values()))):
             raise api.UsageError("resized")
         device = resources.torch_device(self._weights)
-        common = storing.load(below("common", state), self.objects.values, device)
-        changes, extra = storing.load(below("own", state), self.objects.values, device)
+        values = {**self.objects.values, **_arrays_of(self._weights)}
+        common = storing.loader(below("common", state), values, device)()
+        load_own = storing.loader(below("own", state), values, device)
+        changes, extra, earlier_data, slots, origin = load_own()
+        if data == earlier_data or (origin is not None and origin == self.objects.origin(slots)):
+            changes.update(load_own())
+        else:
+            self.has_dropped_unlisted = True
         self.objects.apply({**changes, **common})
         return extra
+
+
+def _slots_in(change: Mapping[str, Any]) -> list[str]:
+    values = change.get("values")
+    return list(values) if isinstance(values, dict) else []
+
+
+def _arrays_of(weights: api.Weights) -> dict[str, Any]:
+    """Return the arrays of a model that is a dictionary. The loop may have replaced them, and refer to the new ones."""
+    return {f"array {name}": it for name, it in weights.model.items()} if isinstance(weights.model, dict) else {}
 
 
 def objects_of(weights: api.Weights, roots: Mapping[str, Any], opaque: Mapping[str, Any], **options: Any) -> Objects:
     """Return the objects of a model, of the script's streams, and of some further roots."""
     model = weights.model
     if isinstance(model, dict):
-        own = {f"array {name}": array for name, array in model.items()}
+        own = _arrays_of(weights)
         opaque = {"model": model, **opaque}
     elif weights.module is None:
         own = {f"layer {index}": layer for index, layer in enumerate(model._flatten_layers())}

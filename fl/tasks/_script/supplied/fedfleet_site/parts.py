@@ -12,19 +12,22 @@ import functools
 import numbers
 import sys
 import types
-from typing import Any, Callable, Iterable, Iterator, Mapping, NamedTuple, TypeVar
+from typing import Any, Callable, Container, Iterable, Iterator, Mapping, NamedTuple, TypeVar
 
 from . import PROJECT, api
 
 CONTAINERS = (dict, list, set, collections.deque)
 
-_INFRASTRUCTURE = (
+_HANDLES = (
     *("logging", "threading", "_thread", "multiprocessing", "concurrent", "queue", "_io", "_csv", "weakref", "socket"),
     *("tqdm", "rich", "matplotlib", "tensorboard", "tensorboardX", "torch.utils.tensorboard", "torch.profiler"),
     *("wandb", "mlflow", "comet_ml", "neptune", "clearml", "aim", "dvclive", "codecarbon"),
-    *("torch.utils.data", "datasets"),
+    *("h5py", "lmdb", "mmap", "sqlite3", "zipfile", "tarfile", "tempfile", "subprocess"),
 )
-"""The modules of output and of data. A new process builds its own objects of these, and ``position`` continues data."""
+"""The modules of output, and of what is open in one process. A new process builds its own objects of these."""
+_DATA = ("torch.utils.data", "datasets")
+"""The modules of data, which ``position`` continues."""
+_READING = ("__getitem__", "__getitems__", "__iter__")
 
 _T = TypeVar("_T")
 _TORCH_TABLES = ("_parameters", "_buffers", "_modules")
@@ -65,6 +68,16 @@ def is_array(value: Any) -> bool:
     return api.is_tensor(value) or api.is_instance(value, "numpy", "ndarray")
 
 
+def size_of(array: Any) -> int:
+    """Return an array's number of entries."""
+    return int(array.numel() if api.is_tensor(array) else array.size)
+
+
+def is_value(value: Any) -> bool:
+    """Whether a value is a scalar, an array or a container, and thus no code."""
+    return is_scalar(value) or is_array(value) or isinstance(value, (*CONTAINERS, tuple))
+
+
 def is_module(value: Any) -> bool:
     """Whether a value is a module of torch. A layer of Keras may be one too."""
     return api.is_instance(value, "torch.nn", "Module")
@@ -85,14 +98,24 @@ def is_stepper(value: Any) -> bool:
     return is_optimiser(value) or is_scheduler(value)
 
 
+def has_base(value: Any, names: Container[str]) -> bool:
+    """Whether a value's class, or one of its bases, has one of some names."""
+    return any(base.__name__ in names for base in type(value).__mro__)
+
+
 def is_infrastructure(value: Any) -> bool:
     """Whether a value writes output or holds data."""
-    return _is_infrastructure(type(value))
+    return _is_from(type(value), _HANDLES) or _is_from(type(value), _DATA)
 
 
-@_by_class
-def _is_infrastructure(cls: type) -> bool:
-    prefixes = tuple(f"{name}." for name in _INFRASTRUCTURE)
+def is_handle(value: Any) -> bool:
+    """Whether a value writes output, or stands for something that its process has opened."""
+    return _is_from(type(value), _HANDLES)
+
+
+@functools.lru_cache(maxsize=None)
+def _is_from(cls: type, modules: tuple[str, ...]) -> bool:
+    prefixes = tuple(f"{name}." for name in modules)
     return any(f"{base.__module__}.".startswith(prefixes) for base in cls.__mro__)
 
 
@@ -136,7 +159,21 @@ def _set_keras_state(optimiser: Any, state: tuple[list[Any], list[Any]]) -> None
 
 def is_own(code: types.CodeType) -> bool:
     """Whether the script's project contains some code."""
-    return code.co_filename.startswith(PROJECT) and "-packages" not in code.co_filename[len(PROJECT) :]
+    return _is_own_file(code.co_filename)
+
+
+def is_own_module(module: Any) -> bool:
+    """Whether a value is a module of the script's project."""
+    return isinstance(module, types.ModuleType) and _is_own_file(vars(module).get("__file__") or "")
+
+
+def is_own_class(cls: type) -> bool:
+    """Whether the script's project defines a class, or one of its methods."""
+    return bool(own_methods(cls)) or cls.__module__ == "__main__" or is_own_module(sys.modules.get(cls.__module__))
+
+
+def _is_own_file(path: str) -> bool:
+    return path.startswith(PROJECT) and "-packages" not in path[len(PROJECT) :]
 
 
 @_by_class
@@ -177,14 +214,60 @@ def has_slots(value: Any, owner: Any) -> bool:
     if is_module(value) or is_stepper(value) or is_layer(value):
         return True
     cls = type(value)
-    if own_methods(cls) or cls.__module__ == "__main__" or cls.__name__ in ("Namespace", "SimpleNamespace"):
-        return True
-    module = sys.modules.get(cls.__module__)
-    if (getattr(module, "__file__", None) or "").startswith(PROJECT):
+    if is_own_class(cls) or cls.__name__ in ("Namespace", "SimpleNamespace"):
         return True
     package = cls.__module__.partition(".")[0]
     is_helper = package == type(owner).__module__.partition(".")[0] and package not in ("torch", "builtins")
     return is_helper and not (is_module(owner) or is_layer(owner))
+
+
+def reader_of(value: Any, owner: Any) -> Callable[[Any], dict[str, Any]] | None:
+    """Return the function that reads the slots of an object of a plain loop, where data and any library count too."""
+    cls = type(value)
+    if not isinstance(getattr(value, "__dict__", None), dict) or is_handle(value) or _is_from(cls, ("datasets",)):
+        return None
+    if isinstance(value, collections.abc.Iterator) and not is_own_class(cls):
+        return None
+    if is_module(value) or is_stepper(value) or is_layer(value):
+        return slots_of
+    if is_infrastructure(value) or any(method.__name__ in _READING for method in own_methods(cls)):
+        return _without_caches
+    is_estimator = any(hasattr(type(it), "partial_fit") for it in (value, owner))  # as scikit-learn's are
+    if is_estimator or has_slots(value, None):
+        return slots_of
+    return _public_numbers
+
+
+def _public_numbers(value: Any) -> dict[str, Any]:
+    """A library's other attributes may describe its process."""
+    return {name: part for name, part in vars(value).items() if name[0] != "_" and (is_count(part) or is_array(part))}
+
+
+def _without_caches(data: Any) -> dict[str, Any]:
+    """Return the attributes of a dataset, a sampler or a loader, apart from those that reading fills with records."""
+    cls = type(data)
+    assigned, filled = _written_by_reading(cls)
+    return {
+        name: part
+        for name, part in vars(data).items()
+        if (name[0] != "_" or name in _own_attributes(cls))
+        and (name not in assigned or is_count(part))
+        and not (name in filled and isinstance(part, CONTAINERS))
+    }
+
+
+@_by_class
+def _written_by_reading(cls: type) -> tuple[set[str], set[str]]:
+    """Return the attributes that reading an item assigns, and those to which it may add."""
+    methods = own_methods(cls)
+    reading = [method for method in methods if method.__name__ in _READING]
+    filled: set[str] = set()
+    for method in reading:  # which grows by the methods that these call
+        named = names_in(method.__code__, ("LOAD_ATTR", "LOAD_METHOD"))
+        reading += [it for it in methods if it.__name__ in named and it not in reading]
+        if names_in(method.__code__, ("STORE_SUBSCR",)) or "setdefault" in named:
+            filled.update(named)
+    return assigned_by(reading), filled
 
 
 def is_layer(value: Any) -> bool:

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import collections.abc
-import ctypes
+import functools
 import sys
 import types
 import weakref
 from typing import Any, Callable, Iterator, Mapping
 
-from . import api, memory, optimisers, parts, position, upgrade
+from . import api, followers, memory, optimisers, parts, position, upgrade, variables
 from .session import Order, Session, claim_loop
 
 
@@ -25,7 +25,7 @@ def start(
     claim_loop()
     listed = keep if isinstance(keep, (list, tuple)) else [keep]
     kept = [value for value in listed if value is not None]
-    return _Loop(api.Weights(model), examples, kept, evaluate, _first_epoch(alone), caller).epochs()
+    return _Loop(api.Weights(model), examples, kept, evaluate, _first_epoch(alone), caller)
 
 
 def _first_epoch(alone: Any) -> int:
@@ -43,8 +43,8 @@ class _Variables:
 
     def visible(self) -> dict[str, Any]:
         """Return all its variables, with those of its module."""
-        variables = {**self._frame.f_globals, **self._frame.f_locals}
-        return {name: value for name, value in variables.items() if not name.startswith("__")}
+        values = {**self._frame.f_globals, **self._frame.f_locals}
+        return {name: value for name, value in values.items() if not name.startswith("__")}
 
     def state_dict(self) -> dict[str, Any]:
         """Return those that have changed."""
@@ -56,11 +56,7 @@ class _Variables:
         """Set those, and give the others their first values."""
         values = {name: self._built[name] for name in self.state_dict()}
         values.update({name: value for name, value in state.items() if name in self._built})
-        own = self._frame.f_locals
-        for name, value in values.items():
-            (own if name in own else self._frame.f_globals)[name] = value
-        if sys.version_info < (3, 13):  # where f_locals is a copy
-            ctypes.pythonapi.PyFrame_LocalsToFast(ctypes.py_object(self._frame), ctypes.c_int(0))
+        variables.Table(self._frame, []).update(values)
 
 
 def _is_carried(value: Any) -> bool:
@@ -70,6 +66,8 @@ def _is_carried(value: Any) -> bool:
 
 
 class _Loop:
+    """The iterator of the epochs."""
+
     def __init__(
         self,
         weights: api.Weights,
@@ -81,6 +79,7 @@ class _Loop:
     ) -> None:
         self._session = Session(weights, examples, evaluate, has_keep=bool(kept or position.streams))
         self._kept = kept
+        self._evaluate = evaluate
         self._first_epoch = first_epoch
         self._variables = _Variables(caller)
         visible = self._variables.visible()
@@ -101,8 +100,27 @@ class _Loop:
                 raise api.UsageError("keep", type(value).__name__)
         self._is_untrained = True
         self._trainings = 0
+        self._epochs: Iterator[int] | None = None
 
-    def epochs(self) -> Iterator[int]:
+    def __iter__(self) -> _Loop:
+        return self
+
+    def __next__(self) -> int:
+        if self._epochs is None:
+            self._find_variables(sys._getframe(1))
+            self._epochs = self._run()
+        return next(self._epochs)
+
+    def _find_variables(self, frame: types.FrameType) -> None:
+        roots: dict[str, Any] = {f"loop {index}": table for index, table in enumerate(variables.carried(frame))}
+        self._memory.add_unlisted({**roots, "evaluate": self._evaluate})
+        iterators = self._memory.objects.iterators
+        iterators[:] = [it for it in iterators if not position.contains(it, self)]
+        weights = self._session.weights
+        self._built_followers = followers.among(self._memory.objects, weights, doubtful=weights.shared)
+        self._followers = self._built_followers
+
+    def _run(self) -> Iterator[int]:
         session = self._session
         session.connect()
         while True:
@@ -113,13 +131,21 @@ class _Loop:
             session.begin(order)  # after the state, because an object in keep may contain the model
             if not order.is_training:
                 built = [it for it in self._variables.state_dict().values() if parts.is_stepper(it)]
-                session.evaluate(order, [*self._memory.steppers, *built], self._roots, {})
+                session.evaluate(order, [*self._memory.steppers, *built], self._roots, {}, self._evaluate)
                 continue
             unkept = self._unkept(order)
+            unfollowed = followers.follow(self._followers, session.weights, order.header["findings"])
+            seeks_copies = self._followers or order.header["settings"]["round"] <= 1
+            blank = followers.blank_names(session.weights) if seeks_copies else ()
             session.start_training(order, self._memory, self._candidates)
             self._is_untrained = False
             first = self._first_epoch + order.header["earlier_epochs"]
             yield from range(first, first + order.header["settings"]["epochs"])
+            if seeks_copies:
+                self._followers = followers.among(self._memory.present(), session.weights, doubtful=blank)
+            missed = unfollowed & {follower.key for follower in self._followers}
+            if missed:
+                session.start_again(missed)
             self._finish(order, unkept)
 
     def _restore(self, order: Order) -> None:
@@ -127,11 +153,13 @@ class _Loop:
         if not self._is_untrained and (position.streams or not self._memory.objects.rewind()):
             self._session.start_again()
         self._is_untrained = not order.state
+        self._followers = self._built_followers
         if upgrade.is_needed(order.state):
             self._first_epoch = upgrade.restore_loop(order.state, self._session.weights, self._kept)
         elif order.state:
             self._first_epoch = memory.progress_of(order.state)["first_epoch"]
-            self._memory.load(order.state, is_within_pass=bool(position.streams))
+            stored = self._memory.load(order.state, is_within_pass=bool(position.streams), data=order.header["data"])
+            self._followers = [*stored, *self._built_followers] if self._memory.has_dropped_unlisted else stored
 
     def _unkept(self, order: Order) -> list[tuple[weakref.ref[Any], object]]:
         """Return the optimisers and schedulers whose steps would be lost, each with its progress."""
@@ -153,5 +181,8 @@ class _Loop:
         visible = self._variables.visible()
         if any(visible.get(name) is not self._session.weights.model for name in self._model_names):
             facts["has_written"] = False
+        facts["has_dropped_variables"] = self._memory.has_dropped_unlisted
+        self._memory.has_dropped_unlisted = False
         progress = {"first_epoch": self._first_epoch}
-        self._session.finish_training(order, self._memory, lambda: self._memory.dump(progress), **facts)
+        blocks = functools.partial(self._memory.dump, progress, self._followers, data=order.header["data"])
+        self._session.finish_training(order, self._memory, blocks, **facts)

@@ -18,7 +18,7 @@ import types
 from typing import Any, Callable, Iterable, Iterator
 
 from . import api, parts, seeds
-from .objects import digest_of
+from .nodes import digest_of
 
 _MAX_DEPTH = 6
 _MAX_PARTS = 100
@@ -43,6 +43,11 @@ def _parts_of(data: Any, path: str = "", depth: int = 0, seen: set[int] | None =
         children = _attributes(data).items()
     for name, child in children:
         yield from _parts_of(child, f"{path}.{name}", depth + 1, seen)
+
+
+def streamed() -> dict[str, Any]:
+    """Return the parts of the streams' data by name, which their positions restore."""
+    return {f"stream {index} data{path}": part for index, it in enumerate(streams) for path, part in _parts_of(it.data)}
 
 
 def _attributes(part: Any) -> dict[str, Any]:
@@ -175,7 +180,7 @@ class Stream:
     """The iterator of ``fedfleet_script.stream``. Data with ``state_dict`` continues without being read again."""
 
     def __init__(self, data: Iterable[Any]) -> None:
-        self._data: Any = data
+        self.data: Any = data
         self._position = Position(f"stream {len(streams)}", may_pause=True)
         self._position.watch(data)
         self._epoch = 0
@@ -204,14 +209,14 @@ class Stream:
             self._epoch += 1
 
     def _open(self) -> Iterator[Any]:
-        api.set_epoch(self._data, self._epoch)
+        api.set_epoch(self.data, self._epoch)
         if self._saved is None:
-            return self._position.open(lambda: iter(self._data))
+            return self._position.open(lambda: iter(self.data))
         data_state, generator_states = self._saved
         self._saved = None
-        self._data.load_state_dict(data_state)
+        self.data.load_state_dict(data_state)
         placeholders = itertools.repeat(None, self._position.used)
-        batches = self._position.open(lambda: itertools.chain(placeholders, self._data))
+        batches = self._position.open(lambda: itertools.chain(placeholders, self.data))
         assert self._position.generators
         self._position.generators.states = generator_states
         return batches
@@ -220,7 +225,7 @@ class Stream:
         """Return the position."""
         saved = self._saved
         if self._is_stateful and self._batches is not None and self._position.generators:
-            saved = self._data.state_dict(), self._position.generators.states
+            saved = self.data.state_dict(), self._position.generators.states
         return {"epoch": self._epoch, "position": self._position.state_dict(), "saved": saved}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -238,6 +243,19 @@ class Stream:
         self._position.load_state_dict(state["position"])
 
 
+def _held_by(iterator: Any) -> list[Any]:
+    values = gc.get_referents(iterator)
+    for holder in [value for value in values if isinstance(value, (types.FrameType, tuple))]:
+        values += gc.get_referents(holder)[:_MAX_PARTS]
+    return [*values, *getattr(iterator, "__dict__", {}).values()]
+
+
+def contains(iterator: Any, other: Any, depth: int = 0) -> bool:
+    """Whether an iterator is another one, or takes its items from it."""
+    inner = (value for value in _held_by(iterator) if isinstance(value, collections.abc.Iterator))
+    return iterator is other or (depth < _MAX_DEPTH and any(contains(value, other, depth + 1) for value in inner))
+
+
 def progress_of(iterator: Any, depth: int = 0) -> object:
     """Return a value that changes when an iterator advances, as far as Python shows that."""
     if isinstance(iterator, io.IOBase):
@@ -247,10 +265,7 @@ def progress_of(iterator: Any, depth: int = 0) -> object:
             return "reading"
     if isinstance(iterator, itertools.count):
         return repr(iterator)
-    values = gc.get_referents(iterator)
-    for holder in [value for value in values if isinstance(value, (types.FrameType, tuple))]:
-        values += gc.get_referents(holder)[:_MAX_PARTS]
-    values += getattr(iterator, "__dict__", {}).values()
+    values = _held_by(iterator)
     inner = [value for value in values if isinstance(value, collections.abc.Iterator) and not isinstance(value, Stream)]
     nested = [progress_of(value, depth + 1) for value in inner] if depth < _MAX_DEPTH else []
     is_builtin = type(iterator).__module__ == "builtins"

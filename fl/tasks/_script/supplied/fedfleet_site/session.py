@@ -9,8 +9,11 @@ import functools
 import numbers
 from typing import Any, Callable, Iterable, Mapping, NamedTuple, NoReturn
 
-from . import api, evaluation, memory, models, optimisers, parts, resources, seeds
+from . import api, evaluation, memory, models, optimisers, parts, position, resources, seeds
 from .connection import Connection, Outgoing
+
+_TRIED = "tried"
+"""The finding that the optimisers have no copy of the weights."""
 
 
 class Order(NamedTuple):
@@ -111,15 +114,15 @@ class Session:
         """Seed the generators for an order."""
         seeds.seed_order(bytes.fromhex(order.header.get("secret", "")), self._rank, self.weights.model)
 
-    def start_again(self, *, has_tried: bool = False) -> NoReturn:
-        """Have the site give the order to a new process."""
-        self._connection.send({"kind": "again", "has_tried": has_tried})
+    def start_again(self, findings: Iterable[str] = ()) -> NoReturn:
+        """Have the site give the order to a new process, with what this one has found out."""
+        self._connection.send({"kind": "again", "findings": sorted(findings)})
         self._connection.receive()  # the site ends this process
         raise AssertionError("the site sent an order after it was asked to start again")
 
     def start_training(self, order: Order, state: memory.Memory, candidates: Iterable[Any] = ()) -> None:
         """Check what can be known before the first step. ``candidates`` are further objects that may take steps."""
-        if order.header["tries_copies"]:
+        if order.header["settings"]["round"] <= 1 and _TRIED not in order.header["findings"]:
             self._try_for_copies([*state.steppers, *candidates])
         facts = {"kind": "starting", "state_bytes": optimisers.state_bytes(state.steppers), **self._gpu(order)}
         self._connection.send(facts)
@@ -138,7 +141,7 @@ class Session:
         for optimiser in unknown:
             optimisers.try_for_copy(optimiser, self.weights)
         if unknown:
-            self.start_again(has_tried=True)
+            self.start_again([_TRIED])
 
     def finish_training(
         self, order: Order, state: memory.Memory, blocks: Callable[[], Mapping[str, Outgoing]], **facts: Any
@@ -159,12 +162,20 @@ class Session:
         stored = blocks() if order.header["stores_state"] else {}
         self._answer(result, self._model(), {f"state/{name}": block for name, block in stored.items()})
 
-    def evaluate(self, order: Order, steppers: list[Any], roots: Mapping[str, Any], opaque: Mapping[str, Any]) -> None:
+    def evaluate(
+        self,
+        order: Order,
+        steppers: list[Any],
+        roots: Mapping[str, Any],
+        opaque: Mapping[str, Any],
+        unlisted: Any = None,
+    ) -> None:
         """Measure the model that ``load`` would give, and undo whatever else that changes."""
         assert self._evaluate
         large = [it.state if parts.is_optimiser(it) else it for it in steppers if not parts.is_scheduler(it)]
         opaque = {**opaque, **{f"large {index}": value for index, value in enumerate(large)}}
         before = memory.objects_of(self.weights, {"steppers": tuple(steppers), **roots}, opaque, rewinds=True)
+        before.add_unlisted({"unlisted": unlisted}, position.streamed())
         with self._built.applied():
             if self.weights.module is not None:
                 self.weights.module.eval()

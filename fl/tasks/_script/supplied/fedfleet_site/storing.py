@@ -10,7 +10,7 @@ import functools
 import io
 import pickle
 import sys
-from typing import Any, Mapping
+from typing import Any, Callable, Iterable, Mapping
 
 from . import api
 from .connection import Outgoing
@@ -24,20 +24,21 @@ def bytes_block(content: bytes) -> Outgoing:
     return Outgoing.of(api.Block("uint8", [len(content)], content))
 
 
-def dump(value: Any, paths: Mapping[int, str]) -> dict[str, Outgoing]:
-    """Return the blocks of a value. ``paths`` has the objects that another process builds itself, by ``id``."""
+def dump(values: Iterable[Any], paths: Mapping[int, str]) -> dict[str, Outgoing]:
+    """Return the blocks of some values. ``paths`` has the objects that another process builds itself, by ``id``."""
     file = io.BytesIO()
     pickler = _Pickler(file, paths)
     try:
-        pickler.dump(value)
-    except (pickle.PicklingError, TypeError, AttributeError, RuntimeError) as err:
+        for value in values:
+            pickler.dump(value)
+    except (pickle.PicklingError, TypeError, AttributeError, RuntimeError, ValueError) as err:
         raise api.UsageError("state", str(err)) from None
     return {_PICKLE: bytes_block(file.getvalue()), **pickler.blocks}
 
 
-def load(blocks: dict[str, api.Block], values: Mapping[str, Any], device: Any) -> Any:
-    """Invert ``dump``, and empty ``blocks``. A tensor that was not on the CPU goes to this rank's ``device``."""
-    return _Unpickler(blocks, values, device).load()
+def loader(blocks: dict[str, api.Block], values: Mapping[str, Any], device: Any) -> Callable[[], Any]:
+    """Return a function that moves the next value out of ``blocks``. A GPU's tensor goes to this rank's ``device``."""
+    return _Unpickler(blocks, values, device).load
 
 
 class _Pickler(pickle.Pickler):
