@@ -5,10 +5,12 @@ import contextlib
 import os
 import time
 
+from server import _submitting
 from tests.support.soak.schedule import CENTRE, CENTRE_PROCESSES, SITE_PROCESSES, SITES
 
 TRANSIENT = (
     "tmp/*",
+    "tmp/*/*",
     "server/runs/*/replay/*",
     "server/runs/*/sums/*",
     "server/runs/*/files.earlier/*",
@@ -37,6 +39,8 @@ KILLED_SUBMISSIONS = {"server/runs/*": HOUR_S}
 """Matches the submitted runs too, which must stay."""
 MODEL_CACHE = "site-*/files/*"
 CACHED_MODELS = 2
+SITE_TMPDIR = "tmp/fl-????????-*"
+"""Each running site has one, which must be empty."""
 SWEEPERS = ("gateway", "control plane", "link", "runner")
 
 
@@ -44,7 +48,9 @@ def expire_files(federation):
     """Backdate the expiring files, and restart the processes that delete them, which sweep after their start."""
     for host in (CENTRE, *SITES):
         (federation.folder / host / ".planted.0123abcd.part").touch()  # a kill rarely hits a write
-    (federation.folder / "server/runs/20260101-120000-planted/rounds").mkdir(parents=True)
+    planted = federation.folder / "server/runs/20260101-120000-planted"
+    (planted / "rounds").mkdir(parents=True)
+    _submitting.mark(planted)
     for pattern, lifetime_s in (EXPIRING | KILLED_SUBMISSIONS).items():
         then_s = time.time() - lifetime_s
         for path in federation.folder.glob(pattern):
@@ -59,8 +65,11 @@ def expire_files(federation):
 def check_files(folder, patterns):
     for pattern in patterns:
         for path in sorted(folder.glob(pattern)):
-            if not path.match(MODEL_CACHE):  # a restarted link marks its cached models as partial
+            # A restarted link marks its cached models as partial.
+            if not (path.match(MODEL_CACHE) or path.match(SITE_TMPDIR)):
                 yield f"{path.relative_to(folder)} is left"
+    if (count := len(list(folder.glob(SITE_TMPDIR)))) > len(SITES):
+        yield f"{len(SITES)} sites have {count} temporary directories"
     cached = collections.Counter(path.parent for path in folder.glob(MODEL_CACHE) if path.is_file())
     for directory, count in cached.items():
         if count > CACHED_MODELS:
