@@ -211,14 +211,17 @@ def test_site_level_privacy_gives_a_frozen_parameter_no_noise(make_site):
     assert names == ("1.weight", "1.bias", "3.weight", "3.bias")
 
 
-def test_an_optimiser_that_the_loop_builds_once_must_be_kept(make_site):
+def test_an_optimiser_that_the_loop_builds_once_is_kept_or_refused(make_site):
     loop = """
 for _ in rounds(net, examples=40):
     args.optimiser = getattr(args, "optimiser", None) or torch.optim.SGD(net.parameters(), 0.1, momentum=0.9)
     nn.functional.cross_entropy(net(x), y).backward()
     args.optimiser.step()
 """
-    site = make_site(TORCH_HEAD + loop)
+    kept, restarted = (make_site(TORCH_HEAD + loop, may_stay=may_stay).run(2) for may_stay in (True, False))
+    np.testing.assert_equal(dict(restarted), dict(kept))
+
+    site = make_site(TORCH_HEAD + loop.replace("args", "torch"))  # a library's module, which is not searched
     assert "before the loop" in site.ask(Train(), site.run(1), number=2).failure.reason
 
 
