@@ -113,10 +113,15 @@ def is_handle(value: Any) -> bool:
     return _is_from(type(value), _HANDLES)
 
 
-@functools.lru_cache(maxsize=None)
-def _is_from(cls: type, modules: tuple[str, ...]) -> bool:
-    prefixes = tuple(f"{name}." for name in modules)
-    return any(f"{base.__module__}.".startswith(prefixes) for base in cls.__mro__)
+def _is_from(cls: type, modules: Iterable[str]) -> bool:
+    return not _modules_of(cls).isdisjoint(modules)
+
+
+@_by_class
+def _modules_of(cls: type) -> set[str]:
+    """Return the modules of a class and its bases, with their packages."""
+    paths = [str(base.__module__).split(".") for base in cls.__mro__]
+    return {".".join(path[:end]) for path in paths for end in range(1, len(path) + 1)}
 
 
 def accessors_of(value: Any) -> Accessors | None:
