@@ -49,8 +49,9 @@ def _about_script(command: script.Command, site: SiteFile) -> Iterator[Statement
         "verify it."
     )
     yield warning(
-        "Unless a run brings its own initial model, one site sends the model that the script has built, without "
-        "masking. Check that the script computes none of its values, such as means, from the data."
+        "Unless a run brings its own initial model, it starts from the mean of the models that the script has built at "
+        "the sites. An unmasked run sends this site's own. Check that the script computes none of its values, such as "
+        "means, from the data."
     )
 
 
