@@ -64,7 +64,9 @@ class _Session:
     def run(self) -> None:
         """Carry out the order, up to its first error."""
         order = self._order
-        may_stay = bool(self._config.run.keep_loaded) and not self._config.privacy
+        # A script is also compared with one process for all rounds, because that is how it trains alone.
+        wants_to_stay = bool(self._config.run.keep_loaded) or is_script(self._config.task["name"])
+        may_stay = wants_to_stay and not self._config.privacy
         try:
             with described_as(TaskProcess(may_stay=may_stay)), data_warnings.collect() as warnings:
                 if not (order.models / INITIAL).exists():

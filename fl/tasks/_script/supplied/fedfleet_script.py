@@ -34,6 +34,7 @@ PROBLEMS = {
     "examples": "rounds needs the number of training examples; pass examples=len(dataset)",
     "alone": "rounds needs the number of epochs for training alone; pass alone=args.epochs",
     "twice": "the script calls rounds twice; a run has one loop",
+    "paired": "zip or enumerate around rounds would start again in a new process; use the epoch's number as the index",
     "ranks": "the script has several ranks, but no process group; call init_process_group before rounds",
     "devices": "the trainer has several devices; set task.torchrun = true in the run file, or pass devices=1",
     "keep": "keep has an object without state_dict and load_state_dict; pass a dictionary, or for data use stream()",

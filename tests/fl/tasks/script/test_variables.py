@@ -56,6 +56,27 @@ CASES = {
         "class Meter:\n    def __init__(self): self.sum = 0\nmeter = Meter()",
         "meter.sum += 1; step = meter.sum",
     ),
+    "object with a partial checkpoint": (
+        "class Run:\n    def __init__(self): self.steps = 0\n    def state_dict(self): return {}\n"
+        "    def load_state_dict(self, state): pass\nrun = Run()",
+        "run.steps += 1; step = run.steps",
+    ),
+    "slots": ("class Run:\n    __slots__ = ('steps',)\nrun = Run(); run.steps = 0", "run.steps += 1; step = run.steps"),
+    "function": (
+        "def count(seen=[]):\n    seen.append(1); count.calls += 1; return len(seen) * count.calls\ncount.calls = 0",
+        "step = count()",
+    ),
+    "column": ("table = np.ones((600_000, 2))", "table[:, 1] *= 2; step = table[7]"),
+    "array of objects": ("parts = np.array([np.ones(2), np.ones(3)], object)", "parts[0] *= 2; step = parts[0]"),
+    "long list": (
+        "records = [{'x': x} for x in range(2000)]; random = np.random.default_rng(1)",
+        "random.shuffle(records); step = records[0]['x']",
+    ),
+    "batches": (
+        "class Batches:\n    order = np.arange(5)\n    def __iter__(self):\n"
+        "        self.order = np.roll(self.order, 1); return iter(self.order)\nbatches = Batches()",
+        "step = next(iter(batches))",
+    ),
     "class": ("class Clock:\n    ticks = 0", "Clock.ticks += 1; step = Clock.ticks"),
     "another module": ("", "helper.sizes.append(1); step = helper.count() + len(helper.sizes)"),
     "decorated function": (
@@ -117,7 +138,7 @@ def test_a_run_takes_the_steps_of_the_script_alone(make_site, case, form):
 @pytest.mark.parametrize(
     ("before", "epochs"),
     [
-        (f"numbered = enumerate({ROUNDS})", "numbered"),
+        (f"numbers = map(int, {ROUNDS})", "numbers"),
         (f"def epochs():\n    for epoch in {ROUNDS}:\n        yield epoch", "epochs()"),
     ],
     ids=["iterator", "generator"],
@@ -126,6 +147,20 @@ def test_the_variables_are_those_of_the_function_that_takes_the_epochs(make_site
     site = site_of(
         make_site, source_of(f"{before}\nv = np.zeros(2)", "v += 1; step = v", form="function", epochs=epochs)
     )
+    np.testing.assert_allclose(with_restart(site), alone(site), rtol=1e-5)
+
+
+@pytest.mark.parametrize("epochs", [f"enumerate({ROUNDS})", f"zip({ROUNDS}, [1, 2, 3, 4])"], ids=["enumerate", "zip"])
+def test_a_count_beside_the_epochs_is_refused(make_site, epochs):
+    assert PROBLEMS["paired"] in site_of(make_site, source_of("", "step = 1", epochs=epochs)).failure(arrays=START)
+
+
+def test_a_long_list_in_keep_is_stored_whole(make_site):
+    epochs = ROUNDS.replace("alone", "keep=[weights], alone")
+    source = source_of(
+        "weights = [np.ones(2) for _ in range(1500)]", "weights[7] *= 2; step = weights[7]", epochs=epochs
+    )
+    site = site_of(make_site, source)
     np.testing.assert_allclose(with_restart(site), alone(site), rtol=1e-5)
 
 
@@ -193,6 +228,38 @@ def test_master_weights_follow_the_global_model(make_site, case, may_stay):
     for number in (1, 2, 3):
         model = {"w": START["w"] + 10 * number}
         assert site.succeed(Train(), model, number=number).arrays["w"].tolist() == [1, 1]
+
+
+OTHER_FORMS = """\
+import numpy as np
+from fedfleet_script import rounds
+
+class Master:
+    def state_dict(self): return vars(self)
+    def load_state_dict(self, state): vars(self).update(state)
+
+model = {"bias": np.zeros(1), "matrix": np.arange(2.0, 8).reshape(2, 3), "late": np.zeros(2)}
+bias = 0.0
+master = Master()
+master.matrix = model["matrix"].T.copy()
+for epoch in rounds(model, examples=40, keep=[master]):
+    bias += 1
+    master.matrix += 1
+    late = late + 1 if epoch > 1 else model["late"] + 1
+    model["bias"][0], model["matrix"], model["late"][:] = bias, master.matrix.T.copy(), late
+    if not epoch:
+        late = None
+"""
+
+
+@pytest.mark.parametrize("may_stay", [True, False])
+def test_a_number_a_transpose_and_a_later_copy_follow_too(make_site, may_stay):
+    site = site_of(make_site, OTHER_FORMS, may_stay=may_stay)
+    for number in (1, 2, 3, 4):
+        built = {"bias": np.zeros(1), "matrix": np.arange(6).reshape(2, 3), "late": np.arange(2)}
+        model = {name: (10 * number + array).astype(np.float32) for name, array in built.items()}
+        update = site.succeed(Train(), model, number=number).arrays
+        assert {value for array in update.values() for value in array.flat} == {1}
 
 
 @pytest.mark.parametrize("may_stay", [True, False])

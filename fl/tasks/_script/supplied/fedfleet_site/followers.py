@@ -16,26 +16,29 @@ import sys
 from typing import Any, Container, Iterator, Mapping, NamedTuple
 
 from . import api, parts
-from .nodes import Array
+from .nodes import Array, Slots
 from .objects import Objects
 
+_FLOAT32_ERROR = 2e-7
 _GLANCES = (16, None)
 """How many entries are compared: first a few, because most arrays differ there."""
 
 
 class Follower(NamedTuple):
-    """An array that copies the tensor ``name``: as a whole, or from an ``offset`` if it joins all tensors."""
+    """An array that copies the tensor ``name``. For a number, ``array`` is its name among the slots at ``path``."""
 
     array: Any
     path: str
     name: str
-    offset: int | None
     is_doubtful: bool
+    offset: int | None = None
+    """Where the tensor starts, if the array joins all tensors."""
+    is_transposed: bool = False
 
     @property
     def key(self) -> str:
         """Identifies it in any process."""
-        return f"{self.path} = {self.name}"
+        return f"{self.path}.{self.array if isinstance(self.array, str) else self.is_transposed} = {self.name}"
 
 
 def among(objects: Objects, weights: api.Weights, doubtful: Container[str]) -> list[Follower]:
@@ -53,12 +56,19 @@ def among(objects: Objects, weights: api.Weights, doubtful: Container[str]) -> l
         size = parts.size_of(array)
         first = _first(array) if size in by_size else 0
         names = [name for name, value in by_size.get(size, ()) if math.isclose(value, first, rel_tol=0.1, abs_tol=1e-4)]
-        candidates = [Follower(array, path, name, None, name in doubtful) for name in names]
-        found += [follower for follower in candidates if _equals(follower, trained)]
+        candidates = [Follower(array, path, name, name in doubtful) for name in names]
+        for follower in candidates:
+            forms = [follower, follower._replace(is_transposed=True)] if array.ndim == 2 else [follower]
+            found += [form for form in forms if _equals(form, trained, objects)]
         if array.ndim == 1 and size == total and len(trained) > 1:
-            joined = [Follower(array, path, name, offset, name in doubtful) for name, offset in _offsets(trained)]
-            if all(_equals(follower, trained) for follower in joined):
+            joined = [Follower(array, path, name, name in doubtful, offset) for name, offset in _offsets(trained)]
+            if all(_equals(follower, trained, objects) for follower in joined):
                 found += joined
+    for name, _ in by_size.get(1, ()):
+        for path, node in ((path, node) for path, node in objects.nodes.items() if isinstance(node, Slots)):
+            numbers = [slot for slot, value in node.found.items() if parts.is_count(value)]
+            candidates = [Follower(slot, path, name, name in doubtful) for slot in numbers]
+            found += [follower for follower in candidates if _equals(follower, trained, objects)]
     return found
 
 
@@ -68,18 +78,25 @@ def blank_names(weights: api.Weights) -> set[str]:
     return {name for name, it in flat.items() if all(((it[:end] == 0) | (it[:end] == 1)).all() for end in _GLANCES)}
 
 
-def follow(followers: list[Follower], weights: api.Weights, confirmed: Container[str]) -> set[str]:
+def follow(followers: list[Follower], objects: Objects, weights: api.Weights, confirmed: Container[str]) -> set[str]:
     """Give the copies the model's values, and return the keys of the doubtful ones that now differ from it.
 
     A more precise copy keeps what its tensor could not represent.
     """
     tensors = weights.arrays() if followers else {}
+    followers = [it for it in followers if not isinstance(it.array, str) or it.path in objects.nodes]
     for follower in followers:
-        if not follower.is_doubtful or follower.key in confirmed:
+        if follower.is_doubtful and follower.key not in confirmed:
+            continue
+        if isinstance(follower.array, str):
+            objects.nodes[follower.path].apply(
+                {"values": {follower.array: _first(tensors[follower.name])}, "deleted": ()}
+            )
+        else:
             own, tensor = _views(follower, tensors)
             own[...] = _cast(tensor, own) + (own - _cast(_cast(own, tensor), own))
     doubtful = (follower for follower in followers if follower.is_doubtful and follower.key not in confirmed)
-    return {follower.key for follower in doubtful if not _equals(follower, tensors)}
+    return {follower.key for follower in doubtful if not _equals(follower, tensors, objects)}
 
 
 def _trained(weights: api.Weights) -> dict[str, Any]:
@@ -116,6 +133,7 @@ def _views(follower: Follower, tensors: Mapping[str, Any]) -> tuple[Any, Any]:
     if api.is_tensor(own) or api.is_tensor(tensor):
         own, tensor = (sys.modules["torch"].as_tensor(it).detach() for it in (own, tensor))
         tensor = tensor.to(own.device)
+    own = own.T if follower.is_transposed else own
     return own, tensor.reshape(own.shape)
 
 
@@ -123,6 +141,10 @@ def _cast(array: Any, like: Any) -> Any:
     return array.to(like.dtype) if api.is_tensor(array) else array.astype(like.dtype, copy=False)
 
 
-def _equals(follower: Follower, tensors: Mapping[str, Any]) -> bool:
+def _equals(follower: Follower, tensors: Mapping[str, Any], objects: Objects) -> bool:
+    if isinstance(follower.array, str):
+        node = objects.nodes[follower.path]
+        value = node.read().get(follower.array) if isinstance(node, Slots) else None
+        return parts.is_count(value) and math.isclose(value, _first(tensors[follower.name]), rel_tol=_FLOAT32_ERROR)  # type: ignore[arg-type]
     own, tensor = (it.reshape(-1) for it in _views(follower, tensors))
     return all((_cast(own[:end], tensor) == tensor[:end]).all() for end in _GLANCES)

@@ -88,7 +88,13 @@ class Memory:
 
     def present(self, **further: Any) -> Objects:
         """Return the objects that the roots, and some further ones, reach now."""
-        objects = objects_of(self._weights, {"steppers": tuple(self.steppers), **self._roots, **further}, self._opaque)
+        objects = objects_of(
+            self._weights,
+            {"steppers": tuple(self.steppers), **self._roots, **further},
+            self._opaque,
+            kept=self._kept,
+            compares=False,
+        )
         objects.add_unlisted(self._unlisted, position.streamed())
         return objects
 

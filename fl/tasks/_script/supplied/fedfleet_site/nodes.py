@@ -9,17 +9,24 @@ from __future__ import annotations
 import abc
 import collections
 import copy
+import math
 import operator
 import zlib
+from array import array as Indices  # noqa: N812
 from typing import Any, Callable, Iterable, Mapping
 
 from . import api, parts
 
 MAX_ITEMS = 1000
 """The items of a longer container are data, unless they are layers or parameters. Only the container is watched."""
+MAX_NESTED_ITEMS = 20_000
+"""The same for a container with so many items in all, as far as its first items show."""
 SAMPLE = 1 << 20
 """The entries of an array that are compared."""
-_PARAMETER_SAMPLE = 1 << 10
+SMALL_SAMPLE = 1 << 10
+"""For a parameter, and for each array after the first few large ones."""
+_FEW_ITEMS = 16
+_MAX_DEPTH = 4
 _PLAIN_TYPES = {int, float, str, bool}
 
 Change = Mapping[str, Any]
@@ -64,7 +71,7 @@ class Slots(Node):
 
     def __init__(self, read: Callable[[], dict[str, Any]], table: Any, is_rebuilt: Callable[[Any], bool]) -> None:
         self._is_rebuilt = is_rebuilt
-        self._read = read
+        self.read = read
         self._table = table
         self.found = read()
 
@@ -73,7 +80,7 @@ class Slots(Node):
 
     def change(self, since: Any) -> Change:
         before = since.found if since else {}
-        now = self._read()
+        now = self.read()
         values = {}
         for name, value in now.items():
             is_same = _is_same(value, before.get(name, self)) and _is_same(value, self.found.get(name, self))
@@ -88,7 +95,7 @@ class Slots(Node):
             self._table.pop(name, None)
 
     def rewind(self) -> bool:
-        self.apply({"values": self.found, "deleted": self._read().keys() - self.found.keys()})
+        self.apply({"values": self.found, "deleted": self.read().keys() - self.found.keys()})
         return True
 
 
@@ -131,6 +138,24 @@ class ClassAttributes:
         delattr(self._cls, name)
 
 
+class DeclaredAttributes:
+    """The attributes of an object with ``__slots__``, as a table."""
+
+    def __init__(self, owner: Any) -> None:
+        self._owner = owner
+
+    def read(self) -> dict[str, Any]:
+        names = parts.declared_names(type(self._owner))
+        return {name: getattr(self._owner, name) for name in names if hasattr(self._owner, name)}
+
+    def update(self, values: Mapping[str, Any]) -> None:
+        for name, value in values.items():
+            object.__setattr__(self._owner, name, value)
+
+    def pop(self, name: str, _: object) -> None:
+        object.__delattr__(self._owner, name)
+
+
 def selected(table: Mapping[str, Any], names: Iterable[str]) -> dict[str, Any]:
     """Return those of some names that a table has."""
     return {name: table[name] for name in names if name in table}
@@ -139,7 +164,8 @@ def selected(table: Mapping[str, Any], names: Iterable[str]) -> dict[str, Any]:
 class Items(Node):
     """A dictionary, a list, a set or a deque. A dictionary's keys and values alternate."""
 
-    def __init__(self, container: Any) -> None:
+    def __init__(self, container: Any, *, is_kept: bool) -> None:
+        self._is_kept = is_kept
         self._container = container
         self.found = self._read()
 
@@ -152,9 +178,9 @@ class Items(Node):
         if isinstance(self._container, set):  # whose order differs between processes
             return ()
         if not isinstance(self._container, dict):
-            return named(self.found)
+            return named(self.found, is_kept=self._is_kept)
         keys = self.found[::2]
-        values = named(self.found[1::2])  # all or none
+        values = named(self.found[1::2], is_kept=self._is_kept)  # all or none
         return [
             (repr(key) if isinstance(key, (str, int)) else index, value) for key, (index, value) in zip(keys, values)
         ]
@@ -162,10 +188,16 @@ class Items(Node):
     def change(self, since: Any) -> Change:
         now = self._read()
         is_same = since and _are_same(now, since.found) and _are_same(now, self.found)
-        return {} if is_same else {"items": now}
+        if is_same:
+            return {}
+        if len(now) > MAX_ITEMS and isinstance(self._container, list):  # records, which a loop may only shuffle
+            positions = {id(item): index for index, item in enumerate(self.found)}
+            if all(id(item) in positions for item in now):
+                return {"order": Indices("q", [positions[id(item)] for item in now])}
+        return {"items": now}
 
     def apply(self, change: Change) -> None:
-        items = change["items"]
+        items = [self.found[index] for index in change["order"]] if "order" in change else change["items"]
         self._container.clear()
         if isinstance(self._container, dict):
             for key, value in zip(items[::2], items[1::2]):
@@ -181,10 +213,18 @@ class Items(Node):
         return True
 
 
-def named(items: Any) -> list[tuple[str, Any]]:
+def _nested_count(value: Any, depth: int = 0) -> float:
+    if depth > _MAX_DEPTH or not isinstance(value, (list, tuple, dict)) or not value:
+        return 0.02 if parts.is_scalar(value) else 1
+    first = next(iter(value.values() if isinstance(value, dict) else value))
+    return 1 + len(value) * _nested_count(first, depth + 1)
+
+
+def named(items: Any, *, is_kept: bool) -> list[tuple[str, Any]]:
     """Return the items of a sequence by name, unless they are data or all are plain values."""
     is_model = items and (parts.is_module(items[0]) or api.is_instance(items[0], "torch.nn", "Parameter"))
-    if (len(items) > MAX_ITEMS and not is_model) or set(map(type, items)) <= _PLAIN_TYPES:
+    is_data = len(items) > MAX_ITEMS or (len(items) > _FEW_ITEMS and _nested_count(items) > MAX_NESTED_ITEMS)
+    if (is_data and not (is_model or is_kept)) or set(map(type, items)) <= _PLAIN_TYPES:
         return []
     return [(f"#{index}", item) for index, item in enumerate(items)]
 
@@ -192,23 +232,26 @@ def named(items: Any) -> list[tuple[str, Any]]:
 class Array(Node):
     """A tensor with its gradient, or an array. The values of a shared one come from the global model instead."""
 
-    def __init__(self, array: Any, *, is_shared: bool, is_kept: bool, is_copied: bool) -> None:
+    def __init__(self, array: Any, *, is_shared: bool, is_kept: bool, is_copied: bool, sample: int) -> None:
         self.array = array
+        self.sample = sample
         self._is_shared = is_shared
         self._is_kept = is_kept
-        self.digest = None if is_shared or is_kept else digest_of(array)
+        self.digest = None if is_shared or is_kept or not sample else digest_of(array, sample)
         self._copy = _copy_of(array) if is_copied and not is_shared else None
         self._is_leaf = api.is_tensor(array) and array.is_leaf
         self.requires_grad = self._is_leaf and array.requires_grad
         self._gradient = array.grad if self._is_leaf else None
 
     def children(self) -> Iterable[tuple[str, Any]]:
+        if not api.is_tensor(self.array) and self.array.dtype == object and self.array.size <= MAX_ITEMS:
+            return named(list(self.array.flat), is_kept=self._is_kept)
         return [("mesh", self.array.device_mesh)] if api.is_sharded(self.array) else []
 
     def _has_other_values(self, since: Any) -> bool:
         if self._is_shared:
             return False
-        return self._is_kept or not since or not since.digest == self.digest == digest_of(self.array)
+        return self._is_kept or not since or not since.digest == self.digest == digest_of(self.array, self.sample)
 
     def change(self, since: Any) -> Change:
         change = {}
@@ -237,7 +280,7 @@ class Array(Node):
             return True
         if self._copy is not None:
             _assign(self.array, self._copy)
-            self.digest = self.digest and digest_of(self.array)
+            self.digest = self.digest and digest_of(self.array, self.sample)
         return self._copy is not None
 
 
@@ -257,17 +300,25 @@ def _assign(array: Any, values: Any) -> None:
         array.data = values.to(array.device, copy=True)
 
 
-def digest_of(array: Any) -> object:
+def digest_of(array: Any, sample: int = SAMPLE) -> object:
     """Return a value that changes with an array. A tensor's version misses a write through ``data``."""
     if not api.is_tensor(array):
-        return array.shape, zlib.crc32(array.flat[:: 1 + array.size // SAMPLE].tobytes())
+        return array.shape, zlib.crc32(array.flat[:: _stride(array.size, sample)].tobytes())
     version = None if array.is_inference() else array._version
     local = array.detach().to_local() if api.is_sharded(array) else array.detach()
     if type(local).__name__ != "Tensor" or str(local.layout) != "torch.strided" or local.is_meta or local.is_quantized:
         return array.shape, version
-    size = _PARAMETER_SAMPLE if api.is_instance(array, "torch.nn", "Parameter") else SAMPLE
-    sample = api.block_of(local.reshape(-1)[:: 1 + local.numel() // size])
-    return array.shape, version, zlib.crc32(sample.data)
+    count = SMALL_SAMPLE if api.is_instance(array, "torch.nn", "Parameter") else sample
+    entries = api.block_of(local.reshape(-1)[:: _stride(local.numel(), count)])
+    return array.shape, version, zlib.crc32(entries.data)
+
+
+def _stride(size: int, count: int) -> int:
+    """One that shares no factor with the size reaches every column."""
+    stride = 1 + size // count
+    while size and math.gcd(stride, size) > 1:
+        stride += 1
+    return stride
 
 
 class Stateful(Node):

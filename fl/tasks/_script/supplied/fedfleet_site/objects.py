@@ -19,6 +19,10 @@ from .nodes import Array, Change, Items, Node, Slots, Stateful
 
 COPIED_BYTES = 32 << 20
 """The arrays that ``rewind`` can restore, apart from those in keep."""
+SAMPLED_ENTRIES = 8 * nodes.SAMPLE
+"""Of all arrays together, after which each further one has a small sample."""
+
+_CODE = (type, types.FunctionType, types.BuiltinFunctionType)
 
 Found = Tuple[str, Any, Any]
 """A path, its object, and the nearest object with attributes that contains it."""
@@ -33,6 +37,7 @@ class Objects:
         opaque: Objects whose content does not count, by name.
         kept: The names of the roots that the script has listed in keep.
         rewinds: Whether to copy what ``rewind`` needs.
+        compares: Whether to digest the arrays, which ``changes`` needs.
 
     Attributes:
         paths: By ``id``.
@@ -50,6 +55,7 @@ class Objects:
         opaque: Mapping[str, Any],
         kept: Iterable[str] = (),
         rewinds: bool = False,
+        compares: bool = True,
     ) -> None:
         self.paths = {id(value): name for name, value in opaque.items() if not parts.is_scalar(value)}
         self.values = dict(opaque)
@@ -60,6 +66,8 @@ class Objects:
         self._shared = {id(array): array for array in shared}
         self._rewinds = rewinds
         self._bytes_left = COPIED_BYTES
+        self._entries_left = SAMPLED_ENTRIES
+        self._compares = compares
         self.unlisted: set[str] = set()
         self._is_unlisted = False
         self._walk(roots, kept)
@@ -110,9 +118,9 @@ class Objects:
             node = self._by_identity.get(id(value))
             if parts.is_scalar(value):
                 facts.append(value)
-            elif id(value) in seen or isinstance(node, Stateful) or (node is None and callable(value)):
+            elif id(value) in seen or isinstance(node, Stateful) or isinstance(value, _CODE):
                 continue
-            elif isinstance(node, Array) and parts.size_of(value) < nodes.SAMPLE:
+            elif isinstance(node, Array) and parts.size_of(value) < node.sample:
                 facts.append(node.digest)
             elif isinstance(node, (Items, Slots)):
                 waiting += node.found.values() if isinstance(node, Slots) else node.found
@@ -162,9 +170,9 @@ class Objects:
         elif id(value) in self._shared:
             return
         elif isinstance(value, parts.CONTAINERS):
-            yield from self._add(path, id(value), Items(value), owner)
+            yield from self._add(path, id(value), Items(value, is_kept=is_kept), owner)
         elif isinstance(value, tuple):
-            yield from ((f"{path}.{name}", item, owner) for name, item in nodes.named(value))
+            yield from ((f"{path}.{name}", item, owner) for name, item in nodes.named(value, is_kept=is_kept))
         elif isinstance(value, (types.FunctionType, types.MethodType, functools.partial)):
             yield from self._function(path, value)
         elif isinstance(value, (type, types.ModuleType)):
@@ -178,23 +186,33 @@ class Objects:
         is_copied = self._rewinds and (is_kept or size_bytes <= self._bytes_left)
         if is_copied and not (is_shared or is_kept):
             self._bytes_left -= size_bytes
-        return Array(array, is_shared=is_shared, is_kept=is_kept, is_copied=is_copied)
+        sample = 0
+        if self._compares:
+            sample = nodes.SAMPLE if self._entries_left > 0 else nodes.SMALL_SAMPLE
+        if not (is_shared or is_kept):
+            self._entries_left -= min(sample, parts.size_of(array))
+        return Array(array, is_shared=is_shared, is_kept=is_kept, is_copied=is_copied, sample=sample)
 
     def _instance(self, path: str, value: Any, owner: Any, *, is_whole: bool, is_kept: bool) -> Iterator[Found]:
         may_have_accessors = not is_whole and (is_kept or not parts.is_infrastructure(value))
-        accessors = parts.accessors_of(value) if may_have_accessors else None
+        is_own = (is_kept or self._is_unlisted) and parts.shows_its_state(value)
+        accessors = parts.accessors_of(value) if may_have_accessors and not is_own else None
         if accessors:
             node = Stateful(accessors, is_copied=self._rewinds, known=self._shared)
             yield from self._add(path, id(value), node, value)
             return
         if is_whole:
             read: Any = parts.slots_of
-        elif self._is_unlisted or (is_kept and "." in path):  # an entry of keep itself must be known whole
+        elif self._is_unlisted or is_own or (is_kept and "." in path):  # an entry of keep itself must be known whole
             read = parts.reader_of(value, owner)
         else:
             read = parts.has_slots(value, owner) and parts.slots_of
         if read:
             yield from self._add(path, id(value), self._slots(functools.partial(read, value), vars(value)), value)
+            yield f"{path}.__class__", type(value), None
+        elif parts.declared_names(type(value)):
+            declared = nodes.DeclaredAttributes(value)
+            yield from self._add(path, id(value), self._slots(declared.read, declared), value)
             yield f"{path}.__class__", type(value), None
         elif self._is_unlisted and isinstance(value, io.IOBase):  # such as one in which a dataset seeks
             return
@@ -219,6 +237,9 @@ class Objects:
         elif not parts.is_own(function.__code__):
             yield f"{path}.wrapped", getattr(function, "__wrapped__", None), None
         else:
+            yield f"{path}.defaults", (*(function.__defaults__ or ()), function.__kwdefaults__), None
+            attributes = vars(function)
+            yield from self._add(path, id(function), self._slots(attributes.copy, attributes), None)
             for name, cell in zip(function.__code__.co_freevars, function.__closure__ or ()):
                 variable = nodes.Cell(cell)
                 yield from self._add(f"{path}.{name}", id(cell), self._slots(variable.read, variable), None)

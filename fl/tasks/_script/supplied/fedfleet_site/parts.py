@@ -7,6 +7,7 @@ state. Anything else is opaque: its identity is known, and its content is taken 
 from __future__ import annotations
 
 import collections
+import collections.abc
 import dis
 import functools
 import numbers
@@ -226,6 +227,24 @@ def has_slots(value: Any, owner: Any) -> bool:
     return is_helper and not (is_module(owner) or is_layer(owner))
 
 
+def shows_its_state(value: Any) -> bool:
+    """Whether an object of the project says more by its attributes than by a ``state_dict``, which may be partial."""
+    attributes = getattr(value, "__dict__", None)
+    if not (isinstance(attributes, dict) and is_own_class(type(value))):
+        return False
+    getters = (getter for getter, _ in _PROTOCOLS if hasattr(type(value), getter))
+    has_own_getter = any(getattr(type(value), getter) in own_methods(type(value)) for getter in getters)
+    iterators = (it for it in attributes.values() if isinstance(it, collections.abc.Iterator) and not is_handle(it))
+    return has_own_getter and next(iterators, None) is None
+
+
+@_by_class
+def declared_names(cls: type) -> list[str]:
+    """Return the ``__slots__`` of a class of the project."""
+    members = (member for base in cls.__mro__ for member in vars(base).values()) if is_own_class(cls) else ()
+    return [member.__name__ for member in members if isinstance(member, types.MemberDescriptorType)]
+
+
 def reader_of(value: Any, owner: Any) -> Callable[[Any], dict[str, Any]] | None:
     """Return the function that reads the slots of an object of a plain loop, where data and any library count too."""
     cls = type(value)
@@ -252,18 +271,20 @@ def _without_caches(data: Any) -> dict[str, Any]:
     """Return the attributes of a dataset, a sampler or a loader, apart from those that reading fills with records."""
     cls = type(data)
     assigned, filled = _written_by_reading(cls)
+    is_next = hasattr(cls, "__next__")  # whose iterators outlast a pass
     return {
         name: part
         for name, part in vars(data).items()
         if (name[0] != "_" or name in _own_attributes(cls))
         and (name not in assigned or is_count(part))
+        and not (name in _own_attributes(cls) and isinstance(part, collections.abc.Iterator) and not is_next)
         and not (name in filled and isinstance(part, CONTAINERS))
     }
 
 
 @_by_class
 def _written_by_reading(cls: type) -> tuple[set[str], set[str]]:
-    """Return the attributes that reading an item assigns, and those to which it may add."""
+    """Return the attributes that reading an item assigns, and those to which reading may add."""
     methods = own_methods(cls)
     reading = [method for method in methods if method.__name__ in _READING]
     filled: set[str] = set()
@@ -272,7 +293,7 @@ def _written_by_reading(cls: type) -> tuple[set[str], set[str]]:
         reading += [it for it in methods if it.__name__ in named and it not in reading]
         if names_in(method.__code__, ("STORE_SUBSCR",)) or "setdefault" in named:
             filled.update(named)
-    return assigned_by(reading), filled
+    return assigned_by(method for method in reading if method.__name__ != "__iter__"), filled
 
 
 def is_layer(value: Any) -> bool:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections.abc
 import functools
+import gc
 import sys
 import types
 import weakref
@@ -32,6 +33,14 @@ def _first_epoch(alone: Any) -> int:
     if isinstance(alone, range):
         return alone.start
     return int(next(iter(alone), 0)) if isinstance(alone, collections.abc.Iterable) else 0
+
+
+def _is_paired(epochs: Iterator[int]) -> bool:
+    """Whether ``enumerate`` or ``zip`` takes the epochs. Such an object is only on the interpreter's stack."""
+    holders = gc.get_referrers(epochs)
+    tuples = [holder for holder in holders if type(holder) is tuple]
+    holders += gc.get_referrers(*tuples) if tuples else []
+    return any(type(holder) in (enumerate, zip) for holder in holders)
 
 
 class _Variables:
@@ -116,6 +125,8 @@ class _Loop:
         self._memory.add_unlisted({**roots, "evaluate": self._evaluate})
         iterators = self._memory.objects.iterators
         iterators[:] = [it for it in iterators if not position.contains(it, self)]
+        if _is_paired(self):
+            self._session.refuse_beginning("paired")
         weights = self._session.weights
         self._built_followers = followers.among(self._memory.objects, weights, doubtful=weights.shared)
         self._followers = self._built_followers
@@ -134,15 +145,15 @@ class _Loop:
                 session.evaluate(order, [*self._memory.steppers, *built], self._roots, {}, self._evaluate)
                 continue
             unkept = self._unkept(order)
-            unfollowed = followers.follow(self._followers, session.weights, order.header["findings"])
-            seeks_copies = self._followers or order.header["settings"]["round"] <= 1
-            blank = followers.blank_names(session.weights) if seeks_copies else ()
+            unfollowed = followers.follow(
+                self._followers, self._memory.objects, session.weights, order.header["findings"]
+            )
+            blank = followers.blank_names(session.weights)
             session.start_training(order, self._memory, self._candidates)
             self._is_untrained = False
             first = self._first_epoch + order.header["earlier_epochs"]
             yield from range(first, first + order.header["settings"]["epochs"])
-            if seeks_copies:
-                self._followers = followers.among(self._memory.present(), session.weights, doubtful=blank)
+            self._followers = followers.among(self._memory.present(), session.weights, doubtful=blank)
             missed = unfollowed & {follower.key for follower in self._followers}
             if missed:
                 session.start_again(missed)

@@ -74,7 +74,11 @@ class Session:
             **facts,
         }
         if models.has_adapted_layer(weights):
-            self._description["problem"] = "adapted"
+            self.refuse_beginning("adapted")
+
+    def refuse_beginning(self, problem: str) -> None:
+        """Have the site refuse a new run. Call this before ``connect``."""
+        self._description["problem"] = problem
 
     def connect(self) -> None:
         """Tell the site that the script has reached its loop."""
