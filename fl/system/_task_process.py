@@ -6,9 +6,18 @@ import contextlib
 import dataclasses
 from collections.abc import Iterator
 from pathlib import Path
+from typing import TypedDict
 
 LOADER_NAME = "fl-loader"
 """A loader worker's process name. The runner kills these first when memory runs out, because the task can continue."""
+
+
+class ScriptAccess(TypedDict):
+    """The paths to which a script's process is confined, besides its temporary directory."""
+
+    readable: list[str]
+    writable: list[str]
+    home: str
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -25,6 +34,8 @@ class TaskProcess:
     """The owner's limit on the processor time of a request."""
     working_copy: Path | None = None
     """The run's own copy of its project, if the task works in one."""
+    script_access: ScriptAccess | None = None
+    """``None`` if a script may reach all that this process can."""
 
 
 _current = [TaskProcess()]  # not a context variable, because a task may load data in any thread

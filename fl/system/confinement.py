@@ -11,6 +11,7 @@ function. Three layers are needed (see ``docs/design/trust.md``):
 * It drops all capabilities, because the centre may run as root.
 
 The caller receives only bytes, from files or pipes that it opened itself. It never reads the scratch directory.
+``fl.system.task_confinement`` applies the same layers, with wider rights, to a site's custom code.
 """
 
 from __future__ import annotations
@@ -25,7 +26,6 @@ import platform
 import resource
 import signal
 import site
-import struct
 import subprocess
 import sys
 import sysconfig
@@ -33,10 +33,13 @@ import tempfile
 import zoneinfo
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import IO, Any
+from typing import IO
 
 from fl.errors import ProcessError
-from fl.system._confined import older_landlock
+from fl.system._confined import kernel, older_landlock
+from fl.system._confined.kernel import ALLOW, EQUAL, ERRNO, MASKED_EQUAL, NOT_EQUAL
+from fl.system._confined.kernel import landlock_abi as landlock_abi
+from fl.system._confined.task_calls import BASIC_CALLS
 from fl.system._confined_memory import BOOTSTRAP, ContainerGuard
 
 MIN_LANDLOCK_ABI = 2
@@ -49,7 +52,6 @@ _MAX_OPEN_FILES = 4096
 """Bounds the kernel's buffers for socket pairs, which resident memory does not include."""
 _MACHINES = ("x86_64", "aarch64")
 """Architectures with the system call numbers and the argument order of ``clone`` that are used below."""
-_LIBSECCOMP = "libseccomp.so.2"
 _PACKAGE = Path(__file__).resolve().parents[1]
 _SYSTEM_PATHS = (
     *("/lib", "/lib64", "/usr/lib", "/usr/lib64", "/usr/local/lib", "/usr/share/zoneinfo", "/etc/ld.so.cache"),
@@ -57,33 +59,10 @@ _SYSTEM_PATHS = (
 )
 _INHERITED_VARIABLES = ("LD_LIBRARY_PATH", "OMP_NUM_THREADS", "MKL_NUM_THREADS", "OPENBLAS_NUM_THREADS")
 
-# From linux/landlock.h.
-_CREATE_RULESET, _ADD_RULE, _RESTRICT_SELF = 444, 445, 446
-_QUERY_VERSION = _RULE_PATH_BENEATH = 1
-_WRITE_FILE, _READ_FILE, _READ_DIR, _REMOVE_DIR, _REMOVE_FILE = (1 << bit for bit in (1, 2, 3, 4, 5))
-_MAKE_DIR, _MAKE_REG, _MAKE_SYM, _REFER, _TRUNCATE = (1 << bit for bit in (7, 8, 12, 13, 14))
-_READ = _READ_FILE | _READ_DIR
-# _MAKE_SYM only lets the process move the links of ``_create_link``, because seccomp refuses ``symlink``.
-_WRITE = _READ | _WRITE_FILE | _TRUNCATE | _MAKE_DIR | _MAKE_REG | _MAKE_SYM | _REMOVE_DIR | _REMOVE_FILE | _REFER
-
-# From linux/prctl.h, linux/capability.h, linux/sched.h and seccomp.h.
-_SET_PDEATHSIG, _SET_NO_NEW_PRIVS, _CAPABILITY_VERSION_3, _CLONE_THREAD = 1, 38, 0x20080522, 0x10000
-_ALLOW, _ERRNO, _NOT_EQUAL, _EQUAL, _MASKED_EQUAL = 0x7FFF0000, 0x00050000, 1, 4, 7
+# From linux/sched.h, linux/socket.h and asm-generic/ioctls.h.
+_CLONE_THREAD = 0x10000
 _AF_UNIX, _SOCK_STREAM, _SOCK_TYPE_MASK, _FIONBIO = 1, 1, 0xF, 0x5421
 
-_SYSTEM_CALLS = """
-    read readv pread64 preadv preadv2 write writev pwrite64 pwritev pwritev2 lseek close close_range dup dup2 dup3 fcntl
-    open openat stat lstat fstat newfstatat statx statfs fstatfs access faccessat faccessat2 readlink readlinkat
-    getdents64 getcwd chdir fchdir umask mkdir mkdirat rmdir unlink unlinkat rename renameat renameat2
-    ftruncate fsync fdatasync fadvise64 sendfile pipe pipe2 eventfd2 creat truncate link linkat
-    sendto recvfrom getsockname alarm getitimer setitimer
-    poll ppoll select pselect6 epoll_create1 epoll_ctl epoll_wait epoll_pwait
-    brk mmap mremap munmap mprotect madvise msync mbind get_mempolicy membarrier
-    futex set_robust_list set_tid_address rseq sched_yield sched_getaffinity sched_getparam sched_getscheduler getcpu
-    rt_sigaction rt_sigprocmask rt_sigreturn sigaltstack restart_syscall kill tgkill exit exit_group
-    clock_gettime clock_getres clock_nanosleep nanosleep gettimeofday time times getrusage getrlimit
-    getpid getppid gettid getuid geteuid getgid getegid uname sysinfo getrandom arch_prctl
-"""
 _SKIPPED_CALLS = {
     0: "chmod fchmod fchmodat",
     errno.ENOSYS: "clone3 flock copy_file_range",  # the flags of clone3 cannot be filtered
@@ -98,29 +77,28 @@ def unavailable_reason(private: Path) -> str:
     Args:
         private: A directory that confined code must not be able to read.
     """
-    if sys.platform != "linux" or platform.machine() not in _MACHINES:
-        return f"confinement needs Linux on {' or '.join(_MACHINES)}"
-    if (abi := landlock_abi()) < MIN_LANDLOCK_ABI:
-        found = f"has ABI {abi}" if abi else "does not provide it"
-        return f"confinement needs Landlock ABI {MIN_LANDLOCK_ABI} (Linux 5.19) or newer, and the kernel {found}"
-    try:
-        seccomp = ctypes.CDLL(_LIBSECCOMP)
-    except OSError:
-        return f"confinement needs {_LIBSECCOMP}, which is not installed"
-    if seccomp.seccomp_api_get() < 2:
-        return "confinement needs seccomp filters, and the kernel does not provide them"
+    if reason := kernel_obstacle():
+        return reason
     for path in _libraries():
         if private.resolve().is_relative_to(path.resolve()):
             return f"the state directory is inside {path}, which confined code must be able to read"
     return ""
 
 
-def landlock_abi() -> int:
-    """Return the kernel's Landlock ABI version; 0 if Landlock is missing, disabled or blocked."""
+def kernel_obstacle() -> str:
+    """Return what this machine lacks for Landlock and seccomp, or ``""``."""
+    if sys.platform != "linux" or platform.machine() not in _MACHINES:
+        return f"confinement needs Linux on {' or '.join(_MACHINES)}"
+    if (abi := landlock_abi()) < MIN_LANDLOCK_ABI:
+        found = f"has ABI {abi}" if abi else "does not provide it"
+        return f"confinement needs Landlock ABI {MIN_LANDLOCK_ABI} (Linux 5.19) or newer, and the kernel {found}"
     try:
-        return _syscall(_CREATE_RULESET, 0, 0, _QUERY_VERSION)
+        seccomp = ctypes.CDLL(kernel.LIBSECCOMP)
     except OSError:
-        return 0
+        return f"confinement needs {kernel.LIBSECCOMP}, which is not installed"
+    if seccomp.seccomp_api_get() < 2:
+        return "confinement needs seccomp filters, and the kernel does not provide them"
+    return ""
 
 
 def call(
@@ -285,73 +263,39 @@ def _confine(readable: Sequence[str], abi: int) -> None:
         raise OSError(errno.EOPNOTSUPP, "Landlock is missing or too old")
     if len(os.listdir("/proc/self/task")) != 1:
         raise OSError(errno.EBUSY, "another thread would stay unconfined")
-    libc, seccomp = ctypes.CDLL(None, use_errno=True), ctypes.CDLL(_LIBSECCOMP)
+    seccomp = ctypes.CDLL(kernel.LIBSECCOMP)
     Path("/proc/self/oom_score_adj").write_text("1000")  # if memory runs out, the kernel kills this process first
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     resource.setrlimit(resource.RLIMIT_FSIZE, (MAX_FILE_BYTES, MAX_FILE_BYTES))
     _lower_limit(resource.RLIMIT_NOFILE, _MAX_OPEN_FILES, _MAX_OPEN_FILES)
-    _check(libc.prctl(*map(ctypes.c_ulong, (_SET_NO_NEW_PRIVS, 1, 0, 0, 0))))
-    _restrict_files(dict.fromkeys(readable, _READ) | dict.fromkeys((os.devnull, os.environ["HOME"], "."), _WRITE), abi)
-    _check(libc.capset(ctypes.create_string_buffer(struct.pack("=Ii", _CAPABILITY_VERSION_3, 0)), bytes(24)))
-    _check(libc.prctl(*map(ctypes.c_ulong, (_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0))))
+    kernel.forbid_new_privileges()
+    # The right to make links only lets the process move those of ``_create_link``, because seccomp refuses ``symlink``.
+    writable = (os.devnull, os.environ["HOME"], ".")
+    _restrict_files(dict.fromkeys(readable, kernel.READ) | dict.fromkeys(writable, kernel.WRITE), abi)
+    kernel.drop_capabilities()
+    kernel.die_with_parent()
     _restrict_system_calls(seccomp, abi)
 
 
 def _restrict_files(rights: dict[str, int], abi: int) -> None:
-    file_rights, tcp_rights, scopes = older_landlock.handled_rights(abi)
-    handled = struct.pack("=QQQ", file_rights, tcp_rights, scopes)  # an older kernel accepts unknown fields that are 0
-    ruleset = _syscall(_CREATE_RULESET, handled, len(handled), 0)
-    for path, allowed in rights.items():
-        try:
-            descriptor = os.open(path, os.O_PATH)
-        except (FileNotFoundError, NotADirectoryError, PermissionError):
-            continue
-        applicable = allowed if os.path.isdir(descriptor) else allowed & (_READ_FILE | _WRITE_FILE | _TRUNCATE)
-        applicable &= file_rights
-        _syscall(_ADD_RULE, ruleset, _RULE_PATH_BENEATH, struct.pack("=Qi", applicable, descriptor), 0)
-        os.close(descriptor)
-    _syscall(_RESTRICT_SELF, ruleset, 0)
+    ruleset = kernel.create_ruleset(rights, older_landlock.handled_rights(abi))
+    kernel.enforce(ruleset)
     os.close(ruleset)
 
 
 def _restrict_system_calls(seccomp: ctypes.CDLL, abi: int) -> None:
-    seccomp.seccomp_init.restype = ctypes.c_void_p
-    rules = ctypes.c_void_p(seccomp.seccomp_init(ctypes.c_uint32(_ERRNO | errno.EPERM)))
-
-    def add(name: str, action: int = _ALLOW, *conditions: older_landlock.Condition) -> None:
-        number = seccomp.seccomp_syscall_resolve_name(name.encode())
-        if number < 0:  # not on this architecture
-            return
-        packed = b"".join(struct.pack("=IIQQ", *condition) for condition in conditions)
-        if failure := seccomp.seccomp_rule_add_array(rules, ctypes.c_uint32(action), number, len(conditions), packed):
-            raise OSError(-failure, f"cannot add a seccomp rule for {name}")
-
+    rules = kernel.Filter(seccomp, ERRNO | errno.EPERM)
     narrowed = older_landlock.narrowed_calls(abi)
-    for name in _SYSTEM_CALLS.split():
-        if name in narrowed:
-            for conditions in narrowed[name]:
-                add(name, _ALLOW, *conditions)
-        else:
-            add(name)
+    for name in BASIC_CALLS.split():
+        for conditions in narrowed.get(name, [[]]):
+            rules.add(name, ALLOW, *conditions)
     for error, names in _SKIPPED_CALLS.items():
         for name in names.split():
-            add(name, _ERRNO | error)
-    add("clone", _ALLOW, (0, _MASKED_EQUAL, _CLONE_THREAD, _CLONE_THREAD))  # threads, but no process
-    add("prlimit64", _ALLOW, (0, _MASKED_EQUAL, 0xFFFFFFFF, 0))  # only its own limits
+            rules.add(name, ERRNO | error)
+    rules.add("clone", ALLOW, (0, MASKED_EQUAL, _CLONE_THREAD, _CLONE_THREAD))  # threads, but no process
+    rules.add("prlimit64", ALLOW, (0, MASKED_EQUAL, 0xFFFFFFFF, 0))  # only its own limits
     # For asyncio. Only a stream, because a datagram socket can send to any address.
-    add("socketpair", _ALLOW, (0, _EQUAL, _AF_UNIX, 0), (1, _MASKED_EQUAL, _SOCK_TYPE_MASK, _SOCK_STREAM))
-    add("ioctl", _ALLOW, (1, _EQUAL, _FIONBIO, 0))
-    add("ioctl", _ERRNO | errno.ENOTTY, (1, _NOT_EQUAL, _FIONBIO, 0))
-    if failure := seccomp.seccomp_load(rules):
-        raise OSError(-failure, "cannot load the seccomp filter")
-
-
-def _syscall(*arguments: int | bytes) -> int:
-    converted: list[Any] = [ctypes.c_long(value) if isinstance(value, int) else value for value in arguments]
-    return _check(ctypes.CDLL(None, use_errno=True).syscall(*converted))
-
-
-def _check(result: int) -> int:
-    if result < 0:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-    return result
+    rules.add("socketpair", ALLOW, (0, EQUAL, _AF_UNIX, 0), (1, MASKED_EQUAL, _SOCK_TYPE_MASK, _SOCK_STREAM))
+    rules.add("ioctl", ALLOW, (1, EQUAL, _FIONBIO, 0))
+    rules.add("ioctl", ERRNO | errno.ENOTTY, (1, NOT_EQUAL, _FIONBIO, 0))
+    rules.load()

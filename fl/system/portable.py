@@ -21,6 +21,7 @@ from fl.system import _cgroup
 from fl.system._handles import open_descriptor
 
 _PR_SET_PDEATHSIG = 1
+_PR_SET_NAME = 15
 MAX_SOCKET_PATH_BYTES = 103
 """The limit of macOS; that of Linux is 107."""
 
@@ -127,6 +128,12 @@ def _die_with_parent() -> None:
     """Have the kernel kill this process when its parent exits. Only Linux can."""
     if prctl := glibc_function("prctl"):
         prctl(_PR_SET_PDEATHSIG, signal.SIGKILL, 0, 0, 0)
+
+
+def set_process_name(name: str) -> None:
+    """Set the name that ``ps`` shows, on Linux. Confined code cannot write it to ``/proc``."""
+    if prctl := glibc_function("prctl"):
+        prctl(_PR_SET_NAME, name.encode(), 0, 0, 0)
 
 
 @contextlib.contextmanager

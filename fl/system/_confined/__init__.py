@@ -1,1 +1,1 @@
-"""Code that runs only inside a process of ``fl.system.confinement``."""
+"""The parts of ``fl.system.confinement`` and ``fl.system.task_confinement``."""

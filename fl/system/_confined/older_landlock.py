@@ -18,6 +18,7 @@ TRUNCATE_ABI = 3
 TCP_ABI = 4
 IOCTL_ABI = 5
 SCOPES_ABI = 6
+UNIX_SOCKETS_ABI = 9
 
 _MASKED_EQUAL = 7  # from seccomp.h
 _INT_MASK = 0xFFFFFFFF  # the kernel ignores the upper half of an int's register
@@ -50,23 +51,24 @@ def narrowed_calls(abi: int) -> dict[str, list[list[Condition]]]:
         rules["openat"] = _open_rules(flags_index=2)
     if abi < SCOPES_ABI:
         # The process cannot fork, so the filter never applies to another process ID.
-        to_itself = [_equals(0, os.getpid())]
+        to_itself = [equals(0, os.getpid())]
         rules["kill"] = [to_itself]
         rules["tgkill"] = [to_itself]
-        rules["fcntl"] = [[_equals(1, getattr(fcntl, name))] for name in _FCNTL_COMMANDS.split()]
+        rules["fcntl"] = [[equals(1, getattr(fcntl, name))] for name in _FCNTL_COMMANDS.split()]
         # O_ASYNC on a terminal signals its foreground processes, even without F_SETOWN.
-        rules["fcntl"].append([_equals(1, fcntl.F_SETFL), _equals(2, 0, mask=os.O_ASYNC)])
+        rules["fcntl"].append([equals(1, fcntl.F_SETFL), equals(2, 0, mask=os.O_ASYNC)])
     return rules
 
 
 def _open_rules(flags_index: int) -> list[list[Condition]]:
     """Allow ``O_TRUNC`` only with write access. Access mode 3 has none, and Landlock allows it for every file."""
     return [
-        [_equals(flags_index, 0, mask=os.O_TRUNC)],
-        [_equals(flags_index, os.O_WRONLY, mask=os.O_ACCMODE)],
-        [_equals(flags_index, os.O_RDWR, mask=os.O_ACCMODE)],
+        [equals(flags_index, 0, mask=os.O_TRUNC)],
+        [equals(flags_index, os.O_WRONLY, mask=os.O_ACCMODE)],
+        [equals(flags_index, os.O_RDWR, mask=os.O_ACCMODE)],
     ]
 
 
-def _equals(index: int, value: int, *, mask: int = _INT_MASK) -> Condition:
+def equals(index: int, value: int, *, mask: int = _INT_MASK) -> Condition:
+    """Return the condition that some bits of an argument have a value."""
     return index, _MASKED_EQUAL, mask, value
