@@ -120,6 +120,7 @@ benchmarks: $(INSTALLED)  ## measure the figures of docs/reference/performance.m
 	$(BIN)/python -m benchmarks.flower_apps
 	$(BIN)/python -m benchmarks.models
 	$(BIN)/python -m benchmarks.large_script
+	$(BIN)/python -m benchmarks.confinement
 	$(BIN)/python -m benchmarks.serving
 	$(BIN)/python -m benchmarks.control
 	$(BIN)/python -m benchmarks.year

@@ -246,6 +246,14 @@ class SiteFile:
     """Maximum size of the [work directory](../how-to/host-a-project.md#work-directories) of one run; 0 refuses the
     runs that need one."""
 
+    temporary_mib: PositiveInt | None = None
+    """Maximum size of the temporary files, caches, shared memory and working directory of one run's
+    [custom code](confinement.md#limits); unset allows half of the free space."""
+
+    code_paths: tuple[Path, ...] = ()
+    """Further files and directories that [confined code](confinement.md) may read, such as the target of a link in a
+    dataset, or a tool in `/opt`. Every study can read them."""
+
     app_state_mib: PositiveInt = 4096
     """Maximum disk space for the `context.state` and the last replies of Flower apps, which a resumed run needs."""
 
@@ -331,6 +339,9 @@ class SiteFile:
             if not (isinstance(interpreter, str) and interpreter.startswith("/")):
                 hint = f'{name} = "/opt/{name}/bin/python"'
                 raise ConfigError(f"environments.{name} is not an absolute path", hint=hint, key="environments")
+        for path in self.code_paths:
+            if not path.is_absolute():
+                raise ConfigError(f"code_paths has {path}, which is not an absolute path", key="code_paths")
         if not self.gateways:
             raise ConfigError(
                 "gateways is empty", hint='gateways = ["gateway.example.org:443"]', code="empty", key="gateways"

@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+import functools
 from collections.abc import Mapping
 from pathlib import Path
 
+from fl.config._project import manifest
+from fl.errors import ConfigError
 from fl.flower.records import Job
 from fl.protocol.study import Study
 
@@ -42,5 +46,36 @@ class SiteRequest:
     """The centre's description of the base model that the run sends, if any."""
     needs_work_directory: bool = False
     """Whether the bundle asks for a work directory."""
+    asks_for_network: bool = False
+    """Whether the bundle asks for the network."""
+    has_ranks: bool = False
+    """Whether its confined code trains in several processes."""
+    lacks_loopback: bool = False
+    """Whether those can reach each other only through the site's own network."""
+    confinement_obstacle: str = ""
+    """Why this machine cannot confine its code."""
     job: Job | None = None
     """The request and the run file's ``[task]`` and ``[training]`` tables, if the app is a run file's."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Asked:
+    """What a bundle asks a site for."""
+
+    work_directory: bool = False
+    network: bool = False
+
+
+@functools.lru_cache(maxsize=2)
+def asked_by(bundle: bytes, *, is_run_file: bool) -> Asked:
+    """Read a bundle's manifest, or a Flower app's settings. Flower runs an app with invalid ones too."""
+    from fl.flower import _app_settings, signing  # task processes do not need them
+
+    with contextlib.suppress(ConfigError, ValueError):
+        files = signing.read_bundle(bundle)
+        if not is_run_file:
+            project = signing.project_of(files)
+            return Asked(_app_settings.work_directory(project), _app_settings.network(project))
+        if described := manifest.of_files(files):
+            return Asked(described.work_directory, described.network)
+    return Asked()

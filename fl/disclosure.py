@@ -31,6 +31,7 @@ from pathlib import Path, PurePath
 from fl.errors import FaultError, FLError
 from fl.system._bundle_source import BundleSource, causes_of
 from fl.system._file_errors import paths_in
+from fl.system.standalone import fedfleet_refusals
 
 log = logging.getLogger(__name__)
 
@@ -98,7 +99,13 @@ def _public_text(err: BaseException) -> str:
         module = source.failed_module(err) or source.failed_dependency(err)
         if module:
             what += f", {module} is not installed"
-    return what + _log_reference(err)
+    return what + _refusal_in(err) + _log_reference(err)
+
+
+def _refusal_in(err: BaseException) -> str:
+    """Return what follows the class of an error that the confinement has caused."""
+    key = fedfleet_refusals.key_of(err)
+    return f" ({fedfleet_refusals.EXPLANATIONS[key]})" if key else ""
 
 
 def _log_reference(err: BaseException) -> str:
@@ -141,7 +148,7 @@ def _with_location(reason: str, err: BaseException) -> str:
     # fedfleet wraps an exception from the import of a task in its own class, which does not help to debug it.
     original = next((cause for cause in causes if not isinstance(cause, FLError)), err)
     name = source.class_name(original)
-    what = reason.removesuffix(reference) if original is err else name
+    what = reason.removesuffix(reference) if original is err else name + _refusal_in(err)
     for cause in causes:
         if module := source.failed_module(cause):
             is_missing = isinstance(cause, ModuleNotFoundError)

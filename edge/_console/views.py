@@ -106,6 +106,7 @@ def datasets(home: Home) -> dict[str, Any]:
 
 def policy(home: Home) -> dict[str, Any]:
     """Return the facts of ``fl site policy check``, and the policy in sentences."""
+    from edge.approvals import isolation
     from edge.reports import _policy_words, _remaining_risks, policy_report
     from edge.status.usage import Usage
     from fl.config.time_windows import find_zone
@@ -119,7 +120,9 @@ def policy(home: Home) -> dict[str, Any]:
         "answers": _policy_words.answers(rules),
         "gaps": list(dict.fromkeys([*policy_report.warnings(home), *gaps])),
         "risks": _remaining_risks.remaining_risks(rules),
-        "forgery": _remaining_risks.forged_approvals(has_task_pods=home.site().pods is not None, is_signed=is_signed),
+        "forgery": _remaining_risks.forged_approvals(
+            is_isolated=not isolation.obstacle(home.site(), rules), is_signed=is_signed
+        ),
         "resources": policy_report.resource_rows(rules, Usage(home.usage, rules), now),
         "details": policy_report.protection_rows(rules, None),
         "time_zone": rules.hours.time_zone,

@@ -16,7 +16,7 @@ from edge.approvals import _base, _bundle, app_masks, store
 from edge.approvals.app_masks import Masks
 from edge.datasets import Dataset
 from edge.home import Home
-from edge.request import SiteRequest
+from edge.request import SiteRequest, asked_by
 from fl.config import load
 from fl.config._task_specs import kinds_in, tables_of
 from fl.data.column_mapping import as_values
@@ -37,6 +37,9 @@ from fl.tasks.registry.columns import columns_of
 
 UNMASKED = "unmasked"
 """The key of the gap of a study whose results are not masked."""
+
+NETWORK, LOOPBACK, UNCONFINED = "network", "loopback", "unconfined"
+"""The keys of the gaps in the confinement of custom code."""
 
 _PLAIN = "text:"
 _VALUE_LISTS = ("task.categories", "task.classes", "task.missing_values")
@@ -122,7 +125,7 @@ def of_study(home: Home, policy: Policy, entry: store.Entry, dataset: Dataset) -
     """Return the gaps of the widest request that a stored study includes. Raises ``FLError`` if it is invalid."""
     scope = entry.scope
     bundle = b""
-    if scope.app and (policy.apps.trusted_keys or scope.kind == "Flower app"):
+    if scope.app:
         with contextlib.suppress(OSError):
             bundle = store.bundle_path(home, scope.app).read_bytes()
     job = Job(request=CheckData().request(round=0, attempt=1, seed=0), task=dict(scope.settings), training={})
@@ -134,12 +137,17 @@ def of_study(home: Home, policy: Policy, entry: store.Entry, dataset: Dataset) -
         bundle=bundle,
         is_run_file=scope.kind != "Flower app",
         is_builtin=scope.kind == "built-in task",
+        asks_for_network=asked_by(bundle, is_run_file=scope.kind != "Flower app").network,
+        # The runner has found these, and a command need not have its limits.
+        lacks_loopback=LOOPBACK in entry.notes.gaps,
+        confinement_obstacle="noted" if UNCONFINED in entry.notes.gaps else "",
         split=load(Holdout, scope.holdout or {}).as_split(),
         job=None if scope.kind == "Flower app" else job,
     )
     return [
         *_of_app(policy, request),
         *_of_base(policy, scope.base["digest"] if scope.base else ""),
+        *of_confinement(policy, request),
         *_of_offer(policy, request, dataset),
         *of_intervals(policy, request),
         *of_masks(policy, request, dataset),
@@ -188,7 +196,24 @@ def _key(selection: _selections.Selection) -> str:
 def of_code(policy: Policy, request: SiteRequest) -> list[str]:
     """Return the gaps in the code and in a sent base model. The texts may leave the site."""
     base = _base.of_request(request)
-    return [*_of_app(policy, request), *_of_base(policy, base.digest if base else "")]
+    return [*_of_app(policy, request), *_of_base(policy, base.digest if base else ""), *of_confinement(policy, request)]
+
+
+def of_confinement(policy: Policy, request: SiteRequest) -> list[str]:
+    """Trust in the code covers neither the network nor the site's account."""
+    gaps: list[str] = []
+    if policy.apps.confinement == "off":
+        return gaps
+    remedy = "which needs an approval or apps.network = true"
+    if request.asks_for_network and not policy.apps.network:
+        gaps.append(Gap.of(f"the code asks for the network, {remedy}", NETWORK))
+    if request.lacks_loopback and not policy.apps.network:
+        text = f"the code's ranks need loopback, and without a network namespace they get the network, {remedy}"
+        gaps.append(Gap.of(text, LOOPBACK))
+    if request.confinement_obstacle and policy.apps.confinement == "required":
+        text = 'this site cannot confine custom code, which then needs an approval or apps.confinement = "optional"'
+        gaps.append(Gap.of(text, UNCONFINED))
+    return gaps
 
 
 def _of_base(policy: Policy, digest: str) -> list[str]:

@@ -8,7 +8,7 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Any, Literal
 
 from edge import datasets
-from edge.approvals import _identity, _refusals, _removed, _rows, logged_files, store
+from edge.approvals import _identity, _refusals, _removed, _rows, isolation, logged_files, store
 from edge.approvals._refusals import Refusal
 from edge.approvals._rows import USED, Reading
 from edge.approvals.scope import Scope
@@ -45,7 +45,7 @@ _INTERVALS = (
 class Risk:
     """A reason for a closer look, which the owner must accept."""
 
-    kind: Literal["small_group", "custom_code", "not_counted", "small_change"]
+    kind: Literal["small_group", "custom_code", "not_counted", "small_change", "network", "unconfined"]
     sentence: str
     """Starts with "This study". It has no count, and no text from the centre."""
 
@@ -199,6 +199,7 @@ def count(home: Home, policy: Policy, entry: store.Entry) -> People:
         people.refusals = source.refusals()
         if readings := _count_itself(people, source):
             _count_against_earlier(people, source, readings, history)
+    people.risks += [Risk(kind, sentence) for kind, sentence in isolation.risks(home, policy, entry).items()]
     return people
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import datetime
 import sys
@@ -43,6 +44,7 @@ def check(
     Exits with status 2 if the file is invalid, or if it refuses the app given with --app-digest.
     """
     from edge import closed_policy
+    from edge.approvals import isolation
     from edge.egress import ledger_guard
     from edge.reports import _remaining_risks, closed_keys, dataset_check, policy_report, privacy
     from edge.status.usage import Usage
@@ -68,10 +70,14 @@ def check(
     gaps += [policy_report.Gap("ledger", alert) for alert in ledger_guard.alerts(state)]
     spending = privacy.statement(state, found)
     risks = _remaining_risks.remaining_risks(found)
+    isolated = ""
+    with contextlib.suppress(InputError):  # a file can be checked without a site
+        isolated = isolation.describe(state.site(), found)
     former = closed_policy.former_tables(state) if file is None else read_toml(file)
     closed = None if former is None else closed_keys.find(former, offered)
     if not as_json:
         rows = policy_report.protection_rows(found, offered, spending)
+        rows += [("isolation", isolated)] if isolated else []
         rows += policy_report.resource_rows(found, Usage(state.usage, found), now)
         rows += risks.items()
         console.print_table(("", ""), rows, prose=True)
@@ -93,6 +99,7 @@ def check(
                 "datasets": [dataset_check.describe(name, dataset, found) for name, dataset in offered.items()],
                 "privacy": spending,
                 "closed": closed and dataclasses.asdict(closed),
+                "isolation": isolated,
                 "remaining_risks": risks,
                 "warnings": [dataclasses.asdict(gap) for gap in gaps],
             }

@@ -53,6 +53,7 @@ def record(
     approval: str = "",
     selections: Iterable[str] = (),
     is_repeated: bool = False,
+    granted: str = "",
 ) -> None:
     """Log a reply. Call this before the reply is sent; the entry is on disk when it returns.
 
@@ -71,6 +72,7 @@ def record(
         approval: What admitted the request: the ``owner`` or the ``policy``.
         selections: How the request selects and recodes rows.
         is_repeated: Whether it is a stored reply, which was computed and charged for an earlier message.
+        granted: What its custom code had beyond the confinement: the ``network``, or ``everything``.
 
     Raises:
         StorageError: If the entry cannot be written. The reply must then not be sent.
@@ -98,6 +100,7 @@ def record(
     optional = {
         "study": study_id or None,
         "approval": approval or None,
+        "granted": granted or None,
         "repeated": is_repeated or None,
         "round": _number(request.job and request.job.request.round),
         "claimed_protection": _text(protection) if release and not is_verified else None,

@@ -38,20 +38,19 @@ def remaining_risks(policy: Policy) -> dict[str, str]:
     return {MEMBER: member, OPERATOR: operator, CENTRE: _CRAFTED, BOUND: _UNBOUNDED}
 
 
-def forged_approvals(*, has_task_pods: bool, is_signed: bool) -> str:
-    """Return whether custom code can forge an approval, which depends on the deployment and not on the policy."""
-    if has_task_pods:
+def forged_approvals(*, is_isolated: bool, is_signed: bool) -> str:
+    """Return whether custom code can forge an approval, which depends on the deployment too."""
+    if is_isolated:
         return (
-            "Custom code outside task pods can forge unsigned approvals. This site runs it in task pods, "
-            "which cannot write to the site's approvals."
+            "This site confines custom code or runs it in task pods, so that it cannot write to the site's approvals."
         )
     if is_signed:
         return (
-            "Custom code outside task pods can forge unsigned approvals, but this site accepts only signed ones. "
+            "Unconfined code can forge unsigned approvals, but this site accepts only signed ones. "
             "That holds only while the site's own account cannot replace or delete keys/policy.pub."
         )
     return (
-        "This site does not isolate code in task pods, and its approvals are not signed. "
+        "This site does not confine custom code, and its approvals are not signed. "
         "Custom code that runs here can therefore forge approvals for other studies. "
         "Allow custom code only after someone you trust has read it."
     )

@@ -52,6 +52,18 @@ OPENINGS = (
         lambda it: it.apps.sent_bases,
     ),
     Opening(
+        "apps.network",
+        "custom code the network if it asks, without your approval",
+        "such code can send records to any address, and the egress log does not show what it sent",
+        lambda it: it.apps.network,
+    ),
+    Opening(
+        "apps.confinement",
+        "custom code to run unconfined",
+        "it then has the network and the site's keys, and can change the policy, the approvals and the egress log",
+        lambda it: it.apps.confinement != "required",
+    ),
+    Opening(
         "data.paths",
         "reading files outside your datasets",
         "a run can name any file that the site's account can read",

@@ -20,6 +20,7 @@ from edge.home import SiteFile  # noqa: E402
 from edge.runner.config import Limits, RunnerArguments, parse  # noqa: E402
 from edge.runner.warm.channel import Channel  # noqa: E402
 from edge.runner.warm.executor import Executor  # noqa: E402
+from edge.runner.warm.place import Place  # noqa: E402
 from edge.runner.warm.zygote import fork_and_serve  # noqa: E402
 from edge.runner.warm.zygotes import ZygoteGoneError, Zygotes  # noqa: E402
 from edge.runner.wheelhouse.supply import Supply  # noqa: E402
@@ -89,6 +90,7 @@ def _run(arguments: RunnerArguments, site: SiteFile, base: Channel) -> None:
         threads.thread_count(original_threads, site.threads),
         supply=Supply(site.wheelhouse, arguments.home.path / "runner" / "packages", site.wheelhouse_mib),
         folders=arguments.home.path / "runs",
+        place=Place(home=arguments.home.path, temporary_mib=site.temporary_mib),
         idle_s=site.idle_s,
     )
     try:

@@ -21,6 +21,7 @@ from edge.runner._withdrawal import Watch, WithdrawnError
 from edge.runner.app_state import AppState
 from edge.runner.app_state_store import Store
 from edge.runner.clientapp import App, AppError
+from edge.runner.grant import Grant
 from edge.runner.notifications import DownloadError, Notifications
 from edge.runner.outcome import Outcome
 from edge.runner.oversight import MAX_FAILURE_CHARS, Oversight
@@ -52,6 +53,7 @@ class _Admitted:
     """A Flower app's earlier reply to the same request."""
     site_state: TaskState | None
     keeper: _kept_update.UpdateKeeper | None
+    grant: Grant | None
 
 
 class Answerer:
@@ -173,6 +175,7 @@ class Answerer:
                 writer.finish()
         self._kept = oversight.kept_reply(configs)
         step = oversight.run_step(configs)
+        folder = state.folder if state else str(task.run_id)
         return _Admitted(
             app=app,
             job=job,
@@ -183,6 +186,7 @@ class Answerer:
             stored=stored,
             site_state=oversight.site_state(configs),
             keeper=oversight.update_keeper(configs, step),
+            grant=oversight.grant and dataclasses.replace(oversight.grant, folder=folder),
         )
 
     def _execute(
@@ -212,10 +216,11 @@ class Answerer:
         )
         gpu_left_s = self._kept_runs.gpu_left_s(admitted.gpu_left_s)
         data_version = oversight.data_version() if self._kept else None
+        has_copy = admitted.app.project is not None or (admitted.grant is not None and self._site.pods is None)
         self.timer.lap("starting")
         with (
             work.offered(self._received, release) if work else contextlib.nullcontext(),
-            self._kept_runs.running(task, step, oversight, is_project=admitted.app.project is not None),
+            self._kept_runs.running(task, step, oversight, is_project=has_copy),
             offered as kept_state,
             changes.offered(kept_state) as task_state,
         ):
@@ -230,6 +235,7 @@ class Answerer:
                 keep_loaded=oversight.reuse.is_requested,
                 state=task_state,
                 step=step,
+                grant=admitted.grant,
                 on_progress=self._heartbeat.note_progress,
             )
         if self._kept:

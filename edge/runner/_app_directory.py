@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import functools
+import importlib.machinery
 import os
+import sys
 from pathlib import Path
 
 from fl.config import _import_path
@@ -24,9 +26,14 @@ def import_roots(directory: Path) -> list[Path]:
 @functools.cache  # once for a zygote and its forks, because the project's modules may change the directory again
 def enter_project(directory: Path) -> None:
     """Make a project's modules importable, and its files readable by relative paths. Other apps are unaffected."""
-    if manifest.of_directory(directory) is not None:
-        _import_path.put_first(directory, package="", error=TaskError)
-        os.chdir(directory)
+    project = manifest.of_directory(directory)
+    if project is None:
+        return
+    _import_path.put_first(directory, package="", error=TaskError)
+    os.chdir(directory)
+    if project.script:  # this process has the masking identity, so it must import nothing that a script can write
+        for root in (directory, directory / manifest.SOURCE_DIRECTORY):
+            sys.path_importer_cache[str(root)] = importlib.machinery.FileFinder(os.devnull)
 
 
 def describe_write_error(err: OSError) -> str:

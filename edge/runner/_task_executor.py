@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Protocol
 
 from edge.runner.clientapp import App
+from edge.runner.grant import Grant
 from edge.runner.outcome import Outcome
 from edge.runner.run_step import RunStep
 from edge.runner.task_state import TaskState
@@ -42,6 +43,7 @@ class TaskExecutor(Protocol):
         keep_loaded: bool = False,
         state: TaskState | None = None,
         step: RunStep | None = None,
+        grant: Grant | None = None,
         on_progress: Callable[[float | None], None] = ...,
     ) -> Outcome:
         """Run the app on one message. An exception from ``beat`` cancels the task and propagates.
@@ -50,7 +52,7 @@ class TaskExecutor(Protocol):
         ``reuse_key`` may run in one process, which stays until ``release``: within a memory bound, or without one if
         the run has asked for ``keep_loaded``. Changes to ``state`` are on disk when this method returns.
         Task pods are measured and sized for the run of ``step``. While the app's code runs, ``on_progress`` is called
-        about once a second, with the fraction that the task reports as done.
+        about once a second, with the fraction that the task reports as done. Custom code has a ``grant``.
         """
 
     def check_requirements(

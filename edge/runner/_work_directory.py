@@ -9,17 +9,14 @@ from pathlib import Path
 from edge.home import Home, SiteFile
 from edge.request import SiteRequest
 from edge.runner._withdrawal import WithdrawnError
-from edge.runner.warm._family import Pace
+from edge.runner.warm.disk_watch import DiskWatch, used_bytes
 from edge.runner.warm.limits import MIB
+from edge.runner.warm.place import remove
 from edge.status import _work_directories
 from fl.errors import RefusedError
 from fl.protocol.study import DEFAULT_DATASET
 from fl.system._file_errors import writing
-from fl.system.disk import size_bytes
 from fl.tasks.runtime import _work_directory
-
-SIZE_CPU_FRACTION = 0.01
-"""The part of a core for measuring the directory."""
 
 
 class WorkDirectory:
@@ -39,7 +36,8 @@ class WorkDirectory:
         self._data = data
         run = request.study.run or str(request.run_id)
         self.entry = _work_directories.note_use(home, run, request.run_id, dataset or DEFAULT_DATASET)
-        self._measurements = Pace(cpu_fraction=SIZE_CPU_FRACTION)
+        self._watch = DiskWatch([self.entry.content], site.work_mib * MIB)
+        self._has_evicted = False
 
     @contextlib.contextmanager
     def offered(self, received: Path, release: Callable[[], None]) -> Iterator[None]:
@@ -59,16 +57,37 @@ class WorkDirectory:
             link.symlink_to(self.entry.content)
         try:
             yield
+            self._check_size()
         finally:
             link.unlink(missing_ok=True)
-        self._check_size()
+            if self._has_evicted:
+                release()
 
     def check_if_due(self) -> None:
         """Raise ``WithdrawnError`` if the directory is too large. Call this often while the task runs."""
-        if self._site.pods is None and not self._measurements.left_s:
-            with self._measurements.acting():
-                self._check_size()
+        if self._site.pods is None and self._watch.is_exceeded():
+            self._check_size()
 
     def _check_size(self) -> None:
-        if size_bytes(self.entry.content) > self._site.work_mib * MIB:
+        if not self._is_too_large():
+            return
+        if self._site.pods is None:
+            self._evict_idle_cache()
+        if self._is_too_large():
             raise WithdrawnError(RefusedError(_work_directory.too_large(self._site.work_mib)), "stopped")
+
+    def _is_too_large(self) -> bool:
+        return used_bytes([self.entry.content], self._watch.limit_bytes) > self._watch.limit_bytes
+
+    def _evict_idle_cache(self) -> None:
+        """Of the run's files and its local baseline's, delete those that were written first: the others are growing."""
+        caches = [self.entry.content / name for name in (_work_directory.FILES, _work_directory.BASELINE)]
+        if all(cache.is_dir() and not cache.is_symlink() for cache in caches):
+            self._has_evicted = True
+            with contextlib.suppress(OSError):
+                for path in min(caches, key=_last_change_ns).iterdir():
+                    remove(path)
+
+
+def _last_change_ns(directory: Path) -> int:
+    return max((path.lstat().st_ctime_ns for path in directory.rglob("*")), default=0)

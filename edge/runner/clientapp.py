@@ -22,7 +22,7 @@ from typing import Any
 from flwr.app import ConfigRecord, Context, Error, Message, RecordDict
 from flwr.clientapp import ClientApp
 
-from edge.request import SiteRequest
+from edge.request import SiteRequest, asked_by
 from edge.runner import _app_directory
 from fl import disclosure
 from fl.config._project import manifest
@@ -46,6 +46,7 @@ from fl.system._file_errors import writing
 from fl.tasks.runtime import _work_directory
 
 OBJECT = "object/"
+SECAGG_KEY = "secagg-dir"
 MAX_FAILURE_REPLY_BYTES = 1 << 20
 RUN_FILE_APP = "fl.flower.client_app:app"
 """The ClientApp of every run file."""
@@ -145,6 +146,7 @@ def describe(request: SiteRequest, app: App, run_config: Mapping[str, Any], job:
     job = job if is_run_file else None
     # A task name with a colon is an import path, which could also name a module that is installed at the site.
     is_builtin = job is not None and ":" not in str(job.task.get("name")) and _has_no_code(app.bundle)
+    asked = asked_by(app.bundle, is_run_file=is_run_file)
     return dataclasses.replace(
         request,
         app_directory=app.directory,
@@ -152,21 +154,10 @@ def describe(request: SiteRequest, app: App, run_config: Mapping[str, Any], job:
         is_run_file=is_run_file,
         is_builtin=is_builtin,
         run_config=run_config,
-        needs_work_directory=bool(app.project and app.project.work_directory)
-        if is_run_file
-        else _asks_work(app.bundle),
+        needs_work_directory=asked.work_directory,
+        asks_for_network=asked.network,
         job=job,
     )
-
-
-@functools.lru_cache(maxsize=1)
-def _asks_work(bundle: bytes) -> bool:
-    from fl.flower import _app_settings, signing  # task processes do not need them
-
-    try:
-        return _app_settings.work_directory(signing.project_of(signing.read_bundle(bundle)))
-    except (ConfigError, ValueError):  # Flower runs such an app anyway
-        return False
 
 
 @functools.lru_cache(maxsize=1)
@@ -277,6 +268,7 @@ def answer(
     *,
     folders: Path | None = None,
     state: Path | None = None,
+    secagg: Path | None = None,
 ) -> str:
     """Run the ClientApp on one message, as ``flwr-clientapp`` does. An exception becomes an error reply.
 
@@ -287,11 +279,19 @@ def answer(
         answered: Output file for the reply.
         folders: Parent of the per-run working directories of Flower apps. A project works in ``directory``.
         state: The directory of the site's state store, for a run file's task.
+        secagg: The task's copy of the directory with the masking identity and the ledgers.
 
     Returns:
         The unredacted errors, for the site only; empty if there were none.
     """
     context, message, folder = _open(received)
+    original = {key: value for key, value in context.node_config.items() if secagg and key == SECAGG_KEY}
+    context.node_config.update(dict.fromkeys(original, str(secagg)))
+
+    def write(reply: Message) -> None:
+        context.node_config.update(original)  # the run's next task starts from this context
+        _write_reply(answered, reply, context)
+
     blob_store = files.SiteBlobStore(
         task_file.attachment_path(received), task_file.attachment_path(answered), folders, state
     )
@@ -302,13 +302,13 @@ def answer(
             reply = load(reference, directory)(message=message, context=context)
             if not isinstance(reply, Message):
                 raise TaskError(f"the app returned a {type(reply).__name__}, not a Message", public=True)
-            _write_reply(answered, reply, context)
+            write(reply)
         except (Exception, SystemExit, KeyboardInterrupt) as err:
             error = _error(err)
             # A private run's pipeline catches every Exception itself, and the other errors may have escaped from one.
             if reference != RUN_FILE_APP and isinstance(err, Exception):
                 error = Error(error.code, with_allowed_location(error.reason or "", err, context))
-            _write_reply(answered, Message(error, reply_to=message), context)
+            write(Message(error, reply_to=message))
     return "; ".join(errors)
 
 

@@ -19,7 +19,16 @@ from edge.egress import _pause, _withheld, ledger_guard
 from edge.egress.entries import _record_withheld
 from edge.home import Home, SiteFile
 from edge.request import SiteRequest
-from edge.runner import _cohort_holds, _logged_study, _reply_texts, _reuse, clientapp, run_secrets, site_state
+from edge.runner import (
+    _cohort_holds,
+    _granting,
+    _logged_study,
+    _reply_texts,
+    _reuse,
+    clientapp,
+    run_secrets,
+    site_state,
+)
 from edge.runner._kept_reply import MESSAGE_TYPES, KeptReply
 from edge.runner._kept_update import UpdateKeeper
 from edge.runner._small_changes import ChangeCheck
@@ -28,6 +37,7 @@ from edge.runner._work_directory import WorkDirectory
 from edge.runner.app_state import AppState
 from edge.runner.app_state_store import Store
 from edge.runner.clientapp import App
+from edge.runner.grant import Grant
 from edge.runner.run_step import RunStep
 from edge.runner.task_state import TaskState
 from edge.spool import _kept_replies, datagrams, studies
@@ -70,6 +80,8 @@ class Oversight:
         self._admission: Admission | None = None
         self.reuse = _reuse.Reuse()
         """Whether the admitted task may share a process."""
+        self.grant: Grant | None = None
+        """The rights of the admitted task's custom code; ``None`` for a built-in task."""
         self._refusal = ""
         self._permit: Permit | None = None
         self._hides_rows = True
@@ -187,6 +199,8 @@ class Oversight:
         if self._request.needs_work_directory and is_private:
             raise RefusedError(_PRIVATE_WORK)
         policy = reloading.current(self._home.policy)
+        is_torchrun = bool(app.project and app.project.script and app.project.script.get("torchrun"))
+        self._request = _granting.with_needs(self._request, self._site, policy, is_torchrun=is_torchrun)
         last_pause_ns = _pause.last_ns(self._home)
         admission = admit(self._home, self._site, policy, self._request)
         if is_private:
@@ -218,6 +232,11 @@ class Oversight:
             dataset = admission.dataset.name
             node_config[RUN_SECRET] = run_secrets.of_request(self._home, self._site, self._request, dataset)
         self._node_config = node_config
+        if not self._request.is_builtin:
+            interpreter = node_config.get(_INTERPRETER, "")
+            self.grant = _granting.grant_of(
+                self._home, self._site, policy, self._request, dataset=admission.dataset.path, interpreter=interpreter
+            )
         if node_config != current:
             context = messages.with_node_config(context, node_config)
         return context, self._admission.mount
@@ -380,10 +399,18 @@ class Oversight:
             approval="" if admission is None or self._refusal else "owner" if is_approved else "policy",
             selections=_logged_study.selections(request),
             is_repeated=self.is_repeated,
+            granted=self._granted(),
         )
         refusal = self._refusal or (release.refusal if release else "")
         if refusal and (request.job is None or request.job.request.stage in ("agree", "unmask")):
             _withheld.note_open_sums(self._home, refusal, run_id=request.run_id)
+
+    def _granted(self) -> str:
+        if self.grant is None:
+            return ""
+        if not self.grant.is_confined and self._site.pods is None:
+            return "everything"
+        return "network" if self.grant.has_network else ""
 
 
 def _digest_of(path: Path) -> str:

@@ -95,6 +95,7 @@ def _derive(home: Home, policy: Policy, entry: Entry) -> Coverage:
             identity = _successor(home, declared, dataset.name, events[position:], history)
         policy_then = _policy_then(home, events[:position], at_s, dataset)
         waived.update(_gaps.items(_gaps.of_study(home, policy_then, entry, dataset)))
+    waived -= {_gaps.NETWORK, _gaps.LOOPBACK, _gaps.UNCONFINED}  # which no review has shown
     found = Coverage(gaps=frozenset(waived), removals=_removals.read(home))
     if identity is None or _may_have_been_removed(home, entry.scope.dataset, identity, history, at_s):
         return found

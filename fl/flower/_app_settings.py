@@ -20,10 +20,15 @@ def work_directory(project: Mapping[str, Any]) -> bool:
     return _table(project).get("work_directory", False)
 
 
+def network(project: Mapping[str, Any]) -> bool:
+    """Return whether the app asks each site's owner for the network. Raises as ``keep_loaded`` does."""
+    return _table(project).get("network", False)
+
+
 def _table(project: Mapping[str, Any]) -> dict[str, bool]:
     table = project.get("tool", {}).get("fedfleet", {})
-    if not isinstance(table, dict) or table.keys() - {"keep_loaded", "work_directory"}:
-        raise ValueError(f"[tool.fedfleet] is {table!r}, but its only keys are keep_loaded and work_directory")
+    if not isinstance(table, dict) or table.keys() - {"keep_loaded", "work_directory", "network"}:
+        raise ValueError(f"[tool.fedfleet] is {table!r}, but its only keys are keep_loaded, work_directory and network")
     for key, value in table.items():
         if not isinstance(value, bool):
             raise ValueError(f"tool.fedfleet.{key} is {value!r}, must be true or false")

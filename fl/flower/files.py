@@ -73,7 +73,7 @@ class ServerBlobStore:
                 (directory / old).unlink(missing_ok=True)
                 self._published.remove(old)
             if not destination.exists():
-                _link(model.path, destination)
+                link_or_copy(model.path, destination)
         self._published.add(digest)
         return digest
 
@@ -83,7 +83,7 @@ class ServerBlobStore:
         with writing(directory / digest):
             directory.mkdir(mode=0o700, exist_ok=True)
             if not (directory / digest).exists():
-                _link(archive, directory / digest)
+                link_or_copy(archive, directory / digest)
 
     def recycle(self, updates: Sequence[Path]) -> None:
         """Move large updates that are no longer needed to where the next round's uploads overwrite them.
@@ -112,7 +112,7 @@ class ServerBlobStore:
             shutil.rmtree(self._directory, ignore_errors=True)
 
 
-def _link(path: Path, destination: Path) -> None:
+def link_or_copy(path: Path, destination: Path) -> None:
     """Hard-link a file, or copy it if linking is not possible."""
     try:
         os.link(path, destination)

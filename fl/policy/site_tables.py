@@ -34,6 +34,13 @@ class AppsPolicy:
     sent_bases: bool = False
     """Whether a run may send any base model (`run.send_base`) without an approval. Its chat template is code."""
 
+    network: bool = False
+    """Whether custom code that asks for [the network](confinement.md#the-network) gets it without an approval."""
+
+    confinement: Literal["required", "optional", "off"] = "required"
+    """Whether custom code is [confined](confinement.md). Where the kernel cannot do that, `required` lets it run only
+    with an approval, and `optional` without one. With `off`, it always has the site's account and network."""
+
     def __post_init__(self) -> None:
         hint = "the error for a refused app shows its digest"
         _check_digests("apps.allow", self.digests, "{!r}, must be a SHA-256 in lower-case hexadecimal", hint)

@@ -52,6 +52,7 @@ _STRICT = """\
 builtin = true                                   # allow fedfleet's built-in tasks
 allow = []                                       # allow no custom code; list the SHA-256 of each app that you reviewed
 trusted_keys = []                                # public keys of developers whose signed apps may run
+# network = true                                 # give custom code the network if it asks, without an approval
 
 # Masked built-in training and statistics on declared data need no approval, unless you set every_study to true.
 [approvals]
@@ -77,6 +78,8 @@ _OPEN = """\
 [apps]
 allow = "any"                                    # run any uploaded code
 sent_bases = true                                # load any base model that a run sends
+network = true                                   # give custom code the network if it asks
+confinement = "optional"                         # run custom code also where the kernel cannot confine it
 
 [approvals]
 enabled = false                                  # refuse what is not allowed, instead of asking you

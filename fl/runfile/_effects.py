@@ -337,7 +337,7 @@ ALWAYS = {
     "journal": "keep_updates keep_models",
     "data": "scale",
     "analysis": "min_cell quorum",
-    "code": "files requirements work_directory",
+    "code": "files requirements work_directory network",
     "labels": "title analyses columns units levels terms",
     "measure": "question models metrics cohort quorum model_options wait_for_sites counts count_sites selected_sites",
     "strategy": "server_learning_rate server_momentum tau second_moment_start beta_1 beta_2 bias_correction "

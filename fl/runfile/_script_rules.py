@@ -23,6 +23,7 @@ def code_for(task: Mapping[str, Any], code: CodeSection | None) -> CodeSection |
         files=code.files,
         requirements=code.requirements,
         work_directory=code.work_directory,
+        network=code.network,
         command=script.command_of(task),
     )
 

@@ -16,14 +16,20 @@ from fl.policy.loader import Policy
 from fl.policy.templates import PRESETS
 from fl.system.files import write_atomic
 
+LOCAL_POLICY = re.sub(
+    "(?m)^confinement = .*$", 'confinement = "off"'.ljust(49) + "# run custom code as yourself", PRESETS["open"]
+)
 END = "# End of what fl up wrote.\n"
 _FIRST_TABLE = re.compile(r"^(# Written by fl up |\[[A-Za-z])|\Z", re.MULTILINE)
 
 
 def open_site(path: Path) -> None:
-    """Give a site the preset ``open``, because its records are the user's own. A policy that the user wrote stays."""
+    """Give a site the preset ``open``, because its records are the user's own. A policy that the user wrote stays.
+
+    The code is the user's own too, and may read that user's files and download data, as in a simulation.
+    """
     if not path.exists() or upgrade.is_placeholder(_without_blocks(read_text(path))):
-        write_atomic(path, PRESETS["open"], mode=0o600)
+        write_atomic(path, LOCAL_POLICY, mode=0o600)
 
 
 def allow_serving(path: Path, keys: Sequence[str], models: Sequence[str]) -> None:

@@ -9,6 +9,7 @@ import re
 import shutil
 import socket
 import ssl
+import sys
 import time
 from pathlib import Path
 
@@ -21,6 +22,7 @@ from server.local import shards
 from tests.fl.workflows.test_training import final_model
 from tests.support import engines, old_release, owner_console, pages
 from tests.support.cluster import built
+from tests.support.cluster.kube import ROOT
 from tests.support.local_pods import LocalPods
 from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
@@ -175,6 +177,16 @@ def test_an_owner_installs_recreates_and_downgrades_a_site(owner, centre):
     go_back_and_upgrade(owner, centre)
 
 
+def test_each_kind_of_custom_code_is_confined_in_a_container(engine, tmp_path):
+    """Runs the tests of a host with the engine's own seccomp profile, the image's user, and no capabilities."""
+    mounts = " ".join(f"-v {path}:{path}:ro" for path in {ROOT, sys.prefix, sys.base_prefix})
+    options = "--rm --cap-drop ALL --security-opt no-new-privileges --read-only --tmpfs /tmp:exec --network none"
+    tests = "tests/edge/runner/test_confinement.py -k 'forbidden or copies or connection or grants or temporary_files'"
+    command = f"--entrypoint {sys.executable} {NEW} -m pytest -q -p no:cacheprovider {tests}"
+    done = engine.type(f"{engine.program} run {options} {mounts} -w {ROOT} {command}", cwd=tmp_path)
+    assert re.search(r"\b15 passed", done.stdout), done.stdout[-5000:] + done.stderr[-2000:]
+
+
 def test_a_site_waits_for_late_shares_and_refuses_a_writable_one(owner, centre):
     """The data is a directory inside one share, and has a second share below it."""
     host = centre.folder / "host"
@@ -302,7 +314,7 @@ def train_through_a_new_container(owner, centre):
     journal = start_run(centre, "interrupted:Interrupted", code={"work_directory": True})
     (study,) = centre.wait(lambda: json.loads(owner.exec("fl site study list --json")), "the study")
     _, show, approve = (line.replace(" ID", f" {study['id']}") for line in owner.step(6))
-    assert "can read the site's keys" in " ".join(owner.run(show).split())
+    assert "is confined by Landlock" in " ".join(owner.run(show).split())
     tomorrow = time.strftime("%Y-%m-%d", time.gmtime(time.time() + 86_400))
     owner.run(approve.replace("DATE", tomorrow) + " --accept-risk")
 

@@ -52,7 +52,7 @@ class Noisy(Digits):
 
 @pytest.fixture(scope="module")
 def centre(tmp_path_factory):
-    centre = RealCentre(tmp_path_factory.mktemp("keep-loaded"), sites=0)
+    centre = RealCentre(tmp_path_factory.mktemp("keep-loaded"), sites=0, confines=False)
     try:
         centre.start_sites(SITES)
         yield centre

@@ -104,7 +104,7 @@ def centre(tmp_path_factory):
         pytest.skip("this machine has no mount namespaces")
     with contextlib.ExitStack() as stack:
         pods = stack.enter_context(contextlib.closing(LocalPods(tmp_path_factory.mktemp("cluster") / "pods")))
-        centre = RealCentre(tmp_path_factory.mktemp("kept-work"), sites=0)
+        centre = RealCentre(tmp_path_factory.mktemp("kept-work"), sites=0, confines=False)
         stack.callback(centre.end)
         stack.enter_context(pytest.MonkeyPatch.context()).setenv("KUBECONFIG", str(pods.kubeconfig))
         in_pod = {"pods": pods.config_for(centre.folder / IN_POD)}

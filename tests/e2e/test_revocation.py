@@ -45,7 +45,7 @@ hold = signals / f"hold-{site}-{epoch + 1}"
 
 @pytest.fixture(scope="module")
 def centre(tmp_path_factory, pods):
-    centre = RealCentre(tmp_path_factory.mktemp("revocation"), sites=0)
+    centre = RealCentre(tmp_path_factory.mktemp("revocation"), sites=0, confines=False)
     with contextlib.ExitStack() as stack:
         stack.callback(centre.end)
         stack.enter_context(pytest.MonkeyPatch.context()).setenv("KUBECONFIG", str(pods.kubeconfig))

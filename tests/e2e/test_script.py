@@ -28,7 +28,7 @@ HOST, *IN_PODS = SIZES
 
 @pytest.fixture(scope="module")
 def centre(tmp_path_factory, pods):
-    centre = RealCentre(tmp_path_factory.mktemp("script"), sites=0)
+    centre = RealCentre(tmp_path_factory.mktemp("script"), sites=0, confines=False)
     common = {"work_mib": 8, "environments": {"py310": str(old_python("3.10"))}}
     with contextlib.ExitStack() as stack:
         stack.callback(centre.end)

@@ -38,7 +38,7 @@ def pods(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def centre(tmp_path_factory, pods):
-    centre = RealCentre(tmp_path_factory.mktemp("site-state"), sites=0)
+    centre = RealCentre(tmp_path_factory.mktemp("site-state"), sites=0, confines=False)
     try:
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("KUBECONFIG", str(pods.kubeconfig))

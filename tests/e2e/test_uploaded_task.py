@@ -139,7 +139,7 @@ def check(centre, folder):
     def importers():
         return {os.path.relpath(place, folder).split(os.sep)[0] for place in imports.read_text().splitlines()}
 
-    assert importers() - {"laptop"} == {"site-1", "site-2", "site-3"}
+    assert importers() <= {"laptop"}
 
     # The local operator's code is trusted, and the centre imports it.
     (laptop / "run.toml").write_text(RUN.replace("installed:FedAvg", "fedavg"))

@@ -109,6 +109,16 @@ def test_a_start_deletes_the_temporary_files_that_a_kill_has_left_but_not_those_
         assert not current.exists()
 
 
+def test_a_long_tmpdir_holds_the_files_but_leaves_room_for_a_sockets_name(home, tmp_path, monkeypatch):
+    (long := tmp_path / ("d" * 60)).mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(long))
+    with temporary_directory(home, "site-1") as path:
+        assert len(str(path)) <= 36
+        assert path.resolve().parent == long
+    assert not path.is_symlink()
+    assert not list(long.iterdir())
+
+
 def test_an_interrupted_erasure_stays_pending(home):
     def interrupt(_):
         raise KeyboardInterrupt

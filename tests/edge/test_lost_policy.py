@@ -6,7 +6,7 @@ import pytest
 
 from edge import site
 from edge.cluster import identity, owner_files
-from edge.runner.pods import secagg_files
+from edge.runner import secagg_files
 from fl.errors import ConfigError
 from fl.policy import reloading
 from fl.policy.loader import Policy

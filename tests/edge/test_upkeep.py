@@ -13,8 +13,7 @@ from edge.approvals import store
 from edge.home import Home
 from edge.link import _upkeep
 from edge.link.show import status_now
-from edge.runner import _unpacked_apps
-from edge.runner.pods import secagg_files
+from edge.runner import _unpacked_apps, secagg_files
 from fl.errors import NotNowError
 from fl.link import certificates, report
 from fl.privacy.cost import rho_of

@@ -11,6 +11,7 @@ from fl.journal.event_log import load_state
 from fl.system.files import write_atomic
 from fl.tasks import create
 from fl.tasks.trainer.loop import initial_arrays
+from tests.support.policies import UNCONFINED, merged
 from tests.support.up import fl
 
 
@@ -21,6 +22,9 @@ class Gate:
         self._folder = site_home / "gate"
         shutil.rmtree(self._folder, ignore_errors=True)
         self._folder.mkdir()
+        policy = site_home / "policy.toml"
+        if policy.exists() and UNCONFINED.removeprefix("apps.") not in (text := policy.read_text()):
+            write_atomic(policy, merged(text, UNCONFINED))  # the task writes to the gate
         self.allow(limit)
         self.pace(0.0)
 

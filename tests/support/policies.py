@@ -10,6 +10,8 @@ OPEN = PRESETS["open"]
 STRICT = PRESETS["strict"]
 STRICT_UNMASKED = STRICT.replace('unmasked = "ask"', 'unmasked = "allow"')
 """For a test of what else the strict policy asks about, with requests that are not masked."""
+UNCONFINED = 'apps.confinement = "off"'
+"""For a test whose code tells it something through a file outside its own directories."""
 
 
 def opened(text=""):

@@ -25,7 +25,7 @@ from server.registry import join_tokens
 from server.registry.registrar import Registrar, init_home
 from server.settings.gateway import GatewayConfig
 from server.settings.server import ControlConfig, EnrolmentConfig, ServerConfig
-from tests.support.policies import OPEN
+from tests.support.policies import OPEN, UNCONFINED, opened
 
 READY_S = 400.0
 
@@ -40,6 +40,7 @@ class RealCentre:
         pythons: The interpreters of the centre and of the sites, for separate environments.
         route: ``gateway.route``.
         longest_backoff_s: The sites' longest delay between attempts to reconnect.
+        confines: Turn it off for custom code that tells the test something through files.
     """
 
     policy: str | None = OPEN
@@ -54,7 +55,10 @@ class RealCentre:
         pythons: tuple[str, str] = (sys.executable, sys.executable),
         route: str = "direct",
         longest_backoff_s: float = 1.0,
+        confines: bool = True,
     ) -> None:
+        if not confines:
+            self.policy = opened(UNCONFINED)
         self._longest_backoff_s = longest_backoff_s
         self.home, self.folder, self.pythons = Home(folder / "server"), folder, pythons
         address = f"127.0.0.1:{ports.free_port()}"

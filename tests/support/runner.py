@@ -17,7 +17,7 @@ from edge.runner.warm.threads import SINGLE_THREAD_ENV
 from edge.spool.datagrams import send
 from fl.system import processes
 from tests.support.inbox import DirectNode
-from tests.support.policies import OPEN
+from tests.support.policies import OPEN, UNCONFINED, merged
 from tests.support.supernode import Node
 from tests.support.waiting import wait_until
 
@@ -72,8 +72,12 @@ class Site:
 
     def children(self, pid=None):
         """Return the process ids of the base's children: the runner first, then zygotes."""
-        base = pid or self.process.pid
-        return [int(word) for word in Path(f"/proc/{base}/task/{base}/children").read_text().split()]
+        return [_supervised(child) for child in _children_of(pid or self.process.pid)]
+
+    def unconfine(self):
+        """Let custom code write the test's files, and return the site."""
+        self.policy.write_text(merged(self.policy.read_text(), UNCONFINED))
+        return self
 
     def zygote(self):
         """The process that forks the tasks of the app used last."""
@@ -105,6 +109,22 @@ class Site:
             pytest.fail(f"the runner ignored SIGTERM: {self.log.read_text()[-2000:]}")
         finally:
             self.supernode.stop()
+
+
+def _children_of(pid):
+    try:
+        return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+    except FileNotFoundError:  # it has just ended
+        return []
+
+
+def _supervised(pid):
+    """Return the zygote of custom code in the place of its supervisor, which relays its output."""
+    with contextlib.suppress(OSError):
+        for child in _children_of(pid):
+            if os.readlink(f"/proc/{child}/fd/1") != os.readlink(f"/proc/{pid}/fd/1"):
+                return child
+    return pid
 
 
 @contextlib.contextmanager

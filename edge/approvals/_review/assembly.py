@@ -85,7 +85,7 @@ def build(
     ]
     if scope.app:
         request[2:2] = execution.sections(
-            _code.read_code(home, scope.app), home.site(), is_app=scope.kind == "Flower app"
+            _code.read_code(home, scope.app), home.site(), policy, is_app=scope.kind == "Flower app"
         )
     appendices = [history.waivers(entry, need)] if policy.approvals.enabled else []
     if scope.base:

@@ -6,24 +6,19 @@ import contextlib
 import shlex
 from collections.abc import Iterator, Mapping
 
+from edge.approvals import isolation
 from edge.approvals._quoting import quote
 from edge.approvals._review.model import Listing, Section, Statement, warning
 from edge.home import SiteFile
 from fl.config._project import manifest, script
 from fl.errors import ConfigError
 from fl.flower import _app_settings, signing
-
-_NOT_ISOLATED = (
-    "The code runs with the site's own account, also if the site is in a container. It can read the site's keys and "
-    "all its datasets, and use its network. Task pods on Kubernetes prevent this."
-)
+from fl.policy.loader import Policy
 
 
-def sections(files: Mapping[str, bytes], site: SiteFile, *, is_app: bool) -> list[Section]:
-    """Return the section for a bundle, if there is something to say. The site refuses a bundle that is invalid."""
-    statements: list[Statement] = []
-    if site.pods is None:
-        statements.append(Statement(_NOT_ISOLATED, "Isolation"))
+def sections(files: Mapping[str, bytes], site: SiteFile, policy: Policy, *, is_app: bool) -> list[Section]:
+    """Return the section for a bundle. The site refuses a bundle that is invalid."""
+    statements = [Statement(isolation.describe(site, policy), "Isolation")]
     listings = []
     with contextlib.suppress(ConfigError, ValueError, LookupError, TypeError, AttributeError):
         project = None if is_app else manifest.of_files(files)
@@ -34,7 +29,7 @@ def sections(files: Mapping[str, bytes], site: SiteFile, *, is_app: bool) -> lis
         asks_for_work = _app_settings.work_directory(signing.project_of(files)) if is_app else False
         if asks_for_work or (project and project.work_directory):
             statements.append(_about_work_directory(site))
-    return [Section("execution", "How the code is run", statements, listings)] if statements else []
+    return [Section("execution", "How the code is run", statements, listings)]
 
 
 def _about_script(command: script.Command, site: SiteFile) -> Iterator[Statement]:

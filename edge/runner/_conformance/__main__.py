@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import functools
 import json
@@ -19,16 +20,20 @@ from edge.runner import clientapp
 from edge.runner._conformance import task
 from edge.runner._conformance.checks import Conformance, NoReplyError
 from edge.runner.config import Limits
+from edge.runner.grant import Grant
 from edge.runner.outcome import Outcome
 from edge.runner.warm import limits, threads
 from edge.runner.warm.channel import Channel
 from edge.runner.warm.executor import Executor
+from edge.runner.warm.place import Place
 from edge.runner.warm.zygote import fork_and_serve
 from edge.runner.warm.zygotes import Zygotes
 from edge.status import _conformance, probe
 from edge.status.selftest import Check
 from fl import console
-from fl.system import _assigned_gpu
+from fl.errors import FLError
+from fl.policy.loader import Policy
+from fl.system import _assigned_gpu, task_confinement
 from fl.system.files import write_atomic
 
 
@@ -42,6 +47,10 @@ class ProcessTarget:
         self._site = home.site()
         self._base = base
         self._zygotes = Zygotes(base, (), self._site.warm_apps, console.say)
+        self.is_confined = True
+        with contextlib.suppress(FLError):  # other checks report an invalid policy
+            self.is_confined = Policy.from_file(home.policy).apps.confinement != "off"
+        self.is_confined &= not task_confinement.obstacle()
         nvidia_gpus, _ = probe.nvidia_gpus()
         self.requires_gpu = _assigned_gpu.is_assigned()
         self.has_gpu = self.requires_gpu or bool(nvidia_gpus) or os.path.exists("/dev/kfd")
@@ -59,17 +68,22 @@ class ProcessTarget:
         content, digest = task.bundle()
         app = clientapp.unpack(content, digest, received.parent)
         thread_count = threads.thread_count(original_threads, self._site.threads)
-        executor = Executor(self._zygotes, self._base, Limits.of(self._site), thread_count)
-        outcome = executor.run(app, received, answered, beat=give_way)
-        executor.settle()
-        return outcome
+        place = Place(home=self._home.path, name="conformance")
+        executor = Executor(self._zygotes, self._base, Limits.of(self._site), thread_count, place=place)
+        readable = (*map(str, filter(None, [question.path])), *map(str, self._site.code_paths))
+        try:
+            return executor.run(
+                app, received, answered, beat=give_way, grant=Grant(is_confined=self.is_confined, readable=readable)
+            )
+        finally:
+            executor.release()
 
     def suggest_fix(self) -> str:
         """Return what to do about a task that did not reply."""
         return f"check the limits in site.toml and those of the container; see {self._home.path / _conformance.LOG}"
 
     def network_checks(self) -> list[Check]:
-        """Return nothing, because a process has the site's network."""
+        """Return nothing; ``fl site policy check`` says what the confinement enforces."""
         return []
 
 

@@ -26,6 +26,10 @@ OVERRUN_S = 5.0
 MAX_DETAIL_CHARS = 1000
 BUSY_GPU_ERRORS = ("out of memory", "busy or unavailable")
 """Phrases of CUDA's errors for a GPU that another program fills or holds exclusively."""
+WITHOUT_CONFINEMENT = (
+    "if fl site selftest can use the GPU, the confinement of custom code is the cause: add the driver's directories to "
+    'code_paths in site.toml, or set apps.confinement = "off" in the policy'
+)
 RAISE_TIMEOUT = "run fl site conformance with a higher --timeout"
 
 
@@ -48,6 +52,8 @@ class Target(Protocol):
     has_gpu: bool
     requires_gpu: bool
     """Whether the site's settings ask for the GPU."""
+    is_confined: bool
+    """Whether the tasks run in the confinement of custom code, which built-in tasks do not."""
     shares_memory: bool
     """Whether a conformance task takes its memory from that of real tasks."""
 
@@ -150,13 +156,18 @@ class Conformance:
         try:
             results = self._ask(question)["training"]
         except NoReplyError as err:
-            return err.as_check("gpu")
+            return self._with_way_out(err.as_check("gpu"))
         if not results:
             return Check("gpu", "skipped", "tasks have no torch", "use a task image with torch")
         check = _summarise_training("gpu", results)
         if check.status == "failed" and any(phrase in check.detail for phrase in BUSY_GPU_ERRORS):
             return Check("gpu", "skipped", f"the GPU is busy: {check.detail}", TRY_WHEN_IDLE)
-        return check
+        return self._with_way_out(check)
+
+    def _with_way_out(self, check: Check) -> Check:
+        if check.status not in ("failed", "warning") or not self._target.is_confined:
+            return check
+        return dataclasses.replace(check, fix="; ".join(filter(None, (check.fix, WITHOUT_CONFINEMENT))))
 
     def _ask(self, question: Question) -> dict[str, Any]:
         """Run one task, and return its findings."""
@@ -207,7 +218,7 @@ def _describe_dataset(name: str, question: Question, finding: Mapping[str, Any])
     path = question.path
     if finding["error"]:
         fix = f"check the path and its links, and that user {finding['user']} or group {finding['group']} may read it"
-        fix = how_to_reach(fix)
+        fix = how_to_reach(f"{fix}; custom code follows a link out of it only to code_paths in site.toml")
         if finding["has_readable_file"]:
             return Check(name, "warning", f"a task cannot open all of {path}: {finding['error']}", fix)
         return Check(name, "failed", f"a task cannot open {path}: {finding['error']}", fix)

@@ -79,6 +79,7 @@ class PodTarget:
         client: The connection of whoever asked. The test stops when it closes.
     """
 
+    is_confined = False
     shares_memory = False
 
     def __init__(

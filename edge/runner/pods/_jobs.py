@@ -9,10 +9,10 @@ import typing
 from collections.abc import Iterator
 from pathlib import Path
 
-from edge.runner import clientapp
+from edge.runner import clientapp, secagg_files
 from edge.runner.config import Limits
 from edge.runner.outcome import Outcome
-from edge.runner.pods import _base_files, _work_files, secagg_files, state_files
+from edge.runner.pods import _base_files, _work_files, state_files
 from edge.runner.pods._pod import PodTask
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.endpoint import Job
@@ -88,6 +88,7 @@ class Jobs:
             _work_files.NAME: work_files,
             "reuse_key": task.reuse_key,
             "keep_loaded": task.keep_loaded,
+            "grant": task.grant and {key: getattr(task.grant, key) for key in ("is_confined", "may_be_unconfined")},
             "step": dataclasses.asdict(task.step) if task.step else None,
         }
         return Job(number=next(self.numbers), order=order, inputs=inputs, outputs=outputs, directories=directories)

@@ -12,7 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from edge.home import Home
-from edge.runner.pods import _network_probe, _timing, secagg_files, spec
+from edge.runner import secagg_files
+from edge.runner.pods import _network_probe, _timing, spec
 from edge.runner.pods._pod import FailedError, Kind, Pod, PodTask
 from edge.runner.pods.cluster import Cluster
 from edge.runner.pods.config import PodConfig

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from edge.runner.clientapp import App
+from edge.runner.grant import Grant
 from edge.runner.pods import _timing
 from edge.runner.pods.endpoint import PodSession
 from edge.runner.pods.sizing import Requests
@@ -104,6 +105,7 @@ class PodTask:
     keep_loaded: bool = False
     state: TaskState | None = None
     step: RunStep | None = None
+    grant: Grant | None = None
     on_progress: Callable[[float | None], None] = _progress.ignore
 
     @property

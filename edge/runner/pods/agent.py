@@ -24,11 +24,12 @@ from edge.runner.warm import threads
 # Must run before NumPy is imported: see ``edge.runner.__main__``.
 given = threads.limit_to_one()
 
-from edge.runner import clientapp  # noqa: E402
+from edge.runner import clientapp, secagg_files  # noqa: E402
 from edge.runner.clientapp import App, AppError  # noqa: E402
 from edge.runner.config import PRELOAD, Limits  # noqa: E402
+from edge.runner.grant import Grant  # noqa: E402
 from edge.runner.outcome import Outcome  # noqa: E402
-from edge.runner.pods import _base_files, _work_files, datasets, mount_check, secagg_files, state_files  # noqa: E402
+from edge.runner.pods import _base_files, _work_files, datasets, mount_check, state_files  # noqa: E402
 from edge.runner.pods.agent_log import AgentLog  # noqa: E402
 from edge.runner.pods.client import OrphanedError, RunnerClient, TaskCancelledError  # noqa: E402
 from edge.runner.pods.meter import Meter  # noqa: E402
@@ -60,11 +61,13 @@ class Agent:
         runner: Client for the runner's endpoint.
         base: Channel to the base process, which forks.
         work: Scratch directory.
+        secrets: The directory with the pod's token.
         log: The pod's log.
     """
 
-    def __init__(self, runner: RunnerClient, base: Channel, work: Path, log: AgentLog) -> None:
+    def __init__(self, runner: RunnerClient, base: Channel, work: Path, secrets: Path, log: AgentLog) -> None:
         self._runner = runner
+        self._secrets = secrets
         self._log = log
         self._base = base
         self._zygotes = Zygotes(base, PRELOAD, 1, console.say)
@@ -109,8 +112,11 @@ class Agent:
             supply = None
             if order.get("wheelhouse"):
                 supply = Supply(Path(order["wheelhouse"]), self._work / "packages", order["wheelhouse_mib"])
+            private = self._work, self._secrets, Path(order["secagg"])
             thread_count = threads.thread_count(given, order["threads"])
-            self._executor = Executor(self._zygotes, self._base, Limits(**order["limits"]), thread_count, supply=supply)
+            self._executor = Executor(
+                self._zygotes, self._base, Limits(**order["limits"]), thread_count, supply=supply, private=private
+            )
         return self._executor
 
     def _handle(self, order: dict[str, Any]) -> None:
@@ -172,6 +178,7 @@ class Agent:
                         keep_loaded=bool(order.get("keep_loaded")),
                         state=state,
                         step=_step_of(order),
+                        grant=Grant(**order["grant"]) if order.get("grant") else None,
                         on_progress=self._note_progress,
                         limits=Limits(**order["limits"]),
                         may_keep_gpu=True,
@@ -303,7 +310,7 @@ def _report_refusal(reason: str, log: AgentLog) -> None:
 
 def _serve(options: argparse.Namespace, log: AgentLog, base: Channel) -> None:
     try:
-        Agent(RunnerClient(options.address, options.secrets), base, options.work, log).serve()
+        Agent(RunnerClient(options.address, options.secrets), base, options.work, options.secrets, log).serve()
     except (TaskCancelledError, OrphanedError, ZygoteGoneError) as err:
         log.say(f"the pod is exiting: {err}")
     except Exception as err:

@@ -22,6 +22,7 @@ from pathlib import Path
 from edge.home import Home
 from edge.runner.clientapp import App, embed_objects
 from edge.runner.config import Limits
+from edge.runner.grant import Grant
 from edge.runner.outcome import MessageCancelledError, Outcome
 from edge.runner.pods import _jobs, _network_probe, _timing, datasets, mount_check, spec
 from edge.runner.pods._launcher import Launcher, find_owner
@@ -270,6 +271,7 @@ class PodExecutor:
         keep_loaded: bool = False,
         state: TaskState | None = None,
         step: RunStep | None = None,
+        grant: Grant | None = None,
         on_progress: Callable[[float | None], None] = _progress.ignore,
     ) -> Outcome:
         """Execute a task in a pod, and return when the reply is ready or the task has failed.
@@ -285,6 +287,7 @@ class PodExecutor:
             keep_loaded: Whether the run has asked for that, so that the default memory bound does not apply.
             state: The site state that the task may use.
             step: The task's place in its run, which decides whether its pod has a GPU, and how it is sized.
+            grant: The rights of its custom code. The pod confines only a script further.
             on_progress: Called about once a second while the app's code runs, with its latest fraction done, if any.
         """
         self.gpu_s = 0.0
@@ -299,6 +302,7 @@ class PodExecutor:
             keep_loaded=keep_loaded,
             state=state if state and state.prefixes else None,
             step=step,
+            grant=grant,
             on_progress=on_progress,
             asks_data_version=bool(step and step.round is not None and not (step.is_secure or step.is_cpu_only)),
         )

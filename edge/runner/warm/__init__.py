@@ -12,5 +12,6 @@ before it imports torch, so the two share their memory at an idle site. If eithe
 ``fl site run`` restarts both.
 
 ``zygote`` implements the forking processes, ``zygotes`` manages them for the runner, ``executor`` supervises one task,
-``limits`` enforces resource limits, and ``channel`` carries their messages.
+``limits`` enforces resource limits, and ``channel`` carries their messages. Custom code has a zygote for each run,
+inside that run's ``sandbox``, and ``exchange`` passes it each task's files.
 """

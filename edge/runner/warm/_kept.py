@@ -12,6 +12,7 @@ import os
 import select
 import threading
 import time
+from collections.abc import Callable
 
 from edge.runner.clientapp import App
 from edge.runner.config import Limits
@@ -38,6 +39,7 @@ class Process:
     pidfd: int
     limits: Limits
     reuse_key: str
+    on_end: Callable[[], None] = lambda: None
     modules: list[str] = dataclasses.field(default_factory=list)
     """Its imports that the zygote can preload."""
     holds_gpu: bool = False
@@ -59,7 +61,8 @@ class Process:
         _family.kill(self.family())
 
     def close(self) -> None:
-        """Close the descriptors."""
+        """Close the descriptors, and delete the temporary files."""
+        self.on_end()
         self.channel.close()
         os.close(self.pidfd)
 

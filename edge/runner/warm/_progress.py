@@ -31,7 +31,8 @@ def write(path: Path, percent: int) -> None:
 def read(path: Path) -> float | None:
     """Return the stored fraction, or ``None`` if there is no valid one."""
     try:
-        with path.open("rb") as file:
+        # The task could have put a link or a pipe there.
+        with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb", buffering=0) as file:
             content = file.read(1)
     except OSError:
         return None

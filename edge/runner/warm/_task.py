@@ -93,6 +93,7 @@ class Task:
             memory_mib=self._limits.memory_mib,
             cpu_s=self._limits.cpu_s,
             working_copy=Path(order["directory"]).absolute() if order["is_scratch"] else None,
+            script_access=order["script_access"],
         )
         with (
             _task_progress.sent_to(functools.partial(_progress.write, Path(order["progress"]))),
@@ -106,6 +107,7 @@ class Task:
                 Path(order["answered"]),
                 folders=Path(order["folders"]) if order["folders"] else None,
                 state=Path(order["state"]) if order["state"] else None,
+                secagg=Path(order["secagg"]) if order["secagg"] else None,
             )
         has_gpu = any(map(limits.holds_gpu, [os.getpid(), *limits.descendants(os.getpid())]))
         not_kept = self._obstacle(number, has_failed=bool(failure), has_gpu=has_gpu) if order["may_stay"] else ""

@@ -1,7 +1,7 @@
-"""Gives each run of a project (a task with ``[code]``) its own copy of the bundle, which is its working directory.
+"""Gives each run of custom code its own copy of the bundle. That of a project is its working directory.
 
 Research code writes caches and settings beside its modules. In a shared directory, they would change the approved
-files, or reach a run on another dataset. This guards against accidents; only a task pod confines hostile code.
+files, or reach a run on another dataset.
 A task's new process starts with only the bundle's files, as in a new pod; see ``fl.tasks.runtime.scratch``.
 """
 
@@ -43,15 +43,16 @@ class WorkingCopies:
         self._end_processes = end_processes
         self._copies: OrderedDict[str, _Copy] = OrderedDict()
 
-    def for_run(self, app: App, run: str, *, in_use: Collection[str] = ()) -> App:
+    def for_run(self, app: App, run: str, *, in_use: Collection[str] = (), is_custom: bool = False) -> App:
         """Return the app as a run uses it. A copy's ``digest`` has a suffix, so that it gets its own zygote.
 
-        The copies whose digests are ``in_use`` by a kept process do not make room for it.
+        The copies whose digests are ``in_use`` by a kept process do not make room for it. An app without a
+        project gets one only with ``is_custom``.
 
         Raises:
             OSError: If the copy cannot be written.
         """
-        if app.project is None:
+        if app.project is None and not is_custom:
             return app
         name = app.digest + suffix_of(run)
         if name in self._copies and not self._copies[name].is_intact():
@@ -59,7 +60,7 @@ class WorkingCopies:
         if name not in self._copies:
             for older in list(self._copies):
                 if len(self._copies) >= MAX_COPIES and older not in in_use:
-                    self._delete(older, f"{MAX_COPIES} other runs of projects are more recent")
+                    self._delete(older, f"{MAX_COPIES} other runs of custom code are more recent")
             self._copies[name] = _create(app, name)
         self._copies.move_to_end(name)
         return self._copies[name].app
@@ -108,8 +109,9 @@ def _create(app: App, name: str) -> _Copy:
 
 
 def _stamp(path: Path) -> tuple[int, int] | None:
+    """Code can restore a file's time of modification, but not its time of change."""
     try:
         status = path.stat()
     except OSError:
         return None
-    return status.st_size, status.st_mtime_ns
+    return status.st_size, status.st_ctime_ns

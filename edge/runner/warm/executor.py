@@ -10,18 +10,21 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import errno
+import functools
 import itertools
 import math
 import os
 import select
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, NoReturn
 
+from edge.home import Home
 from edge.runner._app_directory import describe_write_error
 from edge.runner.clientapp import App
 from edge.runner.config import Limits
+from edge.runner.grant import Grant
 from edge.runner.outcome import MessageCancelledError, Outcome
 from edge.runner.run_step import RunStep
 from edge.runner.task_state import TaskState
@@ -29,13 +32,19 @@ from edge.runner.warm import _progress
 from edge.runner.warm._kept import Process, Waiting
 from edge.runner.warm._working_copies import WorkingCopies, is_scratch
 from edge.runner.warm.channel import Channel
+from edge.runner.warm.exchange import Exchange, TamperingError
 from edge.runner.warm.limits import Watch, _pidfd_open
+from edge.runner.warm.place import Place
+from edge.runner.warm.sandbox import Needs, Sandbox, script_access_in_pod
 from edge.runner.warm.threads import thread_count
 from edge.runner.warm.zygotes import ZygoteGoneError, Zygotes, expect
 from edge.runner.wheelhouse.supply import Supply
+from edge.status._working_copies import suffix_of
 from fl import console
 from fl.protocol.requirements import Report
 from fl.system._cgroup import MemoryGuard
+from fl.system._task_process import ScriptAccess
+from fl.system.confinement import MIN_LANDLOCK_ABI, landlock_abi
 
 POLL_S = 0.1
 EXIT_GRACE_S = 5.0
@@ -43,10 +52,17 @@ MAX_STARTS = 3
 IMPORT_GRACE_S = 60.0
 """How long an app's import continues after its message was cancelled. Otherwise a site whose import takes longer than
 a round would start it again in every round, and never take part."""
+_NO_LANDLOCK = (
+    'the node of the task\'s pod has no Landlock to confine a script; its owner can set apps.confinement = "optional"'
+)
 
 
 class _NoReplyError(Exception):
     """A task has ended without a reply. The text may leave the site."""
+
+
+class _TooLargeError(_NoReplyError):
+    """A task's files exceed their limit, so they must go."""
 
 
 class Executor:
@@ -59,6 +75,8 @@ class Executor:
         threads: Compute threads per task.
         supply: Installs the apps' missing requirements.
         folders: Parent of the per-run working directories; if not given, apps use the site's working directory.
+        place: Where custom code gets its sandboxes. Without it, the executor is in a pod, which is one.
+        private: In a pod, the directories that a script must not read.
         idle_s: How long a kept process may hold a GPU without a request.
         say: Callback for log messages.
     """
@@ -72,11 +90,19 @@ class Executor:
         *,
         supply: Supply | None = None,
         folders: Path | None = None,
+        place: Place | None = None,
+        private: Sequence[Path] = (),
         idle_s: float = 0.0,
         say: Callable[[str], None] = console.say,
     ) -> None:
         self._supply = supply or Supply()
         self._folders = folders
+        self._place = place
+        self._private = private
+        self._sandboxes: dict[str, Sandbox] = {}
+        """By the digest of the working copy."""
+        if place:
+            place.clear()
         self._zygotes = zygotes
         self._base = base
         self._limits = limits
@@ -107,6 +133,9 @@ class Executor:
     def delete_working_copy(self, run: str) -> None:
         """Delete a run's copy of its project. Unlike ``release``, this is safe during another run's task."""
         self._copies.delete_files(run)
+        for name, sandbox in self._sandboxes.items():
+            if name.endswith(suffix_of(run)):
+                sandbox.remove()
 
     def _end_kept(self, run: str | None) -> None:
         for name in self._waiting.processes():
@@ -150,6 +179,7 @@ class Executor:
         keep_loaded: bool = False,
         state: TaskState | None = None,
         step: RunStep | None = None,
+        grant: Grant | None = None,
         on_progress: Callable[[float | None], None] = _progress.ignore,
         limits: Limits | None = None,
         threads: int | None = None,
@@ -169,6 +199,7 @@ class Executor:
             keep_loaded: Whether the run has asked for that, so that the default memory bound does not apply.
             state: The site state that the task may use.
             step: The task's place in its run. Each run has at most one kept process; without it, all are one run.
+            grant: The rights of its custom code; ``None`` for a built-in task.
             on_progress: Called about once a second while the app's code runs, with its latest fraction done, if any.
             limits: Replaces the executor's limits for this task.
             threads: Replaces the executor's number of threads for this task.
@@ -176,6 +207,7 @@ class Executor:
 
         Raises:
             ZygoteGoneError: If the base process has exited.
+            StorageError: If the files of custom code cannot be given to it or taken back.
         """
         self.gpu_s = 0.0
         limits = limits or self._limits
@@ -187,9 +219,12 @@ class Executor:
         gpu_idle_s = math.inf if may_keep_gpu else self._idle_s
         self._make_room(step, reuse_key)
         try:
-            app = self._copies.for_run(app, step.run, in_use=self._apps_in_use())
+            app = self._copies.for_run(app, step.run, in_use=self._apps_in_use(), is_custom=bool(grant and self._place))
+            sandbox, script_access = self._confinement(app, grant, received, packages)
         except OSError as err:
             return Outcome(describe_write_error(err), "", 0.0, 0, used_gpu=False)
+        except _NoReplyError as err:
+            return Outcome(str(err), "", 0.0, 0, used_gpu=False)
         self._zygotes.use_packages(app, packages)
         began = time.monotonic()
         watch = Watch(limits, gpu_left_s, others=self._waiting)
@@ -197,8 +232,9 @@ class Executor:
         def check_limits(pid: int) -> None:
             if exceeded := watch.check_limits(pid, time.monotonic() - began):
                 raise _NoReplyError(exceeded)
+            if sandbox and (exceeded := sandbox.exceeded_limit()):
+                raise _TooLargeError(exceeded)
 
-        progress_file = answered.with_suffix(".progress").absolute()
         order: dict[str, Any] = {
             "do": "task",
             "directory": str(app.directory),
@@ -209,7 +245,9 @@ class Executor:
             "packages": packages,
             "folders": str(self._folders.resolve()) if self._folders else "",
             "state": str(state.store.path) if state else "",
-            "progress": str(progress_file),
+            "secagg": "",
+            "progress": str(answered.with_suffix(".progress").absolute()),
+            "script_access": script_access,
             "limits": dataclasses.asdict(limits),
             "threads": threads,
             "cpus": None if threads == self._cores else threads,
@@ -217,6 +255,12 @@ class Executor:
             "keep_loaded": keep_loaded,
             "may_keep_gpu": gpu_idle_s > 0,
         }
+        files: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
+        if sandbox and self._place:
+            exchange = Exchange(sandbox, received, answered, state, Home(self._place.home).secagg)
+            order |= exchange.order
+            files = exchange.offered()
+        progress_file = Path(order["progress"])
         report_progress = _progress.throttled(lambda: on_progress(_progress.read(progress_file)))
 
         def tick(pid: int) -> None:
@@ -224,13 +268,15 @@ class Executor:
             beat()
             report_progress()
 
-        kept = self._waiting.take(step.run)
         try:
-            with MemoryGuard(watch.kill_for_memory):
-                process, report = self._run(
-                    kept, lambda: self._start(app, order, reuse_key, beat, check_limits), order, watch, tick
-                )
-        except _NoReplyError as err:
+            with files, MemoryGuard(watch.kill_for_memory):
+                start = functools.partial(self._start, app, order, reuse_key, beat, check_limits)
+                process, report = self._run(self._waiting.take(step.run), start, order, watch, tick)
+                process.gpu_idle_s = gpu_idle_s
+                self._accept(step.run, process, report, watch.used_mib)
+        except (_NoReplyError, TamperingError) as err:
+            if isinstance(err, _TooLargeError | TamperingError):
+                self._copies.release(step.run)
             is_out_of_memory = bool(watch.memory_failure)
             if is_out_of_memory:
                 self._zygotes.clear()
@@ -238,10 +284,9 @@ class Executor:
             passed_s = time.monotonic() - began
             return Outcome(failure, "", passed_s, watch.peak_mib, watch.used_gpu, is_out_of_memory=is_out_of_memory)
         finally:
-            progress_file.unlink(missing_ok=True)
+            with contextlib.suppress(OSError):
+                progress_file.unlink()
             self.gpu_s = time.monotonic() - began if watch.used_gpu else 0.0
-        process.gpu_idle_s = gpu_idle_s
-        self._accept(step.run, process, report, watch.used_mib)
         return Outcome(
             "",
             str(report["failure"]),
@@ -252,6 +297,27 @@ class Executor:
             not_kept=str(report["not_kept"]),
             needs_idle_s=bool(report["gpu"]) and not gpu_idle_s,
         )
+
+    def _confinement(
+        self, app: App, grant: Grant | None, received: Path, packages: str
+    ) -> tuple[Sandbox | None, ScriptAccess | None]:
+        """Return the sandbox of a task's custom code, and the narrower rights of a script."""
+        is_script = bool(app.project and app.project.script)
+        if grant is None or not (self._place or (is_script and grant.is_confined)):
+            return None, None
+        needs = Needs.of(app, grant, received, packages, self._folders)
+        if self._place is None:
+            if landlock_abi() >= MIN_LANDLOCK_ABI:
+                return None, script_access_in_pod(app, needs, self._private)
+            if grant.may_be_unconfined:
+                return None, None
+            raise _NoReplyError(_NO_LANDLOCK)
+        sandbox = self._sandboxes.get(app.digest)
+        needs = sandbox.widened(needs) if sandbox else needs
+        if not (sandbox and sandbox.serves(grant, needs)):
+            self._end_processes(app, "its code needs other files or rights")
+            sandbox = self._sandboxes[app.digest] = Sandbox(self._place, app, grant, needs)
+        return sandbox, sandbox.script_access if is_script else None
 
     def _make_room(self, step: RunStep, reuse_key: str) -> None:
         """End the processes that cannot serve a task of their run, or are in the way of another run's task."""
@@ -276,7 +342,10 @@ class Executor:
         for run, process in self._waiting.processes().items():
             if process.app.digest == app.digest:
                 self._end_kept(run)
+        self.settle()
         self._zygotes.forget(app, reason)
+        if sandbox := self._sandboxes.pop(app.digest, None):
+            sandbox.remove()
 
     def _forget_dead(self) -> None:
         for run, process in self._waiting.processes().items():
@@ -367,13 +436,16 @@ class Executor:
             with contextlib.suppress(Exception):
                 beat()
 
+        sandbox = self._sandboxes.get(app.digest)
+        entry = sandbox.entry() if sandbox else None
         for attempt in itertools.count(1):
-            zygote = self._zygotes.zygote(app, tick, in_use=self._apps_in_use())
+            zygote = self._zygotes.zygote(app, tick, in_use=self._apps_in_use(), sandbox=entry)
             beat()
+            start = {"sandbox": entry if zygote is self._base else None, "temporary": _temporary_of(sandbox)}
             parent_end, child_end = Channel.pair()
             key = "" if zygote is self._base else reuse_key
             try:
-                zygote.send(order | {"may_stay": bool(key)}, [child_end])
+                zygote.send(order | start | {"may_stay": bool(key)}, [child_end])
                 pid = int(expect(zygote, "started", beat_until_forked)["started"])
             except (ZygoteGoneError, OSError):
                 # The zygote has exited since its last task. This task has not started, so retry with a new zygote.
@@ -382,10 +454,18 @@ class Executor:
                 if zygote is self._base or attempt == MAX_STARTS:
                     raise
             else:
+                pidfd = _pidfd(pid)
                 limits = Limits(**order["limits"])
-                return Process(
-                    app=app, zygote=zygote, pid=pid, channel=parent_end, pidfd=_pidfd(pid), limits=limits, reuse_key=key
+                process = Process(
+                    app=app, zygote=zygote, pid=pid, channel=parent_end, pidfd=pidfd, limits=limits, reuse_key=key
                 )
+                if sandbox:
+                    process.on_end = sandbox.end_process
+                    if not (self._zygotes.has_forked(zygote, pid) or process.has_exited()):
+                        process.close()
+                        self._zygotes.drop(zygote)
+                        raise _NoReplyError("the app's process did not start")
+                return process
             finally:
                 child_end.close()
         raise AssertionError
@@ -401,6 +481,13 @@ class Executor:
         """Let a process exit, then preload the modules that it imported."""
         _end(process, EXIT_GRACE_S)
         self._zygotes.learn(process.app, process.modules)
+
+
+def _temporary_of(sandbox: Sandbox | None) -> str:
+    try:
+        return sandbox.begin_process() if sandbox else ""
+    except OSError as err:
+        raise _NoReplyError(describe_write_error(err)) from err
 
 
 def _receive(process: Process, tick: Callable[[int], None], *, is_checked: bool = False) -> dict[str, Any] | None:

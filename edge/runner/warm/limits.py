@@ -51,7 +51,11 @@ def apply(limits: Limits) -> None:
         status = _cgroup.read_counters(Path("/proc/self/status"))
         mapped = status.get("VmData", 0) + (limits.memory_mib + SLACK_MIB) * MIB
         resource.setrlimit(resource.RLIMIT_DATA, (mapped, mapped))
-    # Make the OOM killer prefer a task to the SuperNode. A container's initial score is often higher, and is a floor.
+    prefer_for_oom_killer()
+
+
+def prefer_for_oom_killer() -> None:
+    """Make the OOM killer prefer this process to the site's. A container's first score is often higher, and a floor."""
     with contextlib.suppress(OSError):
         if int(_OOM_SCORE_FILE.read_text()) < _TASK_OOM_SCORE:
             _OOM_SCORE_FILE.write_text(str(_TASK_OOM_SCORE))

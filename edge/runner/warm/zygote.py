@@ -3,7 +3,8 @@
 The base zygote has imported Flower and torch. An app's zygote is forked from it and imports the app, and each task is
 forked from the app's zygote. Threads and GPU contexts do not survive a fork, so a zygote reports both. If it has any,
 the runner replaces it with one that preloads only libraries, and each new task process imports the app, as under
-Flower. A zygote and its children exit when the runner closes its channel.
+Flower. A zygote and its children exit when the runner closes its channel. The zygote of custom code enters its run's
+sandbox before it imports anything, so its tasks are confined too.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from edge.runner import _app_directory, clientapp
-from edge.runner.warm import _process_tree, _task, limits, seeds
+from edge.runner.warm import _process_tree, _task, limits, sandbox, seeds
 from edge.runner.warm.channel import Channel
 from fl.config import resolve_types
 from fl.system import _liveness, random_state
@@ -227,8 +228,10 @@ def _app_main(order: dict[str, Any], control: int, original_threads: Mapping[str
     channel = Channel.of(control)
     directory = Path(order["directory"])
     channel.send({"alive": os.getpid()})
-    _add_packages(order["packages"])
     try:
+        if order["sandbox"]:
+            sandbox.enter(order["sandbox"], control)
+        _add_packages(order["packages"])
         seeded = None
         if order["reference"] == clientapp.RUN_FILE_APP:
             _app_directory.enter_project(directory.absolute())
@@ -258,6 +261,10 @@ def _uses_torch(directory: Path) -> bool:
 def _task_main(
     order: dict[str, Any], result: int, original_threads: Mapping[str, str], seeded: random_state.States | None
 ) -> None:
+    if order["sandbox"]:
+        sandbox.enter(order["sandbox"], result)
+    if order["temporary"]:
+        sandbox.use_temporary(order["temporary"])
     _add_packages(order["packages"])
     _task.Task(order, Channel.of(result), seeded or {}).serve(original_threads, flush)
 

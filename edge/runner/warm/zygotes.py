@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import select
 from collections import OrderedDict, defaultdict
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from edge.runner._app_directory import import_roots
 from edge.runner.clientapp import App
+from edge.runner.warm import limits
 from edge.runner.warm.channel import Channel
 
 TICK_S = 0.2
@@ -28,6 +30,8 @@ class _CachedZygote:
     """An app's zygote."""
 
     channel: Channel
+    pid: int
+    """The base's child, which for custom code is the zygote's supervisor."""
     pending_imports: int = 0
     """The number of unacknowledged import orders."""
     problem: str = ""
@@ -114,7 +118,14 @@ class Zygotes:
         if app.digest in self._cached:
             self._discard(app.digest, reason)
 
-    def zygote(self, app: App, tick: Callable[[int], None], *, in_use: Collection[str] = ()) -> Channel:
+    def zygote(
+        self,
+        app: App,
+        tick: Callable[[int], None],
+        *,
+        in_use: Collection[str] = (),
+        sandbox: Mapping[str, Any] | None = None,
+    ) -> Channel:
         """Return the process that forks the app's next task: its zygote, or the base if none is kept.
 
         Args:
@@ -122,6 +133,7 @@ class Zygotes:
             tick: Called periodically while waiting, with the awaited process id or 0. An exception from it aborts the
                 wait and kills that process.
             in_use: The digests of the apps that have a kept process, which would end with its zygote.
+            sandbox: The entry of the sandbox in which a new zygote imports the app.
 
         Raises:
             ZygoteGoneError: If the base process has exited.
@@ -141,12 +153,17 @@ class Zygotes:
             self._lazy_imports[app.digest].exclude(cached.culprit, app)
             cached = None
         if cached is None:
-            cached = self._start(app, tick)
+            cached = self._start(app, tick, sandbox)
             self._trim({app.digest, *in_use})
         if cached is None:
             return self.base
         self.touch(app)
         return cached.channel
+
+    def has_forked(self, zygote: Channel, pid: int) -> bool:
+        """Return whether a process belongs to a zygote. One that has imported an app could name any process."""
+        roots = [cached.pid for cached in self._cached.values() if cached.channel is zygote]
+        return zygote is self.base or any(pid in limits.descendants(root) for root in roots)
 
     def touch(self, app: App) -> None:
         """Mark an app as the most recently used."""
@@ -190,7 +207,7 @@ class Zygotes:
         for digest in list(self._cached):
             self._discard(digest, "the container ran out of memory")
 
-    def _start(self, app: App, tick: Callable[[int], None]) -> _CachedZygote | None:
+    def _start(self, app: App, tick: Callable[[int], None], sandbox: Mapping[str, Any] | None) -> _CachedZygote | None:
         unused = [digest for digest in self._lazy_imports if digest not in self._cached and digest != app.digest]
         for digest in unused[:-_MAX_REMEMBERED]:
             del self._lazy_imports[digest]
@@ -198,6 +215,7 @@ class Zygotes:
         lazy_imports = self._lazy_imports[app.digest]
         order: dict[str, Any] = {"do": "app", "directory": str(app.directory), "reference": app.reference}
         order["packages"] = self._packages.get(app.digest, "")
+        order["sandbox"] = sandbox
         order["imports_app"] = app.digest not in self._cold
         try:
             self.base.send(order | {"modules": lazy_imports.modules}, [child_end])
@@ -218,7 +236,7 @@ class Zygotes:
             self.base.send({"do": "kill", "pid": pid})
             raise
         if problem:
-            parent_end.close()
+            self._end(_CachedZygote(parent_end, pid))
             if lazy_imports.modules:
                 lazy_imports.exclude(message.get("culprit", ""), app)
             elif app.digest in self._cold:
@@ -226,18 +244,24 @@ class Zygotes:
             else:
                 self._say(f"app {app.digest[:8]} is imported again in each task: {problem}")
                 self._cold[app.digest] = problem
-            return self._start(app, tick)
-        cached = self._cached[app.digest] = _CachedZygote(parent_end)
+            return self._start(app, tick, sandbox)
+        cached = self._cached[app.digest] = _CachedZygote(parent_end, pid)
         return cached
 
     def _trim(self, in_use: Collection[str]) -> None:
         for digest in list(self._cached):
             if len(self._cached) > self.max_apps and digest not in in_use:
-                self._cached.pop(digest).channel.close()
+                self._end(self._cached.pop(digest))
 
     def _discard(self, digest: str, reason: str) -> None:
         self._say(f"the zygote of app {digest[:8]} was discarded: {reason}")
-        self._cached.pop(digest).channel.close()
+        self._end(self._cached.pop(digest))
+
+    def _end(self, cached: _CachedZygote) -> None:
+        """An app's import could keep its zygote from noticing the closed channel."""
+        cached.channel.close()
+        with contextlib.suppress(OSError):
+            self.base.send({"do": "kill", "pid": cached.pid})
 
 
 def expect(channel: Channel, key: str, tick: Callable[[], None]) -> dict[str, Any]:

@@ -67,7 +67,11 @@ def _describe(task: str, directory: Path, code: CodeSection, signature: str) -> 
         limits.check_path(path)
     libraries = requirements.resolve(code.requirements, directory)
     described = Manifest(
-        files=tuple(paths), requirements=libraries, uses_src=modules.uses_src, work_directory=code._needs_work_directory
+        files=tuple(paths),
+        requirements=libraries,
+        uses_src=modules.uses_src,
+        work_directory=code._needs_work_directory,
+        network=code.network,
     )
     if not isinstance(code, script.ScriptCode):
         task_root, _ = modules.locate(module)

@@ -15,8 +15,9 @@ from typing import Any
 from fl.errors import ConfigError
 
 FILE = "fedfleet-project.json"
-FORMAT = 2
-"""Format 2 adds ``script`` and ``work_directory``. A project without them has format 1, and so keeps its digest."""
+FORMAT = 3
+"""Format 2 adds ``script`` and ``work_directory``, and 3 ``network``. A project has the first that it needs, and so
+keeps its digest."""
 SOURCE_DIRECTORY = "src"
 
 
@@ -31,6 +32,7 @@ class Manifest:
         task_in_src: Whether the task is there. Only then does ``src/`` come before the libraries, as in a simulation.
         script: The ``[task]`` table, if the task is a script.
         work_directory: Whether the task needs a work directory.
+        network: Whether it needs the network.
     """
 
     files: tuple[str, ...]
@@ -39,10 +41,13 @@ class Manifest:
     task_in_src: bool = False
     script: Mapping[str, Any] | None = dataclasses.field(default=None, hash=False)
     work_directory: bool = False
+    network: bool = False
 
     @property
     def format(self) -> int:
         """The earliest format that can describe the project."""
+        if self.network:
+            return 3
         return 2 if self.script or self.work_directory else 1
 
     @property
@@ -53,6 +58,8 @@ class Manifest:
     def encode(self) -> bytes:
         """Return the file's content."""
         fields = {"format": self.format, **dataclasses.asdict(self)}
+        if self.format < 3:
+            del fields["network"]
         if self.format == 1:
             del fields["script"], fields["work_directory"]
         return json.dumps(fields, indent=2).encode() + b"\n"
@@ -82,13 +89,15 @@ def _decode(content: bytes) -> Manifest:
     damaged = ConfigError(f"the project's {FILE} is damaged", hint="submit the run again with fl run start")
     try:
         fields = json.loads(content)
-        if fields["format"] not in (1, FORMAT):
+        if fields["format"] not in (1, 2, FORMAT):
             raise ConfigError(f"the project's {FILE} has a newer format than {FORMAT}", hint="upgrade fedfleet")
         files = fields["files"]
         requirements = fields["requirements"]
         flags = {key: fields[key] for key in ("uses_src", "task_in_src")}
         script = None
-        if fields["format"] == 2:
+        if fields["format"] == 3:
+            flags["network"] = fields["network"]
+        if fields["format"] >= 2:
             flags["work_directory"] = fields["work_directory"]
             script = fields["script"]
     except (ValueError, LookupError, TypeError, RecursionError) as err:

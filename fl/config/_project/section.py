@@ -23,6 +23,9 @@ class CodeSection:
     """Whether the task gets a directory whose files last for the run, as ``site.work_dir``. Each site's owner must
     enable it. Unset: only if a script's command has ``{work}``."""
 
+    network: bool = False
+    """Whether the code needs [the network](confinement.md#the-network) at the sites. Each owner must grant it."""
+
     @property
     def _needs_work_directory(self) -> bool:
         return bool(self.work_directory)

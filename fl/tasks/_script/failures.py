@@ -10,6 +10,7 @@ import sys
 import types
 
 from fl.errors import FaultError, TaskError
+from fl.system.standalone import fedfleet_refusals
 from fl.tasks._script.command import SUPPLIED
 from fl.tasks._script.messages import Message, malformed
 from fl.tasks._script.supplied import fedfleet_script
@@ -32,6 +33,8 @@ def rebuild(message: Message) -> Exception:
         error.name = str(message.header.get("module") or "")
     if isinstance(error, OSError) and message.header.get("filename"):
         error.filename = str(message.header["filename"])
+    if message.header.get("refusal"):
+        setattr(error, fedfleet_refusals.MARK, str(message.header["refusal"]))
     problem = fedfleet_script.PROBLEMS.get(str(message.header.get("problem")))
     if problem is None:
         return error

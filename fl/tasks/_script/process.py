@@ -10,7 +10,6 @@ import contextlib
 import dataclasses
 import os
 import selectors
-import shutil
 import signal
 import socket
 import subprocess
@@ -21,6 +20,8 @@ from pathlib import Path
 from typing import NoReturn
 
 from fl.errors import TaskError
+from fl.system import _task_process
+from fl.system._trees import remove_tree
 from fl.system.portable import socket_name
 from fl.system.processes import describe_status
 from fl.tasks._script import failures
@@ -32,6 +33,8 @@ from fl.tasks.interface._opt_in import MAX_WEIGHT
 MAX_RANKS = 1024
 EXIT_WITHIN_S = 60.0
 """How long a script that has left its loop may continue, so that its exception or its status can be reported."""
+CLEAN_UP_WITHIN_S = 3.0
+"""For the ``finally`` blocks and exit handlers of a script that is no longer needed."""
 
 _TAIL_BYTES = 500
 _FOREIGN_VARIABLES = ("PYTHONHOME", "PYTHONSAFEPATH", "RANK", "LOCAL_RANK", "WORLD_SIZE")
@@ -113,6 +116,8 @@ class ScriptProcess:
         self._ranks: dict[int, Connection] = {}
         self._accepted: list[Connection] = []
         self._process: subprocess.Popen[bytes] | None = None
+        self._temporary: Path | None = None
+        self._is_waiting = False
         self.is_ready = False
 
     def start(self) -> None:
@@ -121,10 +126,12 @@ class ScriptProcess:
         Raises:
             Exception: The script's own, or a ``TaskError`` if it ends without one.
         """
-        with _listening() as (listener, path):
-            self._spawn(path)
+        self._temporary = Path(tempfile.mkdtemp(prefix="fl-"))
+        with _listening(self._temporary / "socket") as listener:
+            self._spawn(self._temporary)
             self.description = self._await_ranks(listener)
         self.is_ready = True
+        self._is_waiting = True
 
     @property
     def is_running(self) -> bool:
@@ -151,6 +158,7 @@ class ScriptProcess:
             StartAgainError: If a rank asks for that. Otherwise as ``start``.
         """
         self.has_global_model |= bool(order.arrays)
+        self._is_waiting = False
         results: dict[Connection, Message] = {}
         try:
             for rank, connection in self._ranks.items():
@@ -168,6 +176,7 @@ class ScriptProcess:
                         on_start(message)
         except ClosedError:
             self._explain_end()
+        self._is_waiting = True
         return [results[self._ranks[rank]] for rank in sorted(self._ranks)]
 
     def kill(self) -> None:
@@ -177,18 +186,37 @@ class ScriptProcess:
                 os.killpg(process.pid, signal.SIGKILL)
 
     def close(self) -> None:
-        """End all processes of the script."""
+        """End all processes of the script, and delete its temporary files. One that waits may clean up first."""
+        if self._is_waiting and self._process:
+            self._is_waiting = False
+            for connection in self._ranks.values():
+                connection.close()
+            _await_end(self._process)
         self.kill()  # before the watchdog exits, so that the group's id cannot belong to another process yet
         for connection in self._accepted:
             connection.close()
         if self._process:
             self._process.wait()
             self._process = None
+        if self._temporary:
+            with contextlib.suppress(OSError):
+                remove_tree(self._temporary)
 
-    def _spawn(self, socket_path: Path) -> None:
-        inherited = {name: value for name, value in os.environ.items() if name not in _FOREIGN_VARIABLES}
-        variables = {**inherited, **self.launch.variables, fedfleet_script.SOCKET_VARIABLE: str(socket_path)}
-        with self._log.open("ab") if self._log else contextlib.nullcontext() as output:
+    def _spawn(self, temporary: Path) -> None:
+        variables = {name: value for name, value in os.environ.items() if name not in _FOREIGN_VARIABLES}
+        variables["TMPDIR"] = str(temporary)
+        variables.setdefault("TORCHINDUCTOR_CACHE_DIR", str(self.launch.directory / ".torchinductor"))  # or in TMPDIR
+        with contextlib.ExitStack() as stack:
+            confine = None
+            if access := _task_process.current().script_access:
+                from fl.system import task_confinement  # only Linux has it
+                from fl.system._confined import task_paths
+
+                task_paths.move_home(variables, access["home"])
+                narrowing = task_confinement.narrowing(access["readable"], [*access["writable"], str(temporary)])
+                confine = stack.enter_context(narrowing)
+            variables |= {**self.launch.variables, fedfleet_script.SOCKET_VARIABLE: str(temporary / "socket")}
+            output = stack.enter_context(self._log.open("ab")) if self._log else None
             self._process = subprocess.Popen(
                 self.launch.command_line(),
                 cwd=self.launch.directory,
@@ -197,6 +225,7 @@ class ScriptProcess:
                 stdout=output,
                 stderr=output,
                 start_new_session=True,
+                preexec_fn=confine,  # it makes two system calls, and takes no lock
             )
 
     def _await_ranks(self, listener: socket.socket) -> Description:
@@ -267,6 +296,12 @@ class ScriptProcess:
         raise TaskError("the script has left its loop", hint=hint, public=True)
 
 
+def _await_end(process: subprocess.Popen[bytes]) -> None:
+    """The watchdog remains in the process's session, so no other group can get its id meanwhile."""
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        process.wait(CLEAN_UP_WITHIN_S)
+
+
 def _last_line(log: Path) -> str:
     with log.open("rb") as file:
         file.seek(max(0, log.stat().st_size - _TAIL_BYTES))
@@ -281,13 +316,12 @@ def _select(sources: list[Connection | socket.socket] | list[Connection], timeou
 
 
 @contextlib.contextmanager
-def _listening() -> Iterator[tuple[socket.socket, Path]]:
-    directory = Path(tempfile.mkdtemp(prefix="fl-script-"))
+def _listening(path: Path) -> Iterator[socket.socket]:
     try:
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as listener:
-            with socket_name(directory / "socket") as name:
+            with socket_name(path) as name:
                 listener.bind(name)
             listener.listen(MAX_RANKS)
-            yield listener, directory / "socket"
+            yield listener
     finally:
-        shutil.rmtree(directory, ignore_errors=True)
+        path.unlink(missing_ok=True)

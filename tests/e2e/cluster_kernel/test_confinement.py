@@ -62,3 +62,11 @@ def test_an_uploaded_app_and_an_evaluation_at_the_centre_run_confined(tmp_path):
     cases = ElementTree.parse(tmp_path / "report.xml").iter("testcase")
     problems = {case.get("name"): [problem.tag for problem in case] for case in cases}
     assert problems == {name: [] for name in ORDINARY_TESTS.values()}
+
+
+def test_a_sites_custom_code_is_confined(tmp_path):
+    chosen = "'this and kernel and (forbidden or compilers or grants)'"
+    options = '-q --timeout=0 --basetemp=/tmp/tests -o cache_dir=/tmp/cache --junitxml="$WORK/report.xml"'
+    run_in_vm(tmp_path, f"{PYTHON} -m pytest {options} tests/fl/system/test_task_confinement.py -k {chosen}")
+    cases = ElementTree.parse(tmp_path / "report.xml").iter("testcase")
+    assert [[problem.tag for problem in case] for case in cases] == [[]] * 4

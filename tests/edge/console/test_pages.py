@@ -18,6 +18,7 @@ from fl.protocol.study import Study
 from tests.support import console_seeds as seeds
 from tests.support.egress import charge, send, send_private
 from tests.support.html_page import Page
+from tests.support.policies import UNCONFINED, merged
 
 ORIGIN = "http://127.0.0.1:8600"
 PRIVATE = "version = 2\n[privacy]\nrequired = true\nepsilon = 4.0\n"
@@ -99,7 +100,8 @@ def test_the_datasets_page_does_not_depend_on_the_records(read, tmp_path):
 def test_the_policy_is_described_as_it_is_now(home, read):
     every_study = PRESETS["strict"].replace("every_study = false", "every_study = true")
     for policy, sentences in {
-        PRESETS["strict"]: ["approvals.every_study set", "fewer than 10 records", "can therefore forge approvals"],
+        PRESETS["strict"]: ["approvals.every_study set", "fewer than 10 records", "This site confines custom code"],
+        merged(PRESETS["strict"], UNCONFINED): ["can therefore forge approvals"],
         every_study: ["Every study waits", "Custom code runs only if you approve it"],
         "version = 3\napprovals.enabled = false\ndata.selections = 'any'": [
             "You are never asked",

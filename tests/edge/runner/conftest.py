@@ -28,3 +28,11 @@ def site(shared_site, route):
     """One site for the tests of a file, with a policy file that is not there yet. Its runner serves both routes."""
     shared_site.route = route
     return shared_site
+
+
+@pytest.fixture
+def unconfined_site(site):
+    """The shared site, whose custom code may write the test's files."""
+    policy = site.policy.read_text()
+    yield site.unconfine()
+    site.policy.write_text(policy)

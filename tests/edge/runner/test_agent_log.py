@@ -6,7 +6,8 @@ import os
 import subprocess
 import sys
 
-from edge.runner.pods import agent_log, secagg_files
+from edge.runner import secagg_files
+from edge.runner.pods import agent_log
 from tests.edge.runner.test_pods import endpoint, job_of, write_message  # noqa: F401  # endpoint is a fixture
 from tests.support.marked_records import MARKER
 from tests.support.supernode import app_of

@@ -178,7 +178,7 @@ def test_a_redone_secure_round_trains_from_the_state_before_it_and_stores_no_sec
 
 @on_both_routes
 def test_a_site_that_is_killed_applies_each_request_once(make_site, tmp_path):
-    site = make_site()
+    site = make_site().unconfine()
     run, signal_file = Run(site), tmp_path / "training"
     first = run.ask()
     restart(site)

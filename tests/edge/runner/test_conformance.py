@@ -168,7 +168,7 @@ def test_an_assigned_gpu_is_checked_unless_it_is_busy(make_site, conformance, mo
     monkeypatch.setenv("FEDFLEET_HAS_GPU", "1")
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
     unusable = conformance(site)["gpu"]
-    assert (unusable["status"], bool(unusable["fix"])) == ("failed", True)
+    assert (unusable["status"], 'apps.confinement = "off"' in unusable["fix"]) == ("failed", True)
     assert statuses(conformance(site, "--no-gpu")) == {"task": "ok"}
     with running_task(site, tmp_path / "gate"):
         assert statuses(conformance(site)) == {"task": "ok", "gpu": "skipped"}

@@ -115,7 +115,9 @@ def test_a_task_over_its_processor_time_is_killed(make_site):
 @pytest.mark.cold
 def test_an_endless_import_is_killed_too(narrow, tmp_path):
     mark = tmp_path / "runs"
-    narrow.deliver(app_of(f"import os, time\nopen({str(mark)!r}, 'w').write(str(os.getpid()))\ntime.sleep(60)"))
+    narrow.unconfine().deliver(
+        app_of(f"import os, time\nopen({str(mark)!r}, 'w').write(str(os.getpid()))\ntime.sleep(60)")
+    )
     assert "longer than the 6 s" in error_of(narrow.node.take(SOON_S)).reason
     wait_until(lambda: not os.path.exists(f"/proc/{mark.read_text()}"))
     assert narrow.ask(app_of(FINE)).content["answer"]["fine"]
@@ -132,7 +134,7 @@ def sleeper(directory):
 @pytest.mark.parametrize("who", ["runner", "base"])
 @on_both_routes
 def test_a_restarted_runner_sends_an_error_reply_for_the_interrupted_task(make_site, tmp_path, who):
-    site = make_site()
+    site = make_site().unconfine()
     fab, mark = sleeper(tmp_path)
     site.deliver(fab)
     wait_until(lambda: mark.exists() and mark.read_text())
@@ -145,7 +147,8 @@ def test_a_restarted_runner_sends_an_error_reply_for_the_interrupted_task(make_s
     assert site.ask(app_of(FINE)).content["answer"]["fine"]
 
 
-def test_a_killed_zygote_of_an_app_is_replaced(site, tmp_path):
+def test_a_killed_zygote_of_an_app_is_replaced(unconfined_site, tmp_path):
+    site = unconfined_site
     fab, mark = sleeper(tmp_path)
     site.deliver(fab)
     wait_until(lambda: mark.exists() and mark.read_text())
@@ -157,7 +160,8 @@ def test_a_killed_zygote_of_an_app_is_replaced(site, tmp_path):
 
 
 @on_superlink_route
-def test_the_app_is_killed_when_the_supernode_loses_the_task(site, tmp_path):
+def test_the_app_is_killed_when_the_supernode_loses_the_task(unconfined_site, tmp_path):
+    site = unconfined_site
     fab, mark = sleeper(tmp_path)
     site.deliver(fab)
     wait_until(lambda: mark.exists() and mark.read_text())

@@ -63,7 +63,7 @@ def test_the_context_has_the_runs_overrides_and_the_sites_node_config(site):
 
 @pytest.mark.parametrize("state_id", ["", "resumable"])
 def test_a_cancelled_message_stops_its_task_and_leaves_no_trace(make_site, tmp_path, state_id):
-    site = make_site()
+    site = make_site().unconfine()
     home = Home(site.home)
     studies.store(home, 33, Study(state_id=state_id))
     assert count(site, 33) == 1
@@ -76,7 +76,8 @@ def test_a_cancelled_message_stops_its_task_and_leaves_no_trace(make_site, tmp_p
     assert "was cancelled by the centre" in (site.home / "tasks.log").read_text()
 
 
-def test_an_import_continues_when_its_message_is_cancelled(site, tmp_path):
+def test_an_import_continues_when_its_message_is_cancelled(unconfined_site, tmp_path):
+    site = unconfined_site
     mark, go = tmp_path / "pid", tmp_path / "go"
     app = app_of(f"""
 import os, time

@@ -47,7 +47,7 @@ def compute(seconds):
         pass
 def worker(name, mib=0):
     if (pid := os.fork()) == 0:
-        open("/proc/self/comm", "w").write(name)
+        __import__("fl.system.portable").system.portable.set_process_name(name)
         held = b"x" * (mib << 20)
         time.sleep(100)
     return pid
@@ -102,7 +102,7 @@ def start(make, **settings):
 @pytest.fixture(scope="module")
 def dedicated(tmp_path_factory):
     with sites(tmp_path_factory.mktemp("dedicated")) as make:
-        yield start(make, idle_s=600, memory_mib=500)
+        yield start(make, idle_s=600, memory_mib=500, code_paths=[str(tmp_path_factory.getbasetemp())])
 
 
 @pytest.fixture
@@ -164,7 +164,7 @@ def test_on_the_superlink_route_the_centres_answer_ends_the_process(site):
     await_exit(pid)
 
 
-def test_a_dead_process_is_replaced_but_a_request_never_runs_twice(site, tmp_path):
+def test_a_dead_process_is_replaced_but_a_request_never_runs_twice(site):
     run = Run(site)
     os.kill(run.pid(), signal.SIGKILL)
     os.kill(psutil.Process(run.pid()).ppid(), signal.SIGKILL)
@@ -175,8 +175,8 @@ def test_a_dead_process_is_replaced_but_a_request_never_runs_twice(site, tmp_pat
     time.sleep(0.5)
     os.kill(pid, signal.SIGKILL)
     assert site.node.take().content["answer"]["pid"] != pid
-    assert "before it answered" in run.failure(f"open('{tmp_path}/calls', 'a').write('x'); worker('w'); os._exit(3)")
-    assert (tmp_path / "calls").read_text() == "x"
+    assert "before it answered" in run.failure("open('calls', 'a').write('x'); worker('w'); os._exit(3)")
+    assert (site.home / f"runs/{run.id}/calls").read_text() == "x"
 
 
 def test_a_cancelled_task_leaves_no_worker(site):

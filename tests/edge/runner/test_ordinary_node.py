@@ -107,7 +107,7 @@ def test_a_task_that_fills_the_container_is_ended_before_the_kernel_kills(contai
 def test_a_task_may_use_most_of_the_container_with_shared_pages_and_a_full_page_cache(container):
     site, _ = container
     in_task = """held = b'x' * (700 << 20)
-    with __import__("tempfile").TemporaryFile(dir="/var/tmp") as file:
+    with __import__("tempfile").TemporaryFile() as file:
         for _ in range(400):
             file.write(bytes(1 << 20))
         if os.fork() == 0:
@@ -133,7 +133,7 @@ def test_by_default_a_process_stays_within_a_quarter_of_the_container(container,
 def test_a_loader_that_fills_the_container_is_killed_without_its_task(container):
     site, cgroup = container
     in_task = f"""if os.fork() == 0:
-        open("/proc/self/comm", "w").write("fl-loader")
+        __import__("fl.system.portable").system.portable.set_process_name("fl-loader")
         {TOO_MUCH}
     assert os.wait()[1] == 9"""
     assert answer(site, MEMORY.format(at_import="", in_task=in_task))["pid"] > 0
@@ -147,7 +147,7 @@ def test_after_a_late_kill_of_its_loader_a_task_is_ended_only_if_memory_still_gr
     monkeypatch.setattr(limits, "_FREED_WITHIN_S", 600.0)
     program = """import os, time
 if os.fork() == 0:
-    open("/proc/self/comm", "w").write("fl-loader")
+    __import__("fl.system.portable").system.portable.set_process_name("fl-loader")
     print(flush=True)
     time.sleep(600)
 print(os.wait()[1], flush=True)

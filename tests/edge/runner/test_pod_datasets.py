@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from edge.runner import clientapp
+from edge.runner import clientapp, secagg_files
 from edge.runner.config import Limits
 from edge.runner.outcome import MessageCancelledError
-from edge.runner.pods import secagg_files, spec
+from edge.runner.pods import spec
 from edge.runner.pods.config import PodConfig
 from edge.runner.pods.executor import PodExecutor
 from edge.runner.pods.spec import Owner, PodParameters

@@ -17,8 +17,8 @@ import urllib.request
 import pytest
 from flwr.app import Message
 
-from edge.runner import clientapp
-from edge.runner.pods import failures, secagg_files, spec, state_files
+from edge.runner import clientapp, secagg_files
+from edge.runner.pods import failures, spec, state_files
 from edge.runner.pods.client import REVISION_HEADER
 from edge.runner.pods.cluster import Cluster
 from edge.runner.pods.config import PodConfig

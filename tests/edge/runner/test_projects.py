@@ -196,7 +196,7 @@ def test_a_bundle_with_requirements_is_not_built_in(tmp_path, dependencies, is_b
 
 def test_a_newer_manifest_is_refused(tmp_path):
     with pytest.raises(clientapp.AppError, match="newer format"):
-        unpack(approvals.task_bundle({manifest.FILE: b'{"format": 3}'}), tmp_path)
+        unpack(approvals.task_bundle({manifest.FILE: b'{"format": 4}'}), tmp_path)
 
 
 def test_a_task_gets_its_own_image(pods, cluster):  # noqa: F811

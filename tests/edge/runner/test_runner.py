@@ -125,16 +125,16 @@ def test_an_app_that_cannot_be_forked_is_imported_in_each_task(site, at_import, 
     assert cause in site.log.read_text()
 
 
-def test_an_app_with_pandas_is_forked_and_its_tables_are_read_with_all_threads(site, tmp_path):
+def test_an_app_with_pandas_is_forked_and_its_tables_are_read_with_all_threads(site):
     """The allocator of pyarrow, which pandas loads, has a thread of its own otherwise."""
-    app = f"""
+    app = """
 import os
 import pandas, pyarrow
 IMPORTED_BY = os.getpid()
 @app.train()
 def train(message, context):
-    file = {str(tmp_path / "table.parquet")!r}
-    pandas.DataFrame({{"name": ["a", "b"] * 5000, "size": range(10000)}}).to_parquet(file)
+    file = "table.parquet"
+    pandas.DataFrame({"name": ["a", "b"] * 5000, "size": range(10000)}).to_parquet(file)
     sizes = pandas.read_parquet(file).groupby("name")["size"].sum()
     return reply(message, imported_by=IMPORTED_BY, b=int(sizes["b"]), threads=pyarrow.cpu_count())
 """
@@ -167,7 +167,8 @@ def train(message, context):
     wait_until(lambda: not Path(f"/proc/{pid}").exists())
 
 
-def test_an_apps_exit_handlers_run(site, tmp_path):
+def test_an_apps_exit_handlers_run(unconfined_site, tmp_path):
+    site = unconfined_site
     app = f"""
 import atexit, pathlib
 @app.train()

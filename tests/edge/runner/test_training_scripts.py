@@ -27,7 +27,7 @@ from tests.edge.runner.test_long_tasks import NEEDS_NOISE, task_policy  # noqa: 
 from tests.fl.tasks.script.test_trainer import ZEROS
 from tests.support import approvals, egress
 from tests.support.local_pods import LocalPods
-from tests.support.policies import merged
+from tests.support.policies import UNCONFINED, merged
 from tests.support.runner import sites
 from tests.support.script_projects import SCRIPT, bundled, line_of, script, table_of, write_sites
 from tests.support.supernode import HEAD, PROJECT
@@ -103,7 +103,7 @@ def test_a_permission_covers_only_the_bundles_own_command(site, tmp_path):
     as_module = signing._task_bundle({"train.py": source.encode()})
     no_code = signing._task_bundle({})
     allowed = [hashlib.sha256(content).hexdigest() for content in (bundle, as_module, no_code)]
-    site.policy.write_text(merged(ANY_CODE, f"apps.allow = {json.dumps(allowed)}"))
+    site.policy.write_text(merged(ANY_CODE, f"apps.allow = {json.dumps(allowed)}\n{UNCONFINED}"))
     mismatch = "not the one in its bundle"
     assert mismatch in ask(site, project, task=table | {"arguments": ["--noise", "9"]}, run_id=11)
     assert mismatch in ask(site, project, task={"name": "train:Task"}, run_id=11)

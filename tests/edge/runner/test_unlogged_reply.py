@@ -30,7 +30,7 @@ def train(message, context):
 
 @on_both_routes
 def test_a_reply_that_cannot_be_logged_is_not_sent_and_work_continues_afterwards(make_site):
-    site = make_site()
+    site = make_site().unconfine()
     home = Home(site.home)
     app = app_of(APP.format(log=str(home.egress)))
     assert site.ask(app).content["answer"]["fine"]

@@ -20,7 +20,7 @@ from tests.support.runner import on_both_routes
 from tests.support.supernode import app_of
 from tests.support.waiting import wait_until
 
-POLICY = "version = 3\napprovals.enabled = true\napps.allow = []\n"
+POLICY = 'version = 3\napprovals.enabled = true\napps.allow = []\napps.confinement = "off"\n'
 APP = app_of("""
 import os, pathlib, time
 @app.train()

@@ -1,5 +1,7 @@
 """A ``SecureGrid`` with the default settings clips no update and no weight, and its app trains once in each round."""
 
+import shutil
+
 import numpy as np
 import pytest
 from flwr.app import ArrayRecord, ConfigRecord, Message, MetricRecord, RecordDict
@@ -167,6 +169,10 @@ def test_real_runners_advance_their_state_once_per_round(tmp_path):
     run.initial = INITIAL
     with real_sites(tmp_path) as make:
         runners = {number: make() for number in run.sites.names}
+        for number, site in runners.items():
+            shutil.copytree(
+                run.sites.contexts[number].node_config["secagg-dir"], site.home / "secagg", dirs_exist_ok=True
+            )
 
         def answer(message, node_id, *, crashes):
             site = runners[node_id]

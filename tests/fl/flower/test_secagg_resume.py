@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import shutil
 from types import SimpleNamespace
 
 import numpy as np
@@ -268,6 +269,10 @@ def test_real_runners_advance_their_state_once_per_round(tmp_path):
     run, app = Run(tmp_path, client()), app_of(STATEFUL)
     with real_sites(tmp_path) as make:
         runners = {number: make() for number in run.sites.names}
+        for number, site in runners.items():
+            shutil.copytree(
+                run.sites.contexts[number].node_config["secagg-dir"], site.home / "secagg", dirs_exist_ok=True
+            )
 
         def answer(message, node_id, *, crashes):
             site = runners[node_id]

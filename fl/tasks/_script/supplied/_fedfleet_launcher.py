@@ -6,6 +6,7 @@ watchdog that ends the script's session when the site closes the connection, or 
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import importlib.util
 import os
@@ -19,9 +20,9 @@ from importlib.machinery import ModuleSpec
 from typing import TYPE_CHECKING, Any, Callable
 
 if TYPE_CHECKING:
-    from fl.tasks._script.supplied.fedfleet_site import api, connection, seeds, sessions
+    from fl.tasks._script.supplied.fedfleet_site import api, connection, refusals, seeds, sessions
 else:
-    from fedfleet_site import api, connection, seeds, sessions  # first, so that the script cannot get another copy
+    from fedfleet_site import api, connection, refusals, seeds, sessions  # first, so that the script gets no other copy
 
 MAX_FRAMES = 100
 MAX_TEXT_CHARS = 20_000
@@ -88,6 +89,7 @@ def _describe(err: BaseException) -> dict[str, Any]:
         "module": getattr(err, "name", None) if isinstance(err, ImportError) else None,
         "filename": os.path.abspath(filename) if isinstance(filename, str) else None,
         "problem": getattr(err, "problem", None) if is_usage_error else None,
+        "refusal": refusals.key_of(err),
     }
 
 
@@ -123,12 +125,17 @@ def _main() -> None:
     site = connection.Connection()
     site.send({"kind": "launcher"})
     _start_watchdog(site.socket)
+    refusals.explain_network_errors()
     del sys.argv[0]
     try:
         if sys.argv[0] == "--torchrun":
             _run_ranks(*sys.argv[1:])
         else:
             _run_script(sys.argv[0])
+    except connection.Ended:
+        atexit._run_exitfuncs()
+        sys.stdout.flush()
+        os._exit(0)  # without waiting for the script's threads, or for its libraries to unload
     except Exception as err:
         traceback.print_exc()
         sys.stdout.flush()

@@ -144,9 +144,9 @@ def _serve(connection: socket.socket, parent: int, create_reader: Callable[[], W
 def _become_worker(connection: socket.socket) -> None:
     import torch
 
-    for name, value in (("comm", LOADER_NAME), ("oom_score_adj", "1000")):
-        with contextlib.suppress(OSError):
-            (portable._process_directory() / name).write_text(value, encoding="utf-8")
+    portable.set_process_name(LOADER_NAME)
+    with contextlib.suppress(OSError):
+        (portable._process_directory() / "oom_score_adj").write_text("1000", encoding="utf-8")
     signal.set_wakeup_fd(-1)
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)

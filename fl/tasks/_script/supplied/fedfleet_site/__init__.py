@@ -10,14 +10,16 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING or __name__ != "fedfleet_site":  # a script's process has these modules under their bare names
     from fl.system.standalone import fedfleet_generators as generators
+    from fl.system.standalone import fedfleet_refusals as refusals
     from fl.system.standalone import fedfleet_sessions as sessions
     from fl.tasks._script.supplied import fedfleet_script as api
 else:
     import fedfleet_generators as generators
+    import fedfleet_refusals as refusals
     import fedfleet_script as api
     import fedfleet_sessions as sessions
 
-__all__ = ["PROJECT", "api", "generators", "sessions"]
+__all__ = ["PROJECT", "api", "generators", "refusals", "sessions"]
 
 PROJECT = os.path.join(os.getcwd(), "")
 """The script's project. The launcher imports this package before the script can change its directory."""

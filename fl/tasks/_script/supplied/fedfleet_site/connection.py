@@ -12,6 +12,10 @@ from . import api
 _MAX_SOCKET_PATH_BYTES = 100
 
 
+class Ended(SystemExit):
+    """The site needs the script no longer. It leaves its loop with this exception, so that it can clean up."""
+
+
 class Outgoing(NamedTuple):
     """An array to send. It is fetched only then, so that one at a time is gathered or copied from a GPU."""
 
@@ -65,6 +69,6 @@ class Connection:
         while rest:
             count = self.socket.recv_into(rest)
             if not count:
-                os._exit(0)  # the site has ended the script
+                raise Ended
             rest = rest[count:]
         return content

@@ -1,4 +1,4 @@
-"""Copies the site's secure aggregation state to a task pod and back. Used by the pod executor and the pod's agent.
+"""Copies the site's secure aggregation state to a task pod and back. A sandbox counts as a pod here.
 
 A task reads the keys, the owner's policy and the ledgers from a directory (``fl.worker.secagg``), which in a pod is an
 in-memory volume. The pod receives the files with its message, and the runner stores the changed files before the reply
