@@ -3,6 +3,7 @@
 import json
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 
@@ -224,6 +225,16 @@ def test_the_rehearsal_finds_state_that_a_site_cannot_find(tmp_path, capsys, is_
     assert answers["global_model"]
     assert answers["new_process"] is is_found
     assert any("keep" in warning for warning in answers["warnings"]) is not is_found
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("asks", [False, True])
+def test_the_rehearsal_has_the_network_only_if_the_run_asks_for_it(tmp_path, capsys, asks):
+    with socket.create_server(("127.0.0.1", 0)) as tracker:
+        run = project(tmp_path, script(before=f"import socket; socket.create_connection({tracker.getsockname()})"))
+        run.write_text(RUN + "code.network = true\n" * asks)
+        status = cli.run(["run", "check", str(run), "--data", str(tmp_path / "sites/north")])
+    assert (status == 0, "network = true" in " ".join(capsys.readouterr().err.split())) == (asks, not asks)
 
 
 @pytest.mark.parametrize(("count", "kind"), [(1, "np.array"), (2, "tuple")])

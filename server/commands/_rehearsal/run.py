@@ -23,10 +23,22 @@ from fl.config.names import printable
 from fl.errors import ConfigError, TaskError
 from fl.runfile import RunConfig
 from fl.system._formatting import one_line
+from fl.system.task_confinement import Access
 from server.commands._code.trial import library_path
+from server.commands._rehearsal import confining
 from server.commands._rehearsal.answers import FOR_SCRIPTS, QUESTIONS, Answer, Trainings, about_sets
 from server.commands._rehearsal.messages import HALFWAY, INITIAL, Order, Outcome, Step
 
+_BOOTSTRAP = f"""
+import os, pathlib, pickle, runpy, sys
+path = pathlib.Path(sys.argv.pop(1))
+if access := pickle.loads(path.read_bytes()):
+    from fl.system import task_confinement
+    task_confinement.enter(access)
+    os.environ["TMPDIR"] = str(path.parent)
+runpy.run_module("{__package__}.site_process", run_name="__main__")
+"""
+"""Confines the process before any library has started a thread."""
 _WORDS = {True: "yes", False: "no", None: "unknown"}
 
 
@@ -62,8 +74,13 @@ def rehearse(config: RunConfig, directory: Path, data: Path) -> Report:
     if not data.is_dir():
         raise ConfigError(f"--data: {data} is not a directory", hint="name the directory with one site's data")
     files = plugins._task_files(config.task["name"], directory, config.code)
-    with tempfile.TemporaryDirectory(prefix="fl-rehearsal-", ignore_cleanup_errors=True) as scratch:
-        rehearsal = _Rehearsal(config, files, directory, data.resolve(), Path(scratch).resolve())
+    with (
+        tempfile.TemporaryDirectory(prefix="fl-rehearsal-", ignore_cleanup_errors=True) as scratch,
+        confining.access_for(config, directory, data.resolve(), Path(scratch).resolve()) as access,
+    ):
+        rehearsal = _Rehearsal(config, files, directory, data.resolve(), Path(scratch).resolve(), access)
+        if access is None and files:
+            rehearsal.warnings.append(confining.NOT_CONFINED)
         answers = rehearsal.answers()
     warnings = [answer.warning for answer in answers.values() if answer.warning]
     if is_script(config.task["name"]):
@@ -78,6 +95,7 @@ class _Rehearsal:
     directory: Path
     data: Path
     scratch: Path
+    access: Access | None
     warnings: list[str] = dataclasses.field(default_factory=list)
 
     def answers(self) -> dict[str, Answer]:
@@ -117,11 +135,12 @@ class _Rehearsal:
             describes_sets=describes_sets,
         )
         base.with_suffix(".order").write_bytes(pickle.dumps(order))
+        base.with_suffix(".access").write_bytes(pickle.dumps(self.access))
         bundle = base.with_suffix(".bundle")
         plugins.write_files(self.files, bundle)
         with base.with_suffix(".log").open("wb") as log, console.busy(f"rehearsing on {self.data.name}"):
             status = subprocess.run(
-                [sys.executable, "-P", "-m", f"{__package__}.site_process", base.with_suffix(".order")],
+                [sys.executable, "-P", "-c", _BOOTSTRAP, base.with_suffix(".access"), base.with_suffix(".order")],
                 cwd=bundle if self.files else None,
                 env=os.environ | {"PYTHONPATH": os.pathsep.join(library_path(self.directory))},
                 stdin=subprocess.DEVNULL,

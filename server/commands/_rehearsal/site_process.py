@@ -28,6 +28,7 @@ from fl.queries.statistics import Moments
 from fl.runfile import DataSection, options
 from fl.system._formatting import one_line
 from fl.system._task_process import TaskProcess, described_as
+from fl.system.standalone import fedfleet_refusals
 from fl.tasks import registry
 from fl.tasks._keep_loaded.run import for_request
 from fl.tasks.base import Site, Task
@@ -81,7 +82,7 @@ class _Session:
         except (Exception, SystemExit) as err:  # a user's task may raise anything
             error = describe_error(err, self._bundle)
             self.outcome.error = self._as_text(error)
-            self.outcome.hint = error["hint"]
+            self.outcome.hint = fedfleet_refusals.EXPLANATIONS.get(fedfleet_refusals.key_of(err), error["hint"])
 
     def _as_text(self, error: Mapping[str, str]) -> str:
         place = f" at {error['location']}" if error["location"] else ""
