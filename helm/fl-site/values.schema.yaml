@@ -35,6 +35,8 @@ properties:
       outboxMiB: {type: integer, minimum: 1, default: 4096, description: "Disk space limit for replies that are waiting to be sent, in MiB."}
       appStateMiB: {type: [integer, "null"], minimum: 1, default: null, description: "Disk space limit for the `context.state` and last replies of Flower apps, in MiB; unset: 4096."}
       workMiB: {type: integer, minimum: 0, default: 0, description: "Size limit of one run's work directory, in MiB; 0 refuses the runs that need one. It counts towards `storage.size`, and twice towards `tasks.scratchMiB`."}
+      temporaryMiB: {type: [integer, "null"], minimum: 1, default: null, description: "Without task pods, the size limit of the temporary files and caches of one run's custom code, in MiB; unset: half of the free space."}
+      codePaths: {type: array, default: [], items: {type: string, pattern: "^/"}, description: "Without task pods, further paths in the container that confined code may read, such as a tool in `/opt`."}
       environments: {type: object, default: {}, additionalProperties: {type: string, pattern: "^/"}, description: "The environments that a script may select: name = absolute path of its `python` where tasks run."}
       longestBackoffSeconds: {type: number, minimum: 0.1, maximum: 600, default: 30, description: "Maximum backoff between attempts to connect to the gateway, in seconds."}
       route: {type: [string, "null"], enum: [direct, superlink, null], default: null, description: "How messages reach the site: `direct`, or through `superlink`, which is slower; unset: `direct`."}

@@ -70,6 +70,11 @@ site:
   # Size limit of one run's work directory, in MiB; 0 refuses the runs that need one. It counts towards
   # `storage.size`, and twice towards `tasks.scratchMiB`.
   workMiB: 0
+  # Without task pods, the size limit of the temporary files and caches of one run's custom code, in MiB; unset: half
+  # of the free space.
+  temporaryMiB: null
+  # Without task pods, further paths in the container that confined code may read, such as a tool in `/opt`.
+  codePaths: []
   # The environments that a script may select: name = absolute path of its `python` where tasks run.
   environments: {}
   # Maximum backoff between attempts to connect to the gateway, in seconds.
