@@ -1,7 +1,7 @@
 """Finds the variables through which one epoch of a plain loop can pass a value to a later one.
 
 A variable counts if the loop may read it before assigning it. That is decided from the bytecode, so that a batch or its
-outputs, which each step assigns anew, are neither watched nor stored.
+outputs, which each step assigns again, are neither watched nor stored.
 """
 
 from __future__ import annotations
