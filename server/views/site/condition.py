@@ -440,14 +440,19 @@ def span(seconds: float) -> str:
     return f"{max(0.0, seconds):.0f} s"
 
 
+_LATEST_S = datetime.datetime(9999, 1, 1, tzinfo=datetime.UTC).timestamp()
+
+
 def clock(at_s: float, now_s: float) -> str:
     """Format a Unix time in UTC, with the date unless it is today.
 
     Example:
         >>> clock(56_000, 60_000), clock(56_000, 200_000)
         ('15:33', '1 Jan 15:33')
+        >>> clock(2.0**40, 0)  # a Flower app may give a message any lifetime
+        '1 Jan 9999'
     """
-    at, now = (datetime.datetime.fromtimestamp(value, datetime.UTC) for value in (at_s, now_s))
+    at, now = (datetime.datetime.fromtimestamp(min(value, _LATEST_S), datetime.UTC) for value in (at_s, now_s))
     if at.date() == now.date():
         return f"{at:%H:%M}"
     return f"{at.day} {at:%b %H:%M}" if abs(now_s - at_s) < 300 * DAY_S else f"{at.day} {at:%b %Y}"
