@@ -140,7 +140,7 @@ class Fleet:
 
 @pytest.fixture(scope="module")
 def fleet(tmp_path_factory):
-    centre = RealCentre(tmp_path_factory.mktemp("crash"), sites=0)
+    centre = RealCentre(tmp_path_factory.mktemp("crash"), sites=0, confines=False)
     try:
         with relay(int(centre.home.config().addresses[0].rpartition(":")[2])) as (address, disconnected):
             counter = SuperLinkMessages(centre.home)

@@ -52,7 +52,7 @@ def result_of(config, folder):
 
 
 def deploy(route, tmp_path_factory, *, uploads=False):
-    centre = RealCentre(tmp_path_factory.mktemp("contract"), sites=0, route=route)
+    centre = RealCentre(tmp_path_factory.mktemp("contract"), sites=0, route=route, confines=False)
     folder, labels = tmp_path_factory.mktemp("out"), ("queued", "bystander")
     configs = {label: config_of(label, folder, labels) for label in labels}
 

@@ -67,7 +67,8 @@ def test_the_other_keys_of_the_open_preset_are_closed_by_default():
     tables = {name: table for name, table in tomllib.loads(OPEN).items() if name != "version"}
     keys = {f"{name}.{key}" for name, table in tables.items() for key in table}
     others = {"approvals.enabled", "approvals.hold_small_changes", "analyses.site_estimates", "secagg.similar_cohorts"}
-    assert keys - OPENED_BY.keys() == others
+    assert keys - OPENED_BY.keys() == others | {"apps.network", "apps.confinement"}
+    assert (Policy().apps.network, Policy().apps.confinement) == (False, "required")
     assert Policy().secagg.similar_cohorts == "ask"
     assert dataclasses.astuple(Policy().approvals) == (True, False, True)
     assert not Policy().analyses.site_estimates

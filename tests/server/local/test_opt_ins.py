@@ -1,5 +1,7 @@
 """``fl up --serve-key`` and ``--allow-analysis`` opt the local sites in to serving and analyses."""
 
+import tomllib
+
 import pytest
 
 from fl import cli
@@ -7,7 +9,7 @@ from fl.errors import ConfigError
 from fl.policy.loader import Policy
 from fl.policy.upgrade import _FIRST_POLICY
 from server.local.opt_ins import allow_analyses, allow_serving, open_site
-from tests.support.policies import OPEN, STRICT
+from tests.support.policies import OPEN, STRICT, UNCONFINED, opened
 
 KEY = "a1" * 32
 
@@ -35,7 +37,7 @@ def test_a_site_whose_user_has_written_no_policy_gets_the_open_preset(tmp_path, 
         path.write_text(before)
         allow_serving(path, [KEY], ["production"])
     open_site(path)
-    assert path.read_text() == OPEN
+    assert tomllib.loads(path.read_text()) == tomllib.loads(opened(UNCONFINED))
 
 
 @pytest.mark.parametrize(
