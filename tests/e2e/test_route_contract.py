@@ -173,7 +173,8 @@ def test_the_client_app_gets_the_run_config_and_the_node_config(run, label, obse
         assert at_site["node_config"] == {"ward": "east", **partition}
         return
     paths = {key: Path(at_site["node_config"][key]) for key in ("data-dir", "secagg-dir")}
-    assert [path.parts[-2:] for path in paths.values()] == [(site, "data"), (site, "secagg")]
+    assert [path.parts[-2:] for path in paths.values()] == [(site, "data"), ("task", "secagg")]  # a copy
+    assert site in paths["secagg-dir"].parts
     rest = {key: value for key, value in at_site["node_config"].items() if key not in (*paths, "run-name")}
     assert rest == {"site": site, "ward": f"ward of {site}", "partition-id": 0, "num-partitions": 1}
     assert "run-name" in at_site["node_config"]
