@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
 @pytest.fixture
 def centre(tmp_path_factory):
-    centre = RealCentre(tmp_path_factory.mktemp("sharded"), sites=0)
+    centre = RealCentre(tmp_path_factory.mktemp("sharded"), sites=0, confines=False)
     with contextlib.ExitStack() as stack:
         stack.callback(centre.end)
         centre.start_sites({site: {"data_parallel": 2} for site in SIZES})
