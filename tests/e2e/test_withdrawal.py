@@ -16,7 +16,7 @@ from tests.support import owner_console
 from tests.support.browser import launched
 from tests.support.egress import entries, findings
 from tests.support.permits import decide
-from tests.support.policies import STRICT, opened
+from tests.support.policies import STRICT, UNCONFINED, opened
 from tests.support.real_centre import RealCentre
 from tests.support.recovery import online_nodes
 
@@ -29,7 +29,7 @@ SITES = DIRECT, ON_SUPERLINK, OTHER, IN_POD = ("site-1", "site-2", "site-3", "si
 
 @pytest.fixture(scope="module")
 def centre(tmp_path_factory, pods):
-    centre = RealCentre(tmp_path_factory.mktemp("withdrawal"), sites=0)
+    centre = RealCentre(tmp_path_factory.mktemp("withdrawal"), sites=0, confines=False)
     with contextlib.ExitStack() as stack:
         stack.callback(centre.end)
         stack.enter_context(pytest.MonkeyPatch.context()).setenv("KUBECONFIG", str(pods.kubeconfig))
@@ -82,14 +82,14 @@ def test_a_pause_takes_replies_out_of_the_outbox_on_both_routes_and_the_run_wait
     another_day = datetime.date.today() + datetime.timedelta(days=3)
     for site, home in zip(sites, homes, strict=True):
         centre.wait((tmp_path / f"calls-{site}").exists, "the training")
-        home.policy.write_text(opened(f'hours.transfer = ["{another_day:%a} 01:00-02:00"]\n'))
+        home.policy.write_text(opened(f'{UNCONFINED}\nhours.transfer = ["{another_day:%a} 01:00-02:00"]\n'))
         (tmp_path / f"hold-{site}-1").unlink()
     centre.wait(lambda: all(any(home.outbox.iterdir()) for home in homes), "the replies")
     for home in homes:
         _pause.pause(home)
     centre.wait(lambda: all(entries(home, "withheld") for home in homes), "the withdrawals")
     for home in homes:
-        home.policy.write_text(opened())
+        home.policy.write_text(opened(UNCONFINED))
         _pause.resume(home)
     finish(centre, run)
     assert [entries(home, "withheld")[0]["outcome"] for home in homes] == ["unsent"] * 2
