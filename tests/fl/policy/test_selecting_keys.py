@@ -13,7 +13,7 @@ pytestmark = pytest.mark.guarantee
 
 # These keys compare no value with records, or act through [task], as those of [data] do. All of [holdout] selects.
 NEUTRAL_TABLES = {
-    "code": "files requirements work_directory",
+    "code": "files network requirements work_directory",
     "labels": "title analyses columns units levels terms",
     "run": "name rounds seed initial_model send_frozen send_base dataset purpose site_state keep_loaded",
     "training": "epochs batch_size learning_rate own_rate momentum weight_decay optimiser device precision cpu_threads"
