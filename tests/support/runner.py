@@ -81,7 +81,8 @@ class Site:
 
     def zygote(self):
         """The process that forks the tasks of the app used last."""
-        return self.children()[-1]
+        own = _output_of(self.process.pid)  # an orphan of an older zygote's supervisor has another, until it is reaped
+        return _supervised([child for child in _children_of(self.process.pid) if _output_of(child) == own][-1])
 
     def deliver(self, fab, *arguments, run_id=None, **options):
         """Deliver a message and notify the runner, as the link does."""
@@ -116,6 +117,11 @@ def _children_of(pid):
         return [int(word) for word in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
     except FileNotFoundError:  # it has just ended
         return []
+
+
+def _output_of(pid):
+    with contextlib.suppress(OSError):
+        return os.readlink(f"/proc/{pid}/fd/1")
 
 
 def _supervised(pid):
