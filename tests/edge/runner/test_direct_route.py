@@ -193,9 +193,11 @@ def test_only_built_in_tasks_of_one_run_share_a_process_until_the_run_ends(make_
     os.kill(second, signal.SIGKILL)
     wait_until(lambda: has_exited(second))
     (third,) = task_process(site, 42)
+    built_in = site.zygote()  # custom code gets another
     by_path = [task_process(site, 42, "fl.tasks.builtin.digits:Digits") for _ in range(2)]
     assert third not in by_path[0]
     assert not set(by_path[0]) & set(by_path[1])
-    (last,) = task_process(site, 42)
+    task_process(site, 42)
+    (last,) = site.children(built_in)
     site.direct.inbox.end_run(42)
     wait_until(lambda: has_exited(last))
