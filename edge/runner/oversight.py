@@ -21,11 +21,11 @@ from edge.home import Home, SiteFile
 from edge.request import SiteRequest
 from edge.runner import (
     _cohort_holds,
-    _granting,
     _logged_study,
     _reply_texts,
     _reuse,
     clientapp,
+    granting,
     run_secrets,
     site_state,
 )
@@ -200,7 +200,7 @@ class Oversight:
             raise RefusedError(_PRIVATE_WORK)
         policy = reloading.current(self._home.policy)
         is_torchrun = bool(app.project and app.project.script and app.project.script.get("torchrun"))
-        self._request = _granting.with_needs(self._request, self._site, policy, is_torchrun=is_torchrun)
+        self._request = granting.with_needs(self._request, self._site, policy, is_torchrun=is_torchrun)
         last_pause_ns = _pause.last_ns(self._home)
         admission = admit(self._home, self._site, policy, self._request)
         if is_private:
@@ -234,7 +234,7 @@ class Oversight:
         self._node_config = node_config
         if not self._request.is_builtin:
             interpreter = node_config.get(_INTERPRETER, "")
-            self.grant = _granting.grant_of(
+            self.grant = granting.grant_of(
                 self._home, self._site, policy, self._request, dataset=admission.dataset.path, interpreter=interpreter
             )
         if node_config != current:
