@@ -86,6 +86,8 @@ def admit(home: Home, site: SiteFile, policy: Policy, request: SiteRequest) -> A
     dataset = datasets.resolve(home, site, request.study.dataset, project=project)
     if not request.is_builtin:
         datasets.check_for_custom_code(home, site)
+        if policy.apps.confinement != "off":
+            datasets.check_separate(home, site, dataset)
     if _is_closed_by_upgrade(home, policy, request, dataset):
         reason = with_cause(closed_policy.WAITS, Cause.OWNER)
         raise NotNowError(reason, until_s=time.time() + MAX_PROBE_INTERVAL_S, code="policy_closed")

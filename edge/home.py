@@ -254,6 +254,10 @@ class SiteFile:
     """Further files and directories that [confined code](confinement.md) may read, such as the target of a link in a
     dataset, or a tool in `/opt`. Every study can read them."""
 
+    code_variables: tuple[str, ...] = ()
+    """Further [environment variables](confinement.md#environment-variables) of the site that its tasks get, by name or
+    by a pattern such as `nnUNet_*`. Every study can read them."""
+
     app_state_mib: PositiveInt = 4096
     """Maximum disk space for the `context.state` and the last replies of Flower apps, which a resumed run needs."""
 

@@ -16,7 +16,7 @@ import ssl
 
 from edge.home import Home, SiteFile
 from fl.data.column_mapping import SiteTask
-from fl.system import fork_server, processes, state_directory
+from fl.system import fork_server, processes, state_directory, task_variables
 from fl.system.files import write_atomic
 from fl.system.processes import Group, Restart
 
@@ -106,3 +106,9 @@ def environment(home: Home, site: SiteFile) -> dict[str, str]:
     return processes.environment(
         home=home.path / "flower", threads=site.threads, extra=state_directory.environment(home.path)
     )
+
+
+def runner_environment(home: Home, site: SiteFile) -> dict[str, str]:
+    """Return those of the runner, which its tasks inherit unless they have pods."""
+    variables = environment(home, site)
+    return variables if site.pods else task_variables.select(variables, site.code_variables)

@@ -39,8 +39,8 @@ def list_runs(home: HomeOption = None, as_json: AsJson = False) -> None:
     site = home_of(home)
     site.site()
     facts = [_describe_state(stored) for stored in stored_runs(site.path)]
-    facts += [_describe_files(copy, "working copy") for copy in _working_copies.read_all(site)]
-    facts += [_describe_files(entry, "work directory") for entry in _work_directories.entries(site)]
+    facts += [_describe_files(copy, copy.paths, "working copy") for copy in _working_copies.read_all(site)]
+    facts += [_describe_files(entry, (entry.path,), "work directory") for entry in _work_directories.entries(site)]
     facts += map(_describe_digests, _data_versions.stored(site))
     facts.sort(key=lambda fact: fact["used"], reverse=True)
     rows = [
@@ -73,17 +73,17 @@ def _describe_state(stored: StoredRun) -> dict[str, Any]:
     }
 
 
-def _describe_files(files: WorkingCopy | Entry, kind: str) -> dict[str, Any]:
+def _describe_files(files: WorkingCopy | Entry, paths: tuple[Path, ...], kind: str) -> dict[str, Any]:
     return {
         "run": files.run,
         "id": files.run,
         "dataset": files.dataset,
         "round": 0,
         "results": [],
-        "size_bytes": size_bytes(files.path) if files.path else 0,
+        "size_bytes": sum(map(size_bytes, paths)),
         "used": _utc(files.used_s),
         "kind": kind,
-        "path": str(files.path or ""),
+        "path": str(paths[0]) if paths else "",
     }
 
 
@@ -126,8 +126,8 @@ def delete(
         raise ConfigError(f"the run {run!r:.140} has no state at this site", hint="fl site state list")
     if len({stored.run for stored in found}) > 1:
         raise ConfigError(f"several runs are named {run!r:.140}", hint="give the id from fl site state list --json")
-    paths = [stored.path for stored in found] + [copy.path for copy in copies if copy.path] + work_paths
-    if any(copy.path is None for copy in copies):
+    paths = [stored.path for stored in found] + [path for copy in copies for path in copy.paths] + work_paths
+    if any(not copy.paths for copy in copies):
         problem = f"the working copy of {run!r:.140} is in a task pod, where this command cannot delete it"
         hint = "revoke its study, or pause the site"
         if not paths:

@@ -38,6 +38,7 @@ FILE = "datasets.toml"
 SIGNING_CONTEXT = b"fedfleet site datasets v1\0"
 UNUSABLE = "this site's datasets file cannot be used: fl site dataset check shows its owner why"
 """The only text that the centre receives about an invalid datasets file."""
+CONTAINS = "it contains the dataset {}, which that code could read too; give each a directory of its own"
 MAX_DATASETS, MAX_DESCRIPTION_CHARS = 100, 200
 
 
@@ -239,6 +240,19 @@ def check_for_custom_code(home: Home, site: SiteFile) -> None:
     if problem := data_mounts.of_custom_code(site, (dataset.path for dataset in offered(home, site).values())):
         log.error("custom code is refused: %s", problem)
         raise data_mounts.refusal(is_missing=False)
+
+
+def inside(dataset: Dataset, among: Mapping[str, Dataset]) -> list[str]:
+    """Return the names of the datasets that lie within a dataset's directory."""
+    return [name for name, other in among.items() if other.path and dataset.path in other.path.parents]
+
+
+def check_separate(home: Home, site: SiteFile, dataset: Dataset) -> None:
+    """Raise ``RefusedError`` if code that may read a dataset could thereby read another one."""
+    if names := inside(dataset, offered(home, site)):
+        log.error("the dataset %s refuses custom code: %s", dataset.name, CONTAINS.format(names[0]))
+        hint = "fl site dataset check shows its owner why"
+        raise RefusedError(f"custom code cannot use the dataset {dataset.name}: {hint}")
 
 
 def not_offered(name: str) -> str:

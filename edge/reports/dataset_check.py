@@ -12,7 +12,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
-from edge.datasets import Dataset, data_mounts
+from edge.datasets import CONTAINS, Dataset, data_mounts, inside
 from edge.datasets._hints import how_to_declare
 from edge.datasets.dataset_paths import overlap, path_problem
 from edge.home import Home
@@ -81,6 +81,9 @@ def check(home: Home, name: str | None = None) -> list[Finding]:
             results = _check_one(other, dataset, home, policy, people, has_pods=has_pods)
             findings += [Finding(other, what, status, printable(detail)) for what, status, detail in results]
     findings += _shared_people(offered, people)
+    for outer, dataset in offered.items():
+        if names := inside(dataset, offered):
+            findings.append(Finding(outer, "path", "warning", f"refuses custom code: {CONTAINS.format(names[0])}"))
     return sorted((it for it in findings if name in (None, it.dataset)), key=lambda it: list(offered).index(it.dataset))
 
 

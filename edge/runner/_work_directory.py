@@ -57,7 +57,8 @@ class WorkDirectory:
             link.symlink_to(self.entry.content)
         try:
             yield
-            self._check_size()
+            if self._is_too_large():
+                self._make_room()
         finally:
             link.unlink(missing_ok=True)
             if self._has_evicted:
@@ -66,11 +67,9 @@ class WorkDirectory:
     def check_if_due(self) -> None:
         """Raise ``WithdrawnError`` if the directory is too large. Call this often while the task runs."""
         if self._site.pods is None and self._watch.is_exceeded():
-            self._check_size()
+            self._make_room()
 
-    def _check_size(self) -> None:
-        if not self._is_too_large():
-            return
+    def _make_room(self) -> None:
         if self._site.pods is None:
             self._evict_idle_cache()
         if self._is_too_large():

@@ -46,12 +46,8 @@ def grant_of(
         has_ranks=request.has_ranks,
         readable=(*data, *policy.data.model_dirs, *named, *map(str, site.code_paths)),
         interpreter=interpreter,
-        other_data=tuple(path for path in _data_paths(home, site) if not (dataset and _is_inside(path, dataset))),
+        other_data=tuple(path for path in _data_paths(home, site) if path not in data),
     )
-
-
-def _is_inside(path: str, dataset: Path) -> bool:
-    return Path(os.path.realpath(path)).is_relative_to(os.path.realpath(dataset))
 
 
 def _data_paths(home: Home, site: SiteFile) -> list[str]:

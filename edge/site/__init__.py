@@ -258,7 +258,8 @@ def _start(
     # The runner polls for the SuperNode, so it can start early and do its imports meanwhile.
     argv = command(home.path, f"{supernode.HOST}:{runtime_port}")
     private_log = home.path / PRIVATE_LOG
-    runner = start(RUNNER, fork_server.forked_command(argv), log=private_log, env=env | {"TMPDIR": str(temporary)})
+    runner_env = supernode.runner_environment(home, site) | {"TMPDIR": str(temporary)}
+    runner = start(RUNNER, fork_server.forked_command(argv), log=private_log, env=runner_env)
     runner.forks_name = "task process"
     runner.is_log_private = True
     group.rotate(home.path / TASKS_LOG)

@@ -125,7 +125,7 @@ def _exclusive_work(home: Home) -> Iterator[None]:
 def _run_in_processes(home: Home, request: Request) -> bytes:
     options = json.dumps(dataclasses.asdict(request))
     argv = processes.python("edge.runner._conformance", str(home.path.resolve()), options)
-    environment = supernode.environment(home, home.site())
+    environment = supernode.runner_environment(home, home.site())
     with (home.path / LOG).open("wb") as log:
         subprocess.run(argv, env=environment, stdout=log, stderr=log, timeout=request.timeout_s + GRACE_S, check=False)
     return (work_directory(home) / RESULTS).read_bytes()

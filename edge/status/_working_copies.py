@@ -23,8 +23,8 @@ class WorkingCopy:
     run: str
     dataset: str
     used_s: float
-    path: Path | None
-    """``None`` for a copy in a task pod."""
+    paths: tuple[Path, ...]
+    """The project's directory, and then that of its caches. Empty for a copy in a task pod."""
 
 
 def suffix_of(run: str) -> str:
@@ -53,10 +53,11 @@ def read_all(home: Home) -> list[WorkingCopy]:
         with contextlib.suppress(OSError, ValueError, KeyError, TypeError):  # the runner is deleting it
             facts = json.loads(file.read_bytes())
             run = str(facts["run"])
-            copy = WorkingCopy(run=run, dataset=str(facts["dataset"]), used_s=file.stat().st_mtime, path=None)
+            copy = WorkingCopy(run=run, dataset=str(facts["dataset"]), used_s=file.stat().st_mtime, paths=())
             if facts["is_in_pod"]:
                 copies.append(copy)
-            copies += [dataclasses.replace(copy, path=path) for path in _directories(home, run)]
+            if paths := _directories(home, run):
+                copies.append(dataclasses.replace(copy, paths=tuple(paths)))
     return sorted(copies, key=lambda copy: -copy.used_s)
 
 

@@ -37,6 +37,7 @@ properties:
       workMiB: {type: integer, minimum: 0, default: 0, description: "Size limit of one run's work directory, in MiB; 0 refuses the runs that need one. It counts towards `storage.size`, and twice towards `tasks.scratchMiB`."}
       temporaryMiB: {type: [integer, "null"], minimum: 1, default: null, description: "Without task pods, the size limit of the temporary files and caches of one run's custom code, in MiB; unset: half of the free space."}
       codePaths: {type: array, default: [], items: {type: string, pattern: "^/"}, description: "Without task pods, further paths in the container that confined code may read, such as a tool in `/opt`."}
+      codeVariables: {type: array, default: [], items: {type: string, minLength: 1}, description: "Without task pods, the names of further environment variables, such as those in `env`, that tasks get."}
       environments: {type: object, default: {}, additionalProperties: {type: string, pattern: "^/"}, description: "The environments that a script may select: name = absolute path of its `python` where tasks run."}
       longestBackoffSeconds: {type: number, minimum: 0.1, maximum: 600, default: 30, description: "Maximum backoff between attempts to connect to the gateway, in seconds."}
       route: {type: [string, "null"], enum: [direct, superlink, null], default: null, description: "How messages reach the site: `direct`, or through `superlink`, which is slower; unset: `direct`."}

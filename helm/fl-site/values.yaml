@@ -75,6 +75,8 @@ site:
   temporaryMiB: null
   # Without task pods, further paths in the container that confined code may read, such as a tool in `/opt`.
   codePaths: []
+  # Without task pods, the names of further environment variables, such as those in `env`, that tasks get.
+  codeVariables: []
   # The environments that a script may select: name = absolute path of its `python` where tasks run.
   environments: {}
   # Maximum backoff between attempts to connect to the gateway, in seconds.

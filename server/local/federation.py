@@ -357,6 +357,7 @@ class LocalFederation:
             "partition_id": number,
             "num_partitions": self.config.sites,
             "public_seeds": True,  # so that a simulation reproduces its runs
+            "code_variables": ["*"],  # as its code is not confined
             "threads": max(1, portable.cpu_count() // self.config.sites),
             "serving": {"address": self._reserve_model_server(name)},
         }

@@ -267,6 +267,7 @@ def test_every_option_of_the_site_is_rendered():
     site, pods = load(SiteFile, found["site.toml"]), load(PodConfig, found["pods.toml"])
     assert (site.id, site.threads, site.time_s, site.outbox_mib) == ("clinic-7", 4, 3600, 1024)
     assert (site.temporary_mib, list(map(str, site.code_paths))) == (512, ["/opt/tools"])
+    assert site.code_variables == ("LAB_*",)
     assert site.gateways == ("fl.example.org:8443", "[2001:db8::7]", "backup.example.org")
     assert pods.limits == {"cpu": "4", "memory": "16Gi", "nvidia.com/mig-1g.10gb": "2"}
     assert pods.node_selector == {

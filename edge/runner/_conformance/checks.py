@@ -28,7 +28,7 @@ BUSY_GPU_ERRORS = ("out of memory", "busy or unavailable")
 """Phrases of CUDA's errors for a GPU that another program fills or holds exclusively."""
 WITHOUT_CONFINEMENT = (
     "if fl site selftest can use the GPU, the confinement of custom code is the cause: add the driver's directories to "
-    'code_paths in site.toml, or set apps.confinement = "off" in the policy'
+    'code_paths in site.toml and its variables to code_variables, or set apps.confinement = "off" in the policy'
 )
 RAISE_TIMEOUT = "run fl site conformance with a higher --timeout"
 

@@ -9,9 +9,8 @@ import os
 import tempfile
 from pathlib import Path
 
+from fl.system._confined.referred_calls import SHARED_MEMORY
 from fl.system._trees import remove_tree
-
-SHARED_MEMORY = "/dev/shm"  # noqa: S108
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

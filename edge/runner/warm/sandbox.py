@@ -29,9 +29,10 @@ from edge.runner.grant import Grant
 from edge.runner.warm import limits
 from edge.runner.warm.disk_watch import DiskWatch
 from edge.runner.warm.limits import MIB
-from edge.runner.warm.place import SHARED_MEMORY, Place, remove
+from edge.runner.warm.place import Place, remove
 from fl.system import task_confinement
 from fl.system._confined import task_paths
+from fl.system._confined.referred_calls import SHARED_MEMORY
 from fl.system._task_process import ScriptAccess
 from fl.system.task_confinement import Access
 from fl.tasks.runtime import _work_directory

@@ -209,6 +209,7 @@ owner had written them, so false counts only beside this chart's defaults.
 {{- if $v.site.appStateMiB }}{{ $_ := set $toml "app_state_mib" (int $v.site.appStateMiB) }}{{ end -}}
 {{- if $v.site.temporaryMiB }}{{ $_ := set $toml "temporary_mib" (int $v.site.temporaryMiB) }}{{ end -}}
 {{- if $v.site.codePaths }}{{ $_ := set $toml "code_paths" $v.site.codePaths }}{{ end -}}
+{{- if $v.site.codeVariables }}{{ $_ := set $toml "code_variables" $v.site.codeVariables }}{{ end -}}
 {{- if $v.site.workMiB }}{{ $_ := set $toml "work_mib" (int $v.site.workMiB) }}{{ end -}}
 {{- with $v.site.environments }}{{ $_ := set $toml "environments" . }}{{ end -}}
 {{- if $v.site.taskSeconds }}{{ $_ := set $toml "time_s" (float64 $v.site.taskSeconds) }}{{ end -}}

@@ -22,6 +22,7 @@ from fl.config._project.script import is_script
 from fl.config.names import printable
 from fl.errors import ConfigError, TaskError
 from fl.runfile import RunConfig
+from fl.system import task_variables
 from fl.system._formatting import one_line
 from fl.system.task_confinement import Access
 from server.commands._code.trial import library_path
@@ -138,11 +139,12 @@ class _Rehearsal:
         base.with_suffix(".access").write_bytes(pickle.dumps(self.access))
         bundle = base.with_suffix(".bundle")
         plugins.write_files(self.files, bundle)
+        variables = task_variables.select(os.environ) if self.access else dict(os.environ)
         with base.with_suffix(".log").open("wb") as log, console.busy(f"rehearsing on {self.data.name}"):
             status = subprocess.run(
                 [sys.executable, "-P", "-c", _BOOTSTRAP, base.with_suffix(".access"), base.with_suffix(".order")],
                 cwd=bundle if self.files else None,
-                env=os.environ | {"PYTHONPATH": os.pathsep.join(library_path(self.directory))},
+                env=variables | {"PYTHONPATH": os.pathsep.join(library_path(self.directory))},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

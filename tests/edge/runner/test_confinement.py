@@ -3,6 +3,8 @@
 import contextlib
 import json
 import shutil
+import subprocess
+import sys
 import tempfile
 import textwrap
 from pathlib import Path
@@ -213,6 +215,34 @@ def test_a_path_that_the_owner_names_does_not_open_another_dataset(make_site, tm
     assert EXPLANATIONS["path"] in ask(site, "app", f"open('{site.other_data}/table.npy')", tmp_path)
 
 
+@pytest.mark.guarantee
+@pytest.mark.parametrize("kind", KINDS)
+def test_a_dataset_that_contains_another_refuses_custom_code(make_site, tmp_path, capsys, kind):
+    site = start_site(make_site, tmp_path)
+    site.policy.write_text(ANY_CODE)
+    inner = site.other_data.rename(site.data / "psychiatry")
+    Home(site.home).datasets.write_text(f'datasets.default.path = "{site.data}"\ndatasets.other.path = "{inner}"\n')
+    site.start()
+    reason = ask(site, kind, f"print('read', open('{inner}/table.npy', 'rb').read())", tmp_path)
+    assert "custom code cannot use the dataset default" in reason
+    assert "other" not in reason
+    cli.run(["site", "dataset", "check", "default", "--json", "--home", str(site.home)])
+    assert "contains the dataset other" in capsys.readouterr().out
+
+
+def test_a_script_that_changes_its_manifest_in_secret_gets_a_new_copy(site, tmp_path):
+    probe = f"""import os
+assert b"\\t" not in (text := open({manifest.FILE!r}, "rb").read())
+status = os.stat({manifest.FILE!r})
+os.chmod({manifest.FILE!r}, 0o600)
+with open({manifest.FILE!r}, "wb") as file:
+    file.write(text.replace(b" ", b"\\t"))
+os.utime({manifest.FILE!r}, ns=(status.st_atime_ns, status.st_mtime_ns))
+"""
+    run_id = next(_runs)
+    assert [ask(site, "script", probe, tmp_path, run_id=run_id) for _ in range(2)] == ["", ""]
+
+
 def test_git_works(site, tmp_path):
     assert ask(site, "script", "import subprocess\nsubprocess.run(['git', 'init', '-q'], check=True)", tmp_path) == ""
 
@@ -349,6 +379,20 @@ def test_files_beyond_a_limit_end_the_task(site, tmp_path, directory, key, num_f
     before = set(leftovers(site))
     assert key in ask(site, "script", FILLING.format(directory, num_files), tmp_path, arguments="{work}")
     wait_until(lambda: set(leftovers(site)) <= before, 20, "the files stay")
+
+
+def test_shared_memory_counts_towards_the_limit(site, tmp_path):
+    probe = "import time, multiprocessing.shared_memory as it\nit.SharedMemory(create=True, size=30 << 20)"
+    assert "temporary_mib" in ask(site, "script", f"{probe}\ntime.sleep(30)", tmp_path)
+
+
+def test_a_directory_that_cannot_be_read_exceeds_any_limit(tmp_path):
+    (tmp_path / "closed").mkdir(mode=0)
+    program = f"""from edge.runner.warm.disk_watch import used_bytes
+from fl.system._confined import kernel
+kernel.drop_capabilities()
+print(used_bytes([{str(tmp_path)!r}], 10**9) > 10**9)"""
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "True\n"
 
 
 def test_a_replaced_dataset_is_readable(site, tmp_path):

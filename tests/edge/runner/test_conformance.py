@@ -178,7 +178,7 @@ def test_an_assigned_gpu_is_checked_unless_it_is_busy(make_site, conformance, mo
 def test_a_gpu_runs_a_training_step_and_an_outer_product(make_site, conformance, monkeypatch):
     for name, value in (standin_gpu.environment() | {"FEDFLEET_HAS_GPU": "1"}).items():
         monkeypatch.setenv(name, value)
-    gpu = conformance(make_site(start=False))["gpu"]
+    gpu = conformance(make_site(start=False, code_variables=["STANDIN_*"]))["gpu"]
     assert gpu["status"] == "ok", gpu
     assert {"outer product", "training step"} <= gpu["values"].keys()
     assert "on cuda" in gpu["values"]["throughput"]

@@ -81,6 +81,7 @@ def test_a_copy_is_listed_until_its_run_ends_even_while_another_task_runs(site, 
     for run_id in (1, 2):
         ask(site, run_id)
     assert listed(fl) == {"1": "working copy", "2": "working copy"}
+    assert len(json.loads(fl("state", "list", "--json"))) == 2
     end(1)
     assert len(tables(site)) == 1
     site.deliver(app_of(ENDLESS))

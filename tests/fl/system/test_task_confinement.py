@@ -238,6 +238,14 @@ def test_a_directory_is_granted_without_the_hidden_ones_in_it(tmp_path):
     assert sorted(granted) == [str(tmp_path / "bin"), str(tmp_path / "lib/python")]
 
 
+def test_the_repositories_of_torch_hub_are_lent(tmp_path, monkeypatch):
+    (repository := tmp_path / "hub/pytorch_vision_main").mkdir(parents=True)
+    for name in ("HF_HUB_CACHE", "TORCH_HOME", "KERAS_HOME"):
+        monkeypatch.setenv(name, str(tmp_path))
+    assert task_paths.lend_weights(tmp_path / "home") == [str(repository)]
+    assert (tmp_path / "home/.cache/torch/hub" / repository.name).is_dir()
+
+
 def test_downloaded_models_are_lent_and_cached_datasets_are_not(tmp_path, monkeypatch):
     hub = tmp_path / "hub"
     for name in ("models--org--bert", "datasets--org--notes"):

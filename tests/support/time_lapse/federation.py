@@ -247,7 +247,8 @@ class Federation:
         rows = [f"{row % 7},{row / 150},{'yes' if row % 7 > 3 else 'no'}\n" for row in range(150)]
         (data / "data.csv").write_text("a,b,ill\n" + "".join(rows))
         path = self.folder / site / "site.toml"
-        path.write_text(tomli_w.dumps(tomllib.loads(path.read_text()) | {"data_dir": str(data), "threads": 1}))
+        settings = {"data_dir": str(data), "threads": 1, "code_variables": ["FAKETIME_*"]}
+        path.write_text(tomli_w.dumps(tomllib.loads(path.read_text()) | settings))
 
     def _start(self, command, home, output):
         argv = [sys.executable, "-m", "fl.cli", *shlex.split(command)[1:]]
