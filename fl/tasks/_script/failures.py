@@ -17,7 +17,10 @@ from fl.tasks._script.supplied import fedfleet_script
 
 _MAX_CLASSES = 20
 _MAX_FRAMES = 200
-_FAULTS = ("devices", "few_steps", "layer_copy", "optimiser_copy", "resized", "sharded", "stopping")
+_FAULTS = (
+    *("devices", "few_steps", "layer_copy", "model_copy", "optimiser_copy"),
+    *("records", "resized", "sharded", "stopping"),
+)
 """They end the run, because they would exclude the site from every round."""
 
 

@@ -32,16 +32,13 @@ CONVERGED = (
     "the script's loop has stopped changing the model; unless it has converged, it changes a copy of the model's arrays"
 )
 CHANGED_COUNTER = "the script's training changes an integer or Boolean buffer, which the run's model would lack"
-DROPPED_VARIABLES = (
-    "the data has changed, so the script's arrays and objects that are not in keep start again from their first values"
-)
 NO_EVALUATION = "the script has no evaluation, so the run has no metrics; pass evaluate= to rounds"
 
 _DEVICES = ("cpu", "cuda", "xpu", "mps")
 _BATCH_STATISTICS = ("running_mean", "moving_mean")
 """The names in torch and in Keras."""
-_MAX_STARTS = 4
-"""For one order: a process with another state, two that find out about copies of the weights, and the last one."""
+_MAX_STARTS = 12
+"""For one order: a process with another state, those that find out about copies and large containers, and the last."""
 
 _T = TypeVar("_T")
 
@@ -146,8 +143,6 @@ class ScriptTrainer(Trainer):
             data_warnings.refuse(
                 LACKS_KEEP, public=LACKS_KEEP, hint="build it before the loop, and leave run.site_state on"
             )
-        if any(rank.header.get("has_dropped_variables") for rank in training.results):
-            data_warnings.warn(DROPPED_VARIABLES, public=DROPPED_VARIABLES)
         if result.header.get("has_stale_rate"):
             data_warnings.refuse(STALE_RATE, public=STALE_RATE, hint="read it in each epoch", key="training.schedule")
         if is_zero and site.round > 1 and has_written is None and not work.is_private:

@@ -41,6 +41,9 @@ PROBLEMS = {
     "state": "training leaves a value that cannot be stored, such as a new lambda or iterator; create it beforehand",
     "changed": "the script has other objects than in an earlier round; build the same ones at each start",
     "optimiser_copy": "the optimiser overwrites the global model with its own copy of the weights; use one without",
+    "model_copy": "the loop computes the model from variables of its own; derive these from the model in each epoch",
+    "records": "the site's files have changed, and the script's state may hold the earlier records; restore the files, "
+    "start a new run, or have the owner discard that state with fl site state delete",
     "layer_copy": "a layer has its own copy of a tensor that the run has changed; compute from the tensor itself",
     "adapted": "a layer has adapted to one site's data, which the run's model would lack; pass its vocabulary or bins",
     "empty": "the training data has no batch left; pass a loader or a dataset that can be read again",
@@ -106,7 +109,7 @@ def rounds(
         examples: The number of training examples, which is the site's weight.
         keep: The objects whose state lasts between rounds: optimisers, schedulers, gradient scalers, generators,
             arrays, your own objects, and dictionaries and lists of these and of values. ``None`` is ignored. The site
-            finds the loop's other variables itself, but only these always outlast a change of its data.
+            finds the loop's other variables itself, but only these always continue after a change of its data.
         evaluate: Measures ``model`` on held-out data; it is called only at a site. It returns ``examples``, and by name
             means or pairs of sums. With ``labels``, and ``logits``, ``probabilities``, ``scores`` or
             ``predictions``, the site computes ``evaluation.metrics``. For intervals, give a mean or both sums as arrays

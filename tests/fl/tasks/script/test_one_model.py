@@ -148,7 +148,7 @@ class Stateful:
 model = {"seen": np.zeros(3)}
 batches = stream(DATA())
 for _ in rounds(model, examples=7):
-    model["seen"] = np.array([random.random() * 0 + next(batches) for _ in range(3)], float)
+    model["seen"] += np.array([random.random() * 0 + next(batches) for _ in range(3)], float)
 """
 
 

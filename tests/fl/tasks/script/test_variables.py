@@ -7,7 +7,6 @@ import numpy as np
 import pytest
 
 from fl.protocol.operations import Evaluate, Train
-from fl.tasks._script import trainer
 from fl.tasks._script.supplied.fedfleet_script import PROBLEMS
 from tests.fl.tasks.script.test_trainer import by_hand, make_site  # noqa: F401  # a fixture
 
@@ -76,6 +75,32 @@ CASES = {
         "class Batches:\n    order = np.arange(5)\n    def __iter__(self):\n"
         "        self.order = np.roll(self.order, 1); return iter(self.order)\nbatches = Batches()",
         "step = next(iter(batches))",
+    ),
+    "one entry of a large array": ("table = np.ones(3_000_001)", "table[1_000_003] *= 2; step = table[1_000_003]"),
+    "an item of a long list": (
+        "records = [{'x': np.ones(2), 'n': 0} for _ in range(2000)]",
+        "record = records[77]; record['x'] *= 2; record['n'] += 1; step = record['x'] + record['n']",
+    ),
+    "an item of a long list, later": (
+        "records = {n: [n] for n in range(2000)}",
+        "records[7][0] += epoch > 0; step = records[7][0]",
+    ),
+    "a library's private attribute": (
+        "import configparser; settings = configparser.ConfigParser(); settings.read_dict({'a': {'n': '1'}})",
+        "settings['a']['n'] += '1'; step = len(settings['a']['n'])",
+    ),
+    "what reading a dataset leaves": (
+        "class Rows:\n    def __init__(self): self.seen = {}; self.weights = [1, 1]\n"
+        "    def __getitem__(self, index):\n        self.seen[index] = self.seen.get(index, 0) + 1\n"
+        "        return self.seen[index] * self.weights[index]\ndata = Rows()",
+        "data.weights[1] += 1; step = data[1]",
+    ),
+    "a dataset's open shard": (
+        "class Rows:\n    def __init__(self): self.file = self.number = None; self.reads = 0\n"
+        "    def __getitem__(self, index):\n        self.reads += 1\n        if self.number != index:\n"
+        "            self.file, self.number = open(__file__), index\n"
+        "        return self.reads + self.file.tell()\ndata = Rows()",
+        "step = data[1]",
     ),
     "class": ("class Clock:\n    ticks = 0", "Clock.ticks += 1; step = Clock.ticks"),
     "another module": ("", "helper.sizes.append(1); step = helper.count() + len(helper.sizes)"),
@@ -188,9 +213,53 @@ if epoch == 1:
 
 
 @pytest.mark.extended
-def test_loaders_datasets_and_estimators_continue_without_their_caches(make_site):
+def test_loaders_datasets_and_estimators_continue_without_what_reading_has_opened(make_site):
     site = site_of(make_site, source_of(DATASET, CURRICULUM))
     np.testing.assert_allclose(with_restart(site), alone(site), rtol=1e-5)
+
+
+LIBRARIES = {
+    "pandas": (
+        "import pandas as pd; table = pd.DataFrame({'x': [1.0, 2], 'name': ['a', 'b']})",
+        "table.loc[1, 'x'] *= 2; table.loc[0, 'name'] += 'a'; step = table.x[1] + len(table.name[0])",
+    ),
+    "polars": (
+        "import polars as pl; table = pl.DataFrame({'x': [1.0, 2]})",
+        "table[1, 'x'] = 2 * table[1, 'x']; step = table[1, 'x']",
+    ),
+    "scipy": (
+        "import scipy.sparse; table = scipy.sparse.lil_array((3, 3))",
+        "table[1, 2] += 1; step = table[1, 2]",
+    ),
+    "warm start": (
+        "from sklearn.ensemble import GradientBoostingRegressor as Trees\n"
+        "trees = Trees(n_estimators=0, warm_start=True)",
+        "trees.n_estimators += 1; trees.random_state = 0; step = trees.fit(rows[:, :1], rows[:, 3]).predict([[0]])",
+    ),
+    "a write through data": (
+        "import torch; table = torch.nn.Parameter(torch.ones(300_000), False)",
+        "table.data[1001:1003] *= -1; step = float(table[1001])",
+    ),
+}
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("case", LIBRARIES)
+def test_a_librarys_object_that_changes_in_place_continues(make_site, case):
+    site = site_of(make_site, source_of(*LIBRARIES[case]))
+    np.testing.assert_allclose(with_restart(site), alone(site), rtol=1e-5)
+
+
+@pytest.mark.parametrize(
+    ("before", "inside"),
+    [
+        ("flags = bytearray(3)", "flags[0] += 1; step = flags[0]"),
+        ("class Row: n = 0\nseen = {Row()}", "for row in seen: row.n += 1; step = row.n"),
+    ],
+    ids=["bytes", "set"],
+)
+def test_a_change_in_place_that_cannot_be_restored_is_refused(make_site, before, inside):
+    assert PROBLEMS["state"] in site_of(make_site, source_of(before, inside)).failure(arrays=START)
 
 
 def test_a_value_that_cannot_be_stored_is_refused_if_a_later_epoch_reads_it(make_site):
@@ -198,20 +267,104 @@ def test_a_value_that_cannot_be_stored_is_refused_if_a_later_epoch_reads_it(make
     assert PROBLEMS["state"] in site.failure(arrays=START)
 
 
-@pytest.mark.parametrize("has_records", [False, True])
-def test_stored_records_never_replace_those_of_changed_files(make_site, has_records):
-    site = site_of(make_site, source_of("v = np.zeros(2)", f"v += 1; {'rows = rows[::-1]; ' * has_records}step = v"))
+def after_other_files(make_site, before, inside):
+    """Return a site whose table has lost its first row after round 1, and that round's model."""
+    site = site_of(make_site, source_of(f"v = np.zeros(2); {before}", f"v += 1; {inside}"))
     model, _ = train(site, START, 1)
-    path = site.data / "table.npy"
+    np.save(site.data / "table.npy", np.load(site.data / "table.npy")[1:])
+    return site, model
 
-    os.utime(path)
-    touched, warnings = train(site, model, 2)
-    assert ((touched["w"] - model["w"]).tolist(), warnings) == ([2, 2], ())
 
-    np.save(path, np.load(path)[:-1])
-    changed, warnings = train(site, touched, 3)
-    expected = ([1, 1], (trainer.DROPPED_VARIABLES,)) if has_records else ([3, 3], ())
-    assert ((changed["w"] - touched["w"]).tolist(), warnings) == expected
+SHUFFLES = {
+    "none": "pass",
+    "anew": "rows = rows[::-1]; ones = ones[::-1]",
+    "in place": "rows[:] = rows[::-1].copy()",
+    "list": "order.reverse()",
+}
+
+
+@pytest.mark.parametrize("case", SHUFFLES)
+def test_other_files_replace_shuffled_records_and_the_rest_continues(make_site, case):
+    before = "ones = np.ones(50); order = list(range(len(rows))); losses = []"
+    inside = f"losses.append(0.5); {SHUFFLES[case]}; step = v + [len(rows) + len(order), len(losses)]"
+    site, model = after_other_files(make_site, before, inside)
+    trained, warnings = train(site, model, 2)
+    expected = [2 + 2 * len(np.load(site.data / "table.npy")), 4]
+    assert ((trained["w"] - model["w"]).tolist(), warnings) == (expected, ())
+
+
+RECORDS = {
+    "changed records": ("", "rows[:, 0] += 1"),
+    "a value for each record": ("weights = np.ones(len(rows))", "weights[epoch] = 0"),
+    "a cache": ("cache = {}", "cache.setdefault('rows', rows.copy())"),
+    "a pool": ("pool = list(range(len(rows)))", "pool.pop()"),
+    "a dataset's cache": (
+        "pass\nclass Rows:\n    def __init__(self): self.labels = {}\n"
+        "    def __getitem__(self, index): return self.labels.setdefault(index, 1)\ndata = Rows()",
+        "data[0]",
+    ),
+}
+
+
+@pytest.mark.parametrize("case", RECORDS)
+def test_a_state_that_may_hold_records_refuses_other_files(make_site, case):
+    before, inside = RECORDS[case]
+    site, model = after_other_files(make_site, before or "pass", f"{inside}; step = v")
+    assert PROBLEMS["records"] in site.ask(Train(), model, number=2).failure.reason
+
+
+def test_a_shuffle_outlasts_files_that_were_only_touched(make_site):
+    site = site_of(make_site, source_of("", "rows = np.roll(rows, 1, 0); step = rows[0, :2]"))
+    model = START
+    for number in range(1, 5):
+        os.utime(site.data / "table.npy")
+        model, _ = train(site, model, number)
+    np.testing.assert_allclose(model["w"], alone(site), rtol=1e-5)
+
+
+GRADIENT = "def gradient(w): return rows[:, :2].T @ (rows[:, :2] @ w - rows[:, 3]) / len(rows)\n"
+COPIES = {
+    "list": (
+        "own = [0.25, 0.5]",
+        "own = [float(a - 0.1 * b) for a, b in zip(own, gradient(model['w']))]\nmodel['w'][:] = own",
+    ),
+    "logarithm": (
+        "log = np.log(model['w'])",
+        "for _ in range(3):\n    log -= 0.1 * gradient(model['w'])\n    model['w'] = np.exp(log)",
+    ),
+    "written first": (
+        "half = model['w'] / 2",
+        "model['w'][:] = 2 * half\nhalf -= 0.05 * gradient(model['w'])\nmodel['w'][:] = 2 * half",
+    ),
+    "never read": ("half = model['w'] / 2", "half -= 0.05 * gradient(2 * half); model['w'] = 2 * half"),
+}
+NO_COPIES = {
+    "momentum": ("v = np.zeros(2)", "v = 0.9 * v + gradient(model['w'])\nw = model['w']; model['w'] = w - 0.1 * v"),
+    "signs": ("v = np.zeros(2)", "v = 0.9 * v + gradient(model['w'])\nmodel['w'] = -0.1 * np.sign(v) + model['w']"),
+    "solved outright": (
+        "losses = []",
+        "model['w'] = np.linalg.lstsq(rows[:, :2], rows[:, 3] + epoch, None)[0]; losses.append(0.5)",
+    ),
+    "converging helper": (
+        "v = np.zeros(2)\ndef descend(w, target):\n    for _ in range(300):\n"
+        "        v[:] = 0.5 * v + gradient(w - target); w = w - 0.2 * v\n    return w",
+        "model['w'] = descend(model['w'], epoch)",
+    ),
+}
+
+
+@pytest.mark.parametrize("case", COPIES)
+def test_a_model_that_is_computed_from_other_variables_is_refused(make_site, case):
+    before, inside = COPIES[case]
+    site = site_of(make_site, source_of(GRADIENT + before, f"{inside}\nstep = 0"))
+    assert PROBLEMS["model_copy"] in site.failure(arrays=START)
+
+
+@pytest.mark.parametrize("case", NO_COPIES)
+def test_a_model_that_is_assigned_passes_its_trial_and_trains_as_alone(make_site, case):
+    before, inside = NO_COPIES[case]
+    site = site_of(make_site, source_of(GRADIENT + before, f"{inside}\nstep = 0"))
+    np.testing.assert_allclose(with_restart(site), alone(site), rtol=1e-5)
 
 
 MASTERS = {

@@ -209,7 +209,7 @@ class Fit(abc.ABC):
             self.after_restoring()
         elif order.state:
             is_within_pass = bool(memory.progress_of(order.state)["used"] or position.streams)
-            stored = self._memory.load(order.state, is_within_pass=is_within_pass)
+            stored = self._memory.load(order.state, is_within_pass=is_within_pass, data=order.header["data"])
             self.after_restoring()
             self.position.load_state_dict(stored)
         self.has_started = True
@@ -234,8 +234,9 @@ class Fit(abc.ABC):
         self._done = self._target
         api.report(**self.training_metrics())
         progress = {"done": self._done, "epoch": self.epoch, "used": self.position.used, "key": self._setup_key.hex()}
+        data = self._order.header["data"]
         self._session.finish_training(
-            self._order, self._memory, lambda: self._memory.dump(progress, self.position.state_dict())
+            self._order, self._memory, lambda: self._memory.dump(progress, self.position.state_dict(), data=data)
         )
         self._order = self._await_training()
         if not self._order.is_held:

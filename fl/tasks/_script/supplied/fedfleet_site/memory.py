@@ -4,7 +4,7 @@ Each rank has a part ``own``. The part ``common`` has the optimisers of a model 
 rank 0 sends it. A part consists of the blocks of ``storing``, and ``own`` also has ``progress``, as JSON.
 
 The changes of unlisted objects come last, because they may be records, such as an array that the loop has shuffled. If
-the site's files have changed, they are applied only where the script has built the same values as before.
+the site's files have changed, ``records`` decides about them.
 """
 
 from __future__ import annotations
@@ -12,11 +12,11 @@ from __future__ import annotations
 import json
 from typing import Any, Container, Iterable, Mapping
 
-from . import api, optimisers, parts, position, resources, storing
+from . import api, optimisers, parts, position, records, resources, storing
 from .connection import Outgoing
 from .objects import Objects
 
-FORMAT = 2
+FORMAT = 3
 _COMMON = "optimiser"
 """Starts the names of the roots in the part ``common``."""
 
@@ -58,7 +58,8 @@ class Memory:
         self._kept = list(kept)
         self._rewinds = rewinds
         self._unlisted: Mapping[str, Any] = {}
-        self.has_dropped_unlisted = False
+        self._records: records.Records | None = None
+        self._opened: list[str] = []
         self.steps = optimisers.Steps(weights)
         self.find(steppers, roots, opaque)
         self._untrained = self.objects
@@ -71,10 +72,20 @@ class Memory:
         named = {f"{_COMMON if self._is_common(it) else 'stepper'} {index}": it for index, it in enumerate(steppers)}
         self.objects = objects_of(self._weights, {**named, **roots}, opaque, kept=self._kept, rewinds=self._rewinds)
 
-    def add_unlisted(self, roots: Mapping[str, Any]) -> None:
-        """Add roots that may reach records."""
+    def add_unlisted(self, roots: Mapping[str, Any], examples: int) -> None:
+        """Add roots that may reach the records, of which there are so many."""
         self._unlisted = roots
         self.objects.add_unlisted(roots, position.streamed())
+        self._records = records.Records(self.objects, self._weights, examples)
+
+    def open(self, paths: Iterable[str]) -> None:
+        """Watch each item of some bulks, from now on and in each process that continues this state."""
+        for path in paths:
+            if path not in self._opened:
+                self._opened.append(path)
+                self.objects.open(path)
+                if self._records:
+                    self._records.note()
 
     def _is_common(self, stepper: Any) -> bool:
         if not parts.is_optimiser(stepper) or hasattr(stepper, "process_group"):
@@ -107,7 +118,7 @@ class Memory:
         """Whether the round has advanced an iterator that a new process would start again."""
         return any(position.progress_of(iterator) != progress for iterator, progress in self._iterators)
 
-    def dump(self, progress: Mapping[str, Any], extra: Any = None, *, data: str | None = None) -> dict[str, Outgoing]:
+    def dump(self, progress: Mapping[str, Any], extra: Any, *, data: str | None) -> dict[str, Outgoing]:
         """Return this rank's blocks. ``data`` identifies the version of the site's files."""
         changes = self.objects.changes(self._untrained)
         for key in self.steps.spent() & self.objects.paths.keys():
@@ -115,37 +126,31 @@ class Memory:
         common = {path: changes.pop(path) for path in list(changes) if path.startswith(_COMMON)}
         rank, size = resources.rank_and_size()
         unlisted = {path: changes.pop(path) for path in list(changes) if path in self.objects.unlisted}
-        slots = {path: _slots_in(change) for path, change in unlisted.items()}
         paths = {**self.objects.paths, **{id(array): name for name, array in _arrays_of(self._weights).items()}}
-        listed = changes, extra, data, slots, self.objects.origin(slots)
+        listed = changes, extra, data, self._records.terms(unlisted) if self._records else {}
         stored = {"own": storing.dump([listed, unlisted], paths)}
-        text = json.dumps({**progress, "format": FORMAT, "ranks": size})
+        text = json.dumps({**progress, "format": FORMAT, "ranks": size, "opened": self._opened})
         stored["own"]["progress"] = storing.bytes_block(text.encode())
         if rank == 0:
             stored["common"] = storing.dump([common], paths)
         return {f"{part}/{name}": block for part, blocks in stored.items() for name, block in blocks.items()}
 
-    def load(self, state: dict[str, api.Block], *, is_within_pass: bool, data: str | None = None) -> Any:
+    def load(self, state: dict[str, api.Block], *, is_within_pass: bool, data: str | None) -> Any:
         """Apply the blocks of ``dump`` to untrained objects, and return its ``extra``."""
         is_resized = progress_of(state)["ranks"] != resources.rank_and_size()[1]
         if is_resized and (is_within_pass or any(map(api.is_sharded, self._weights.arrays().values()))):
             raise api.UsageError("resized")
+        self.open(progress_of(state)["opened"])
         device = resources.torch_device(self._weights)
         values = {**self.objects.values, **_arrays_of(self._weights)}
         common = storing.loader(below("common", state), values, device)()
         load_own = storing.loader(below("own", state), values, device)
-        changes, extra, earlier_data, slots, origin = load_own()
-        if data == earlier_data or (origin is not None and origin == self.objects.origin(slots)):
-            changes.update(load_own())
-        else:
-            self.has_dropped_unlisted = True
+        changes, extra, earlier_data, terms = load_own()
+        position.Position.has_other_files = data != earlier_data
+        unlisted = load_own()
+        changes.update(self._records.continued(unlisted, terms) if self._records and data != earlier_data else unlisted)
         self.objects.apply({**changes, **common})
         return extra
-
-
-def _slots_in(change: Mapping[str, Any]) -> list[str]:
-    values = change.get("values")
-    return list(values) if isinstance(values, dict) else []
 
 
 def _arrays_of(weights: api.Weights) -> dict[str, Any]:

@@ -9,25 +9,19 @@ from __future__ import annotations
 import abc
 import collections
 import copy
-import math
 import operator
-import zlib
 from array import array as Indices  # noqa: N812
-from typing import Any, Callable, Iterable, Mapping
+from typing import Any, Callable, Container, Iterable, Mapping
 
-from . import api, parts
+from . import api, digests, parts
 
 MAX_ITEMS = 1000
-"""The items of a longer container are data, unless they are layers or parameters. Only the container is watched."""
+"""The items of a longer container are data, unless they are layers or parameters."""
 MAX_NESTED_ITEMS = 20_000
 """The same for a container with so many items in all, as far as its first items show."""
-SAMPLE = 1 << 20
-"""The entries of an array that are compared."""
-SMALL_SAMPLE = 1 << 10
-"""For a parameter, and for each array after the first few large ones."""
 _FEW_ITEMS = 16
 _MAX_DEPTH = 4
-_PLAIN_TYPES = {int, float, str, bool}
+_PLAIN_TYPES = {int, float, str, bool, bytes, type(None)}
 
 Change = Mapping[str, Any]
 
@@ -67,9 +61,18 @@ class Slots(Node):
         read: Returns the values.
         table: Has ``update`` and ``pop``.
         is_rebuilt: Whether a new process has its own form of a value, so that assigning it is no change.
+        lazy: Those that the object fills when it needs them. If one gets something that only this process has, such as
+            an open file, a new process fills them all itself.
     """
 
-    def __init__(self, read: Callable[[], dict[str, Any]], table: Any, is_rebuilt: Callable[[Any], bool]) -> None:
+    def __init__(
+        self,
+        read: Callable[[], dict[str, Any]],
+        table: Any,
+        is_rebuilt: Callable[[Any], bool],
+        lazy: Container[str] = (),
+    ) -> None:
+        self._lazy = lazy
         self._is_rebuilt = is_rebuilt
         self.read = read
         self._table = table
@@ -83,9 +86,10 @@ class Slots(Node):
         now = self.read()
         values = {}
         for name, value in now.items():
-            is_same = _is_same(value, before.get(name, self)) and _is_same(value, self.found.get(name, self))
-            if not (is_same or self._is_rebuilt(value)):
+            if not (_is_same(value, before.get(name, self)) and _is_same(value, self.found.get(name, self))):
                 values[name] = value
+        skipped = self._lazy if any(digests.is_bound(values[name]) for name in values if name in self._lazy) else ()
+        values = {name: value for name, value in values.items() if not (name in skipped or self._is_rebuilt(value))}
         deleted = [name for name in self.found if name not in now]
         return {"values": values, "deleted": deleted} if values or deleted else {}
 
@@ -162,9 +166,13 @@ def selected(table: Mapping[str, Any], names: Iterable[str]) -> dict[str, Any]:
 
 
 class Items(Node):
-    """A dictionary, a list, a set or a deque. A dictionary's keys and values alternate."""
+    """A dictionary, a list, a set or a deque. A dictionary's keys and values alternate.
 
-    def __init__(self, container: Any, *, is_kept: bool) -> None:
+    A lazy one is filled by its owner, and is not stored if that adds something that only this process has.
+    """
+
+    def __init__(self, container: Any, *, is_kept: bool, is_lazy: bool) -> None:
+        self._is_lazy = is_lazy
         self._is_kept = is_kept
         self._container = container
         self.found = self._read()
@@ -176,11 +184,14 @@ class Items(Node):
 
     def children(self) -> Iterable[tuple[str, Any]]:
         if isinstance(self._container, set):  # whose order differs between processes
-            return ()
+            is_plain = set(map(type, self.found)) <= _PLAIN_TYPES
+            return () if is_plain else [("items", Bulk(self.found, is_ordered=False))]
         if not isinstance(self._container, dict):
             return named(self.found, is_kept=self._is_kept)
         keys = self.found[::2]
-        values = named(self.found[1::2], is_kept=self._is_kept)  # all or none
+        values = named(self.found[1::2], is_kept=self._is_kept)
+        if len(values) < len(keys):
+            return values
         return [
             (repr(key) if isinstance(key, (str, int)) else index, value) for key, (index, value) in zip(keys, values)
         ]
@@ -188,13 +199,17 @@ class Items(Node):
     def change(self, since: Any) -> Change:
         now = self._read()
         is_same = since and _are_same(now, since.found) and _are_same(now, self.found)
-        if is_same:
+        if is_same or (self._is_lazy and digests.is_bound(self._first_added(now))):
             return {}
         if len(now) > MAX_ITEMS and isinstance(self._container, list):  # records, which a loop may only shuffle
             positions = {id(item): index for index, item in enumerate(self.found)}
             if all(id(item) in positions for item in now):
                 return {"order": Indices("q", [positions[id(item)] for item in now])}
         return {"items": now}
+
+    def _first_added(self, now: list[Any]) -> Any:
+        known = set(map(id, self.found))
+        return next((item for item in now if id(item) not in known and not parts.is_scalar(item)), None)
 
     def apply(self, change: Change) -> None:
         items = [self.found[index] for index in change["order"]] if "order" in change else change["items"]
@@ -208,7 +223,7 @@ class Items(Node):
             self._container.extend(items)
 
     def rewind(self) -> bool:
-        if self.change(self):
+        if not _are_same(self._read(), self.found):
             self.apply({"items": self.found})
         return True
 
@@ -220,38 +235,47 @@ def _nested_count(value: Any, depth: int = 0) -> float:
     return 1 + len(value) * _nested_count(first, depth + 1)
 
 
+class Bulk:
+    """Items that are too many for a node each, unless their digest shows that training changes them."""
+
+    def __init__(self, items: Any, *, is_ordered: bool = True) -> None:
+        self.items = items
+        self.is_ordered = is_ordered
+
+
 def named(items: Any, *, is_kept: bool) -> list[tuple[str, Any]]:
-    """Return the items of a sequence by name, unless they are data or all are plain values."""
-    is_model = items and (parts.is_module(items[0]) or api.is_instance(items[0], "torch.nn", "Parameter"))
-    is_data = len(items) > MAX_ITEMS or (len(items) > _FEW_ITEMS and _nested_count(items) > MAX_NESTED_ITEMS)
-    if (is_data and not (is_model or is_kept)) or set(map(type, items)) <= _PLAIN_TYPES:
+    """Return the items of a sequence by name, or one ``Bulk`` if they are data. Plain values need no name."""
+    if set(map(type, items)) <= _PLAIN_TYPES:
         return []
+    is_model = parts.is_module(items[0]) or api.is_instance(items[0], "torch.nn", "Parameter")
+    is_data = len(items) > MAX_ITEMS or (len(items) > _FEW_ITEMS and _nested_count(items) > MAX_NESTED_ITEMS)
+    if is_data and not (is_model or is_kept):
+        return [("items", Bulk(items))]
     return [(f"#{index}", item) for index, item in enumerate(items)]
 
 
 class Array(Node):
     """A tensor with its gradient, or an array. The values of a shared one come from the global model instead."""
 
-    def __init__(self, array: Any, *, is_shared: bool, is_kept: bool, is_copied: bool, sample: int) -> None:
+    def __init__(self, array: Any, *, is_shared: bool, is_kept: bool, is_copied: bool, compares: bool) -> None:
         self.array = array
-        self.sample = sample
-        self._is_shared = is_shared
+        self._is_constant = is_shared or not (api.is_tensor(array) or array.flags.writeable)
         self._is_kept = is_kept
-        self.digest = None if is_shared or is_kept or not sample else digest_of(array, sample)
-        self._copy = _copy_of(array) if is_copied and not is_shared else None
+        self.digest = digests.of_array(array) if compares and not (is_shared or is_kept) else None
+        self._copy = _copy_of(array) if is_copied and not self._is_constant else None
         self._is_leaf = api.is_tensor(array) and array.is_leaf
         self.requires_grad = self._is_leaf and array.requires_grad
         self._gradient = array.grad if self._is_leaf else None
 
     def children(self) -> Iterable[tuple[str, Any]]:
-        if not api.is_tensor(self.array) and self.array.dtype == object and self.array.size <= MAX_ITEMS:
+        if not api.is_tensor(self.array) and self.array.dtype == object:
             return named(list(self.array.flat), is_kept=self._is_kept)
         return [("mesh", self.array.device_mesh)] if api.is_sharded(self.array) else []
 
     def _has_other_values(self, since: Any) -> bool:
-        if self._is_shared:
+        if self._is_constant:
             return False
-        return self._is_kept or not since or not since.digest == self.digest == digest_of(self.array, self.sample)
+        return self._is_kept or not since or not since.digest == self.digest == digests.of_array(self.array)
 
     def change(self, since: Any) -> Change:
         change = {}
@@ -280,7 +304,7 @@ class Array(Node):
             return True
         if self._copy is not None:
             _assign(self.array, self._copy)
-            self.digest = self.digest and digest_of(self.array, self.sample)
+            self.digest = self.digest and digests.of_array(self.array)
         return self._copy is not None
 
 
@@ -300,25 +324,32 @@ def _assign(array: Any, values: Any) -> None:
         array.data = values.to(array.device, copy=True)
 
 
-def digest_of(array: Any, sample: int = SAMPLE) -> object:
-    """Return a value that changes with an array. A tensor's version misses a write through ``data``."""
-    if not api.is_tensor(array):
-        return array.shape, zlib.crc32(array.flat[:: _stride(array.size, sample)].tobytes())
-    version = None if array.is_inference() else array._version
-    local = array.detach().to_local() if api.is_sharded(array) else array.detach()
-    if type(local).__name__ != "Tensor" or str(local.layout) != "torch.strided" or local.is_meta or local.is_quantized:
-        return array.shape, version
-    count = SMALL_SAMPLE if api.is_instance(array, "torch.nn", "Parameter") else sample
-    entries = api.block_of(local.reshape(-1)[:: _stride(local.numel(), count)])
-    return array.shape, version, zlib.crc32(entries.data)
+class Packed(Node):
+    """A library's object that pickles itself in a way of its own, such as a table of pandas."""
 
+    def __init__(self, value: Any, *, compares: bool) -> None:
+        self._value = value
+        self.digest = self._read() if compares else None
 
-def _stride(size: int, count: int) -> int:
-    """One that shares no factor with the size reaches every column."""
-    stride = 1 + size // count
-    while size and math.gcd(stride, size) > 1:
-        stride += 1
-    return stride
+    def _read(self) -> tuple[int, int]:
+        arguments, state, *items = parts.reduced(self._value) or (None, None)
+        return digests.of((arguments, items)), digests.of(state)
+
+    def change(self, since: Any) -> Change:
+        now = self._read()
+        if since and now == since.digest == self.digest:
+            return {}
+        if self.digest and now[0] == self.digest[0] and hasattr(self._value, "__setstate__"):
+            return {"state": (parts.reduced(self._value) or ())[1]}
+        if now != self.digest:
+            raise api.UsageError("state", f"a {type(self._value).__name__} has changed in place")
+        return {}
+
+    def apply(self, change: Change) -> None:
+        self._value.__setstate__(change["state"])
+
+    def rewind(self) -> bool:
+        return self._read() == self.digest
 
 
 class Stateful(Node):

@@ -11,18 +11,13 @@ import collections.abc
 import functools
 import io
 import types
-import zlib
-from typing import Any, Callable, Iterable, Iterator, Mapping, Tuple
+from typing import Any, Callable, Container, Iterable, Iterator, Mapping, Tuple
 
-from . import api, nodes, parts, variables
-from .nodes import Array, Change, Items, Node, Slots, Stateful
+from . import api, digests, nodes, parts, variables
+from .nodes import Array, Bulk, Change, Items, Node, Packed, Slots, Stateful
 
 COPIED_BYTES = 32 << 20
 """The arrays that ``rewind`` can restore, apart from those in keep."""
-SAMPLED_ENTRIES = 8 * nodes.SAMPLE
-"""Of all arrays together, after which each further one has a small sample."""
-
-_CODE = (type, types.FunctionType, types.BuiltinFunctionType)
 
 Found = Tuple[str, Any, Any]
 """A path, its object, and the nearest object with attributes that contains it."""
@@ -37,7 +32,7 @@ class Objects:
         opaque: Objects whose content does not count, by name.
         kept: The names of the roots that the script has listed in keep.
         rewinds: Whether to copy what ``rewind`` needs.
-        compares: Whether to digest the arrays, which ``changes`` needs.
+        compares: Whether to take the digests that ``changes`` needs.
 
     Attributes:
         paths: By ``id``.
@@ -45,6 +40,7 @@ class Objects:
         nodes: The mutable objects, by path.
         iterators: The iterators, whose position cannot be stored.
         unlisted: The paths of the nodes that only unlisted roots reach.
+        read_into: The paths of the datasets that reading changes, and of the containers that it fills.
     """
 
     def __init__(
@@ -66,7 +62,10 @@ class Objects:
         self._shared = {id(array): array for array in shared}
         self._rewinds = rewinds
         self._bytes_left = COPIED_BYTES
-        self._entries_left = SAMPLED_ENTRIES
+        self._bulks: dict[str, tuple[Bulk, int, bool]] = {}
+        """Each with its digest, and whether it is unlisted."""
+        self._lazy: set[int] = set()
+        self.read_into: set[str] = set()
         self._compares = compares
         self.unlisted: set[str] = set()
         self._is_unlisted = False
@@ -99,42 +98,22 @@ class Objects:
                 raise api.UsageError("changed", path)
             self.nodes[path].apply(change)
 
-    def origin(self, slots: Mapping[str, Iterable[str]]) -> int | None:
-        """Return a digest of what some nodes held when they were found, or ``None`` if a part of that is unknown.
+    def changed_bulks(self) -> list[str]:
+        """Return the paths of the bulks whose items have changed in place."""
+        return [path for path, (bulk, digest, _) in self._bulks.items() if digests.of(bulk.items) != digest]
 
-        Args:
-            slots: By the path of each node, the names that count if it has slots.
-        """
-        waiting = []
-        for path, names in slots.items():
-            node = self.nodes.get(path)
-            if node is None:
-                return None
-            waiting += [node.found.get(name) for name in names] if isinstance(node, Slots) else [self.values[path]]
-        facts = []
-        seen = set()
-        while waiting:
-            value = waiting.pop()
-            node = self._by_identity.get(id(value))
-            if parts.is_scalar(value):
-                facts.append(value)
-            elif id(value) in seen or isinstance(node, Stateful) or isinstance(value, _CODE):
-                continue
-            elif isinstance(node, Array) and parts.size_of(value) < node.sample:
-                facts.append(node.digest)
-            elif isinstance(node, (Items, Slots)):
-                waiting += node.found.values() if isinstance(node, Slots) else node.found
-            elif isinstance(value, tuple):
-                waiting += value
-            else:
-                return None
-            seen.add(id(value))
-        return zlib.crc32(repr(facts).encode())
+    def open(self, path: str) -> None:
+        """Give the items of a bulk their own nodes. They must still be as they were found."""
+        if path in self._bulks:
+            bulk, _, self._is_unlisted = self._bulks.pop(path)
+            if not bulk.is_ordered:
+                raise api.UsageError("state", f"the items of the set {path} change in place")
+            self._walk({f"{path}.#{index}": item for index, item in enumerate(bulk.items)}, ())
 
     def rewind(self) -> bool:
         """Restore all objects as they were found, and return whether that was possible."""
         outcomes = [node.rewind() for node in self.nodes.values()]
-        return all(outcomes)
+        return all(outcomes) and not self.changed_bulks()
 
     def _add(self, path: str, identity: object, node: Node, owner: Any) -> Iterator[Found]:
         if identity not in self._by_identity:
@@ -144,12 +123,15 @@ class Objects:
                 self.unlisted.add(path)
             yield from ((f"{path}.{name}", child, owner) for name, child in node.children())
 
-    def _slots(self, read: Callable[[], dict[str, Any]], table: Any) -> Slots:
+    def _slots(self, read: Callable[[], dict[str, Any]], table: Any, lazy: Container[str] = ()) -> Slots:
         """A library builds its loaders again in a new process, but a loop that has replaced one does not."""
-        return Slots(read, table, parts.is_handle if self._is_unlisted else parts.is_infrastructure)
+        return Slots(read, table, parts.is_handle if self._is_unlisted else parts.is_infrastructure, lazy)
 
     def _visit(self, path: str, value: Any, owner: Any, *, is_kept: bool) -> Iterator[Found]:
         """Record an object, and yield its parts."""
+        if isinstance(value, Bulk):
+            self._bulks[path] = value, digests.of(value.items) if self._compares else 0, self._is_unlisted
+            return
         if isinstance(value, variables.Table):
             yield from self._add(path, path, self._slots(value.read, value), None)
             return
@@ -170,7 +152,10 @@ class Objects:
         elif id(value) in self._shared:
             return
         elif isinstance(value, parts.CONTAINERS):
-            yield from self._add(path, id(value), Items(value, is_kept=is_kept), owner)
+            is_lazy = id(value) in self._lazy
+            if is_lazy and parts.is_dataset(owner):
+                self.read_into.add(path)
+            yield from self._add(path, id(value), Items(value, is_kept=is_kept, is_lazy=is_lazy), owner)
         elif isinstance(value, tuple):
             yield from ((f"{path}.{name}", item, owner) for name, item in nodes.named(value, is_kept=is_kept))
         elif isinstance(value, (types.FunctionType, types.MethodType, functools.partial)):
@@ -186,19 +171,14 @@ class Objects:
         is_copied = self._rewinds and (is_kept or size_bytes <= self._bytes_left)
         if is_copied and not (is_shared or is_kept):
             self._bytes_left -= size_bytes
-        sample = 0
-        if self._compares:
-            sample = nodes.SAMPLE if self._entries_left > 0 else nodes.SMALL_SAMPLE
-        if not (is_shared or is_kept):
-            self._entries_left -= min(sample, parts.size_of(array))
-        return Array(array, is_shared=is_shared, is_kept=is_kept, is_copied=is_copied, sample=sample)
+        return Array(array, is_shared=is_shared, is_kept=is_kept, is_copied=is_copied, compares=self._compares)
 
     def _instance(self, path: str, value: Any, owner: Any, *, is_whole: bool, is_kept: bool) -> Iterator[Found]:
         may_have_accessors = not is_whole and (is_kept or not parts.is_infrastructure(value))
         is_own = (is_kept or self._is_unlisted) and parts.shows_its_state(value)
         accessors = parts.accessors_of(value) if may_have_accessors and not is_own else None
         if accessors:
-            node = Stateful(accessors, is_copied=self._rewinds, known=self._shared)
+            node: Node = Stateful(accessors, is_copied=self._rewinds, known=self._shared)
             yield from self._add(path, id(value), node, value)
             return
         if is_whole:
@@ -206,9 +186,14 @@ class Objects:
         elif self._is_unlisted or is_own or (is_kept and "." in path):  # an entry of keep itself must be known whole
             read = parts.reader_of(value, owner)
         else:
-            read = parts.has_slots(value, owner) and parts.slots_of
+            read = (parts.has_slots(value, owner) or parts.is_plain_library_object(value)) and parts.slots_of
         if read:
-            yield from self._add(path, id(value), self._slots(functools.partial(read, value), vars(value)), value)
+            assigned, filled = parts.lazy_names(value)
+            self._lazy.update(id(part) for name, part in vars(value).items() if name in filled)
+            if assigned and parts.is_dataset(value):
+                self.read_into.add(path)
+            node = self._slots(functools.partial(read, value), vars(value), assigned)
+            yield from self._add(path, id(value), node, value)
             yield f"{path}.__class__", type(value), None
         elif parts.declared_names(type(value)):
             declared = nodes.DeclaredAttributes(value)
@@ -218,6 +203,8 @@ class Objects:
             return
         elif isinstance(value, collections.abc.Iterator):
             self.iterators.append(value)
+        elif parts.is_library_object(value) and parts.reduced(value):
+            yield from self._add(path, id(value), Packed(value, compares=self._compares), None)
 
     def _namespace(self, path: str, value: Any) -> Iterator[Found]:
         """Yield what a class or a module of the project holds."""

@@ -1,7 +1,7 @@
 """Says which parts of a script's object can carry values from one step to the next.
 
-An object is one of four kinds: it has named slots, it has items, it is an array, or it has methods that get and set its
-state. Anything else is opaque: its identity is known, and its content is taken to be constant.
+An object is one of five kinds: it has named slots, it has items, it is an array, it has methods that get and set its
+state, or it pickles itself. Anything else is opaque: its identity is known, and its content belongs to its process.
 """
 
 from __future__ import annotations
@@ -24,10 +24,18 @@ _HANDLES = (
     *("tqdm", "rich", "matplotlib", "tensorboard", "tensorboardX", "torch.utils.tensorboard", "torch.profiler"),
     *("wandb", "mlflow", "comet_ml", "neptune", "clearml", "aim", "dvclive", "codecarbon"),
     *("h5py", "lmdb", "mmap", "sqlite3", "zipfile", "tarfile", "tempfile", "subprocess"),
+    *("PIL.ImageFile", "numpy.lib.npyio"),
 )
 """The modules of output, and of what is open in one process. A new process builds its own objects of these."""
 _DATA = ("torch.utils.data", "datasets")
 """The modules of data, which ``position`` continues."""
+_FRAMEWORKS = (
+    *("torch", "tensorflow", "keras", "tf_keras", "jax", "jaxlib", "numba", "triton", "numpy", "pyarrow", "datasets"),
+    *("transformers", "accelerate", "lightning", "pytorch_lightning", "lightning_fabric", "pathlib", "enum"),
+    *("fedfleet_site", "fedfleet_script"),
+)
+"""The packages whose objects are immutable, or keep compiled code and the state of their process in private."""
+_PICKLING = ("__reduce_ex__", "__reduce__", "__getstate__", "__setstate__")
 _READING = ("__getitem__", "__getitems__", "__iter__")
 
 _T = TypeVar("_T")
@@ -111,7 +119,36 @@ def is_infrastructure(value: Any) -> bool:
 
 def is_handle(value: Any) -> bool:
     """Whether a value writes output, or stands for something that its process has opened."""
-    return _is_from(type(value), _HANDLES)
+    return _is_from(type(value), _HANDLES) or type(value).__name__ == "memmap"
+
+
+def is_generator(value: Any) -> bool:
+    """Whether a value draws random numbers."""
+    return type(value).__name__ in ("Generator", "RandomState", "Random") and bool(accessors_of(value))
+
+
+def is_library_object(value: Any) -> bool:
+    """Whether a value's class is neither the project's nor a framework's, and no handle."""
+    cls = type(value)
+    is_foreign = not (is_own_class(cls) or _is_from(cls, _HANDLES) or isinstance(value, (type, types.ModuleType)))
+    return is_foreign and str(cls.__module__).partition(".")[0] not in _FRAMEWORKS
+
+
+def is_plain_library_object(value: Any) -> bool:
+    """Whether a library's object has all of its state in its attributes, as pickle sees it."""
+    has_own_way = any(name in vars(base) for base in type(value).__mro__[:-1] for name in _PICKLING)
+    is_plain = isinstance(getattr(value, "__dict__", None), dict) and not isinstance(value, collections.abc.Iterator)
+    return is_plain and not has_own_way and is_library_object(value) and not is_infrastructure(value)
+
+
+def reduced(value: Any) -> tuple[Any, ...] | None:
+    """Return the arguments, the state and the items with which pickle would rebuild an object, if it can."""
+    try:
+        parts = value.__reduce_ex__(5)
+    except Exception:  # each library refuses in its own way
+        return None
+    _, arguments, state, items, pairs = (*parts, None, None, None)[:5] if isinstance(parts, tuple) else [None] * 5
+    return arguments, state, list(items or ()), list(pairs or ())
 
 
 def _is_from(cls: type, modules: Iterable[str]) -> bool:
@@ -254,46 +291,59 @@ def reader_of(value: Any, owner: Any) -> Callable[[Any], dict[str, Any]] | None:
         return None
     if is_module(value) or is_stepper(value) or is_layer(value):
         return slots_of
-    if is_infrastructure(value) or any(method.__name__ in _READING for method in own_methods(cls)):
-        return _without_caches
-    is_estimator = any(hasattr(type(it), "partial_fit") for it in (value, owner))  # as scikit-learn's are
-    if is_estimator or has_slots(value, None):
+    if is_dataset(value):
+        return _data_attributes
+    is_estimator = any(hasattr(type(it), name) for it in (value, owner) for name in ("partial_fit", "get_params"))
+    if is_estimator or has_slots(value, None) or is_plain_library_object(value):
         return slots_of
-    return _public_numbers
+    return None if is_library_object(value) and reduced(value) else _public_numbers
 
 
 def _public_numbers(value: Any) -> dict[str, Any]:
-    """A library's other attributes may describe its process."""
+    """A framework's other attributes may describe its process."""
     return {name: part for name, part in vars(value).items() if name[0] != "_" and (is_count(part) or is_array(part))}
 
 
-def _without_caches(data: Any) -> dict[str, Any]:
-    """Return the attributes of a dataset, a sampler or a loader, apart from those that reading fills with records."""
-    cls = type(data)
-    assigned, filled = _written_by_reading(cls)
-    is_next = hasattr(cls, "__next__")  # whose iterators outlast a pass
+def _data_attributes(data: Any) -> dict[str, Any]:
+    """Return the attributes of a dataset, a sampler or a loader, apart from the iterators of one pass."""
+    own = _own_attributes(type(data))
+    is_next = hasattr(type(data), "__next__")  # whose iterators outlast a pass
     return {
         name: part
         for name, part in vars(data).items()
-        if (name[0] != "_" or name in _own_attributes(cls))
-        and (name not in assigned or is_count(part))
-        and not (name in _own_attributes(cls) and isinstance(part, collections.abc.Iterator) and not is_next)
-        and not (name in filled and isinstance(part, CONTAINERS))
+        if (name[0] != "_" or name in own or is_library_object(data))
+        and not (name in own and isinstance(part, collections.abc.Iterator) and not is_next and not is_handle(part))
     }
+
+
+def is_dataset(value: Any) -> bool:
+    """Whether a value is a dataset, a sampler or a loader."""
+    return _is_from(type(value), _DATA) or any(method.__name__ in _READING for method in own_methods(type(value)))
+
+
+def lazy_names(value: Any) -> tuple[Container[str], Container[str]]:
+    """Return the attributes that an object may assign when it is used, and those to which it may add."""
+    if is_library_object(value):
+        private = {name for name in (*vars(value), *_library_attributes(type(value))) if name[0] == "_"}
+        return private, private
+    return _written_by_reading(type(value))
 
 
 @_by_class
 def _written_by_reading(cls: type) -> tuple[set[str], set[str]]:
-    """Return the attributes that reading an item assigns, and those to which reading may add."""
+    """Return the attributes that reading an item assigns, apart from counters, and those to which it may add."""
     methods = own_methods(cls)
     reading = [method for method in methods if method.__name__ in _READING]
     filled: set[str] = set()
     for method in reading:  # which grows by the methods that these call
         named = names_in(method.__code__, ("LOAD_ATTR", "LOAD_METHOD"))
         reading += [it for it in methods if it.__name__ in named and it not in reading]
-        if names_in(method.__code__, ("STORE_SUBSCR",)) or "setdefault" in named:
+        if names_in(method.__code__, ("STORE_SUBSCR",)) or {"setdefault", "append"} & set(named):
             filled.update(named)
-    return assigned_by(method for method in reading if method.__name__ != "__iter__"), filled
+    steps = (list(dis.get_instructions(method)) for method in reading if method.__name__ != "__iter__")
+    pairs = (pair for instructions in steps for pair in zip(instructions, instructions[1:]))  # noqa: RUF007
+    stores = (store for before, store in pairs if before.opname not in ("SWAP", "ROT_TWO"))  # as in +=
+    return {store.argval for store in stores if store.opname == "STORE_ATTR"}, filled
 
 
 def is_layer(value: Any) -> bool:
@@ -302,11 +352,13 @@ def is_layer(value: Any) -> bool:
 
 
 def slots_of(value: Any) -> dict[str, Any]:
-    """Return the attributes that count. A library's private ones do not, in a layer: they are caches and hooks."""
+    """Return the attributes that count. A framework's private ones do not, in a layer: they are caches and hooks."""
     attributes = vars(value)
     if not (is_module(value) or is_layer(value)):
         return dict(attributes)
-    own = _own_attributes(type(value))
+    own = _own_attributes(type(value)) | {
+        name for name in _library_attributes(type(value)) if name in attributes and is_value(attributes[name])
+    }
     if is_layer(value):
         return {name: part for name, part in attributes.items() if name in own or (name[0] != "_" and is_count(part))}
     return {
@@ -319,3 +371,9 @@ def slots_of(value: Any) -> dict[str, Any]:
 @_by_class
 def _own_attributes(cls: type) -> set[str]:
     return assigned_by(own_methods(cls))
+
+
+@_by_class
+def _library_attributes(cls: type) -> set[str]:
+    bases = (base for base in cls.__mro__ if str(base.__module__).partition(".")[0] not in _FRAMEWORKS)
+    return assigned_by(method for base in bases for method in methods_of(base))

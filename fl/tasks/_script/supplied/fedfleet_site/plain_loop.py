@@ -10,7 +10,7 @@ import types
 import weakref
 from typing import Any, Callable, Iterator, Mapping
 
-from . import api, followers, memory, optimisers, parts, position, upgrade, variables
+from . import api, first_step, followers, memory, optimisers, parts, position, upgrade, variables
 from .session import Order, Session, claim_loop
 
 
@@ -87,6 +87,7 @@ class _Loop:
         caller: types.FrameType,
     ) -> None:
         self._session = Session(weights, examples, evaluate, has_keep=bool(kept or position.streams))
+        self._examples = examples
         self._kept = kept
         self._evaluate = evaluate
         self._first_epoch = first_epoch
@@ -122,7 +123,7 @@ class _Loop:
 
     def _find_variables(self, frame: types.FrameType) -> None:
         roots: dict[str, Any] = {f"loop {index}": table for index, table in enumerate(variables.carried(frame))}
-        self._memory.add_unlisted({**roots, "evaluate": self._evaluate})
+        self._memory.add_unlisted({**roots, "evaluate": self._evaluate}, self._examples)
         iterators = self._memory.objects.iterators
         iterators[:] = [it for it in iterators if not position.contains(it, self)]
         if _is_paired(self):
@@ -130,6 +131,11 @@ class _Loop:
         weights = self._session.weights
         self._built_followers = followers.among(self._memory.objects, weights, doubtful=weights.shared)
         self._followers = self._built_followers
+        steppers = filter(parts.is_optimiser, self._memory.steppers)
+        has_optimiser = any(
+            set(map(id, optimisers.tensors_of(it))) & set(map(id, weights.arrays().values())) for it in steppers
+        )
+        self._trial = None if has_optimiser else first_step.Trial(self._session)
 
     def _run(self) -> Iterator[int]:
         session = self._session
@@ -152,12 +158,19 @@ class _Loop:
             session.start_training(order, self._memory, self._candidates)
             self._is_untrained = False
             first = self._first_epoch + order.header["earlier_epochs"]
-            yield from range(first, first + order.header["settings"]["epochs"])
+            epochs = range(first, first + order.header["settings"]["epochs"])
+            if self._trial and order.header["settings"]["round"] <= 1:
+                yield from self._trial.first_epoch(order, first, self._followed_names)
+                epochs = epochs[1:]
+            yield from epochs
             self._followers = followers.among(self._memory.present(), session.weights, doubtful=blank)
             missed = unfollowed & {follower.key for follower in self._followers}
             if missed:
                 session.start_again(missed)
             self._finish(order, unkept)
+
+    def _followed_names(self) -> set[str]:
+        return {it.name for it in followers.among(self._memory.present(), self._session.weights, doubtful=())}
 
     def _restore(self, order: Order) -> None:
         """Make this process equal to a new one that has received the same order."""
@@ -170,7 +183,7 @@ class _Loop:
         elif order.state:
             self._first_epoch = memory.progress_of(order.state)["first_epoch"]
             stored = self._memory.load(order.state, is_within_pass=bool(position.streams), data=order.header["data"])
-            self._followers = [*stored, *self._built_followers] if self._memory.has_dropped_unlisted else stored
+            self._followers = stored
 
     def _unkept(self, order: Order) -> list[tuple[weakref.ref[Any], object]]:
         """Return the optimisers and schedulers whose steps would be lost, each with its progress."""
@@ -192,8 +205,6 @@ class _Loop:
         visible = self._variables.visible()
         if any(visible.get(name) is not self._session.weights.model for name in self._model_names):
             facts["has_written"] = False
-        facts["has_dropped_variables"] = self._memory.has_dropped_unlisted
-        self._memory.has_dropped_unlisted = False
         progress = {"first_epoch": self._first_epoch}
         blocks = functools.partial(self._memory.dump, progress, self._followers, data=order.header["data"])
         self._session.finish_training(order, self._memory, blocks, **facts)

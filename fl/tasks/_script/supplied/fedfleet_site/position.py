@@ -15,14 +15,12 @@ import io
 import itertools
 import operator
 import types
-from typing import Any, Callable, Iterable, Iterator
+from typing import Any, Callable, Iterable, Iterator, NamedTuple
 
-from . import api, parts, seeds
-from .nodes import digest_of
+from . import api, digests, parts, seeds
 
 _MAX_DEPTH = 6
 _MAX_PARTS = 100
-_SAMPLE = 100_000
 
 streams: list[Stream] = []
 """Those that the script has created before its loop."""
@@ -58,18 +56,17 @@ def _attributes(part: Any) -> dict[str, Any]:
 
 
 def _summary(part: Any, value: Any) -> Any:
-    """Return a number itself, a digest for an array or a list of numbers in the project's own class, and else None."""
+    """Return a number itself, a digest for any other value in the project's own class, and else None."""
     if parts.is_count(value):
         return value
-    if not parts.own_methods(type(part)) or type(value).__name__ == "memmap":
-        return None
-    if isinstance(value, list) and value and parts.is_count(value[0]) and parts.is_count(value[-1]):
-        return len(value), hash(tuple(filter(parts.is_count, value[:: 1 + len(value) // _SAMPLE])))
-    return digest_of(value) if parts.is_array(value) and str(value.dtype) != "object" else None
+    is_own = parts.own_methods(type(part)) and parts.is_value(value) and not parts.is_handle(value)
+    return (digests.of(value),) if is_own else None
 
 
-def _is_generator(part: Any) -> bool:
-    return type(part).__name__ in ("Generator", "RandomState", "Random") and bool(parts.accessors_of(part))
+class _Changed(NamedTuple):
+    origin: Any
+    value: Any
+    is_shuffle: bool
 
 
 class Position:
@@ -80,11 +77,15 @@ class Position:
         may_pause: Whether a round can end within a pass.
     """
 
+    has_other_files = False
+    """Whether the site's files have changed since the state that this process loads."""
+
     def __init__(self, name: str, *, may_pause: bool) -> None:
         self._name = name
         self._may_pause = may_pause
         self._data: Any = None
         self._built: dict[str, Any] = {}
+        self._unordered: dict[str, object] = {}
         self._lengths: list[int] = []
         self._key = b""
         self._at_start: dict[str, Any] = {}
@@ -99,6 +100,7 @@ class Position:
             for name, value in _attributes(part).items():
                 if f"{path}.{name}" not in self._built:
                     self._built[f"{path}.{name}"] = _summary(part, value)
+                    self._unordered[f"{path}.{name}"] = digests.unordered(value)
 
     def open(self, start: Callable[[], Iterator[Any]]) -> Iterator[Any]:
         """Start a pass, or continue the one that was restored."""
@@ -135,29 +137,44 @@ class Position:
             earlier = self._lengths[:-1] if self.used else self._lengths
             for length, source in itertools.product(earlier, sources):
                 collections.deque(itertools.islice(source, length), maxlen=0)
+        self._restore_inner_state()
+
+    def _restore_inner_state(self) -> None:
+        """With other files, the rules are those of ``records``: no shuffle continues unless all can."""
+        stored = {key: it for key, it in self._at_start.items() if isinstance(it, _Changed)}
+        unmet = {key for key, it in stored.items() if it.origin != self._built.get(key)}
+        for key, changed in stored.items():
+            if self.has_other_files and not (changed.is_shuffle or parts.is_scalar(changed.value)):
+                raise api.UsageError("records", self._name + key)
+        starts_again = any(stored[key].is_shuffle for key in unmet)
         for path, part in _parts_of(self._data):
-            if _is_generator(part) and path in self._at_start:
+            if parts.is_generator(part) and path in self._at_start:
                 parts.accessors_of(part).set(self._at_start[path])  # type: ignore[union-attr]
             for name in _attributes(part):
-                built = self._built.get(f"{path}.{name}")
-                if built is None:
-                    continue
-                origin, value = self._at_start.get(f"{path}.{name}", (None, None))
-                if origin == built:  # or else the site's data has changed since
-                    vars(part)[name] = copy.deepcopy(value)
-                elif parts.is_count(built):
-                    vars(part)[name] = built
+                key = f"{path}.{name}"
+                if key in stored and key not in unmet and not (starts_again and stored[key].is_shuffle):
+                    vars(part)[name] = copy.deepcopy(stored[key].value)
+                elif parts.is_count(self._built.get(key)):
+                    vars(part)[name] = self._built[key]
 
     def _inner_state(self) -> dict[str, Any]:
-        """Return the data's generators, and its numbers and arrays that have changed, each with what it was."""
+        """Return the data's generators, and its values that have changed, unless only this process can have them."""
         state: dict[str, Any] = {}
         for path, part in _parts_of(self._data):
-            if _is_generator(part):
+            if parts.is_generator(part):
                 state[path] = parts.accessors_of(part).get()  # type: ignore[union-attr]
-            for name, value in _attributes(part).items():
+            attributes = _attributes(part)
+            assigned, filled = parts.lazy_names(part) if attributes else ((), ())
+            has_opened = any(digests.is_bound(value) for name, value in attributes.items() if name in assigned)
+            for name, value in attributes.items():
                 built = self._built.get(f"{path}.{name}")
-                if built is not None and _summary(part, value) not in (built, None):
-                    state[f"{path}.{name}"] = built, copy.deepcopy(value)
+                if built is None or (has_opened and name in assigned) or _summary(part, value) in (built, None):
+                    continue
+                if not (name in filled and digests.is_bound(value)):
+                    before = self._unordered[f"{path}.{name}"]
+                    is_shuffle = before is not None and before == digests.unordered(value)
+                    kept = copy.deepcopy(value) if self._may_pause else value
+                    state[f"{path}.{name}"] = _Changed(built, kept, is_shuffle)
         return state
 
 

@@ -14,6 +14,8 @@ from .connection import Connection, Outgoing
 
 _TRIED = "tried"
 """The finding that the optimisers have no copy of the weights."""
+_CHANGING = "changing "
+"""Starts the finding that training changes the items of a bulk."""
 
 
 class Order(NamedTuple):
@@ -128,6 +130,7 @@ class Session:
         """Check what can be known before the first step. ``candidates`` are further objects that may take steps."""
         if order.header["settings"]["round"] <= 1 and _TRIED not in order.header["findings"]:
             self._try_for_copies([*state.steppers, *candidates])
+        state.open(text[len(_CHANGING) :] for text in order.header["findings"] if text.startswith(_CHANGING))
         facts = {"kind": "starting", "state_bytes": optimisers.state_bytes(state.steppers), **self._gpu(order)}
         self._connection.send(facts)
         state.begin()
@@ -152,6 +155,9 @@ class Session:
     ) -> None:
         """Send the trained model, and the ``blocks`` of the state if the site stores any."""
         models.reshard(self.weights)
+        changing = state.objects.changed_bulks() if order.header["stores_state"] else []
+        if changing:
+            self.start_again(_CHANGING + path for path in changing)
         result = {
             "metrics": api.run.metrics,
             "has_changed_counter": models.has_changed_counter(self.weights, self._counters),
