@@ -169,6 +169,43 @@ def test_a_stream_continues_in_new_processes_and_repeats_a_round_exactly(make_si
     np.testing.assert_equal(repeated.arrays["seen"], seen[-1])
 
 
+CURRICULUM = """\
+import numpy as np
+from fedfleet_script import rounds, stream
+
+class Scale:
+    def __init__(self, factor):
+        self.factor = factor
+    def __call__(self, number):
+        return self.factor * number
+
+class Rows:
+    def __init__(self):
+        self.seen, self.is_hard, self.transform = {}, False, Scale(1)
+    def __iter__(self):
+        for number in range(3):
+            self.seen[number] = self.seen.get(number, 0) + 1
+            yield self.transform(self.seen[number]) + 100 * self.is_hard
+
+model = {"sum": np.zeros(1)}
+data = Rows()
+batches = stream(data)
+for epoch in rounds(model, examples=3, alone=5):
+    model["sum"] += next(batches) + next(batches)
+    if epoch == WHEN:
+        data.is_hard, data.transform = True, Scale(10)
+print("finished", *model["sum"])
+"""
+
+
+@pytest.mark.parametrize("epoch", [0, 1, 2])
+def test_what_changes_inside_a_streams_data_continues(make_site, epoch):
+    site = make_site(CURRICULUM.replace("WHEN", str(epoch)), may_stay=False, num_rounds=5)
+    start = {"sum": np.zeros(1, np.float32)}
+    total = sum(site.succeed(Train(), start, number=number).arrays["sum"][0] for number in range(1, 6))
+    assert total == float(by_hand(site).split("finished")[1])
+
+
 STOPPING = """
 from transformers import TrainerCallback
 class Stopping(TrainerCallback):

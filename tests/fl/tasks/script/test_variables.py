@@ -199,8 +199,8 @@ class Rows(torch.utils.data.Dataset):
         return len(rows)
     def __getitem__(self, index):
         self.file = self.file or (line for line in "abc")
-        self.cache[index] = lambda: rows[index, :2]
-        return self.cache[index]() * (1 + self.is_doubled)
+        self.cache[index] = rows[index, :2]
+        return self.cache[index] * (1 + self.is_doubled)
 data = Rows()
 loader = torch.utils.data.DataLoader(data, 2, shuffle=True, generator=torch.Generator().manual_seed(1))
 estimator = SGDRegressor(shuffle=False)"""

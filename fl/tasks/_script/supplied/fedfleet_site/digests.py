@@ -101,10 +101,10 @@ class _Describer(pickle.Pickler):
 
     def _content(self, value: Any) -> Any:
         if isinstance(value, _CONSTANT) or parts.is_module(value) or parts.is_layer(value) or parts.is_stepper(value):
-            self.is_bound |= "<" in getattr(value, "__qualname__", "")  # a lambda, or defined in a function
-            return None
-        reduced = None if parts.is_handle(value) or parts.is_array(value) else parts.reduced(value)
-        if reduced is None:
-            self.is_bound |= parts.is_handle(value) or not parts.is_array(value)
-            return repr(of_array(value)) if parts.is_array(value) else None
+            line = value.__code__.co_firstlineno if isinstance(value, types.FunctionType) else 0
+            return getattr(value if isinstance(value, _CONSTANT) else type(value), "__name__", ""), line
+        if parts.is_array(value) and not parts.is_handle(value):
+            return repr(of_array(value))
+        reduced = None if parts.is_handle(value) else parts.reduced(value)
+        self.is_bound |= reduced is None
         return reduced

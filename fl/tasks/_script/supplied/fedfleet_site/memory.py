@@ -14,6 +14,7 @@ from typing import Any, Container, Iterable, Mapping
 
 from . import api, optimisers, parts, position, records, resources, storing
 from .connection import Outgoing
+from .contents import Contents
 from .objects import Objects
 
 FORMAT = 3
@@ -146,7 +147,7 @@ class Memory:
         common = storing.loader(below("common", state), values, device)()
         load_own = storing.loader(below("own", state), values, device)
         changes, extra, earlier_data, terms = load_own()
-        position.Position.has_other_files = data != earlier_data
+        Contents.has_other_files = data != earlier_data
         unlisted = load_own()
         changes.update(self._records.continued(unlisted, terms) if self._records and data != earlier_data else unlisted)
         self.objects.apply({**changes, **common})

@@ -199,7 +199,7 @@ class Items(Node):
     def change(self, since: Any) -> Change:
         now = self._read()
         is_same = since and _are_same(now, since.found) and _are_same(now, self.found)
-        if is_same or (self._is_lazy and digests.is_bound(self._first_added(now))):
+        if is_same or (self._is_lazy and digests.is_bound(self._last_added(now))):
             return {}
         if len(now) > MAX_ITEMS and isinstance(self._container, list):  # records, which a loop may only shuffle
             positions = {id(item): index for index, item in enumerate(self.found)}
@@ -207,9 +207,9 @@ class Items(Node):
                 return {"order": Indices("q", [positions[id(item)] for item in now])}
         return {"items": now}
 
-    def _first_added(self, now: list[Any]) -> Any:
+    def _last_added(self, now: list[Any]) -> Any:
         known = set(map(id, self.found))
-        return next((item for item in now if id(item) not in known and not parts.is_scalar(item)), None)
+        return next((item for item in now[::-1] if id(item) not in known and not parts.is_scalar(item)), None)
 
     def apply(self, change: Change) -> None:
         items = [self.found[index] for index in change["order"]] if "order" in change else change["items"]

@@ -9,64 +9,23 @@ from __future__ import annotations
 
 import collections
 import collections.abc
-import copy
 import gc
 import io
 import itertools
 import operator
 import types
-from typing import Any, Callable, Iterable, Iterator, NamedTuple
+from typing import Any, Callable, Iterable, Iterator
 
-from . import api, digests, parts, seeds
-
-_MAX_DEPTH = 6
-_MAX_PARTS = 100
+from . import api, seeds
+from .contents import MAX_DEPTH, MAX_PARTS, Contents, parts_of
 
 streams: list[Stream] = []
 """Those that the script has created before its loop."""
 
 
-def _parts_of(data: Any, path: str = "", depth: int = 0, seen: set[int] | None = None) -> Iterator[tuple[str, Any]]:
-    """Yield a loader, and its samplers, datasets, generators and iterators."""
-    seen = set() if seen is None else seen
-    is_code = isinstance(data, (type, types.ModuleType, types.FunctionType))
-    if depth > _MAX_DEPTH or id(data) in seen or is_code or parts.is_scalar(data) or parts.is_array(data):
-        return
-    seen.add(id(data))
-    yield path, data
-    children: Iterable[tuple[Any, Any]] = ()
-    if isinstance(data, (list, tuple)):
-        children = enumerate(data) if len(data) <= _MAX_PARTS else ()
-    elif not (parts.is_module(data) or parts.is_layer(data) or isinstance(data, collections.abc.Iterator)):
-        children = _attributes(data).items()
-    for name, child in children:
-        yield from _parts_of(child, f"{path}.{name}", depth + 1, seen)
-
-
 def streamed() -> dict[str, Any]:
     """Return the parts of the streams' data by name, which their positions restore."""
-    return {f"stream {index} data{path}": part for index, it in enumerate(streams) for path, part in _parts_of(it.data)}
-
-
-def _attributes(part: Any) -> dict[str, Any]:
-    """A library's private attributes belong to its process, as a loader's workers do."""
-    is_own = bool(parts.own_methods(type(part)))
-    attributes = getattr(part, "__dict__", {}).items()
-    return {name: value for name, value in attributes if (is_own or name[0] != "_") and name != "gradient_state"}
-
-
-def _summary(part: Any, value: Any) -> Any:
-    """Return a number itself, a digest for any other value in the project's own class, and else None."""
-    if parts.is_count(value):
-        return value
-    is_own = parts.own_methods(type(part)) and parts.is_value(value) and not parts.is_handle(value)
-    return (digests.of(value),) if is_own else None
-
-
-class _Changed(NamedTuple):
-    origin: Any
-    value: Any
-    is_shuffle: bool
+    return {f"stream {index} data{path}": part for index, it in enumerate(streams) for path, part in parts_of(it.data)}
 
 
 class Position:
@@ -77,15 +36,11 @@ class Position:
         may_pause: Whether a round can end within a pass.
     """
 
-    has_other_files = False
-    """Whether the site's files have changed since the state that this process loads."""
-
     def __init__(self, name: str, *, may_pause: bool) -> None:
         self._name = name
         self._may_pause = may_pause
         self._data: Any = None
-        self._built: dict[str, Any] = {}
-        self._unordered: dict[str, object] = {}
+        self._contents = Contents(name)
         self._lengths: list[int] = []
         self._key = b""
         self._at_start: dict[str, Any] = {}
@@ -96,24 +51,25 @@ class Position:
     def watch(self, data: Any) -> None:
         """Name the data, before it is read. A library that builds its loader again calls this again."""
         self._data = data
-        for path, part in _parts_of(data):
-            for name, value in _attributes(part).items():
-                if f"{path}.{name}" not in self._built:
-                    self._built[f"{path}.{name}"] = _summary(part, value)
-                    self._unordered[f"{path}.{name}"] = digests.unordered(value)
+        self._contents.watch(data)
 
     def open(self, start: Callable[[], Iterator[Any]]) -> Iterator[Any]:
         """Start a pass, or continue the one that was restored."""
         skipped = self.used
         if not skipped:
             self._key = seeds.new_key(self._name, len(self._lengths))
-            self._at_start = self._inner_state() if self._may_pause else {}
+            self._at_start = self._contents.read(is_copied=True) if self._may_pause else {}
             self._lengths.append(0)
         self._lengths[-1] = 0
-        restart_workers(part for _, part in _parts_of(self._data))
+        if skipped:
+            present = self._contents.read(is_copied=False)
+            self._contents.restore(self._at_start)
+        restart_workers(part for _, part in parts_of(self._data))
         self.generators = seeds.OwnGenerators(self._key) if self._may_pause else None
         batches = self._counted(self.generators.reading(start) if self.generators else start())
         collections.deque(itertools.islice(batches, skipped), maxlen=0)
+        if skipped:
+            self._contents.restore(present)  # the loop may have changed the data within the pass
         return batches
 
     def _counted(self, batches: Iterator[Any]) -> Iterator[Any]:
@@ -123,59 +79,23 @@ class Position:
 
     def state_dict(self) -> dict[str, Any]:
         """Return what ``load_state_dict`` needs."""
-        inner = self._at_start if self.used else self._inner_state()
-        return {"used": self.used, "lengths": list(self._lengths), "key": self._key, "inner": inner}
+        present = self._contents.read(is_copied=False)
+        inner = self._at_start if self.used else present
+        return {"used": self.used, "lengths": list(self._lengths), "key": self._key, "inner": inner, "present": present}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Prepare data that this process has not read yet, so that ``open`` continues."""
         self.used = state["used"]
         self._lengths = list(state["lengths"])
         self._key = state["key"]
-        self._at_start = state["inner"]
-        if any(isinstance(part, collections.abc.Iterator) for _, part in _parts_of(self._data)):
+        if any(isinstance(part, collections.abc.Iterator) for _, part in parts_of(self._data)):
             sources = self._data if isinstance(self._data, list) else [self._data]
             earlier = self._lengths[:-1] if self.used else self._lengths
             for length, source in itertools.product(earlier, sources):
                 collections.deque(itertools.islice(source, length), maxlen=0)
-        self._restore_inner_state()
-
-    def _restore_inner_state(self) -> None:
-        """With other files, the rules are those of ``records``: no shuffle continues unless all can."""
-        stored = {key: it for key, it in self._at_start.items() if isinstance(it, _Changed)}
-        unmet = {key for key, it in stored.items() if it.origin != self._built.get(key)}
-        for key, changed in stored.items():
-            if self.has_other_files and not (changed.is_shuffle or parts.is_scalar(changed.value)):
-                raise api.UsageError("records", self._name + key)
-        starts_again = any(stored[key].is_shuffle for key in unmet)
-        for path, part in _parts_of(self._data):
-            if parts.is_generator(part) and path in self._at_start:
-                parts.accessors_of(part).set(self._at_start[path])  # type: ignore[union-attr]
-            for name in _attributes(part):
-                key = f"{path}.{name}"
-                if key in stored and key not in unmet and not (starts_again and stored[key].is_shuffle):
-                    vars(part)[name] = copy.deepcopy(stored[key].value)
-                elif parts.is_count(self._built.get(key)):
-                    vars(part)[name] = self._built[key]
-
-    def _inner_state(self) -> dict[str, Any]:
-        """Return the data's generators, and its values that have changed, unless only this process can have them."""
-        state: dict[str, Any] = {}
-        for path, part in _parts_of(self._data):
-            if parts.is_generator(part):
-                state[path] = parts.accessors_of(part).get()  # type: ignore[union-attr]
-            attributes = _attributes(part)
-            assigned, filled = parts.lazy_names(part) if attributes else ((), ())
-            has_opened = any(digests.is_bound(value) for name, value in attributes.items() if name in assigned)
-            for name, value in attributes.items():
-                built = self._built.get(f"{path}.{name}")
-                if built is None or (has_opened and name in assigned) or _summary(part, value) in (built, None):
-                    continue
-                if not (name in filled and digests.is_bound(value)):
-                    before = self._unordered[f"{path}.{name}"]
-                    is_shuffle = before is not None and before == digests.unordered(value)
-                    kept = copy.deepcopy(value) if self._may_pause else value
-                    state[f"{path}.{name}"] = _Changed(built, kept, is_shuffle)
-        return state
+        self._at_start = self._contents.continued(state["inner"])
+        self._contents.restore(self._contents.continued(state["present"]))
+        self._contents.restore_generators(self._at_start)
 
 
 def _rest(batches: Iterator[Any]) -> Iterator[Any]:
@@ -263,14 +183,14 @@ class Stream:
 def _held_by(iterator: Any) -> list[Any]:
     values = gc.get_referents(iterator)
     for holder in [value for value in values if isinstance(value, (types.FrameType, tuple))]:
-        values += gc.get_referents(holder)[:_MAX_PARTS]
+        values += gc.get_referents(holder)[:MAX_PARTS]
     return [*values, *getattr(iterator, "__dict__", {}).values()]
 
 
 def contains(iterator: Any, other: Any, depth: int = 0) -> bool:
     """Whether an iterator is another one, or takes its items from it."""
     inner = (value for value in _held_by(iterator) if isinstance(value, collections.abc.Iterator))
-    return iterator is other or (depth < _MAX_DEPTH and any(contains(value, other, depth + 1) for value in inner))
+    return iterator is other or (depth < MAX_DEPTH and any(contains(value, other, depth + 1) for value in inner))
 
 
 def progress_of(iterator: Any, depth: int = 0) -> object:
@@ -284,7 +204,7 @@ def progress_of(iterator: Any, depth: int = 0) -> object:
         return repr(iterator)
     values = _held_by(iterator)
     inner = [value for value in values if isinstance(value, collections.abc.Iterator) and not isinstance(value, Stream)]
-    nested = [progress_of(value, depth + 1) for value in inner] if depth < _MAX_DEPTH else []
+    nested = [progress_of(value, depth + 1) for value in inner] if depth < MAX_DEPTH else []
     is_builtin = type(iterator).__module__ == "builtins"
     hint = operator.length_hint(iterator) if is_builtin else 0
     return hint, {value for value in values if type(value) is int}, set(map(repr, nested))

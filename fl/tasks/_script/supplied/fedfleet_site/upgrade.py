@@ -54,7 +54,7 @@ def restore_fit(order: Any, adapter: Any) -> None:
         steps = _transformers_steps(adapter, order.header["earlier_epochs"])
         adapter.trainer.state.global_step = adapter.trainer._globalstep_last_logged = steps
         used = progress_of_fit(order, adapter)["used"]
-        adapter.position.load_state_dict({"used": used, "lengths": [0], "key": b"", "inner": {}})
+        adapter.position.load_state_dict({"used": used, "lengths": [0], "key": b"", "inner": {}, "present": {}})
     elif hasattr(adapter, "counters"):
         _restore_lightning(order, adapter)
 

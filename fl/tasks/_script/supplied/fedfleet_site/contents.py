@@ -1,0 +1,160 @@
+"""What changes inside a loader that a ``Position`` continues: in its samplers, datasets and generators."""
+
+from __future__ import annotations
+
+import collections.abc
+import copy
+import types
+from typing import Any, Iterable, Iterator, Mapping, NamedTuple
+
+from . import api, digests, parts
+
+MAX_DEPTH = 6
+MAX_PARTS = 100
+
+
+def parts_of(data: Any, path: str = "", depth: int = 0, seen: set[int] | None = None) -> Iterator[tuple[str, Any]]:
+    """Yield a loader, and its samplers, datasets, generators and iterators."""
+    seen = set() if seen is None else seen
+    is_code = isinstance(data, (type, types.ModuleType, types.FunctionType))
+    if depth > MAX_DEPTH or id(data) in seen or is_code or parts.is_scalar(data) or parts.is_array(data):
+        return
+    seen.add(id(data))
+    yield path, data
+    children: Iterable[tuple[Any, Any]] = ()
+    if isinstance(data, (list, tuple)):
+        children = enumerate(data) if len(data) <= MAX_PARTS else ()
+    elif not (parts.is_module(data) or parts.is_layer(data) or isinstance(data, collections.abc.Iterator)):
+        children = _attributes(data).items()
+    for name, child in children:
+        yield from parts_of(child, f"{path}.{name}", depth + 1, seen)
+
+
+def _attributes(part: Any) -> dict[str, Any]:
+    """A library's private attributes belong to its process, as a loader's workers do."""
+    is_own = bool(parts.own_methods(type(part)))
+    attributes = getattr(part, "__dict__", {}).items()
+    return {name: value for name, value in attributes if (is_own or name[0] != "_") and name != "gradient_state"}
+
+
+class _Built:
+    """An attribute of a part of the data, as the script has built it."""
+
+    def __init__(self, value: Any) -> None:
+        self.value = value
+        self._objects = _objects_in(value)
+        self.origin = None if self._objects else digests.of(value)
+        self._unordered = digests.unordered(value)
+
+    def differs_from(self, value: Any) -> bool:
+        """Objects are parts of their own, so only others in their place count, unless they are equal."""
+        objects = _objects_in(value)
+        if not (objects or self._objects):
+            return digests.of(value) != self.origin
+        is_same = list(map(id, objects)) == list(map(id, self._objects))
+        return not is_same and digests.of(objects) != digests.of(self._objects)
+
+    def is_shuffled_in(self, value: Any) -> bool:
+        return self._unordered is not None and self._unordered == digests.unordered(value)
+
+
+def _objects_in(value: Any) -> list[Any]:
+    items = list(value) if isinstance(value, (list, tuple)) and len(value) <= MAX_PARTS else [value]
+    return [] if all(map(parts.is_value, items)) else items
+
+
+def _watched(part: Any) -> dict[str, Any]:
+    """Return the attributes that last: those of a dataset or the project's class, and the numbers of any other part."""
+    is_whole = parts.own_methods(type(part)) or api.is_instance(part, "torch.utils.data", "Dataset")
+    return {
+        name: value
+        for name, value in _attributes(part).items()
+        if parts.is_count(value)
+        or (is_whole and not (parts.is_handle(value) or isinstance(value, collections.abc.Iterator)))
+    }
+
+
+def _copied(value: Any, with_arrays: bool) -> Any:
+    """Copy containers, which would otherwise be stored as their paths, but no object to which the script may refer."""
+    if isinstance(value, dict):
+        copied = copy.copy(value)
+        copied.update({key: _copied(it, with_arrays) for key, it in value.items() if not parts.is_scalar(it)})
+        return copied
+    if type(value) in (list, tuple):
+        return type(value)(_copied(item, with_arrays) for item in value)
+    if parts.is_array(value) and with_arrays:
+        return value.detach().clone() if api.is_tensor(value) else value.copy()
+    return copy.copy(value) if isinstance(value, parts.CONTAINERS) else value
+
+
+class _Changed(NamedTuple):
+    origin: Any
+    value: Any
+    is_shuffle: bool
+
+
+class Contents:
+    """The attributes and generators of some data. A state has them by path; ``name`` is for messages."""
+
+    has_other_files = False
+    """Whether the site's files have changed since the state that this process loads."""
+
+    def __init__(self, name: str) -> None:
+        self._name = name
+        self._data: Any = None
+        self._built: dict[str, _Built] = {}
+
+    def watch(self, data: Any) -> None:
+        """As for ``Position``."""
+        self._data = data
+        for path, part in parts_of(data):
+            for name, value in _watched(part).items():
+                if f"{path}.{name}" not in self._built:
+                    self._built[f"{path}.{name}"] = _Built(value)
+
+    def read(self, *, is_copied: bool) -> dict[str, Any]:
+        """Return the generators, and the values that have changed, unless only this process can have them."""
+        state: dict[str, Any] = {}
+        for path, part in parts_of(self._data):
+            if parts.is_generator(part):
+                state[path] = parts.accessors_of(part).get()  # type: ignore[union-attr]
+            attributes = _attributes(part)
+            assigned, filled = parts.lazy_names(part) if attributes else ((), ())
+            has_opened = any(digests.is_bound(value) for name, value in attributes.items() if name in assigned)
+            for name, value in _watched(part).items():
+                built = self._built.get(f"{path}.{name}")
+                if built is None or (has_opened and name in assigned) or not built.differs_from(value):
+                    continue
+                if not (name in filled and digests.is_bound(value)):
+                    kept = _copied(value, is_copied)
+                    state[f"{path}.{name}"] = _Changed(built.origin, kept, built.is_shuffled_in(value))
+        return state
+
+    def continued(self, state: dict[str, Any]) -> dict[str, Any]:
+        """Return what holds for the site's present files, by the rules of ``records``."""
+        changes = {key: it for key, it in state.items() if isinstance(it, _Changed) and self.has_other_files}
+        for key, changed in changes.items():
+            if not (changed.is_shuffle or parts.is_scalar(changed.value)):
+                raise api.UsageError("records", self._name + key)
+        unmet = {key for key, it in changes.items() if key not in self._built or it.origin != self._built[key].origin}
+        if any(changes[key].is_shuffle for key in unmet):
+            unmet |= {key for key, it in changes.items() if it.is_shuffle}
+        return {key: it for key, it in state.items() if key not in unmet}
+
+    def restore(self, state: Mapping[str, Any]) -> None:
+        """Assign the attributes that differ from a state. An open pass may refer to the others."""
+        for path, part in parts_of(self._data):
+            for name, value in _watched(part).items():
+                built = self._built.get(f"{path}.{name}")
+                changed = state.get(f"{path}.{name}")
+                if isinstance(changed, _Changed):
+                    if digests.of(value) != digests.of(changed.value):
+                        vars(part)[name] = _copied(changed.value, True)
+                elif built and built.differs_from(value):
+                    vars(part)[name] = built.value
+
+    def restore_generators(self, state: Mapping[str, Any]) -> None:
+        """Set the generators."""
+        for path, part in parts_of(self._data):
+            if parts.is_generator(part) and path in state:
+                parts.accessors_of(part).set(state[path])  # type: ignore[union-attr]
