@@ -102,6 +102,10 @@ CASES = {
         "        return self.reads + self.file.tell()\ndata = Rows()",
         "step = data[1]",
     ),
+    "an attribute that each epoch assigns first": (
+        "class Run: batches = None\nrun = Run()",
+        "run.batches = (row for row in rows); step = next(run.batches)[:2]",
+    ),
     "class": ("class Clock:\n    ticks = 0", "Clock.ticks += 1; step = Clock.ticks"),
     "another module": ("", "helper.sizes.append(1); step = helper.count() + len(helper.sizes)"),
     "decorated function": (
@@ -260,6 +264,13 @@ def test_a_librarys_object_that_changes_in_place_continues(make_site, case):
 )
 def test_a_change_in_place_that_cannot_be_restored_is_refused(make_site, before, inside):
     assert PROBLEMS["state"] in site_of(make_site, source_of(before, inside)).failure(arrays=START)
+
+
+def test_an_attribute_that_could_not_be_stored_is_refused_when_it_is_used(make_site):
+    inside = "if not epoch:\n    run.batches = [(row for row in rows)]\nstep = len(run.batches)"
+    site = site_of(make_site, source_of("class Run: batches = ()\nrun = Run()", inside), may_stay=False)
+    model, _ = train(site, START, 1)
+    assert PROBLEMS["state"] in site.ask(Train(), model, number=2).failure.reason
 
 
 def test_a_value_that_cannot_be_stored_is_refused_if_a_later_epoch_reads_it(make_site):

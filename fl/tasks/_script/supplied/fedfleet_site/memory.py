@@ -128,6 +128,9 @@ class Memory:
         rank, size = resources.rank_and_size()
         unlisted = {path: changes.pop(path) for path in list(changes) if path in self.objects.unlisted}
         paths = {**self.objects.paths, **{id(array): name for name, array in _arrays_of(self._weights).items()}}
+        for path, change in unlisted.items():
+            if path in self.objects.instances and "values" in change:  # a variable is known to be read again
+                change["values"].update({name: storing.storable(it, paths) for name, it in change["values"].items()})
         listed = changes, extra, data, self._records.terms(unlisted) if self._records else {}
         stored = {"own": storing.dump([listed, unlisted], paths)}
         text = json.dumps({**progress, "format": FORMAT, "ranks": size, "opened": self._opened})

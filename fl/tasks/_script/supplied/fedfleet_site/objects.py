@@ -40,6 +40,7 @@ class Objects:
         nodes: The mutable objects, by path.
         iterators: The iterators, whose position cannot be stored.
         unlisted: The paths of the nodes that only unlisted roots reach.
+        instances: The paths of the nodes that have an object's attributes.
         read_into: The paths of the datasets that reading changes, and of the containers that it fills.
     """
 
@@ -65,6 +66,7 @@ class Objects:
         self._bulks: dict[str, tuple[Bulk, int, bool]] = {}
         """Each with its digest, and whether it is unlisted."""
         self._lazy: set[int] = set()
+        self.instances: set[str] = set()
         self.read_into: set[str] = set()
         self._compares = compares
         self.unlisted: set[str] = set()
@@ -188,6 +190,7 @@ class Objects:
         else:
             read = (parts.has_slots(value, owner) or parts.is_plain_library_object(value)) and parts.slots_of
         if read:
+            self.instances.add(path)
             assigned, filled = parts.lazy_names(value)
             self._lazy.update(id(part) for name, part in vars(value).items() if name in filled)
             if assigned and parts.is_dataset(value):

@@ -10,9 +10,9 @@ import functools
 import io
 import pickle
 import sys
-from typing import Any, Callable, Iterable, Mapping
+from typing import Any, Callable, Iterable, Mapping, NoReturn
 
-from . import api
+from . import api, digests
 from .connection import Outgoing
 
 _PROTOCOL = 4
@@ -34,6 +34,29 @@ def dump(values: Iterable[Any], paths: Mapping[int, str]) -> dict[str, Outgoing]
     except (pickle.PicklingError, TypeError, AttributeError, RuntimeError, ValueError) as err:
         raise api.UsageError("state", str(err)) from None
     return {_PICKLE: bytes_block(file.getvalue()), **pickler.blocks}
+
+
+class _UnstoredError(api.UsageError, AttributeError):
+    pass
+
+
+class Unstored:
+    """Stands in for a value that only an earlier process had. The script may replace it, but not use it."""
+
+    def _refuse(self, *_: object, **__: object) -> NoReturn:
+        raise _UnstoredError("state")
+
+    __getattr__ = __iter__ = __len__ = __getitem__ = __call__ = __enter__ = _refuse
+
+
+def storable(value: Any, paths: Mapping[int, str]) -> Any:
+    """Return a value, or its stand-in if it has something that only this process has, such as a loader's workers."""
+    if id(value) not in paths and not api.is_tensor(value) and digests.is_bound(value):
+        try:
+            dump([value], paths)
+        except api.UsageError:
+            return Unstored()
+    return value
 
 
 def loader(blocks: dict[str, api.Block], values: Mapping[str, Any], device: Any) -> Callable[[], Any]:
