@@ -13,7 +13,8 @@ from tests.support.up import fl
 
 pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
-SECRETS = {"PGPASSWORD": "hunter-1", "TORCH_HUB_TOKEN": "hunter-2", "all_proxy": "http://me:hunter-3@127.0.0.1:9"}
+SECRETS = dict.fromkeys(["PGPASSWORD", "TORCH_HUB_TOKEN", "FLWR_APIKEY", "TF_VAR_database"], "hunter-1")
+SECRETS["all_proxy"] = "http://me:hunter-2@127.0.0.1:9"
 TASK = """
 import os, torch, fl
 

@@ -41,7 +41,7 @@ PROBLEMS = {
     "state": "training leaves a value that cannot be stored, such as a new lambda or iterator; create it beforehand",
     "changed": "the script has other objects than in an earlier round; build the same ones at each start",
     "optimiser_copy": "the optimiser overwrites the global model with its own copy of the weights; use one without",
-    "model_copy": "the loop computes the model from variables of its own; derive these from the model in each epoch",
+    "model_copy": "the loop ignores the global model, and computes it from other variables; start each epoch from it",
     "records": "the site's files have changed, and the script's state may hold the earlier records; restore the files, "
     "start a new run, or have the owner discard that state with fl site state delete",
     "layer_copy": "a layer has its own copy of a tensor that the run has changed; compute from the tensor itself",

@@ -97,7 +97,7 @@ CASES = {
     ),
     "a dataset's open shard": (
         "class Rows:\n    def __init__(self): self.file = self.number = None; self.reads = 0\n"
-        "    def __getitem__(self, index):\n        self.reads += 1\n        if self.number != index:\n"
+        "    def __getitem__(self, index):\n        self.reads = self.reads + 1\n        if self.number != index:\n"
         "            self.file, self.number = open(__file__), index\n"
         "        return self.reads + self.file.tell()\ndata = Rows()",
         "step = data[1]",
@@ -106,6 +106,7 @@ CASES = {
         "class Run: batches = None\nrun = Run()",
         "run.batches = (row for row in rows); step = next(run.batches)[:2]",
     ),
+    "a mask": ("table = np.ma.array(np.arange(1.0, 9), mask=False)", "table[epoch] = np.ma.masked; step = table.sum()"),
     "class": ("class Clock:\n    ticks = 0", "Clock.ticks += 1; step = Clock.ticks"),
     "another module": ("", "helper.sizes.append(1); step = helper.count() + len(helper.sizes)"),
     "decorated function": (
@@ -266,6 +267,28 @@ def test_a_change_in_place_that_cannot_be_restored_is_refused(make_site, before,
     assert PROBLEMS["state"] in site_of(make_site, source_of(before, inside)).failure(arrays=START)
 
 
+ACCELERATED = """\
+import torch
+from accelerate import Accelerator
+accelerator = Accelerator(gradient_accumulation_steps=3)
+net = torch.nn.Linear(2, 1)
+loader = torch.utils.data.DataLoader(torch.tensor(rows[:10]).float(), 2)
+net, optimiser, loader = accelerator.prepare(net, torch.optim.SGD(net.parameters(), 0.1, 0.5), loader)
+torch.nn.init.ones_(net.weight); torch.nn.init.ones_(net.bias)"""
+ACCUMULATING = """\
+for batch in loader:
+    with accelerator.accumulate(net):
+        accelerator.backward((net(batch[:, :2]) - batch[:, 3:]).square().mean())
+        optimiser.step(); optimiser.zero_grad()
+step = net.weight[0].detach().numpy()"""
+
+
+@pytest.mark.extended
+def test_a_loop_with_accelerate_continues(make_site):
+    site = site_of(make_site, source_of(ACCELERATED, ACCUMULATING))
+    np.testing.assert_allclose(with_restart(site), alone(site), rtol=1e-5)
+
+
 def test_an_attribute_that_could_not_be_stored_is_refused_when_it_is_used(make_site):
     inside = "if not epoch:\n    run.batches = [(row for row in rows)]\nstep = len(run.batches)"
     site = site_of(make_site, source_of("class Run: batches = ()\nrun = Run()", inside), may_stay=False)
@@ -308,6 +331,7 @@ RECORDS = {
     "changed records": ("", "rows[:, 0] += 1"),
     "a value for each record": ("weights = np.ones(len(rows))", "weights[epoch] = 0"),
     "a cache": ("cache = {}", "cache.setdefault('rows', rows.copy())"),
+    "a pool that the loop fills": ("pool = []", "pool = pool or list(map(tuple, rows)); pool.pop()"),
     "a pool": ("pool = list(range(len(rows)))", "pool.pop()"),
     "a dataset's cache": (
         "pass\nclass Rows:\n    def __init__(self): self.labels = {}\n"
@@ -347,6 +371,15 @@ COPIES = {
         "half = model['w'] / 2",
         "model['w'][:] = 2 * half\nhalf -= 0.05 * gradient(model['w'])\nmodel['w'][:] = 2 * half",
     ),
+    "labels": (
+        "labels = np.arange(len(rows)) % 2",
+        "model['w'] = np.array([rows[labels == n, 0].mean() for n in (0, 1)])\n"
+        "labels = abs(rows[:, :1] - model['w']).argmin(1)",
+    ),
+    "dual": (
+        "model['w'][:] = 0; dual = np.zeros(len(rows))",
+        "dual += 0.01\nmodel['w'][:] = 0\nfor share, row in zip(dual, rows):\n    model['w'] += share * row[:2]",
+    ),
     "never read": ("half = model['w'] / 2", "half -= 0.05 * gradient(2 * half); model['w'] = 2 * half"),
 }
 NO_COPIES = {
@@ -354,10 +387,19 @@ NO_COPIES = {
     "signs": ("v = np.zeros(2)", "v = 0.9 * v + gradient(model['w'])\nmodel['w'] = -0.1 * np.sign(v) + model['w']"),
     "solved outright": (
         "losses = []",
-        "model['w'] = np.linalg.lstsq(rows[:, :2], rows[:, 3] + epoch, None)[0]; losses.append(0.5)",
+        "model['w'] = np.linalg.lstsq(rows[:, :2], rows[:, 3], None)[0]; losses.append(0.5)",
+    ),
+    "k-means": (
+        "pass",
+        "labels = abs(rows[:, :1] - model['w']).argmin(1)\n"
+        "model['w'] = np.array([rows[labels == n, 0].mean() for n in (0, 1)])",
+    ),
+    "first step discards the start": (
+        "steps = 0",
+        "for row in rows:\n    steps += 1\n    model['w'] = (1 - 1 / steps) * model['w'] + row[:2] * epoch / steps",
     ),
     "converging helper": (
-        "v = np.zeros(2)\ndef descend(w, target):\n    for _ in range(300):\n"
+        "v = np.zeros(2)\ndef descend(w, target):\n    for _ in range(30):\n"
         "        v[:] = 0.5 * v + gradient(w - target); w = w - 0.2 * v\n    return w",
         "model['w'] = descend(model['w'], epoch)",
     ),
@@ -368,14 +410,18 @@ NO_COPIES = {
 def test_a_model_that_is_computed_from_other_variables_is_refused(make_site, case):
     before, inside = COPIES[case]
     site = site_of(make_site, source_of(GRADIENT + before, f"{inside}\nstep = 0"))
-    assert PROBLEMS["model_copy"] in site.failure(arrays=START)
+    model, _ = train(site, START, 1)
+    assert PROBLEMS["model_copy"] in site.ask(Train(), {"w": model["w"] + 0.1}, number=2).failure.reason
 
 
 @pytest.mark.parametrize("case", NO_COPIES)
 def test_a_model_that_is_assigned_passes_its_trial_and_trains_as_alone(make_site, case):
     before, inside = NO_COPIES[case]
     site = site_of(make_site, source_of(GRADIENT + before, f"{inside}\nstep = 0"))
-    np.testing.assert_allclose(with_restart(site), alone(site), rtol=1e-5)
+    model = START
+    for number in range(1, 5):
+        model, _ = train(site, model, number)
+    np.testing.assert_allclose(model["w"], alone(site), rtol=1e-5)
 
 
 MASTERS = {

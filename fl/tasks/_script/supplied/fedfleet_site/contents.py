@@ -7,7 +7,7 @@ import copy
 import types
 from typing import Any, Iterable, Iterator, Mapping, NamedTuple
 
-from . import api, digests, parts
+from . import api, digests, nodes, parts
 
 MAX_DEPTH = 6
 MAX_PARTS = 100
@@ -119,13 +119,13 @@ class Contents:
             if parts.is_generator(part):
                 state[path] = parts.accessors_of(part).get()  # type: ignore[union-attr]
             attributes = _attributes(part)
-            assigned, filled = parts.lazy_names(part) if attributes else ((), ())
-            has_opened = any(digests.is_bound(value) for name, value in attributes.items() if name in assigned)
+            lazy = parts.lazy_names(part) if attributes else parts.Lazy()
+            skipped = nodes.unstored(attributes, lazy)
             for name, value in _watched(part).items():
                 built = self._built.get(f"{path}.{name}")
-                if built is None or (has_opened and name in assigned) or not built.differs_from(value):
+                if built is None or name in skipped or not built.differs_from(value):
                     continue
-                if not (name in filled and digests.is_bound(value)):
+                if not (name in lazy.filled and digests.is_bound(value)):
                     kept = _copied(value, is_copied)
                     state[f"{path}.{name}"] = _Changed(built.origin, kept, built.is_shuffled_in(value))
         return state

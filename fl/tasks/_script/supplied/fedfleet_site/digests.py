@@ -37,7 +37,7 @@ def of_array(array: Any) -> object:
         return array.shape, of(array.tolist())
     if not array.flags.writeable:  # such as sliding windows, which repeat their entries
         array = [owner for owner in owners if parts.is_array(owner) and not api.is_tensor(owner)][-1]
-    digest = 0
+    digest = of(getattr(array, "__dict__", None)) if type(array).__name__ != "ndarray" else 0  # such as a mask
     for chunk in sys.modules["numpy"].nditer(array, ["external_loop", "buffered", "zerosize_ok"], buffersize=_CHUNK):
         digest = zlib.crc32(chunk.tobytes(), digest)
     return owners[0].shape, digest

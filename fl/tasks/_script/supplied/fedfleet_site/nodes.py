@@ -11,7 +11,7 @@ import collections
 import copy
 import operator
 from array import array as Indices  # noqa: N812
-from typing import Any, Callable, Container, Iterable, Mapping
+from typing import Any, Callable, Iterable, Mapping
 
 from . import api, digests, parts
 
@@ -61,8 +61,8 @@ class Slots(Node):
         read: Returns the values.
         table: Has ``update`` and ``pop``.
         is_rebuilt: Whether a new process has its own form of a value, so that assigning it is no change.
-        lazy: Those that the object fills when it needs them. If one gets something that only this process has, such as
-            an open file, a new process fills them all itself.
+        lazy: Those that the object fills when it needs them. What only this process has, such as an open file, a new
+            process opens itself.
     """
 
     def __init__(
@@ -70,7 +70,7 @@ class Slots(Node):
         read: Callable[[], dict[str, Any]],
         table: Any,
         is_rebuilt: Callable[[Any], bool],
-        lazy: Container[str] = (),
+        lazy: parts.Lazy,
     ) -> None:
         self._lazy = lazy
         self._is_rebuilt = is_rebuilt
@@ -88,7 +88,7 @@ class Slots(Node):
         for name, value in now.items():
             if not (_is_same(value, before.get(name, self)) and _is_same(value, self.found.get(name, self))):
                 values[name] = value
-        skipped = self._lazy if any(digests.is_bound(values[name]) for name in values if name in self._lazy) else ()
+        skipped = unstored(values, self._lazy)
         values = {name: value for name, value in values.items() if not (name in skipped or self._is_rebuilt(value))}
         deleted = [name for name in self.found if name not in now]
         return {"values": values, "deleted": deleted} if values or deleted else {}
@@ -101,6 +101,12 @@ class Slots(Node):
     def rewind(self) -> bool:
         self.apply({"values": self.found, "deleted": self.read().keys() - self.found.keys()})
         return True
+
+
+def unstored(values: Mapping[str, Any], lazy: parts.Lazy) -> set[str]:
+    """Return the attributes that have opened something in this process, with their guards."""
+    opened = {name for name, value in values.items() if name in lazy.assigned and digests.is_bound(value)}
+    return opened and opened | {name for name in values if name in lazy.guards}
 
 
 class Cell:

@@ -11,13 +11,15 @@ import collections.abc
 import functools
 import io
 import types
-from typing import Any, Callable, Container, Iterable, Iterator, Mapping, Tuple
+from typing import Any, Callable, Iterable, Iterator, Mapping, Tuple
 
 from . import api, digests, nodes, parts, variables
 from .nodes import Array, Bulk, Change, Items, Node, Packed, Slots, Stateful
 
 COPIED_BYTES = 32 << 20
 """The arrays that ``rewind`` can restore, apart from those in keep."""
+
+_NOT_LAZY = parts.Lazy()
 
 Found = Tuple[str, Any, Any]
 """A path, its object, and the nearest object with attributes that contains it."""
@@ -125,7 +127,7 @@ class Objects:
                 self.unlisted.add(path)
             yield from ((f"{path}.{name}", child, owner) for name, child in node.children())
 
-    def _slots(self, read: Callable[[], dict[str, Any]], table: Any, lazy: Container[str] = ()) -> Slots:
+    def _slots(self, read: Callable[[], dict[str, Any]], table: Any, lazy: parts.Lazy = _NOT_LAZY) -> Slots:
         """A library builds its loaders again in a new process, but a loop that has replaced one does not."""
         return Slots(read, table, parts.is_handle if self._is_unlisted else parts.is_infrastructure, lazy)
 
@@ -191,11 +193,11 @@ class Objects:
             read = (parts.has_slots(value, owner) or parts.is_plain_library_object(value)) and parts.slots_of
         if read:
             self.instances.add(path)
-            assigned, filled = parts.lazy_names(value)
-            self._lazy.update(id(part) for name, part in vars(value).items() if name in filled)
-            if assigned and parts.is_dataset(value):
+            lazy = parts.lazy_names(value)
+            self._lazy.update(id(part) for name, part in vars(value).items() if name in lazy.filled)
+            if lazy.assigned and parts.is_dataset(value):
                 self.read_into.add(path)
-            node = self._slots(functools.partial(read, value), vars(value), assigned)
+            node = self._slots(functools.partial(read, value), vars(value), lazy)
             yield from self._add(path, id(value), node, value)
             yield f"{path}.__class__", type(value), None
         elif parts.declared_names(type(value)):

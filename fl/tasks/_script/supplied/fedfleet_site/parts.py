@@ -167,6 +167,8 @@ def accessors_of(value: Any) -> Accessors | None:
     if is_module(value) or is_stepper(value) or isinstance(value, (type, types.ModuleType)):
         return None
     cls = type(value)
+    if _is_from(cls, _DATA) and not getattr(value, "use_stateful_dataloader", True):  # Accelerate's only pretend
+        return None
     if api.is_keras(value) and hasattr(cls, "apply_gradients"):
         return Accessors(functools.partial(_keras_optimiser_state, value), functools.partial(_set_keras_state, value))
     if hasattr(cls, "assign") and hasattr(cls, "numpy"):
@@ -321,17 +323,25 @@ def is_dataset(value: Any) -> bool:
     return _is_from(type(value), _DATA) or any(method.__name__ in _READING for method in own_methods(type(value)))
 
 
-def lazy_names(value: Any) -> tuple[Container[str], Container[str]]:
-    """Return the attributes that an object may assign when it is used, and those to which it may add."""
+class Lazy(NamedTuple):
+    """The attributes that an object may write when it is used."""
+
+    assigned: Container[str] = ()
+    guards: Container[str] = ()
+    """Those that say what it has opened. If only this process has that, a new one must not get them."""
+    filled: Container[str] = ()
+
+
+def lazy_names(value: Any) -> Lazy:
+    """Return them for a library's object, or for a dataset of the project."""
     if is_library_object(value):
         private = {name for name in (*vars(value), *_library_attributes(type(value))) if name[0] == "_"}
-        return private, private
+        return Lazy(private, private, private)
     return _written_by_reading(type(value))
 
 
 @_by_class
-def _written_by_reading(cls: type) -> tuple[set[str], set[str]]:
-    """Return the attributes that reading an item assigns, apart from counters, and those to which it may add."""
+def _written_by_reading(cls: type) -> Lazy:
     methods = own_methods(cls)
     reading = [method for method in methods if method.__name__ in _READING]
     filled: set[str] = set()
@@ -340,10 +350,26 @@ def _written_by_reading(cls: type) -> tuple[set[str], set[str]]:
         reading += [it for it in methods if it.__name__ in named and it not in reading]
         if names_in(method.__code__, ("STORE_SUBSCR",)) or {"setdefault", "append"} & set(named):
             filled.update(named)
-    steps = (list(dis.get_instructions(method)) for method in reading if method.__name__ != "__iter__")
-    pairs = (pair for instructions in steps for pair in zip(instructions, instructions[1:]))  # noqa: RUF007
-    stores = (store for before, store in pairs if before.opname not in ("SWAP", "ROT_TWO"))  # as in +=
-    return {store.argval for store in stores if store.opname == "STORE_ATTR"}, filled
+    reading = [method for method in reading if method.__name__ != "__iter__"]
+    tested: set[str] = set()
+    counted: set[str] = set()
+    for line in (line for method in reading for line in _lines_of(method.__code__)):
+        loaded, stored = ({it.argval for it in line if it.opname == name} for name in ("LOAD_ATTR", "STORE_ATTR"))
+        counted |= loaded & stored
+        if any("_IF_" in it.opname for it in line):
+            tested |= loaded
+    assigned = assigned_by(reading)
+    return Lazy(assigned, assigned & tested - counted, filled)
+
+
+def _lines_of(code: types.CodeType) -> Iterable[list[dis.Instruction]]:
+    starts = dict(dis.findlinestarts(code))
+    lines: dict[Any, list[dis.Instruction]] = {}
+    number = None
+    for instruction in dis.get_instructions(code):
+        number = starts.get(instruction.offset, number)
+        lines.setdefault(number, []).append(instruction)
+    return lines.values()
 
 
 def is_layer(value: Any) -> bool:

@@ -10,7 +10,7 @@ import types
 import weakref
 from typing import Any, Callable, Iterator, Mapping
 
-from . import api, first_step, followers, memory, optimisers, parts, position, upgrade, variables
+from . import api, followers, memory, optimisers, parts, position, trial, upgrade, variables
 from .session import Order, Session, claim_loop
 
 
@@ -135,13 +135,15 @@ class _Loop:
         has_optimiser = any(
             set(map(id, optimisers.tensors_of(it))) & set(map(id, weights.arrays().values())) for it in steppers
         )
-        self._trial = None if has_optimiser else first_step.Trial(self._session)
+        self._trial = None if has_optimiser else trial.Trial(self._session)
 
     def _run(self) -> Iterator[int]:
         session = self._session
         session.connect()
         while True:
             order = session.next_order()
+            if self._trial:
+                self._trial.prepare(order)
             if not order.is_held:
                 self._restore(order)
             position.restart_workers(self._loaders)
@@ -159,10 +161,7 @@ class _Loop:
             self._is_untrained = False
             first = self._first_epoch + order.header["earlier_epochs"]
             epochs = range(first, first + order.header["settings"]["epochs"])
-            if self._trial and order.header["settings"]["round"] <= 1:
-                yield from self._trial.first_epoch(order, first, self._followed_names)
-                epochs = epochs[1:]
-            yield from epochs
+            yield from self._trial.epochs(order, epochs, self._followed_names) if self._trial else epochs
             self._followers = followers.among(self._memory.present(), session.weights, doubtful=blank)
             missed = unfollowed & {follower.key for follower in self._followers}
             if missed:
@@ -170,7 +169,13 @@ class _Loop:
             self._finish(order, unkept)
 
     def _followed_names(self) -> set[str]:
-        return {it.name for it in followers.among(self._memory.present(), self._session.weights, doubtful=())}
+        """A library's object, such as an estimator, may also train the model's own array."""
+        objects = self._memory.present()
+        weights = self._session.weights
+        owners = (objects.values[path] for path in objects.instances if parts.is_library_object(objects.values[path]))
+        held = {id(part) for owner in owners if not parts.is_module(owner) for part in vars(owner).values()}
+        names = {name for name, array in weights.arrays().items() if id(array) in held}
+        return names | {it.name for it in followers.among(objects, weights, doubtful=())}
 
     def _restore(self, order: Order) -> None:
         """Make this process equal to a new one that has received the same order."""
@@ -178,6 +183,9 @@ class _Loop:
             self._session.start_again()
         self._is_untrained = not order.state
         self._followers = self._built_followers
+        if self._trial:
+            is_stored = order.state and not upgrade.is_needed(order.state)
+            self._trial.past = memory.progress_of(order.state)["trial"] if is_stored else None
         if upgrade.is_needed(order.state):
             self._first_epoch = upgrade.restore_loop(order.state, self._session.weights, self._kept)
         elif order.state:
@@ -205,6 +213,6 @@ class _Loop:
         visible = self._variables.visible()
         if any(visible.get(name) is not self._session.weights.model for name in self._model_names):
             facts["has_written"] = False
-        progress = {"first_epoch": self._first_epoch}
+        progress = {"first_epoch": self._first_epoch, "trial": self._trial and self._trial.past}
         blocks = functools.partial(self._memory.dump, progress, self._followers, data=order.header["data"])
         self._session.finish_training(order, self._memory, blocks, **facts)

@@ -16,7 +16,7 @@ import operator
 import types
 from typing import Any, Callable, Iterable, Iterator
 
-from . import api, seeds
+from . import api, parts, seeds
 from .contents import MAX_DEPTH, MAX_PARTS, Contents, parts_of
 
 streams: list[Stream] = []
@@ -123,8 +123,7 @@ class Stream:
         self._epoch = 0
         self._batches: Iterator[Any] | None = None
         self._saved: Any = None
-        self._is_stateful = hasattr(data, "state_dict") and hasattr(data, "load_state_dict")
-        self._is_stateful &= getattr(data, "use_stateful_dataloader", True)  # Accelerate's loaders only pretend
+        self._is_stateful = hasattr(data, "state_dict") and bool(parts.accessors_of(data))
         if not api.run.has_loop:
             streams.append(self)
 

@@ -9,12 +9,14 @@ from __future__ import annotations
 import math
 import types
 import zlib
-from typing import Any, Dict, Iterator, Mapping, NamedTuple, Optional, Tuple
+from typing import Any, Dict, Mapping, NamedTuple, Optional, Tuple
 
 from . import api, digests, parts
 from .nodes import Array, Change, Items, Packed, Slots, Stateful
 from .objects import Objects
 
+_FEW_ITEMS = 16
+"""A container with more, and with more than one for each epoch or tensor, may be a pool of records."""
 _CODE = (type, types.FunctionType, types.BuiltinFunctionType)
 
 
@@ -37,6 +39,7 @@ class Records:
         self._objects = objects
         self._examples = examples
         self._model_shapes = {tuple(shape) for shape in weights.shapes().values()}
+        self._tensors = len(weights.shared)
         self._unordered: dict[int, object] = {}
         self.note()
 
@@ -79,21 +82,27 @@ class Records:
             return False
         if path in self._objects.read_into:
             return True
-        shapes = (tuple(array.shape) for array in self._arrays_in(value, node, set()))
-        return sum(_product(shape) for shape in shapes if shape and shape not in self._model_shapes) >= self._examples
+        return self._size(value, node, set()) >= self._examples
 
-    def _arrays_in(self, value: Any, node: Any, seen: set[int]) -> Iterator[Any]:
-        """Yield the arrays and tables that are stored with a value. Other objects of the script are only named."""
+    def _size(self, value: Any, node: Any, seen: set[int]) -> float:
+        """Count the entries that are stored with a value and may come from records. Named objects are not stored."""
         is_named = id(value) in self._objects.paths and (seen or isinstance(node, Slots))
-        if parts.is_scalar(value) or is_named or id(value) in seen or isinstance(value, _CODE):
-            return
+        is_foreign = parts.is_stepper(value) or parts.is_handle(value) or isinstance(value, _CODE)
+        if parts.is_scalar(value) or is_named or is_foreign or id(value) in seen:
+            return 0
         seen.add(id(value))
-        if isinstance(getattr(value, "shape", None), tuple):
-            yield value
-        elif not (parts.is_stepper(value) or parts.is_handle(value)):
-            table = value if isinstance(value, dict) else getattr(value, "__dict__", {})
-            for part in value if isinstance(value, (*parts.CONTAINERS[1:], tuple)) else table.values():
-                yield from self._arrays_in(part, node, seen)
+        shape = getattr(value, "shape", None)
+        if isinstance(shape, tuple):
+            return math.prod(length or 0 for length in shape) if shape and shape not in self._model_shapes else 0
+        table = value if isinstance(value, dict) else getattr(value, "__dict__", None)
+        items = list(value if isinstance(value, (*parts.CONTAINERS[1:], tuple)) else (table or {}).values())
+        if not isinstance(value, dict) and all(isinstance(it, float) or getattr(it, "ndim", 1) == 0 for it in items):
+            return len(items)
+        settings = api.run.settings
+        longest_log = max(_FEW_ITEMS, self._tensors, settings["round"] * settings["epochs"])
+        if isinstance(value, (*parts.CONTAINERS, tuple)) and len(items) > longest_log:
+            return math.inf
+        return sum(self._size(item, node, seen) for item in items)
 
     def _origin(self, path: str, name: str | None) -> int | None:
         """Return a digest of what a node or one of its slots held when it was found."""
@@ -119,7 +128,3 @@ class Records:
                 elif own is None:  # such as an item of a bulk, which has not changed
                     facts.append(digests.of(value))
         return zlib.crc32(repr(facts).encode())
-
-
-def _product(shape: tuple[Any, ...]) -> int:
-    return math.prod(length or 0 for length in shape)
