@@ -65,7 +65,7 @@ def test_an_uploaded_app_and_an_evaluation_at_the_centre_run_confined(tmp_path):
 
 
 def test_a_sites_custom_code_is_confined(tmp_path):
-    chosen = "'this and kernel and (forbidden or compilers or grants)'"
+    chosen = "'this and kernel and (forbidden or files_work or grants)'"  # the machine has no compiler
     options = '-q --timeout=0 --basetemp=/tmp/tests -o cache_dir=/tmp/cache --junitxml="$WORK/report.xml"'
     run_in_vm(tmp_path, f"{PYTHON} -m pytest {options} tests/fl/system/test_task_confinement.py -k {chosen}")
     cases = ElementTree.parse(tmp_path / "report.xml").iter("testcase")

@@ -126,9 +126,6 @@ if __name__ == "__main__":
     assert other.buf[0] == 7
     block.unlink()
 
-    pathlib.Path("main.c").write_text("int main(void) { return 3; }")
-    subprocess.run(["gcc", "main.c", "-o", "main"], check=True)
-    assert subprocess.run(["./main"]).returncode == 3
     subprocess.run("echo printed > /dev/stdout", shell=True, check=True)
     for end in (lambda child: child.terminate(), lambda child: os.killpg(child.pid, signal.SIGTERM)):
         child = subprocess.Popen(["sleep", "60"], start_new_session=True)
@@ -152,8 +149,22 @@ if __name__ == "__main__":
 
 
 @pytest.mark.parametrize("kernel", OLDEST_AND_NEWEST)
-def test_processes_compilers_and_files_work(run, kernel):
+def test_processes_and_files_work(run, kernel):
     assert {"printed", "worked"} <= set(run(ORDINARY, kernel=kernel).split())
+
+
+COMPILING = """\
+import pathlib, subprocess
+pathlib.Path("main.c").write_text("int main(void) { return 3; }")
+subprocess.run(["gcc", "main.c", "-o", "main"], check=True)
+assert subprocess.run(["./main"]).returncode == 3
+print("worked")
+"""
+
+
+@pytest.mark.parametrize("kernel", OLDEST_AND_NEWEST)
+def test_a_compiler_works(run, kernel):
+    assert {"printed", "worked"} <= set(run(COMPILING, kernel=kernel).split())
 
 
 LOADER = """\
