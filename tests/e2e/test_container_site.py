@@ -181,7 +181,8 @@ def test_each_kind_of_custom_code_is_confined_in_a_container(engine, tmp_path):
     """Runs the tests of a host with the engine's own seccomp profile, the image's user, and no capabilities."""
     mounts = " ".join(f"-v {path}:{path}:ro" for path in {ROOT, sys.prefix, sys.base_prefix})
     options = "--rm --cap-drop ALL --security-opt no-new-privileges --read-only --tmpfs /tmp:exec --network none"
-    options += " --tmpfs /root:mode=755"  # which may contain the interpreter, and is private in the image
+    (tmp_path / "root").mkdir()
+    options += f" -v {tmp_path}/root:/root"  # which may contain the interpreter, and is private in the image
     tests = "tests/edge/runner/test_confinement.py -k 'forbidden or copies or connection or grants or temporary_files'"
     command = f"--entrypoint {sys.executable} {NEW} -m pytest -q -p no:cacheprovider {tests}"
     done = engine.type(f"{engine.program} run {options} {mounts} -w {ROOT} {command}", cwd=tmp_path)

@@ -4,7 +4,7 @@ A script that computes its model from variables of its own, such as logarithms o
 the other sites. No comparison finds every such form, so a site tries the first epoch of its second round, when the
 state and the weights are no longer blank:
 
-1. If the first step only adds to each tensor, the round just goes on.
+1. If the first step only adds to each tensor, the round just continues.
 2. Otherwise a new process repeats the epoch with the same state, but from the weights that the script has built.
 3. If the epoch ends alike, it never reads the model. That is harmless only if it also ended so in the first round.
 4. If it reads the model, but its first step does not keep the difference, it may be a solver that converges at once.
