@@ -90,7 +90,7 @@ class Slots(Node):
                 values[name] = value
         skipped = unstored(values, self._lazy)
         values = {name: value for name, value in values.items() if not (name in skipped or self._is_rebuilt(value))}
-        deleted = [name for name in self.found if name not in now]
+        deleted = [name for name in self.found if name not in now and name not in self._lazy.assigned]
         return {"values": values, "deleted": deleted} if values or deleted else {}
 
     def apply(self, change: Change) -> None:

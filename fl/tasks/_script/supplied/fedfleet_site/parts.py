@@ -29,6 +29,7 @@ _HANDLES = (
 """The modules of output, and of what is open in one process. A new process builds its own objects of these."""
 _DATA = ("torch.utils.data", "datasets")
 """The modules of data, which ``position`` continues."""
+_WRAPPED_DATA = ("accelerate.data_loader",)
 _FRAMEWORKS = (
     *("torch", "tensorflow", "keras", "tf_keras", "jax", "jaxlib", "numba", "triton", "numpy", "pyarrow", "datasets"),
     *("transformers", "accelerate", "lightning", "pytorch_lightning", "lightning_fabric", "pathlib", "enum"),
@@ -167,7 +168,7 @@ def accessors_of(value: Any) -> Accessors | None:
     if is_module(value) or is_stepper(value) or isinstance(value, (type, types.ModuleType)):
         return None
     cls = type(value)
-    if _is_from(cls, _DATA) and not getattr(value, "use_stateful_dataloader", True):  # Accelerate's only pretend
+    if _is_from(cls, _WRAPPED_DATA) and not getattr(value, "use_stateful_dataloader", True):  # it only pretends
         return None
     if api.is_keras(value) and hasattr(cls, "apply_gradients"):
         return Accessors(functools.partial(_keras_optimiser_state, value), functools.partial(_set_keras_state, value))
@@ -320,7 +321,8 @@ def _data_attributes(data: Any) -> dict[str, Any]:
 
 def is_dataset(value: Any) -> bool:
     """Whether a value is a dataset, a sampler or a loader."""
-    return _is_from(type(value), _DATA) or any(method.__name__ in _READING for method in own_methods(type(value)))
+    cls = type(value)
+    return _is_from(cls, (*_DATA, *_WRAPPED_DATA)) or any(method.__name__ in _READING for method in own_methods(cls))
 
 
 class Lazy(NamedTuple):
