@@ -52,7 +52,7 @@ class Processes:
         if entry is None:
             files = WatchedFiles(data) if data and place.may_stay else None
             entry = _Entry(ScriptProcess(launch, place.log), files)
-            entry.process.data_version = metadata_digest(data) if data else None
+            entry.process.data_version = metadata_digest(data) if data else ""
         with self._lock:
             self._working.add(entry.process)
         stays = False

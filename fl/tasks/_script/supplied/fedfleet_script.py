@@ -42,7 +42,9 @@ PROBLEMS = {
     "changed": "the script has other objects than in an earlier round; build the same ones at each start",
     "optimiser_copy": "the optimiser overwrites the global model with its own copy of the weights; use one without",
     "model_copy": "the loop ignores the global model, and computes it from other variables; start each epoch from it",
-    "records": "the site's files have changed, and the script's state may hold the earlier records; restore the files, "
+    "unlisted": "the loop carries an array that does not follow the global model; compute it from the model in each "
+    "epoch, or list it in keep if it needs no such update, as a momentum does",
+    "records": "the site's files have changed, and the script's state may hold the earlier records; "
     "start a new run, or have the owner discard that state with fl site state delete",
     "layer_copy": "a layer has its own copy of a tensor that the run has changed; compute from the tensor itself",
     "adapted": "a layer has adapted to one site's data, which the run's model would lack; pass its vocabulary or bins",

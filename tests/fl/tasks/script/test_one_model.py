@@ -181,19 +181,22 @@ class Scale:
 
 class Rows:
     def __init__(self):
-        self.seen, self.is_hard, self.transform = {}, False, Scale(1)
+        self.seen, self.is_hard, self.transform, self.weights = {}, False, Scale(1), weights
     def __iter__(self):
         for number in range(3):
             self.seen[number] = self.seen.get(number, 0) + 1
-            yield self.transform(self.seen[number]) + 100 * self.is_hard
+            extra = 100 * self.is_hard + getattr(self, "late", 0)
+            yield self.transform(self.seen[number]) * self.weights[number] + extra
 
 model = {"sum": np.zeros(1)}
+weights = np.ones(3)
 data = Rows()
 batches = stream(data)
-for epoch in rounds(model, examples=3, alone=5):
+for epoch in rounds(model, examples=3, keep=[weights], alone=5):
     model["sum"] += next(batches) + next(batches)
+    weights[epoch % 3] += 1
     if epoch == WHEN:
-        data.is_hard, data.transform = True, Scale(10)
+        data.is_hard, data.transform, data.late = True, Scale(10), 1000
 print("finished", *model["sum"])
 """
 

@@ -123,7 +123,8 @@ CASES = {
 }
 
 
-def source_of(before, inside, *, form="module", epochs=ROUNDS):
+def source_of(before, inside, *, form="module", epochs=ROUNDS, keep=""):
+    epochs = epochs.replace("alone=", f"keep=[{keep}], alone=")
     body = BODY.format(before=before, inside=textwrap.indent(inside, "    "), epochs=epochs)
     return FORMS[form].format(body=body, indented=textwrap.indent(body, "    "))
 
@@ -186,9 +187,8 @@ def test_a_count_beside_the_epochs_is_refused(make_site, epochs):
 
 
 def test_a_long_list_in_keep_is_stored_whole(make_site):
-    epochs = ROUNDS.replace("alone", "keep=[weights], alone")
     source = source_of(
-        "weights = [np.ones(2) for _ in range(1500)]", "weights[7] *= 2; step = weights[7]", epochs=epochs
+        "weights = [np.ones(2) for _ in range(1500)]", "weights[7] *= 2; step = weights[7]", keep="weights"
     )
     site = site_of(make_site, source)
     np.testing.assert_allclose(with_restart(site), alone(site), rtol=1e-5)
@@ -303,7 +303,7 @@ def test_a_value_that_cannot_be_stored_is_refused_if_a_later_epoch_reads_it(make
 
 def after_other_files(make_site, before, inside):
     """Return a site whose table has lost its first row after round 1, and that round's model."""
-    site = site_of(make_site, source_of(f"v = np.zeros(2); {before}", f"v += 1; {inside}"))
+    site = site_of(make_site, source_of(f"v = np.zeros(2); {before}", f"v += 1; {inside}", keep="v"))
     model, _ = train(site, START, 1)
     np.save(site.data / "table.npy", np.load(site.data / "table.npy")[1:])
     return site, model
@@ -332,6 +332,8 @@ RECORDS = {
     "a value for each record": ("weights = np.ones(len(rows))", "weights[epoch] = 0"),
     "a cache": ("cache = {}", "cache.setdefault('rows', rows.copy())"),
     "a pool that the loop fills": ("pool = []", "pool = pool or list(map(tuple, rows)); pool.pop()"),
+    "a few records": ("window = []", "window = window or [(float(a), float(b)) for a, b, *_ in rows[:1]]"),
+    "a small array": ("last = None", "last = rows[0, :2].copy() if last is None else last"),
     "a pool": ("pool = list(range(len(rows)))", "pool.pop()"),
     "a dataset's cache": (
         "pass\nclass Rows:\n    def __init__(self): self.labels = {}\n"
@@ -394,6 +396,11 @@ NO_COPIES = {
         "labels = abs(rows[:, :1] - model['w']).argmin(1)\n"
         "model['w'] = np.array([rows[labels == n, 0].mean() for n in (0, 1)])",
     ),
+    "k-means on a sample": (
+        "random = np.random.default_rng(1); rows[::2, 0] += 50; best = 1.0",
+        "sample = random.permutation(rows)[:20]; best /= 2\nlabels = abs(sample[:, :1] - model['w']).argmin(1)\n"
+        "model['w'] = np.array([sample[labels == n, 0].mean() for n in (0, 1)])",
+    ),
     "first step discards the start": (
         "steps = 0",
         "for row in rows:\n    steps += 1\n    model['w'] = (1 - 1 / steps) * model['w'] + row[:2] * epoch / steps",
@@ -406,10 +413,29 @@ NO_COPIES = {
 }
 
 
-@pytest.mark.parametrize("case", COPIES)
-def test_a_model_that_is_computed_from_other_variables_is_refused(make_site, case):
-    before, inside = COPIES[case]
+STALE = {
+    "average": ("w = model['w'].copy()", "w -= 0.1 * gradient(w)\nmodel['w'] += 0.2 * (w - model['w'])"),
+    "residual": (
+        "residual = rows[:, 3] - rows[:, :2] @ model['w']",
+        "change = 0.01 * rows[:, :2].T @ residual\nmodel['w'] += change\nresidual -= rows[:, :2] @ change",
+    ),
+}
+
+
+@pytest.mark.parametrize("case", [*COPIES, *STALE])
+def test_an_unlisted_array_is_refused_once_the_global_model_is_not_the_sites_own(make_site, case):
+    before, inside = (COPIES | STALE)[case]
     site = site_of(make_site, source_of(GRADIENT + before, f"{inside}\nstep = 0"))
+    model, _ = train(site, START, 1)
+    assert PROBLEMS["unlisted"] in site.ask(Train(), {"w": model["w"] + 0.1}, number=2).failure.reason
+
+
+@pytest.mark.parametrize("case", COPIES)
+def test_a_model_that_is_computed_from_listed_variables_is_refused(make_site, case):
+    before, inside = COPIES[case]
+    inside = inside.replace("own = ", "own[:] = ").replace("labels = ", "labels[:] = ")
+    keep = before.rpartition(";")[2].split()[0]
+    site = site_of(make_site, source_of(GRADIENT + before, f"{inside}\nstep = 0", keep=keep))
     model, _ = train(site, START, 1)
     assert PROBLEMS["model_copy"] in site.ask(Train(), {"w": model["w"] + 0.1}, number=2).failure.reason
 
@@ -476,7 +502,7 @@ def test_a_number_a_transpose_and_a_later_copy_follow_too(make_site, may_stay):
 def test_a_momentum_is_no_copy_although_it_equals_the_model_after_one_step(make_site, may_stay):
     before = "model['w'][:] = 0; momentum = np.zeros(2); last = np.zeros(2); teacher = model['w'].copy()"
     inside = "momentum += 3; last += momentum; step = last - model['w'] + teacher"
-    site = site_of(make_site, source_of(before, inside), may_stay=may_stay)
+    site = site_of(make_site, source_of(before, inside, keep="momentum"), may_stay=may_stay)
     for number in (1, 2, 3):
         model = {"w": np.full(2, 10 * (number - 1), np.float32)}
         assert site.succeed(Train(), model, number=number).arrays["w"].tolist() == [3 * number] * 2

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import mmap
 import pickle
 import sys
@@ -70,6 +71,14 @@ def unordered(value: Any) -> object:
         return unordered(list(value.flat))
     words = value.view(_INTEGERS[value.itemsize]) if value.itemsize in _INTEGERS else value.ravel().view("uint8")
     return value.shape, int(words.sum())
+
+
+def is_shuffle(value: Any, before: object) -> bool:
+    """Whether a value is another order of what had the digest ``before``, or of the numbers from 0."""
+    is_indices = parts.is_array(value) and value.ndim == 1 and "int" in str(value.dtype) and len(value) > 2
+    if is_indices and int(value.max()) == len(value) - 1 and int(value.sum()) == math.comb(len(value), 2):
+        return True
+    return before is not None and before == unordered(value)
 
 
 def of(value: Any) -> int:

@@ -61,6 +61,10 @@ class Memory:
         self._unlisted: Mapping[str, Any] = {}
         self._records: records.Records | None = None
         self._opened: list[str] = []
+        self.copies: dict[int, Any] = {}
+        """The arrays that follow the model, and those that the loop has dropped, by ``id``."""
+        self.carried = records.Carried([], False, 0)
+        """As of the last state that was dumped or loaded."""
         self.steps = optimisers.Steps(weights)
         self.find(steppers, roots, opaque)
         self._untrained = self.objects
@@ -73,11 +77,11 @@ class Memory:
         named = {f"{_COMMON if self._is_common(it) else 'stepper'} {index}": it for index, it in enumerate(steppers)}
         self.objects = objects_of(self._weights, {**named, **roots}, opaque, kept=self._kept, rewinds=self._rewinds)
 
-    def add_unlisted(self, roots: Mapping[str, Any], examples: int) -> None:
-        """Add roots that may reach the records, of which there are so many."""
+    def add_unlisted(self, roots: Mapping[str, Any]) -> None:
+        """Add roots that may reach records."""
         self._unlisted = roots
         self.objects.add_unlisted(roots, position.streamed())
-        self._records = records.Records(self.objects, self._weights, examples)
+        self._records = records.Records(self.objects)
 
     def open(self, paths: Iterable[str]) -> None:
         """Watch each item of some bulks, from now on and in each process that continues this state."""
@@ -120,18 +124,20 @@ class Memory:
         return any(position.progress_of(iterator) != progress for iterator, progress in self._iterators)
 
     def dump(self, progress: Mapping[str, Any], extra: Any, *, data: str | None) -> dict[str, Outgoing]:
-        """Return this rank's blocks. ``data`` identifies the version of the site's files."""
+        """Return this rank's blocks. ``data`` identifies the version of the site's files, unless they are too many."""
         changes = self.objects.changes(self._untrained)
         for key in self.steps.spent() & self.objects.paths.keys():
             changes.get(self.objects.paths[key], {}).pop("gradient", None)  # type: ignore[attr-defined]
         common = {path: changes.pop(path) for path in list(changes) if path.startswith(_COMMON)}
+        if self._records:
+            self.carried = self._records.carried(changes, self.copies)
         rank, size = resources.rank_and_size()
         unlisted = {path: changes.pop(path) for path in list(changes) if path in self.objects.unlisted}
         paths = {**self.objects.paths, **{id(array): name for name, array in _arrays_of(self._weights).items()}}
         for path, change in unlisted.items():
             if path in self.objects.instances and "values" in change:  # a variable is known to be read again
                 change["values"].update({name: storing.storable(it, paths) for name, it in change["values"].items()})
-        listed = changes, extra, data, self._records.terms(unlisted) if self._records else {}
+        listed = changes, extra, data, self._records.terms(unlisted, self.copies) if self._records else {}, self.carried
         stored = {"own": storing.dump([listed, unlisted], paths)}
         text = json.dumps({**progress, "format": FORMAT, "ranks": size, "opened": self._opened})
         stored["own"]["progress"] = storing.bytes_block(text.encode())
@@ -149,11 +155,12 @@ class Memory:
         values = {**self.objects.values, **_arrays_of(self._weights)}
         common = storing.loader(below("common", state), values, device)()
         load_own = storing.loader(below("own", state), values, device)
-        changes, extra, earlier_data, terms = load_own()
+        changes, extra, earlier_data, terms, self.carried = load_own()
         Contents.has_other_files = data != earlier_data
         unlisted = load_own()
-        changes.update(self._records.continued(unlisted, terms) if self._records and data != earlier_data else unlisted)
-        self.objects.apply({**changes, **common})
+        if self._records and (data is None or data != earlier_data):
+            unlisted = self._records.continued(unlisted, terms, have_changed=data != earlier_data)
+        self.objects.apply({**changes, **unlisted, **common})
         return extra
 
 

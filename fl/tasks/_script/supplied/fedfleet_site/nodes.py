@@ -297,7 +297,7 @@ class Array(Node):
 
     def apply(self, change: Change) -> None:
         if "values" in change:
-            _assign(self.array, change["values"])
+            assign(self.array, change["values"])
         if "requires_grad" in change:
             self.array.requires_grad = change["requires_grad"]
         if "gradient" in change:
@@ -309,7 +309,7 @@ class Array(Node):
         if not self._has_other_values(self):
             return True
         if self._copy is not None:
-            _assign(self.array, self._copy)
+            assign(self.array, self._copy)
             self.digest = self.digest and digests.of_array(self.array)
         return self._copy is not None
 
@@ -318,7 +318,8 @@ def _copy_of(array: Any) -> Any:
     return array.detach().clone() if api.is_tensor(array) else array.copy()
 
 
-def _assign(array: Any, values: Any) -> None:
+def assign(array: Any, values: Any) -> None:
+    """Write into an array or a tensor."""
     if not api.is_tensor(array):
         if array.shape != values.shape:
             raise api.UsageError("changed")

@@ -8,7 +8,7 @@ import gc
 import sys
 import types
 import weakref
-from typing import Any, Callable, Iterator, Mapping
+from typing import Any, Callable, Iterable, Iterator, Mapping
 
 from . import api, followers, memory, optimisers, parts, position, trial, upgrade, variables
 from .session import Order, Session, claim_loop
@@ -87,7 +87,6 @@ class _Loop:
         caller: types.FrameType,
     ) -> None:
         self._session = Session(weights, examples, evaluate, has_keep=bool(kept or position.streams))
-        self._examples = examples
         self._kept = kept
         self._evaluate = evaluate
         self._first_epoch = first_epoch
@@ -123,7 +122,7 @@ class _Loop:
 
     def _find_variables(self, frame: types.FrameType) -> None:
         roots: dict[str, Any] = {f"loop {index}": table for index, table in enumerate(variables.carried(frame))}
-        self._memory.add_unlisted({**roots, "evaluate": self._evaluate}, self._examples)
+        self._memory.add_unlisted({**roots, "evaluate": self._evaluate})
         iterators = self._memory.objects.iterators
         iterators[:] = [it for it in iterators if not position.contains(it, self)]
         if _is_paired(self):
@@ -161,12 +160,23 @@ class _Loop:
             self._is_untrained = False
             first = self._first_epoch + order.header["earlier_epochs"]
             epochs = range(first, first + order.header["settings"]["epochs"])
-            yield from self._trial.epochs(order, epochs, self._followed_names) if self._trial else epochs
-            self._followers = followers.among(self._memory.present(), session.weights, doubtful=blank)
+            yield from self._epochs_of(order, epochs)
+            present = self._memory.present()
+            self._followers = followers.among(present, session.weights, doubtful=blank)
             missed = unfollowed & {follower.key for follower in self._followers}
             if missed:
                 session.start_again(missed)
+            built = filter(parts.is_array, self._memory.objects.values.values())
+            dropped = [array for array in built if id(array) not in present.paths]
+            copies = [it.array for it in self._followers if not isinstance(it.array, str)]
+            self._memory.copies = {id(array): array for array in (*copies, *dropped)}
+            del present  # which would hold the last round's arrays through the next one
             self._finish(order, unkept)
+
+    def _epochs_of(self, order: Order, epochs: range) -> Iterable[int]:
+        if self._trial is None:
+            return epochs
+        return self._trial.epochs(order, epochs, self._memory, self._followed_names)
 
     def _followed_names(self) -> set[str]:
         """A library's object, such as an estimator, may also train the model's own array."""

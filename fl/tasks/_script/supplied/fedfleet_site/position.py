@@ -63,7 +63,7 @@ class Position:
         self._lengths[-1] = 0
         if skipped:
             present = self._contents.read(is_copied=False)
-            self._contents.restore(self._at_start)
+            self._contents.restore(self._contents.copied(self._at_start))
         restart_workers(part for _, part in parts_of(self._data))
         self.generators = seeds.OwnGenerators(self._key) if self._may_pause else None
         batches = self._counted(self.generators.reading(start) if self.generators else start())

@@ -1,8 +1,9 @@
 """Tries whether a loop without a library's optimiser starts from the global model.
 
 A script that computes its model from variables of its own, such as logarithms or the labels of k-means, would ignore
-the other sites. No comparison finds every such form, so a site tries the first epoch of its second round, when the
-state and the weights are no longer blank:
+the other sites. So would one with a residual that it only updates. Nothing tells such an array from a momentum, so
+the script must list it in keep, or is refused as soon as the global model differs from its own. If any state could
+hold the model, a site also tries the first epoch of its second round, when state and weights are no longer blank:
 
 1. If the first step only adds to each tensor, the round just continues.
 2. Otherwise a new process repeats the epoch with the same state, but from the weights that the script has built.
@@ -22,11 +23,13 @@ from typing import Any, Callable, Iterable, Iterator, Mapping
 
 from . import api
 from .first_step import Entries, Step, Watch
+from .memory import Memory
 from .session import Order, Session
 
 _PREFIX = "trial "
 _ENTRIES = 64
 """Of each tensor, which are compared."""
+_ROUNDING = 1e-4
 _RETAINED_DIFFERENCE = 0.05
 _RETAINED_PROGRESS = 0.5
 
@@ -35,7 +38,7 @@ class Trial:
     """The trial of a model that still has the values that the script has built.
 
     Attributes:
-        past: For the state: the entries after the first epoch and the first round, and nothing once the trial is over.
+        past: For the state: the entries after the last round, and in the first one also after its first epoch.
     """
 
     def __init__(self, session: Session) -> None:
@@ -58,26 +61,37 @@ class Trial:
             self._global[name] = list(memoryview(order.model[name].data).cast("f")[:: _stride(arrays[name])])
             order.model[name] = _copied(arrays[name])
 
-    def epochs(self, order: Order, epochs: range, followed: Callable[[], set[str]]) -> Iterator[int]:
+    def epochs(self, order: Order, epochs: range, memory: Memory, followed: Callable[[], set[str]]) -> Iterator[int]:
         """Yield a round's epochs. ``followed`` returns the tensors that have a copy which follows them."""
         settings = order.header["settings"]
-        is_first = self.past is None and order.header["stores_state"] and settings["rounds"] > 1
-        is_due = bool(self.past) or (self.past is None and not is_first and settings["round"] <= 2)
+        past = self.past or {}
         finding = _finding(order)
+        if memory.carried.unlisted_arrays and finding is None and self._has_other_weights(past.get("round", {})):
+            raise api.UsageError("unlisted", memory.carried.unlisted_arrays[0])
+        is_first = self.past is None and order.header["stores_state"] and settings["rounds"] > 1
+        names = list(self._tensors) if self.past is None and not is_first and settings["round"] <= 2 else []
+        if "epoch" in past:
+            sizes = {name: math.prod(array.shape) for name, array in self._tensors.items()}
+            names = [name for name in sizes if memory.carried.has_arrays or sizes[name] <= memory.carried.floats]
         if finding:
             yield from self._repeat(order, epochs[0], finding, followed)
-        if is_due and finding is None:
-            yield from self._observe(epochs[0])
-        else:
-            yield epochs[0]
-        after_epoch = self._read(self._tensors) if is_first else {}
+        yield from self._observe(epochs[0], names) if names and finding is None else epochs[:1]
+        self.past = {"epoch": self._read(self._tensors)} if is_first else {}
         yield from epochs[1:]
-        if order.header["stores_state"]:
-            self.past = {"epoch": after_epoch, "round": self._read(self._tensors)} if is_first else {}
+        if not (memory.steps.optimisers() or api.is_keras(self._session.weights.model)):
+            self.past["round"] = self._read(self._tensors)
 
-    def _observe(self, epoch: int) -> Iterator[int]:
+    def _has_other_weights(self, trained: Entries) -> bool:
+        """Whether the global model is not what this site has trained, beyond the rounding of float32."""
+        for name, entries in self._read(trained).items():
+            tolerance = _ROUNDING * max(map(abs, (*entries, *self._built[name])))
+            if any(abs(own - other) > tolerance for own, other in zip(trained[name], entries)):
+                return True
+        return False
+
+    def _observe(self, epoch: int, names: list[str]) -> Iterator[int]:
         steps: dict[str, Step] = {}
-        watch = Watch(self._read, dict.fromkeys(self._tensors, 0), steps.update)
+        watch = Watch(self._read, dict.fromkeys(names, 0), steps.update)
         yield epoch
         watch.end()
         if steps:
@@ -91,7 +105,7 @@ class Trial:
     ) -> Iterator[int]:
         weights = self._session.weights
         blocks = {name: _copied(array) for name, array in weights.arrays().items()}
-        past = self.past or {"epoch": {}, "round": self._built}
+        past = {"epoch": {}, "round": self._built, **(self.past or {})}
         steps: dict[str, Step] = {}
         retained: dict[str, float] = {}
 
