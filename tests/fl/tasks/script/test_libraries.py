@@ -301,14 +301,15 @@ import torch
 from fedfleet_script import rounds
 
 model = torch.nn.Linear(2, 2).bfloat16()
+model.bias.data.zero_()
 state = {"steps": torch.zeros(1, dtype=torch.bfloat16)}
 validate = lambda: {"logits": model(torch.eye(2).bfloat16()), "labels": [0, 1]}
 for epoch in rounds(model, examples=9, keep=[state], evaluate=validate):
     state["steps"] += 1
-    model.bias.data.copy_(state["steps"])
+    model.bias.data += state["steps"]
 """
     site = make_site(source)
-    np.testing.assert_allclose(site.run(repeats=True)["bias"], [3, 3], rtol=1e-6)
+    np.testing.assert_allclose(site.run(repeats=True)["bias"], [6, 6], rtol=1e-6)
 
 
 @pytest.mark.download
