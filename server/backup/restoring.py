@@ -9,6 +9,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from sqlalchemy import select
+
 from fl.errors import ConfigError, JournalError
 from fl.journal import snapshot
 from fl.system._file_errors import writing
@@ -18,6 +20,10 @@ from server.backup.archive import METADATA, STORE, Listed, read, unpack
 from server.home import Home
 from server.store import Store, copying, releases
 from server.store.backends import Postgres, select_backend
+from server.store.tables import Audit
+
+_COPIED = ".copied"
+"""In the staging directory: identifies the rows that go to PostgreSQL, whose commit decides the restore."""
 
 
 def restore(
@@ -48,47 +54,72 @@ def restore(
         )
     facts = read(file)
     part = target.with_name(f".{target.name}.part")
-    shutil.rmtree(part, ignore_errors=True)  # left by a restore that was killed
-    with writing(part):
-        part.mkdir(mode=0o700, parents=True)
+    is_staged = _has_filled_database(Home(part), facts["at_s"])
     try:
-        unpack(file, part)
-        (part / METADATA).unlink()
-        staged = Home(part)
-        if settings is not None:
-            write_atomic(staged.config_file, settings)
-        backend = select_backend(part / STORE, staged.config().store.url_file)
-        with contextlib.closing(Store(part / STORE, directories=())) as copied:  # the backup is the way back
-            with copied.write() as session:
-                releases.skip_numbers(session, backup_age_s=time.time() - facts["at_s"])
-            if adjust:
-                adjust(staged, copied)
-        included = _mark_restored(staged.runs)
-        sync_tree(part)
-        if isinstance(backend, Postgres):
-            with contextlib.closing(Store(backend, as_is=True)) as store:
-                copying._check_empty(store)  # before a migration, because it may be the store of another centre
-            with contextlib.closing(Store(part / STORE)) as copied, contextlib.closing(Store(backend)) as store:
-                copying.copy(copied, store)
+        if not is_staged:
+            _stage(file, Home(part), facts["at_s"], settings, adjust)
+        if (part / _COPIED).exists():
             for file_of_store in part.glob(f"{STORE}*"):
                 file_of_store.unlink()
         if target.exists():
             target.rmdir()
         part.rename(target)
         sync_directory(target.parent)
+        (target / _COPIED).unlink(missing_ok=True)
     except OSError as err:
         raise storage_error(home.path, err) from err
     finally:
         shutil.rmtree(part, ignore_errors=True)
     home.path.chmod(0o700)
     home.open_store().close()  # migrates the schema and checks that the store opens
-    return [Listed(**entry, is_included=entry["name"] in included) for entry in facts["journals"]]
+    return [Listed(**entry, is_included=(home.runs / entry["name"]).exists()) for entry in facts["journals"]]
 
 
-def _mark_restored(folder: Path) -> set[str]:
-    """Mark the unpacked journals as restored, and return the names of all unpacked runs."""
-    directories = list(folder.iterdir()) if folder.is_dir() else []
-    for directory in directories:
+def _stage(
+    file: Path, staged: Home, backup_s: float, settings: str | None, adjust: Callable[[Home, Store], None] | None
+) -> None:
+    """Prepare the directory, and then fill the database if the store is on PostgreSQL."""
+    part = staged.path
+    shutil.rmtree(part, ignore_errors=True)  # left by a restore that was killed
+    with writing(part):
+        part.mkdir(mode=0o700, parents=True)
+    unpack(file, part)
+    (part / METADATA).unlink()
+    if settings is not None:
+        write_atomic(staged.config_file, settings)
+    backend = select_backend(part / STORE, staged.config().store.url_file)
+    with contextlib.closing(Store(part / STORE, directories=())) as copied:  # the backup is the way back
+        with copied.write() as session:
+            releases.skip_numbers(session, backup_age_s=time.time() - backup_s)
+        if adjust:
+            adjust(staged, copied)
+        content = _content_of(copied, backup_s)
+    _mark_restored(staged.runs)
+    sync_tree(part)
+    if isinstance(backend, Postgres):
+        with contextlib.closing(Store(backend, as_is=True)) as store:
+            copying._check_empty(store)  # before a migration, because it may be the store of another centre
+        write_atomic(part / _COPIED, content)
+        with contextlib.closing(Store(part / STORE)) as copied, contextlib.closing(Store(backend)) as store:
+            copying.copy(copied, store)
+
+
+def _has_filled_database(staged: Home, backup_s: float) -> bool:
+    """Whether a restore of the same backup was killed after the commit in PostgreSQL, and so has only to be moved."""
+    if not (staged.path / _COPIED).exists():
+        return False
+    with contextlib.closing(staged.open_store()) as store:
+        content = _content_of(store, backup_s)
+    return bool(content) and content == (staged.path / _COPIED).read_text()
+
+
+def _content_of(store: Store, backup_s: float) -> str:
+    with store.read() as session:
+        chain = session.scalar(select(Audit.chain).order_by(Audit.number.desc()).limit(1))
+    return f"{backup_s} {chain}" if chain else ""
+
+
+def _mark_restored(folder: Path) -> None:
+    for directory in list(folder.iterdir()) if folder.is_dir() else []:
         with contextlib.suppress(JournalError):  # no journal, or one that cannot be resumed anyway
             snapshot.mark_restored(directory, time.time())
-    return {directory.name for directory in directories}

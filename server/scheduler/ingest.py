@@ -221,6 +221,7 @@ class Ingest:
         self.more()
         while self._waiting:
             yield self.more()
+        self._breakdown.save()  # also without new lines: the last reader may have been killed after its commit
 
     def write(self, session: Session, records: Sequence[Record]) -> None:
         """Write records from ``more`` in this transaction. Then call ``done`` on commit, or ``forget`` on rollback."""

@@ -74,12 +74,17 @@ def _template(server):
     return "migrated"
 
 
-def _move_store(home, server):
+def new_database(server, *, template=None):
+    """Return the URL of a copy of a database; by default of one with empty tables."""
     name = f"centre_{uuid.uuid4().hex}"
-    server.query(f"CREATE DATABASE {name} TEMPLATE {_template(server)}")
+    server.query(f"CREATE DATABASE {name} TEMPLATE {template or _template(server)}")
+    return f"{server.address}/{name}"
+
+
+def _move_store(home, server):
     url_file = home.path / "store-url"
     url_file.touch(0o600)
-    url_file.write_text(f"{server.address}/{name}")
+    url_file.write_text(new_database(server))
     config = tomllib.loads(home.config_file.read_text())
     config["store"] = {"url_file": str(url_file)}
     home.config_file.write_text(tomli_w.dumps(config))

@@ -1,0 +1,131 @@
+"""A site is killed at every point of an admission, an approval and a reply. It recovers, and its records hold."""
+
+import gc
+import os
+import sys
+
+import pytest
+
+from edge import supernode
+from edge.approvals import store
+from edge.home import Home
+from edge.site import prepare
+from edge.spool import studies
+from fl import cli
+from fl.protocol.approval import is_pending
+from fl.protocol.study import Study
+from fl.system import task_confinement
+from tests.support import egress
+from tests.support.crash_points import crashes
+from tests.support.inbox import DirectNode
+from tests.support.rounds.killed import in_child
+from tests.support.supernode import app_of
+
+pytestmark = pytest.mark.guarantee
+
+POLICY = 'version = 3\nsecagg.unmasked = "allow"\n'
+APP = app_of("@app.train()\ndef train(message, context):\n    return reply(message, answer=42)\n")
+RUN_ID = 7
+
+
+class Site:
+    """A state directory whose real runner starts for a while, in a fork of this process."""
+
+    def __init__(self, path):
+        path.mkdir()
+        self.home = Home(path)
+        self.home.site_file.write_text('id = "berlin"\ngateways = ["gateway.invalid:443"]\n')
+        self.home.policy.write_text(POLICY)
+        prepare(self.home)
+        supernode.make_secret(self.home)
+        self.node = DirectNode(path)
+        studies.store(self.home, RUN_ID, Study(run="trial"))
+        self.points = 0
+
+    def work(self, begin=lambda: None):
+        """Run the runner until it is idle. Call this in a child."""
+        from edge.runner import __main__, config, runner
+
+        def recover(self):
+            recover_itself(self)
+            begin()
+
+        recover_itself = runner.Runner._recover_interrupted_task
+        runner.Runner._recover_interrupted_task = recover
+        runner.Idleness.stop_if_due = lambda _: os._exit(0)
+        argv = config.command(self.home.path, "127.0.0.1:9", ())
+        sys.argv = argv[argv.index("-m") + 1 :]
+        __main__.main()
+
+    def answer(self):
+        """Start the runner, and return the only reply."""
+        in_child(self.work).join()
+        assert len(self.node.inbox.replies()) == 1
+        return self.node.take()
+
+    def ask(self):
+        self.node.deliver(APP, run_id=RUN_ID)
+        return self.answer()
+
+    def approve(self, study, begin=lambda: None):
+        begin()
+        options = ["--until", "2999-01-01", "--accept-risk", "--home", str(self.home.path)]
+        return cli.run(["site", "study", "approve", study, *options])
+
+    def crashes(self, action):
+        for point in crashes(self.home.path, action):
+            self.points += 1
+            print(point)  # shown after a failure
+            yield
+        assert self.points
+
+
+@pytest.fixture
+def site(tmp_path, record_property):
+    import edge.runner.runner  # noqa: F401  # once, and not in each fork
+
+    task_confinement.has_namespaces()  # likewise
+    site = Site(tmp_path / "site")
+    gc.freeze()
+    yield site
+    gc.unfreeze()
+    record_property("points", site.points)
+
+
+def pending_study(site):
+    assert is_pending(site.ask().error.reason)
+    (entry,) = store.pending(site.home)
+    return entry.id
+
+
+def test_an_admission_leaves_one_pending_study_with_its_code(site):
+    site.node.deliver(APP, run_id=RUN_ID)
+    for _ in site.crashes(site.work):
+        assert site.answer().has_error()
+        pending_study(site)
+        assert store.bundle_path(site.home, store.pending(site.home)[0].scope.app).read_bytes() == APP
+        assert not egress.findings(site.home)
+
+
+def test_an_approval_counts_only_with_its_entry_in_the_log(site):
+    study = pending_study(site)
+    for _ in site.crashes(lambda begin: site.approve(study, begin)):
+        if site.ask().has_error():
+            assert site.approve(study) == 0
+            assert not site.ask().has_error()
+        events = [entry["outcome"] for entry in egress.entries(site.home, "decision")]
+        assert "approved" in events, events
+        assert not store.pending(site.home)
+        assert not egress.findings(site.home)
+
+
+def test_no_result_leaves_without_its_entry_in_the_log(site):
+    assert site.approve(pending_study(site)) == 0
+    site.node.deliver(APP, run_id=RUN_ID)
+    for _ in site.crashes(site.work):
+        replies = [site.answer(), site.ask()]
+        results = [reply.content["answer"]["answer"] for reply in replies if not reply.has_error()]
+        logged = [entry for entry in egress.entries(site.home) if entry.get("outcome") == "sent"]
+        assert results in ([42], [42, 42])
+        assert len(results) <= len(logged), egress.entries(site.home)
+        assert not egress.findings(site.home)
