@@ -7,14 +7,17 @@ import pickle
 import re
 import shutil
 import time
+from unittest import mock
 
 import pytest
 from sqlalchemy import select
 
 from fl.errors import ConfigError
+from fl.system.archives import sync_tree
 from server import backup
 from server.actions import Actions, recovery
 from server.actions.idempotency import AlreadySubmittedError, Idempotency
+from server.backup import restoring
 from server.events.hub import EventHub
 from server.home import Home
 from server.registry.registrar import Registrar
@@ -236,6 +239,10 @@ def test_a_backup(trained):
     assert trained.crashing(write, facts)
 
 
+def begin_after_sync(begin):
+    return lambda directory: (sync_tree(directory), begin())
+
+
 def test_a_restore(trained, postgres_or_none, tmp_path):
     file, url_file = tmp_path / "backup.tar.gz", tmp_path / "url"
     trained.do(lambda centre: backup.write(centre.home, file))
@@ -249,8 +256,11 @@ def test_a_restore(trained, postgres_or_none, tmp_path):
             url_file.write_text(databases.new_database(postgres_or_none))
 
     def restore(begin=lambda: None):
-        begin()
-        recovery.restore(file, home, ROOT, settings=settings)
+        if not postgres_or_none:
+            begin()
+        # Until the staged directory is complete, a restore does the same for both stores.
+        with mock.patch.object(restoring, "sync_tree", begin_after_sync(begin) if postgres_or_none else sync_tree):
+            recovery.restore(file, home, ROOT, settings=settings)
 
     def facts():
         return trained.do(Centre.facts), home.path.stat().st_mode, sorted(it.name for it in trained.folder.iterdir())
