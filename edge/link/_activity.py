@@ -151,7 +151,8 @@ class ActivityReporter:
         for run_id in set(answer.unwanted) - ended:
             self._intake.cancel_orphans(run_id)
         for entry in kept:
-            if entry.run_id in answer.unwanted:
+            outlasts_pause = isinstance(entry, _work_directories.Entry) and entry.run_id in answer.resumable
+            if entry.run_id in answer.unwanted and not outlasts_pause:
                 await asyncio.to_thread(entry.delete)
 
     async def _waiting_runs(self, now: float) -> dict[int, str]:

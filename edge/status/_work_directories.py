@@ -8,7 +8,8 @@
         content/         see fl.tasks.runtime._work_directory
         content.*.tar    with task pods, in place of content/ (edge.runner.pods._work_files)
 
-The runner creates them. The link deletes one when its run has ended or its access is withdrawn, or after ``KEPT_S``.
+The runner creates them. The link deletes one when its run can no longer be resumed or its access is withdrawn, or after
+``KEPT_S``.
 """
 
 from __future__ import annotations

@@ -902,6 +902,7 @@ class ActivityReply(_message.Message):
 
     UNWANTED_FIELD_NUMBER: _builtins.int
     SUSPENDED_FIELD_NUMBER: _builtins.int
+    RESUMABLE_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def unwanted(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """the run_id of the kept work that no resumed run will ask for"""
@@ -910,15 +911,20 @@ class ActivityReply(_message.Message):
     def suspended(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """the run_id of the kept work whose run will continue under another id"""
 
+    @_builtins.property
+    def resumable(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """those of `unwanted` whose run can still continue; their work directories stay"""
+
     def __init__(
         self,
         *,
         unwanted: _abc.Iterable[_builtins.int] | None = ...,
         suspended: _abc.Iterable[_builtins.int] | None = ...,
+        resumable: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["suspended", b"suspended", "unwanted", b"unwanted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["resumable", b"resumable", "suspended", b"suspended", "unwanted", b"unwanted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,7 +1,8 @@
 """Decides whether a site should keep its work for a run whose ServerApp is gone.
 
 The gateway cannot tell a crash from a stop, and after a restart it knows nothing about the earlier ServerApps. The site
-therefore names the run, and the store shows whether the scheduler will resume it.
+therefore names the run, and the store shows whether the scheduler will resume it. A run that only an operator can
+resume loses its task and its replies, but keeps its work directories.
 """
 
 from __future__ import annotations
@@ -47,12 +48,18 @@ class KeptWork:
         run_ids = await self._continuing_runs() if report.kept else {}
         if run_ids is None:  # the site asks again
             return link.ActivityReply()
+        kept = report.kept[:MAX_REPORTED]
+        resumable = await self._resumable_runs({work.run for work in kept} - run_ids.keys())
+        if resumable is None:
+            return link.ActivityReply()
         reply = link.ActivityReply()
         node.mailbox.continues_for = None
-        for work in report.kept[:MAX_REPORTED]:
+        for work in kept:
             run_id = run_ids.get(work.run)
             if run_id is None or (work.is_running and not self._may_continue(node, work, run_id)):
                 reply.unwanted.append(work.run_id)
+                if run_id is not None or work.run in resumable:
+                    reply.resumable.append(work.run_id)
             elif work.is_running:
                 node.mailbox.continues_for = run_id
                 node.mailbox.wake()
@@ -65,6 +72,15 @@ class KeptWork:
             return False
         interrupted_at = max(self._started_at, node.mailbox.interrupted_at)
         return node.has_direct_message(run_id) or time.monotonic() - interrupted_at < MAX_RUNNING_S
+
+    async def _resumable_runs(self, names: set[str]) -> set[str] | None:
+        """Return those of some runs that may need their work directories; ``None`` if the store is unavailable."""
+        if self._store is None or not names:
+            return set()
+        try:
+            return await store_access.read(_continuing.resumable, self._store, names)
+        except StorageError:
+            return None
 
     async def _continuing_runs(self) -> dict[str, int] | None:
         """Return the Flower run id, or 0, of each run that continues, by name; ``None`` if the store is unavailable."""

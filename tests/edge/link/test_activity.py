@@ -12,6 +12,7 @@ from edge.runner import _heartbeat
 from edge.spool import _kept_replies, datagrams, studies
 from edge.spool.datagrams import NotificationSocket
 from edge.spool.inbox import Inbox
+from edge.status import _work_directories
 from fl.flower.wire import deadlines
 from fl.link import link_pb2 as wire
 from fl.protocol.study import Study
@@ -153,6 +154,25 @@ async def test_kept_replies_are_deleted_when_their_run_has_ended_or_they_are_old
     it.centre.unwanted = [1]
     await it.centre.send(ended_runs=[1, 2])
     await until(lambda: [entry.run for entry in _kept_replies.entries(it.home)] == ["run-2"])
+
+
+@scenario()
+async def test_a_resumable_run_keeps_its_work_directory_for_its_lifetime_but_not_its_replies(it):
+    it.centre.unwanted, it.centre.resumable = [1, 2, 3], [2, 3]
+    for run_id, run in enumerate(("completed", "paused", "forgotten"), 1):
+        studies.store(it.home, run_id, Study(run=run))
+        _kept_replies.path_of(it.home, run_id, "train").mkdir(parents=True)
+        directory = _work_directories.note_use(it.home, run, run_id, "heart")
+    os.utime(directory.path, (0, 0))
+    await it.centre.send(ended_runs=[1, 2, 3])
+    await until(lambda: not _kept_replies.entries(it.home) and len(_work_directories.entries(it.home)) < 2)
+    it.centre.activity.clear()
+    await it.centre.send(ended_runs=[2])
+    await until(lambda: it.centre.activity)  # so the first answer has had all its effects
+    assert [entry.run for entry in _work_directories.entries(it.home)] == ["paused"]
+    it.centre.resumable = []
+    await it.centre.send(ended_runs=[2])
+    await until(lambda: not _work_directories.entries(it.home))
 
 
 @pytest.mark.parametrize(

@@ -30,6 +30,7 @@ class DirectCentre(FleetCentre):
         self.upload_refusal = ""
         self.activity, self.unwanted, self.study = [], [], ""
         self.suspended = []
+        self.resumable = []
 
     @property
     def opened(self):
@@ -94,7 +95,7 @@ class DirectCentre(FleetCentre):
     async def Activity(self, request, context):
         self.activity.append(request)
         unwanted = [work.run_id for work in request.kept if work.run_id in self.unwanted]
-        return link.ActivityReply(unwanted=unwanted, suspended=self.suspended)
+        return link.ActivityReply(unwanted=unwanted, suspended=self.suspended, resumable=self.resumable)
 
     async def Exchange(self, request_iterator, context):
         async def read():
