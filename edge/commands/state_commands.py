@@ -112,7 +112,7 @@ def delete(
 ) -> None:
     """Delete a run's site state, personalised model and files.
 
-    If the run continues, this site starts again with an empty state, and the run shows a warning.
+    An unfinished run that needs the state then stops, until it is resumed with --reset-missing-state.
     """
     from edge.runner.site_state import stored_runs
     from edge.status import _work_directories, _working_copies

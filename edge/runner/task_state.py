@@ -29,13 +29,9 @@ class TaskState:
     rounding: Rounding | None = None
 
     def needed_keys(self) -> list[str]:
-        """Return the keys of the files that the task may read, apart from ``candidate_keys``."""
+        """Return the keys of the files that the task may read."""
         answers = [f"{prefix}/{ANSWER}" for prefix in sorted(self.prefixes)]
         keys = [*needed_keys(self.store, self.ref, self.rounding), *answers, OFFER, UPDATE, Order.KEY]
         if self.ref and (self.store.path / UPDATE).exists():  # the version that belongs to the kept update
             keys += StateVersions(self.store, self.ref.run).later_keys(self.ref)[-1:]
         return keys
-
-    def candidate_keys(self) -> list[str]:
-        """Return the versions that the task may start from, in order. It uses the first that is intact."""
-        return StateVersions(self.store, self.ref.run).candidate_keys(self.ref) if self.ref else []

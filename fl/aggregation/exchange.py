@@ -11,7 +11,7 @@ import logging
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any, TypeVar
 
-from fl.aggregation import data_checks
+from fl.aggregation import data_checks, missing_state
 from fl.aggregation._waiting import MIN_RETRY_S, Waiter
 from fl.aggregation._waiting import SUSPEND_OFFLINE_AFTER_S as SUSPEND_OFFLINE_AFTER_S
 from fl.aggregation._window import Window as Window
@@ -160,6 +160,8 @@ class Exchange(Waiter):
             return False
         replied_to = reply.request
         self.stop_at_fault(reply, reply.failure)
+        if missing_state.is_reported(reply) and missing_state.is_still_needed(self.journal.state, reply):
+            raise missing_state.error(self.journal, [reply.site])
         self._outages.note_room(reply)
         if replied_to == PROBE:
             self.approvals.on_probe_reply(reply)
@@ -232,7 +234,8 @@ class Exchange(Waiter):
                     self._check_own_disk()
                 return
             on_poll(waiting)
-            for reply in self.sites.replies(min(clock.poll_s, left_s)):
+            arrived = iter(self.sites.replies(min(clock.poll_s, left_s)))
+            for reply in arrived:
                 reply = self.screen(reply)
                 if reply.request is not request and reply.request != request:
                     counts_for_round = self._handle_other(reply)
@@ -240,6 +243,9 @@ class Exchange(Waiter):
                         waiting.discard(reply.site)
                 elif reply.site in waiting:
                     waiting.discard(reply.site)
+                    if missing_state.is_reported(reply):
+                        lacking = missing_state.with_others(self.journal, self.sites, reply, arrived, waiting)
+                        raise missing_state.error(self.journal, lacking)
                     classified = self._receive(reply)
                     window._on_reply(reply)
                     yield classified, window.passed_s
@@ -247,6 +253,8 @@ class Exchange(Waiter):
 
     def _receive(self, reply: Reply) -> Reply:
         """Record an awaited reply's outage, approval and data checks, and return it with its failure's code."""
+        if missing_state.is_reported(reply):  # in a head start
+            raise missing_state.error(self.journal, [reply.site])
         self._outages.note_reply(reply)
         if reply.failure:
             self._check_own_disk()

@@ -20,16 +20,22 @@ def state_ref_for(config: RunConfig, state: RunState, site: str, request: Reques
         operation = operation_of(request)
         has_results = isinstance(operation, Personalise) or _is_interval_query(operation)
         return StateRef(run=state.run_id) if has_results else None
-    if config.privacy and not isinstance(operation_of(request), Personalise):
-        return None
+    if config.privacy:  # its rounds store no version
+        return StateRef(run=state.run_id) if isinstance(operation_of(request), Personalise) else None
     last = state.committed_rounds
     if asks_for_update(request):
         last = request.round - 1
     elif request.phase == "evaluate" and request.round:
         last = request.round
-    for number in range(min(last, state.committed_rounds), 0, -1):
+    return last_aggregated(state, site, last)
+
+
+def last_aggregated(state: RunState, site: str, last_round: int) -> StateRef:
+    """Return the version of a site's last update that was aggregated up to a round."""
+    for number in range(min(last_round, state.committed_rounds), 0, -1):
         if attempt := aggregated_attempt(state.rounds.get(number), site):
-            return StateRef(run=state.run_id, round=number, attempt=attempt)
+            may_reset = any(number <= choice.last_round for choice in state.state_resets)
+            return StateRef(run=state.run_id, round=number, attempt=attempt, may_reset=may_reset)
     return StateRef(run=state.run_id)
 
 

@@ -105,6 +105,14 @@ class RunRestored(Event):
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class StateResetAllowed(Event):
+    """A user chose that a site which lacks its state of a round up to ``last_round`` continues with an empty one."""
+
+    last_round: int
+    user: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
 class TailDropped(Event):
     """A crash left an incomplete last line, which was truncated; its step is repeated."""
 
@@ -536,6 +544,7 @@ KINDS: dict[str, type[Event]] = {
     "run_suspended": RunSuspended,
     "run_waiting": _RunWaiting,
     "run_restored": RunRestored,
+    "state_reset_allowed": StateResetAllowed,
     "tail_dropped": TailDropped,
     "model_initialised": ModelInitialised,
     "data_checked": DataChecked,

@@ -148,6 +148,7 @@ class RunState:
         completed_models: The digests of the model files that the frozen parameters were added to, by round.
         round_offset: 0, or after a restore from a backup the number that is added to the round and session numbers of
             secure aggregation; see ``fl.journal.snapshot.mark_restored``.
+        state_resets: The users' choices to continue without missing site state, in order.
         planned_rounds: The total number of rounds; 0 for a query run, or while a Flower app's is unknown.
         resume_disabled: Why a Flower app's run cannot be resumed; empty if it can.
         final_model: Set when a Flower app's final model is on disk.
@@ -184,6 +185,7 @@ class RunState:
     never_trained: dict[str, str] = dataclasses.field(default_factory=dict)
     completed_models: dict[int, str] = dataclasses.field(default_factory=dict)
     round_offset: int = 0
+    state_resets: list[events.StateResetAllowed] = dataclasses.field(default_factory=list, kw_only=True)
     planned_rounds: int = 0
     resume_disabled: str = ""
     final_model: events.ModelCompleted | None = None
@@ -254,6 +256,8 @@ class RunState:
             case events.RunRestored() as event:
                 self.round_offset = event.round_offset
                 self._is_attempt_charged = False  # the attempts after the backup are unknown
+            case events.StateResetAllowed() as event:
+                self.state_resets.append(event)
             case events.ModelInitialised() as event:
                 self.initialised = event
             case events.DataChecked() as event:

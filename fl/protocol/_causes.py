@@ -38,6 +38,8 @@ class Cause(enum.StrEnum):
     """The policy refuses the clipping ranges of secure aggregation."""
     FAULT = enum.auto()
     """The site has proved that the result would be wrong; see ``FaultError``."""
+    STATE_MISSING = enum.auto()
+    """The site lacks the version of its state that the request names; also the failure of that run."""
     RESTARTED = enum.auto()
     OFFLINE = enum.auto()
 
@@ -92,6 +94,8 @@ class Cause(enum.StrEnum):
     MERGED_CLASSES = enum.auto()
     OVERLAP = enum.auto()
     """The evaluation set may contain training examples, which fails a gate."""
+    STATE_RESET = enum.auto()
+    """A site has continued without the version of its state that the request named."""
     UNKNOWN_DATA = enum.auto()
     """No fingerprint shows whether a site's data has changed since training."""
 
@@ -108,6 +112,7 @@ _WORDING = {
     r"|a disk is full or is not writable|the round needs .* of disk, and",
     Cause.RANGES: r"secagg\.(max_clip|wide)",
     Cause.FAULT: r"the result would be wrong: ",
+    Cause.STATE_MISSING: r"(its state of round \d+|site state) is missing or damaged",
     Cause.RESTARTED: r"restarted while it was",
     Cause.OFFLINE: r"^(was offline|is not online)$",
     Cause.DEADLINE: r"deadline",
@@ -143,6 +148,7 @@ _WORDING = {
     Cause.OWN_UNITS: r"^each model's loss is in units of its own target_std",
     Cause.ROUNDED_TIMES: r"are rounded up to multiples of",
     Cause.ROUNDED_ENTRIES: r"survival may be overstated",
+    Cause.STATE_RESET: r"^its state of round \d+ is missing or damaged, so it continues with",
     Cause.UNKNOWN_DATA: r"it is not known whether the data has changed since training",
     Cause.OVERLAP: r"the evaluation set may contain training examples",
     Cause.MERGED_TIMES: r"analysis\.min_cell",

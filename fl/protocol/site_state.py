@@ -17,3 +17,6 @@ class StateRef:
 
     attempt: int = 0
     """The attempt of that round that the update answered."""
+
+    may_reset: bool = False
+    """Whether a user has chosen that a site without this version continues with an empty state, instead of failing."""

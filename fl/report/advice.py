@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from typing import Literal
 
 from fl.metrics import _declared_directions, direction_of
-from fl.protocol._causes import DECLINED, has_cause
+from fl.protocol._causes import DECLINED, Cause, has_cause
 from fl.report.condition import remedy
 from fl.report.facts import Facts
 from fl.report.formatting import (
@@ -141,6 +141,8 @@ def summary_concerns(summary: RunSummary) -> Iterator[Concern]:
         step = "To see the values in its data, run at the site: fl data inspect"
         if group.message in _assigned_gpu.WARNINGS:
             step = "To test its GPU, run at the site: fl site conformance; for a simulation: fl site selftest"
+        elif has_cause(group.message, Cause.STATE_RESET):
+            step = "For the model of an undisturbed run, start a new run"
         yield Concern(
             level="warning",
             what=f"Site warning from {names(group.sites)}",

@@ -138,6 +138,8 @@ def remedy(reason: str, rounds_done: int, summary: RunSummary | None, *, is_app:
         return Remedy(False, "lower the learning rates, leave out a faulty site or use a robust strategy")
     if has_cause(reason, Cause.TRAINS_NOTHING, Cause.LACKS_METRIC):
         return Remedy(False, "fix the run file or the task")
+    if has_cause(reason, Cause.STATE_MISSING):
+        return Remedy(True, "have the owners restore that state, or add --reset-missing-state to continue without it")
     if has_cause(reason, Cause.NEEDS_UPGRADE):
         return Remedy(True, "upgrade those sites")
     code = summary.failure_codes[0] if summary and summary.failure_codes else ""

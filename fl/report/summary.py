@@ -20,7 +20,7 @@ from fl.metrics._estimates import Evidence
 from fl.metrics.diagnostic import Tables
 from fl.metrics.pooled import WITHHELD_CAUSES
 from fl.privacy.guarantee import Guarantee
-from fl.report import formatting
+from fl.report import formatting, state_resets
 from fl.report._round_time import RoundTime, round_time
 from fl.report.personalisation import Personalisation, personalisation
 
@@ -283,7 +283,7 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
         never_trained_reasons=group_by_message(never_trained),
         undefined=state.undefined,
         undefined_in_any_round=tuple(sorted({name for event in evaluations for name in event.undefined})),
-        run_warnings=tuple(state._run_warnings),
+        run_warnings=(*state_resets.warnings(state), *state._run_warnings),
         data_warnings=group_by_message(state.data_warnings),
         scaling_warning=scaling_warning(config) if len(state.trained) > 1 and not state.is_app else None,
         split_method=state.split or None,

@@ -33,7 +33,7 @@ class Job(DecodedRequest):
     state_ref: StateRef | None = None
     """The version of the site's state to use, if the run has site state."""
     state_warning: str = ""
-    """Set if the site does not have that version."""
+    """Set if the site lacks that version, and may continue without it."""
     pair_keys: dict[str, bytes] = dataclasses.field(default_factory=dict, repr=False)
     """In a masked comparison: the key that the site shares with each other site of the session."""
 

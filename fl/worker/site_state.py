@@ -31,6 +31,7 @@ def load(job: Job, store: StateStore | None, outlook: Outlook) -> StateVersions 
     Raises:
         RefusedError: If the job is differentially private.
         ConfigError: If the site has no store.
+        TaskError: If the site lacks that state.
     """
     if job.state_ref is None:
         return None

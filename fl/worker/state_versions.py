@@ -21,6 +21,8 @@ from collections.abc import Mapping
 import numpy as np
 import numpy.typing as npt
 
+from fl.errors import TaskError
+from fl.protocol._causes import Cause, with_cause
 from fl.protocol.rounding import Rounding
 from fl.protocol.site_state import StateRef
 from fl.tasks.interface.state import SiteState, StateArrays
@@ -110,24 +112,29 @@ class StateVersions:
     def open(self, ref: StateRef) -> tuple[StoredState, str]:
         """Load the version that the centre names, and record that it was aggregated.
 
-        If that version is missing or damaged, the nearest aggregated one is used, or else an empty state.
+        No other version ever takes its place, because a schedule or an optimiser would then belong to another round.
 
         Returns:
-            The state, and a warning for the centre if it is not the requested version.
+            The state, and a warning for the centre if it is empty because of ``StateRef.may_reset``.
+
+        Raises:
+            TaskError: If that version is missing or damaged, and may not be reset.
         """
-        wanted, aggregated = (ref.round, ref.attempt), self.aggregated()
         if not ref.round:
             self._write_index([])
             return StoredState(self), ""
-        problem = f"its state of round {ref.round} is missing or damaged, so it continues with"
-        for version in _by_distance(wanted, aggregated):
-            if (values := self._read(version)) is not None:
-                self._write_index([*(other for other in aggregated if other != version), version][-AGGREGATED_KEPT:])
-                warning = "" if version == wanted else f"{problem} that of round {version[0]}"
-                state = StoredState(self, values, version[0])
-                state.fingerprint = self.fingerprint(version)
-                return state, warning
-        return StoredState(self), f"{problem} an empty state"
+        version = ref.round, ref.attempt
+        values = self._read(version)
+        problem = f"its state of round {ref.round} is missing or damaged"
+        if values is None and not ref.may_reset:
+            raise TaskError(with_cause(problem, Cause.STATE_MISSING), public=True, code="state_missing")
+        others = [other for other in self.aggregated() if other != version]
+        self._write_index([*others, version][-AGGREGATED_KEPT:])
+        if values is None:
+            return StoredState(self), with_cause(f"{problem}, so it continues with an empty state", Cause.STATE_RESET)
+        state = StoredState(self, values, ref.round)
+        state.fingerprint = self.fingerprint(version)
+        return state, ""
 
     def save(self, state: SiteState, version: Version | None) -> None:
         """Store a request's results and, if it produced an update, its version; delete outdated versions."""
@@ -204,13 +211,10 @@ class StateVersions:
         except (ValueError, KeyError, TypeError):
             return []
 
-    def candidate_keys(self, ref: StateRef) -> list[str]:
-        """Return the stored versions that a request may start from, in order. It uses the first that is intact."""
-        if not ref.round:
-            return []
-        stored = self.versions()
-        candidates = dict.fromkeys(_by_distance((ref.round, ref.attempt), self.aggregated()))
-        return [self._version_key(version) for version in candidates if version in stored]
+    def start_key(self, ref: StateRef) -> str | None:
+        """Return the key of the version that a request starts from; ``None`` if it names none, or that is missing."""
+        version = ref.round, ref.attempt
+        return self._version_key(version) if version in self.versions() else None
 
     def later_keys(self, ref: StateRef) -> list[str]:
         """Return the stored versions after the one that a request names, in order."""
@@ -249,9 +253,11 @@ def is_version(key: str) -> bool:
 
 
 def needed_keys(store: StateStore, ref: StateRef | None, rounding: Rounding | None = None) -> list[str]:
-    """Return the keys of the files that a request can read, apart from versions."""
+    """Return the keys of the files that a request can read, including the version that it starts from."""
     keys = store.keys(run_key(ref.run)) if ref else []
     needed = [key for key in keys if key.partition("/")[2].startswith(("result-", INDEX))]
+    if ref and (start_key := StateVersions(store, ref.run).start_key(ref)):
+        needed.append(start_key)
     if rounding and rounding.carries:
         needed.append(error_feedback.previous_key(rounding))
     return needed
@@ -260,10 +266,6 @@ def needed_keys(store: StateStore, ref: StateRef | None, rounding: Rounding | No
 def checkout(store: StateStore, ref: StateRef | None, rounding: Rounding | None = None) -> MemoryStore:
     """Copy what one request needs, for a worker on another machine. ``apply_changes`` takes its changes back."""
     needed = needed_keys(store, ref, rounding)
-    for key in StateVersions(store, ref.run).candidate_keys(ref) if ref else ():
-        if state_file.decode(store.read(key)) is not None:
-            needed.append(key)
-            break
     keys = _keys_of(store, ref, rounding)
     return MemoryStore({key: bytes(store.read(key) or b"") if key in needed else None for key in keys})
 
@@ -271,8 +273,6 @@ def checkout(store: StateStore, ref: StateRef | None, rounding: Rounding | None 
 def overlay(store: StateStore, ref: StateRef | None, rounding: Rounding | None = None) -> MemoryStore:
     """Like ``checkout``, for a worker on this machine: large files are mapped, and large changes wait on disk."""
     needed = needed_keys(store, ref, rounding)
-    if ref:
-        needed += StateVersions(store, ref.run).candidate_keys(ref)
     keys = _keys_of(store, ref, rounding)
     return MemoryStore({key: store.read(key) if key in needed else None for key in keys}, directory=store.directory)
 
@@ -280,7 +280,3 @@ def overlay(store: StateStore, ref: StateRef | None, rounding: Rounding | None =
 def _keys_of(store: StateStore, ref: StateRef | None, rounding: Rounding | None) -> list[str]:
     runs = {part.run for part in (ref, rounding) if part}
     return [key for run in runs for key in store.keys(run_key(run))]
-
-
-def _by_distance(wanted: Version, aggregated: list[Version]) -> list[Version]:
-    return [wanted, *sorted(aggregated, key=lambda version: abs(version[0] - wanted[0]))]

@@ -19,7 +19,7 @@ from typing import Any, Unpack, cast
 from sqlalchemy import select
 from sqlalchemy.orm import Session
 
-from fl.aggregation import data_checks, private
+from fl.aggregation import data_checks, missing_state, private
 from fl.aggregation.cohort import min_sites_online
 from fl.arrays import ArrayFile
 from fl.config import plugins, uploads
@@ -28,7 +28,7 @@ from fl.config.toml import parse_toml
 from fl.errors import BusyError, ConfigError, JournalError, StorageError
 from fl.journal import stored_paths
 from fl.journal.app_run import BUNDLE, AppRun
-from fl.journal.event_log import load_config
+from fl.journal.event_log import Journal, load_config
 from fl.protocol import handshake
 from fl.protocol.study import DEFAULT_DATASET, check_study
 from fl.runfile import RunConfig, _site_minimum
@@ -291,11 +291,16 @@ class RunActions:
         """Stop a run; raises ``BusyError`` if its state does not allow it."""
         self._transition(actor, name, "stop")
 
-    def resume(self, actor: Actor, name: str) -> None:
+    def resume(self, actor: Actor, name: str, *, reset_missing_state: bool = False) -> None:
         """Queue a paused, stopped or failed run again.
 
+        Args:
+            actor: The user.
+            name: The run.
+            reset_missing_state: Let a site that lacks its state of the rounds so far continue with an empty one.
+
         Raises:
-            ConfigError: If the run names something that its project may no longer use.
+            ConfigError: If the run names something that its project may no longer use, or has no state to reset.
             MissingPermissionError: If its code was uploaded, and its submitter may no longer submit code.
             BusyError: If the run's state does not allow it, or it is a Flower app that cannot be replayed.
         """
@@ -306,7 +311,21 @@ class RunActions:
             if run.has_journal and (reason := run.resume_disabled):
                 raise BusyError(f"run {name} cannot be resumed: {reason}", hint="submit the app again")
         self._authorise_again(actor, name)
-        self._transition(actor, name, "resume")
+        facts = {}
+        if reset_missing_state:
+            self._allow_state_reset(actor, run)
+            facts["reset_missing_state"] = True
+        self._transition(actor, name, "resume", **facts)
+
+    def _allow_state_reset(self, actor: Actor, run: Run) -> None:
+        """Journal the choice before the run is queued, because its ServerApp then holds the journal."""
+        directory = self._context.home.runs / run.name
+        if run.is_app or not RunConfig.from_dict(load_config(directory)).uses_site_state:
+            raise ConfigError(
+                f"run {run.name} has no site state to reset", hint="resume it without --reset-missing-state"
+            )
+        with Journal(directory) as journal:
+            missing_state.allow_reset(journal, actor.who)
 
     def default_project(self, wanted: str | Mapping[str, Any], visible: Visible) -> str:
         """The project of a run whose request names none.
@@ -446,7 +465,7 @@ class RunActions:
         except StorageError:
             return True  # retention removes the directory if the run was not stored
 
-    def _transition(self, actor: Actor, name: str, trigger: Trigger) -> None:
+    def _transition(self, actor: Actor, name: str, trigger: Trigger, **facts: object) -> None:
         with self._context.store.write() as session:
             row = _run(session, name)
             before = cast(State, row.state)
@@ -457,7 +476,8 @@ class RunActions:
             elif trigger == "resume":
                 references.check_models_exist(session, self._context.home, row)
                 row.finished_s = None
-            audit.append(session, actor, f"run.{trigger}", name, before={"state": before}, after={"state": row.state})
+            after = {"state": row.state, **facts}
+            audit.append(session, actor, f"run.{trigger}", name, before={"state": before}, after=after)
         self._context.publish("run", name, row.project, state=row.state)
 
     def _sites_with_labels(self, labels: Mapping[str, str], candidates: Collection[str]) -> tuple[str, ...]:

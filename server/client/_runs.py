@@ -161,9 +161,13 @@ class RunMethods(Connection):
         bundle, _, _ = fab.uploaded(fab.from_directory(directory), body["app_config"])
         return str(self._change("POST", "/apps", {"bundle": base64.b64encode(bundle).decode(), **body})["name"])
 
-    def change_run(self, name: str, what: str) -> str:
-        """``pause``, ``stop`` or ``resume`` a run. Returns its name."""
-        return str(self._change("POST", f"/runs/{segment(name)}/{what}")["name"])
+    def change_run(self, name: str, what: str, *, reset_missing_state: bool = False) -> str:
+        """``pause``, ``stop`` or ``resume`` a run. Returns its name.
+
+        With ``reset_missing_state``, a site of a resumed run that lacks its state continues with an empty one.
+        """
+        params = {"reset_missing_state": True} if reset_missing_state else {}
+        return self._request(dict[str, str], "POST", f"/runs/{segment(name)}/{what}", params=params)["name"]
 
     def tag_run(self, name: str, add: Sequence[str] = (), *, remove: Sequence[str] = ()) -> views.run_tags.TagsAndNote:
         """Add and remove tags of a run. The tag ``keep`` protects it from the retention policy."""

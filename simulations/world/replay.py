@@ -23,6 +23,7 @@ from fl.protocol._causes import DECLINED, has_cause
 from fl.protocol.hours import Spans
 from fl.protocol.port import Failure, Reply, Request
 from fl.protocol.site_names import NumberedSiteNames
+from fl.report.state_resets import reset_sites
 from fl.runfile import RunConfig
 from fl.tasks.base import Site
 from fl.workflows import earlier_scaling
@@ -116,6 +117,11 @@ class Deployed:
         if config.secagg and (state.spent or state.round_offset):
             raise ConfigError(
                 "a masked round was repeated with another seed, after a failure while unmasking or a restore",
+                hint="run the same file again, and verify that run",
+            )
+        if sites := reset_sites(state):
+            raise ConfigError(
+                f"{sites[0]} continued without its site state, which cannot be reproduced",
                 hint="run the same file again, and verify that run",
             )
         rounds = range(1, state.committed_rounds + 1)

@@ -11,7 +11,9 @@ from pathlib import Path
 import pytest
 import tomli_w
 
+from edge.home import Home
 from edge.runner.site_state import stored_runs
+from edge.status import _work_directories
 from fl.journal.event_log import load_state
 from fl.privacy.ledger import Ledger, ledger_path
 from fl.worker.state_store import ANSWER, run_key
@@ -42,8 +44,10 @@ def centre(tmp_path_factory, pods):
     try:
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("KUBECONFIG", str(pods.kubeconfig))
-            settings = {site: {"pods": pods.config_for(centre.folder / site)} for site in IN_PODS}
-            centre.start_sites({LOCAL: {}, **settings, "site-3": settings["site-3"] | {"route": "superlink"}})
+            settings = {site: {"pods": pods.config_for(centre.folder / site), "work_mib": 8} for site in IN_PODS}
+            centre.start_sites(
+                {LOCAL: {"work_mib": 8}, **settings, "site-3": settings["site-3"] | {"route": "superlink"}}
+            )
             centre.wait(lambda: online_nodes(centre.home) == set(SITES), "the sites")
             yield centre
     finally:
@@ -117,6 +121,48 @@ def test_restarts_lost_pods_and_a_rejected_update_give_the_model_of_the_simulati
     proved = subprocess.run([FL, "sim", "parity", journal, "--json"], capture_output=True, text=True, timeout=300)
     assert proved.returncode == 0, proved.stdout + proved.stderr
     assert json.loads(proved.stdout)["is_same"]
+
+
+def operate(centre, *words):
+    done = fl(*words, home=centre.home.path)
+    assert done.returncode == 0, done.stderr
+    return " ".join((done.stdout + done.stderr).split())
+
+
+def test_a_run_stops_at_deleted_state_until_it_is_reset_and_keeps_its_work_directory_meanwhile(centre, tmp_path):
+    site_home = centre.folder / LOCAL
+    for reached in site_home.glob("reached-*"):
+        reached.unlink()
+    (site_home / "hold-2").touch()
+    journal = start(centre, tmp_path, 3, round={"quorum": 3}, code={"work_directory": True})
+    centre.wait((site_home / "reached-2").exists, "round 2")
+    centre.wait(lambda: len(load_state(journal).round(2).landed) == 2, "the other sites")
+    (work,) = _work_directories.entries(Home(site_home))
+    (cache := work.content / "files/cache").touch()
+    operate(centre, "run", "pause", journal.name)
+    for site in IN_PODS:
+        deleted = fl("site", "state", "delete", journal.name, home=centre.folder / site)
+        assert deleted.returncode == 0, deleted.stderr
+    (site_home / "hold-2").unlink()
+
+    failed = fl("run", "resume", journal.name, home=centre.home.path)
+    assert failed.returncode
+    assert "site state is missing or damaged at site-2 (round 2), site-3 (round 2)" in " ".join(failed.stderr.split())
+    assert "--reset-missing-state" in failed.stderr
+    (site_home / "hold-3").touch()
+    operate(centre, "run", "resume", journal.name, "--reset-missing-state", "--detach")
+    centre.wait((site_home / "reached-3").exists, "round 3")
+    assert cache.exists()
+    (site_home / "hold-3").unlink()
+    state = finish(centre, journal)
+
+    assert [stored_history(centre, site, state) for site in SITES] == [[1, 2, 3], [3], [3]]
+    centre.wait(lambda: not cache.exists(), "the deletion of the work directory")
+    subprocess.run([FL, "run", "report", journal], check=True, timeout=600)
+    for shown in (operate(centre, "run", "show", journal.name), (journal / "report.html").read_text()):
+        assert "local chose to continue without the missing site state up to round 2; site-2, site-3 started" in shown
+    proved = subprocess.run([FL, "sim", "parity", journal], capture_output=True, text=True, timeout=300)
+    assert "site-2 continued without its site state" in proved.stderr
 
 
 def test_state_and_error_feedback_work_with_secure_aggregation(centre, tmp_path):

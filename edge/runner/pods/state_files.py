@@ -49,8 +49,6 @@ class Listing:
     stamps: dict[str, list[int]]
     """The size and the time in nanoseconds of each file."""
     needed: list[str]
-    candidates: list[str]
-    """The versions that the task may start from. It needs the first that is intact."""
     upload_time_ns: int
     free_bytes: int
     scratch_bytes: int
@@ -68,12 +66,11 @@ def offer(state: TaskState, inputs: dict[str, Path], scratch_mib: int) -> dict[s
         prefixes=sorted(state.prefixes),
         stamps=stamps,
         needed=[key for key in state.needed_keys() if key in stamps],
-        candidates=state.candidate_keys(),
         upload_time_ns=time.time_ns(),
         free_bytes=state_space.free_bytes(store.path),
         scratch_bytes=scratch_mib * state_space.MIB,
     )
-    inputs.update({_input_name(key): store.path / key for key in (*listing.needed, *listing.candidates)})
+    inputs.update({_input_name(key): store.path / key for key in listing.needed})
     return dataclasses.asdict(listing)
 
 
@@ -155,9 +152,6 @@ class PodCopy:
         self.tidy()
         for key in listing.needed:
             self._fetch(key, listing, stream)
-        for key in listing.candidates:
-            if self._fetch(key, listing, stream):
-                break
         for key in listing.stamps:
             if not (self.store.path / key).exists():
                 self._write_unheld(key, [])
@@ -205,10 +199,10 @@ class PodCopy:
             self._held = {}
             shutil.rmtree(self.store.path, ignore_errors=True)
 
-    def _fetch(self, key: str, listing: Listing, stream: Stream) -> bool:
-        """Download a file unless it is here; return false if it is a damaged version."""
+    def _fetch(self, key: str, listing: Listing, stream: Stream) -> None:
+        """Download a file unless it is here. A damaged version is left empty."""
         if key in self._held:
-            return True
+            return
         size_bytes, time_ns = listing.stamps[key]
         if size_bytes > SMALL_BYTES:
             state_space.check_scratch(disk.size_bytes(self._scratch) + size_bytes, listing.scratch_bytes)
@@ -217,9 +211,8 @@ class PodCopy:
         self._write_unheld(key, verifier.passing(chunks) if is_version(key) else chunks)
         if is_version(key) and verifier.is_damaged:
             self._write_unheld(key, [])
-            return False
-        self._hold(key, time_ns)
-        return True
+        else:
+            self._hold(key, time_ns)
 
     def _write_unheld(self, key: str, chunks: Iterable[bytes]) -> None:
         self.store.write(key, chunks)
@@ -246,7 +239,7 @@ def _is_useful(key: str, stamp: list[int], listing: Listing) -> bool:
         return True
     if listing.stamps.get(key) != stamp:
         return False
-    is_replaced = is_version(key) and listing.candidates and key not in (listing.candidates[0], *listing.needed)
+    is_replaced = is_version(key) and key not in listing.needed and any(map(is_version, listing.needed))
     return not is_replaced
 
 

@@ -10,6 +10,7 @@ from fl.config._project.script import is_script
 from fl.config._run_kinds import is_masked
 from fl.metrics._estimates import Evidence
 from fl.report.analysis._sentences import joined
+from fl.report.state_resets import reset_sites
 from fl.runfile._effects import keys_without_effect
 from fl.system.text import counted
 
@@ -44,6 +45,8 @@ def _training(state: RunState, config: Mapping[str, Any]) -> Iterator[str]:
     )
     if settings := _local_settings(config, keys_without_effect(state.warnings)):
         yield f"Each round used {joined(settings)}."
+    if sites := reset_sites(state):
+        yield f"Training continued after {counted(len(sites), 'site')} had lost the state kept between rounds."
     if state.measured and "scale" in state.measured.agreed:
         local = ", and for the local models with each site's own" if config.get("baseline") is not None else ""
         yield f"Inputs were standardised with statistics pooled over the sites{local}."

@@ -39,6 +39,7 @@ router = APIRouter(tags=["runs"])
 Name = Annotated[str, InPath(max_length=128, description="A run's name or number.")]
 Limit = Annotated[int, Query(ge=1, le=MAX_PAGE_SIZE, description="Page size.")]
 After = Annotated[str, Query(max_length=64, description="`next` of the previous page.")]
+ResetState = Annotated[bool, Query(description="Let a site that lacks its state continue with an empty one.")]
 Number = Annotated[int | None, Query(ge=0, le=2**31 - 1)]
 StateFilter = Annotated[str, Query(max_length=40, description="A state, or active, waiting or finished.")]
 ProjectFilter = Annotated[str, Query(max_length=63)]
@@ -297,10 +298,10 @@ def stop_run(request: Request, current: Operator, name: Name) -> RunName:
 
 
 @router.post("/runs/{name}/resume", status_code=202)
-def resume_run(request: Request, current: Operator, name: Name) -> RunName:
+def resume_run(request: Request, current: Operator, name: Name, reset_missing_state: ResetState = False) -> RunName:
     """Resume a paused, stopped or failed run from where it ended."""
     found = _visible_run(request, current, name).name
-    context_of(request).actions.runs.resume(current.actor, found)
+    context_of(request).actions.runs.resume(current.actor, found, reset_missing_state=reset_missing_state)
     return RunName(name=found)
 
 

@@ -160,13 +160,20 @@ def resume(
     follow: Follow = True,
     centre: Centre = Centre(),
     as_json: AsJson = False,
+    reset_missing_state: Annotated[
+        bool,
+        typer.Option(
+            "--reset-missing-state",
+            help="Let a site that lacks its state continue with an empty one, which changes the model.",
+        ),
+    ] = False,
 ) -> None:
     """Resume a run from where it ended."""
     from server.commands.run import run_client
 
     offline._refuse_simulation(reference, centre.journals)
     with centre.client() as client:
-        name = run_client.resume(client, Path(reference).name)
+        name = run_client.resume(client, Path(reference).name, reset_missing_state=reset_missing_state)
         run_client.follow(client, name, centre.journals, follow=follow, as_json=as_json)
 
 

@@ -224,20 +224,20 @@ def _check_metrics(run: RunRow, summary: RunSummary, rounds: Iterable[RoundRow],
         summary.check_metrics(run.name, last_not_finite(entry.metrics for entry in rounds), as_json=as_json)
 
 
-def resume(client: Client, reference: str) -> str:
+def resume(client: Client, reference: str, *, reset_missing_state: bool = False) -> str:
     """Resume a run and return its name.
 
     Resuming a run that is still active is not an error. That includes an interrupted run, which the scheduler restarts
     automatically.
 
     Raises:
-        BusyError: If the run is stopping or has completed.
+        BusyError: If the run is stopping or has completed, or is active and so cannot record a choice.
     """
     try:
-        return client.change_run(reference, "resume")
+        return client.change_run(reference, "resume", reset_missing_state=reset_missing_state)
     except BusyError:
         row = client.run(reference).row
-        if row.state not in CONTINUING_STATES:
+        if reset_missing_state or row.state not in CONTINUING_STATES:
             raise
         console.say(f"run {row.name} is already active and continues automatically")
         return row.name

@@ -1,22 +1,28 @@
 """The engine names each site's last aggregated round, whatever happens to the sites' updates and to the server."""
 
 import dataclasses
+import re
 import shutil
 import time
 
 import pytest
 
+from fl.aggregation import missing_state
 from fl.aggregation.site_state import state_ref_for
+from fl.errors import RunError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal.event_log import Journal, load_state
 from fl.journal.snapshot import mark_restored
 from fl.protocol.operations import asks_for_update
 from fl.protocol.port import Failure, Reply
+from fl.report.state_resets import reset_sites
+from fl.report.summary import summarise
 from fl.runfile import RunConfig
 from fl.worker.state_store import DirectoryStore
 from fl.worker.state_versions import StateVersions
 from fl.workflows.training import Engine
 from simulations.engine.secure import secure_federation
+from tests.support.errors import raises_error
 from tests.support.rounds.killed import Killed
 from tests.support.rounds.working import WorkingSites
 from tests.support.stateful_task import aggregated_rounds, history_in
@@ -114,32 +120,111 @@ def test_a_site_that_is_not_sampled_keeps_its_state_for_many_rounds(tmp_path):
     assert max(gaps) > 5
 
 
+def crash_in(sites, number):
+    def crash(reply):
+        if is_at(reply, "site-3", number):
+            raise Killed
+        return [reply]
+
+    sites.intercept = crash
+    with pytest.raises(Killed):
+        sites.run()
+    sites.intercept = lambda reply: [reply]
+
+
+def restore_from_round_3(sites, lost_in):
+    backup = sites.directory.with_name("backup")
+    crash_in(sites, 3)
+    shutil.copytree(sites.directory, backup, ignore=shutil.ignore_patterns("secagg-*"))
+    crash_in(sites, lost_in)
+    shutil.rmtree(sites.directory)
+    backup.rename(sites.directory)
+    mark_restored(sites.directory, time.time() + 1)
+
+
+def stops(sites):
+    """Run until the run stops for missing state; return the named sites and their rounds."""
+    with raises_error(RunError, "state_missing"):
+        sites.run()
+    state = load_state(sites.directory)
+    assert state.status == "failed"
+    return {site: int(number) for site, number in re.findall(r"(site-\d) \(round (\d)\)", state.ended.reason)}
+
+
+def allow_reset(sites):
+    with Journal(sites.directory) as journal:
+        missing_state.allow_reset(journal, "ada")
+
+
+def kept_histories(sites):
+    run = load_state(sites.directory).run_id
+    return {name: history_in(StateVersions(worker.store, run)) for name, worker in sites.workers.items()}
+
+
+def twin_model(folder, rounds):
+    (folder / "twin").mkdir()
+    return Federation(folder / "twin", rounds).run().model_digest
+
+
 @pytest.mark.extended
 @MODES
-@pytest.mark.parametrize("last_round", [4, 8], ids=["recent backup", "old backup"])
-def test_a_run_continues_after_a_crash_and_from_a_backup(tmp_path, tables, last_round):
+def test_a_run_continues_after_a_crash_and_from_a_recent_backup(tmp_path, tables):
     sites = Federation(tmp_path, 8, **tables)
-    for number in (3, last_round):
+    restore_from_round_3(sites, lost_in=4)
+    state = sites.run()
+    assert sites.histories() == {name: list(range(1, 9)) for name in NAMES}
+    assert (state.status, state.data_warnings) == ("completed", {})
+    assert tables or state.model_digest == twin_model(tmp_path, 8)
 
-        def crash(reply):
-            if is_at(reply, "site-3", number):  # noqa: B023
-                raise Killed
-            return [reply]
 
-        sites.intercept = crash
-        with pytest.raises(Killed):
-            sites.run()
-        if number == 3:
-            shutil.copytree(sites.directory, tmp_path / "backup", ignore=shutil.ignore_patterns("secagg-*"))
-    shutil.rmtree(sites.directory)
-    (tmp_path / "backup").rename(sites.directory)
-    mark_restored(sites.directory, time.time() + 1)
-    sites.intercept = lambda reply: [reply]
+@pytest.mark.guarantee
+@MODES
+def test_a_run_from_an_old_backup_stops_until_a_user_chooses_an_empty_state(tmp_path, tables):
+    sites = Federation(tmp_path, 8, **tables)
+    restore_from_round_3(sites, lost_in=8)
+    unasked = [] if tables else NAMES[:2]  # the backup has their updates of round 3
+    for _ in range(2):  # a plain resume changes nothing
+        assert stops(sites) == {name: 2 for name in NAMES if name not in unasked}
+    allow_reset(sites)
     state = sites.run()
     assert state.status == "completed"
-    if last_round == 4:
-        assert sites.histories() == {name: list(range(1, 9)) for name in NAMES}
-        assert state.data_warnings == {}
+    assert kept_histories(sites) == {name: list(range(4 if name in unasked else 3, 9)) for name in NAMES}
+    (warning,) = summarise(state, sites.config.to_dict(), sites.directory).run_warnings
+    assert warning.startswith("ada chose to continue without the missing site state")
+    assert f"{', '.join(NAMES)} started again with an empty state" in warning
+
+
+@MODES
+def test_lost_state_stops_a_run_that_has_its_quorum_without_those_sites_and_a_choice_covers_one_loss(tmp_path, tables):
+    sites = Federation(tmp_path, 5, round={"quorum": 3}, **tables)
+    crash_in(sites, 2)
+    for name in NAMES[3:]:
+        shutil.rmtree(tmp_path / name)
+    assert stops(sites) == {"site-4": 1, "site-5": 1}
+    allow_reset(sites)
+    crash_in(sites, 4)
+    (tmp_path / "site-4").rename(tmp_path / "kept")
+    assert stops(sites) == {"site-4": 3}
+    shutil.rmtree(tmp_path / "site-4", ignore_errors=True)
+    (tmp_path / "kept").rename(tmp_path / "site-4")
+    state = sites.run()
+    assert kept_histories(sites) == {name: list(range(1 if name in NAMES[:3] else 2, 6)) for name in NAMES}
+    assert reset_sites(state) == NAMES[3:]
+
+
+@pytest.mark.parametrize("is_outdated", [False, True])
+def test_a_late_report_of_missing_state_stops_the_run_unless_the_site_has_a_newer_version(tmp_path, is_outdated):
+    sites, held = Federation(tmp_path, 4, round={"quorum": 3}), []
+    failure = Failure(code="task_failed", reason="its state of round 1 is missing or damaged")
+
+    def intercept(reply):
+        if is_at(reply, "site-1", 2):
+            held.append(Reply(site=reply.site, request=reply.request, failure=failure))
+            return [lost(reply)]
+        return [*held, reply] if is_at(reply, "site-1", 4 if is_outdated else 3) else [reply]
+
+    sites.intercept = intercept
+    if is_outdated:
+        assert sites.run().status == "completed"
     else:
-        assert sorted(state.data_warnings) == NAMES
-        assert all("is missing or damaged" in warnings[0] for warnings in state.data_warnings.values())
+        assert stops(sites) == {"site-1": 1}

@@ -65,10 +65,11 @@ def in_an_overlay(store, ref, rounding, work):
 class StatefulSite:
     store: DirectoryStore
     backend: object
+    may_reset: bool = False
 
     def request(self, version, base, work=lambda state: None, run=RUN):
         """Handle a request that writes ``version`` (``None``: no update); return what ``work`` did, and the warning."""
-        ref = StateRef(run=run, round=base[0], attempt=base[1])
+        ref = StateRef(run=run, round=base[0], attempt=base[1], may_reset=self.may_reset)
 
         def handle(store):
             versions = StateVersions(store, run)
@@ -146,6 +147,7 @@ def test_an_evaluation_stores_its_results_but_not_its_state(site):
 
 def test_runs_do_not_share_state_and_only_the_owner_can_read_it(site, tmp_path):
     site.train_rounds(1)
+    site.may_reset = True
     seen, warning = site.train((2, 1), (1, 1), run="../other")
     assert (seen, warning) == ([], "its state of round 1 is missing or damaged, so it continues with an empty state")
     paths = [site.store.path, *site.store.path.rglob("*")]
@@ -153,16 +155,17 @@ def test_runs_do_not_share_state_and_only_the_owner_can_read_it(site, tmp_path):
     assert not (tmp_path / "other").exists()
 
 
-def test_a_centre_can_go_back_two_rounds_exactly_and_further_with_a_warning(site):
+def test_a_centre_can_go_back_two_rounds_exactly_and_further_only_with_an_empty_state(site):
     site.train_rounds(9)
     assert StateVersions(site.store, RUN).versions() == [(6, 1), (7, 1), (8, 1), (9, 1)]
+    with raises_error(TaskError, "state_missing"):
+        site.train((3, 1), (2, 1))
+    site.may_reset = True
     assert site.train((7, 1), (6, 1)) == ([(number, 1) for number in range(1, 7)], "")
     seen, warning = site.train((3, 1), (2, 1))
-    assert (len(seen), warning) == (
-        6,
-        "its state of round 2 is missing or damaged, so it continues with that of round 6",
-    )
-    assert site.train((4, 1), (3, 1)) == ([*seen, (3, 1)], "")
+    assert (seen, warning) == ([], "its state of round 2 is missing or damaged, so it continues with an empty state")
+    assert StateVersions(site.store, RUN).latest().get("seen") is None
+    assert site.train((4, 1), (3, 1)) == ([(3, 1)], "")
 
 
 @pytest.mark.parametrize(
@@ -170,12 +173,15 @@ def test_a_centre_can_go_back_two_rounds_exactly_and_further_with_a_warning(site
     [lambda data: b"", lambda data: data[:-1] + b"\7", lambda data: data.replace(b"[2,2]", b"[1,4]")],
     ids=["empty", "data", "shape"],
 )
-def test_a_damaged_version_is_replaced_by_the_one_before_with_a_warning(site, damage):
+def test_a_damaged_version_is_never_replaced_by_the_one_before(site, damage):
     site.train_rounds(2)
     file = site.file("state-2-1.safetensors")
     file.write_bytes(damage(file.read_bytes()))
+    with raises_error(TaskError, "state_missing"):
+        site.train((3, 1), (2, 1))
+    site.may_reset = True
     seen, warning = site.train((3, 1), (2, 1))
-    assert (seen, warning.rpartition(", ")[2]) == ([(1, 1)], "so it continues with that of round 1")
+    assert (seen, warning.rpartition(", ")[2]) == ([], "so it continues with an empty state")
 
 
 def test_a_version_of_a_later_release_is_refused(site):
@@ -266,11 +272,14 @@ def test_a_task_sees_its_round_and_state_and_the_centre_sees_a_loss_of_either_fi
     with pytest.raises(TaskError, match="outside a site's request"):
         current_site()
     rounder = ErrorFeedback(Rounding(encoding="float16", run=RUN, round=7, carries=True), tmp_path / "store")
-    reply = answer(tmp_path, Train(), 7, StateRef(run=RUN, round=6, attempt=1), rounder=lambda request: rounder)
+    lost = StateRef(run=RUN, round=6, attempt=1)
+    for operation in (Train(), Evaluate()):
+        assert answer(tmp_path, operation, 7, lost).failure.reason == "its state of round 6 is missing or damaged"
+    reply = answer(tmp_path, Train(), 7, dataclasses.replace(lost, may_reset=True), rounder=lambda request: rounder)
     assert reply.failure is None
     assert reply.warnings == (
         error_feedback.MISSING,
-        "its state of round 6 is missing or damaged, so it continues with that of round 5",
+        "its state of round 6 is missing or damaged, so it continues with an empty state",
     )
 
 

@@ -9,7 +9,7 @@ import pytest
 from fl.config import names
 from fl.errors import BusyError, ConfigError, InputError, StorageError
 from fl.journal.checkpoint import model_path
-from fl.journal.event_log import load_config
+from fl.journal.event_log import load_config, load_state
 from server.actions import Actions
 from server.events.hub import EventHub
 from server.home import Home
@@ -107,6 +107,26 @@ def test_a_run_follows_only_the_allowed_state_transitions(actions):
         ("run.resume", {"state": "queued"}),
         ("run.stop", {"state": "stopped"}),
     ]
+
+
+def test_the_choice_to_reset_missing_state_is_journaled_once_and_only_with_a_resume_that_can_use_it(actions):
+    def choices(name):
+        return [choice.user for choice in load_state(actions.home.runs / name).state_resets]
+
+    stateless = actions.runs.submit(ADA, RUN_FILE)
+    actions.runs.pause(ADA, stateless)
+    with pytest.raises(ConfigError, match="has no site state"):
+        actions.runs.resume(ADA, stateless, reset_missing_state=True)
+    assert (run(actions, stateless).state, choices(stateless)) == ("paused", [])
+
+    name = actions.runs.submit(ADA, RUN_FILE + "site_state = true")
+    with pytest.raises(BusyError, match="cannot be resumed"):
+        actions.runs.resume(ADA, name, reset_missing_state=True)
+    for is_chosen in (False, True, True):
+        actions.runs.pause(ADA, name)
+        actions.runs.resume(ADA, name, reset_missing_state=is_chosen)
+        assert choices(name) == ["ada"] * is_chosen
+    assert rows(actions)[-1] == ("run.resume", name, {"state": "queued", "reset_missing_state": True})
 
 
 def test_a_run_whose_row_cannot_be_written_leaves_no_journal(actions, monkeypatch):

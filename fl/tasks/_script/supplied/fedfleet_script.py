@@ -43,7 +43,8 @@ PROBLEMS = {
     "optimiser_copy": "the optimiser overwrites the global model with its own copy of the weights; use one without",
     "model_copy": "the loop ignores the global model, and computes it from other variables; start each epoch from it",
     "records": "the site's files have changed, and the script's state may hold the earlier records; restore the files, "
-    "start a new run, or have the owner discard that state with fl site state delete",
+    "start a new run, or have the owner discard that state with fl site state delete, "
+    "and resume with --reset-missing-state",
     "layer_copy": "a layer has its own copy of a tensor that the run has changed; compute from the tensor itself",
     "adapted": "a layer has adapted to one site's data, which the run's model would lack; pass its vocabulary or bins",
     "empty": "the training data has no batch left; pass a loader or a dataset that can be read again",

@@ -1,0 +1,93 @@
+"""Stops a run whose sites lack the state that they must continue from, and records the choice to continue without it.
+
+A site fails such a request before it computes anything (``fl.worker.state_versions``). Leaving that site out would
+change the model too, so the run fails. After ``allow_reset``, the requests let a site start again with an empty state,
+which it reports in a warning.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from fl.aggregation.site_state import last_aggregated
+from fl.errors import RunError
+from fl.journal import events
+from fl.journal.event_log import Journal, load_config
+from fl.journal.state import RunState
+from fl.protocol._causes import Cause, has_cause, with_cause
+from fl.protocol.operations import asks_for_update
+from fl.protocol.port import Reply, Sites
+
+OTHERS_WAIT_S = 60.0
+"""How long a failing run waits for the other sites, so that it names all at once. A silent one is probably training."""
+MAX_NAMED = 50
+
+
+def is_reported(reply: Reply) -> bool:
+    """Return whether a site has failed a request because it lacks its state."""
+    return reply.failure is not None and has_cause(reply.failure.reason, Cause.STATE_MISSING)
+
+
+def is_still_needed(state: RunState, reply: Reply) -> bool:
+    """Return whether a late reply's request named the site's current version. An outdated one is rightly deleted."""
+    current = last_aggregated(state, reply.site, state.committed_rounds)
+    return asks_for_update(reply.request) and current.round < reply.request.round
+
+
+def with_others(
+    journal: Journal, sites: Sites, first: Reply, arrived: Iterable[Reply], waiting: Collection[str]
+) -> list[str]:
+    """Return all sites that lack their state for the request of ``first``. The other replies are discarded.
+
+    Args:
+        journal: The run's journal.
+        sites: The transport.
+        first: The first such reply.
+        arrived: The unread replies that have arrived with it.
+        waiting: The sites that have not replied.
+    """
+    clock = journal.clock
+    ends_at = clock.monotonic() + OTHERS_WAIT_S
+    lacking = [first.site]
+    silent = set(waiting)
+    while True:
+        for reply in arrived:
+            if reply.site in silent and reply.request == first.request:
+                silent.remove(reply.site)
+                if is_reported(reply):
+                    lacking.append(reply.site)
+        left_s = ends_at - clock.monotonic()
+        if not silent or left_s <= 0:
+            return lacking
+        arrived = sites.replies(min(clock.poll_s, left_s))
+
+
+def error(journal: Journal, sites: Collection[str]) -> RunError:
+    """Return the error of a run in which these sites lack their state."""
+    state = journal.state
+    named = [
+        f"{site} (round {last_aggregated(state, site, state.committed_rounds).round})"
+        for site in sorted(sites)[:MAX_NAMED]
+    ]
+    more = f" and {len(sites) - len(named)} more" if len(sites) > len(named) else ""
+    hint = "have the owners restore it, then fl run resume; or continue without it: fl run resume --reset-missing-state"
+    if load_config(journal.directory).get("simulation") is not None:
+        hint = "restore site-state/ in the journal, or start a new run"
+    message = f"site state is missing or damaged at {', '.join(named)}{more}"
+    return RunError(with_cause(message, Cause.STATE_MISSING), hint=hint, code="state_missing")
+
+
+def allow_reset(journal: Journal, user: str) -> None:
+    """Record that sites may continue without the state that they have written so far. A later loss stops the run again.
+
+    Raises:
+        StorageError: If the write fails.
+    """
+    state = journal.state
+    last_round = state.committed_rounds
+    open_round = state.rounds.get(last_round + 1)
+    if open_round and (open_round.landed or open_round.sum):  # these updates will be aggregated, and their state named
+        last_round += 1
+    choice = events.StateResetAllowed(last_round=last_round, user=user)
+    if choice not in state.state_resets:
+        journal.append(choice)
