@@ -117,6 +117,7 @@ def _answer(message: Message, context: Context) -> Reply:
         fingerprint_key=partial(fingerprint_key, context),
         run=run_of(context),
         store=files.state_store(),
+        keeps_history=True,
         write_vector=files._vector_writer() if records.accepts_files(message.content) else None,
     )
     ranks = int(context.node_config.get("fedfleet-ranks", 1))

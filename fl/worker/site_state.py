@@ -25,7 +25,7 @@ def unavailable(is_private: bool) -> SiteState:
     return _PRIVATE if is_private else _DISABLED
 
 
-def load(job: Job, store: StateStore | None, outlook: Outlook) -> StateVersions | None:
+def load(job: Job, store: StateStore | None, outlook: Outlook, *, keeps_history: bool) -> StateVersions | None:
     """Put the state that an authorised job refers to into ``job.site``; return where to save it, if there is any.
 
     Raises:
@@ -40,7 +40,7 @@ def load(job: Job, store: StateStore | None, outlook: Outlook) -> StateVersions 
     if store is None:
         hint = "run the site with fl site run"
         raise ConfigError("this site has no directory for the run's site state", hint=hint, public=True)
-    versions = StateVersions(store, job.state_ref.run)
+    versions = StateVersions(store, job.state_ref.run, keeps_history)
     state, job.state_warning = versions.open(job.state_ref)
     state.outlook = outlook
     job.site = dataclasses.replace(job.site, state=state)

@@ -105,6 +105,13 @@ def free_bytes(directory: Path) -> int:
     return shutil.disk_usage(existing).free
 
 
+def site_free_bytes(store: StateStore) -> int:
+    """Return the free space of the site's own store, also in a pod; 0 if it is unknown."""
+    if pod := PodSpace.read(store):
+        return pod.site_free_bytes
+    return free_bytes(store.directory) if store.directory else 0
+
+
 def _check_site(need: Need, site_free_bytes: int, sizes: dict[str, int]) -> None:
     stored_bytes = sum(size_bytes for key, size_bytes in sizes.items() if key.startswith(need.key_start))
     needed_bytes = max(need.peak_bytes - stored_bytes, need.request_bytes) + need.other_bytes

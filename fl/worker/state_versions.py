@@ -33,7 +33,12 @@ from fl.worker.state_store import DirectoryStore, MemoryStore, StateStore, run_k
 INDEX = "index.json"
 
 AGGREGATED_KEPT = 3
-"""The number of aggregated versions that are kept, so that a centre can be restored from a recent backup."""
+"""The number of aggregated versions that are always kept, so that a centre can be restored from a recent backup."""
+
+HISTORY_VERSIONS = 100
+HISTORY_BYTES = 256 << 20
+HISTORY_SHARE = 0.01
+"""A deployed site keeps more of them, for older backups, within this number, size and share of its free space."""
 
 Version = tuple[int, int]
 """A round and an attempt."""
@@ -104,10 +109,12 @@ class StateVersions:
     Attributes:
         store: The site's store for the run's dataset.
         run: The run's id, as in ``StateRef``.
+        keeps_history: Whether more than ``AGGREGATED_KEPT`` versions stay if they are small.
     """
 
     store: StateStore
     run: str
+    keeps_history: bool = False
 
     def open(self, ref: StateRef) -> tuple[StoredState, str]:
         """Load the version that the centre names, and record that it was aggregated.
@@ -129,7 +136,7 @@ class StateVersions:
         if values is None and not ref.may_reset:
             raise TaskError(with_cause(problem, Cause.STATE_MISSING), public=True, code="state_missing")
         others = [other for other in self.aggregated() if other != version]
-        self._write_index([*others, version][-AGGREGATED_KEPT:])
+        self._write_index([*others, version][-self._num_kept(version) :])
         if values is None:
             return StoredState(self), with_cause(f"{problem}, so it continues with an empty state", Cause.STATE_RESET)
         state = StoredState(self, values, ref.round)
@@ -227,6 +234,15 @@ class StateVersions:
 
     def _read(self, version: Version) -> dict[str, StateArrays] | None:
         return state_file.decode(self.store.read(self._version_key(version)))
+
+    def _num_kept(self, version: Version) -> int:
+        """Return how many aggregated versions of this one's size stay. The history yields to a disk that fills."""
+        if not self.keeps_history:
+            return AGGREGATED_KEPT
+        size_bytes = len(self.store.read(self._version_key(version)) or b"")
+        budget_bytes = min(HISTORY_BYTES, int(HISTORY_SHARE * state_space.site_free_bytes(self.store)))
+        num_fitting = budget_bytes // size_bytes if size_bytes else len(self.aggregated())
+        return max(AGGREGATED_KEPT, min(HISTORY_VERSIONS, num_fitting))
 
     def _delete_outdated(self, version: Version) -> None:
         """Delete what the centre will no longer name. Later versions stay, because the request may be a delayed one."""

@@ -97,6 +97,7 @@ class Worker:
         store: Holds the site's state for the dataset in ``site``; needed for requests that refer to state.
         write_vector: Stores a masked vector as it is computed; otherwise the reply has it in memory.
         last_round: The last round that the site will be asked to train, if that is not the run's last.
+        keeps_history: Whether to keep older versions of the state, because the centre may be restored from a backup.
     """
 
     task: Task
@@ -114,6 +115,7 @@ class Worker:
         default=None, kw_only=True
     )
     last_round: int | None = dataclasses.field(default=None, kw_only=True)
+    keeps_history: bool = dataclasses.field(default=False, kw_only=True)
 
     def answer(
         self, request: Request, arrays: Arrays | None, payload: bytes = b"", state: StateRef | None = None
@@ -205,7 +207,7 @@ class Worker:
             job.release = releases.of_stored_answer(job)
             return Result(noised=job.stored_answer)
         version = (job.request.round, job.request.attempt) if rule.is_update else None
-        versions = site_state.load(job, self.store, self._outlook(job, version))
+        versions = site_state.load(job, self.store, self._outlook(job, version), keeps_history=self.keeps_history)
         with (
             use_site(job.private.site if job.private else job.site),
             disclosure._adding_locations(is_allowed=not request_checks.hides_records(job)),

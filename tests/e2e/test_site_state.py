@@ -117,6 +117,9 @@ def test_restarts_lost_pods_and_a_rejected_update_give_the_model_of_the_simulati
     assert {site: stored_history(centre, site, state) for site in SITES} == {
         site: aggregated_rounds(state, site) for site in SITES
     }
+    for site in SITES:  # for a restore from any backup
+        (stored,) = (stored for stored in stored_runs(centre.folder / site) if stored.run == state.run_id)
+        assert [number for number, _ in stored.versions.aggregated()] == aggregated_rounds(state, site)
     assert not [warning for found in state.data_warnings.values() for warning in found if "missing" in warning]
     proved = subprocess.run([FL, "sim", "parity", journal, "--json"], capture_output=True, text=True, timeout=300)
     assert proved.returncode == 0, proved.stdout + proved.stderr

@@ -168,9 +168,12 @@ def twin_model(folder, rounds):
 
 @pytest.mark.extended
 @MODES
-def test_a_run_continues_after_a_crash_and_from_a_recent_backup(tmp_path, tables):
+@pytest.mark.parametrize("keeps_history", [False, True], ids=["recent backup", "old backup of a small state"])
+def test_a_run_continues_after_a_crash_and_from_a_backup(tmp_path, tables, keeps_history):
     sites = Federation(tmp_path, 8, **tables)
-    restore_from_round_3(sites, lost_in=4)
+    for name, worker in sites.workers.items():
+        sites.workers[name] = dataclasses.replace(worker, keeps_history=keeps_history)
+    restore_from_round_3(sites, lost_in=8 if keeps_history else 4)
     state = sites.run()
     assert sites.histories() == {name: list(range(1, 9)) for name in NAMES}
     assert (state.status, state.data_warnings) == ("completed", {})
@@ -179,7 +182,7 @@ def test_a_run_continues_after_a_crash_and_from_a_recent_backup(tmp_path, tables
 
 @pytest.mark.guarantee
 @MODES
-def test_a_run_from_an_old_backup_stops_until_a_user_chooses_an_empty_state(tmp_path, tables):
+def test_a_run_from_before_the_sites_versions_stops_until_a_user_chooses_an_empty_state(tmp_path, tables):
     sites = Federation(tmp_path, 8, **tables)
     restore_from_round_3(sites, lost_in=8)
     unasked = [] if tables else NAMES[:2]  # the backup has their updates of round 3

@@ -23,7 +23,7 @@ from fl.protocol.site_state import StateRef
 from fl.runfile import RunConfig
 from fl.tasks import Site, SiteState, TrainingConfig, current_site
 from fl.tasks.trainer.loop import initial_arrays
-from fl.worker import error_feedback
+from fl.worker import error_feedback, state_space, state_versions
 from fl.worker.error_feedback import ErrorFeedback
 from fl.worker.state_store import DirectoryStore, apply_changes, run_key
 from fl.worker.state_versions import StateVersions, checkout, overlay
@@ -66,13 +66,14 @@ class StatefulSite:
     store: DirectoryStore
     backend: object
     may_reset: bool = False
+    keeps_history: bool = False
 
     def request(self, version, base, work=lambda state: None, run=RUN):
         """Handle a request that writes ``version`` (``None``: no update); return what ``work`` did, and the warning."""
         ref = StateRef(run=run, round=base[0], attempt=base[1], may_reset=self.may_reset)
 
         def handle(store):
-            versions = StateVersions(store, run)
+            versions = StateVersions(store, run, self.keeps_history)
             state, warning = versions.open(ref)
             result = work(state)
             versions.save(state, version)
@@ -166,6 +167,31 @@ def test_a_centre_can_go_back_two_rounds_exactly_and_further_only_with_an_empty_
     assert (seen, warning) == ([], "its state of round 2 is missing or damaged, so it continues with an empty state")
     assert StateVersions(site.store, RUN).latest().get("seen") is None
     assert site.train((4, 1), (3, 1)) == ([(3, 1)], "")
+
+
+@pytest.mark.parametrize("backend", [in_directory, in_a_pod])
+@pytest.mark.parametrize("limit", ["number", "size", "free space"])
+def test_a_deployed_site_keeps_older_versions_within_each_limit(tmp_path, monkeypatch, backend, limit):
+    site = StatefulSite(DirectoryStore(tmp_path / "store"), backend, keeps_history=True)
+
+    def train(number):
+        site.request((number, 1), (number - 1, 1), lambda state: state.put("w", {"w": np.full(1000, number)}))
+        return [version[0] for version in StateVersions(site.store, RUN).versions()]
+
+    assert [train(number) for number in range(1, 9)][-1] == list(range(1, 9))
+    assert site.request(None, (1, 1), lambda state: state.get("w")["w"][0]) == (1, "")
+    for number in range(2, 9):
+        train(number)
+    room_bytes = int(5.5 * site.file("state-8-1.safetensors").stat().st_size)
+    if limit == "number":
+        monkeypatch.setattr(state_versions, "HISTORY_VERSIONS", 5)
+    elif limit == "size":
+        monkeypatch.setattr(state_versions, "HISTORY_BYTES", room_bytes)
+    else:
+        monkeypatch.setattr(state_space, "free_bytes", lambda directory: 100 * room_bytes)
+    assert train(9) == [4, 5, 6, 7, 8, 9]
+    monkeypatch.setattr(state_space, "free_bytes", lambda directory: 0)
+    assert train(10) == [7, 8, 9, 10]
 
 
 @pytest.mark.parametrize(
