@@ -45,7 +45,8 @@ PROBLEMS = {
     "unlisted": "the loop carries an array that does not follow the global model; compute it from the model in each "
     "epoch, or list it in keep if it needs no such update, as a momentum does",
     "records": "the site's files have changed, and the script's state may hold the earlier records; "
-    "start a new run, or have the owner discard that state with fl site state delete",
+    "start a new run, or have the owner discard that state with fl site state delete, "
+    "and resume with --reset-missing-state",
     "layer_copy": "a layer has its own copy of a tensor that the run has changed; compute from the tensor itself",
     "adapted": "a layer has adapted to one site's data, which the run's model would lack; pass its vocabulary or bins",
     "empty": "the training data has no batch left; pass a loader or a dataset that can be read again",
