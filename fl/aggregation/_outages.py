@@ -54,7 +54,7 @@ class Outages:
         self._suspender = suspender
         self._limit_s = limit_s
         self._timeout: Window | None = None
-        self._progress = (0, 0)
+        self._progress = 0
         self._num_brief = 0
         self.interrupted: set[str] = set()
         """The sites whose latest request has ended in an interruption."""
@@ -105,12 +105,11 @@ class Outages:
         """Return the rest of the limit, which starts at the first call after the run has made progress."""
         assert self._limit_s is not None
         state = self._journal.state
-        progress = state.committed_rounds, sum(map(len, state.sums.values()))
-        if self._timeout is None or progress != self._progress:
+        if self._timeout is None or state.progress != self._progress:
             last = state.last_suspension
             ends_s = last.resume_by_s if last and last.cause == Obstacle.SITES and last.reasons else 0.0
             self._timeout = Window(self._journal.clock, self._suspender.remaining_s(ends_s, self._limit_s))
-            self._progress = progress
+            self._progress = state.progress
             self._num_brief = 0
         return self._timeout.left_s
 

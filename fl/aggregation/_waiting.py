@@ -18,6 +18,7 @@ reports that; ``await_space`` covers the time until then, and the sites that rep
 from __future__ import annotations
 
 import abc
+import contextlib
 import dataclasses
 import logging
 import math
@@ -44,7 +45,7 @@ from fl.aggregation.suspension import Suspender
 from fl.errors import TooFewSitesError
 from fl.journal import _reconnecting, events
 from fl.journal.event_log import Journal
-from fl.protocol import _room
+from fl.protocol import _room, revocation
 from fl.protocol._causes import Cause, with_cause
 from fl.protocol.approval import is_pending
 from fl.protocol.hours import WINDOW_CHANGED, Spans, first_overlap_s, next_s
@@ -119,6 +120,7 @@ class Waiter(abc.ABC):
         """The sites whose latest reply was a failure to write."""
         self._not_reconnected = _reconnecting.take_absent(journal.directory, log.info)
         """The sites that the scheduler has waited for in vain, so that the run does not wait again."""
+        self._keeps_replies = False
         self._suspender = Suspender(journal)
         self._outages = Outages(journal, self._suspender, self._timeouts.outage_s, self._revoked)
         last = journal.state.last_suspension
@@ -138,6 +140,33 @@ class Waiter(abc.ABC):
         if lacking_room := self._outages.lacking_room:
             online = [site for site in online if site not in lacking_room]
         return [site for site in online if site in self._only] if self._only else online
+
+    def unavailable(self, sites: Collection[str]) -> dict[str, str]:
+        """Return those of these sites that cannot be asked now, with the reasons."""
+        if not sites:
+            return {}
+        closed = self.closed().keys()
+        absent = set(sites).difference(self.online()) | (closed & sites)
+        reasons = self._outages.lacking_room | {site: self.journal.state.waits[site].reason for site in closed}
+        if absent:
+            reasons |= dict.fromkeys(self._revoked(), revocation.REASON)
+        return {site: reasons.get(site, _room.OFFLINE) for site in sorted(absent)}
+
+    def have_common_window(self, sites: Collection[str]) -> bool:
+        """Return whether the training windows of these sites overlap in the next days, as far as they are known."""
+        if not (sites and isinstance(self.sites, ReportsTrainingWindows)):
+            return True
+        now_s = self.journal.clock.unix_time()
+        return first_overlap_s(self.sites.hours(), sites, len(sites), least_s=0.0, now_s=now_s) is not None
+
+    @contextlib.contextmanager
+    def keeping_replies(self) -> Iterator[None]:
+        """Wait for training windows in place. A suspension would lose the replies of the windows that have closed."""
+        self._keeps_replies = True
+        try:
+            yield
+        finally:
+            self._keeps_replies = False
 
     def _revoked(self) -> Collection[str]:
         return self.sites.revoked() if isinstance(self.sites, ReportsRevocations) else ()
@@ -383,6 +412,8 @@ class Waiter(abc.ABC):
     def suspend(self, cause: str, sites: Iterable[str], *, until_s: float = 0.0, **options: Any) -> None:
         """Call ``Suspender.suspend``, unless the reply to a probe may still end the wait."""
         if not (self._suspender.is_enabled and self.approvals.is_settled):
+            return
+        if self._keeps_replies and cause == Obstacle.TRAINING_WINDOW:
             return
         sites, start_left_s = list(sites), self._start_timeout.left_s if self._start_timeout else None
         if until_s and isinstance(self.sites, ReportsTrainingWindows):  # sites that were not asked may open later

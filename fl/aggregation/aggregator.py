@@ -110,7 +110,7 @@ class Aggregator:
     def __init__(
         self, exchange: Exchange, config: RunConfig, credentials: Credentials | None, linger_s: float | None = LINGER_S
     ) -> None:
-        self.exchange, self._config, self._linger_s = exchange, config, linger_s
+        self.exchange, self.config, self._linger_s = exchange, config, linger_s
         self.terms, self.quorum, self._queries = private.terms_of(config), 1, 0
         self.needs_all, self.refusals = False, set[str]()
         self.label = "measure"
@@ -144,6 +144,16 @@ class Aggregator:
             RunError: If honest sites cannot have produced the sum.
         """
         return self.repeat_if_held(partial(self._sum, query, sites, model, excluded), excluded)
+
+    @contextlib.contextmanager
+    def needing_all(self, needs_all: bool) -> Iterator[None]:
+        """Set ``needs_all`` for a block, and then restore it and the quorum that it raises."""
+        before = self.needs_all, self.quorum
+        self.needs_all = needs_all
+        try:
+            yield
+        finally:
+            self.needs_all, self.quorum = before
 
     def repeat_if_held(self, attempt: Callable[[], T], excluded: dict[str, str]) -> T:
         """Compute a sum. If sites hold it because of its cohort, repeat it once their owners have decided."""
@@ -201,7 +211,7 @@ class Aggregator:
         Raises:
             TooFewSitesError: If too few sites reply, or secure aggregation fails.
         """
-        seed, failures = seeding.derive(self._config.run.seed, label), dict[str, str]()
+        seed, failures = seeding.derive(self.config.run.seed, label), dict[str, str]()
 
         def request(stage: str) -> Request:
             sent = operation.request(round=0, attempt=attempt, seed=seed, stage=stage)
@@ -226,7 +236,7 @@ class Aggregator:
             sums = pooled.add_sums(reply.sums for reply in received)
             return MetricSum(sums, sum(reply.num_examples for reply in received), len(received))
 
-        assert self._config.secagg
+        assert self.config.secagg
         sites, zero_P = sorted(self.masking.roster().intersection(sites)), np.zeros(1, np.float32)
         path = self.exchange.journal.round_directory(0) / f"secagg-{label}.safetensors"
         write_arrays(path, PLACEHOLDER_LAYOUT, [zero_P], durable=False)
@@ -234,7 +244,7 @@ class Aggregator:
         session = None
         try:
             session = self.masking.credentials.session(
-                dataclasses.replace(self._config.secagg, max_dropout_fraction=0.0) if count else self._config.secagg,
+                dataclasses.replace(self.config.secagg, max_dropout_fraction=0.0) if count else self.config.secagg,
                 PLACEHOLDER_LAYOUT,
                 zero_P,
                 run_id=self.exchange.journal.state.session_id(label),
@@ -243,7 +253,7 @@ class Aggregator:
                 sites=sites,
                 n_min=len(sites) if count else MIN_SITES,
                 metrics=names,
-                task=digest_of(self._config.task),
+                task=digest_of(self.config.task),
             )
             self._open_session = session
             result = self.masking.attempt(session, transport, sites)
@@ -256,7 +266,7 @@ class Aggregator:
             path.unlink()
         side, verdict = metric_parts.read_side(tuple(names), result.side, result.survivors, self._tokens)
         if verdict.needs_opening and verdict.count and not count:
-            for number in range(attempt, attempt + self._config.round.attempts):  # sites do not repeat the first sum
+            for number in range(attempt, attempt + self.config.round.attempts):  # sites do not repeat the first sum
                 with contextlib.suppress(TooFewSitesError):  # after the last attempt, the parts are absent
                     return self.sum_metrics(
                         operation, result.survivors, label=label, names=names, attempt=number, count=verdict.count
@@ -329,7 +339,7 @@ class Aggregator:
             self.refusals.add(reply.site)
         if is_pending(failure.reason) and reply.request.stage in ("agree", "unmask"):
             self._held.add(reply.site)
-        is_query = self._config.kind.is_query
+        is_query = self.config.kind.is_query
         is_waiting = failure.until_s is not None and (is_query or is_pending(failure.reason))
         if is_waiting or (is_query and failure.code == BUDGET_SPENT):  # the latter suspends a pipeline
             self.exchange.record_failure(reply, failure, 0.0)
@@ -407,13 +417,13 @@ class Aggregator:
         if needs_all:
             result = self.masking.sum_all(sites, begin, excluded=excluded, refusals=self.refusals)
         else:
-            attempts = self._config.round.attempts
+            attempts = self.config.round.attempts
             result = self.masking.sum(sites, begin, attempts=attempts, excluded=excluded, refusals=self.refusals)
         sum_P, survivors, noise = result.integers_P, result.survivors, 0.0
         if self.terms:
             sum_P = Noised.to_integers(result.mean_P, result.side.num_examples)
             noise = self._noise(
-                len(survivors), private.guaranteed_noisy_sites(self._config, len(survivors) + len(result.dropped))
+                len(survivors), private.guaranteed_noisy_sites(self.config, len(survivors) + len(result.dropped))
             )
         assert sum_P is not None
         total = Sum(vector_P=sum_P, survivors=survivors, excluded=dict(excluded), receipt=result.receipt, noise=noise)
@@ -433,10 +443,10 @@ class Aggregator:
         from fl.secagg.profiles import profile_named
 
         assert self.masking
-        assert self._config.secagg
+        assert self.config.secagg
         state = self.exchange.journal.state
-        section, ring = self._config.secagg, profile_named("standard")
-        is_free_to_repeat = attempt == 1 < self._config.round.attempts and not self.terms
+        section, ring = self.config.secagg, profile_named("standard")
+        is_free_to_repeat = attempt == 1 < self.config.round.attempts and not self.terms
         if is_free_to_repeat and len(sites) > ring.sparse_above:
             section = dataclasses.replace(
                 section, max_dropout_fraction=min(section.max_dropout_fraction, FIRST_DROPOUT_FRACTION)
@@ -465,7 +475,7 @@ class Aggregator:
         )
 
     def _request(self, operation: Operation, attempt: int, stage: str = "") -> Request:
-        seed = seeding.derive(self._config.run.seed, self.label)
+        seed = seeding.derive(self.config.run.seed, self.label)
         privacy = private.run_option(self.terms, self.exchange.journal.state)
         return operation.request(round=0, attempt=attempt, seed=seed, stage=stage, privacy=privacy)
 
@@ -487,16 +497,16 @@ class Aggregator:
 
     def _window(self, request: Request) -> ReplyWindow:
         needed = self._needed(request)
-        if request.stage not in ("", "mask") and self._config.secagg:
-            return ReplyWindow.for_stage(self.exchange, self._config.secagg, math.inf, needed=needed)
-        return ReplyWindow(self.exchange, _limits.untimed_deadline_s(self._config.round), needed=needed)
+        if request.stage not in ("", "mask") and self.config.secagg:
+            return ReplyWindow.for_stage(self.exchange, self.config.secagg, math.inf, needed=needed)
+        return ReplyWindow(self.exchange, _limits.untimed_deadline_s(self.config.round), needed=needed)
 
     def _linger(self, window: ReplyWindow, seconds: float) -> None:
         """Limit the wait for stragglers. Only the run file's own limit also applies to sites that are queued."""
-        if seconds == self._config.round.linger_s:
+        if seconds == self.config.round.linger_s:
             window.end_after(seconds)
         else:
-            window.hurry(seconds, follows_work=self._config.kind.has_rounds)
+            window.hurry(seconds, follows_work=self.config.kind.has_rounds)
 
     def _collect(
         self,

@@ -25,6 +25,7 @@ from fl.protocol._causes import Cause, has_cause
 from fl.protocol.approval import is_pending
 from fl.protocol.operations import CountClasses, InitialStep, RunQuery, computes, operation_of
 from fl.protocol.port import Amendable, Failure, Reply, Request, Sites, SplitAware
+from fl.protocol.private_sum import BUDGET_SPENT
 from fl.runfile import RoundConfig
 from fl.runfile._timeouts import OFFLINE_WAIT_S as OFFLINE_WAIT_S
 from fl.runfile._timeouts import TRAINING_WINDOW_WAIT_S as TRAINING_WINDOW_WAIT_S
@@ -70,6 +71,10 @@ class Exchange(Waiter):
         """See ``fl.aggregation.content_split``."""
         self.is_fitting = False
         """Whether the run fits an analysis, whose sums are its training."""
+        self.failures: dict[str, Failure] = {}
+        """The failure of each site whose latest awaited reply had one."""
+        self.not_awaited = set(journal.state.continued_without)
+        """The sites that no final step waits for any longer; see ``fl.workflows.all_sites``."""
         self._lineage: data_checks.Lineage | None = None
         self._late_failures: dict[str, bool] = {}
         """Whether each site's latest late reply was a failure, which the journal does not record."""
@@ -97,6 +102,11 @@ class Exchange(Waiter):
         if warning not in self.journal.state.warnings:
             log.warning("%s", warning, extra={"is_run_warning": True})
             self.journal.append(events.DataChecked(warnings=(warning,)))
+
+    @functools.cached_property
+    def is_simulated(self) -> bool:
+        """Whether the run is a simulation, which only its journal always marks."""
+        return load_config(self.journal.directory).get("simulation") is not None
 
     @functools.cached_property
     def _source(self) -> tuple[str, str]:
@@ -250,12 +260,23 @@ class Exchange(Waiter):
         self._outages.note_reply(reply)
         if reply.failure:
             self._check_own_disk()
+            self.failures[reply.site] = reply.failure
         else:
+            self.failures.pop(reply.site, None)
             self.approvals.decided(reply.site)
         if reply.warnings or reply.fingerprint:
             self._check_data(reply)
         self.stop_at_fault(reply, reply.failure)
         return self._classify(reply)
+
+    def has_refused(self, site: str) -> bool:
+        """Return whether a site's latest reply was a refusal of its owner or its policy, which no retry changes."""
+        failure = self.failures.get(site)
+        if failure is None:
+            return False
+        if failure.until_s is None:
+            return failure.code in ("refused", BUDGET_SPENT)
+        return self._is_starting and is_pending(failure.reason)  # the request has waited for the owner already
 
     def stop_at_fault(self, reply: Reply, failure: Failure | None) -> None:
         """End the run at a site's proven fault. Continuing without the site would replace one bias with another.

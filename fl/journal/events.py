@@ -451,6 +451,8 @@ class Personalised(Event):
     metrics: dict[str, float] = dataclasses.field(default_factory=dict)
     site_metrics: dict[str, dict[str, float]] = dataclasses.field(default_factory=dict)
     """Each site's own metrics; empty with secure aggregation."""
+    not_evaluated: tuple[str, ...] = ()
+    """The sites that were asked to evaluate their model, but are not in the metrics."""
     undefined: dict[str, str] = dataclasses.field(default_factory=dict)
     tables: Tables | None = None
 
@@ -471,6 +473,22 @@ class _BaselineTrained(Event):
 
     round: int
     rounds: int
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class BaselineAnswered(Event):
+    """These sites have finished a ``step`` of their local baselines: a round, or the comparison."""
+
+    step: str
+    sites: tuple[str, ...]
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class ContinuedWithout(Event):
+    """A user has chosen that the steps after the last round do not wait for these sites."""
+
+    sites: tuple[str, ...]
+    user: str
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -565,6 +583,8 @@ KINDS: dict[str, type[Event]] = {
     "personalised": Personalised,
     "stopped_early": _StoppedEarly,
     "baseline_trained": _BaselineTrained,
+    "baseline_answered": BaselineAnswered,
+    "continued_without": ContinuedWithout,
     "evidence_computed": _EvidenceComputed,
     "model_completed": ModelCompleted,
     "rounds_planned": RoundsPlanned,

@@ -25,6 +25,7 @@ PROGRESS_EVENTS = (
     events.Evaluated,
     events.SitePersonalised,
     events._BaselineTrained,
+    events.BaselineAnswered,
     events.RunEnded,
 )
 """The events after which a wait for sites has a new timeout."""
@@ -161,6 +162,9 @@ class RunState:
         failures: How many times the run has failed.
         stopped: Set if the run has stopped early.
         baseline_rounds: The rounds of the local baselines that the sites have trained.
+        baseline_answers: The sites that have finished each step of their baselines.
+        continued_without: The sites that a user has told the final steps not to wait for.
+        progress: The number of ``PROGRESS_EVENTS``.
         evidence: Set when the intervals and the comparison with those baselines are known.
     """
 
@@ -199,6 +203,9 @@ class RunState:
     stopped: events._StoppedEarly | None = dataclasses.field(default=None, kw_only=True)
     declined_caps: int = dataclasses.field(default=0, kw_only=True)
     baseline_rounds: int = dataclasses.field(default=0, kw_only=True)
+    baseline_answers: dict[str, set[str]] = dataclasses.field(default_factory=dict, kw_only=True)
+    continued_without: set[str] = dataclasses.field(default_factory=set, kw_only=True)
+    progress: int = dataclasses.field(default=0, kw_only=True, compare=False, repr=False)
     evidence: Evidence | None = dataclasses.field(default=None, kw_only=True)
     charged_rho: float = dataclasses.field(default=0.0, kw_only=True)
     charged_rounds: set[int] = dataclasses.field(default_factory=set, kw_only=True)
@@ -220,6 +227,7 @@ class RunState:
         self._critical_path.apply(record.clock_s, record.event)
         if isinstance(record.event, PROGRESS_EVENTS):
             self.last_suspension = None
+            self.progress += 1
         match record.event:
             case events.UpdateLanded() as event:  # first, because it is the most frequent
                 self.round(event.round).landed[event.site] = event
@@ -273,6 +281,10 @@ class RunState:
                 self.stopped = event
             case events._BaselineTrained() as event:
                 self.baseline_rounds = event.round
+            case events.BaselineAnswered() as event:
+                self.baseline_answers.setdefault(event.step, set()).update(event.sites)
+            case events.ContinuedWithout() as event:
+                self.continued_without.update(event.sites)
             case events._EvidenceComputed() as event:
                 self.evidence = event.evidence
             case events.ClassesCounted() as event:

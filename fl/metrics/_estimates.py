@@ -106,6 +106,8 @@ class Baseline:
     """Each site's own; empty with secure aggregation."""
     cause: str = ""
     """Why the centre has no comparison."""
+    without: tuple[str, ...] = ()
+    """The sites that trained the federated model, but have no local baseline."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -115,6 +117,9 @@ class Evidence:
     round: int
     """The round whose model was evaluated."""
     sites: tuple[str, ...] = ()
+    """The sites that the figures cover."""
+    without: dict[str, str] = dataclasses.field(default_factory=dict)
+    """The other sites that trained the model, with the reasons."""
     intervals: Intervals = Intervals()
     roc_curve: tuple[tuple[float, float], ...] = ()
     """For two classes: the false and true positive rates, ascending."""

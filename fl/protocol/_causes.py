@@ -57,6 +57,8 @@ class Cause(enum.StrEnum):
     # The failure of a run
     UNAVAILABLE = enum.auto()
     """Sites or the centre were unavailable, so resuming can help."""
+    FINAL_STEP = enum.auto()
+    """A step after the last round lacks a site; see ``fl.workflows.all_sites``."""
     NEEDS_UPGRADE = enum.auto()
     UNWRITABLE = enum.auto()
     NOT_FINITE = enum.auto()
@@ -117,6 +119,7 @@ _WORDING = {
     Cause.OUT_OF_RANGE: r"exceeds the proposed ranges",
     Cause.OVER_CAP: r"exceeds the counted cap",
     Cause.UNAVAILABLE: r"online|training window|approval|needed sites|too few sites|crashed \d+ times",
+    Cause.FINAL_STEP: r"^all rounds are complete, but ",
     Cause.NEEDS_UPGRADE: r" needs? an upgrade$",
     Cause.UNWRITABLE: r"cannot write",
     Cause.NOT_FINITE: r"has non-finite values",

@@ -132,6 +132,8 @@ def summary_concerns(summary: RunSummary) -> Iterator[Concern]:
             why=_some(summary.not_evaluated),
             do="The final metrics do not cover the data of these sites",
         )
+    for result in summary.lacking:
+        yield Concern(level="warning", what=f"The run lacks {result}", why="Its warnings have the cause")
     for phrase in undefined_phrases(summary._invalid):
         what, _, cause = phrase.partition(": ")
         yield Concern(level="error", what=what, why=cause, do=undefined_hint(summary._invalid))

@@ -95,6 +95,16 @@ def condition_of(state: str, summary: RunSummary | None, waiting_for: str | None
     """
     if waiting_for:
         return Condition.named(f"waiting_for_{waiting_for}")
+    condition = _of_sites_and_metrics(state, summary)
+    if not (summary and summary.lacking and state == "completed"):
+        return condition
+    lacks = f"lacks {' and '.join(summary.lacking[:MAX_LABEL_NAMES])}"
+    if condition.name == "completed":
+        return Condition("completed_with_warnings", f"completed but {lacks}")
+    return Condition(condition.name, f"{condition.label}, and {lacks}")
+
+
+def _of_sites_and_metrics(state: str, summary: RunSummary | None) -> Condition:
     if summary and summary.missing_sites and state in ("running", "completed"):
         return Condition(f"{state}_without_sites", f"{state} without {names(summary.missing_sites, MAX_LABEL_NAMES)}")
     if summary and state == "completed" and (invalid := sorted({*summary.not_finite, *summary._invalid})):
@@ -134,6 +144,8 @@ def remedy(reason: str, rounds_done: int, summary: RunSummary | None, *, is_app:
         summary: The run's findings, if there are any.
         is_app: Whether it is a Flower app.
     """
+    if has_cause(reason, Cause.FINAL_STEP):
+        return Remedy(True, "fix the cause at the site, or add --without SITE to finish without it")
     if has_cause(reason, Cause.NOT_FINITE):  # resuming would aggregate the same updates
         return Remedy(False, "lower the learning rates, leave out a faulty site or use a robust strategy")
     if has_cause(reason, Cause.TRAINS_NOTHING, Cause.LACKS_METRIC):

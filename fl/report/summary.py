@@ -31,6 +31,7 @@ KEEP_BEST = "set journal.keep_best = true to keep it"
 
 MAX_MESSAGES = 10
 """Distinct data warnings, and distinct failure reasons, that are shown; JSON has all of them."""
+_OPTIONAL_KEYS = ("lacking", "evidence", "methods", "selection_note", "early_stop", "baseline_progress", "guarantee")
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -103,7 +104,9 @@ class RunSummary:
     failure_codes: tuple[str, ...] = ()
     """The failure codes of the missing sites, the most frequent first."""
     not_evaluated: tuple[SiteMessage, ...] = ()
-    """The other sites that were asked for the last evaluation but are not in its result, with the reasons."""
+    """The other sites that the last evaluation should cover but does not, with the reasons."""
+    lacking: tuple[str, ...] = ()
+    """The requested results that a completed run lacks; see ``fl.report.facts.lacking_results``."""
     not_finite: tuple[str, ...] = ()
     """The metrics of the last evaluation that are NaN or infinite."""
     tables: Mapping[str, Tables] = dataclasses.field(default_factory=dict)
@@ -132,7 +135,7 @@ class RunSummary:
         found = dataclasses.asdict(self)
         if self.best and not self.best.caveat:
             del found["best"]["caveat"]
-        for key in ("evidence", "methods", "selection_note", "early_stop", "baseline_progress", "guarantee"):
+        for key in _OPTIONAL_KEYS:
             if not found[key]:
                 del found[key]
         return found
@@ -251,6 +254,7 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
     from fl.journal.best_round import best_round
     from fl.journal.checkpoint import model_path
     from fl.report import _comparability
+    from fl.report.facts.lacking_results import lacking_results
     from fl.report.facts.missing_sites import missing_sites, not_evaluated
     from fl.report.scaling import scaling_warning
 
@@ -293,6 +297,7 @@ def summarise(state: RunState, config: Mapping[str, Any], journal: Path) -> RunS
         not_evaluated=group_by_message(
             {site: [reason] for site, reason in not_evaluated(state, config).items() if site not in missing}
         ),
+        lacking=lacking_results(state, config, journal),
         not_finite=tuple(state.not_finite),
         personalisation=personalisation(state, config),
         tables={place: event.tables for place, event in last.items() if event.tables},
@@ -311,6 +316,9 @@ def _about_evidence(state: RunState, config: Mapping[str, Any]) -> dict[str, Any
 
     fields: dict[str, Any] = {"evidence": state.evidence, "selection_note": methods.selection_note(state)}
     if state.evidence:
+        others = state.trained.difference(state.evidence.sites) if state.evidence.sites else ()
+        without = {site: state.evidence.without.get(site, "is not in the last evaluation") for site in sorted(others)}
+        fields["evidence"] = dataclasses.replace(state.evidence, without=without)
         fields["methods"] = methods.paragraph(state, config)
     elif state.baseline_rounds:
         total = config["baseline"].get("rounds") or state.committed_rounds

@@ -8,7 +8,8 @@ from __future__ import annotations
 import dataclasses
 import logging
 import math
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from pathlib import Path
 from typing import Any
 
 from fl.aggregation.aggregator import Aggregator, Sum
@@ -18,21 +19,25 @@ from fl.arrays import ArrayFile, vector_of
 from fl.config import to_dict
 from fl.errors import RunError
 from fl.journal import checkpoint, events
+from fl.journal.state import RunState
 from fl.metrics import APPROXIMATE_AUROC, _estimates, _influence, pooled
 from fl.metrics._estimates import Baseline, LocalComparison, MetricEstimate, Units, Variance
-from fl.protocol.operations import Ping, _CompareBaseline, _TrainBaseline
+from fl.protocol.operations import Operation, _CompareBaseline, _TrainBaseline
+from fl.protocol.port import Reply
 from fl.queries._baseline import SiteDifferences
 from fl.runfile import RunConfig
 from fl.secagg.parameters import MIN_SITES
 from fl.secagg.vectors import vector_digest
 from fl.system.text import counted
 from fl.workflows import _intervals, complete_model
-from fl.workflows._every_site import EverySite
+from fl.workflows.all_sites import AllSites
 from fl.workflows.workflow import Result, Step, Workflow
 
 log = logging.getLogger(__name__)
 
 PURPOSE = "the local baseline"
+WORKFLOW = "baseline"
+_COMPARISON = "comparison"
 
 BORROWED_KEYS = ("scale", "shares")
 """The results of ``[data]`` that a site computes itself when it is alone. The others define the model's shape or the
@@ -47,14 +52,24 @@ def num_rounds(config: RunConfig, committed_rounds: int) -> int:
     return config.baseline.rounds or committed_rounds
 
 
+def lacking_sites(config: RunConfig, state: RunState) -> tuple[str, ...]:
+    """Return the sites that trained the federated model, but have not finished their baselines."""
+    trained = state.baseline_answers.get(_round_step(num_rounds(config, state.committed_rounds)), set())
+    compared = state.baseline_answers.get(_COMPARISON, set())
+    return tuple(sorted(state.trained - (trained & compared)))
+
+
 def train_and_compare(exchange: Exchange, config: RunConfig) -> None:
-    """Do what is left of the sites' own work. A site's failure is only a warning, because the model is valid."""
+    """Do what is left of the sites' own work.
+
+    Raises:
+        StepFailedError: If it lacks a site that the run cannot continue without.
+    """
     state = exchange.journal.state
-    requests = EverySite(exchange, config, purpose=PURPOSE, seed=config.run.seed)
-    failures: dict[str, str] = {}
-    # A site that is gone is waited for only here, and not again in each of the following steps.
-    sites = {reply.site for reply in requests.ask(Ping(), state.trained.union(exchange.online()), failures, None)}
-    _train(exchange, config, requests, sites, failures)
+    if WORKFLOW in state.sums:  # the difference from that sum would reveal the baseline of a site that has returned
+        return
+    sites = state.trained.union(exchange.online())
+    failures = {} if _COMPARISON in state.baseline_answers else _train(exchange, config, sites)
     operation = _CompareBaseline(
         rounds=num_rounds(config, state.committed_rounds),
         main_metric=config.evaluation.best_by or "",
@@ -62,34 +77,51 @@ def train_and_compare(exchange: Exchange, config: RunConfig) -> None:
         is_selected=state.stopped is not None and state.stopped.at == "sites",
     )
     model = checkpoint.model_path(exchange.journal.directory, state.committed_rounds)
-    not_compared: dict[str, str] = {}
     with complete_model.trained_file(model, exchange.journal.directory) as file:
-        list(requests.ask(operation, sites, not_compared, file))
-    if failures := not_compared | failures:
+        failures = _ask(exchange, config, _COMPARISON, operation, sites, file) | failures
+    if failures:
         exchange.warn(f"{counted(len(failures), 'site has', 'sites have')} no local baseline{list_reasons(failures)}")
 
 
-def _train(
-    exchange: Exchange, config: RunConfig, requests: EverySite, sites: Collection[str], failures: dict[str, str]
-) -> None:
+def _train(exchange: Exchange, config: RunConfig, sites: set[str]) -> dict[str, str]:
+    """Have the sites train, and return those that the run has continued without, with the reasons."""
     assert config.baseline
     journal = exchange.journal
     rounds = num_rounds(config, journal.state.committed_rounds)
     settings = to_dict(dataclasses.replace(config.baseline, rounds=rounds))
     schedule_rounds = config.baseline.rounds or config.run.rounds
+    initial_model = checkpoint.model_path(journal.directory, 0)
     agreed = exchange.agreed
     if journal.state.measured:  # otherwise they belong to the initial model
         exchange.amend({key: value for key, value in agreed.items() if key not in BORROWED_KEYS})
-    # The last request is repeated after a resume, for the sites that had missed it.
+    failures: dict[str, str] = {}
+    # After a resume, the sites that have missed the last request get it again.
     for number in range(min(journal.state.baseline_rounds + 1, rounds), rounds + 1):
         operation = _TrainBaseline(settings=settings, through=number, schedule_rounds=schedule_rounds)
-        trained = list(requests.ask(operation, sites, failures, checkpoint.model_path(journal.directory, 0)))
-        sites = [reply.site for reply in trained]
-        if not sites:
+        failures |= _ask(exchange, config, _round_step(number), operation, sites - failures.keys(), initial_model)
+        if failures.keys() == sites:
             break
-        journal.append(events._BaselineTrained(round=number, rounds=rounds))
-        log.info("baseline round %d of %d: %s", number, rounds, counted(len(sites), "site"))
+        if number > journal.state.baseline_rounds:
+            journal.append(events._BaselineTrained(round=number, rounds=rounds))
+            log.info("baseline round %d of %d: %s", number, rounds, counted(len(sites) - len(failures), "site"))
     exchange.amend(agreed)
+    return failures
+
+
+def _round_step(number: int) -> str:
+    return f"round {number}"
+
+
+def _ask(
+    exchange: Exchange, config: RunConfig, step: str, operation: Operation, sites: set[str], model: Path
+) -> dict[str, str]:
+    """Ask the sites that have not finished a step, and return those that the run has continued without."""
+
+    def record(replies: Sequence[Reply]) -> None:
+        exchange.journal.append(events.BaselineAnswered(step=step, sites=tuple(sorted(it.site for it in replies))))
+
+    pending = sites.difference(exchange.journal.state.baseline_answers.get(step, ()))
+    return AllSites(exchange, config, PURPOSE, pending).request(operation, config.run.seed, model, record)
 
 
 def summarise(aggregator: Aggregator, config: RunConfig, model: _intervals.Evaluated, sites: Sequence[str]) -> Baseline:
@@ -103,7 +135,7 @@ def summarise(aggregator: Aggregator, config: RunConfig, model: _intervals.Evalu
     minimum = MIN_SITES if aggregator.masking else 1
     workflow = _Differences(count, minimum, _means_among(names, model.asked))
     try:
-        result = _intervals.run_at_all(aggregator, "baseline", workflow, sites)
+        result = _intervals.run_at_all(aggregator, WORKFLOW, workflow, sites)
     except RunError as err:
         return Baseline(rounds=rounds, cause=err.message)
     found = result.value

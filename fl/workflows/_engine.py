@@ -18,6 +18,7 @@ from fl.journal.state import RunState
 from fl.protocol.port import Sites
 from fl.runfile import RunConfig
 from fl.workflows import complete_model
+from fl.workflows.all_sites import StepFailedError
 
 if TYPE_CHECKING:
     from fl.aggregation.credentials import Credentials
@@ -89,6 +90,9 @@ class BaseEngine(abc.ABC):
             self._execute()
         except SuspendedError:
             return self.state
+        except StepFailedError as failed:
+            self._fail(failed.error)
+            raise failed.error from None
         except RunError as err:
             if not self.state.ended:
                 self._fail(err)

@@ -1,6 +1,7 @@
 """The last step of a run with ``evaluation.intervals`` or ``[baseline]``. It describes the last round's model.
 
-Whatever a site refuses or lacks is only missing from the result, with its cause, because the model is valid without it.
+It waits for every site that trained (``all_sites``). Whatever a site refuses, or the run continues without, is only
+missing from the result, with its cause, because the model is valid without it.
 """
 
 from __future__ import annotations
@@ -47,6 +48,9 @@ def run(exchange: Exchange, config: RunConfig, credentials: Credentials | None) 
             exchange.warn(f"the metrics have no intervals: {evidence.intervals.cause}")
         if evidence.baseline and evidence.baseline.cause not in ("", evidence.intervals.cause):
             exchange.warn(f"the centre has no comparison with the local baselines: {evidence.baseline.cause}")
+    if evidence.baseline:
+        baseline = dataclasses.replace(evidence.baseline, without=_baseline.lacking_sites(config, state))
+        evidence = dataclasses.replace(evidence, baseline=baseline)
     exchange.journal.append(events._EvidenceComputed(evidence=evidence))
 
 
@@ -62,25 +66,28 @@ def _from_sums(exchange: Exchange, config: RunConfig, credentials: Credentials |
     file = checkpoint.model_path(exchange.journal.directory, state.committed_rounds)
     queries = analytics.Analytics(exchange, config, credentials, linger_s=config.round.linger_s)
     queries.aggregator.label = "evidence"
-    answers = analytics.Participation()
+    # A secure run has this sum in its journal already, and another with different sites would reveal them.
+    is_unmasked = config.secagg and "sites" in state.round(state.committed_rounds).evaluated
+    sites = state.evaluating_sites(state.committed_rounds) if is_unmasked else state.trained.union(exchange.online())
+    answers = queries.at_all(sites, "the intervals", may_omit=not is_unmasked)
     try:
-        exchange.await_sites("the intervals", returning=state.trained, needed=exchange.minimum)
         classes = queries._count_classes(credentials)
-        queries.find_ready(answers, None)
-        # A secure run has this sum in its journal already.
         queries.evaluate(file, _mean_metrics(exchange, config), answers, classes=classes)
     except TooFewSitesError as err:
         return _without_sums(config, state, f"the last model was not evaluated: {err.message}")
     queries.correct_aurocs(answers.sites)
     (model,) = queries._evaluated
+    without = {site: reason for site, reason in sorted(answers.without.items()) if site in state.trained}
     if refusal := _intervals.check_sites(queries.aggregator, answers.sites):
-        evidence = dataclasses.replace(_without_sums(config, state, refusal), sites=answers.sites)
+        evidence = dataclasses.replace(_without_sums(config, state, refusal), sites=answers.sites, without=without)
         return _with_curves(evidence, model)
     if answers.without:
         exchange.warn(f"the intervals omit some sites{list_reasons(answers.without)}")
     intervals = _intervals.estimate(queries.aggregator, [model], answers.sites, queries._prepare_model, is_paired=False)
     baseline = _baseline.summarise(queries.aggregator, config, model, answers.sites) if config.baseline else None
-    evidence = Evidence(round=state.committed_rounds, sites=answers.sites, intervals=intervals, baseline=baseline)
+    evidence = Evidence(
+        round=state.committed_rounds, sites=answers.sites, without=without, intervals=intervals, baseline=baseline
+    )
     return _with_curves(evidence, model)
 
 

@@ -20,9 +20,11 @@ from fl.protocol.operations import _INTERVALS, Ping
 from fl.protocol.port import Reply
 from fl.queries._intervals import SquaredInfluences
 from fl.queries.suppression import _HISTOGRAM
-from fl.workflows.workflow import Result, Runner, Step, Workflow
+from fl.workflows.all_sites import AllSites, AllSitesRunner
+from fl.workflows.workflow import Result, Step, Workflow
 
 DATA_CHANGED = "the sites' data changed during the evaluation"
+NOT_ALL = "not all sites send the sums"
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -64,34 +66,29 @@ def refusal_of(reply: Reply) -> str:
 
 def check_sites(aggregator: Aggregator, sites: Sequence[str]) -> str:
     """Return why some sites would not send the sums. No site gets the pooled counts unless all agree."""
-    reasons: dict[str, str] = {}
-    refusals = {reply.site: refusal_of(reply) for reply in aggregator.ask(Ping(with_intervals=True), sites, reasons)}
-    reasons |= {site: refusal for site, refusal in refusals.items() if refusal}
-    return f"not all sites send the sums{list_reasons(reasons)}" if reasons else ""
+
+    def ping(cohort: Sequence[str], reasons: dict[str, str]) -> dict[str, str]:
+        replies = aggregator.ask(Ping(with_intervals=True), cohort, reasons)
+        refusals = {reply.site: refusal for reply in replies if (refusal := refusal_of(reply))}
+        if reasons and not refusals:
+            raise TooFewSitesError(f"{NOT_ALL}{list_reasons(reasons)}")
+        return reasons | refusals
+
+    all_sites = AllSites(aggregator.exchange, aggregator.config, "the sums after the evaluation", sites)
+    try:
+        reasons = all_sites.together(ping, refusals=set(), fixed_because=NOT_ALL)
+    except TooFewSitesError as err:
+        return err.message
+    return f"{NOT_ALL}{list_reasons(reasons)}" if reasons else ""
 
 
 def run_at_all(aggregator: Aggregator, name: str, workflow: Workflow[Any], sites: Sequence[str]) -> Result:
     """Run a workflow whose sums need all these sites. A masked sum that lacks one is never unmasked.
 
     Raises:
-        TooFewSitesError: If a site refuses, or fails in each of ``round.attempts`` attempts.
+        TooFewSitesError: If a site refuses, or the run continues without one.
     """
-    runner = Runner(aggregator, name)
-    aggregator.refusals.clear()
-    aggregator.needs_all = True
-
-    def attempt(cohort: Sequence[str]) -> Result:
-        try:
-            return runner.run(workflow, cohort, {})
-        except TooFewSitesError as err:
-            if aggregator.refusals:
-                raise RunError(err.message) from err
-            raise
-
-    try:
-        return runner.retry(f"the sums for the {name}", lambda: sites, attempt)
-    finally:
-        aggregator.needs_all = False
+    return AllSitesRunner(aggregator, name, f"the sums for the {name}").run(workflow, sites, {})
 
 
 def estimate(

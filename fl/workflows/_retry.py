@@ -1,4 +1,7 @@
-"""The loop that repeats a request to the sites, and the policy with which its callers choose each cohort."""
+"""The loop that repeats a request to the sites, and the policy with which its callers choose each cohort.
+
+As in a round, an attempt does not count if it has failed because of an outage, a training window or a full disk.
+"""
 
 from __future__ import annotations
 

@@ -33,8 +33,7 @@ from fl.analyses.query import AnalysisQuery, _fields
 from fl.arrays import Arrays
 from fl.config import load, to_dict
 from fl.data import _logarithms, _row_rule
-from fl.data.holdout import holdout_of
-from fl.errors import FLError, RunError, TooFewSitesError
+from fl.errors import FLError, RunError
 from fl.journal import checkpoint, events, spool, upgrade
 from fl.protocol.contributors import FEW_SITES
 from fl.protocol.operations import OUTPUT_CONTROL
@@ -335,9 +334,6 @@ def run_analysis(exchange: Exchange, config: RunConfig, credentials: Credentials
     answers = Participation(sites=total.survivors, without=total.excluded)
     if workflow.model is not None:
         path = _store_model(exchange, workflow.model, task.kind)
-        if not holdout_of(exchange.split).is_empty:
-            with contextlib.suppress(TooFewSitesError):  # the result then names the sites that its metrics omit
-                exchange.await_sites("the evaluation", among=answers.sites, needed=len(answers.sites))
         found |= analytics.evaluate_fit(path, answers, len(task._outcome()[1]))
     tables = config.to_dict()  # for the labels and the methods paragraph
     found |= {key: tables[key] for key in ("task", "labels") if key in tables}

@@ -13,7 +13,7 @@ import hashlib
 import json
 import logging
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
@@ -49,6 +49,7 @@ from fl.tasks.weights import _adapters
 from fl.tasks.weights.frozen import IncompleteModelError, local_names
 from fl.workflows import _intervals, class_counts, complete_model, corrected_auroc, earlier_scaling, standardisation
 from fl.workflows._retry import CohortPolicy
+from fl.workflows.all_sites import AllSitesRunner
 from fl.workflows.queries import Describe, EvaluateModels, SingleQuery
 from fl.workflows.workflow import Result, Runner, Step, Workflow
 
@@ -95,7 +96,8 @@ class Participation:
 def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | None) -> events.Measured:
     """Run the query of a run file's ``[measure]``, and journal the result.
 
-    If too few sites are within their training windows, it waits for them.
+    If too few sites are within their training windows, it waits for them. With ``wait_for_sites``, it is also repeated
+    like a round if failed or offline sites have cost it the quorum.
 
     Raises:
         TooFewSitesError: If no site can answer, or too few for secure aggregation.
@@ -108,12 +110,33 @@ def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | No
         split = _query_split(config, _split_of(Path(section.models[0])) if section.models else data_checks.HASH)
         if not holdout_of(split).is_default:
             exchange.use_split(split, data_checks.Lineage.of(Path(section.models[0])) if section.models else None)
-    analytics.runner.await_sites()
-    if section.wait_for_sites:
-        needs_each = section.question == "vote" or config.round.linger_s is not None  # as gates with worst_site do
-        selected = section.selected_sites if needs_each else ()
-        exchange.await_sites("the query", returning=config.round.sites or section.count_sites or selected or ())
-    asked = analytics.sample_cohort(exchange.online(), section.cohort or 1.0)
+
+    def choose() -> Sequence[str]:
+        if not exchange.online():
+            exchange.await_sites("the query", needed=1)
+        if section.wait_for_sites:
+            needs_each = section.question == "vote" or config.round.linger_s is not None  # as gates with worst_site do
+            selected = section.selected_sites if needs_each else ()
+            exchange.await_sites("the query", returning=config.round.sites or section.count_sites or selected or ())
+        return analytics.sample_cohort(exchange.online(), section.cohort or 1.0)
+
+    def on_failure(sites: Sequence[str], err: TooFewSitesError, failures: int) -> None:
+        has_failed = any(not exchange.has_refused(site) for site in exchange.failures.keys() & sites)
+        if failures >= config.round.attempts or not (has_failed or set(sites).difference(exchange.online())):
+            raise err
+
+    attempt = partial(_answer, analytics, exchange, config, credentials)
+    if not section.wait_for_sites or config.privacy:  # a user is waiting, or each attempt would spend budget
+        return attempt(choose())
+    return CohortPolicy(choose, lambda sites, _: exchange._is_outage(sites), on_failure).retry(exchange, attempt)
+
+
+def _answer(
+    analytics: Analytics, exchange: Exchange, config: RunConfig, credentials: Credentials | None, asked: Sequence[str]
+) -> events.Measured:
+    """Make one attempt at the query of ``[measure]``. The sums of an earlier one are replayed."""
+    section = config.measure
+    assert section
     answers = _await_quorum(analytics, exchange, config, asked)
     result: dict[str, Any]
     if section.question == "readiness":
@@ -296,6 +319,11 @@ class Analytics:
         is_global_evaluation = self._journal.state.initialised and not personalised
         self.runner = Runner(self.aggregator, "evaluation" if is_global_evaluation else self.aggregator.label)
 
+    def at_all(self, sites: Collection[str], purpose: str, *, may_omit: bool = True) -> Participation:
+        """Make the following sums wait for these sites, and return them as the participants; see ``all_sites``."""
+        self.runner = AllSitesRunner(self.aggregator, self.runner.name, purpose, may_omit=may_omit)
+        return Participation(ready={site: {} for site in sites})
+
     def run(self, workflow: Workflow[Any], answers: Participation) -> Result:
         """Run a workflow on the sites that are ready, and note in ``answers`` which sites its result describes."""
         result = self.runner.run(workflow, sorted(answers.ready), answers.without)
@@ -418,7 +446,8 @@ class Analytics:
         prepare = partial(self._evaluation_query, pooled.MEAN_METRICS, classes)
         self.aggregator.quorum = 1
         try:
-            result = Runner(self.aggregator, "evaluation").run(EvaluateModels([file], prepare), fitted.sites, {})
+            runner = AllSitesRunner(self.aggregator, "evaluation", "the evaluation", may_omit=True)
+            result = runner.run(EvaluateModels([file], prepare), fitted.sites, {})
         except RunError as err:
             self._exchange.warn(f"the model has no test metrics: {err.message}; fl model evaluate tries again")
             return {}

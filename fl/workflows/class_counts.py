@@ -52,13 +52,14 @@ def count(exchange: Exchange, config: RunConfig, credentials: Credentials | None
     operation = CountClasses(only_number=not is_balanced)
     is_of_script = is_script(config.task["name"])
     names = metric_parts.with_tally(pooled.CLASS_SUMS) if is_balanced and not is_of_script else pooled.CLASS_SUMS
+    needed = exchange.minimum if exchange.journal.state.committed_rounds else None  # a run may finish with fewer sites
 
     def attempt(sites: Sequence[str]) -> MetricSum:
         return aggregator.sum_metrics(operation, sites, label="classes", names=names, attempt=next(attempts))
 
     total = Runner(aggregator, "classes").retry(
         PURPOSE,
-        lambda: exchange.await_sites(PURPOSE),
+        lambda: exchange.await_sites(PURPOSE, needed=needed),
         attempt,
         await_hours=False,
         hint="the journal records each site's error",

@@ -105,11 +105,11 @@ class FixedCohortRunner(Runner):
             try:
                 available = exchange.await_sites(purpose, among=cohort, needed=self._needed)
             except TooFewSitesError as err:
-                absent = self._absent(cohort, set(exchange.online()) - exchange.closed().keys())
-                raise self._error(number, absent, sites, err.message) from err
+                raise self._error(number, exchange.unavailable(cohort), sites, err.message) from err
             for site in cohort:
                 excluded.pop(site, None)
-            excluded.update(self._absent(cohort, set(available)))
+            absent = set(cohort).difference(available)
+            excluded.update(dict.fromkeys(sorted(absent), OFFLINE) | exchange.unavailable(absent))
             refusals.clear()
             return available
 
@@ -129,11 +129,6 @@ class FixedCohortRunner(Runner):
                 log.warning("%s is tried again%s", purpose, list_reasons(failed) or f": {err.message}")
 
         return CohortPolicy(choose, is_excused, on_failure)
-
-    def _absent(self, sites: Sequence[str], available: set[str]) -> dict[str, str]:
-        closed, waits = self._exchange.closed(), self._journal.state.waits
-        reasons = self._exchange._outages.lacking_room | {site: waits[site].reason for site in closed}
-        return {site: reasons.get(site, OFFLINE) for site in sites if site not in available}
 
     def _error(
         self, number: int, reasons: Mapping[str, str], sites: Sequence[str], cause: str = ""

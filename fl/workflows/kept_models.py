@@ -78,15 +78,14 @@ def _evaluate_again(
     """
     exchange = queries.aggregator.exchange
     state = exchange.journal.state
-    if len(sites) != evaluated.sites or not set(sites) <= set(exchange.online()):
+    if len(sites) != evaluated.sites:
         raise RunError(f"not all sites that evaluated round {evaluated.round} are available")
     if refusal := _intervals.check_sites(queries.aggregator, sites):
         raise RunError(refusal)
     if evaluated.round != state.committed_rounds:  # the journaled sum of the last model stays in place
         queries.runner = Runner(queries.aggregator, queries.aggregator.label)
     classes = queries._count_classes(credentials)
-    queries.aggregator.needs_all = True
-    answers = analytics.Participation(ready={site: {} for site in sites})
+    answers = queries.at_all(sites, f"the evaluation of round {evaluated.round}", may_omit=False)
     file = checkpoint.model_path(exchange.journal.directory, evaluated.round)
     found = queries.evaluate(file, _evidence._mean_metrics(exchange, config), answers, classes=classes)
     difference = (found["metrics"].get(APPROXIMATE_AUROC) or 0.0) - evaluated.metrics[APPROXIMATE_AUROC]

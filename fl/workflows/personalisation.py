@@ -11,7 +11,7 @@ import dataclasses
 import functools
 import logging
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from typing import TYPE_CHECKING
 
 import numpy as np
@@ -35,7 +35,7 @@ from fl.runfile import RunConfig
 from fl.system.text import counted
 from fl.tasks.weights.frozen import LOCAL, base_of, local_names
 from fl.workflows import analytics
-from fl.workflows._every_site import EverySite
+from fl.workflows.all_sites import AllSites
 
 if TYPE_CHECKING:
     from fl.aggregation.credentials import Credentials
@@ -43,6 +43,7 @@ if TYPE_CHECKING:
 log = logging.getLogger(__name__)
 
 PURPOSE = "personalisation"
+EVALUATION = "the evaluation of the personalised models"
 
 LOCAL_RESTARTS = (
     "run.initial_model lacks its local tensors, which stayed in the sites' state of the earlier run, "
@@ -110,14 +111,14 @@ class FinalStep:
         self._journal, self._state = exchange.journal, exchange.journal.state
         self._method = config.personalisation.method if config.personalisation else "local"
         self._model = checkpoint.model_path(self._journal.directory, self._state.committed_rounds)
-        seed = seeding.derive(config.run.seed, "personalise")
-        self._requests = EverySite(exchange, config, purpose=PURPOSE, seed=seed)
+        self._seed = seeding.derive(config.run.seed, "personalise")
 
     def run(self) -> None:
         """Run what is left of the step, and journal its result.
 
         Raises:
             TooFewSitesError: If no site could build its model.
+            StepFailedError: If it lacks a site that the run cannot continue without.
         """
         failures = self._build()
         event = events.Personalised(
@@ -137,13 +138,18 @@ class FinalStep:
 
     def _build(self) -> dict[str, str]:
         """Have each site store its model; return the sites that have none, with the reasons."""
-        state, failures = self._state, dict[str, str]()
+        state = self._state
         # Only fine-tuning needs nothing from earlier rounds.
         sites = state.trained.union(self._exchange.online() if self._method == "finetune" else ())
         weights = site_options(self._config, state, state.committed_rounds).get("class_weights", ())
         operation = Personalise(class_weights=tuple(weights))
-        for reply in self._requests.ask(operation, sites - state.personalised_sites, failures, self._model):
-            self._journal.append(events.SitePersonalised(site=reply.site))
+
+        def record(replies: list[Reply]) -> None:
+            for reply in replies:
+                self._journal.append(events.SitePersonalised(site=reply.site))
+
+        pending = AllSites(self._exchange, self._config, PURPOSE, sites - state.personalised_sites)
+        failures = pending.request(operation, self._seed, self._model, record)
         if not state.personalised_sites:
             raise TooFewSitesError(
                 f"no site could build its personalised model{list_reasons(failures)}",
@@ -162,7 +168,8 @@ class FinalStep:
                 return self._evaluate_masked(event)
             # The cohort of the last evaluation, so that both models are evaluated on the same examples.
             cohort = set(last.evaluation.opened.cohort if last.evaluation else ()).intersection(event.survivors)
-            return self._with_results(event, self._evaluate_plain(cohort or event.survivors), self._evaluate_again)
+            replies, failures = self._ask(EvaluatePersonalised(), cohort or event.survivors)
+            return self._with_results(self._with_omissions(event, failures), replies, self._evaluate_again)
         # With only local tensors, the last round's evaluation was that of the personalised models.
         if last.evaluation:
             event = self._with_results(event, list(last.evaluation.landed.values()), lambda sites, edges: None)
@@ -176,17 +183,21 @@ class FinalStep:
             tables=found.tables,
         )
 
-    def _evaluate_plain(self, sites: Collection[str]) -> list[Reply]:
-        failures = dict[str, str]()
-        replies = list(self._requests.ask(EvaluatePersonalised(), sites, failures, None))
+    def _with_omissions(self, event: events.Personalised, failures: Mapping[str, str]) -> events.Personalised:
         if failures:
             self._exchange.warn(f"not all personalised models were evaluated{list_reasons(failures)}")
-        return replies
+        return dataclasses.replace(event, not_evaluated=tuple(sorted(failures)))
 
     def _evaluate_again(self, sites: Collection[str], edges: Edges) -> list[Reply] | None:
-        failures = dict[str, str]()
-        replies = list(self._requests.ask(EvaluatePersonalised(score_edges=edges), sites, failures, None))
+        replies, failures = self._ask(EvaluatePersonalised(score_edges=edges), sites)
         return None if failures else sorted(replies, key=lambda reply: reply.site)
+
+    def _ask(self, operation: EvaluatePersonalised, sites: Collection[str]) -> tuple[list[Reply], dict[str, str]]:
+        replies: list[Reply] = []
+        all_sites = AllSites(self._exchange, self._config, EVALUATION, sites)
+        with self._exchange.keeping_replies():
+            failures = all_sites.request(operation, self._seed, None, replies.extend)
+        return replies, failures
 
     def _with_results(
         self,
@@ -213,16 +224,16 @@ class FinalStep:
         runner = analytics.Analytics(
             self._exchange, self._config, self._credentials, linger_s=self._config.round.linger_s, personalised=True
         )
-        answers, classes = analytics.Participation(), len(self._state.classes.counts) if self._state.classes else 0
+        answers = runner.at_all(event.survivors, EVALUATION)
+        classes = len(self._state.classes.counts) if self._state.classes else 0
         try:
-            runner.find_ready(answers, None, event.survivors)
             names = masked_metrics.for_query(self._config, self._exchange.metric_names)
             found = runner.evaluate(self._model, names, answers, classes=classes)
         except TooFewSitesError as err:  # the models are still valid
             self._exchange.warn(f"the personalised models were not evaluated: {err.message}")
-            return event
+            return dataclasses.replace(event, not_evaluated=event.survivors)
         return dataclasses.replace(
-            event,
+            self._with_omissions(event, answers.without),
             num_examples=found["rows"],
             metrics={name: math.nan if value is None else value for name, value in found["metrics"].items()},
             undefined=found.get("undefined", {}),

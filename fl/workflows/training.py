@@ -45,7 +45,8 @@ from fl.journal import _live, checkpoint, events, spool
 from fl.journal.best_round import best_round
 from fl.journal.checkpoint import BlockAggregator
 from fl.journal.event_log import Journal, load_config
-from fl.journal.state import RoundState
+from fl.journal.participation import NO_REPLY
+from fl.journal.state import EvaluationState, RoundState
 from fl.metrics import _PERSONALISED, combining, direction_of, ranking, undefined_in
 from fl.metrics.diagnostic import Tables
 from fl.privacy.guarantee import Guarantee
@@ -75,7 +76,9 @@ from fl.workflows import (
 )
 from fl.workflows._engine import BaseEngine
 from fl.workflows._engine import CentreEvaluation as CentreEvaluation
+from fl.workflows._retry import CohortPolicy
 from fl.workflows._value_checks import ValueChecks
+from fl.workflows.all_sites import AllSites, awaited_sites
 from fl.workflows.initial_model import Created, InitialModel
 from fl.workflows.modes import mode_for
 
@@ -83,6 +86,8 @@ if TYPE_CHECKING:
     from fl.aggregation.credentials import Credentials
 
 log = logging.getLogger(__name__)
+
+LAST_EVALUATION = "the last evaluation"
 
 
 class Engine(BaseEngine):
@@ -549,49 +554,75 @@ class Engine(BaseEngine):
             size = max(size, min(MIN_SITES, len(online)))
         return cohort.draw(online, size, seed=seeding.derive(self.config.run.seed, "evaluation cohort", number))
 
+    def _awaited_evaluators(self, number: int) -> Collection[str]:
+        """Return the sites that an evaluation must cover: none, unless it is the last and samples no cohort."""
+        share = self.config.evaluation.cohort
+        is_sampled = isinstance(share, int) or share < 1
+        if self.config.secagg and self.config._asks_for_intervals:  # which reuse the masked sum, and cover all sites
+            is_sampled = False
+        return awaited_sites(self.exchange, self.config) if number == self._last_round and not is_sampled else ()
+
     def _evaluate_at_sites(self, number: int) -> None:
         entry = self.state.round(number)
+        awaited = self._awaited_evaluators(number)
         if entry.evaluation is None:
             if number == self._last_round:
+                self._free_stragglers(number)
+            if number == self._last_round and not awaited:
                 with contextlib.suppress(TooFewSitesError):  # the summary names the sites that are missing
-                    self._await_last_evaluation(number, needed=1)
-            asked_sites = self._evaluation_cohort(number)
+                    self._await_sample(number, needed=1)
+            asked_sites = tuple(sorted({*self._evaluation_cohort(number), *awaited}))
             self.journal.append(
                 events.EvaluationOpened(round=number, cohort=asked_sites, deadline_s=self._deadline_s(number + 1))
             )
         evaluation = entry.evaluation
         assert evaluation
-        seed = seeding.derive(self.config.run.seed, "evaluate", number)
-        request = Evaluate().request(round=number, attempt=1, seed=seed)
+        if awaited:
+            pending = set(evaluation.opened.cohort).difference(evaluation.landed)
+            AllSites(self.exchange, self.config, LAST_EVALUATION, pending).each(partial(self._ask_evaluation, number))
+        else:
+            self._collect_evaluation(number, evaluation)
+        self._record_unmasked(number)
+
+    def _collect_evaluation(self, number: int, evaluation: EvaluationState) -> None:
+        """Ask the cohort until one site has answered, or in the last round until no outage prevents the quorum."""
         max_wait = self.exchange.training_window_timeout()
         quorum = share_or_count(self.config.round.quorum, len(evaluation.opened.cohort))
         # If the failures ended the run, its resumption asks those sites again.
         retried = {} if any(reply.num_examples for reply in evaluation.landed.values()) else dict(evaluation.failed)
         while True:
-            closed = self.exchange.closed()
             failed = [site for site, failure in evaluation.failed.items() if not is_interruption(failure)]
             failed = [site for site in failed if evaluation.failed[site] is not retried.get(site)]
             pending = set(evaluation.opened.cohort).difference(evaluation.landed, failed)
-            asked = pending - closed.keys()
-            asked_at = self.journal.clock.monotonic()  # the first site downloads while the others are being asked
-            with ArrayFile(checkpoint.model_path(self.journal.directory, number)) as model:
-                if asked:
-                    self.exchange.sites.ask(sorted(asked), request, model)
-            needed = quorum - len(evaluation.landed)
-            common_s = evaluation.opened.deadline_s
-            window = ReplyWindow(self.exchange, common_s, history_of=_history.of_evaluation, needed=needed)
-            with self._allow_head_start(request) as on_poll:
-                for reply, _ in window.replies(request, asked, on_poll=on_poll):
-                    waited_s = round(self.journal.clock.monotonic() - asked_at, 3)
-                    self.exchange.process_reply(reply, waited_s, partial(self._store_evaluation, waited_s))
+            self._ask_evaluation(number, sorted(pending - self.exchange.closed().keys()), {})
             shortfall = quorum - len(evaluation.landed)
             if number == self._last_round and shortfall > 0:  # no later evaluation makes up for this one
-                missing = pending.difference(evaluation.landed)
-                if self.exchange._await_outage("the last evaluation", missing, needed=shortfall):
+                missing = pending.difference(evaluation.landed, self.exchange.not_awaited)
+                if self.exchange._await_outage(LAST_EVALUATION, missing, needed=shortfall):
                     continue
             if evaluation.landed or not self.exchange.await_hours(f"evaluation {number}", pending, max_wait):
-                break  # one reply is enough; do not wait a day for other training windows
-        self._record_unmasked(number)
+                return  # one reply is enough; do not wait a day for other training windows
+
+    def _ask_evaluation(self, number: int, sites: Sequence[str], reasons: dict[str, str]) -> None:
+        """Ask sites once for their unmasked evaluation, and add those that fail to ``reasons``."""
+        evaluation = self.state.round(number).evaluation
+        assert evaluation
+        seed = seeding.derive(self.config.run.seed, "evaluate", number)
+        request = Evaluate().request(round=number, attempt=1, seed=seed)
+        asked_at = self.journal.clock.monotonic()  # the first site downloads while the others are being asked
+        with ArrayFile(checkpoint.model_path(self.journal.directory, number)) as model:
+            if sites:
+                self.exchange.sites.ask(sites, request, model)
+        needed = share_or_count(self.config.round.quorum, len(evaluation.opened.cohort)) - len(evaluation.landed)
+        needed = max(needed, len(set(self._awaited_evaluators(number)).intersection(sites)))
+        common_s = evaluation.opened.deadline_s
+        window = ReplyWindow(self.exchange, common_s, history_of=_history.of_evaluation, needed=needed)
+        with self._allow_head_start(request) as on_poll:
+            for reply, _ in window.replies(request, set(sites), on_poll=on_poll):
+                waited_s = round(self.journal.clock.monotonic() - asked_at, 3)
+                self.exchange.process_reply(reply, waited_s, partial(self._store_evaluation, waited_s))
+        for site in set(sites).difference(evaluation.landed):
+            reasons[site] = evaluation.failed[site].reason if site in evaluation.failed else NO_REPLY
 
     def _record_unmasked(self, number: int) -> None:
         """Journal the evaluation that the sites have sent, once its score bins are fine enough."""
@@ -602,7 +633,8 @@ class Engine(BaseEngine):
         following = self.state.rounds.get(number + 1)
         if ranking.is_unresolved(combined.undefined) and following and following.opened and not following.closed:
             return  # a request would cancel the sites' head start; see ``_complete_evaluation``
-        combined = finer_bins.resolve(self.exchange, self.config, number, combined)
+        is_awaited = bool(self._awaited_evaluators(number))
+        combined = finer_bins.resolve(self.exchange, self.config, number, combined, is_awaited=is_awaited)
         num_examples = sum(entry.num_examples for entry in landed)
         if not num_examples:
             self._check_empty_evaluation(number)
@@ -652,14 +684,16 @@ class Engine(BaseEngine):
             return contextlib.nullcontext(lambda waiting: None)
         return _head_start.during_evaluation(self.collect, self.config, evaluation, open_round)
 
-    def _await_last_evaluation(self, number: int, *, needed: int) -> Sequence[str]:
-        """Wait for the sites as before a round, and free the stragglers, whose updates no round can use."""
+    def _free_stragglers(self, number: int) -> None:
+        """Withdraw the last round's open requests, whose updates no round can use."""
         sites = self.exchange.sites
         closed = self.state.round(number).closed
         if closed and isinstance(sites, ReportsActivity) and self.config.round.deadline_s == "auto":
             sites._withdraw(set(closed.missing))
-        returning = self._last_survivors(number + 1)
-        return self.exchange.await_sites("the last evaluation", returning=returning, needed=needed)
+
+    def _await_sample(self, number: int, *, needed: int) -> Sequence[str]:
+        """Wait for the sites as before a round, for a last evaluation that needs no particular ones."""
+        return self.exchange.await_sites(LAST_EVALUATION, returning=self._last_survivors(number + 1), needed=needed)
 
     def _next_round_cannot_evaluate(self, number: int) -> bool:
         """Whether an evaluation with the next masked updates would cover other sites, or stop the run too late."""
@@ -673,24 +707,36 @@ class Engine(BaseEngine):
 
     def _evaluate_last(self, number: int) -> None:
         """Evaluate the last model with a masked query, because no further round carries its metrics."""
-        while True:
-            asked: Sequence[str] = ()
-            try:
-                self.mode.await_cohort(number, self._round_length_s(number + 1), lambda sites: {})
-                asked = self._await_last_evaluation(number, needed=self.exchange.minimum)
-                # The intervals reuse this sum, and cover all sites.
-                is_sampled = self.config.evaluation.cohort != 1 and not self.config._asks_for_intervals
-                self._evaluate_masked(number, self._evaluation_cohort(number) if is_sampled else None)
-                return
-            except TooFewSitesError as err:
-                if not self.exchange._is_outage(asked):  # the model is still valid
-                    self.exchange.warn(f"the last model was not evaluated at the sites: {err.message}")
-                    return
+        self._free_stragglers(number)
 
-    def _evaluate_masked(self, number: int, sites: Sequence[str] | None, *, is_repeated: bool = False) -> None:
+        def choose() -> Sequence[str]:
+            self.mode.await_cohort(number, self._round_length_s(number + 1), lambda sites: {})
+            return self._await_sample(number, needed=self.exchange.minimum)
+
+        def evaluate_sample(_online: Sequence[str]) -> None:
+            is_sampled = self.config.evaluation.cohort != 1
+            self._evaluate_masked(number, self._evaluation_cohort(number) if is_sampled else None)
+
+        def give_up(_sites: Sequence[str], err: TooFewSitesError, failures: int) -> None:
+            if failures:  # the sum has made its own attempts
+                raise err
+
+        try:
+            if awaited := self._awaited_evaluators(number):
+                self._evaluate_masked(number, sorted({*self.exchange.online(), *awaited}), is_awaited=True)
+            else:
+                policy = CohortPolicy(choose, lambda sites, _: self.exchange._is_outage(sites), give_up)
+                policy.retry(self.exchange, evaluate_sample)
+        except TooFewSitesError as err:  # the model is still valid
+            self.exchange.warn(f"the last model was not evaluated at the sites: {err.message}")
+
+    def _evaluate_masked(
+        self, number: int, sites: Sequence[str] | None, *, is_repeated: bool = False, is_awaited: bool = False
+    ) -> None:
         """Evaluate a model with a masked query at some sites, or at all.
 
         A repeated evaluation needs all of its sites, because the difference of the sums would reveal the others'.
+        With ``is_awaited``, the sum waits for its sites; see ``all_sites``.
 
         Raises:
             TooFewSitesError: If the sum fails.
@@ -704,6 +750,8 @@ class Engine(BaseEngine):
             runner.aggregator.needs_all = True
             runner.aggregator.label = f"finer bins {number}"
             answers.ready = {site: {} for site in sites or ()}
+        elif is_awaited:
+            answers = runner.at_all(sites or (), LAST_EVALUATION)
         else:
             runner.find_ready(answers, None, sites)
         try:

@@ -18,14 +18,12 @@ from typing import Any, Generic, TypeVar
 
 import numpy as np
 
-from fl.aggregation._wait_rule import Availability, Fail, Proceed, Requirement, decide
 from fl.aggregation.aggregator import Aggregator, Sum, digest_of
 from fl.aggregation.exchange import Window
 from fl.arrays import Arrays
 from fl.errors import RunError, TooFewSitesError
 from fl.journal import events, spool
 from fl.journal.spool import SUMS
-from fl.protocol._causes import Cause, with_cause
 from fl.queries import Query
 from fl.system.files import write_atomic
 from fl.workflows import complete_model
@@ -82,7 +80,7 @@ class Runner:
     """Runs the workflow called ``name`` of a run: waits for its sites, journals its sums, and resumes it."""
 
     def __init__(self, aggregator: Aggregator, name: str) -> None:
-        self._aggregator, self._name = aggregator, name
+        self._aggregator, self.name = aggregator, name
         self._exchange, self._journal = aggregator.exchange, aggregator.exchange.journal
 
     def run(self, workflow: Workflow[State], sites: Sequence[str], excluded: Mapping[str, str]) -> Result:
@@ -144,25 +142,6 @@ class Runner:
 
         return CohortPolicy(choose, is_excused, on_failure).retry(exchange, attempt)
 
-    def await_sites(self) -> None:
-        """Wait for one site.
-
-        Raises:
-            TooFewSitesError: If no site is online for ``round.wait_s``.
-        """
-        clock = self._journal.clock
-        timeout = self._exchange.offline_timeout()
-        while True:
-            availability = Availability(ready=len(self._exchange.online()))
-            decision = decide(availability, Requirement(needed=1, offline_left_s=timeout.left_s), clock.unix_time())
-            if isinstance(decision, Proceed):
-                return
-            if isinstance(decision, Fail):
-                hint = "fl server site list shows each site's status and when it was last seen"
-                raise TooFewSitesError(with_cause("no site is online", Cause.UNAVAILABLE), hint=hint)
-            self._exchange.suspend_for_offline_sites(timeout, 0)
-            clock.sleep(clock.poll_s)
-
     def _ask(self, number: int, step: Step, sites: Sequence[str], excluded: dict[str, str]) -> Sum:
         self._exchange.await_return(sites)  # because sites refuse a masked sum that lacks exactly one
         return self._record(number, step, sites, excluded)
@@ -174,7 +153,7 @@ class Runner:
         with contextlib.ExitStack() as stack:
             model = stack.enter_context(complete_model.trained_file(step.model, directory)) if step.model else None
             if step.arrays:
-                model = directory / SUMS / f"{self._name}-{number}.safetensors"
+                model = directory / SUMS / f"{self.name}-{number}.safetensors"
                 stack.callback(model.unlink, missing_ok=True)
                 try:
                     spool.spool(model, step.arrays, None, durable=False)
@@ -186,7 +165,7 @@ class Runner:
         write_atomic(self._path(number), data, mode=0o600)
         self._journal.append(
             events.SumRecorded(
-                workflow=self._name,
+                workflow=self.name,
                 step=number,
                 query_digest=digest_of(step.query.to_options()),
                 survivors=total.survivors,
@@ -197,7 +176,7 @@ class Runner:
 
     def _replay(self, number: int, step: Step) -> Sum | None:
         """Return a step's journaled sum; ``None`` if there is none for this query, or its file is gone or damaged."""
-        recorded, path = self._journal.state.sums.get(self._name, []), self._path(number)
+        recorded, path = self._journal.state.sums.get(self.name, []), self._path(number)
         if len(recorded) < number or not path.exists():
             return None
         event, data = recorded[number - 1], path.read_bytes()
@@ -215,4 +194,4 @@ class Runner:
         )
 
     def _path(self, number: int) -> Path:
-        return self._journal.directory / SUMS / f"{self._name}-{number}.json"
+        return self._journal.directory / SUMS / f"{self.name}-{number}.json"

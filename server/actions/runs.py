@@ -41,7 +41,7 @@ from fl.tasks.builtin import _filter
 from fl.tasks.registry._naming import not_deployable
 from fl.tasks.weights.frozen import check_complete
 from server import _submitting, journals
-from server.actions import _uploaded_files
+from server.actions import _uploaded_files, final_steps
 from server.actions._base_check import check_base
 from server.actions.authorisation import (
     MissingPermissionError,
@@ -325,6 +325,10 @@ class RunActions:
                 if run is not None and (visible is None or run.project in visible):
                     return run.project
         return only_project(visible)
+
+    def continue_without(self, actor: Actor, name: str, sites: Collection[str]) -> None:
+        """See ``final_steps.continue_without``."""
+        final_steps.continue_without(self._context, actor, name, sites)
 
     def _record_download(self, actor: Actor, run: Run, **facts: object) -> None:
         """Audit a download of a run's files. Call it before sending the first byte."""

@@ -170,6 +170,10 @@ class RunMethods(Connection):
         body = {"add_tags": views.run_tags.normalise_tags(add), "remove_tags": views.run_tags.normalise_tags(remove)}
         return self._edit_run(name, body)
 
+    def continue_run_without(self, name: str, sites: Sequence[str]) -> str:
+        """Stop waiting for these sites after a run's last round. Returns its name."""
+        return str(self._change("POST", f"/runs/{segment(name)}/continue-without", {"sites": list(sites)})["name"])
+
     def set_run_note(self, name: str, note: str) -> views.run_tags.TagsAndNote:
         """Replace a run's note; an empty one removes it."""
         return self._edit_run(name, {"note": note})

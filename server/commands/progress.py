@@ -71,6 +71,8 @@ def line(record: Record) -> str | None:
             return f"round {event.round} is the last, because {event.metric} no longer improves"
         case events._BaselineTrained() as event:
             return f"local baselines: round {event.round} of {event.rounds}"
+        case events.ContinuedWithout() as event:
+            return f"{event.user} chose to finish without waiting for {formatting.names(event.sites)}"
         case events.RunEnded() as event:
             return f"run {event.status}: {event.reason}"
         case _:

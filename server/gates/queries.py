@@ -110,6 +110,7 @@ def as_query(
         rounds = dataclasses.replace(
             rounds, wait_s=trained.wait_s, owner_wait_s=trained.owner_wait_s, min_online=min_online, quorum=quorum
         )
+        rounds = dataclasses.replace(rounds, outage_wait_s=trained.outage_wait_s)
         measure = dataclasses.replace(measure, wait_for_sites=True, quorum=quorum)
     return RunConfig(
         task=config.task,

@@ -87,6 +87,8 @@ def _evaluation(state: RunState, config: Mapping[str, Any], evidence: Evidence) 
     if units is None:
         return
     yield f"The last round's model was evaluated at {counted(units.sites, 'site')} on {_test_set(config)}: {units}."
+    if others := state.trained.difference(evidence.sites):
+        yield f"That evaluation omitted {len(others)} of the {counted(len(state.trained), 'site')} that had trained it."
     errors = ", with cluster-robust standard errors by patient" if units.sites_with_patients else ""
     yield f"Confidence intervals are Wald intervals at the 95 % level{errors}."
     if "auroc" in evidence.intervals.models[0] and "auroc" in (config["evaluation"].get("metrics") or ()):
@@ -124,8 +126,10 @@ def _baseline(config: Mapping[str, Any], evidence: Evidence, unused: Collection[
     used = {key: value for key, value in config["baseline"].items() if f"baseline.{key}" not in unused}
     own = [f"{key.replace('_', ' ')} {value:g}" for key, value in used.items() if key != "rounds"]
     settings = f"with {joined(own)}" if own else "with the same local training settings"
+    exception = f" but {len(baseline.without)}" if baseline.without else ""
     yield (
-        "For comparison, each site trained a model on its own data alone, from the same initial parameters, "
+        f"For comparison, each site{exception} trained a model on its own data alone, "
+        "from the same initial parameters, "
         f"for {counted(baseline.rounds, 'round')} {settings}."
     )
     yield "These models used no server optimiser or proximal term."

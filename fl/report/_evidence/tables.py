@@ -12,12 +12,14 @@ from fl.metrics import APPROXIMATE_AUROC
 from fl.metrics._estimates import NO_METRICS, Baseline, Evidence, Intervals, LocalComparison, MetricEstimate
 from fl.metrics.combining import SITE_MEAN
 from fl.metrics.pooled import MEAN_METRICS
+from fl.protocol._causes import without_causes
 from fl.report import formatting
 from fl.report.analysis.analysis_tables import p_value
 from fl.report.csv_format import table_csv
 
 INTERVAL = "95 % CI"
 UNAVAILABLE = "unavailable"
+MAX_NAMED_SITES = 10
 
 MAIN_METRICS = ("auroc", APPROXIMATE_AUROC, "accuracy", "rmse", "mae")
 
@@ -134,7 +136,12 @@ def baseline_notes(baseline: Baseline) -> list[str]:
         "each difference is federated minus local within a site, averaged over the sites by their rows; "
         "its interval covers only these sites and these models"
     ]
-    if any(0 < comparison.num_sites < baseline.units.sites for comparison in baseline.metrics.values()):
+    if baseline.without:
+        notes.append(f"there is no local model at {formatting.names(baseline.without, MAX_NAMED_SITES)}")
+    if any(
+        0 < comparison.num_sites < baseline.units.sites - len(baseline.without)
+        for comparison in baseline.metrics.values()
+    ):
         notes.append("a site with too few examples, in all or in a class, has no comparison; its owner sees the cause")
     if any(it.federated is None and it.difference.value is not None for it in baseline.metrics.values()):
         notes.append("a mean is hidden if its difference from the pooled one would reveal a site's own")
@@ -148,20 +155,34 @@ def pooled_notes(evidence: Evidence) -> list[str]:
     if units and 0 < evidence.curve_rows < units.rows:
         rows = formatting.plural(evidence.curve_rows, "row")
         notes.append(f"metrics of classes, such as auroc, cover {rows}; their sites withheld the others")
-    return notes
+    if units:
+        notes.append(f"these figures cover {formatting.names(evidence.sites, MAX_NAMED_SITES)}")
+    omitted = list(evidence.without.items())[:MAX_NAMED_SITES] if units else []
+    return notes + [f"they omit {site}, which has trained the model: {without_causes(why)}" for site, why in omitted]
+
+
+def num_sites(evidence: Evidence) -> int:
+    """Return the number of sites that a run's figures should cover."""
+    return len(evidence.sites) + len(evidence.without)
+
+
+def pooled_sets(evidence: Evidence) -> str:
+    """Name the data of a run's pooled metrics."""
+    share = f" of only {len(evidence.sites)} of {num_sites(evidence)} sites" if evidence.without else ""
+    return f"the pooled evaluation sets{share}"
 
 
 def print_evidence(evidence: Evidence) -> None:
     """Print a run's tables on stdout, each with its notes."""
     baseline = evidence.baseline
     if evidence.intervals.units:
-        console.print_text(f"\nThe model of round {evidence.round}, on the pooled evaluation sets:")
+        console.print_text(f"\nThe model of round {evidence.round}, on {pooled_sets(evidence)}:")
         _print(intervals_table(evidence.intervals, ["federated"]), pooled_notes(evidence))
     elif not baseline:
         console.print_text(f"note: {printable(pooled_notes(evidence)[0])}")
     if baseline and baseline.units:
         console.print_text("\nThe same model against each site's own, within the sites:")
-        _print(comparison_table(baseline.metrics, num_sites=baseline.units.sites), baseline_notes(baseline))
+        _print(comparison_table(baseline.metrics, num_sites=num_sites(evidence)), baseline_notes(baseline))
     elif baseline:
         console.print_text(f"note: {printable(baseline_notes(baseline)[0])}")
 

@@ -59,7 +59,19 @@ def missing_sites(state: RunState, config: Mapping[str, Any], journal: Path) -> 
 
 
 def not_evaluated(state: RunState, config: Mapping[str, Any]) -> dict[str, str]:
-    """Return the reason for each site that was asked for the last evaluation, but is not in its result."""
+    """Return the reason for each site that the last evaluation should cover, but does not."""
+    reasons = _asked_in_vain(state, config)
+    last = state.rounds.get(state.committed_rounds)
+    if state.status != "completed" or state.is_app or last is None or "sites" not in last.evaluated:
+        return reasons
+    is_sampled = repr(config.get("evaluation", {}).get("cohort", 1.0)) != "1.0"  # the integer 1 is a count
+    if is_sampled or config.get("simulation") is not None:  # whose sites may be offline by design
+        return reasons
+    others = state.trained - state.evaluating_sites(last.number)
+    return dict.fromkeys(others, "was not available") | reasons
+
+
+def _asked_in_vain(state: RunState, config: Mapping[str, Any]) -> dict[str, str]:
     last = state.rounds.get(state.committed_rounds)
     if last is None or "sites" not in last.evaluated:
         return {}
@@ -79,10 +91,15 @@ def _of_query(state: RunState, journal: Path, expected: list[str]) -> dict[str, 
     if state.measured is None:
         return {}
     missing = {site: Absence(0, "site_lost", OFFLINE) for site in set(expected).difference(state.measured.survivors)}
+    without = query_result(journal).get("without", {})
+    return missing | {site: Absence(0, "task_failed", reason) for site, reason in without.items()}
+
+
+def query_result(journal: Path) -> dict[str, Any]:
+    """Return the result of a query or an analysis; empty if it cannot be read."""
     from fl.workflows.analytics import RESULT  # imported late: it loads the engine
 
     try:
-        without = json.loads((journal / RESULT).read_bytes()).get("without", {})
+        return dict(json.loads((journal / RESULT).read_bytes()))
     except (OSError, ValueError):  # reading the result reports this
-        without = {}
-    return missing | {site: Absence(0, "task_failed", reason) for site, reason in without.items()}
+        return {}

@@ -304,6 +304,22 @@ def resume_run(request: Request, current: Operator, name: Name) -> RunName:
     return RunName(name=found)
 
 
+class ContinuationRequest(BaseModel):
+    """The body of ``POST /runs/{name}/continue-without``."""
+
+    model_config = ConfigDict(extra="forbid")
+
+    sites: Annotated[list[str], Field(min_length=1, max_length=1000, description="Sites that have trained in the run.")]
+
+
+@router.post("/runs/{name}/continue-without", status_code=202)
+def continue_run_without(request: Request, current: Operator, name: Name, body: ContinuationRequest) -> RunName:
+    """Stop waiting for some sites after the last round. A paused, stopped or failed run must then be resumed."""
+    found = _visible_run(request, current, name).name
+    context_of(request).actions.runs.continue_without(current.actor, found, body.sites)
+    return RunName(name=found)
+
+
 @router.get("/datasets")
 def list_datasets(request: Request, current: Viewer) -> list[datasets.Offer]:
     """List the named datasets that sites offer to the user's projects."""

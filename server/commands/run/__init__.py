@@ -160,12 +160,18 @@ def resume(
     follow: Follow = True,
     centre: Centre = Centre(),
     as_json: AsJson = False,
+    without: Annotated[
+        list[str] | None,
+        typer.Option("--without", metavar="SITE", help="After the last round, do not wait for this site; repeatable."),
+    ] = None,
 ) -> None:
     """Resume a run from where it ended."""
     from server.commands.run import run_client
 
     offline._refuse_simulation(reference, centre.journals)
     with centre.client() as client:
+        if without:
+            client.continue_run_without(Path(reference).name, without)
         name = run_client.resume(client, Path(reference).name)
         run_client.follow(client, name, centre.journals, follow=follow, as_json=as_json)
 

@@ -138,6 +138,9 @@ def _advice(run: Run, condition: Condition, summary: RunSummary | None) -> str:
         return resume
     if condition.name == "waiting_for_sites" and run.state == "running" and run.app_summary.get("waiting"):
         return f"connect more sites, or: fl run stop {run.name}"
+    is_in_final_steps = not run.is_app and 0 < run.rounds_wanted == run.rounds_done
+    if condition.name == "waiting_for_sites" and run.wait and is_in_final_steps:
+        return f"bring the sites back, or finish with: fl run resume {run.name} --without SITE"
     if condition.name == "waiting_for_space":
         return "enlarge the volume, or delete finished runs: fl run delete RUN"
     if condition.name == "interrupted":

@@ -125,9 +125,12 @@ def test_the_other_sites_finish_their_training_although_an_outage_has_ended_the_
 
 
 @pytest.mark.parametrize("cause", FAILURES)
-@pytest.mark.parametrize(("quorum", "num_evaluated"), [(2, 2), (3, 3)])
-def test_the_last_evaluation_waits_for_its_quorum(tmp_path, cause, quorum, num_evaluated):
+@pytest.mark.parametrize(("quorum", "cohort", "num_evaluated"), [(2, 1.0, 3), (2, 3, 2), (3, 3, 3)])
+def test_the_last_evaluation_waits_for_all_sites_or_for_the_quorum_of_a_sample(
+    tmp_path, cause, quorum, cohort, num_evaluated
+):
     federation = Federation(tmp_path, cause, [DAY_S], is_secure=False, quorum=quorum)
+    federation.config = run_config(3, round={"quorum": quorum}, evaluation={"sites_every": 3, "cohort": cohort})
     federation.fails_at = lambda request: request.phase == "evaluate"
     last = federation.run().round(3)
     assert (last.evaluated["sites"].sites, len(last.evaluation.failed)) == (num_evaluated, 3 - num_evaluated)

@@ -1,0 +1,63 @@
+"""Finds the results that a completed run was asked for, but lacks. They decide its condition."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from fl.config._run_kinds import is_masked
+from fl.data.holdout import holdout_of
+from fl.journal.state import RunState
+from fl.report.condition import MAX_LABEL_NAMES
+from fl.report.facts.missing_sites import query_result
+from fl.report.formatting import names
+
+
+def lacking_results(state: RunState, config: Mapping[str, Any], journal: Path) -> tuple[str, ...]:
+    """Return a short name for each such result. The run's warnings have the causes."""
+    if state.status != "completed" or state.is_app:
+        return ()
+    if not state.committed_rounds:
+        intervals = query_result(journal).get("intervals") if state.measured else None
+        return ("intervals",) if intervals and intervals.get("cause") else ()
+    has_test_set = not holdout_of(state.split).is_empty
+    sites_evaluate = bool(config.get("evaluation", {}).get("sites_every")) and has_test_set
+    sites_evaluate &= not config.get("privacy")
+    lacking = []
+    if sites_evaluate and is_masked(config) and "sites" not in state.rounds[state.committed_rounds].evaluated:
+        lacking.append("the last evaluation")
+    lacking += _of_personalisation(state, config, sites_evaluate=sites_evaluate)
+    lacking += _of_evidence(state, config)
+    return tuple(lacking)
+
+
+def _of_personalisation(state: RunState, config: Mapping[str, Any], *, sites_evaluate: bool) -> Iterator[str]:
+    event = state.personalised
+    if event is None:
+        if config.get("personalisation"):
+            yield "personalised models"
+        return
+    if sites := sorted(state.trained.intersection(event.without)):
+        yield f"personalised models at {names(sites, MAX_LABEL_NAMES)}"
+    if sites_evaluate and event.not_evaluated:
+        yield f"personalised metrics at {names(event.not_evaluated, MAX_LABEL_NAMES)}"
+
+
+def _of_evidence(state: RunState, config: Mapping[str, Any]) -> Iterator[str]:
+    evidence = state.evidence
+    if evidence is None:
+        if config.get("baseline") is not None:
+            yield "local baselines"
+        return
+    baseline = evidence.baseline
+    if not config.get("privacy"):  # which sends no sums
+        if evidence.intervals.cause:
+            yield "intervals"
+        elif sites := sorted(state.trained.difference(evidence.sites)):
+            yield f"{names(sites, MAX_LABEL_NAMES)} in the intervals"
+        if baseline and baseline.cause:
+            yield "the baseline comparison"
+            return
+    if baseline and baseline.without:
+        yield f"local baselines at {names(baseline.without, MAX_LABEL_NAMES)}"
