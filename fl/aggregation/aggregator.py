@@ -146,10 +146,11 @@ class Aggregator:
         return self.repeat_if_held(partial(self._sum, query, sites, model, excluded), excluded)
 
     @contextlib.contextmanager
-    def needing_all(self, needs_all: bool) -> Iterator[None]:
-        """Set ``needs_all`` for a block, and then restore it and the quorum that it raises."""
+    def requiring(self, *, needs_all: bool = False, quorum: int | None = None) -> Iterator[None]:
+        """Set ``needs_all``, and ``quorum`` if it is given, for a block. Afterwards both are as before."""
         before = self.needs_all, self.quorum
         self.needs_all = needs_all
+        self.quorum = quorum or self.quorum
         try:
             yield
         finally:

@@ -34,7 +34,7 @@ from fl.aggregation.transport import list_reasons
 from fl.arrays import ArrayFile
 from fl.errors import TooFewSitesError
 from fl.protocol._causes import Cause, with_cause
-from fl.protocol.operations import Operation
+from fl.protocol.operations import Operation, Ping
 from fl.protocol.port import Reply
 from fl.runfile import RunConfig
 from fl.secagg.parameters import MIN_SITES
@@ -90,6 +90,7 @@ class AllSites:
         self._pending = set(sites)
         self._is_binding = has_final_steps(exchange, config) and not exchange.is_simulated
         self._needs_overlap = False
+        self._repeats_others = False
         self._fixed_because = ""
         self._refusals: set[str] = set()
         self._reasons: dict[str, str] = {}
@@ -114,8 +115,12 @@ class AllSites:
         has_failed_often = self._num_counted >= self._config.round.attempts
         return not self.awaited or (not self._is_binding and (self._has_given_up or has_failed_often))
 
-    def each(self, attempt: Attempt[None]) -> dict[str, str]:
+    def each(self, attempt: Attempt[None], *, repeats_others: bool = True) -> dict[str, str]:
         """Ask each site when it is available, until it has answered. Return ``omitted``.
+
+        Args:
+            attempt: Makes one attempt.
+            repeats_others: Whether a site that is not awaited has more than one attempt.
 
         Raises:
             StepFailedError: If the run cannot continue without a site.
@@ -129,6 +134,7 @@ class AllSites:
             if self._reasons:
                 raise TooFewSitesError(f"not all sites have answered{list_reasons(self._reasons)}")
 
+        self._repeats_others = repeats_others
         while self._pending:
             self._retry(ask)
         return self.omitted
@@ -166,6 +172,8 @@ class AllSites:
     def together(self, attempt: Attempt[T], *, refusals: set[str], fixed_because: str = "") -> T:
         """Ask all sites at the same time, until ``attempt`` does not raise ``TooFewSitesError``.
 
+        A site that is not awaited has only one attempt, because each is repeated at all sites.
+
         Args:
             attempt: Makes one attempt.
             refusals: Where it adds the sites that refuse a stage of secure aggregation.
@@ -185,6 +193,22 @@ class AllSites:
             return attempt(sites, self._reasons)
 
         return self._retry(ask)
+
+    def ping(self, aggregator: Aggregator, sites: Sequence[str], reasons: dict[str, str]) -> Sequence[str]:
+        """Within an attempt of ``together``, return the sites that answer, so that no sum waits for another.
+
+        Raises:
+            TooFewSitesError: If an awaited site does not.
+        """
+        failures: dict[str, str] = {}
+        with aggregator.requiring(quorum=max(1, len(self.awaited))):
+            answered = sorted(reply.site for reply in aggregator.ask(Ping(), sites, failures))
+        reasons |= failures
+        needed = set() if self.may_lose_sites else failures.keys() & self.awaited
+        self._omit({site: reason for site, reason in failures.items() if site not in needed})
+        if needed:
+            raise TooFewSitesError(f"not all sites have answered{list_reasons(failures)}")
+        return answered
 
     def _retry(self, ask: Callable[[Sequence[str]], T]) -> T:
         self._num_counted = 0
@@ -230,15 +254,14 @@ class AllSites:
 
     def _on_failure(self, sites: Sequence[str], err: TooFewSitesError, num_counted: int) -> None:
         table = self._config.round
-        failed = self._failed(sites)
-        is_hopeless = self._needs_overlap and (len(sites) < self.minimum or self.may_lose_sites)
+        failed = self._failed([site for site in sites if site in self._pending])
+        is_hopeless = self._needs_overlap and (len(self._pending) < self.minimum or self.may_lose_sites)
         if is_hopeless or (not failed and num_counted >= table.attempts):
             raise err
         self._failures.update(dict.fromkeys(failed, num_counted - self._num_counted))
         is_counted = num_counted > self._num_counted
         self._num_counted = num_counted
-        # A sum is repeated at all its sites, so a site that is not awaited has only one attempt at it.
-        dispensable = failed.keys() - self.awaited if self._needs_overlap else set()
+        dispensable = set() if self._repeats_others else failed.keys() - self.awaited
         self._omit({site: reason for site, reason in failed.items() if site in dispensable or self._has_refused(site)})
         lost = {site: failed[site] for site in self._pending & failed.keys() if self._failures[site] >= table.attempts}
         self._give_up(lost, f"{self._purpose}, in {counted(table.attempts, 'attempt')}{list_reasons(lost)}")
@@ -266,12 +289,18 @@ class AllSites:
 
 
 class AllSitesRunner(Runner):
-    """A ``Runner`` whose sums wait for their sites. Only the first may omit some, and only with ``may_omit``."""
+    """A ``Runner`` whose sums wait for their sites. Only the first may omit some, and only with ``may_omit``.
 
-    def __init__(self, aggregator: Aggregator, name: str, purpose: str, *, may_omit: bool = False) -> None:
+    With ``pings``, the sites are checked before such a sum.
+    """
+
+    def __init__(
+        self, aggregator: Aggregator, name: str, purpose: str, *, may_omit: bool = False, pings: bool = False
+    ) -> None:
         super().__init__(aggregator, name)
         self._purpose = purpose
         self._may_omit = may_omit
+        self._pings = pings
 
     def _replay(self, number: int, step: Step) -> Sum | None:
         """Discard an unmasked first sum if the run has since been told to continue without one of its sites."""
@@ -290,10 +319,12 @@ class AllSitesRunner(Runner):
         all_sites = AllSites(self._exchange, aggregator.config, self._purpose, sites)
 
         def attempt(cohort: Sequence[str], reasons: dict[str, str]) -> Sum:
+            if self._pings and not fixed_because and cohort:
+                cohort = all_sites.ping(aggregator, cohort, reasons)
             is_possible = len(cohort) >= all_sites.minimum  # otherwise the sum gives that cause
             needs_all = is_possible and bool(fixed_because or not all_sites.may_lose_sites)
             reasons |= excluded | all_sites.omitted
-            with aggregator.needing_all(needs_all):
+            with aggregator.requiring(needs_all=needs_all):
                 return self._record(number, step, cohort, reasons)
 
         return all_sites.together(attempt, refusals=aggregator.refusals, fixed_because=fixed_because)

@@ -112,8 +112,7 @@ def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | No
             exchange.use_split(split, data_checks.Lineage.of(Path(section.models[0])) if section.models else None)
 
     def choose() -> Sequence[str]:
-        if not exchange.online():
-            exchange.await_sites("the query", needed=1)
+        await_any_site(exchange)
         if section.wait_for_sites:
             needs_each = section.question == "vote" or config.round.linger_s is not None  # as gates with worst_site do
             selected = section.selected_sites if needs_each else ()
@@ -129,6 +128,12 @@ def measure(exchange: Exchange, config: RunConfig, credentials: Credentials | No
     if not section.wait_for_sites or config.privacy:  # a user is waiting, or each attempt would spend budget
         return attempt(choose())
     return CohortPolicy(choose, lambda sites, _: exchange._is_outage(sites), on_failure).retry(exchange, attempt)
+
+
+def await_any_site(exchange: Exchange) -> None:
+    """Wait until a site is online. A query reports the other obstacles itself, with each site's reason."""
+    if not exchange.online():
+        exchange.await_sites("the query", needed=1)
 
 
 def _answer(
@@ -321,7 +326,7 @@ class Analytics:
 
     def at_all(self, sites: Collection[str], purpose: str, *, may_omit: bool = True) -> Participation:
         """Make the following sums wait for these sites, and return them as the participants; see ``all_sites``."""
-        self.runner = AllSitesRunner(self.aggregator, self.runner.name, purpose, may_omit=may_omit)
+        self.runner = AllSitesRunner(self.aggregator, self.runner.name, purpose, may_omit=may_omit, pings=True)
         return Participation(ready={site: {} for site in sites})
 
     def run(self, workflow: Workflow[Any], answers: Participation) -> Result:

@@ -579,7 +579,8 @@ class Engine(BaseEngine):
         assert evaluation
         if awaited:
             pending = set(evaluation.opened.cohort).difference(evaluation.landed)
-            AllSites(self.exchange, self.config, LAST_EVALUATION, pending).each(partial(self._ask_evaluation, number))
+            all_sites = AllSites(self.exchange, self.config, LAST_EVALUATION, pending)
+            all_sites.each(partial(self._ask_evaluation, number), repeats_others=False)
         else:
             self._collect_evaluation(number, evaluation)
         self._record_unmasked(number)

@@ -187,6 +187,12 @@ def test_a_written_linger_also_limits_evaluations_and_stages_at_a_busy_site(flee
     assert run.ended_s < 10 + 3 * (120 + 20)
 
 
+def test_a_busy_site_that_has_not_trained_does_not_hold_up_the_last_masked_evaluation(fleet):
+    fleet.add(run_config(1), at_site_4(2 * HOUR))
+    config = secure_config(2, round={"linger_s": 10.0}, evaluation={"sites_every": 1})
+    assert alone(fleet, config, everywhere(5.0), starts_s=10.0).ended_s < HOUR
+
+
 def test_a_secure_attempt_that_cannot_succeed_does_not_wait_for_the_training(fleet):
     def training_s(site, request):
         return RAISES if (site, request.attempt) == ("site-1", 1) else 6 * HOUR

@@ -6,7 +6,6 @@ Its three results are those with the default settings, with ``wait_s = 600``, an
 
 import itertools
 import math
-import types
 from pathlib import Path
 
 import pytest
@@ -18,7 +17,7 @@ from fl.journal import events
 from fl.journal.event_log import Clock, Journal
 from fl.protocol.port import Failure, Reply, Request
 from fl.runfile import RoundConfig
-from fl.workflows.workflow import Runner
+from fl.workflows.analytics import await_any_site
 
 TABLE = Path(__file__).with_name("wait_decisions.txt")
 START_S = 1_800_000_000.0
@@ -85,7 +84,7 @@ CALLS = {
     "overlap": lambda exchange: exchange.await_window_overlap(1, 600.0, lambda sites: {}),
     "overlap too short": lambda exchange: exchange.await_window_overlap(1, 3000.0, lambda sites: {}),
     "space": count_pauses_for_space,
-    "query of b and c": lambda exchange: Runner(types.SimpleNamespace(exchange=exchange), "test").await_sites(),
+    "query of b and c": await_any_site,
 }
 
 
@@ -111,7 +110,7 @@ def recorder(directory):
         if is_scheduled:
             suspension.permit(directory)
         with Journal(directory, clock=world.clock, durable=False) as journal:
-            if not call.startswith("first round"):
+            if not call.startswith(("first round", "query")):
                 sizes = {"online": 3, "cohort": tuple("abc"), "wanted": 3, "quorum": 3}
                 journal.append(events.RoundOpened(round=1, attempt=1, seed=0, deadline_s=1.0, model_digest="", **sizes))
             config = RoundConfig(min_online=3, sites=("b", "c") if call.startswith("query") else (), **settings)
