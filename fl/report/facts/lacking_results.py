@@ -9,9 +9,10 @@ from typing import Any
 from fl.config._run_kinds import is_masked
 from fl.data.holdout import holdout_of
 from fl.journal.state import RunState
-from fl.report.condition import MAX_LABEL_NAMES
 from fl.report.facts.missing_sites import query_result
 from fl.report.formatting import names
+
+MAX_NAMED_SITES = 2
 
 
 def lacking_results(state: RunState, config: Mapping[str, Any], journal: Path) -> tuple[str, ...]:
@@ -39,9 +40,9 @@ def _of_personalisation(state: RunState, config: Mapping[str, Any], *, sites_eva
             yield "personalised models"
         return
     if sites := sorted(state.trained.intersection(event.without)):
-        yield f"personalised models at {names(sites, MAX_LABEL_NAMES)}"
+        yield f"personalised models at {names(sites, MAX_NAMED_SITES)}"
     if sites_evaluate and event.not_evaluated:
-        yield f"personalised metrics at {names(event.not_evaluated, MAX_LABEL_NAMES)}"
+        yield f"personalised metrics at {names(event.not_evaluated, MAX_NAMED_SITES)}"
 
 
 def _of_evidence(state: RunState, config: Mapping[str, Any]) -> Iterator[str]:
@@ -55,9 +56,9 @@ def _of_evidence(state: RunState, config: Mapping[str, Any]) -> Iterator[str]:
         if evidence.intervals.cause:
             yield "intervals"
         elif sites := sorted(state.trained.difference(evidence.sites)):
-            yield f"{names(sites, MAX_LABEL_NAMES)} in the intervals"
+            yield f"{names(sites, MAX_NAMED_SITES)} in the intervals"
         if baseline and baseline.cause:
             yield "the baseline comparison"
             return
     if baseline and baseline.without:
-        yield f"local baselines at {names(baseline.without, MAX_LABEL_NAMES)}"
+        yield f"local baselines at {names(baseline.without, MAX_NAMED_SITES)}"

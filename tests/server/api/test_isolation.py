@@ -226,6 +226,7 @@ ROUTES = {
     **{f"POST {API}/runs/{{name}}/{change}": [CHANGE] for change in ("pause", "resume", "stop")},
     **{f"GET {prefix}/runs/{{name}}/{part}": [READ] for prefix in (API, "") for part in ("files", "files.zip")},
     f"GET {API}/runs/{{name}}/files/{{path:path}}": [READ],
+    f"POST {API}/runs/{{name}}/continue-without": [Rule("operator", body={"sites": ["site1"]})],
     f"POST {API}/forecasts": [Rule("operator", body={"file": DIGITS, "project": "<project>"})],
     f"GET {API}/forecasts/backtest": [READ, Rule("viewer", "project=<project>")],
     f"GET {API}/queue": [READ],
