@@ -146,6 +146,7 @@ import copy, torch
 from fedfleet_script import rounds
 net = torch.nn.ParameterDict({"slopes": torch.ones(3)})
 for epoch in rounds(net, examples=5):
+    net.zero_grad()
     net["slopes"].square().sum().backward()
     torch.optim.SGD(net.parameters(), RATE).step()
 """
