@@ -166,8 +166,8 @@ class _Loop:
             missed = unfollowed & {follower.key for follower in self._followers}
             if missed:
                 session.start_again(missed)
-            built = filter(parts.is_array, self._memory.objects.values.values())
-            dropped = [array for array in built if id(array) not in present.paths]
+            arrays = filter(parts.is_array, self._memory.objects.values.values())
+            dropped = [array for array in arrays if id(array) not in present.paths]
             copies = [it.array for it in self._followers if not isinstance(it.array, str)]
             self._memory.copies = {id(array): array for array in (*copies, *dropped)}
             del present  # which would hold the last round's arrays through the next one
