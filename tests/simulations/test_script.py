@@ -216,15 +216,23 @@ def test_neither_the_engine_nor_a_site_imports_torch(tmp_path):
 @pytest.mark.extended
 @pytest.mark.parametrize("is_found", [True, False])
 def test_the_rehearsal_finds_state_that_a_site_cannot_find(tmp_path, capsys, is_found):
+    found = script(before="steps = []", inside='steps.append(1); model["slopes"] *= len(steps)')
     hidden = script(
         inside='os.environ["STEP"] = os.environ.get("STEP", "") + "1"; model["slopes"] *= int(os.environ["STEP"])'
     )
-    run = project(tmp_path, SCRIPT.replace("keep=[state], ", "") if is_found else hidden)
+    run = project(tmp_path, found if is_found else hidden)
     assert cli.run(["run", "check", str(run), "--data", str(tmp_path / "sites/north"), "--json"]) == 0
     answers = json.loads(capsys.readouterr().out)["rehearsal"]
     assert answers["global_model"]
     assert answers["new_process"] is is_found
     assert any("keep" in warning for warning in answers["warnings"]) is not is_found
+
+
+@pytest.mark.extended
+def test_the_rehearsal_refuses_a_momentum_that_keep_does_not_list(tmp_path, capsys):
+    run = project(tmp_path, SCRIPT.replace("keep=[state], ", ""))
+    assert cli.run(["run", "check", str(run), "--data", str(tmp_path / "sites/north")]) == 2
+    assert "list it in keep" in " ".join(capsys.readouterr().err.split())
 
 
 @pytest.mark.extended
