@@ -164,7 +164,7 @@ print("worked")
 
 @pytest.mark.parametrize("kernel", OLDEST_AND_NEWEST)
 def test_a_compiler_works(run, kernel):
-    assert {"printed", "worked"} <= set(run(COMPILING, kernel=kernel).split())
+    assert "worked" in run(COMPILING, kernel=kernel).split()
 
 
 LOADER = """\

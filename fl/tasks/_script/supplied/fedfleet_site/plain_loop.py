@@ -223,6 +223,8 @@ class _Loop:
         visible = self._variables.visible()
         if any(visible.get(name) is not self._session.weights.model for name in self._model_names):
             facts["has_written"] = False
+            replaced = (visible.get(name) for name in self._model_names)  # which has a message of its own
+            self._memory.copies.update({id(model): model for model in replaced})
         progress = {"first_epoch": self._first_epoch, "trial": self._trial and self._trial.past}
         blocks = functools.partial(self._memory.dump, progress, self._followers, data=order.header["data"])
         self._session.finish_training(order, self._memory, blocks, **facts)
