@@ -22,7 +22,7 @@ from edge.runner.task_state import TaskState
 from fl.protocol.operations import privacy_terms
 from fl.worker import error_feedback
 from fl.worker.state_store import ANSWER, DirectoryStore, run_key
-from fl.worker.state_versions import INDEX, StateVersions
+from fl.worker.state_versions import HISTORIES, INDEX, StateVersions
 
 if TYPE_CHECKING:
     from fl.flower.records import Job
@@ -141,6 +141,6 @@ def _sweep_run(path: Path, versions: StateVersions | None) -> None:
     if not kept:
         shutil.rmtree(path)
         return
-    for name in names - kept - {INDEX, NAME}:
+    for name in names - kept - {INDEX, HISTORIES, NAME}:
         (path / name).unlink()
     os.utime(path, (status.st_atime, status.st_mtime))

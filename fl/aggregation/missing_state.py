@@ -23,6 +23,10 @@ OTHERS_WAIT_S = 60.0
 MAX_NAMED = 50
 
 
+class MissingStateError(RunError):
+    """Some sites lack their state."""
+
+
 def is_reported(reply: Reply) -> bool:
     """Return whether a site has failed a request because it lacks its state."""
     return reply.failure is not None and has_cause(reply.failure.reason, Cause.STATE_MISSING)
@@ -62,7 +66,7 @@ def with_others(
         arrived = sites.replies(min(clock.poll_s, left_s))
 
 
-def error(journal: Journal, sites: Collection[str]) -> RunError:
+def error(journal: Journal, sites: Collection[str]) -> MissingStateError:
     """Return the error of a run in which these sites lack their state."""
     state = journal.state
     named = [
@@ -74,7 +78,7 @@ def error(journal: Journal, sites: Collection[str]) -> RunError:
     if load_config(journal.directory).get("simulation") is not None:
         hint = "restore site-state/ in the journal, or start a new run"
     message = f"site state is missing or damaged at {', '.join(named)}{more}"
-    return RunError(with_cause(message, Cause.STATE_MISSING), hint=hint, code="state_missing")
+    return MissingStateError(with_cause(message, Cause.STATE_MISSING), hint=hint, code="state_missing")
 
 
 def allow_reset(journal: Journal, user: str) -> None:

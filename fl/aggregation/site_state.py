@@ -34,9 +34,15 @@ def last_aggregated(state: RunState, site: str, last_round: int) -> StateRef:
     """Return the version of a site's last update that was aggregated up to a round."""
     for number in range(min(last_round, state.committed_rounds), 0, -1):
         if attempt := aggregated_attempt(state.rounds.get(number), site):
-            may_reset = any(number <= choice.last_round for choice in state.state_resets)
-            return StateRef(run=state.run_id, round=number, attempt=attempt, may_reset=may_reset)
-    return StateRef(run=state.run_id)
+            return StateRef(
+                run=state.run_id,
+                round=number,
+                attempt=attempt,
+                history=state.rounds[number].histories.get(site, 0),
+                present_history=state.round_offset,
+                may_reset=any(number <= choice.last_round for choice in state.state_resets),
+            )
+    return StateRef(run=state.run_id, present_history=state.round_offset)
 
 
 def aggregated_attempt(entry: RoundState | None, site: str) -> int:

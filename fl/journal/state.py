@@ -72,6 +72,7 @@ class RoundState:
         strategy_values: The numbers and texts in a Flower strategy's state after the round.
         declines: The reasons of the attempts that sites declined; see ``fl.aggregation.declines``.
         spent_attempt: The latest attempt that was abandoned after unmasking may have been requested; 0 if none.
+        histories: For each site whose update landed after a restore, the run's ``round_offset`` then.
     """
 
     number: int
@@ -90,6 +91,7 @@ class RoundState:
     strategy_values: dict[str, Any] = dataclasses.field(default_factory=dict)
     declines: list[str] = dataclasses.field(default_factory=list)
     spent_attempt: int = 0
+    histories: dict[str, int] = dataclasses.field(default_factory=dict)
 
     def extend(self, event: events.CohortExtended) -> None:
         """Add sites to the cohort of the current attempt or of the evaluation."""
@@ -233,6 +235,8 @@ class RunState:
         match record.event:
             case events.UpdateLanded() as event:  # first, because it is the most frequent
                 self.round(event.round).landed[event.site] = event
+                if self.round_offset:
+                    self.round(event.round).histories[event.site] = self.round_offset
                 self._participation(event.round).absent.pop(event.site, None)
                 if (wait := self.waits.get(event.site)) and not is_pending(wait.reason):
                     del self.waits[event.site]
@@ -320,6 +324,8 @@ class RunState:
                 entry.stages = [closed for closed in entry.stages if closed.stage != event.stage] + [event]
             case events.SumLanded() as event:
                 self.round(event.round).sum = event
+                if self.round_offset:
+                    self.round(event.round).histories = dict.fromkeys(event.survivors, self.round_offset)
             case events.UpdateDropped() as event:
                 entry = self.round(event.round)
                 entry.landed.pop(event.site, None)

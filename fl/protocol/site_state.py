@@ -18,5 +18,11 @@ class StateRef:
     attempt: int = 0
     """The attempt of that round that the update answered."""
 
+    history: int = 0
+    """Identifies the last restore before that update; 0 if there was none. A restore repeats rounds and attempts."""
+
+    present_history: int = 0
+    """The same for this request, and so for the version that it writes."""
+
     may_reset: bool = False
     """Whether a user has chosen that a site without this version continues with an empty state, instead of failing."""

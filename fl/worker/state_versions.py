@@ -9,6 +9,7 @@ The files of a run are::
     state-<round>-<attempt>.safetensors   a version
     result-<name>.safetensors             see ``SiteState.save_result``
     index.json                            the run's id, and the versions that the centre named last
+    histories.json                        for each version that was written after a restore, ``StateRef.history``
 """
 
 from __future__ import annotations
@@ -31,6 +32,7 @@ from fl.worker.state_draft import LARGE_BYTES, Draft
 from fl.worker.state_store import DirectoryStore, MemoryStore, StateStore, run_key
 
 INDEX = "index.json"
+HISTORIES = "histories.json"
 
 AGGREGATED_KEPT = 3
 """The number of aggregated versions that are always kept, so that a centre can be restored from a recent backup."""
@@ -67,6 +69,7 @@ class StoredState(SiteState):
     Attributes:
         outlook: Set by the worker.
         fingerprint: Identifies the content that the request starts from; empty if there is none.
+        history: That of the request; see ``StateRef``.
         resumed: A version of an earlier attempt that takes the place of the staged values.
     """
 
@@ -77,6 +80,7 @@ class StoredState(SiteState):
         self.versions = versions
         self.outlook = Outlook()
         self.fingerprint = ""
+        self.history = 0
         self.resumed: Version | None = None
         self._draft: Draft | None = None
         self._reserved_bytes = [-1]
@@ -127,11 +131,17 @@ class StateVersions:
         Raises:
             TaskError: If that version is missing or damaged, and may not be reset.
         """
+        state, warning = self._open(ref)
+        state.history = ref.present_history
+        return state, warning
+
+    def _open(self, ref: StateRef) -> tuple[StoredState, str]:
         if not ref.round:
             self._write_index([])
             return StoredState(self), ""
         version = ref.round, ref.attempt
-        values = self._read(version)
+        is_replaced = self._histories().get(self._version_key(version), ref.history) != ref.history
+        values = None if is_replaced else self._read(version)
         problem = f"its state of round {ref.round} is missing or damaged"
         if values is None and not ref.may_reset:
             raise TaskError(with_cause(problem, Cause.STATE_MISSING), public=True, code="state_missing")
@@ -149,6 +159,8 @@ class StateVersions:
             state_file.write(self.store, self._key(f"result-{name}.safetensors"), {name: arrays})
         if version is None:
             return
+        if isinstance(state, StoredState):
+            self._note_history(version, state.history)  # first, so that a crash leaves no version under a wrong one
         if isinstance(state, StoredState) and state.resumed:
             self.store.link(self._version_key(version), self._version_key(state.resumed))
             self._delete_outdated(version)
@@ -251,6 +263,18 @@ class StateVersions:
             if old < version and old not in aggregated:
                 self.store.delete(self._version_key(old))
 
+    def _histories(self) -> dict[str, int]:
+        histories: dict[str, int] = json.loads(bytes(self.store.read(self._key(HISTORIES)) or b"{}"))
+        return histories
+
+    def _note_history(self, version: Version, history: int) -> None:
+        earlier = self._histories()
+        if history or earlier:
+            stored = set(map(self._version_key, self.versions()))
+            histories = {key: it for key, it in earlier.items() if key in stored}
+            histories[self._version_key(version)] = history
+            self.store.write(self._key(HISTORIES), [json.dumps(histories).encode()])
+
     def _write_index(self, aggregated: list[Version]) -> None:
         index = json.dumps({"run": self.run, "aggregated": aggregated}).encode()
         if self.store.read(self._key(INDEX)) != index:
@@ -271,7 +295,7 @@ def is_version(key: str) -> bool:
 def needed_keys(store: StateStore, ref: StateRef | None, rounding: Rounding | None = None) -> list[str]:
     """Return the keys of the files that a request can read, including the version that it starts from."""
     keys = store.keys(run_key(ref.run)) if ref else []
-    needed = [key for key in keys if key.partition("/")[2].startswith(("result-", INDEX))]
+    needed = [key for key in keys if key.partition("/")[2].startswith(("result-", INDEX, HISTORIES))]
     if ref and (start_key := StateVersions(store, ref.run).start_key(ref)):
         needed.append(start_key)
     if rounding and rounding.carries:

@@ -30,9 +30,10 @@ from fl.aggregation import _limits, private
 from fl.aggregation._reply_window import ReplyWindow
 from fl.aggregation.aggregator import Aggregator, Sum, digest_of
 from fl.aggregation.exchange import Exchange, Window
+from fl.aggregation.missing_state import MissingStateError
 from fl.aggregation.transport import list_reasons
 from fl.arrays import ArrayFile
-from fl.errors import TooFewSitesError
+from fl.errors import RunError, TooFewSitesError
 from fl.protocol._causes import Cause, with_cause
 from fl.protocol.operations import Operation, Ping
 from fl.protocol.port import Reply
@@ -52,9 +53,9 @@ NO_OVERLAP = "the sites' training windows do not overlap"
 
 
 class StepFailedError(Exception):
-    """Unwinds a step that lacks an awaited site, past the handlers that would only omit a figure."""
+    """Unwinds a step that lacks a site or its state, past the handlers that would only omit a figure."""
 
-    def __init__(self, error: TooFewSitesError) -> None:
+    def __init__(self, error: RunError) -> None:
         super().__init__(error.message)
         self.error = error
 
@@ -212,7 +213,10 @@ class AllSites:
 
     def _retry(self, ask: Callable[[Sequence[str]], T]) -> T:
         self._num_counted = 0
-        return CohortPolicy(self._choose, self._is_excused, self._on_failure).retry(self._exchange, ask)
+        try:
+            return CohortPolicy(self._choose, self._is_excused, self._on_failure).retry(self._exchange, ask)
+        except MissingStateError as err:
+            raise StepFailedError(err) from None
 
     def _choose(self) -> Sequence[str]:
         """Wait for the awaited sites, and omit the others that are unavailable."""

@@ -20,6 +20,7 @@ from fl.report.summary import summarise
 from fl.runfile import RunConfig
 from fl.worker.state_store import DirectoryStore
 from fl.worker.state_versions import StateVersions
+from fl.workflows import _intervals
 from fl.workflows.training import Engine
 from simulations.engine.secure import secure_federation
 from tests.support.errors import raises_error
@@ -197,6 +198,26 @@ def test_a_run_from_before_the_sites_versions_stops_until_a_user_chooses_an_empt
     assert f"{', '.join(NAMES)} started again with an empty state" in warning
 
 
+@pytest.mark.guarantee
+@MODES
+def test_a_later_backup_never_gets_the_versions_that_an_earlier_ones_continuation_wrote(tmp_path, tables):
+    def restore(name, number):
+        shutil.rmtree(sites.directory)
+        (tmp_path / name).rename(sites.directory)
+        mark_restored(sites.directory, time.time() + number)
+
+    sites = Federation(tmp_path, 8, **tables)
+    for name, worker in sites.workers.items():
+        sites.workers[name] = dataclasses.replace(worker, keeps_history=True)
+    for name, number in (("earlier", 2), ("later", 5)):
+        crash_in(sites, number)
+        shutil.copytree(sites.directory, tmp_path / name, ignore=shutil.ignore_patterns("secagg-*"))
+    restore("earlier", 1)
+    crash_in(sites, 7)
+    restore("later", 100)
+    assert set(stops(sites).values()) == {4}
+
+
 @MODES
 def test_lost_state_stops_a_run_that_has_its_quorum_without_those_sites_and_a_choice_covers_one_loss(tmp_path, tables):
     sites = Federation(tmp_path, 5, round={"quorum": 3}, **tables)
@@ -213,6 +234,21 @@ def test_lost_state_stops_a_run_that_has_its_quorum_without_those_sites_and_a_ch
     state = sites.run()
     assert kept_histories(sites) == {name: list(range(1 if name in NAMES[:3] else 2, 6)) for name in NAMES}
     assert reset_sites(state) == NAMES[3:]
+
+
+def test_state_that_is_lost_before_the_intervals_stops_the_run_instead_of_omitting_them(tmp_path, monkeypatch):
+    def estimate_after_a_loss(*arguments, **options):
+        (tmp_path / "site-4").rename(tmp_path / "kept")
+        return estimate(*arguments, **options)
+
+    sites = Federation(tmp_path, 2, evaluation={"intervals": True})
+    estimate = _intervals.estimate
+    with monkeypatch.context() as patch:
+        patch.setattr(_intervals, "estimate", estimate_after_a_loss)
+        assert stops(sites) == {"site-4": 2}
+    shutil.rmtree(tmp_path / "site-4", ignore_errors=True)
+    (tmp_path / "kept").rename(tmp_path / "site-4")
+    assert sites.run().evidence.sites == tuple(NAMES)
 
 
 @pytest.mark.parametrize("is_outdated", [False, True])
