@@ -40,7 +40,7 @@ def load(job: Job, store: StateStore | None, outlook: Outlook, *, keeps_history:
     if store is None:
         hint = "run the site with fl site run"
         raise ConfigError("this site has no directory for the run's site state", hint=hint, public=True)
-    versions = StateVersions(store, job.state_ref.run, keeps_history)
+    versions = StateVersions(store, job.state_ref.run, keeps_history, job.state_ref.present_history)
     state, job.state_warning = versions.open(job.state_ref)
     state.outlook = outlook
     job.site = dataclasses.replace(job.site, state=state)

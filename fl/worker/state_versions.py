@@ -69,7 +69,6 @@ class StoredState(SiteState):
     Attributes:
         outlook: Set by the worker.
         fingerprint: Identifies the content that the request starts from; empty if there is none.
-        history: That of the request; see ``StateRef``.
         resumed: A version of an earlier attempt that takes the place of the staged values.
     """
 
@@ -80,7 +79,6 @@ class StoredState(SiteState):
         self.versions = versions
         self.outlook = Outlook()
         self.fingerprint = ""
-        self.history = 0
         self.resumed: Version | None = None
         self._draft: Draft | None = None
         self._reserved_bytes = [-1]
@@ -114,11 +112,13 @@ class StateVersions:
         store: The site's store for the run's dataset.
         run: The run's id, as in ``StateRef``.
         keeps_history: Whether more than ``AGGREGATED_KEPT`` versions stay if they are small.
+        history: That of the versions which ``save`` writes; see ``StateRef.present_history``.
     """
 
     store: StateStore
     run: str
     keeps_history: bool = False
+    history: int = 0
 
     def open(self, ref: StateRef) -> tuple[StoredState, str]:
         """Load the version that the centre names, and record that it was aggregated.
@@ -131,11 +131,6 @@ class StateVersions:
         Raises:
             TaskError: If that version is missing or damaged, and may not be reset.
         """
-        state, warning = self._open(ref)
-        state.history = ref.present_history
-        return state, warning
-
-    def _open(self, ref: StateRef) -> tuple[StoredState, str]:
         if not ref.round:
             self._write_index([])
             return StoredState(self), ""
@@ -159,8 +154,7 @@ class StateVersions:
             state_file.write(self.store, self._key(f"result-{name}.safetensors"), {name: arrays})
         if version is None:
             return
-        if isinstance(state, StoredState):
-            self._note_history(version, state.history)  # first, so that a crash leaves no version under a wrong one
+        self._note_history(version)  # first, so that a crash leaves no version under a wrong one
         if isinstance(state, StoredState) and state.resumed:
             self.store.link(self._version_key(version), self._version_key(state.resumed))
             self._delete_outdated(version)
@@ -267,12 +261,12 @@ class StateVersions:
         histories: dict[str, int] = json.loads(bytes(self.store.read(self._key(HISTORIES)) or b"{}"))
         return histories
 
-    def _note_history(self, version: Version, history: int) -> None:
+    def _note_history(self, version: Version) -> None:
         earlier = self._histories()
-        if history or earlier:
+        if self.history or earlier:
             stored = set(map(self._version_key, self.versions()))
             histories = {key: it for key, it in earlier.items() if key in stored}
-            histories[self._version_key(version)] = history
+            histories[self._version_key(version)] = self.history
             self.store.write(self._key(HISTORIES), [json.dumps(histories).encode()])
 
     def _write_index(self, aggregated: list[Version]) -> None:

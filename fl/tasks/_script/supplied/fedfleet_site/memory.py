@@ -62,7 +62,7 @@ class Memory:
         self._records: records.Records | None = None
         self._opened: list[str] = []
         self.copies: dict[int, Any] = {}
-        """The arrays that follow the model, and those that the loop has dropped, by ``id``."""
+        """The model, the arrays that follow it, and those that the loop has dropped, by ``id``."""
         self.carried = records.Carried([], False, 0)
         """As of the last state that was dumped or loaded."""
         self.steps = optimisers.Steps(weights)

@@ -161,17 +161,22 @@ class _Loop:
             first = self._first_epoch + order.header["earlier_epochs"]
             epochs = range(first, first + order.header["settings"]["epochs"])
             yield from self._epochs_of(order, epochs)
-            present = self._memory.present()
-            self._followers = followers.among(present, session.weights, doubtful=blank)
+            self._find_copies(blank)
             missed = unfollowed & {follower.key for follower in self._followers}
             if missed:
                 session.start_again(missed)
-            arrays = filter(parts.is_array, self._memory.objects.values.values())
-            dropped = [array for array in arrays if id(array) not in present.paths]
-            copies = [it.array for it in self._followers if not isinstance(it.array, str)]
-            self._memory.copies = {id(array): array for array in (*copies, *dropped)}
-            del present  # which would hold the last round's arrays through the next one
             self._finish(order, unkept)
+
+    def _find_copies(self, blank: set[str]) -> None:
+        """Find the followers after a round, and all else that is no state of the loop's own."""
+        present = self._memory.present()
+        self._followers = followers.among(present, self._session.weights, doubtful=blank)
+        following = [it.array for it in self._followers if not isinstance(it.array, str)]
+        arrays = filter(parts.is_array, self._memory.objects.values.values())
+        dropped = [array for array in arrays if id(array) not in present.paths]
+        visible = self._variables.visible()
+        models = [visible.get(name) for name in self._model_names]  # a replaced one has a message of its own
+        self._memory.copies = {id(value): value for value in (*following, *dropped, *models)}
 
     def _epochs_of(self, order: Order, epochs: range) -> Iterable[int]:
         if self._trial is None:
@@ -223,8 +228,6 @@ class _Loop:
         visible = self._variables.visible()
         if any(visible.get(name) is not self._session.weights.model for name in self._model_names):
             facts["has_written"] = False
-            replaced = (visible.get(name) for name in self._model_names)  # which has a message of its own
-            self._memory.copies.update({id(model): model for model in replaced})
         progress = {"first_epoch": self._first_epoch, "trial": self._trial and self._trial.past}
         blocks = functools.partial(self._memory.dump, progress, self._followers, data=order.header["data"])
         self._session.finish_training(order, self._memory, blocks, **facts)
