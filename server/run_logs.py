@@ -3,13 +3,11 @@
 The log is in the run's journal (``fl.journal.run_log``). Two other places can have lines that the journal lacks:
 
 * ``run-logs/NAME/``, where a restore puts the logs of the journals that were not in the backup;
-* SuperLink's database, for a run without a stored log. If the state directory is mounted ``noexec``, Flower starts
-  ServerApps without fedfleet's launcher, and each start of the centre copies their lines to the journals.
+* SuperLink's database, for a run without a stored log.
 """
 
 from __future__ import annotations
 
-import contextlib
 import os
 from collections.abc import Sequence
 from pathlib import Path
@@ -38,7 +36,7 @@ def stored_files(home: Home, name: str) -> list[Path]:
 
 def is_stored(home: Home, name: str) -> bool:
     """Return whether the files have all of a run's log, so that SuperLink's database is not needed."""
-    return bool(stored_files(home, name)) and not is_noexec(home)
+    return bool(stored_files(home, name))
 
 
 def read(home: Home, name: str, *, after_us: int = 0, flower_runs: Sequence[int] | None = None) -> list[Line]:
@@ -56,11 +54,10 @@ def read(home: Home, name: str, *, after_us: int = 0, flower_runs: Sequence[int]
     files = stored_files(home, name)
     with reading(f"the log of run {name}", StorageError):
         lines = run_log.read(files, after_us)
-        if files and not is_noexec(home):
-            return lines
-        stored_us = run_log.last_time_us(files)
+    if files:
+        return lines
     attempts = flower_runs_by_name(home).get(name, []) if flower_runs is None else flower_runs
-    return lines + [line for line in _in_superlink(home, name, attempts) if line.at_us > max(after_us, stored_us)]
+    return [line for line in _in_superlink(home, name, attempts) if line.at_us > after_us]
 
 
 def import_from_superlink(home: Home) -> list[str]:
@@ -73,8 +70,11 @@ def import_from_superlink(home: Home) -> list[str]:
     for name, attempts in flower_runs_by_name(home).items():
         if not (home.runs / name).is_dir():
             without_directory.append(name)
-        elif not is_stored(home, name):
-            run_log.replace(home.runs / name, read(home, name, flower_runs=attempts))
+        # Up to 0.5.0, a ServerApp in a noexec directory wrote only to SuperLink, so its stored log may lack the end.
+        elif not is_stored(home, name) or os.statvfs(home.superlink).f_flag & os.ST_NOEXEC:
+            lines = read(home, name, flower_runs=[])
+            later = [line for line in _in_superlink(home, name, attempts) if not lines or line.at_us > lines[-1].at_us]
+            run_log.replace(home.runs / name, lines + later)
     return without_directory
 
 
@@ -109,10 +109,3 @@ def _in_superlink(home: Home, name: str, attempts: Sequence[int]) -> list[Line]:
             at_us = max(round(chunks[-1][0] * 10**6), lines[-1].at_us + 1 if lines else 0)
             lines.append(Line(at_us, state_directory.abbreviate(rest, home.root)))
     return lines
-
-
-def is_noexec(home: Home) -> bool:
-    """Return whether ServerApps start without the launcher that writes their logs."""
-    with contextlib.suppress(OSError):
-        return bool(os.statvfs(home.superlink).f_flag & os.ST_NOEXEC)
-    return False

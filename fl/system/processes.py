@@ -446,6 +446,11 @@ def python(module: str, *arguments: str) -> list[str]:
     return [sys.executable, "-P", "-m", module, *arguments]
 
 
+def script(path: Path) -> list[str]:
+    """Return the command that runs a Python file, without its directory on ``sys.path``."""
+    return [sys.executable, "-P", str(path)]
+
+
 def program(name: str, *, hint: str = "install fedfleet with its dependencies") -> str:
     """Return the path of a program, searching this installation's scripts before ``PATH``.
 

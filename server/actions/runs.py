@@ -10,7 +10,6 @@ import dataclasses
 import hashlib
 import io
 import json
-import os
 import zipfile
 from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
@@ -371,22 +370,19 @@ class RunActions:
         check_study(dataset, purpose)
         (bundle, title, overrides), home = app, self._context.home
         row.dataset, row.purpose = dataset or "", purpose or ""
-        # On a noexec file system, Flower starts the ServerApp without the launcher that records it and filters sites.
-        has_journal = not os.statvfs(home.superlink if home.superlink.exists() else home.path).f_flag & os.ST_NOEXEC
-        if has_journal and fab.SECAGG_KEY in overrides:  # the launcher expands it; other values also go to the sites
+        if fab.SECAGG_KEY in overrides:  # the launcher expands it; other values also go to the sites
             overrides = {**overrides, fab.SECAGG_KEY: state_directory.contract(overrides[fab.SECAGG_KEY], home.root)}
         settings = AppRun(
             app=title,
             run_config={**_declared_run_config(bundle), **overrides},
-            sites=self._app_sites(row, labels, has_journal=has_journal),
+            sites=self._app_sites(row, labels),
             is_confined=is_uploaded,
             replay_limit_bytes=int(server_config(home).apps.replay_limit_gib * 1024**3),
         )
         with self._new_directory(title.rpartition("/")[2][:64]) as folder:
-            if has_journal:
-                settings.create_journal(folder).close()
+            settings.create_journal(folder).close()
             write_atomic(folder / BUNDLE, bundle)
-            row.name, row.title, row.kind, row.lines = folder.name, title[:128], "app", int(has_journal)
+            row.name, row.title, row.kind, row.lines = folder.name, title[:128], "app", 1
             row.config, row.app_digest = json.dumps(overrides, sort_keys=True), hashlib.sha256(bundle).hexdigest()
             facts: dict[str, Any] = {"app": title, **({"sites": dict(labels)} if labels else {})}
             if is_uploaded:
@@ -394,19 +390,13 @@ class RunActions:
             self._enqueue(actor, row, facts, idempotency)
         return folder.name
 
-    def _app_sites(self, run: Run, labels: Mapping[str, str], *, has_journal: bool) -> tuple[str, ...] | None:
+    def _app_sites(self, run: Run, labels: Mapping[str, str]) -> tuple[str, ...] | None:
         """Select an app's sites as for a run file. The scheduler narrows them to those that admit its project."""
-        if labels and not has_journal:
-            raise ConfigError(
-                "this centre cannot select the sites of a Flower app, because its state directory is mounted noexec",
-                hint="omit --label, or mount the directory with exec",
-            )
         sites = self._sites_with_labels(labels, ()) if labels else None
         self._refuse_outdated_sites(run.dataset, run.project, sites or ())
         with self._context.store.read() as session:
             if run.dataset:
-                offering = sites_offering(session, run.dataset, run.project, sites or ())
-                return offering if has_journal else None
+                return sites_offering(session, run.dataset, run.project, sites or ())
             if sites or session.scalar(select(Site.id).where(Site.state == "active").limit(1)):
                 sites_offering(session, DEFAULT_DATASET, run.project, sites or ())  # or the app would wait for ever
         return sites

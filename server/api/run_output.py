@@ -50,8 +50,8 @@ def read(
         UnreachableError: If the run has not started.
         StorageError: If the log cannot be read.
     """
-    # Finding the earlier attempts in SuperLink is slow, and the start of the centre has copied their logs.
-    attempts = None if run_logs.is_noexec(home) else [int(flower_run)] if flower_run else []
+    # Finding the earlier attempts in SuperLink is slow, and the upgrade of the store has copied their logs.
+    attempts = [int(flower_run)] if flower_run else []
     deadline = time.monotonic() + WAIT_S
     while True:
         is_open = run_log.is_being_written(home.runs / name)  # before the read, so that the last lines are not missed

@@ -17,7 +17,6 @@ from fl.errors import StorageError
 from fl.flower.wire import _leases, database
 from fl.system._handles import Closing
 from fl.system.processes import Group
-from server import run_logs
 from server.home import Home
 from server.processes import superlink
 
@@ -39,7 +38,7 @@ class Standby(Closing):
     def __init__(self, group: Group, home: Home, after_s: float, say: Callable[[str], None]) -> None:
         self._group, self._home, self._say = group, home, say
         # Only fedfleet's launcher of SuperLink can inherit the socket.
-        has_launcher = superlink._is_patched(group.children[superlink.SUPERLINK].env) and not run_logs.is_noexec(home)
+        has_launcher = superlink._is_patched(group.children[superlink.SUPERLINK].env)
         self._after_s = after_s if has_launcher else 0.0
         self._names = [name for name in (superlink.EXECUTOR, superlink.FORKS) if name in group.children]
         self._listening: socket.socket | None = None

@@ -9,10 +9,7 @@ through the gateway.
 from __future__ import annotations
 
 import http.client
-import os
-import shlex
 import ssl
-import sys
 import urllib.request
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -31,14 +28,7 @@ SUPERLINK = "superlink"
 EXECUTOR = "superlink executor"
 FORKS = "fork server"
 HOST = "127.0.0.1"
-PROGRAM = """\
-#!/bin/sh
-'''exec' {python} -P "$0" "$@"
-' '''
-from {module} import {function}
-{function}()
-"""
-"""A shell and Python polyglot, because the interpreter's path may be too long for a shebang line."""
+PROGRAM = "from {module} import {function}\n{function}()\n"
 PROGRAMS = {"flower-superlink": launchers.superlink, "flwr-serverapp": launchers.serverapp}
 """By the name of a Flower program, the function that patches and runs it."""
 UNPATCHED = "FEDFLEET_UNPATCHED_SUPERLINK"
@@ -67,9 +57,12 @@ def start(group: Group, *, home: Path, port: int, files: Files, env: Mapping[str
         ProcessError: If it cannot be started.
     """
     home.mkdir(mode=0o700, parents=True, exist_ok=True)
-    launcher = _write_launcher(home, "flower-superlink", os.environ) if _is_patched(env) else ""
+    if _is_patched(env):
+        program = fork_server.forked_command(processes.script(_write_launcher(home, "flower-superlink")))
+    else:
+        program = processes.python("fl.flower.wire.superlink", processes.program("flower-superlink"))
     argv = [
-        launcher or processes.program("flower-superlink"),
+        *program,
         *("--host", HOST, "--port", str(port)),
         *("--isolation", "process"),
         *("--database", str(home / DATABASE)),
@@ -80,8 +73,6 @@ def start(group: Group, *, home: Path, port: int, files: Files, env: Mapping[str
         *("--superexec-auth-secret-file", str(files.executor_secret)),
         "--disable-runtime-dependency-installation",
     ]
-    if not launcher:
-        argv = processes.python("fl.flower.wire.superlink", *argv)
     argv = requeue.argv(home / DATABASE, home.parent / "gateway" / LEDGER, argv)
 
     def probe(timeout_s: float) -> bool:
@@ -125,11 +116,8 @@ def _serverapp_launcher_env(home: Path, env: Mapping[str, str]) -> Mapping[str, 
     """Write the ServerApp launcher, and return the environment variables that make the executor use it."""
     folders = home / "runs"  # Home.run_folders
     folders.mkdir(mode=0o700, exist_ok=True)
-    if not (program := _write_launcher(home, "flwr-serverapp", env)):
-        return {}
     return {
-        "PATH": f"{Path(program).parent}{os.pathsep}{env['PATH']}",
-        task_token.LAUNCHER_ENV_VAR: Path(program).name,
+        task_token.LAUNCHER_ENV_VAR: str(_write_launcher(home, "flwr-serverapp")),
         "FEDFLEET_RUN_FOLDERS": str(folders.resolve()),
         "FLWR_SUPEREXEC_TASK_POLL_INTERVAL": "0.05" if _is_patched(env) else "1",  # patched, each poll is a long poll
     }
@@ -142,14 +130,13 @@ def _is_patched(env: Mapping[str, str]) -> bool:
     return value == "0"
 
 
-def _write_launcher(home: Path, name: str, env: Mapping[str, str]) -> str:
-    """Write a launcher that replaces a Flower program. Return its path, or ``""`` on a ``noexec`` file system."""
+def _write_launcher(home: Path, name: str) -> Path:
+    """Write the script that replaces a Flower program. Python reads it, so its file system may be ``noexec``."""
     program = home.resolve() / "bin" / name
     program.parent.mkdir(mode=0o700, exist_ok=True)
-    python = shlex.join(fork_server.forked_command([sys.executable], env))
-    text = PROGRAM.format(python=python, module=PROGRAMS[name].__module__, function=PROGRAMS[name].__name__)
-    write_atomic(program, text, mode=0o700)
-    return str(program) if os.access(program, os.X_OK) else ""
+    text = PROGRAM.format(module=PROGRAMS[name].__module__, function=PROGRAMS[name].__name__)
+    write_atomic(program, text, mode=0o600)
+    return program
 
 
 def is_healthy(port: int, ca: Path, *, timeout_s: float = 5.0) -> bool:

@@ -25,7 +25,7 @@ from fl.system import _process_states, fork_server, portable, ports, processes, 
 from fl.system._hangs import MAX_DOUBLINGS, Hang
 from fl.system.logs import log_records
 from fl.system.processes import Child, Group, Restart, python
-from server import _hangs, run_logs
+from server import _hangs
 from server.flower import certificates
 from server.home import Home
 from server.processes import gateway, superlink
@@ -79,11 +79,6 @@ def _start(
     group.on_hang = functools.partial(_hangs.record, home)
     run_log.rotation()  # an invalid setting would otherwise crash each ServerApp
     portable.raise_open_file_limit()  # the gateway has a socket for each site, and a ServerApp maps each update
-    if run_logs.is_noexec(home):
-        try:
-            run_logs.import_from_superlink(home)
-        except StorageError as err:
-            say(f"cannot copy the runs' logs from SuperLink to their journals: {err.message}")
     keys = home.superlink / "keys"
     home.superlink.mkdir(mode=0o700, exist_ok=True)
     home._standby.unlink(missing_ok=True)

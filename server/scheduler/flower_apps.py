@@ -1,6 +1,6 @@
 """Start and track the Flower apps that have no journal, for the run controller. Their state is SuperLink's.
 
-These are the runs that were submitted while the centre's state directory was mounted ``noexec``. If such an app's
+No new run lacks one; these are stored runs, which keep their kind when they are resumed. If such an app's
 ServerApp crashes, the run fails, and ``fl run resume`` restarts it from the beginning.
 """
 

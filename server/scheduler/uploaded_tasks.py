@@ -34,9 +34,7 @@ def check_confinement(home: Home, kind: str = "task", *, config: RunConfig | Non
     refused = f"uploaded {kind}s"
     hint = f"an admin can review the {kind} and submit it on the centre's host"
     reason = ""
-    if _is_noexec(home):
-        reason = "its state directory is mounted noexec"
-    elif _is_local_federation(home):
+    if _is_local_federation(home):
         reason = "the sites of fl up run on its host and under its account, where they could read its keys"
     elif config is None:
         reason = confinement.unavailable_reason(home.path)
@@ -84,16 +82,8 @@ def _log_refusals(home: Home) -> None:
     """Warn, when the centre starts, of the uploads that this machine makes it refuse."""
     if _is_local_federation(home):  # it refuses uploads on every machine
         return
-    if _is_noexec(home):
-        log.warning("this centre refuses all uploaded code: its state directory is mounted noexec")
-    elif reason := confinement.unavailable_reason(home.path):
+    if reason := confinement.unavailable_reason(home.path):
         log.warning("this centre refuses uploaded apps, and uploaded tasks with evaluation.centre_every: %s", reason)
-
-
-def _is_noexec(home: Home) -> bool:
-    # Without fedfleet's launcher, Flower puts the bundle, and with it the upload, first on the ServerApp's import path.
-    directory = next(path for path in (home.superlink / "bin", home.superlink, home.path) if path.exists())
-    return bool(os.statvfs(directory).f_flag & os.ST_NOEXEC)
 
 
 def _is_local_federation(home: Home) -> bool:

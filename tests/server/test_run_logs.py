@@ -92,7 +92,8 @@ def test_logs_that_only_superlink_has_are_read_backed_up_and_copied_to_the_journ
 
     run_logs.import_from_superlink(home)
     assert [line.text for line in run_log.read([run_log.path_of(home.runs / NAME)])] == expected
-    # On a noexec file system, ServerApps write only to SuperLink.
+    # On a noexec file system, the ServerApps of 0.5.0 wrote only to SuperLink.
     attempt(NAME, "four\n")
     monkeypatch.setattr(run_logs.os, "statvfs", lambda path: types.SimpleNamespace(f_flag=run_logs.os.ST_NOEXEC))
+    run_logs.import_from_superlink(home)
     assert texts(home) == [*expected, expected[2], "four"]

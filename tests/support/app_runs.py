@@ -101,7 +101,7 @@ def messages(kind, nodes=SITES):
 
 
 def without_journal(play):
-    """Store a run as a centre on a ``noexec`` file system does."""
+    """Store a run as a centre of 0.5.0 on a ``noexec`` file system did."""
     name = submit(play)
     for file in ("events.jsonl", "config.json"):
         (play.centre.home.runs / name / file).unlink()

@@ -16,12 +16,13 @@ import subprocess
 import sys
 import types
 from collections.abc import Sequence
+from pathlib import Path
 from typing import Any
 
-from fl.system import processes
+from fl.system import fork_server, processes
 
 LAUNCHER_ENV_VAR = "FEDFLEET_TASK_LAUNCHER"
-"""In the executor's environment, the name of the program that calls ``restore`` itself, if there is one."""
+"""In the executor's environment, the script that replaces Flower's program of that name, and calls ``restore``."""
 _ENV_VAR = "FEDFLEET_TASK_TOKEN"
 _OPTION = "--token"
 
@@ -43,7 +44,9 @@ def _start(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
     position = argv.index(_OPTION)
     token = argv.pop(position + 1)
     del argv[position]
-    if argv[0] != os.environ.get(LAUNCHER_ENV_VAR):
+    if argv[0] == (launcher := Path(os.environ[LAUNCHER_ENV_VAR])).name:
+        argv = fork_server.forked_command([*processes.script(launcher), *argv[1:]])
+    else:
         argv = processes.python("fl.flower.wire.task_token", processes.program(argv[0]), *argv[1:])
     return subprocess.Popen(argv, env={**os.environ, _ENV_VAR: token}, **options)
 

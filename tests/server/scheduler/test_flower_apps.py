@@ -2,8 +2,6 @@
 
 import dataclasses
 import json
-import os
-import types
 
 import httpx
 import pytest
@@ -331,14 +329,6 @@ def test_an_app_that_would_see_no_site_is_refused(play, options, message):
     with pytest.raises(ConfigError, match=message):
         submit(play, **options)
     assert not list(play.centre.home.runs.glob("*"))
-
-
-def test_on_a_noexec_file_system_an_app_has_no_journal_and_cannot_select_sites(play, monkeypatch):
-    add_site(play, "north", {"region": "eu"})
-    monkeypatch.setattr(os, "statvfs", lambda path: types.SimpleNamespace(f_flag=os.ST_NOEXEC))
-    assert not play.run(submit(play)).has_journal
-    with pytest.raises(ConfigError, match="mounted noexec"):
-        submit(play, sites={"region": "eu"})
 
 
 # ---- runs without a journal ----

@@ -5,7 +5,7 @@ import subprocess
 
 import pytest
 
-from fl.system import fork_server
+from fl.system import fork_server, processes
 from fl.system.logs import log_records
 from server.processes import superlink
 from server.scheduler.loop import MAX_CRASHES
@@ -27,8 +27,8 @@ def fail_to_launch(home):
     (path / "sitecustomize.py").write_text("import sys\nsys.modules['fl.flower.wire.lease'] = None\n")
     env = {name: value for name, value in os.environ.items() if name != fork_server.SOCKET_ENV_VAR}
     env |= {"PYTHONPATH": str(path), log_records.SERVERAPP_LOG_ENV_VAR: str(home.superlink / "serverapp.log")}
-    launcher = superlink._write_launcher(home.superlink, "flwr-serverapp", env)
-    assert subprocess.run([launcher], env=env, capture_output=True, check=False).returncode == 1
+    launcher = superlink._write_launcher(home.superlink, "flwr-serverapp")
+    assert subprocess.run(processes.script(launcher), env=env, capture_output=True, check=False).returncode == 1
 
 
 def tick(play):
