@@ -1,4 +1,4 @@
-"""A client for the gateway's Unix socket, which queries training windows, approvals and routes.
+"""A client for the gateway's Unix socket, which queries training windows, approvals and nodes.
 
 A run's messages have their own connection; see ``fl.flower.direct.connection``.
 """
@@ -29,14 +29,12 @@ NODES_PER_MESSAGE = 10_000
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class FileSupport:
-    """The gateway's answer about files and routes. Only the nodes that have connected to it are listed."""
+    """The gateway's answer about files and nodes."""
 
     directory: Path
     """The parent of the runs' directories."""
-    direct: Mapping[int, bool]
-    """Whether each node uses the direct route."""
     usable: frozenset[int]
-    """The nodes to which the gateway delivers requests."""
+    """The connected nodes to which the gateway delivers requests."""
     max_file_bytes: int
 
 
@@ -55,11 +53,6 @@ class GatewayClient:
         """Return a client for the socket in ``FEDFLEET_GATEWAY_SOCKET``, which may be unset."""
         path = os.environ.get(SOCKET_ENV_VAR)
         return cls(Path(path) if path else None)
-
-    @property
-    def has_gateway(self) -> bool:
-        """Whether a gateway is configured, even if it is unreachable."""
-        return self.path is not None
 
     def announce_run(self, sites: Sequence[str]) -> None:
         """Have the gateway wake these sites from standby, because a run is starting."""
@@ -83,12 +76,11 @@ class GatewayClient:
         return sorted(self._query("revoked"))
 
     def file_support(self) -> FileSupport | None:
-        """Return the gateway's file directory and the nodes' routes; ``None`` if it is unreachable."""
+        """Return the gateway's file directory and its nodes; ``None`` if it is unreachable."""
         found = self._query("files")
         if not found:
             return None
-        direct = {int(node): is_direct for node, is_direct in found["direct"].items()}
-        return FileSupport(Path(found["directory"]), direct, frozenset(found["usable"]), found["most_bytes"])
+        return FileSupport(Path(found["directory"]), frozenset(found["usable"]), found["most_bytes"])
 
     def _query(self, topic: str) -> dict[str, Any]:
         if self.path is None:

@@ -1,11 +1,9 @@
 """Implements the round engine's transport (``fl.protocol.port``) on a Flower Grid. Used by ``server_app``.
 
-A site's id is its node's registered name, or ``node-<number>`` without one. ``DirectGrid`` chooses each site's route,
-waits for the replies, and reports lost messages, which are then sent again; the site returns the same result.
+A site's id is its node's registered name, or ``node-<number>`` without one. ``DirectGrid`` waits for the replies, and
+reports lost messages, which are then sent again; the site returns the same result.
 
-Models, updates and masked vectors are files in the run's directory at the gateway (``fl.flower.files``). With a plain
-SuperNode, or without a gateway, they are inside the messages, and a reply is pulled from SuperLink array by
-array while it is written to disk. Either way, only one reply is in memory at a time.
+Models, updates and masked vectors are files in the run's directory at the gateway (``fl.flower.files``).
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ from flwr.serverapp import Grid
 
 from fl.aggregation.approvals import PROBE
 from fl.aggregation.deadlines import Deadline
-from fl.arrays import F32, ArrayFile, Layout, LazyArrays
+from fl.arrays import ArrayFile
 from fl.config import SITE_NAME
 from fl.flower import _sent_base, capacity, records
 from fl.flower._model_names import ModelNames
@@ -34,8 +32,7 @@ from fl.flower.files import UPDATE, VECTOR, ServerBlobStore, read_update
 from fl.flower.wire import deadlines
 from fl.flower.wire._base import with_base
 from fl.flower.wire.messages import FAILURES, REFUSED, file_named, split_retry_time, with_file, with_sizes
-from fl.flower.wire.superlink_route import grid as wire
-from fl.journal.spool import UnusableError
+from fl.flower.wire.objects import ReplyLostError
 from fl.link import link_pb2 as link
 from fl.link.envelope import INLINE_FILE_BYTES
 from fl.protocol import revocation
@@ -96,7 +93,7 @@ class GridSites:
     """The sites behind a Grid.
 
     Args:
-        grid: Any Flower Grid.
+        grid: The ServerApp's Grid.
         task: The ``[task]`` table, sent with each request.
         training: The ``[training]`` table, sent with each request.
         rounding: Returns how a site should round its update for a request.
@@ -160,7 +157,7 @@ class GridSites:
         self._split = method
 
     def online(self) -> Sequence[str]:
-        """Return the sorted ids of the sites that SuperLink considers online."""
+        """Return the sorted ids of the sites that are online."""
         self._nodes = {site_id(node.name, node.node_id): node.node_id for node in self.grid.get_nodes()}
         return sorted(self._nodes)
 
@@ -178,14 +175,12 @@ class GridSites:
 
     def allowing(self, sites: Collection[str], now_s: float) -> Collection[str]:
         """Return those of ``sites`` whose reported training window is open."""
-        if not self.grid.gateway.has_gateway:
-            return ()
         windows = self.grid.gateway.hours()
         return [site for site in sites if next_s(windows.get(site), least_s=0.0, now_s=now_s) <= now_s]
 
     def prefetch(self, model: ArrayFile) -> None:
         """See ``fl.protocol.port.Prefetches``. A small model is not announced, because it is sent in its envelope."""
-        if model.path.stat().st_size > INLINE_FILE_BYTES and any(map(self.grid.is_direct, self._nodes.values())):
+        if model.path.stat().st_size > INLINE_FILE_BYTES:
             self._prefetch = model.path
 
     def ask(
@@ -240,7 +235,7 @@ class GridSites:
             try:
                 try:
                     reply = _read(received, file, message.site, message.request)
-                except wire.ReplyLostError as err:
+                except ReplyLostError as err:
                     if self.grid.resend(received):
                         continue
                     failure = Failure(code="reply_lost", reason=str(err)[:256])
@@ -284,12 +279,9 @@ class GridSites:
         }
 
     def _cancel(self, message_ids: Sequence[str]) -> None:
-        """Cancel messages on the direct route. SuperLink would still deliver its own, which then need their files."""
+        self.grid.cancel(message_ids)
         for key in message_ids:
-            node = self._nodes.get(self._outstanding[key].site)
-            if node is not None and self.grid.is_direct(node):
-                self.grid.cancel([key])
-                del self._outstanding[key]
+            del self._outstanding[key]
 
     def recycle(self, updates: Sequence[Path]) -> None:
         """See ``ServerBlobStore.recycle``."""
@@ -307,36 +299,29 @@ class GridSites:
         """Build each site's message. Sites with the same content share its records, which are then hashed once."""
         request = sent.request
         deadline = self._deadline_of(sent.request)
-        file_capable_nodes = set(self.grid.file_capable_nodes([self._nodes[site] for site in sites]))
-        group = file_group = str(request.round)
-        if self._base and file_capable_nodes:
-            assert self.grid.directory is not None
+        group_id, digest = str(request.round), ""
+        if self._base:
             self._blob_store._offer_base(self.grid.directory, self._base.path, self._base.description.digest)
-            file_group = with_base(file_group, self._base.description.digest)
-        digest = ""
-        if model is not None and file_capable_nodes:
+            group_id = with_base(group_id, self._base.description.digest)
+        if model is not None:
             digest = self._publish(model)
-            file_group = self._describe_model(file_group, request, model, sites, deadline)
-        packed = None
-        if model is not None and len(file_capable_nodes) < len(sites):
-            # Release the mapped pages after each pack, so that only one copy is in memory.
-            packed = records.pack(model.arrays(), model.release)
+            group_id = self._describe_model(group_id, request, model, sites, deadline)
+        group_id = with_file(group_id, digest)
         ttl = deadlines.ttl_for(deadline.seconds + deadline.longest_s if deadline else 0.0)
-        contents: dict[tuple[str, bytes, bool, Rounding | None, StateRef | None], RecordDict] = {}
+        contents: dict[tuple[str, bytes, Rounding | None, StateRef | None], RecordDict] = {}
         messages = []
         for site in sites:
-            uses_files = self._nodes[site] in file_capable_nodes
             site_request = as_sent(request, site)
             payload = sent.payloads.get(site, b"")
-            rounding = self._rounding(site, request) if uses_files else None
+            rounding = self._rounding(site, request)
             state = self._state_of(site, request) if self._state_of else None
-            key = ("" if site_request is request else site, payload, uses_files, rounding, state)
+            key = ("" if site_request is request else site, payload, rounding, state)
             if key not in contents:
                 contents[key] = records.encode_job(
                     records.Job(request=site_request, task=self._task, training=self._training),
-                    None if uses_files else packed,
+                    None,
                     payload,
-                    files=uses_files,
+                    files=True,
                     rounding=rounding,
                     split=self._split,
                     min_cell=self._min_cell,
@@ -346,7 +331,6 @@ class GridSites:
                     state=state,
                     sent_base=self._base.description.encode() if self._base else "",
                 )
-            group_id = with_file(file_group, digest) if uses_files else group
             messages.append(
                 Message(contents[key], self._nodes[site], MESSAGE_TYPE[request.phase], ttl=ttl, group_id=group_id)
             )
@@ -356,7 +340,6 @@ class GridSites:
         self, group_id: str, request: Request, model: ArrayFile, sites: Sequence[str], deadline: Deadline | None
     ) -> str:
         """Check that the centre can store the updates, and return a group ID with the sizes and the deadline."""
-        assert self.grid.directory is not None
         down_bytes, up_bytes = self._sizes(request, model, sites[0])
         if deadline and deadline.is_final:
             group_id = deadlines.with_deadline(group_id, deadline.seconds)
@@ -374,7 +357,6 @@ class GridSites:
 
     def _publish(self, model: ArrayFile) -> str:
         """Offer a model for download, and return the digest by which the sites verify it."""
-        assert self.grid.directory is not None
         digest = self._model_names.of(model)
         in_use = {digest, *(message.model_digest for message in self._outstanding.values())}
         self._blob_store.offer(self.grid.directory, model, in_use, digest)
@@ -405,7 +387,7 @@ def site_id(name: str, node_id: int) -> str:
 
 
 def _read(received: GridReply, file: Path | None, site: str, request: Request) -> Reply:
-    """Decode a reply. Its arrays are memory-mapped, or pulled lazily from SuperLink one at a time.
+    """Decode a reply. Its arrays are memory-mapped.
 
     Raises:
         ReplyLostError: If a part of it is missing.
@@ -413,59 +395,16 @@ def _read(received: GridReply, file: Path | None, site: str, request: Request) -
     if received.error:
         return _failed(site, request, *received.error)
     try:
-        content, arrays = received.content(only="reply")
+        content = received.content()
         if kind := records.reply_fields(content).get(records.FILE):
             if file is None:
-                raise wire.ReplyLostError("its file was not received")
+                raise ReplyLostError("its file was not received")
             mapped = read_update(file, received.file) if kind == UPDATE else None
             chunks = VectorFile(file, received.file) if kind == VECTOR else None
             return records.decode_reply(site, request, content, update=mapped, vector=chunks)
-        update = _lazy(arrays["update"], records.read_layout(content, "reply")) if "update" in arrays else None
-        vector = _pieces(arrays["vector"]) if "vector" in arrays else None
-        return records.decode_reply(site, request, content, update=update, vector=vector)
+        return records.decode_reply(site, request, content)
     except (KeyError, TypeError, ValueError) as err:
         return records.malformed(site, request, err)
-
-
-def _lazy(arrays: wire.RemoteArrays, layout: Layout | None) -> LazyArrays:
-    """Return arrays that are pulled on access, one pack at a time, caching the last pack."""
-
-    def fetch(name: str) -> F32:
-        try:
-            return records.decode_array(name, arrays.array(name))
-        except wire.ReplyLostError as err:
-            raise UnusableError("reply_lost", str(err)[:256]) from err
-        except (KeyError, TypeError, ValueError, IndexError, records.MalformedRecordError) as err:
-            raise UnusableError("malformed", f"{name}: {err}"[:256]) from err
-
-    if layout is None:
-        return LazyArrays(Layout(tuple(arrays.shapes())), fetch)
-    packs = records.pack_names(layout)
-    pack_of = {name: number for number, names in enumerate(packs) for name in names}
-    cached_pack: tuple[int, dict[str, F32]] = -1, {}
-
-    def unpack(name: str) -> F32:
-        nonlocal cached_pack
-        number = pack_of[name]
-        if cached_pack[0] != number:
-            cached_pack = -1, {}  # free the previous pack first
-            try:
-                cached_pack = number, records.unpack(layout, packs[number], fetch(str(number)))
-            except records.MalformedRecordError as err:
-                raise UnusableError("malformed", f"pack {number}: {err.message}"[:256]) from err
-        return cached_pack[1][name]
-
-    return LazyArrays(layout, unpack)
-
-
-def _pieces(arrays: wire.RemoteArrays) -> Iterator[bytes]:
-    """Yield a masked vector in chunks of a few megabytes."""
-    try:
-        yield from records.without_header(arrays.pieces("vector"))
-    except wire.ReplyLostError as err:
-        raise UnusableError("reply_lost", str(err)[:256]) from err
-    except (KeyError, TypeError, ValueError, IndexError) as err:
-        raise UnusableError("malformed", f"the masked vector: {err}"[:256]) from err
 
 
 def _failed(site: str, request: Request, code: int, reason: str | None) -> Reply:

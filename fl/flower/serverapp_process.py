@@ -1,6 +1,6 @@
 """Wraps Flower's ServerApp process: every run gets a ``DirectGrid``, and a Flower app a directory and a journal.
 
-SuperLink's executor starts it through a replacement ``flwr-serverapp`` that calls ``main``
+SuperLink's executor starts it through a script that replaces ``flwr-serverapp`` and calls ``main``
 (``server.processes.superlink``).
 """
 

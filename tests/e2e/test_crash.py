@@ -1,7 +1,6 @@
-"""Crash recovery on the direct route: each process is killed, and the connection is cut, at known points of a round.
+"""Crash recovery: each process is killed, and the connection is cut, at known points of a round.
 
-The reference is an in-process simulation of the same run file on the sites' data. ``test_lost_messages`` compares the
-SuperLink route with the same reference.
+The reference is an in-process simulation of the same run file on the sites' data.
 """
 
 from __future__ import annotations
@@ -146,7 +145,7 @@ def fleet(tmp_path_factory):
             counter = SuperLinkMessages(centre.home)
             centre.start_sites({site: {"gateways": [address]} if site == SITE else {} for site in SITES})
             yield Fleet(centre, disconnected)
-            assert counter.take() == {}, "messages took the SuperLink route"
+            assert counter.take() == {}, "messages passed through SuperLink"
     finally:
         centre.end()
 

@@ -1,4 +1,4 @@
-"""With ``run.keep_loaded``, a site reads its data once, on both routes, and a killed run resumes to the same model."""
+"""With ``run.keep_loaded``, a site reads its data once, and a killed run resumes to the same model."""
 
 import json
 import os
@@ -17,7 +17,7 @@ from tests.support.up import fl
 
 pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
-SITES = {"site-1": {}, "site-2": {}, "site-3": {"route": "superlink"}}
+SITES = {"site-1": {}, "site-2": {}, "site-3": {}}
 ROUNDS = 3
 TASK = """
 import os, pathlib, random, time

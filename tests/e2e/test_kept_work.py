@@ -1,4 +1,4 @@
-"""A restart of a real centre costs no training: with a local process, a task pod, and on the SuperLink route."""
+"""A restart of a real centre costs no training: with a local process, and with a task pod."""
 
 import contextlib
 import json
@@ -29,7 +29,7 @@ from tests.support.up import FL, fl, processes_of_site
 
 pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
-LOCAL, IN_POD, ON_SUPERLINK = SITES = ("site-1", "site-2", "site-3")
+LOCAL, IN_POD, OTHER = SITES = ("site-1", "site-2", "site-3")
 HOLD = """
 import pathlib, time
 
@@ -108,7 +108,7 @@ def centre(tmp_path_factory):
         stack.callback(centre.end)
         stack.enter_context(pytest.MonkeyPatch.context()).setenv("KUBECONFIG", str(pods.kubeconfig))
         in_pod = {"pods": pods.config_for(centre.folder / IN_POD)}
-        centre.start_sites({LOCAL: {"standby_after_s": 3.0}, IN_POD: in_pod, ON_SUPERLINK: {"route": "superlink"}})
+        centre.start_sites({LOCAL: {"standby_after_s": 3.0}, IN_POD: in_pod, OTHER: {}})
         centre.wait(lambda: online_nodes(centre.home) == set(SITES), "the sites")
         yield centre
 
@@ -281,8 +281,7 @@ def test_a_private_secure_round_does_not_wait_for_the_training_of_its_dead_attem
     run = HeldRun(centre, tmp_path, "BuiltInLoop", [1], secagg={}, privacy={"epsilon": 1.0})
     run.await_working(1)
     centre.kill_part("flwr-serverapp")
-    run.release(1, [ON_SUPERLINK])  # that route cannot cancel a task
-    centre.wait(lambda: run.calls()[:2] == [[1, 1]] * 2, "the second attempt")
+    centre.wait(lambda: run.calls() == [[1, 1]] * 3, "the second attempt")
     run.release(1)
     assert len(run.finish().round(1).opened) == 2
 

@@ -1,4 +1,4 @@
-"""Sites of both routes share a round, and sites and centres of earlier releases get no work until they are upgraded."""
+"""A revoked site drops out, and sites and centres of earlier releases get no work until they are upgraded."""
 
 import json
 import subprocess
@@ -44,13 +44,13 @@ def train_and_simulate(centre, config):
     return model_of(centre.home.runs / name, 2), undisturbed(centre, config, folder)
 
 
-def test_sites_of_both_routes_share_rounds_and_a_revoked_site_drops_out(tmp_path):
+def test_sites_train_the_simulated_model_and_a_revoked_site_drops_out(tmp_path):
     centre = RealCentre(tmp_path, sites=0)
 
     try:
         assert gateway.is_ready(centre.home.path), "the control plane is the last to answer"
         counter = SuperLinkMessages(centre.home)
-        centre.start_sites({"site-1": {}, "site-2": {"route": "superlink"}, "site-3": {}})
+        centre.start_sites({"site-1": {}, "site-2": {}, "site-3": {}})
         ours, theirs = train_and_simulate(centre, RUN)
         assert ours == theirs
         models = train_and_simulate(centre, {**RUN, "secagg": {"weight_cap": 500}})
@@ -58,7 +58,7 @@ def test_sites_of_both_routes_share_rounds_and_a_revoked_site_drops_out(tmp_path
         assert np.abs(ours - theirs).max() < 1e-6  # sites use stochastic rounding before masking
         with centre.home.connect() as control:
             names = {node.node_id: node.name for node in control.nodes()}
-        assert {names[node] for node in counter.take()} == {"site-2"}
+        assert counter.take() == {}
 
         # The round ends without the revoked site, long before its deadline and although the site is still training.
         gate = gates.gates_of(tmp_path)["site-1"]
@@ -100,7 +100,7 @@ def online_sites(centre):
 
 def test_sites_of_the_previous_release_stay_connected_without_requests(tmp_path):
     previous = old_release.install(tmp_path / "previous", "f28274a1")
-    outdated = {"site-2": {"python": previous}, "site-3": {"python": previous, "route": "superlink"}}
+    outdated = {"site-2": {"python": previous}, "site-3": {"python": previous}}
     centre = RealCentre(tmp_path, sites=0)
     try:
         centre.start_sites({"site-1": {}, **outdated})

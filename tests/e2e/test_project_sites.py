@@ -85,7 +85,7 @@ def centre(tmp_path_factory, pods):
     config = pods.config_for(centre.folder / "kube", mounts=mounts, volumes=[{"name": name} for name in mounts])
     try:
         settings = {
-            "host": {"route": "superlink"},
+            "host": {},
             "kube": {"pods": config},
             "ranks": {"data_parallel": 2},
         }

@@ -1,4 +1,4 @@
-"""A real centre revokes its sites while they work: on both routes, in a pod, and while one is stopped."""
+"""A real centre revokes its sites while they work: on hosts, in a pod, and while one is stopped."""
 
 import contextlib
 import json
@@ -29,7 +29,7 @@ from tests.support.up import FL, fl
 
 pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
-SITES = DIRECT, ON_SUPERLINK, IN_POD, STOPPED, STAYS = ("site-1", "site-2", "site-3", "site-4", "site-5")
+SITES = FIRST, SECOND, IN_POD, STOPPED, STAYS = ("site-1", "site-2", "site-3", "site-4", "site-5")
 WITHIN_S = 30
 """Far longer than an idle machine needs, and shorter than a heartbeat's timeout."""
 EPOCH = """\
@@ -50,7 +50,6 @@ def centre(tmp_path_factory, pods):
         stack.callback(centre.end)
         stack.enter_context(pytest.MonkeyPatch.context()).setenv("KUBECONFIG", str(pods.kubeconfig))
         settings = {site: {"work_mib": 8} for site in SITES}
-        settings[ON_SUPERLINK]["route"] = "superlink"
         settings[IN_POD]["pods"] = pods.config_for(centre.folder / IN_POD)
         centre.start_sites(settings)
         for site in SITES:
@@ -93,7 +92,7 @@ def is_running(pid):
 
 
 def test_revoked_sites_end_their_tasks_and_erase_their_work_and_the_run_gives_the_cause(centre, pods, tmp_path):
-    working = [DIRECT, ON_SUPERLINK, IN_POD]
+    working = [FIRST, SECOND, IN_POD]
     for site in [*working, STAYS]:
         (tmp_path / f"hold-{site}-2").touch()
     run = start_script(centre, tmp_path)
@@ -108,7 +107,7 @@ def test_revoked_sites_end_their_tasks_and_erase_their_work_and_the_run_gives_th
     for site in working:
         operate(centre, "server", "site", "revoke", site)
         centre.wait(lambda: is_erased(centre, site), "the erasure", timeout_s=WITHIN_S)  # noqa: B023
-    for site in (DIRECT, ON_SUPERLINK):
+    for site in (FIRST, SECOND):
         facts = json.loads((tmp_path / site).read_text())
         assert not any(map(is_running, facts["pids"]))
         assert not Path(facts["temporary"]).exists()

@@ -1,6 +1,6 @@
 """The conformance suite: an unmodified Flower app observes the same behaviour on every Grid.
 
-``apps/contract`` runs on plain Flower, as the reference, in the simulator, and on one federation per route. There,
+``apps/contract`` runs on plain Flower, as the reference, in the simulator, and on a federation. There,
 ``queued`` gets all layers of the Grid; ``uploaded`` is also confined; ``bystander`` is submitted to SuperLink and only
 shares the sites. Each expectation that depends on the Grid is a difference that ``docs/design/flower-apps.md`` lists.
 """
@@ -27,13 +27,11 @@ pytestmark = pytest.mark.federation
 APP = Path(__file__).parent / "apps" / "contract"
 SITES = ("site-1", "site-2")
 SITE_OF = {"queued": "site-1", "bystander": "site-2", "uploaded": "site-2"}
-ROUTES = ["direct", pytest.param("superlink", marks=pytest.mark.extended)]
 GRIDS = [
     pytest.param("flower-flower", marks=pytest.mark.extended),
     "simulator-simulated",
     "direct-queued",
     pytest.param("direct-uploaded", marks=needs_confinement),
-    pytest.param("superlink-queued", marks=pytest.mark.extended),
 ]
 """The fixture that runs the app, and the run's label."""
 UNAVAILABLE = {"code": ErrorCode.MESSAGE_UNAVAILABLE, "reason": MESSAGE_UNAVAILABLE_ERROR_REASON}
@@ -51,8 +49,8 @@ def result_of(config, folder):
     return types.SimpleNamespace(label=label, config=config, observed=observed, executed=executed)
 
 
-def deploy(route, tmp_path_factory, *, uploads=False):
-    centre = RealCentre(tmp_path_factory.mktemp("contract"), sites=0, route=route, confines=False)
+def deploy(tmp_path_factory, *, uploads=False):
+    centre = RealCentre(tmp_path_factory.mktemp("contract"), sites=0, confines=False)
     folder, labels = tmp_path_factory.mktemp("out"), ("queued", "bystander")
     configs = {label: config_of(label, folder, labels) for label in labels}
 
@@ -106,12 +104,7 @@ def simulator(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def direct(tmp_path_factory):
-    return deploy("direct", tmp_path_factory, uploads=not needs_confinement.args[0])
-
-
-@pytest.fixture(scope="module")
-def superlink(tmp_path_factory):
-    return deploy("superlink", tmp_path_factory)
+    return deploy(tmp_path_factory, uploads=not needs_confinement.args[0])
 
 
 @pytest.fixture(params=GRIDS)
@@ -141,17 +134,11 @@ def executed(run):
     return run.executed
 
 
-@pytest.mark.parametrize("route", ROUTES)
-def test_messages_take_the_configured_route(request, route):
-    counts = request.getfixturevalue(route).through_superlink
-    if route == "direct":
-        assert counts == {}
-    else:
-        assert len(counts) == len(SITES)
-        assert max(counts.values()) > 40
+def test_no_message_passes_through_superlink(direct):
+    assert direct.through_superlink == {}
 
 
-@pytest.mark.parametrize("fixture", [pytest.param("flower", marks=pytest.mark.extended), "simulator", *ROUTES])
+@pytest.mark.parametrize("fixture", [pytest.param("flower", marks=pytest.mark.extended), "simulator", "direct"])
 def test_each_run_has_its_own_state_at_each_site(request, fixture):
     for label, run in request.getfixturevalue(fixture).runs.items():
         expected = {site: {"words": [f"{label} {site} {n}" for n in (0, 1)]} for site in SITES}

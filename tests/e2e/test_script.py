@@ -33,7 +33,7 @@ def centre(tmp_path_factory, pods):
     with contextlib.ExitStack() as stack:
         stack.callback(centre.end)
         stack.enter_context(pytest.MonkeyPatch.context()).setenv("KUBECONFIG", str(pods.kubeconfig))
-        settings = {HOST: common | {"route": "superlink"}}
+        settings = {HOST: common}
         settings |= {site: common | {"pods": pods.config_for(centre.folder / site)} for site in IN_PODS}
         centre.start_sites(settings)
         for site in SIZES:

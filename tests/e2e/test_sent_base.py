@@ -1,4 +1,4 @@
-"""A remote user's base model reaches a site's process, a task pod and a site on the SuperLink route."""
+"""A remote user's base model reaches sites' processes and a task pod."""
 
 import contextlib
 import json
@@ -71,7 +71,7 @@ def centre(tmp_path_factory):
         stack.callback(centre.end)
         centre.start_site("site-1")
         centre.start_site("site-2", pods=pods.config_for(folder / "site-2"))
-        centre.start_site("site-3", route="superlink")
+        centre.start_site("site-3")
         centre.wait(lambda: online_nodes(centre.home) == set(SITES), "the sites")
         user = ["server", "user", "add", "bob", "--role", "operator", "--project", "xray", "--out", folder / "token"]
         fl(*user, "--home", centre.home.path)

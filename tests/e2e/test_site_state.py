@@ -1,4 +1,4 @@
-"""Site state in a real federation: with local processes and task pods, on both routes, across kills."""
+"""Site state in a real federation: with local processes and task pods, across kills."""
 
 import contextlib
 import json
@@ -45,9 +45,7 @@ def centre(tmp_path_factory, pods):
         with pytest.MonkeyPatch.context() as patch:
             patch.setenv("KUBECONFIG", str(pods.kubeconfig))
             settings = {site: {"pods": pods.config_for(centre.folder / site), "work_mib": 8} for site in IN_PODS}
-            centre.start_sites(
-                {LOCAL: {"work_mib": 8}, **settings, "site-3": settings["site-3"] | {"route": "superlink"}}
-            )
+            centre.start_sites({LOCAL: {"work_mib": 8}, **settings})
             centre.wait(lambda: online_nodes(centre.home) == set(SITES), "the sites")
             yield centre
     finally:

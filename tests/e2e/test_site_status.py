@@ -1,4 +1,4 @@
-"""The status of a real federation with a site on each route: no false alarm, and no crash that goes unreported."""
+"""The status of a real federation: no false alarm, and no crash that goes unreported."""
 
 import contextlib
 import threading
@@ -20,7 +20,7 @@ from tests.support.up import processes_of_site
 
 pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
-SETTINGS = {"site-1": {}, "site-2": {"route": "superlink"}, "site-3": {}}
+SETTINGS = {"site-1": {}, "site-2": {}, "site-3": {}}
 SITES = ("site-1", "site-2")
 """The sites whose processes are killed. Secure aggregation needs a third."""
 RUN = {

@@ -29,11 +29,11 @@ TASK = {"name": "study", "categories": {"arm": ["a", "b"]}, "analyses": [TABLE]}
 
 
 @contextlib.contextmanager
-def federation(folder, monkeypatch, sites, route="direct", **pod_keys):
+def federation(folder, monkeypatch, sites, **pod_keys):
     with contextlib.ExitStack() as stack:
         pods = stack.enter_context(contextlib.closing(LocalPods(folder / "pods")))
         monkeypatch.setenv("KUBECONFIG", str(pods.kubeconfig))
-        centre = RealCentre(folder, sites=0, route=route)
+        centre = RealCentre(folder, sites=0)
         stack.callback(centre.end)
         for site in sites:
             (folder / site).mkdir(mode=0o700)
@@ -71,9 +71,9 @@ def rows_of(centre, journal):
     return json.loads((journal / RESULT).read_text())["rows"]
 
 
-@pytest.mark.parametrize(("route", "tables"), [("direct", {}), ("superlink", {"secagg": False})])
-def test_the_run_waits_before_its_first_sum_and_continues_after_the_approval(tmp_path, monkeypatch, route, tables):
-    with federation(tmp_path, monkeypatch, SITES, route) as (centre, _):
+@pytest.mark.parametrize("tables", [{}, {"secagg": False}])
+def test_the_run_waits_before_its_first_sum_and_continues_after_the_approval(tmp_path, monkeypatch, tables):
+    with federation(tmp_path, monkeypatch, SITES) as (centre, _):
         centre.wait((centre.home.path / "secagg/roster.json").exists, "the roster")
         journal = start(centre, **tables)
         for site in SITES:

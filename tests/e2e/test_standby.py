@@ -26,7 +26,7 @@ SITES = {
     "site-1": {"data_parallel": 2},
     "site-2": {"preload_at": "start"},
     "site-3": {},
-    "site-4": {"route": "superlink"},
+    "site-4": {"standby_after_s": 0.0},
 }
 RUN = {
     "run": {"rounds": 1, "seed": 4},

@@ -47,8 +47,7 @@ class Federation:
     def __init__(self, centre, client, code_folder):
         self.centre, self.client, self.wait = centre, client, centre.wait
         self.probes = {site: f"127.0.0.1:{ports.free_port()}" for site in SITES}
-        routes = {"site-2": {"route": "superlink"}}
-        centre.start_sites({site: {"health": self.probes[site], **routes.get(site, {})} for site in SITES})
+        centre.start_sites({site: {"health": self.probes[site]} for site in SITES})
         self.wait(lambda: client.fleet().counts.get("ready") == 3, "the sites")
         gates.pace(gates.gates_of(centre.folder), 2.0)
         self.runs = [gates.start(centre.home.path, code_folder, config).name for config in (PLAIN, SECURE)]

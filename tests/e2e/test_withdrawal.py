@@ -1,4 +1,4 @@
-"""Owners withdraw access from a real federation of four sites. One has task pods, and one uses the SuperLink route."""
+"""Owners withdraw access from a real federation of four sites. One has task pods."""
 
 import contextlib
 import datetime
@@ -24,7 +24,7 @@ from tests.support.recovery import online_nodes
 
 pytestmark = [pytest.mark.federation, pytest.mark.extended]
 
-SITES = DIRECT, ON_SUPERLINK, OTHER, IN_POD = ("site-1", "site-2", "site-3", "site-4")
+SITES = FIRST, SECOND, OTHER, IN_POD = ("site-1", "site-2", "site-3", "site-4")
 
 
 @pytest.fixture(scope="module")
@@ -34,7 +34,7 @@ def centre(tmp_path_factory, pods):
         stack.callback(centre.end)
         stack.enter_context(pytest.MonkeyPatch.context()).setenv("KUBECONFIG", str(pods.kubeconfig))
         in_pod = {"pods": pods.config_for(centre.folder / IN_POD)}
-        centre.start_sites({DIRECT: {}, ON_SUPERLINK: {"route": "superlink"}, OTHER: {}, IN_POD: in_pod})
+        centre.start_sites({FIRST: {}, SECOND: {}, OTHER: {}, IN_POD: in_pod})
         centre.wait(lambda: online_nodes(centre.home) == set(SITES), "the sites")
         yield centre
 
@@ -75,8 +75,8 @@ def test_an_owner_revokes_a_training_in_a_pod_and_the_others_complete_the_secure
     assert not findings(home)
 
 
-def test_a_pause_takes_replies_out_of_the_outbox_on_both_routes_and_the_run_waits(centre, tmp_path):
-    sites = [DIRECT, ON_SUPERLINK]
+def test_a_pause_takes_replies_out_of_the_outbox_and_the_run_waits(centre, tmp_path):
+    sites = [FIRST, SECOND]
     homes = [Home(centre.folder / site) for site in sites]
     run = start_held(centre, tmp_path, sites, round={"sites": sites, "quorum": 2, "min_online": 2})
     another_day = datetime.date.today() + datetime.timedelta(days=3)

@@ -38,7 +38,6 @@ class RealCentre:
         sites: Number of sites.
         control: Keys of ``[control]``.
         pythons: The interpreters of the centre and of the sites, for separate environments.
-        route: ``gateway.route``.
         longest_backoff_s: The sites' longest delay between attempts to reconnect.
         confines: Turn it off for custom code that tells the test something through files.
     """
@@ -53,7 +52,6 @@ class RealCentre:
         sites: int = 2,
         control: dict[str, Any] | None = None,
         pythons: tuple[str, str] = (sys.executable, sys.executable),
-        route: str = "direct",
         longest_backoff_s: float = 1.0,
         confines: bool = True,
     ) -> None:
@@ -65,7 +63,7 @@ class RealCentre:
         config = ServerConfig(
             addresses=(address,),
             enrolment=EnrolmentConfig(approval="automatic"),
-            gateway=GatewayConfig(listen=(address,), route=route),
+            gateway=GatewayConfig(listen=(address,)),
             control=ControlConfig(**{"listen": "127.0.0.1:0", **(control or {})}),
         )
         self.initialise(config)

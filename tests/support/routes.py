@@ -1,4 +1,4 @@
-"""Evidence of the route that messages took, and a relay that disconnects a site."""
+"""Evidence that no message passes through SuperLink, and a relay that disconnects a site."""
 
 import asyncio
 import contextlib
@@ -7,8 +7,6 @@ import threading
 
 from server.processes.superlink import DATABASE
 from tests.support.link.wires import Line
-
-ROUTES = ("direct", "superlink")
 
 
 class SuperLinkMessages:

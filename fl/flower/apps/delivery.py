@@ -1,6 +1,6 @@
 """The bottom layer of a deployed app's Grid: limits the app to its sites, and hides the crashes of other processes.
 
-A crash of SuperLink or a site can lose a message. ``DirectGrid`` then asks this layer for a copy with the original
+A crash of the gateway or a site can lose a message. ``DirectGrid`` then asks this layer for a copy with the original
 creation time, by which the site recognises it and answers from its stored reply.
 """
 
@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
+import httpx
 from flwr.app import ArrayRecord, Error, Message, RecordDict
 from flwr.serverapp import Grid
 
@@ -24,7 +25,6 @@ from fl.flower.direct.grid import DirectGrid
 from fl.flower.grid import site_id
 from fl.flower.wire import app_messages
 from fl.flower.wire.messages import NODE_UNAVAILABLE
-from fl.flower.wire.superlink_route import grid as wire
 from fl.link import link_pb2 as link
 
 UNKNOWN_NODE_TIMEOUT_S = 45.0
@@ -170,7 +170,7 @@ class Delivery(AppGrid):
         try:
             yield
         except Exception as err:
-            if not wire.is_superlink_failure(err):
+            if not _is_superlink_failure(err):
                 raise
             self._failure = ProcessError(f"a call to SuperLink failed: {type(err).__name__}")
             raise self._failure from err
@@ -239,3 +239,10 @@ def _snapshots(messages: Iterable[Message]) -> Iterator[Message]:
             owned = app_messages._copy_record(record)
             copied.content[name] = shared.setdefault(app_messages._identity(owned), owned)
         yield copied
+
+
+def _is_superlink_failure(err: Exception) -> bool:
+    """Return whether a Grid call failed because SuperLink crashed or ended the task, and not because it was invalid."""
+    if isinstance(err, httpx.HTTPStatusError):
+        return err.response.is_server_error or err.response.status_code in (401, 403)
+    return isinstance(err, httpx.HTTPError)

@@ -1,11 +1,9 @@
-"""``DirectGrid``: Flower's Grid, with the direct route for the nodes that support it.
+"""``DirectGrid``: Flower's Grid, whose messages go through the gateway instead of SuperLink.
 
 A message is *unanswered* from its push until its reply or an error arrives, and then *ready* until the app takes it.
-
-* On the direct route, the gateway keeps messages only in memory. This Grid keeps each unanswered envelope, and submits
-  all of them again whenever its connection is reopened. It also enforces what SuperLink would: validation and TTLs.
-* On the SuperLink route, the gateway reports which replies are complete. A slow poll finds everything else, and is also
-  how a waiting ServerApp notices that its run was stopped or that SuperLink has failed.
+The gateway keeps messages only in memory. This Grid therefore keeps each unanswered envelope, and submits all of them
+again whenever its connection is reopened. It also enforces what SuperLink would: validation and TTLs. SuperLink lists
+the nodes, and a slow poll of it is how a waiting ServerApp notices that its run was stopped or that SuperLink failed.
 
 ``_changed`` guards the messages and is never held during I/O with SuperLink, so the connection's thread is not blocked.
 ``_calls`` serialises the app's threads, and is not held while waiting.
@@ -17,7 +15,6 @@ import copy
 import dataclasses
 import heapq
 import logging
-import sys
 import threading
 import time
 import weakref
@@ -28,15 +25,15 @@ from typing import Any
 from flwr.app import ArrayRecord, Error, Message, Metadata, RecordDict
 from flwr.serverapp import Grid
 
+from fl.errors import RunError
 from fl.flower.direct._stages import stage_of
 from fl.flower.direct.connection import Connection
-from fl.flower.direct.object_files import ObjectFiles, SharedFile, open_objects
-from fl.flower.direct.replies import DirectReply, LocalReply, Reply, SuperLinkReply
-from fl.flower.direct.routes import Routes
+from fl.flower.direct.nodes import Nodes
+from fl.flower.direct.object_files import ObjectFiles, SharedFile
+from fl.flower.direct.replies import Reply, SiteReply
 from fl.flower.gateway_client import GatewayClient
 from fl.flower.wire import objects
 from fl.flower.wire.messages import CRASHED, REPLY_UNAVAILABLE, UNAVAILABLE, cached_object_ids, set_id
-from fl.flower.wire.superlink_route import grid as wire
 from fl.link import link_pb2 as link
 from fl.link.envelope import INLINE_FILE_BYTES
 from fl.protocol._activity import State
@@ -49,10 +46,9 @@ MAX_SENDS = 3
 """Maximum number of times that one message is sent."""
 RESTARTED = "restarted while it was"
 """Part of the reason with which the gateway and the runner report a message that a site's restart interrupted."""
-POLL_S = 0.1
-"""The interval between polls of SuperLink while no gateway reports replies."""
-NOTIFIED_POLL_S = 2.0
-"""The interval otherwise."""
+POLL_S = 2.0
+"""The interval between polls of SuperLink."""
+_PEEK_POLL_S = 0.1
 _STATES_POLL_S = 1.0
 MESSAGES_PER_FRAME = 16
 
@@ -70,7 +66,7 @@ class _Sent:
     resend: Resend | None
     sends: int
     envelope: link.Envelope | None = None
-    """Set while the message is unanswered on the direct route."""
+    """Set while the message is unanswered."""
     file: SharedFile | None = None
     state: State | None = None
     """What the gateway last reported."""
@@ -81,42 +77,36 @@ class _Sent:
 
 
 class DirectGrid(Grid):
-    """Wraps a Grid. Without a gateway, all messages go through the wrapped Grid, which may be of any class.
+    """Wraps the Grid of a ServerApp at the centre.
 
     Args:
         grid: Flower's Grid.
-        gateway: The gateway; by default that of the environment, if ``grid`` belongs to a deployed ServerApp.
+        gateway: The gateway; by default that of the environment.
+
+    Raises:
+        RunError: If there is no gateway.
     """
 
     def __init__(self, grid: Grid, gateway: GatewayClient | None = None) -> None:
-        self._grid, self._can_stream = grid, wire.can_stream(grid)
-        self._run_id: int = grid.run.run_id if self._can_stream or gateway else 0
-        self.gateway = gateway or (GatewayClient.from_environment() if self._can_stream else GatewayClient(None))
-        self._routes, self._files = Routes(grid, self.gateway, self._run_id), ObjectFiles()
+        self.gateway = gateway or GatewayClient.from_environment()
+        if self.gateway.path is None:
+            raise RunError("this ServerApp was not started by a fedfleet centre", hint="start it with fl run start")
+        self._grid = grid
+        self._run_id: int = grid.run.run_id
+        self._nodes, self._files = Nodes(grid, self.gateway, self._run_id), ObjectFiles()
         self._calls, self._changed = threading.RLock(), threading.Condition()
         self._pending: dict[str, _Sent] = {}
         """All messages whose replies the app has not taken, by key."""
-        self._direct: dict[str, _Sent] = {}
-        self._in_superlink: dict[str, _Sent] = {}
-        self._uploading: dict[str, wire.RemoteReply] = {}
-        """The replies that SuperLink has announced, but whose objects may be incomplete."""
-        self._landed: set[str] = set()
-        self._node_states: dict[str, State] = {}
-        """The states of messages on the SuperLink route whose IDs the gateway does not know yet."""
-        self._returned: list[_Sent] = []
-        """Direct messages that the gateway returned for the SuperLink route."""
+        self._unanswered: dict[str, _Sent] = {}
+        """The unanswered ones, by the id of their latest transmission."""
         self._ready: dict[str, Reply] = {}
         self._taken: weakref.WeakKeyDictionary[Reply, _Sent] = weakref.WeakKeyDictionary()
         self._expiries: list[tuple[float, str]] = []
         self._unused_files: list[SharedFile] = []
         self._prefetched: SharedFile | None = None
         self._polled_at, self._memory_bytes = time.monotonic(), quotas.physical_memory_bytes()
-        self._connection: Connection | None = None
-        if self.gateway.path is not None:
-            self._connection = Connection(
-                self.gateway.path, self._run_id, self._changed, self._on_connect, self._on_frame
-            )
-            self._connection.start()
+        self._connection = Connection(self.gateway.path, self._run_id, self._changed, self._on_connect, self._on_frame)
+        self._connection.start()
 
     @classmethod
     def of(cls, grid: Grid) -> DirectGrid:
@@ -141,33 +131,23 @@ class DirectGrid(Grid):
     def get_nodes(self) -> list[Any]:
         """See ``Grid``. The list is cached while the gateway would report a change."""
         with self._calls:
-            if not self._is_connected:
-                self._routes.invalidate()
-            return list(self._routes.online().values())
+            if not self._connection.is_open:
+                self._nodes.invalidate()
+            return list(self._nodes.online().values())
 
     def get_node_ids(self) -> list[int]:
         """See ``Grid``."""
         return [node.node_id for node in self.get_nodes()]
 
-    def is_direct(self, node_id: int) -> bool:
-        """Return whether a node's messages take the direct route."""
-        with self._calls:
-            return self._routes.is_direct(node_id)
-
-    def file_capable_nodes(self, nodes: Collection[int]) -> list[int]:
-        """Return those of ``nodes`` that support attachments. This also determines ``directory``."""
-        with self._calls:
-            return self._routes.file_capable_nodes(nodes)
+    @property
+    def directory(self) -> Path:
+        """See ``Nodes``."""
+        return self._nodes.directory
 
     @property
-    def directory(self) -> Path | None:
-        """The run's directory at the gateway, if known."""
-        return self._routes.directory
-
-    @property
-    def max_file_bytes(self) -> int | None:
-        """The gateway's limit on the size of a reply, if known."""
-        return self._routes.max_file_bytes
+    def max_file_bytes(self) -> int:
+        """See ``Nodes``."""
+        return self._nodes.max_file_bytes
 
     def push_messages(
         self, messages: Iterable[Message], *, prefetch: link.FileRef | None = None, resend: Resend | None = None
@@ -190,7 +170,6 @@ class DirectGrid(Grid):
         ids = dict.fromkeys(message_ids)
         with self._calls:
             unknown = [objects.message_unavailable(key, self._run_id) for key in ids if key not in self._pending]
-            self._poll_now(ids)
         return unknown + list(self.receive_messages(ids, 0.0))
 
     def send_and_receive(self, messages: Iterable[Message], *, timeout: float | None = None) -> list[Message]:
@@ -210,8 +189,7 @@ class DirectGrid(Grid):
         while waiting and not is_last:
             if excuses_queue and timeout is not None and any(self._state_of(key) is State.QUEUED for key in waiting):
                 deadline = time.monotonic() + timeout
-            if is_last := time.monotonic() >= deadline:  # the replies that have arrived by now still count
-                self._poll_now(waiting)
+            is_last = time.monotonic() >= deadline  # the replies that have arrived by now still count
             left_s = deadline - time.monotonic()
             for reply in self.receive_messages(waiting, min(left_s, _STATES_POLL_S) if excuses_queue else left_s):
                 waiting.discard(reply.metadata.reply_to_message_id)
@@ -228,7 +206,7 @@ class DirectGrid(Grid):
             self._maintain()
             with self._changed:
                 keys = [key for key in self._ready if key in message_ids]
-                if not keys and not self._landed and not self._returned:
+                if not keys:
                     if (left_s := deadline - time.monotonic()) <= 0:
                         return
                     self._changed.wait(min(left_s, self._idle_s()))
@@ -250,9 +228,8 @@ class DirectGrid(Grid):
     def _peek(self, message_ids: Collection[str], timeout_s: float) -> Iterator[tuple[str, Message]]:
         """See ``AppGrid``. A lost message is left out, because pulling its reply would resend it."""
         keys, deadline = [key for key in message_ids if key in self._pending], time.monotonic() + timeout_s
-        self._poll_now(keys)
         while time.monotonic() < deadline and not all(key in self._ready for key in keys):
-            time.sleep(POLL_S)
+            time.sleep(_PEEK_POLL_S)
             self._maintain()
         for key in keys:
             reply = self._ready.get(key)
@@ -268,13 +245,13 @@ class DirectGrid(Grid):
                 return False
             if (message := sent.resend(sent.key, error)) is None:
                 return False
-            node = self._routes.online().get(sent.metadata.dst_node_id)
+            node = self._nodes.online().get(sent.metadata.dst_node_id)
             name = getattr(node, "name", "") or f"node-{sent.metadata.dst_node_id}"
             log.warning("resending the request to %s, because it or its reply was lost", name)
             return bool(self._push([message], None, sent.resend, sent)[0])
 
     def cancel(self, message_ids: Iterable[str]) -> None:
-        """Forget messages whose replies are not needed. On the direct route, their sites stop working on them."""
+        """Forget messages whose replies are not needed. Their sites stop working on them."""
         with self._calls:
             with self._changed:
                 for key in message_ids:
@@ -285,9 +262,7 @@ class DirectGrid(Grid):
     def _state_of(self, message_id: str) -> State:
         """Return what a site is doing with a message."""
         sent = self._pending.get(message_id)
-        if sent is None or not self._is_connected:
-            return State.SILENT
-        return sent.state or self._node_states.get(f"node:{sent.metadata.dst_node_id}", State.SILENT)
+        return sent.state if sent and sent.state and self._connection.is_open else State.SILENT
 
     def prefetch_file(self, models: Mapping[int, ArrayRecord]) -> link.FileRef | None:
         """Write the object file of later messages whose only large record is a model, for use as ``prefetch``.
@@ -296,8 +271,8 @@ class DirectGrid(Grid):
             models: The model that each node will be sent. Unless they are equal and large, nothing is written.
         """
         with self._calls, cached_object_ids():
-            record = next((model for node, model in models.items() if self._routes.is_direct(node)), None)
-            if record is None or self.directory is None or objects.estimated_bytes(record) <= INLINE_FILE_BYTES:
+            record = next((model for node, model in models.items() if self._nodes.is_known(node)), None)
+            if record is None or objects.estimated_bytes(record) <= INLINE_FILE_BYTES:
                 return None
             if any(model.object_id != record.object_id for model in models.values()):
                 return None
@@ -310,26 +285,12 @@ class DirectGrid(Grid):
     def close(self) -> None:
         """Cancel all messages, disconnect from the gateway and delete the object files."""
         with self._changed:  # not ``_calls``, which a thread of the app may hold while SuperLink is down
-            if self._direct:  # the run may be resumed, so its sites may keep working
-                self._send(link.GridFrame(is_closing=True))
+            if self._unanswered:  # the run may be resumed, so its sites may keep working
+                self._connection.send(link.GridFrame(is_closing=True))
             while self._pending:
                 self._withdraw(self._pending.popitem()[1])
-        if self._connection is not None:
-            self._connection.close()
+        self._connection.close()
         self._files.close()
-
-    @property
-    def _is_connected(self) -> bool:
-        return self._connection is not None and self._connection.is_open
-
-    @property
-    def _is_notified(self) -> bool:
-        """Whether the gateway reports the replies on the SuperLink route."""
-        return self._can_stream and self._is_connected
-
-    @property
-    def _max_reply_bytes(self) -> int:
-        return min(self.max_file_bytes or sys.maxsize, self._memory_bytes // 4)
 
     def _push(
         self,
@@ -339,32 +300,15 @@ class DirectGrid(Grid):
         previous: _Sent | None = None,
     ) -> list[str]:
         self._delete_unused_files()
-        ids = [""] * len(messages)
+        ids: list[str] = []
         sizes: dict[str, int] = {}
-        via_superlink: list[int] = []
-
-        def track(message: Message, message_id: str) -> _Sent:
-            metadata = copy.copy(message.metadata)
-            vars(metadata)["_message_id"] = message_id
-            if previous:
-                return _Sent(previous.key, metadata, resend, sends=previous.sends + 1)
-            return _Sent(message_id, metadata, resend, sends=1)
-
         with cached_object_ids():
-            for number, message in enumerate(messages):
-                if not self._routes.is_direct(message.metadata.dst_node_id):
-                    via_superlink.append(number)
-                elif self._is_valid(message):
-                    ids[number] = message.metadata.message_id
-                    if ids[number] not in self._pending:
-                        self._push_direct(message, track(message, ids[number]), prefetch, sizes)
-        if via_superlink:
-            superlink_ids = self._push_to_superlink([messages[number] for number in via_superlink])
-            for number, message_id in zip(via_superlink, superlink_ids, strict=True):
-                if message_id:
-                    ids[number] = message_id
-                    if message_id not in self._pending:
-                        self._track_in_superlink(track(messages[number], message_id))
+            for message in messages:
+                is_accepted = self._is_valid(message) and self._nodes.is_known(message.metadata.dst_node_id)
+                ids.append(key := message.metadata.message_id if is_accepted else "")
+                if key and key not in self._pending:
+                    key, sends = (previous.key, previous.sends + 1) if previous else (key, 1)
+                    self._submit(message, _Sent(key, copy.copy(message.metadata), resend, sends), prefetch, sizes)
         return ids
 
     def _is_valid(self, message: Message) -> bool:
@@ -379,86 +323,55 @@ class DirectGrid(Grid):
             log.error("a message to node %d was refused: %s", message.metadata.dst_node_id, "; ".join(errors))
         return not errors
 
-    def _push_direct(self, message: Message, sent: _Sent, prefetch: link.FileRef | None, sizes: dict[str, int]) -> None:
-        assert self.directory is not None
+    def _submit(self, message: Message, sent: _Sent, prefetch: link.FileRef | None, sizes: dict[str, int]) -> None:
         envelope, sent.file = self._files.pack(message, self.directory, sizes)
         if prefetch is not None:
             envelope.prefetch.CopyFrom(prefetch)
         envelope.stage, envelope.is_query = stage_of(message)
         sent.envelope = envelope
-        self._routes.pin(sent.metadata.dst_node_id, is_direct=True)
         with self._changed:
-            self._pending[sent.key] = self._direct[sent.metadata.message_id] = sent
+            self._pending[sent.key] = self._unanswered[sent.metadata.message_id] = sent
             heapq.heappush(self._expiries, (sent.expires_s, sent.key))
-            self._send(link.GridFrame(messages=[envelope]))
-
-    def _push_to_superlink(self, messages: Sequence[Message]) -> list[str | None]:
-        for message in messages:
-            if not message.metadata.ttl > 0:
-                raise ValueError(f"Invalid message: its TTL is {message.metadata.ttl}")
-        ids = wire.push(self._grid, messages) if self._can_stream else list(self._grid.push_messages(messages))
-        if self._is_connected:
-            self._send(link.GridFrame(mail=[message.metadata.dst_node_id for message in messages]))
-        return list(ids)
-
-    def _track_in_superlink(self, sent: _Sent) -> None:
-        self._routes.pin(sent.metadata.dst_node_id, is_direct=False)
-        if not self._is_notified:
-            self._polled_at = float("-inf")
-        with self._changed:
-            self._pending[sent.key] = self._in_superlink[sent.metadata.message_id] = sent
-
-    def _send(self, frame: link.GridFrame) -> None:
-        if self._connection is not None:
-            self._connection.send(frame)
+            self._connection.send(link.GridFrame(messages=[envelope]))
 
     def _on_connect(self) -> None:
-        self._routes.invalidate()
+        self._nodes.invalidate()
         with self._changed:
-            self._node_states.clear()
             for sent in self._pending.values():
                 sent.state = None
-            envelopes = [sent.envelope for sent in self._direct.values() if sent.envelope is not None]
+            envelopes = [sent.envelope for sent in self._unanswered.values() if sent.envelope is not None]
             for start in range(0, len(envelopes), MESSAGES_PER_FRAME):
-                self._send(link.GridFrame(messages=envelopes[start : start + MESSAGES_PER_FRAME]))
-            nodes = [sent.metadata.dst_node_id for sent in self._in_superlink.values()]
-            self._send(link.GridFrame(is_synced=True, mail=nodes))
+                self._connection.send(link.GridFrame(messages=envelopes[start : start + MESSAGES_PER_FRAME]))
+            self._connection.send(link.GridFrame(is_synced=True))
 
     def _on_frame(self, frame: link.GatewayFrame) -> None:
         if frame.nodes_changed:
-            self._routes.invalidate()
+            self._nodes.invalidate()
         received = []
         with self._changed:
             for envelope in frame.replies:
                 message_id = objects.replied_to(envelope.head)
                 received.append(message_id)
-                if (sent := self._direct.get(message_id)) is not None:
-                    self._finish(sent, self._direct_reply(envelope, sent))
+                if (sent := self._unanswered.get(message_id)) is not None:
+                    self._finish(sent, self._read(envelope, sent))
             for failure in frame.undeliverable:
                 received.append(failure.message_id)
-                sent = self._direct.get(failure.message_id) or self._in_superlink.get(failure.message_id)
-                if sent is None:
-                    continue
-                if not failure.use_superlink:
+                if (sent := self._unanswered.get(failure.message_id)) is not None:
                     self._fail(sent, objects.undeliverable(sent.metadata, Error(failure.code, failure.reason)))
-                elif failure.message_id in self._direct:
-                    self._returned.append(self._direct.pop(failure.message_id))
             for key, state in frame.states.items():
-                if sent := self._direct.get(key) or self._in_superlink.get(key):
+                if sent := self._unanswered.get(key):
                     sent.state = State(state)
-                elif key.startswith("node:"):
-                    self._node_states[key] = State(state)
-            self._landed.update(frame.landed)
             if received:
-                self._send(link.GridFrame(received=received))
+                self._connection.send(link.GridFrame(received=received))
             self._changed.notify_all()
 
-    def _direct_reply(self, envelope: link.Envelope, sent: _Sent) -> Reply:
+    def _read(self, envelope: link.Envelope, sent: _Sent) -> Reply:
         try:
-            return DirectReply(envelope, sent.metadata, self.directory, self._max_reply_bytes)
+            max_bytes = min(self.max_file_bytes, self._memory_bytes // 4)
+            return SiteReply(envelope, sent.metadata, self.directory, max_bytes)
         except objects.InvalidObjectError as err:
             error = Error(CRASHED, f"the site's reply is invalid: {err}")
-            return LocalReply(objects.undeliverable(sent.metadata, error), sent.metadata, None)
+            return Reply(objects.undeliverable(sent.metadata, error), sent.metadata)
 
     def _finish(self, sent: _Sent, reply: Reply) -> None:
         """Make a reply ready. Call with ``_changed``."""
@@ -468,19 +381,18 @@ class DirectGrid(Grid):
         self._changed.notify_all()
 
     def _fail(self, sent: _Sent, error_reply: Message) -> None:
-        self._finish(sent, LocalReply(error_reply, sent.metadata, None))
+        self._finish(sent, Reply(error_reply, sent.metadata))
 
     def _withdraw(self, sent: _Sent) -> None:
         """Cancel a message at the gateway, or discard its reply. Call with ``_changed``."""
-        if sent.metadata.message_id in self._direct:
-            self._send(link.GridFrame(cancelled=[sent.metadata.message_id]))
+        if sent.metadata.message_id in self._unanswered:
+            self._connection.send(link.GridFrame(cancelled=[sent.metadata.message_id]))
         if (reply := self._ready.pop(sent.key, None)) is not None:
             reply.discard()
         self._stop_tracking(sent)
 
     def _stop_tracking(self, sent: _Sent) -> None:
-        for messages in (self._direct, self._in_superlink, self._uploading):
-            messages.pop(sent.metadata.message_id, None)
+        self._unanswered.pop(sent.metadata.message_id, None)
         if sent.file is not None:
             self._unused_files.append(sent.file)
         sent.envelope = sent.file = None
@@ -499,7 +411,7 @@ class DirectGrid(Grid):
             self._delete_unused_files()
             if reply.has_expired:
                 reply.discard()
-                reply = LocalReply(objects.reply_expired(sent.metadata), sent.metadata, None)
+                reply = Reply(objects.reply_expired(sent.metadata), sent.metadata)
                 reply.reply_to = key
             self._taken[reply] = sent
             if reply.error is not None and _is_lost(*reply.error) and self.resend(reply, Error(*reply.error)):
@@ -508,28 +420,17 @@ class DirectGrid(Grid):
 
     def _idle_s(self) -> float:
         """Return the time until ``_maintain`` has something to do, unless the gateway sends a frame."""
-        idle_s = self._polled_at + self._poll_interval_s() - time.monotonic()
+        idle_s = self._polled_at + POLL_S - time.monotonic()
         return max(0.0, min(idle_s, self._expiries[0][0] - time.time()) if self._expiries else idle_s)
 
-    def _poll_interval_s(self) -> float:
-        return POLL_S if self._in_superlink and not self._is_notified else NOTIFIED_POLL_S
-
     def _maintain(self) -> None:
-        """Do what is due: expire messages, reroute those that the gateway returned, and poll SuperLink."""
+        """Do what is due: expire messages, and poll SuperLink."""
         with self._calls:
             self._expire()
-            while self._returned:
-                self._reroute(self._returned.pop(0))
-            with self._changed:
-                landed, self._landed = self._landed, set()
-            self._poll([sent for key in landed if (sent := self._in_superlink.get(key))], must_verify=False)
-            if time.monotonic() < self._polled_at + self._poll_interval_s():
+            if time.monotonic() < self._polled_at + POLL_S:
                 return
-            if self._in_superlink:
-                self._poll(list(self._in_superlink.values()), must_verify=True)
-            elif self._can_stream:
-                wire.pull_replies(self._grid, ())  # fails if the run was stopped
-            if self._direct and not self._is_connected:
+            self._grid.pull_messages([])  # fails if the run was stopped
+            if self._unanswered and not self._connection.is_open:
                 self._fail_offline_nodes()
             self._polled_at = time.monotonic()
 
@@ -545,55 +446,12 @@ class DirectGrid(Grid):
 
     def _fail_offline_nodes(self) -> None:
         """Report the nodes that SuperLink has lost while the gateway, which would report them, is down."""
-        self._routes.invalidate()
-        online = self._routes.online()
+        self._nodes.invalidate()
+        online = self._nodes.online()
         with self._changed:
-            for sent in [sent for sent in self._direct.values() if sent.metadata.dst_node_id not in online]:
+            for sent in [sent for sent in self._unanswered.values() if sent.metadata.dst_node_id not in online]:
                 self._withdraw(sent)
                 self._fail(sent, objects.undeliverable(sent.metadata))
-
-    def _reroute(self, sent: _Sent) -> None:
-        """Send a message through SuperLink, with the same id, because its node does not use the direct route."""
-        if sent.envelope is None:  # cancelled or expired meanwhile
-            return
-        with open_objects(sent.envelope, sent.file.file.path if sent.file else None, sys.maxsize) as read:
-            content = objects.inflate_content(sent.metadata.message_id, read, sys.maxsize)
-        with self._changed:
-            self._stop_tracking(sent)
-        self._routes.invalidate()
-        if self._push_to_superlink([objects.with_content(copy.copy(sent.metadata), content)])[0]:
-            self._track_in_superlink(sent)
-        else:
-            with self._changed:
-                self._fail(sent, objects.undeliverable(sent.metadata))
-
-    def _poll_now(self, keys: Iterable[str]) -> None:
-        with self._calls:
-            self._poll([sent for key in keys if (sent := self._pending.get(key))], must_verify=True)
-
-    def _poll(self, messages: Iterable[_Sent], *, must_verify: bool) -> None:
-        """Ask SuperLink for the replies to those of the messages that took its route.
-
-        Args:
-            messages: The messages.
-            must_verify: Whether to check that each reply is complete, because the gateway has not reported it.
-        """
-        asked = {key: sent for sent in messages if (key := sent.metadata.message_id) in self._in_superlink}
-        if not asked:
-            return
-        if not self._can_stream:
-            for message in self._grid.pull_messages(list(asked)):
-                sent = asked[message.metadata.reply_to_message_id]
-                with self._changed:
-                    self._finish(sent, LocalReply(message, sent.metadata, self.directory))
-            return
-        if unseen := [key for key in asked if key not in self._uploading]:
-            self._uploading.update({remote.reply_to: remote for remote in wire.pull_replies(self._grid, unseen)})
-        for key, sent in asked.items():
-            remote = self._uploading.get(key)
-            if remote is not None and (remote.error or not must_verify or remote.is_whole()):
-                with self._changed:
-                    self._finish(sent, SuperLinkReply(remote, sent.metadata, self.directory, self._max_reply_bytes))
 
 
 def _is_lost(code: int, reason: str) -> bool:

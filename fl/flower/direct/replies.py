@@ -1,8 +1,7 @@
-"""A reply that has arrived, on either route. Its content is read only on demand, so replies wait on disk."""
+"""A reply that has arrived. Its content is read only on demand, so replies wait on disk."""
 
 from __future__ import annotations
 
-import abc
 import contextlib
 import time
 from pathlib import Path
@@ -12,7 +11,6 @@ from flwr.app import Error, Message, Metadata, RecordDict
 from fl.flower.direct.object_files import open_objects, remove
 from fl.flower.wire import app_messages, objects
 from fl.flower.wire.messages import CRASHED, UNAVAILABLE, file_named
-from fl.flower.wire.superlink_route import grid as wire
 from fl.link import link_pb2 as link
 from fl.system._hashes import FILE_DIGEST
 
@@ -20,17 +18,16 @@ OBJECTS_UNAVAILABLE = "Reply message objects are unavailable."
 """The start of Flower's reason for this error."""
 
 
-class Reply(abc.ABC):
-    """The base of all replies.
+class Reply:
+    """A reply without files, which is what an error of the centre's own is.
 
     Args:
         head: The reply with its error, or without its content.
         request: The metadata of the message that it answers, as last sent.
-        directory: The run's directory at the gateway, if there is one.
     """
 
-    def __init__(self, head: Message, request: Metadata, directory: Path | None) -> None:
-        self._head, self._request, self._directory = head, request, directory
+    def __init__(self, head: Message, request: Metadata) -> None:
+        self._head, self._request = head, request
         self.reply_to = request.message_id
         """The id that ``push_messages`` returned for the message, also if the message was resent."""
 
@@ -52,34 +49,33 @@ class Reply(abc.ABC):
     @property
     def attachment(self) -> Path | None:
         """The reply's attachment, if the gateway has received it. The caller deletes it."""
-        path = self._upload(self.file)
-        return path if path is not None and path.exists() else None
+        return None
 
-    @abc.abstractmethod
-    def content(self, only: str = "") -> tuple[RecordDict, dict[str, wire.RemoteArrays]]:
-        """Return the records. On the SuperLink route, array records are separate, and are pulled on demand.
-
-        Args:
-            only: The name to assume if the reply has a single record, which saves a call to SuperLink.
+    def content(self) -> RecordDict:
+        """Return the records, and free their objects.
 
         Raises:
             ReplyLostError: If objects are no longer available.
             ValueError: If they are malformed.
         """
+        try:
+            return self._records()
+        finally:
+            self.confirm()
 
     def confirm(self) -> None:
         """Free the reply's objects."""
-        return
 
     def discard(self) -> None:
         """Delete the files of a reply that will not be read."""
         remove(self.attachment)
+        self.confirm()
 
     def message(self) -> Message:
         """Return the whole reply, or an error reply if its objects are lost or invalid, and confirm it."""
         try:
-            reply = self._head if self.error else objects.with_content(self._head.metadata, self._records())
-        except wire.ReplyLostError as err:
+            reply = self._whole()
+        except objects.ReplyLostError as err:
             reply = objects.undeliverable(self._request, Error(UNAVAILABLE, f"{OBJECTS_UNAVAILABLE} {err}"))
         except objects.InvalidObjectError as err:
             reply = objects.undeliverable(self._request, Error(CRASHED, f"the site's reply is invalid: {err}"))
@@ -89,33 +85,23 @@ class Reply(abc.ABC):
 
     def _peek(self) -> Message | None:
         """Return the whole reply if it can be read, without confirming it."""
-        with contextlib.suppress(wire.ReplyLostError, objects.InvalidObjectError):
-            return self._head if self.error else objects.with_content(self._head.metadata, self._records())
+        with contextlib.suppress(objects.ReplyLostError, objects.InvalidObjectError):
+            return self._whole()
         return None
 
+    def _whole(self) -> Message:
+        return self._head if self.error else objects.with_content(self._head.metadata, self._records())
+
     def _records(self) -> RecordDict:
-        return self.content()[0]
-
-    def _upload(self, digest: str) -> Path | None:
-        if self._directory is None or not FILE_DIGEST.fullmatch(digest):
-            return None
-        return self._directory / f"{self._request.message_id}.{digest}"
+        return self._head.content
 
 
-class LocalReply(Reply):
-    """A reply that is complete in memory: an error that the centre generated, or one from a Grid's public API."""
+class SiteReply(Reply):
+    """A site's reply. Its metadata is the head that the gateway validated, not what its objects say."""
 
-    def content(self, only: str = "") -> tuple[RecordDict, dict[str, wire.RemoteArrays]]:
-        """See ``Reply``."""
-        return self._head.content, {}
-
-
-class DirectReply(Reply):
-    """A reply on the direct route. Its metadata is the head that the gateway validated, not what its objects say."""
-
-    def __init__(self, envelope: link.Envelope, request: Metadata, directory: Path | None, max_bytes: int) -> None:
-        super().__init__(objects.parse_head(envelope.head), request, directory)
-        self._envelope, self._max_bytes = envelope, max_bytes
+    def __init__(self, envelope: link.Envelope, request: Metadata, directory: Path, max_bytes: int) -> None:
+        super().__init__(objects.parse_head(envelope.head), request)
+        self._envelope, self._directory, self._max_bytes = envelope, directory, max_bytes
         self._object_file = self._upload(envelope.object_file.digest)
 
     @property
@@ -123,45 +109,22 @@ class DirectReply(Reply):
         """See ``Reply``."""
         return self._head.metadata.created_at + self._head.metadata.ttl < time.time()
 
-    def content(self, only: str = "") -> tuple[RecordDict, dict[str, wire.RemoteArrays]]:
+    @property
+    def attachment(self) -> Path | None:
         """See ``Reply``."""
-        try:
-            return self._records(), {}
-        finally:
-            self.confirm()
+        path = self._upload(self.file)
+        return path if path is not None and path.exists() else None
+
+    def confirm(self) -> None:
+        """See ``Reply``."""
+        remove(self._object_file)
 
     def _records(self) -> RecordDict:
         try:
             with open_objects(self._envelope, self._object_file, self._max_bytes) as read:
                 return objects.inflate_content(self._head.metadata.message_id, read, self._max_bytes)
         except OSError as err:
-            raise wire.ReplyLostError(f"its object file cannot be read: {err.strerror}") from err
+            raise objects.ReplyLostError(f"its object file cannot be read: {err.strerror}") from err
 
-    def confirm(self) -> None:
-        """See ``Reply``."""
-        remove(self._object_file)
-
-    def discard(self) -> None:
-        """See ``Reply``."""
-        super().discard()
-        self.confirm()
-
-
-class SuperLinkReply(Reply):
-    """A reply whose objects are in SuperLink."""
-
-    def __init__(self, remote: wire.RemoteReply, request: Metadata, directory: Path | None, max_bytes: int) -> None:
-        super().__init__(objects.parse_head(remote.proto.SerializeToString()), request, directory)
-        self._remote, self._max_bytes = remote, max_bytes
-
-    def content(self, only: str = "") -> tuple[RecordDict, dict[str, wire.RemoteArrays]]:
-        """See ``Reply``."""
-        return self._remote.content(only)
-
-    def confirm(self) -> None:
-        """See ``Reply``."""
-        if not self.error:
-            self._remote.confirm()
-
-    def _records(self) -> RecordDict:
-        return objects.inflate_content(self._remote.tree.object_id, self._remote.pull, self._max_bytes)
+    def _upload(self, digest: str) -> Path | None:
+        return self._directory / f"{self._request.message_id}.{digest}" if FILE_DIGEST.fullmatch(digest) else None

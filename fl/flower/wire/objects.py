@@ -1,4 +1,4 @@
-"""Converts between Flower messages and their objects, for the ServerApp's side of the direct route.
+"""Converts between Flower messages and their objects, for the ServerApp's Grid.
 
 Flower's own inflation trusts its input: it verifies no id, recurses as deep as the objects say, and lets a few
 kilobytes of repeated references expand to any size. ``inflate_content`` is for objects that a site sent.
@@ -31,7 +31,6 @@ from flwr.supercore.inflatable.inflatable_object import (
 
 from fl.flower.wire.app_messages import Record
 from fl.flower.wire.messages import _head
-from fl.flower.wire.superlink_route.grid import ReplyLostError
 
 MAX_INDEX_BYTES = 64 << 20
 """Maximum size of an object that only lists other objects, because parsing JSON takes many times its size in memory."""
@@ -41,6 +40,10 @@ _FLAT_RECORDS: dict[str, type[ConfigRecord | MetricRecord]] = {
     "ConfigRecord": ConfigRecord,
     "MetricRecord": MetricRecord,
 }
+
+
+class ReplyLostError(Exception):
+    """A reply's objects are no longer available."""
 
 
 class InvalidObjectError(ValueError):

@@ -18,7 +18,7 @@ from flwr.supercore.run import Run
 
 from fl.errors import RunError
 from fl.flower import serverapp_process
-from fl.flower.direct import connection
+from fl.flower.direct import connection, nodes
 from fl.flower.direct.grid import MAX_SENDS, DirectGrid
 from fl.flower.gateway_client import SOCKET_ENV_VAR, GatewayClient
 from fl.flower.wire import messages as wire
@@ -26,40 +26,35 @@ from fl.flower.wire import objects
 from fl.link import envelope as envelopes
 from fl.link import link_pb2 as link
 from fl.system.portable import socket_name
+from tests.support.answering_gateway import Peers
 
 RUN, WAIT_S, MAX_BYTES = 7, 20.0, 4 << 20
-DIRECT, OTHER_DIRECT, OLD = 11, 12, 13
+NODE, OTHER_NODE = 11, 12
 
 
 class SuperLink:
-    """Flower's public Grid API, with nodes that echo."""
+    """What is used of Flower's Grid."""
 
     run = Run.create_empty(RUN)
 
     def __init__(self):
-        self.online, self.received, self.node_queries = [DIRECT, OTHER_DIRECT, OLD], {}, 0
-        self.answer = lambda sent: Message(sent.content, reply_to=sent)
+        self.online, self.node_queries = [NODE, OTHER_NODE], 0
 
     def get_nodes(self):
         self.node_queries += 1
         return [types.SimpleNamespace(node_id=node, name=f"site-{node}") for node in self.online]
 
-    def push_messages(self, messages):
-        for each in messages:
-            wire.set_id(each, each.object_id)
-            self.received[each.object_id] = each
-        return [each.object_id if each.metadata.dst_node_id in self.online else "" for each in messages]
-
     def pull_messages(self, ids):
-        return [self.answer(self.received[key]) for key in ids]
+        assert not ids
+        return []
 
 
 class Gateway:
-    """Answers the ``files`` query, and hands the frames of the direct connection to the test."""
+    """Answers the ``files`` query, and hands the frames of the run's connection to the test."""
 
     def __init__(self, root):
         self.path, self.directory = root / "gateway.sock", root / str(RUN)
-        self.direct = {DIRECT: True, OTHER_DIRECT: True, OLD: False}
+        self.nodes = [NODE, OTHER_NODE]
         self.frames, self.client, self._listener = queue.Queue(), None, socket.socket(socket.AF_UNIX)
         with socket_name(self.path) as name:
             self._listener.bind(name)
@@ -75,8 +70,7 @@ class Gateway:
         with contextlib.suppress(OSError), client, client.makefile("rb") as stream:
             line = json.loads(stream.readline())
             if line != {"direct": RUN}:
-                files = {"directory": str(self.path.parent), "direct": self.direct, "most_bytes": MAX_BYTES}
-                files["usable"] = list(self.direct)
+                files = {"directory": str(self.path.parent), "usable": self.nodes, "most_bytes": MAX_BYTES}
                 client.sendall(json.dumps({"files": files, "approvals": {}}).encode() + b"\n")
                 return
             self.client = client
@@ -150,16 +144,16 @@ def submit(grid, gateway, *messages, **options):
     return ids, [gateway.next("messages")[0] for _ in messages]
 
 
-def test_each_node_is_reached_on_its_route_and_each_reply_is_returned_once(grid, gateway, superlink):
-    sent = [message(DIRECT, 1), message(OLD, 2), message(99)]
+def test_each_message_is_sent_once_and_each_reply_is_returned_once(grid, gateway):
+    sent = [message(NODE, 1), message(OTHER_NODE, 2), message(99)]
     ids = grid.push_messages(sent)
     assert ids == [sent[0].object_id, sent[1].object_id, ""]
     assert grid.push_messages(sent[:1]) == ids[:1]
-    (envelope,) = gateway.next("messages")
-    assert OLD in gateway.next("mail")
-    assert ids[0] not in superlink.received
+    submitted = [gateway.next("messages")[0] for _ in range(2)]
     assert grid.pull_messages(ids[:1]) == []
-    gateway.reply(envelope)
+    assert gateway.frames.empty()
+    for envelope in submitted:
+        gateway.reply(envelope)
     replies = {
         reply.metadata.reply_to_message_id: reply.content["config"]["value"] for reply in grid.pull_messages(ids[:2])
     }
@@ -169,7 +163,7 @@ def test_each_node_is_reached_on_its_route_and_each_reply_is_returned_once(grid,
 
 
 def test_messages_that_superlink_would_refuse_are_refused(grid):
-    expired, foreign, answer = message(DIRECT, ttl=1.0), message(DIRECT), message(DIRECT)
+    expired, foreign, answer = message(NODE, ttl=1.0), message(NODE), message(NODE)
     expired.metadata.created_at -= 2.0
     vars(foreign.metadata)["_run_id"] = RUN + 1
     vars(answer.metadata)["_reply_to_message_id"] = "a" * 64
@@ -180,18 +174,18 @@ def test_messages_that_superlink_would_refuse_are_refused(grid):
 
 
 def test_a_model_for_many_sites_is_written_once_and_files_are_deleted_after_use(grid, gateway):
-    ids, sent = submit(grid, gateway, message(DIRECT, 1, arrays=model()), message(OTHER_DIRECT, 2, arrays=model()))
+    ids, sent = submit(grid, gateway, message(NODE, 1, arrays=model()), message(OTHER_NODE, 2, arrays=model()))
     (shared,) = gateway.files()
     assert [envelope.object_file.digest for envelope in sent] == [shared] * 2
     assert hashlib.sha256((gateway.directory / shared).read_bytes()).hexdigest() == shared
     gateway.reply(sent[0])
     (reply,) = grid.wait(ids[:1], WAIT_S)
     assert reply.content["arrays"].object_id == model().object_id
-    _, (later,) = submit(grid, gateway, message(DIRECT, arrays=model(1)))
+    _, (later,) = submit(grid, gateway, message(NODE, arrays=model(1)))
     assert gateway.files() == sorted([shared, later.object_file.digest])
     grid.cancel(ids[1:])
     assert gateway.next("cancelled") == ids[1:]
-    submit(grid, gateway, message(DIRECT, arrays=model(2)))
+    submit(grid, gateway, message(NODE, arrays=model(2)))
     assert shared not in gateway.files()
     grid.close()
     assert gateway.files() == []
@@ -209,7 +203,7 @@ def test_an_envelope_is_small_and_its_file_has_nothing_that_is_meant_for_another
     def content(letter):
         return {str(name): ConfigRecord({str(name): letter * size}) for name, size in records.items()}
 
-    sent = [message(DIRECT, arrays=model(size=9000), **content("x")), message(OTHER_DIRECT, **content("y"))]
+    sent = [message(NODE, arrays=model(size=9000), **content("x")), message(OTHER_NODE, **content("y"))]
     _, submitted = submit(grid, gateway, *sent)
     for original, envelope in zip(sent, submitted, strict=True):
         assert sum(len(key) + len(data) for key, data in envelope.objects.items()) <= envelopes.INLINE_OBJECT_BYTES
@@ -218,15 +212,15 @@ def test_an_envelope_is_small_and_its_file_has_nothing_that_is_meant_for_another
 
 
 def test_a_prefetched_model_is_the_object_file_of_the_later_message(grid, gateway):
-    assert grid.prefetch_file({DIRECT: model(), OTHER_DIRECT: model(1)}) is None
-    reference = grid.prefetch_file({DIRECT: model(), OTHER_DIRECT: model()})
-    _, (first,) = submit(grid, gateway, message(DIRECT), prefetch=reference)
-    _, (second,) = submit(grid, gateway, message(DIRECT, arrays=model()))
+    assert grid.prefetch_file({NODE: model(), OTHER_NODE: model(1)}) is None
+    reference = grid.prefetch_file({NODE: model(), OTHER_NODE: model()})
+    _, (first,) = submit(grid, gateway, message(NODE), prefetch=reference)
+    _, (second,) = submit(grid, gateway, message(NODE, arrays=model()))
     assert first.prefetch == second.object_file == reference
 
 
 def test_unanswered_messages_are_submitted_again_while_the_app_makes_no_call(grid, gateway):
-    ids, sent = submit(grid, gateway, message(DIRECT), message(OTHER_DIRECT))
+    ids, sent = submit(grid, gateway, message(NODE), message(OTHER_NODE))
     gateway.reply(sent[0])
     gateway.client.shutdown(socket.SHUT_RDWR)
     assert list(gateway.next("messages")) == sent[1:]
@@ -237,7 +231,7 @@ def test_unanswered_messages_are_submitted_again_while_the_app_makes_no_call(gri
 
 
 def test_an_expired_message_is_cancelled_and_an_expired_reply_is_an_error(grid, gateway):
-    ids, sent = submit(grid, gateway, message(DIRECT, ttl=3600.0), message(OTHER_DIRECT))
+    ids, sent = submit(grid, gateway, message(NODE, ttl=3600.0), message(OTHER_NODE))
     gateway.reply(sent[1], ttl=1.0)
     now = time.time()
     with pytest.MonkeyPatch.context() as patch:
@@ -250,31 +244,38 @@ def test_an_expired_message_is_cancelled_and_an_expired_reply_is_an_error(grid, 
     assert gateway.next("cancelled") == ids[:1]
 
 
-def test_a_message_that_the_gateway_returns_goes_through_superlink_and_so_do_later_ones(grid, gateway, superlink):
-    ids, _ = submit(grid, gateway, message(DIRECT, arrays=model()))
-    gateway.send(undeliverable=[link.Undeliverable(message_id=ids[0], use_superlink=True)])
-    (reply,) = grid.wait(ids, WAIT_S)
-    assert list(superlink.received) == [reply.metadata.reply_to_message_id] == ids
-    assert reply.content["arrays"].object_id == model().object_id
-    assert not grid.is_direct(DIRECT)
-
-
-def test_nodes_are_cached_until_they_change_and_a_node_keeps_its_route(grid, gateway, superlink, monkeypatch):
-    monkeypatch.setattr("fl.flower.direct.routes.MAX_AGE_S", 1e6)
-    grid.send_and_receive([message(OLD)])
-    _, (envelope,) = submit(grid, gateway, message(DIRECT))
-    assert grid.get_node_ids() == grid.get_node_ids() == [DIRECT, OTHER_DIRECT, OLD]
+def test_nodes_are_cached_until_they_change_and_one_that_the_gateway_never_knew_is_offline(
+    grid, gateway, superlink, monkeypatch
+):
+    monkeypatch.setattr(nodes, "MAX_AGE_S", 1e6)
+    monkeypatch.setattr(nodes, "SETTLE_S", 0.0)
+    _, (envelope,) = submit(grid, gateway, message(NODE))
+    assert grid.get_node_ids() == grid.get_node_ids() == [NODE, OTHER_NODE]
     assert superlink.node_queries == 1
-    superlink.online, gateway.direct = [OLD, 14], {OLD: True}
+    superlink.online, gateway.nodes = [OTHER_NODE, 14, 15], [15]  # as after the gateway's restart
     gateway.send(nodes_changed=True)
     gateway.reply(envelope)
-    assert grid.get_node_ids() == [OLD, 14]
-    monkeypatch.setattr("fl.flower.direct.routes.SETTLE_S", 0.0)  # node 14 never connects to the gateway
-    assert [grid.is_direct(node) for node in (DIRECT, OLD, 14, 15)] == [True, False, False, False]
+    assert grid.get_node_ids() == [OTHER_NODE, 15]
+    assert [bool(key) for key in grid.push_messages(map(message, (NODE, 14, 15)))] == [True, False, True]
+
+
+def test_a_node_whose_link_is_reconnecting_is_awaited(grid, gateway, superlink, monkeypatch):
+    monkeypatch.setattr(nodes, "SETTLE_S", WAIT_S)
+    superlink.online.append(14)
+    threading.Timer(0.2, gateway.nodes.append, [14]).start()
+    assert grid.get_node_ids() == [NODE, OTHER_NODE, 14]
+
+
+def test_no_node_is_online_until_the_gateway_has_answered(superlink, tmp_path, monkeypatch):
+    monkeypatch.setattr(nodes, "SETTLE_S", 0.0)
+    with wire.identity(RUN, 1), contextlib.closing(DirectGrid(superlink, GatewayClient(tmp_path / "none"))) as grid:
+        assert (grid.get_node_ids(), grid.push_messages([message(NODE)])) == ([], [""])
+    with pytest.raises(RunError, match="not started by a fedfleet centre"):
+        DirectGrid(superlink, GatewayClient(None))
 
 
 def test_a_lost_message_is_resent_a_limited_number_of_times_under_its_first_id(grid, gateway):
-    ids, replies = grid.push_messages([message(DIRECT, 0)], resend=lambda key, error: message(DIRECT, error.reason)), []
+    ids, replies = grid.push_messages([message(NODE, 0)], resend=lambda key, error: message(NODE, error.reason)), []
     for attempt in range(MAX_SENDS):
         assert not replies
         current = gateway.open(gateway.next("messages")[0]).metadata.message_id
@@ -285,11 +286,11 @@ def test_a_lost_message_is_resent_a_limited_number_of_times_under_its_first_id(g
 
 
 def test_a_site_that_superlink_has_lost_is_reported_while_the_gateway_is_down(grid, gateway, superlink, monkeypatch):
-    monkeypatch.setattr("fl.flower.direct.grid.NOTIFIED_POLL_S", 0.01)
-    ids, _ = submit(grid, gateway, message(DIRECT))
+    monkeypatch.setattr("fl.flower.direct.grid.POLL_S", 0.01)
+    ids, _ = submit(grid, gateway, message(NODE))
     gateway.path.unlink()
     gateway.client.shutdown(socket.SHUT_RDWR)
-    superlink.online.remove(DIRECT)
+    superlink.online.remove(NODE)
     (reply,) = grid.wait(ids, WAIT_S)
     assert (reply.error.code, reply.error.reason) == (wire.NODE_UNAVAILABLE, flower.NODE_UNAVAILABLE_ERROR_REASON)
 
@@ -348,7 +349,7 @@ def nested(contents):
     ],
 )
 def test_invalid_objects_become_an_error_reply_that_quotes_nothing(grid, gateway, change, reason):
-    ids, (envelope,) = submit(grid, gateway, message(DIRECT))
+    ids, (envelope,) = submit(grid, gateway, message(NODE))
     gateway.reply(envelope, change=change)
     (reply,) = grid.wait(ids, WAIT_S)
     assert (reply.error.code, reply.metadata.reply_to_message_id) == (wire.CRASHED, ids[0])
@@ -359,7 +360,7 @@ def test_invalid_objects_become_an_error_reply_that_quotes_nothing(grid, gateway
 
 @pytest.mark.parametrize(("damage", "code"), [("truncate", wire.CRASHED), ("delete", wire.UNAVAILABLE)])
 def test_a_damaged_object_file_becomes_an_error_reply(grid, gateway, damage, code):
-    ids, (envelope,) = submit(grid, gateway, message(DIRECT))
+    ids, (envelope,) = submit(grid, gateway, message(NODE))
     gateway.reply(envelope, RecordDict({"arrays": model()}))
     (path,) = gateway.directory.iterdir()
     path.write_bytes(path.read_bytes()[:-1]) if damage == "truncate" else path.unlink()
@@ -368,39 +369,40 @@ def test_a_damaged_object_file_becomes_an_error_reply(grid, gateway, damage, cod
 
 def test_a_reply_has_the_metadata_of_its_validated_head(grid, gateway):
     def change(reply, contents):
-        vars(reply.metadata)["_src_node_id"] = DIRECT  # its objects name node 1
+        vars(reply.metadata)["_src_node_id"] = NODE  # its objects name node 1
 
-    ids, (envelope,) = submit(grid, gateway, message(DIRECT))
+    ids, (envelope,) = submit(grid, gateway, message(NODE))
     gateway.reply(envelope, RecordDict({"empty": ArrayRecord({"a": Array("int8", (0,), "raw", b"")})}), change=change)
     (reply,) = grid.wait(ids, WAIT_S)
-    assert (reply.metadata.src_node_id, reply.content["empty"]["a"].data) == (DIRECT, b"")
+    assert (reply.metadata.src_node_id, reply.content["empty"]["a"].data) == (NODE, b"")
 
 
-def test_an_app_without_a_journal_fails_if_every_site_failed(gateway, superlink, tmp_path, monkeypatch):
+def test_an_app_without_a_journal_fails_if_every_site_failed(tmp_path, monkeypatch):
     def app(grid, context, reference):
-        grid.send_and_receive([message(OLD)])
+        grid.send_and_receive([message(NODE)])
         return context
 
-    monkeypatch.delenv(SOCKET_ENV_VAR, raising=False)
-    monkeypatch.setenv(serverapp_process.RUN_FOLDERS_ENV_VAR, str(tmp_path))
-    monkeypatch.chdir(tmp_path)
-    gateway.directory.mkdir()
-    context = Context(RUN, 1, {}, RecordDict(), {})
-    assert serverapp_process._run(app, superlink, context, "app:app") is context
-
     def fail(sent):
-        with wire.identity(RUN, OLD):
+        with wire.identity(1, NODE):
             return Message(Error(wire.RAISED, "no\ndata"), reply_to=sent)
 
-    superlink.answer = fail
-    with pytest.raises(RunError, match=f"every site failed; site-{OLD}: no data"):
-        serverapp_process._run(app, superlink, context, "app:app")
+    with Peers(tmp_path, {NODE: "lyon"}, lambda sent: Message(sent.content, reply_to=sent)) as peers:
+        monkeypatch.setenv(SOCKET_ENV_VAR, str(peers.path))
+        monkeypatch.setenv(serverapp_process.RUN_FOLDERS_ENV_VAR, str(peers.directory.parent))
+        monkeypatch.chdir(tmp_path)
+        peers.run = Run.create_empty(1)
+        context = Context(1, 1, {}, RecordDict(), {})
+        assert serverapp_process._run(app, peers, context, "app:app") is context
+        peers.answer = fail
+        with pytest.raises(RunError, match="every site failed; lyon: no data"):
+            serverapp_process._run(app, peers, context, "app:app")
 
 
-def test_peeking_leaves_a_reply_for_the_app_on_both_routes(grid, gateway):
+def test_peeking_leaves_a_reply_for_the_app(grid, gateway):
     content = RecordDict({"arrays": ArrayRecord([np.ones(200_000)])})
-    ids = grid.push_messages([Message(content, node, "train") for node in (DIRECT, OLD)])
-    gateway.reply(gateway.next("messages")[0])
+    ids = grid.push_messages([Message(content, node, "train") for node in (NODE, OTHER_NODE)])
+    for envelope in [gateway.next("messages")[0] for _ in ids]:
+        gateway.reply(envelope)
     peeked = dict(grid._peek(ids, WAIT_S))
     assert list(peeked) == ids
     replies = [*peeked.values(), *grid.pull_messages(ids)]

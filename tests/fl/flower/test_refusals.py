@@ -6,36 +6,17 @@ from flwr.app import Error, Message
 from fl.flower.grid import GridSites
 from fl.flower.wire import messages
 from fl.protocol.port import Failure, Request
+from tests.support.answering_gateway import Peers
 
 UNTIL_S = 1_767_646_800.0
 WORDS = "refused by the policy of site berlin: outside hours.work"
 
 
-class Refusing:
-    """A Grid whose one node refuses."""
-
-    def __init__(self, code, reason):
-        self.error, self.asked = Error(code=code, reason=reason), {}
-
-    def get_nodes(self):
-        return [type("Node", (), {"name": "berlin", "node_id": 7})]
-
-    def push_messages(self, pushed):
-        for number, message in enumerate(pushed):
-            messages.set_id(message, str(number))
-            self.asked[str(number)] = message
-        return list(self.asked)
-
-    def pull_messages(self, ids):
-        with messages.identity(1, 7):
-            return [Message(self.error, reply_to=self.asked.pop(message_id)) for message_id in ids]
-
-
-def failure_of(code, reason):
-    with messages.identity(1, 1):
-        sites = GridSites(Refusing(code, reason), {"name": "digits"}, {})
+def failure_of(directory, code, reason):
+    with Peers(directory, {7: "berlin"}, lambda message: Message(Error(code, reason), reply_to=message)) as peers:
+        sites = GridSites(peers.grid, {"name": "digits"}, {})
         sites.ask(["berlin"], Request(phase="train", round=1, attempt=1, seed=1), None)
-        (reply,) = sites.replies(1.0)
+        (reply,) = sites.replies(60.0)
     return reply.failure
 
 
@@ -53,13 +34,13 @@ def failure_of(code, reason):
         (messages.RAISED, messages.with_retry_time(WORDS, UNTIL_S), None),
     ],
 )
-def test_only_a_temporary_refusal_has_a_retry_time(code, reason, failure):
-    found = failure_of(code, reason)
+def test_only_a_temporary_refusal_has_a_retry_time(tmp_path, code, reason, failure):
+    found = failure_of(tmp_path, code, reason)
     assert found == (failure or Failure(code=found.code, reason=reason))
 
 
-def test_truncating_a_long_reason_keeps_the_retry_time():
-    found = failure_of(messages.REFUSED, messages.with_retry_time("x" * 1000, UNTIL_S))
+def test_truncating_a_long_reason_keeps_the_retry_time(tmp_path):
+    found = failure_of(tmp_path, messages.REFUSED, messages.with_retry_time("x" * 1000, UNTIL_S))
     assert found == Failure(code="refused", reason="x" * 256, until_s=UNTIL_S)
 
 

@@ -1,7 +1,9 @@
 """An input error at the centre fails a run once, and reveals no value of the centre's data."""
 
 import dataclasses
+import tempfile
 import traceback
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -14,6 +16,7 @@ from fl.runfile import RunConfig
 from fl.tasks.builtin.digits import Digits
 from fl.workflows.central_evaluation import PRIVATE_LOG, centre_evaluation
 from server.store.audit import Actor
+from tests.support.answering_gateway import Peers
 from tests.support.play import Play
 
 LOCAL = Actor(who="local", via="cli")
@@ -31,8 +34,12 @@ def fail(play, name):
     """Have the scheduler start a run and its ServerApp raise; returns the traceback that Flower would log."""
     play.tick()
     config = {"journal": str(play.centre.home.runs / name)}
-    with pytest.raises(FLError) as raised:
-        server_app.main(None, Context(run_id=1, node_id=0, node_config={}, state=RecordDict(), run_config=config))
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        Peers(Path(folder), {}, None) as peers,
+        pytest.raises(FLError) as raised,
+    ):
+        server_app.main(peers.grid, Context(run_id=1, node_id=0, node_config={}, state=RecordDict(), run_config=config))
     play.superlink.finish(int(play.run(name).flower_run), "failed", "ServerApp failed with exception")
     play.tick(3)
     return "".join(traceback.format_exception(raised.value))

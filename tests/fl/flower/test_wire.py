@@ -5,21 +5,17 @@ import importlib
 import inspect
 import pickle
 from pathlib import Path
-from types import SimpleNamespace
 
 import numpy as np
 import pytest
 from flwr.app import ArrayRecord, ConfigRecord, Error, Message, MetricRecord, RecordDict
 from flwr.app.message import remove_content_from_message
 from flwr.common.serde import message_to_proto
-from flwr.proto.message_pb2 import Message as MessageProto
-from flwr.proto.message_pb2 import ObjectTree, PullObjectResponse
 from flwr.supercore.inflatable.inflatable_object import get_all_nested_objects, get_object_tree
 from google.protobuf.message import Message as Proto
 
 from fl.flower.wire import fleet, messages, simulation
 from fl.flower.wire.names import PRIVATE, PROGRAMS
-from fl.flower.wire.superlink_route import grid as route
 
 ROOT = Path(__file__).parents[3]
 PUBLIC = {"flwr.app", "flwr.clientapp", "flwr.serverapp", "flwr.serverapp.strategy", "flwr.clientapp.typing"}
@@ -101,13 +97,6 @@ def test_programs_have_the_options_that_we_give(module, options, monkeypatch, ca
     assert [option for option in options.split() if option not in shown] == []
 
 
-def test_the_grid_of_a_deployed_server_has_the_client_that_we_call():
-    """Flower gives a ServerApp an ``HttpGrid``; its client and node are attributes that ``wire.grid`` uses."""
-    grid = private("flwr.superlink.grid.http_grid:HttpGrid")
-    assert isinstance(inspect.getattr_static(grid, "_runtime_client"), property)
-    assert "self.node" in inspect.getsource(grid.__init__)
-
-
 def test_every_flower_error_code_is_mapped():
     codes = vars(private("flwr.common.constant:ErrorCode"))
     assert {code for name, code in codes.items() if name.isupper()} == {0, *messages.FAILURES}
@@ -158,24 +147,6 @@ def test_a_message_is_split_as_by_flower():
             assert parts.head == message_to_proto(remove_content_from_message(message))
             assert parts.tree == get_object_tree(message)
             assert list(parts.objects) == list(get_all_nested_objects(message))
-
-
-def test_a_replys_object_is_awaited_until_it_arrives_is_lost_or_is_overdue(monkeypatch):
-    lost, awaited = PullObjectResponse(), PullObjectResponse(object_found=True)
-    arrived = PullObjectResponse(object_found=True, object_available=True, object_content=b"x")
-
-    def reply(*responses):
-        script = iter(responses)
-        client = SimpleNamespace(PullObject=lambda _request: next(script))
-        return route.RemoteReply(SimpleNamespace(node=None, _runtime_client=client), MessageProto(), ObjectTree())
-
-    assert [reply(response).is_whole() for response in (awaited, arrived, lost)] == [False, True, True]
-    assert reply(arrived, awaited, arrived).pull("a", "b") == b"xx"
-    with pytest.raises(route.ReplyLostError, match="missing from SuperLink"):
-        reply(lost).pull("a")
-    monkeypatch.setattr(route, "WAIT_S", 0.0)
-    with pytest.raises(route.ReplyLostError, match="did not finish"):
-        reply(awaited).pull("a")
 
 
 def test_records_hold_their_entries_where_we_write():
