@@ -6,7 +6,7 @@ python -m benchmarks.link [--quick] [--json] [NAME …]
 from __future__ import annotations
 
 from benchmarks.link.exchange import large_exchange
-from benchmarks.link.gateway import gateway_ratio, idle_1000_sites
+from benchmarks.link.gateway import idle_1000_sites
 from benchmarks.link.join import join_seconds
 from benchmarks.link.liveness import dead_connection_seconds, slow_link_disconnects
 from benchmarks.link.phases import phase_seconds
@@ -20,7 +20,6 @@ if __name__ == "__main__":
         [
             phase_seconds,
             large_exchange,
-            gateway_ratio,
             idle_1000_sites,
             task_seconds,
             join_seconds,

@@ -1,119 +1,28 @@
-"""Cost of the gateway: model throughput compared with SuperLink alone, and a thousand idle sites."""
+"""Cost of the gateway: a thousand idle sites."""
 
 from __future__ import annotations
 
 import asyncio
 import random
-import statistics
 import tempfile
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from multiprocessing import get_context
 from pathlib import Path
 from typing import Any
 
 import grpc
-import numpy as np
-from flwr.app import Array, ArrayRecord, RecordDict
 from flwr.proto import fleet_pb2, heartbeat_pb2, node_pb2
-from flwr.supercore.inflatable.inflatable_object import get_all_nested_objects
 
 from benchmarks.link.centre import Running, Site, ignore_disconnect, running
 from benchmarks.support.processes import cpu_s
 from benchmarks.support.report import Row
-from fl.flower.wire import fleet
 from fl.link import link_pb2 as link
 from fl.link import link_pb2_grpc
+from fl.link.envelope import DIRECT_PROTOCOL
 from fl.link.identity import GATEWAY_NAME
 from fl.protocol.handshake import REVISION
-from server.flower import fab
 from tests.support.gateway.bare import BareStub
-from tests.support.gateway.player import Player, beating, make_reply
-
-APP = Path(__file__).parents[1] / "apps" / "link"
-AT_ONCE = 2  # concurrent object transfers, as in Flower
-LAYERS = 10
-
-
-def gateway_ratio(quick: bool) -> list[Row]:
-    """Compare the throughput of a download and an upload through the gateway and directly at SuperLink."""
-    model_mb, rounds = (20, 2) if quick else (100, 5)
-    with tempfile.TemporaryDirectory(prefix="fedfleet-bench-") as name, running(Path(name) / "home", 2) as centre:
-        out = Path(name)
-        bare_site, site = centre.sites
-        address, ca = centre.superlink
-        stub = BareStub(address, ca, bare_site.node_id)
-        with (
-            channel(centre.address, site) as opened,
-            beating(Player(bare_site, None, stub)) as theirs_through,
-            beating(Player(site, opened).greeted()) as ours_through,
-        ):
-            players = {"superlink": theirs_through, "gateway": ours_through}
-            players["gateway"].activate()
-            players["superlink"].activate()
-            config = {"out": str(out), "rounds": rounds, "sites": 2, "model-mb": model_mb}
-            run_id = centre.control.start_run(fab.from_directory(APP), config)
-            rates: dict[str, list[float]] = {"superlink": [], "gateway": []}
-            for number in range(rounds):
-                (out / f"go-{number}").touch()
-                messages = {endpoint: player.wait_for_mail() for endpoint, player in players.items()}
-                endpoints = list(players)
-                random.Random(number).shuffle(endpoints)  # so that neither endpoint always runs with warm caches
-                for endpoint in endpoints:
-                    seconds = _exchange(players[endpoint], messages[endpoint], model_mb, number)
-                    rates[endpoint].append(2 * model_mb / seconds)
-            (out / "end").touch()
-            centre.control.stop(run_id)
-            stub.close()
-    ours, theirs = statistics.median(rates["gateway"]), statistics.median(rates["superlink"])
-    value = ours / theirs
-    row = Row(
-        "gateway_ratio", value, "of SuperLink's", f"{theirs:.0f} MB/s", f"{ours:.0f} MB/s here", "≥ 0.8", value >= 0.8
-    )
-    return [row]
-
-
-def _exchange(player: Player, pulled: Any, model_mb: int, number: int) -> float:
-    """Time pulling a model and pushing an update of the same size."""
-    run_id = pulled[0].metadata.run_id
-    began = time.monotonic()
-    with ThreadPoolExecutor(AT_ONCE) as pool:
-        ids = fleet.object_ids(pulled[1])
-        contents = dict(zip(ids, pool.map(lambda it: player.object(run_id, it), ids), strict=True))
-    player.confirm(pulled)
-    took_s = time.monotonic() - began
-    size = sum(map(len, contents.values()))
-    assert size > model_mb * 1e6, f"received only {size} bytes"
-    contents.clear()
-    # Creating the update is not timed, because it is the app's work.
-    values = np.random.default_rng([number, player.node_id % 2**32]).standard_normal(
-        (LAYERS, model_mb * 250_000 // LAYERS)
-    )
-    update = ArrayRecord({f"layer-{i}": Array(row.astype(np.float32)) for i, row in enumerate(values)})
-    reply = make_reply(_original(pulled), RecordDict({"arrays": update}))
-    objects = {key: piece.deflate() for key, piece in get_all_nested_objects(reply).items()}
-    began = time.monotonic()
-    session, wanted = player.announce(reply)
-    assert len(wanted) == len(objects)
-    with ThreadPoolExecutor(AT_ONCE) as pool:
-        assert all(pool.map(lambda it: player.push(run_id, session, it, objects[it]), wanted))
-    return took_s + time.monotonic() - began
-
-
-def _original(pulled: Any) -> Any:
-    from flwr.common.serde import message_from_proto
-    from flwr.proto import message_pb2, recorddict_pb2
-
-    empty = recorddict_pb2.RecordDict()
-    return message_from_proto(message_pb2.Message(metadata=pulled[0].metadata, content=empty))
-
-
-def channel(address: str, site: Site) -> grpc.Channel:
-    """Open a site's mTLS channel to the gateway."""
-    credentials = grpc.ssl_channel_credentials(site.authorities, site.key, site.chain)
-    options = [("grpc.ssl_target_name_override", GATEWAY_NAME), ("grpc.max_receive_message_length", 16 * 2**20)]
-    return grpc.secure_channel(address, credentials, options)
 
 
 def idle_1000_sites(quick: bool) -> list[Row]:
@@ -198,7 +107,9 @@ async def _wait(address: str, sites: list[Site], ready: Any) -> None:
             while not is_connected:
                 async with connecting:
                     with ignore_disconnect():
-                        await stub.Hello(link.HelloRequest(clock_s=time.time(), protocol=2, revision=REVISION))
+                        await stub.Hello(
+                            link.HelloRequest(clock_s=time.time(), protocol=DIRECT_PROTOCOL, revision=REVISION)
+                        )
                         await call("activate-node", activate.SerializeToString())
                         is_connected = True
             connected += 1
@@ -225,7 +136,7 @@ async def _wait(address: str, sites: list[Site], ready: Any) -> None:
 def _poll_s(centre: Running) -> float:
     """Return SuperLink's CPU seconds per poll for messages."""
     address, ca = centre.superlink
-    stub, site, count = BareStub(address, ca, centre.sites[0].node_id), centre.sites[0], 200
+    stub, site, count = BareStub(address, ca), centre.sites[0], 200
     body = fleet_pb2.PullMessagesRequest(node=node_pb2.Node(node_id=site.node_id)).SerializeToString()
     before = cpu_s(centre.pids()[0])
     for _ in range(count):

@@ -23,7 +23,6 @@ from pathlib import Path
 from typing import Any
 
 import psutil
-from flwr.proto import message_pb2
 
 from edge.connection.centre import CentreClient
 from edge.connection.channel import Channel
@@ -41,10 +40,10 @@ from fl.policy.reloading import PolicyFile
 from fl.system import memory
 from server.flower import certificates
 from server.gateway.process import Gateway
-from server.gateway.superlink.ledger import Delivery
 from server.registry.join_tokens import invite
 from server.settings.gateway import GatewayConfig
 from tests.support import members
+from tests.support.gateway.queued import queue_message
 
 RUN = 7
 REQUEST = struct.Struct("?Q")
@@ -144,10 +143,8 @@ class _Server:
 
     def deliver(self, message_id: str, digest: str) -> None:
         """Give every connected site a message that names the model, and that it may answer with an upload."""
-        head = message_pb2.Message(metadata={"group_id": with_file(with_sizes("1", 0, 0), digest)}).SerializeToString()
         for node in self._gateway.nodes:
-            delivery = Delivery(f"{message_id}-{node.site}", node.node_id, RUN, time.time() + 3600, head, None)
-            node.deliveries[delivery.message_id] = delivery
+            queue_message(node, f"{message_id}-{node.site}", RUN, with_file(with_sizes("1", 0, 0), digest))
 
     def recycle_uploads(self) -> None:
         """Do with the previous upload what the ServerApp does after a round."""

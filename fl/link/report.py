@@ -20,6 +20,8 @@ VERSION = 1
 MAX_REPORT_BYTES = 64 * 1024
 MAX_TEXT_CHARS = 500
 MAX_RELEASE_CHARS = 64
+ROUTE_REFUSED = "is_route_refused"
+"""The key that the gateway adds to the facts of a site; see ``SiteReport.is_route_refused``."""
 MAX_UNIX_TIME_S = 1e11
 """Upper bound for plausible Unix times."""
 MAX_CRASHES = 10
@@ -168,6 +170,11 @@ class SiteReport:
         """The site's version of fedfleet; empty if unknown."""
         stated = self.facts.get("fedfleet") if isinstance(self.facts, Mapping) else None
         return printable(str(stated or ""), MAX_RELEASE_CHARS)
+
+    @property
+    def is_route_refused(self) -> bool:
+        """Whether the gateway has refused the site's last handshake, because its ``site.toml`` selects a route."""
+        return isinstance(self.facts, Mapping) and ROUTE_REFUSED in self.facts
 
     def to_json(self) -> str:
         """Serialise the report."""

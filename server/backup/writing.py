@@ -38,13 +38,13 @@ from server.backup.archive import FORMAT, METADATA, STORE, Journals, Listed
 from server.home import Home
 from server.store import Store
 from server.store.backends import Backend, select_backend
-from server.store.migrations import backups, schema
+from server.store.migrations import backups, gateway_ledger, schema
 from server.store.tables import Run
 
 log = logging.getLogger(__name__)
 
 KEYS_AND_SETTINGS = ("server.toml", "ca", "gateway", "secagg")
-EXCLUDED_SUFFIXES = (".log", ".sock", ".part", "lock", "ledger.db", "ledger.db-wal", "ledger.db-shm")
+EXCLUDED_SUFFIXES = (".log", ".sock", ".part", "lock", *gateway_ledger.FILES)
 """Suffixes of the transient files next to the keys. They do not apply to ``models/``, where users choose the names."""
 APP_BUNDLE = "app.fab"
 """The only file that a Flower app without a journal needs in order to start."""

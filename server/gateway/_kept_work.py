@@ -71,7 +71,7 @@ class KeptWork:
         if self._router.is_alive(work.run_id):  # its ServerApp has withdrawn the request
             return False
         interrupted_at = max(self._started_at, node.mailbox.interrupted_at)
-        return node.has_direct_message(run_id) or time.monotonic() - interrupted_at < MAX_RUNNING_S
+        return node.has_message(run_id) or time.monotonic() - interrupted_at < MAX_RUNNING_S
 
     async def _resumable_runs(self, names: set[str]) -> set[str] | None:
         """Return those of some runs that may need their work directories; ``None`` if the store is unavailable."""

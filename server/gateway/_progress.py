@@ -1,4 +1,4 @@
-"""What the gateway remembers about the progress of one unanswered message, on either route."""
+"""What the gateway remembers about the progress of one unanswered message."""
 
 from __future__ import annotations
 

@@ -3,9 +3,6 @@
 A message that a site has takes the state that the site reports. A message in the gateway's queue waits for one that the
 site has, and is silent if that one is. A queued request's deadline does not run, so a site's own "queued" counts only
 while the gateway knows of other work there.
-
-On the SuperLink route the queue is in SuperLink. ServerApps get the state of whatever waits there under the key
-``node:<node id>``, and the status does not list those messages.
 """
 
 from __future__ import annotations
@@ -22,7 +19,6 @@ from fl.protocol._activity import State
 from server import _activity
 from server.gateway.direct.mailboxes import DirectMessage
 from server.gateway.direct.router import Router
-from server.gateway.files import Unanswered
 from server.gateway.nodes import Node, Nodes
 
 MAX_REPORTED = 64
@@ -38,8 +34,6 @@ def note_report(node: Node, report: link.ActivityReport) -> None:
     for request in report.requests[:MAX_REPORTED]:
         if request.message_id in node.mailbox.in_flight:
             node.mailbox.queue[request.message_id].progress.note_report(request)
-        elif delivery := node.deliveries.get(request.message_id):
-            delivery.progress.note_report(request)
 
 
 class RequestStates:
@@ -62,26 +56,20 @@ class RequestStates:
         """Derive all states, and pass on what has changed."""
         by_run: dict[int, dict[str, State]] = defaultdict(dict)
         run_ids = self._router.run_ids()
-        listed: list[tuple[str, Unanswered]] = []
+        listed: list[tuple[str, DirectMessage]] = []
         listed_before_s = time.time() - LISTED_AFTER_S
         for node in self._nodes if run_ids else ():
-            if not node.mailbox.queue and not node.deliveries:
+            if not node.mailbox.queue:
                 continue
-            # A SuperNode has one message at a time, so an earlier delivery is one that it has dropped.
-            deliveries = list(node.deliveries.values())[-1:]
-            held: list[Unanswered] = [*(node.mailbox.queue[key] for key in node.mailbox.in_flight), *deliveries]
-            busy_with = _derive(node, held)
-            unanswered: list[Unanswered] = [*node.mailbox.queue.values(), *deliveries]
-            for message in unanswered:
+            _derive(node)
+            for message in node.mailbox.queue.values():
                 by_run[message.run_id][message.message_id] = message.progress.state or State.SILENT
                 if message.run_id in run_ids and message.progress.submitted_s <= listed_before_s:
                     listed.append((node.site, message))
-            for run_id in run_ids if deliveries else ():
-                by_run[run_id][f"node:{node.node_id}"] = _waiting_state(node, run_id, busy_with)
         self._router.set_states(by_run)
         self._write(listed)
 
-    def _write(self, listed: list[tuple[str, Unanswered]]) -> None:
+    def _write(self, listed: list[tuple[str, DirectMessage]]) -> None:
         age_s = time.monotonic() - self._written_at
         if age_s < WRITE_EVERY_S:
             return
@@ -95,9 +83,10 @@ class RequestStates:
             self._written_at = time.monotonic()
 
 
-def _derive(node: Node, held: list[Unanswered]) -> int | None:
-    """Set the states of a node's messages, given those that the site has. Return the run that has the site."""
+def _derive(node: Node) -> None:
+    """Set the states of a node's messages."""
     mailbox = node.mailbox
+    held = [mailbox.queue[message_id] for message_id in mailbox.in_flight]
     claims = {message.message_id: _claimed_state(node, message) for message in held}
     busy_with = _occupying_run(node, held, claims)
     for message in held:
@@ -118,16 +107,15 @@ def _derive(node: Node, held: list[Unanswered]) -> int | None:
             message.progress.enter(State.QUEUED, mailbox.turns.held_for)
         else:  # the stream is about to choose the next message
             message.progress.enter(message.progress.state or State.STARTING, message.progress.busy_with)
-    return busy_with
 
 
-def _claimed_state(node: Node, message: Unanswered) -> State:
+def _claimed_state(node: Node, message: DirectMessage) -> State:
     if node.is_offline:
         return State.SILENT
     return message.progress.claimed_state()
 
 
-def _occupying_run(node: Node, held: list[Unanswered], claims: Mapping[str, State]) -> int | None:
+def _occupying_run(node: Node, held: list[DirectMessage], claims: Mapping[str, State]) -> int | None:
     """Return the run for which a site works: 0 if that run is unknown, and ``None`` without a sign of any work."""
     for message in held:
         if claims[message.message_id] in ACTIVE:
@@ -147,17 +135,16 @@ def _waiting_state(node: Node, run_id: int, busy_with: int | None) -> State:
     return State.BEHIND if busy_with == run_id else State.QUEUED
 
 
-def _describe(site: str, message: Unanswered) -> _activity.SiteRequest:
-    head = message.envelope.head if isinstance(message, DirectMessage) else message.head
+def _describe(site: str, message: DirectMessage) -> _activity.SiteRequest:
     progress = message.progress
     # Only the status calls this queued. The run's deadlines continue, so that a quorum does not wait for the site.
     waits_for = progress.waits_for if progress.state in ACTIVE else ""
     return _activity.SiteRequest(
         site=site,
         run_id=message.run_id,
-        message_type=message.message_type if isinstance(message, DirectMessage) else messages.type_of(head),
-        round=messages.round_of(head),
-        stage=message.stage if isinstance(message, DirectMessage) else "",
+        message_type=message.message_type,
+        round=messages.round_of(message.envelope.head),
+        stage=message.stage,
         state=State.QUEUED if waits_for else progress.state or State.SILENT,
         submitted_s=progress.submitted_s,
         started_s=progress.started_s,

@@ -1,4 +1,4 @@
-"""Transfer models, updates and masked vectors as files between a ServerApp and its sites, bypassing SuperLink.
+"""Transfer models, updates and masked vectors as files between a ServerApp and its sites.
 
 Flower's messages carry only the files' digests. Each run has one directory, ``files/<run>/``::
 
@@ -46,13 +46,12 @@ from fl.system.files import storage_error
 from server.gateway.counters import Counters
 from server.gateway.direct.mailboxes import DirectMessage
 from server.gateway.nodes import Node, NotReadyError
-from server.gateway.superlink.ledger import Delivery
 from server.settings.gateway import MIB, GatewayConfig
 
 RETENTION_S = 3600.0
 """How long a run's files are kept after its ServerApp has disconnected."""
-
-Unanswered = Delivery | DirectMessage
+MAX_UPLOADS = 2
+"""The files of one reply: its attachment and its object file."""
 
 
 class Files:
@@ -134,8 +133,8 @@ class Files:
         """
         if _is_in_accepted_reply(node, ask):
             return link.FileState(offset=ask.size_bytes, is_whole=True, status=200)
-        delivery = self._check_upload(node, ask)
-        path = self._upload_path(delivery, ask.digest)
+        message = self._check_upload(node, ask)
+        path = self._upload_path(message, ask.digest)
         received_bytes, is_whole = size_of(path)
         if is_whole:
             return link.FileState(offset=ask.size_bytes, is_whole=True, status=200)
@@ -144,18 +143,18 @@ class Files:
             return link.FileState(offset=received_bytes, status=UNAVAILABLE, refusal=refusal)
         try:
             path.parent.mkdir(mode=0o700, exist_ok=True)
-            self._register_upload(delivery, ask.digest)
+            self._register_upload(message, ask.digest)
             if not received_bytes and ask.size_bytes >= MIN_SPARE_BYTES:
                 for spare in itertools.islice(path.parent.glob(f"{SPARE}*"), 1):
                     reuse(spare, path)
-            partial = await asyncio.to_thread(PartialFile, path, ask.digest, writes_behind=_is_journaled(delivery))
+            partial = await asyncio.to_thread(PartialFile, path, ask.digest, writes_behind=_is_journaled(message))
             if (before := self._growing.get(path)) is not None:
                 before.close()
             self._growing[path] = partial
             try:
-                if ask.digest not in delivery.uploads:  # discarded while the thread opened it
+                if ask.digest not in message.uploads:  # discarded while the thread opened it
                     self._delete(path)
-                await self._append_chunks(node, delivery, partial, ask, pieces)
+                await self._append_chunks(node, message, partial, ask, pieces)
             finally:
                 partial.close()
                 if self._growing.get(path) is partial:
@@ -201,16 +200,16 @@ class Files:
         size_bytes, is_whole = size_of(self._upload_path(message, digest))
         return size_bytes if is_whole else None
 
-    def discard(self, message: Unanswered, keep: Collection[str] = ()) -> None:
+    def discard(self, message: DirectMessage, keep: Collection[str] = ()) -> None:
         """Stop and delete the uploads for a message, except those with the given digests."""
         for digest in set(message.uploads).difference(keep):
             self._delete(self._upload_path(message, digest))
         message.uploads = list(keep)
 
-    def _register_upload(self, message: Unanswered, digest: str) -> None:
+    def _register_upload(self, message: DirectMessage, digest: str) -> None:
         """Keep only a message's latest uploads, so that ``reply_mib`` bounds the disk space that a site can use."""
         latest = [*(other for other in message.uploads if other != digest), digest]
-        self.discard(message, keep=latest[-message.max_uploads :])
+        self.discard(message, keep=latest[-MAX_UPLOADS:])
 
     def _delete(self, path: Path) -> None:
         if (partial := self._growing.pop(path, None)) is not None:
@@ -222,7 +221,7 @@ class Files:
     async def _append_chunks(
         self,
         node: Node,
-        delivery: Unanswered,
+        message: DirectMessage,
         partial: PartialFile,
         ask: link.FileAsk,
         pieces: AsyncIterator[bytes],
@@ -230,16 +229,16 @@ class Files:
         if partial.size_bytes != ask.offset:
             raise SupersededError
         received_bytes = ask.offset
-        async with partial.appending(lambda size: self._counters.add(node.site, delivery.run_id, up=size)) as append:
+        async with partial.appending(lambda size: self._counters.add(node.site, message.run_id, up=size)) as append:
             async for piece in pieces:
                 if (received_bytes := received_bytes + len(piece)) > ask.size_bytes:
                     raise RefusedError(f"the file exceeds its declared size of {ask.size_bytes} bytes")
                 node.check_not_quarantined()
                 await append(piece)
         if partial.size_bytes == ask.size_bytes:
-            await asyncio.to_thread(partial.finish, durable=_is_journaled(delivery))
+            await asyncio.to_thread(partial.finish, durable=_is_journaled(message))
 
-    def _check_upload(self, node: Node, ask: link.FileAsk) -> Unanswered:
+    def _check_upload(self, node: Node, ask: link.FileAsk) -> DirectMessage:
         """Validate an upload request and return the message that it replies to.
 
         Raises:
@@ -251,8 +250,8 @@ class Files:
             raise RefusedError(f"the file has {ask.size_bytes >> 20} MiB; the limit is {self._config.reply_mib} MiB")
         return node.unanswered(ask.message_id)
 
-    def _upload_path(self, delivery: Unanswered, digest: str) -> Path:
-        return self.directory / str(delivery.run_id) / f"{delivery.message_id}.{digest}"
+    def _upload_path(self, message: DirectMessage, digest: str) -> Path:
+        return self.directory / str(message.run_id) / f"{message.message_id}.{digest}"
 
     def sweep(self, is_alive: Callable[[int], bool]) -> None:
         """Remove the files of abandoned runs.
@@ -267,9 +266,9 @@ class Files:
                 shutil.rmtree(directory, ignore_errors=True)
 
 
-def _is_journaled(message: Unanswered) -> bool:
+def _is_journaled(message: DirectMessage) -> bool:
     """Return whether a reply's file must reach the disk. A masked vector is only added, and no restart reads it."""
-    return not (isinstance(message, DirectMessage) and message.envelope.stage == "mask")
+    return message.stage != "mask"
 
 
 def _is_in_accepted_reply(node: Node, ask: link.FileAsk) -> bool:

@@ -1,34 +1,29 @@
 """The gateway's state for each site's node: its signature, its lease, and the messages that it may fetch and answer.
 
-This module does no network I/O. ``admission`` looks up the nodes, and ``calls``, ``uploads`` and ``downloads`` use them
-to authorise requests. Changes to deliveries (the SuperLink route) are written through to the ledger; mailboxes (the
-direct route) are kept only in memory.
+This module does no I/O, and its state is only in memory. ``admission`` looks up the nodes, and ``calls``, ``downloads``
+and ``files`` use them to authorise requests.
 """
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import dataclasses
 import math
 import time
-from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Iterator
 
 from fl.errors import RefusedError
-from fl.flower.wire import fleet, messages, node_auth
+from fl.flower.wire import node_auth
 from fl.flower.wire._base import base_digest
 from fl.link import link_pb2 as link
-from fl.link.envelope import DIRECT_PROTOCOL
 from fl.protocol import handshake
 from fl.protocol._causes import Cause, with_cause
 from server.gateway.direct.mailboxes import DirectMessage, Mailbox
-from server.gateway.superlink.ledger import Delivery, Ledger
 from server.registry.sites import Admitted
 
-MAX_DELIVERIES = 3
-"""How often a message is sent to a node that never confirms it."""
 RECOVERY_S = 60.0
-"""How long after the gateway's start the ServerApps have to submit their unanswered direct messages again."""
+"""How long after the gateway's start the ServerApps have to submit their unanswered messages again."""
 
 
 class NotReadyError(RefusedError):
@@ -75,39 +70,36 @@ class Node:
     """Whether the site has reported that it waits for disk space. Its node is then offline, so that runs wait too."""
     instance: str = ""
     """Instance ID of the site's link."""
-    protocol: int = 0
-    """The route that ``Hello`` has negotiated."""
     revision: int = 0
     """The link's revision; 0 until this gateway process has accepted its ``Hello``."""
     upgrade_notice: str = ""
     """The message for the owner if the site needs an upgrade."""
     has_logged_notice: bool = False
     """Whether the link has been sent that notice in a form that it logs; see ``direct.exchange``."""
-    deliveries: dict[str, Delivery] = dataclasses.field(default_factory=dict)
-    landed: tuple[str, frozenset[str]] = ("", frozenset())
-    """Session and object IDs of the last complete reply, so that a retried upload can be acknowledged."""
+    poll: asyncio.Event | None = None
+    """Ends its open long poll, if it has one."""
     mailbox: Mailbox = dataclasses.field(default_factory=lambda: Mailbox(0))
     recovery_ends_at: float = float("-inf")
     """Monotonic time until which an unknown message may be one that its ServerApp has not submitted again yet."""
 
     @property
-    def is_direct(self) -> bool:
-        """Whether the node uses the direct route."""
-        return self.protocol >= DIRECT_PROTOCOL
-
-    @property
     def gets_requests(self) -> bool:
-        """Whether runs may use the node. Otherwise it is offline at SuperLink, and neither route delivers to it."""
+        """Whether runs may use the node. Otherwise it is offline at SuperLink, and gets no messages."""
         return not self.is_quarantined and self.revision == handshake.REVISION
 
-    def greet(self, protocol: int, revision: int, upgrade_notice: str) -> None:
+    def greet(self, revision: int, upgrade_notice: str) -> None:
         """Record a handshake."""
         if not self.revision and revision != handshake.REVISION and time.monotonic() < self.recovery_ends_at:
             self.online_until = math.inf  # so that ``leases`` ends a lease from the previous gateway process
         elif revision == handshake.REVISION and self.online_until == math.inf:
             self.online_until = -math.inf
-        self.protocol, self.revision = protocol, revision
+        self.revision = revision
         self.upgrade_notice, self.has_logged_notice = upgrade_notice, False
+
+    def end_poll(self) -> None:
+        """Make the node's open long poll return now."""
+        if self.poll:
+            self.poll.set()
 
     def sign(self, signature: link.Signature) -> None:
         """Store a call's signature.
@@ -146,42 +138,17 @@ class Node:
         if not self.gets_requests:
             raise RefusedError(with_cause(f"site {self.site} has another revision than the centre", Cause.NOT_NEEDED))
 
-    def unconfirmed(self) -> Delivery | None:
-        """Return a message that was sent but never confirmed, which means that the response was lost."""
-        now_s = time.time()
-        for delivery in self.deliveries.values():
-            is_open = not delivery.is_confirmed and not delivery.reply_id
-            if is_open and delivery.given < MAX_DELIVERIES and delivery.expires_s > now_s:
-                return delivery
-        return None
-
-    def delivery(self, message_id: str) -> Delivery:
-        """Return a message that was delivered to this node and is not answered yet.
-
-        Raises:
-            RefusedError: If there is no such message.
-        """
-        delivery = self.deliveries.get(message_id)
-        if delivery is None:
-            raise RefusedError(
-                with_cause(
-                    f"message {message_id[:16]} was not delivered to site {self.site}, or is already answered",
-                    Cause.NOT_NEEDED,
-                )
-            )
-        return delivery
-
-    def unanswered(self, message_id: str) -> Delivery | DirectMessage:
-        """Return an unanswered message of this node, on either route.
+    def unanswered(self, message_id: str) -> DirectMessage:
+        """Return an unanswered message of this node.
 
         Raises:
             RefusedError: If there is no such message.
         """
         if message := self.mailbox.queue.get(message_id):
             return message
-        if message_id not in self.deliveries:
-            self._check_recovered()
-        return self.delivery(message_id)
+        self._check_recovered()
+        reason = f"message {message_id[:16]} was not delivered to site {self.site}, or is already answered"
+        raise RefusedError(with_cause(reason, Cause.NOT_NEEDED))
 
     def run_of_file(self, message_id: str, digest: str) -> int:
         """Return the run of a file that this node may download.
@@ -193,83 +160,34 @@ class Node:
             if prefetch == digest:
                 return run_id
         message = self.unanswered(message_id)
-        named = message.downloads if isinstance(message, DirectMessage) else [messages.attachment_digest(message.head)]
-        head = message.envelope.head if isinstance(message, DirectMessage) else message.head
-        if not digest or digest not in (*named, base_digest(head)):
+        if not digest or digest not in (*message.downloads, base_digest(message.envelope.head)):
             raise RefusedError(f"file {digest[:16]} belongs to no message of site {self.site}")
         return message.run_id
 
     def _check_recovered(self) -> None:
-        if self.is_direct and time.monotonic() < self.recovery_ends_at:
+        if time.monotonic() < self.recovery_ends_at:
             raise NotReadyError("the gateway has restarted, and the run has not reconnected yet")
 
-    def has_direct_message(self, run_id: int) -> bool:
-        """Return whether this node has an unanswered message of a run on the direct route."""
+    def has_message(self, run_id: int) -> bool:
+        """Return whether this node has an unanswered message of a run."""
         return any(message.run_id == run_id for message in self.mailbox.queue.values())
 
     def check_run(self, run_id: int) -> None:
         """Refuse a request about a run in which this node has no message."""
-        if all(delivery.run_id != run_id for delivery in self.deliveries.values()):
-            if self.has_direct_message(run_id):
-                return
+        if not self.has_message(run_id):
             self._check_recovered()
             raise RefusedError(with_cause(f"site {self.site} has no message of run {run_id}", Cause.NOT_NEEDED))
 
-    def check_pull(self, run_id: int, object_id: str) -> None:
-        """Refuse an object that belongs to no message of this node."""
-        for delivery in self.deliveries.values():
-            if delivery.run_id == run_id and any(object_id in ids for ids in delivery.objects):
-                return
-        raise RefusedError(f"object {object_id[:16]} belongs to no message of site {self.site}")
-
-    def check_reply(self, reply: fleet.ReplyHead) -> Delivery:
-        """Validate a reply and return the message that it answers.
-
-        Raises:
-            RefusedError: If the reply names another source node, an undelivered message, or is a second reply.
-        """
-        if reply.src_node_id != self.node_id:
-            raise RefusedError(f"the reply names node {reply.src_node_id} as its source, which is not site {self.site}")
-        delivery = self.delivery(reply.reply_to)
-        if delivery.run_id != reply.run_id:
-            raise RefusedError(f"the reply is for run {reply.run_id}, but the message is from run {delivery.run_id}")
-        if delivery.reply_id and delivery.reply_id != reply.message_id:
-            raise RefusedError(
-                with_cause(f"message {delivery.message_id[:16]} already has another reply", Cause.NOT_NEEDED)
-            )
-        return delivery
-
-    def pushing(self, run_id: int, object_id: str) -> Delivery:
-        """Return the message whose reply announced an object.
-
-        Raises:
-            RefusedError: If no reply of this node announced it.
-        """
-        for delivery in self.deliveries.values():
-            if delivery.run_id == run_id and object_id in delivery.announced:
-                return delivery
-        raise RefusedError(
-            with_cause(f"no reply of site {self.site} has announced object {object_id[:16]}", Cause.NOT_NEEDED)
-        )
-
 
 class Nodes:
-    """All nodes that have called since the gateway started, and the deliveries restored from the ledger.
+    """All nodes that have called since the gateway started."""
 
-    Args:
-        ledger: Persists the deliveries.
-    """
-
-    def __init__(self, ledger: Ledger) -> None:
-        self._ledger = ledger
+    def __init__(self) -> None:
         self._nodes: dict[str, Node] = {}
         self._by_id: dict[int, Node] = {}
         self.mailboxes: dict[int, Mailbox] = {}
         """The mailboxes by node ID."""
         self._recovery_ends_at = time.monotonic() + RECOVERY_S
-        self._earlier: dict[int, list[Delivery]] = {}
-        for delivery in ledger.deliveries():
-            self._earlier.setdefault(delivery.node_id, []).append(delivery)
 
     def __iter__(self) -> Iterator[Node]:
         return iter(self._nodes.values())
@@ -279,7 +197,7 @@ class Nodes:
 
     @property
     def is_recovering(self) -> bool:
-        """Whether ServerApps may still submit direct messages that an earlier gateway process has delivered."""
+        """Whether ServerApps may still submit messages that an earlier gateway process has delivered."""
         return time.monotonic() < self._recovery_ends_at
 
     def by_id(self, node_id: int) -> Node | None:
@@ -302,11 +220,6 @@ class Nodes:
             if not self.mailboxes[node_id].queue and not self.mailboxes[node_id].answered:
                 del self.mailboxes[node_id]
 
-    def known(self) -> set[str]:
-        """Return the IDs of all delivered but unanswered messages."""
-        delivered = {message_id for node in self for message_id in node.deliveries}
-        return delivered | {delivery.message_id for earlier in self._earlier.values() for delivery in earlier}
-
     def of(self, admitted: Admitted, certificate: bytes) -> Node:
         """Return the node of an admitted site, creating it on first use or when its identity has changed."""
         node = self._nodes.get(admitted.site)
@@ -315,9 +228,7 @@ class Nodes:
             node = Node(admitted.site, admitted.node_id, admitted.node_public_key)
             if before is not None:
                 self.forget(before)
-                node.greet(before.protocol, before.revision, before.upgrade_notice)  # its connection has not changed
-            for delivery in self._earlier.pop(admitted.node_id, []):
-                node.deliveries[delivery.message_id] = delivery
+                node.greet(before.revision, before.upgrade_notice)  # its connection has not changed
             node.recovery_ends_at = self._recovery_ends_at
             if node.node_id:
                 node.mailbox, self._by_id[node.node_id] = self.mailbox(node.node_id), node
@@ -334,53 +245,9 @@ class Nodes:
 
     def forget(self, node: Node) -> None:
         """Remove a node whose site is no longer admitted or now has a different node."""
-        for delivery in list(node.deliveries.values()):
-            self.drop(node, delivery)
+        node.end_poll()
         self._nodes.pop(node.site, None)
         if self._by_id.get(node.node_id) is node:
             del self._by_id[node.node_id]
         if node.mailbox.stream:
             node.mailbox.stream.closed.set()
-
-    def deliver(self, node: Node, mail: fleet.PendingMessage, body: bytes) -> Delivery:
-        """Record the delivery of a message to a node. An existing delivery is returned unchanged."""
-        if known := node.deliveries.get(mail.message_id):
-            return known
-        delivery = Delivery(mail.message_id, node.node_id, mail.run_id, mail.expires_s, mail.head, body)
-        delivery.objects = fleet.objects_of(body)
-        self._ledger.add(delivery)
-        node.deliveries[delivery.message_id] = delivery
-        return delivery
-
-    def confirm(self, delivery: Delivery) -> None:
-        """Record that the site has received the whole message."""
-        if not delivery.is_confirmed:
-            delivery.body, delivery.objects = None, ()
-            self._ledger.confirm(delivery)
-
-    def announce(self, delivery: Delivery, reply_id: str, session_id: str, wanted: Iterable[str]) -> None:
-        """Record that SuperLink has accepted a reply's announcement and expects these objects."""
-        wanted = frozenset(wanted)
-        delivery.announced = delivery.announced | wanted
-        delivery.pending = set(wanted)
-        delivery.reply_id, delivery.session_id = reply_id, session_id
-        delivery.body, delivery.objects = None, ()
-        self._ledger.announce(delivery)
-
-    def complete(self, node: Node, delivery: Delivery) -> None:
-        """Record that the reply is complete."""
-        node.landed = (delivery.session_id, frozenset(delivery.announced))
-        self.drop(node, delivery)
-
-    def drop(self, node: Node, delivery: Delivery) -> None:
-        """Remove a delivery whose reply is no longer expected."""
-        node.deliveries.pop(delivery.message_id, None)
-        self._ledger.remove(delivery)
-
-    def sweep(self) -> None:
-        """Drop the expired deliveries."""
-        now = time.time()
-        for node in self:
-            for delivery in [delivery for delivery in node.deliveries.values() if delivery.expires_s < now]:
-                with suppress(RefusedError):
-                    self.drop(node, delivery)

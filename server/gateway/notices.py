@@ -2,14 +2,14 @@
 
 The protocol is JSON lines, and only processes of the gateway's user can connect. A client sends:
 
-* ``{"direct": id}``: the rest of the connection carries this run's messages on the direct route; see ``serverapps``.
+* ``{"direct": id}``: the rest of the connection carries this run's messages and replies; see ``serverapps``.
 * ``{"expected": [sites]}``: a run that may use these sites is starting, so they should leave standby.
 * ``{"changed": true}``: the site registry has changed.
 * ``{"hours": true}``: requests the sites' training windows, ``{"hours": {site: [[from, to], …]}}``.
 * ``{"approvals": true}``: requests the sites that have study approval enabled, ``{"approvals": {site: true}}``.
 * ``{"revoked": true}``: requests the revoked sites, ``{"revoked": {site: true}}``.
-* ``{"files": true}``: requests ``{"files": {"directory": …, "most_bytes": …, "direct": {node: bool}, "usable":
-  [nodes]}}``: the file directory, the upload size limit, the routes, and the nodes that get requests.
+* ``{"files": true}``: requests ``{"files": {"directory": …, "most_bytes": …, "usable": [nodes]}}``: the file directory,
+  the upload size limit, and the nodes that get requests.
 """
 
 from __future__ import annotations
@@ -38,28 +38,17 @@ class Notices:
     """The notification socket and its connected clients.
 
     Args:
-        mail: Called with the IDs of nodes that have pending messages.
         changed: Called when the registry changed.
         files: Returns the response to a ``files`` request.
-        router: Handles the connections for the direct route.
+        router: Routes the messages of the ServerApps' connections.
     """
 
-    def __init__(
-        self,
-        mail: Callable[[Iterable[int]], None],
-        changed: Callable[[], None],
-        files: Callable[[], Mapping[str, object]] = dict,
-        router: Router | None = None,
-    ) -> None:
-        self._mail, self._changed, self._files, self._router = mail, changed, files, router
+    def __init__(self, changed: Callable[[], None], files: Callable[[], Mapping[str, object]], router: Router) -> None:
+        self._changed, self._files, self._router = changed, files, router
         self._hours: dict[str, Spans] = {}
         self._approvals: dict[str, bool] = {}
         self.revoked: Callable[[], Iterable[str]] = tuple
         """Returns the revoked sites. It may block."""
-
-    def is_noticed(self, run_id: int) -> bool:
-        """Return whether a run's ServerApp is connected and reports the messages that it sends."""
-        return self._router is not None and self._router.has_run(run_id)
 
     def set_training_windows(self, site: str, hours: Spans | None) -> None:
         """Store a site's training windows; ``None`` means no restriction."""
@@ -72,11 +61,6 @@ class Notices:
         self._approvals.pop(site, None)
         if has_approvals:
             self._approvals[site] = True
-
-    def landed(self, run_id: int, message_id: str) -> None:
-        """Notify a run's ServerApp that the reply to one of its messages is complete."""
-        if self._router:
-            self._router.landed(run_id, message_id)
 
     async def serve(self, path: Path) -> asyncio.Server:
         """Listen; a socket that a crashed gateway left behind is replaced."""
@@ -91,8 +75,8 @@ class Notices:
         try:
             while line := await reader.readline():
                 match json.loads(line):
-                    case {"direct": int(run_id)} if self._router:
-                        await serverapps.serve(self._router, run_id, reader, writer, self._mail)
+                    case {"direct": int(run_id)}:
+                        await serverapps.serve(self._router, run_id, reader, writer)
                         break
                     case {"revoked": True}:
                         writer.write(json.dumps({"revoked": await self._read_revoked()}).encode() + b"\n")
@@ -115,7 +99,7 @@ class Notices:
 
     def _handle_line(self, writer: asyncio.StreamWriter, line: dict[str, object]) -> None:
         match line:
-            case {"expected": [*sites]} if self._router:
+            case {"expected": [*sites]}:
                 self._router.announce_run([site for site in sites if isinstance(site, str)])
             case {"hours": True}:
                 writer.write(json.dumps({"hours": self._hours}).encode() + b"\n")

@@ -1,7 +1,7 @@
 """Tells the registry which sites are connected, and which have lost their connection.
 
-A site is connected while it has an open call, or while the TCP connection of its last call exists: a site on the
-SuperLink route makes no call while it trains. ``fl.link.keepalive`` closes a connection whose peer has vanished.
+A site is connected while it has an open call, or while the TCP connection of its last call exists.
+``fl.link.keepalive`` closes a connection whose peer has vanished.
 This only affects the status. Messages wait for their site until ``gateway.lost_after_s`` has passed.
 """
 

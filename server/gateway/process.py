@@ -16,8 +16,7 @@ from typing import Any
 
 from grpc import aio
 
-from fl.errors import BusyError, FLError, RefusedError, StorageError
-from fl.flower.wire.database import Undelivered, release
+from fl.errors import BusyError, FLError, RefusedError
 from fl.link import keepalive, link_pb2_grpc, windows
 from fl.link.chunks import PieceInterceptor
 from fl.protocol.study import Study
@@ -29,22 +28,21 @@ from server.gateway._request_states import RequestStates
 from server.gateway.admission import Admission
 from server.gateway.counters import Counters
 from server.gateway.health import serve_health
-from server.gateway.nodes import Node, Nodes
+from server.gateway.nodes import Nodes
 from server.gateway.presence import Presence
 from server.gateway.releases import ReleaseDelivery
 from server.gateway.servicers import EnrolmentService, LinkService
 from server.gateway.site_registry import SiteRegistry
 from server.gateway.superlink.calls import Calls
 from server.gateway.superlink.fleet_client import FleetClient
-from server.gateway.superlink.ledger import Ledger
 from server.gateway.tls import Keys
 from server.home import Home
-from server.processes.superlink import DATABASE, LEDGER
 from server.registry.registrar import Registrar
 from server.scheduler.studies import study_of
 from server.settings.gateway import MIB, GatewayConfig
 from server.store.backends import Postgres
 from server.store.database import wait_for_store
+from server.store.migrations import gateway_ledger
 
 log = logging.getLogger(__name__)
 
@@ -60,7 +58,7 @@ PROBES_AFTER_S = 5.0
 """If opening the store takes longer than this, the probes are served until it is open."""
 MAX_PENDING_CALLS = 8000
 PIECE_MIB = 9
-"""Maximum gRPC message size: the largest non-streamed call plus a margin."""
+"""Maximum gRPC message size: well above the largest frame or chunk."""
 
 
 class Gateway:
@@ -69,8 +67,8 @@ class Gateway:
     Args:
         config: Listen addresses and limits.
         registry: Authenticates sites, and stores their traffic counts and reports.
-        home: The state directory, with ``gateway.sock``, ``files/`` and ``gateway/``, which holds ``server.key``,
-            ``server.crt`` (a chain) and the ledger.
+        home: The state directory, with ``gateway.sock``, ``files/`` and ``gateway/``, which holds ``server.key`` and
+            ``server.crt`` (a chain).
         authorities: PEM file of the CAs that sign site certificates.
         superlink: Address of SuperLink.
         superlink_ca: The CA certificate that SuperLink's certificate is verified against.
@@ -89,10 +87,9 @@ class Gateway:
         self._config, self._registry, self._home = config, registry, home
         self._tls = Keys(home / "gateway", authorities)
         self.counters = Counters()
-        self._ledger = Ledger(home / "gateway" / LEDGER)
-        self.nodes = Nodes(self._ledger)
+        gateway_ledger.remove(home / "gateway")
+        self.nodes = Nodes()
         self._superlink = FleetClient(superlink, superlink_ca)
-        self._undelivered = Undelivered(Home(home).superlink / DATABASE)
         store = registry.registry.store if isinstance(registry, Registrar) else None
         self._store = store
         remote_store = store if store and isinstance(store.place, Postgres) else None
@@ -103,13 +100,10 @@ class Gateway:
             self.nodes,
             self.counters,
             self._changed,
-            home / "gateway",
             home / "files",
-            self._undelivered.nodes,
             lambda run_id: study_of(store, run_id) if store else Study(),
         )
         self._is_standby = self._calls.leases._is_standby = Home(home)._standby.exists
-        self._calls.polls._interval_s = Home(home)._interval_s
         self._calls.notices.revoked = registry.revoked
         self._releases = ReleaseDelivery(store, Home(home))
         self.ports: list[int] = []
@@ -143,7 +137,7 @@ class Gateway:
             except RuntimeError as err:
                 raise BusyError(f"cannot listen on {address}", hint="set gateway.listen to another address") from err
         async with asyncio.TaskGroup() as tasks:
-            loops = [self._calls.polls.run(), self._calls.leases.run(), self._count(), self._sweep(), self._recheck()]
+            loops = [self._calls.leases.run(), self._count(), self._sweep(), self._recheck()]
             states = RequestStates(self.nodes, self._calls.router, self._home)
             loops.append(self._calls.router.run(on_tick=states.publish))
             loops += [Presence(self.nodes, self._admission).run(), service.duplicates.run()]
@@ -151,7 +145,6 @@ class Gateway:
             if self._config.health:
                 loops.append(serve_health(self._config.health, self.status))
             started = [tasks.create_task(loop) for loop in loops]
-            await asyncio.to_thread(self._requeue_lost)
             await server.start()
             notices = await self._calls.notices.serve(Home(self._home).socket)
             log.info("listening on %s", ", ".join(self._config.listen))
@@ -166,8 +159,6 @@ class Gateway:
         self._admission.close()
         self.counters.drain(self._registry.count)
         await self._superlink.close()
-        self._undelivered.close()
-        self._ledger.close()
 
     async def status(self) -> dict[str, Any]:
         """Return the health of SuperLink and the store, and the gateway's statistics, for the readiness endpoint."""
@@ -177,7 +168,7 @@ class Gateway:
             "superlink": superlink,
             "store": store,
             "sites": len(self.nodes),
-            "waiting": self._calls.polls.waiting,
+            "waiting": sum(node.poll is not None for node in self.nodes),
             "calls": total.calls,
             "refused": self.counters.refused,
             "up_bytes": total.up_bytes,
@@ -189,13 +180,6 @@ class Gateway:
     async def _is_superlink_healthy(self) -> bool:
         """A probe must not start a SuperLink that is in standby."""
         return self._is_standby() or await self._superlink.is_healthy()
-
-    def _requeue_lost(self) -> None:
-        """Requeue messages that a previous gateway process pulled from SuperLink but crashed before recording."""
-        try:
-            release(Home(self._home).superlink / DATABASE, self.nodes.known(), replies=False)
-        except StorageError as err:  # SuperLink's database is remote or busy, so lost messages will time out
-            log.warning("could not requeue lost messages: %s", err.message)
 
     def _changed(self) -> None:
         self._admission.changed()  # wakes ``_recheck``
@@ -212,21 +196,19 @@ class Gateway:
                 self._admission.has_changed.set()
 
     async def _recheck_nodes(self) -> None:
-        refusals: dict[bytes, RefusedError] = {}
+        refused: set[bytes] = set()
         for node in list(self.nodes):
             der = node.certificate
             try:
                 is_active = (await self._admission.authenticate(der)).state == "active"
-            except RefusedError as err:
-                is_active, refusals[der] = False, err
+            except RefusedError:
+                is_active = False
+                refused.add(der)
             if node.certificate == der:  # otherwise a call with another certificate has just updated the node
                 node.is_quarantined = not is_active  # ``leases`` then deactivates the node at SuperLink
-
-        def check(node: Node) -> None:
-            if node.certificate in refusals:
-                raise refusals[node.certificate]
-
-        self._calls.polls.recheck(check)
+        for node in self.nodes:
+            if node.certificate in refused:
+                node.end_poll()  # its call then checks the certificate again, and fails
         self._calls.router.check()
         self._calls.router.wake_sites()
 

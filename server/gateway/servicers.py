@@ -11,7 +11,6 @@ import functools
 import logging
 import time
 from collections.abc import AsyncIterator
-from typing import TypeVar
 
 import grpc
 
@@ -20,7 +19,7 @@ from fl.errors import FLError, RefusedError, StorageError
 from fl.link import _stripes, link_pb2_grpc, report, waits
 from fl.link import link_pb2 as link
 from fl.link.chunks import Piece
-from fl.link.envelope import DIRECT_PROTOCOL, SUPERLINK_PROTOCOL
+from fl.link.envelope import DIRECT_PROTOCOL
 from fl.link.files import FORBIDDEN, UNAVAILABLE
 from fl.protocol import handshake
 from server.gateway import _request_states, files, store_access
@@ -40,10 +39,12 @@ from server.store import Store
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T", link.PushPiece, link.FilePiece)
-
 CLOCK_TOLERANCE_S = 60.0
 MAX_CONCURRENT_JOINS = 4
+ROUTE_REFUSAL = (
+    'this site sets route = "superlink", which the centre does not support; '
+    "remove the key route from site.toml (site.route in the Helm chart), and restart the site"
+)
 
 
 class LinkService(link_pb2_grpc.LinkServicer):
@@ -71,7 +72,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
         self.duplicates = Duplicates(admission._nodes, admission.registry)
 
     async def Hello(self, request: link.HelloRequest, context: Context) -> link.HelloReply:
-        """Compare revisions and clocks, and negotiate the route. This is the first call on a connection."""
+        """Compare revisions and clocks. This is the first call on a connection."""
         revision, release = (
             handshake.revision_of(request.revision),
             printable(request.version, report.MAX_RELEASE_CHARS),
@@ -80,13 +81,11 @@ class LinkService(link_pb2_grpc.LinkServicer):
         async def check(admitted: Admitted) -> Refusal | None:
             was_refused = any(key == waits._DUPLICATE_KEY for key, _ in context.invocation_metadata() or ())
             duplicate = self.duplicates.check(admitted, request.instance[:64], context.peer(), was_refused=was_refused)
-            return duplicate or await self._check_release(admitted, revision, release)
+            return duplicate or await self._check_release(admitted, revision, release, request.protocol)
 
         async with self._admission.admit(context, handshake=check) as (admitted, node):
             node.instance = request.instance[:64]
-            is_direct = self._config.route == "direct" and request.protocol >= DIRECT_PROTOCOL
-            protocol = DIRECT_PROTOCOL if is_direct else SUPERLINK_PROTOCOL
-            self._greet(node, protocol, revision, handshake.for_owner(revision, release))
+            self._greet(node, revision, handshake.for_owner(revision, release))
             self._clocks.note_handshake(admitted.site)
             skew_s = request.clock_s - time.time()
             message = ""
@@ -98,7 +97,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
             return link.HelloReply(
                 version=self._version,
                 flower=self._flower,
-                protocol=protocol,
+                protocol=DIRECT_PROTOCOL,
                 clock_s=time.time(),
                 site=admitted.site,
                 state=admitted.state,
@@ -127,22 +126,8 @@ class LinkService(link_pb2_grpc.LinkServicer):
             except RefusedError as err:
                 return link.FleetAnswer(status=FORBIDDEN, refusal=await self._refused(context, admitted, err))
 
-    async def Push(self, request_iterator: AsyncIterator[link.PushPiece], context: Context) -> link.FleetAnswer:
-        """Upload one object of a reply."""
-        async with self._admission.admit(context) as (admitted, node):
-            pieces = self._admission.while_admitted(certificate(context), request_iterator)
-            first = await anext(pieces, None)
-            if first is None or not first.HasField("head"):
-                await abort(context, grpc.StatusCode.INVALID_ARGUMENT, "the first chunk has no header")
-            await self._check_clock(context, admitted, first.head.signature)
-            try:
-                status, body = await self._calls.push(node, first.head, _data(first, pieces))
-                return link.FleetAnswer(status=status, body=body)
-            except RefusedError as err:
-                return link.FleetAnswer(status=FORBIDDEN, refusal=await self._refused(context, admitted, err))
-
     async def Pull(self, request: link.FleetCall, context: Context) -> AsyncIterator[link.AnswerPiece]:
-        """Download an object or an app."""
+        """Download an app."""
         async with self._admission.admit(context) as (admitted, node):
             await self._check_clock(context, admitted, request.signature)
             head: link.AnswerHead | None = None
@@ -207,7 +192,7 @@ class LinkService(link_pb2_grpc.LinkServicer):
                 return files.refused(err)
 
     async def Exchange(self, request_iterator: AsyncIterator[link.SiteFrame], context: Context) -> None:  # type: ignore[override]
-        """Carry the messages and replies of the direct route."""
+        """Carry the messages and replies."""
         async with self._admission.admit(context, renews_lease=False) as (_, node):
             await self._exchange.serve(node, context)
 
@@ -255,21 +240,25 @@ class LinkService(link_pb2_grpc.LinkServicer):
         async with self._admission.admit(context) as (admitted, _):
             return await asyncio.to_thread(self._admission.registry.trust, admitted, request)
 
-    async def _check_release(self, admitted: Admitted, revision: int, release: str) -> Refusal | None:
-        """Record what a site runs, for the operator and the scheduler, and refuse a site that is too old to connect."""
+    async def _check_release(self, admitted: Admitted, revision: int, release: str, protocol: int) -> Refusal | None:
+        """Record what a site runs, for the operator and the scheduler, and refuse a site that cannot connect."""
+        is_too_old = handshake.is_refused(revision, release)
+        is_route_refused = not is_too_old and protocol < DIRECT_PROTOCOL
+        record = functools.partial(self._admission.registry.record_handshake, is_route_refused=is_route_refused)
         try:
-            await store_access.read(self._admission.registry.record_handshake, admitted.number, revision, release)
-        except StorageError as err:  # the site's first report has the same facts
+            await store_access.read(record, admitted.number, revision, release)
+        except StorageError as err:  # the site's first report or next attempt has the same facts
             log.error("%s", err.message)
-        if not handshake.is_refused(revision, release):
+        if not (is_too_old or is_route_refused):
             return None
         if (node := self._admission._nodes.by_site(admitted.site)) and node.revision:
-            self._greet(node, node.protocol, 0, "")
-        return grpc.StatusCode.PERMISSION_DENIED, handshake.for_owner(revision, release)
+            self._greet(node, 0, "")
+        reason = handshake.for_owner(revision, release) if is_too_old else ROUTE_REFUSAL
+        return grpc.StatusCode.PERMISSION_DENIED, reason
 
-    def _greet(self, node: Node, protocol: int, revision: int, upgrade_notice: str) -> None:
-        has_changed = (protocol, revision) != (node.protocol, node.revision)
-        node.greet(protocol, revision, upgrade_notice)
+    def _greet(self, node: Node, revision: int, upgrade_notice: str) -> None:
+        has_changed = revision != node.revision
+        node.greet(revision, upgrade_notice)
         if has_changed:
             self._calls.router.check_node(node)
 
@@ -310,7 +299,7 @@ class EnrolmentService(link_pb2_grpc.EnrolmentServicer):
             await abort(context, grpc.StatusCode.UNAVAILABLE, INTERNAL_ERROR)
 
 
-async def _data(first: T, pieces: AsyncIterator[T]) -> AsyncIterator[bytes]:
+async def _data(first: link.FilePiece, pieces: AsyncIterator[link.FilePiece]) -> AsyncIterator[bytes]:
     yield first.data
     async for piece in pieces:
         yield piece.data

@@ -37,8 +37,8 @@ class SiteRegistry(Protocol):
             RefusedError: If the report is invalid.
         """
 
-    def record_handshake(self, number: int, revision: int, release: str) -> None:
-        """Store the revision and the release that the site with this number has stated. May block.
+    def record_handshake(self, number: int, revision: int, release: str, *, is_route_refused: bool) -> None:
+        """Store the revision and the release that a site has stated, and whether its route was refused. May block.
 
         Raises:
             StorageError: If the store cannot be written.

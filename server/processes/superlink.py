@@ -24,8 +24,8 @@ from fl.system import fork_server, ports, processes
 from fl.system.files import write_atomic
 from fl.system.processes import Group, Restart
 from server import _hangs
+from server.flower import task_leases
 from server.flower.certificates import Files
-from server.flower.superlink import requeue
 
 SUPERLINK = "superlink"
 EXECUTOR = "superlink executor"
@@ -45,7 +45,7 @@ UNPATCHED = "FEDFLEET_UNPATCHED_SUPERLINK"
 """Environment variable: ``1`` starts Flower's own ``flower-superlink``, without the patch that starts runs sooner."""
 SERVERAPP = ("fl.flower.serverapp_process", "fl.flower.server_app", "httpcore")
 """Modules that the fork server preloads for ServerApps."""
-DATABASE, LEDGER = "state.db", "ledger.db"
+DATABASE = "state.db"
 RESTART = Restart(most_deaths=5, within_s=60, first_delay_s=0.2, longest_delay_s=5)
 
 FIXED_HASHES = {"PYTHONHASHSEED": "0"}
@@ -53,11 +53,11 @@ FIXED_HASHES = {"PYTHONHASHSEED": "0"}
 
 
 def start(group: Group, *, home: Path, port: int, files: Files, env: Mapping[str, str]) -> None:
-    """Start SuperLink in a process group, which restarts it if it exits or hangs. Each start requeues lost messages.
+    """Start SuperLink in a process group, which restarts it if it exits or hangs.
 
     Args:
         group: The process group.
-        home: Directory for the database and the logs; created if needed. The gateway's ledger is in ``../gateway``.
+        home: Directory for the database and the logs; created if needed.
         port: A free port on 127.0.0.1.
         files: Certificate, key and secrets.
         env: SuperLink's environment (see ``fl.system.processes.environment``).
@@ -82,7 +82,7 @@ def start(group: Group, *, home: Path, port: int, files: Files, env: Mapping[str
     ]
     if not launcher:
         argv = processes.python("fl.flower.wire.superlink", *argv)
-    argv = requeue.argv(home / DATABASE, home.parent / "gateway" / LEDGER, argv)
+    argv = task_leases.argv(home / DATABASE, argv)
 
     def probe(timeout_s: float) -> bool:
         return is_healthy(port, files.ca, timeout_s=timeout_s)

@@ -132,9 +132,9 @@ class Registrar(Closing):
         """Store a site's status report, given as JSON."""
         self.registry.seen(site, report)
 
-    def record_handshake(self, number: int, revision: int, release: str) -> None:
-        """Store a site's revision and release."""
-        self.registry.record_handshake(number, revision, release)
+    def record_handshake(self, number: int, revision: int, release: str, *, is_route_refused: bool) -> None:
+        """Store the result of a site's handshake."""
+        self.registry.record_handshake(number, revision, release, is_route_refused=is_route_refused)
 
     def disconnected(self, site: str, ago_s: float) -> None:
         """Record that a site lost its connection ``ago_s`` seconds ago and is not back."""

@@ -178,17 +178,19 @@ class Registry:
             self._seen[site] = (self.now(), report or last)
             self._disconnected.pop(site, None)
 
-    def record_handshake(self, number: int, revision: int, release: str) -> None:
-        """Store a site's revision and release at once, if they have changed.
+    def record_handshake(self, number: int, revision: int, release: str, *, is_route_refused: bool = False) -> None:
+        """Store the result of a site's handshake at once, if it has changed.
 
         Raises:
             StorageError: If the store cannot be written.
         """
         with self.store.read() as session:
-            if site_revisions.is_stated(session.get_one(Site, number), revision, release):
+            if site_revisions.is_stated(
+                session.get_one(Site, number), revision, release, is_route_refused=is_route_refused
+            ):
                 return
         with self.store.write() as session:
-            site_revisions.state(session.get_one(Site, number), revision, release)
+            site_revisions.state(session.get_one(Site, number), revision, release, is_route_refused=is_route_refused)
 
     def disconnected(self, site: str, ago_s: float = 0.0) -> None:
         """Record that a site lost its connection ``ago_s`` seconds ago and is not back. ``flush`` stores it."""

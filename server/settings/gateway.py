@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from typing import Annotated, Literal
+from typing import Annotated
 
 from fl.config._bounds import Positive, PositiveInt, Range, check_bounds
 from fl.errors import ConfigError
@@ -21,10 +21,6 @@ class GatewayConfig:
     health: str | None = None
     """Address (``host:port``) of the plain HTTP endpoints ``/live`` and ``/ready``. Disabled by default."""
 
-    route: Literal["direct", "superlink"] = "direct"
-    """How messages reach the sites: ``direct``, from the ServerApp through the gateway, or through ``superlink`` and
-    each site's SuperNode, which is slower."""
-
     hold_s: Annotated[float, Range(at_least=1, at_most=28)] = 25.0
     """Maximum duration of a site's long poll, in seconds. It must stay below Flower's client timeout of 30 s."""
 
@@ -37,17 +33,8 @@ class GatewayConfig:
     max_concurrent_calls: Annotated[int, Range(at_least=4)] = 32
     """Maximum number of concurrent calls per site."""
 
-    object_mib: PositiveInt = 1024
-    """Maximum size of one Flower object that a site uploads, in MiB."""
-
     reply_mib: PositiveInt = 65536
     """Maximum total size of a site's reply, or of one uploaded file, in MiB."""
-
-    polls_per_s: Positive = 5.0
-    """Polls of SuperLink per second for all waiting sites. Used only while SuperLink's database cannot be read."""
-
-    busy_polls_per_s: Positive = 40.0
-    """Replaces ``polls_per_s`` for a minute after a message that no ServerApp announced to the gateway."""
 
     heartbeats_per_s: Positive = 2.0
     """Heartbeats per second sent to SuperLink for all sites together. With more sites, each lease gets longer."""

@@ -12,7 +12,7 @@ from collections.abc import Collection, Sequence
 from sqlalchemy import ColumnElement, select
 from sqlalchemy.orm import Session
 
-from fl.link.report import SiteReport, from_json
+from fl.link.report import ROUTE_REFUSED, SiteReport, from_json
 from fl.protocol._causes import Cause, with_cause
 from fl.protocol.handshake import REVISION
 from fl.system._formatting import join_names
@@ -40,16 +40,21 @@ def describe(sites: Sequence[str]) -> str:
     return with_cause(f"{join_names(sites)} {verb} an upgrade", Cause.NEEDS_UPGRADE)
 
 
-def is_stated(site: Site, revision: int, release: str) -> bool:
-    """Return whether a site's report has this revision and release."""
-    return f'"revision":{revision},' in site.report and _parse(site.report).release == release
-
-
-def state(site: Site, revision: int, release: str) -> None:
-    """Write a revision and a release into a site's report."""
+def is_stated(site: Site, revision: int, release: str, *, is_route_refused: bool) -> bool:
+    """Return whether a site's report has this result of a handshake."""
+    if f'"revision":{revision},' not in site.report:
+        return False
     report = _parse(site.report)
-    facts = report.facts if isinstance(report.facts, dict) else {}
-    site.report = dataclasses.replace(report, revision=revision, facts=facts | {"fedfleet": release}).to_json()
+    return (report.release, report.is_route_refused) == (release, is_route_refused)
+
+
+def state(site: Site, revision: int, release: str, *, is_route_refused: bool = False) -> None:
+    """Write the result of a handshake into a site's report."""
+    report = _parse(site.report)
+    facts = (report.facts if isinstance(report.facts, dict) else {}) | {"fedfleet": release, ROUTE_REFUSED: True}
+    if not is_route_refused:
+        del facts[ROUTE_REFUSED]
+    site.report = dataclasses.replace(report, revision=revision, facts=facts).to_json()
     site.holds_until_s = 0.0
 
 

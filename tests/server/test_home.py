@@ -36,7 +36,7 @@ def test_every_key_is_written_that_is_not_the_default(home):
     config = home.config()
     home.write_config(config)
     assert home.config() == config
-    assert "polls_per_s" not in home.config_file.read_text()
+    assert "calls_per_s" not in home.config_file.read_text()
 
 
 def test_private_keys_are_their_owners_only(home):

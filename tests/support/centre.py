@@ -122,7 +122,7 @@ class Registry:
         if report:
             self.reports.append((site, report))
 
-    def record_handshake(self, number, revision, release):
+    def record_handshake(self, number, revision, release, *, is_route_refused):
         self.handshakes[number] = revision, release
 
     def disconnected(self, site, ago_s):

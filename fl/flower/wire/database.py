@@ -1,39 +1,21 @@
 """Direct access to SuperLink's SQLite database, for operations that its API lacks.
 
-``Undelivered`` is read-only and runs in the gateway while SuperLink is running. One query lists all nodes with pending
-messages, whereas the API polls one node at a time, at about 10 ms of CPU time each.
-
-``release`` requeues lost messages by updating two columns, only while no polls are served
-(``server.flower.superlink.requeue``).
-
 ``run_configs`` and ``output`` read the logs of runs with their timestamps, also while SuperLink is stopped.
 """
 
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import json
 import sqlite3
-import time
-from collections.abc import Collection, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from fl.errors import StorageError
 
-BUSY_S, READ_BUSY_S = 10.0, 0.05
-"""SQLite busy timeouts for writing and for reading."""
-
-PENDING_NODES_SQL = "SELECT DISTINCT dst_node_id FROM message_ins WHERE delivered_at = '' AND created_at + ttl > ?"
-"""The same condition that SuperLink uses to select a node's messages."""
-
-DELIVERED_MESSAGES_SQL = """
-SELECT message_id FROM message_ins WHERE delivered_at <> ''
-AND EXISTS (SELECT 1 FROM objects WHERE objects.object_id = message_ins.message_id)
-AND NOT EXISTS (SELECT 1 FROM message_res WHERE message_res.reply_to_message_id = message_ins.message_id)
-"""
-"""Messages marked as delivered but neither answered nor confirmed; a confirmation deletes the message's object."""
+BUSY_S = 10.0
+"""SQLite's busy timeout."""
 
 RUN_CONFIGS_SQL = """
 SELECT run.run_id, override_config FROM run JOIN task ON task.task_id = run.primary_task_id ORDER BY task.pending_at
@@ -42,74 +24,6 @@ OUTPUT_SQL = """
 SELECT timestamp, log FROM task_logs JOIN run ON task_logs.task_id = run.primary_task_id WHERE run.run_id = ?
 ORDER BY timestamp
 """
-
-
-class Undelivered:
-    """Finds the nodes that have pending messages.
-
-    Args:
-        database: SuperLink's database file, which may be created or replaced later.
-    """
-
-    def __init__(self, database: Path) -> None:
-        self._path = database
-        self._db: sqlite3.Connection | None = None
-        self._file: tuple[int, int] | None = None
-
-    def nodes(self) -> set[int]:
-        """Return the ids of all nodes with pending messages.
-
-        Raises:
-            StorageError: If it cannot be read.
-        """
-        try:
-            found = self._path.stat()
-            if self._db is None or self._file != (found.st_dev, found.st_ino):
-                self.close()
-                self._db = sqlite3.connect(f"{self._path.resolve().as_uri()}?mode=ro", uri=True, timeout=READ_BUSY_S)
-                self._file = found.st_dev, found.st_ino
-            rows = self._db.execute(PENDING_NODES_SQL, (time.time(),)).fetchall()
-        except (OSError, sqlite3.Error) as err:
-            raise StorageError(f"cannot read {self._path}: {err}") from err
-        return {node_id % 2**64 for (node_id,) in rows}  # Flower stores them as signed integers
-
-    def close(self) -> None:
-        """Close the file."""
-        if self._db is not None:
-            self._db.close()
-            self._db = None
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Released:
-    """The numbers of requeued messages and replies."""
-
-    messages: int = 0
-    replies: int = 0
-
-
-def release(database: Path, known: Collection[str], *, replies: bool) -> Released:
-    """Requeue the messages that are marked as delivered but were never received.
-
-    Args:
-        database: SuperLink's database file; nothing happens if it does not exist yet.
-        known: Ids of the messages that nodes have received, according to the gateway's ledger.
-        replies: Whether to requeue replies too, which is safe only while SuperLink is stopped.
-
-    Raises:
-        StorageError: If the database cannot be used.
-    """
-    with opened(database, "message_res") as db:
-        if db is None:
-            return Released()
-        db.execute("BEGIN IMMEDIATE")
-        lost = [row for row in db.execute(DELIVERED_MESSAGES_SQL) if row[0] not in known]
-        db.executemany("UPDATE message_ins SET delivered_at = '' WHERE message_id = ?", lost)
-        changed = 0
-        if replies:
-            changed = db.execute("UPDATE message_res SET delivered_at = '' WHERE delivered_at <> ''").rowcount
-        db.execute("COMMIT")
-        return Released(len(lost), changed)
 
 
 def _tasks(database: Path) -> tuple[int, dict[int, bool]]:

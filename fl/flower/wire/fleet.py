@@ -44,14 +44,11 @@ METHODS: Mapping[str, Method] = {
     "deactivate-node": Method(fleet_pb2.DeactivateNodeRequest, KIB),
     "send-node-heartbeat": Method(heartbeat_pb2.SendNodeHeartbeatRequest, KIB),
     "pull-messages": Method(fleet_pb2.PullMessagesRequest, KIB, repeatable=False),
-    "push-messages": Method(fleet_pb2.PushMessagesRequest, 8 * MIB),
     "get-run": Method(run_pb2.GetRunRequest, KIB),
-    "confirm-message-received": Method(message_pb2.ConfirmMessageReceivedRequest, KIB),
 }
 """Calls with small requests and responses. Sites may not call ``register-node`` or ``unregister-node``."""
 
 STREAMED: Mapping[str, Method] = {
-    "pull-object": Method(message_pb2.PullObjectRequest, KIB),
     "get-fab": Method(fab_pb2.GetFabRequest, KIB),
 }
 """Calls whose response is streamed."""

@@ -1,1 +1,1 @@
-"""The gateway's side of the direct route."""
+"""Carries messages and replies between the ServerApps and the sites."""

@@ -6,7 +6,7 @@ change of the registry. An idle stream does not renew the node's lease at SuperL
 The stream's status tells the link what to do:
 
 * OK: open a new stream. A newer stream has replaced this one, or the site's node is not registered yet or has changed.
-* UNAVAILABLE, FAILED_PRECONDITION, UNAUTHENTICATED: reconnect, which negotiates the route and compares the clocks.
+* UNAVAILABLE, UNAUTHENTICATED: reconnect, which repeats the handshake and compares the clocks.
 * UNIMPLEMENTED: log the reason, and open a new stream. The site needs an upgrade.
 * INVALID_ARGUMENT, RESOURCE_EXHAUSTED: the link has violated the protocol or a limit.
 * PERMISSION_DENIED: the site is no longer admitted.
@@ -78,8 +78,6 @@ class Exchange:
             await abort(context, grpc.StatusCode.UNAVAILABLE, "the gateway is stopping")
 
     async def _serve(self, node: Node, context: Context) -> None:
-        if not node.is_direct:
-            raise StreamError(grpc.StatusCode.FAILED_PRECONDITION, "the handshake did not select the direct route")
         if node.upgrade_notice and not node.has_logged_notice:  # every link logs why its stream was refused
             node.has_logged_notice = True
             raise StreamError(grpc.StatusCode.UNIMPLEMENTED, node.upgrade_notice)

@@ -1,4 +1,4 @@
-"""The gateway's in-memory state of the direct route: a mailbox for each node, and each run's messages.
+"""The gateway's in-memory state of the messages: a mailbox for each node, and each run's messages.
 
 ``router`` changes this state. ``nodes`` reads it to authorise downloads and uploads.
 """
@@ -9,7 +9,6 @@ import asyncio
 import dataclasses
 import time
 from collections import deque
-from typing import ClassVar
 
 from fl.flower.wire.metadata import Head
 from fl.link import link_pb2 as link
@@ -18,16 +17,11 @@ from server.gateway._progress import Progress
 from server.gateway.direct._turns import Turns
 
 MAX_ENDED_RUNS = 256
-MAX_LANDED = 10_000
-"""Limit on the unsent notifications for a stalled ServerApp, which finds the other replies by polling."""
 
 
 @dataclasses.dataclass(slots=True, eq=False)
 class DirectMessage:
     """A message, from its submission until the ServerApp has its outcome or cancels it."""
-
-    max_uploads: ClassVar[int] = 2
-    """A reply's attachment and its object file."""
 
     head: Head
     envelope: link.Envelope
@@ -132,10 +126,6 @@ class Run:
     message_bytes: int = 0
     outcome_bytes: int = 0
     nodes_changed: bool = False
-    landed: deque[str] = dataclasses.field(default_factory=lambda: deque(maxlen=MAX_LANDED))
-    """Messages on the SuperLink route whose replies have become complete since the last frame."""
-    lost: deque[link.Undeliverable] = dataclasses.field(default_factory=lambda: deque(maxlen=MAX_LANDED))
-    """Messages on the SuperLink route whose announced replies will never be complete, since the last frame."""
     is_closing: bool = dataclasses.field(default=False, kw_only=True)
     """Whether the ServerApp is exiting or gone, so that its messages are interrupted and not withdrawn."""
     states: dict[str, State] = dataclasses.field(default_factory=dict, kw_only=True)
@@ -149,7 +139,7 @@ class Run:
             return {}
         changed = {key: state for key, state in self.states.items() if self.sent_states.get(key) is not state}
         for key in self.sent_states.keys() - self.states.keys():
-            if key.startswith("node:") or (key in self.messages and self.messages[key].outcome is None):
+            if key in self.messages and self.messages[key].outcome is None:
                 changed[key] = State.SILENT
         self.sent_states = self.states
         return changed

@@ -1,4 +1,4 @@
-"""Validate a reply on the direct route against its message, and store its inline files. Used by ``router``.
+"""Validate a reply against its message, and store its inline files. Used by ``router``.
 
 The ServerApp verifies the objects in an object file when it reads them.
 """

@@ -1,4 +1,4 @@
-"""The direct route's logic: queue the ServerApps' messages for their nodes, and pass the replies back.
+"""Queue the ServerApps' messages for their nodes, and pass the replies back.
 
 ``exchange`` connects the sites' streams to the router, and ``serverapps`` the ServerApps' connections. No method
 awaits, so each one is atomic on the event loop. A message passes through these states:
@@ -37,7 +37,7 @@ from server.gateway.direct import replies
 from server.gateway.direct.mailboxes import Connection, DirectMessage, Mailbox, Run
 from server.gateway.files import Files
 from server.gateway.leases import SIGNATURE_REUSE_S
-from server.gateway.nodes import MAX_DELIVERIES, Node, Nodes
+from server.gateway.nodes import Node, Nodes
 from server.settings.gateway import MIB, GatewayConfig
 
 log = logging.getLogger(__name__)
@@ -51,6 +51,8 @@ RECONNECT_S = 5.0
 _ANNOUNCE_FOR_S = 60.0
 """How long the notice of a starting run waits for a site's stream, as after a restart of the centre."""
 
+MAX_DELIVERIES = 3
+"""How often a message is sent to a site that keeps losing it."""
 MAX_MESSAGE_BYTES = 512 * MIB
 """Limit on the memory for one run's messages. Further messages fail."""
 MAX_OUTCOME_BYTES = 256 * MIB
@@ -65,7 +67,7 @@ class Router:
     """Routes the messages and replies of all runs.
 
     Args:
-        config: Provides the route and the timeout for silent sites.
+        config: Provides the timeout for silent sites.
         nodes: The nodes and their mailboxes.
         files: Reads and writes inline files.
         counters: Counts the transferred bytes and the refusals.
@@ -104,7 +106,7 @@ class Router:
                 run.wake()
 
     def statistics(self) -> dict[str, int]:
-        """Return the direct route's fields of the readiness endpoint."""
+        """Return the router's fields of the readiness endpoint."""
         return {
             "direct_sites": sum(mailbox.stream is not None for mailbox in self._nodes.mailboxes.values()),
             "direct_runs": len(self._runs),
@@ -113,21 +115,9 @@ class Router:
         }
 
     def nodes_changed(self) -> None:
-        """Notify the ServerApps that a node went online or offline, or changed its route."""
+        """Notify the ServerApps that a node went online or offline, or that its state changed."""
         for run in self._runs.values():
             run.nodes_changed = True
-            run.wake()
-
-    def landed(self, run_id: int, message_id: str) -> None:
-        """Notify a run's ServerApp that the reply to one of its messages on the SuperLink route is complete."""
-        if run := self._runs.get(run_id):
-            run.landed.append(message_id)
-            run.wake()
-
-    def lost(self, run_id: int, message_id: str, reason: str) -> None:
-        """Notify a run's ServerApp that a site has lost its reply to a message on the SuperLink route."""
-        if run := self._runs.get(run_id):
-            run.lost.append(link.Undeliverable(message_id=message_id, code=messages.CRASHED, reason=reason))
             run.wake()
 
     def close(self) -> None:
@@ -184,14 +174,11 @@ class Router:
     def for_serverapp(self, run: Run) -> link.GatewayFrame | None:
         """Return the next frame for a ServerApp, if there is anything to send."""
         states = run.take_changed_states()
-        if not (run.unsent or run.nodes_changed or run.landed or run.lost or states):
+        if not (run.unsent or run.nodes_changed or states):
             return None
-        frame = link.GatewayFrame(nodes_changed=run.nodes_changed, landed=run.landed)
+        frame = link.GatewayFrame(nodes_changed=run.nodes_changed)
         frame.states.update(states)
         run.nodes_changed = False
-        run.landed.clear()
-        frame.undeliverable.extend(run.lost)
-        run.lost.clear()
         batch = []
         batch_bytes = 0
         for message in run.unsent.values():
@@ -205,8 +192,6 @@ class Router:
                 frame.replies.append(message.outcome)
             elif message.outcome is not None:
                 frame.undeliverable.append(message.outcome)
-                if message.outcome.use_superlink:  # needs no acknowledgement, because a repetition has the same outcome
-                    self._remove(message, CANCELLED)
         return frame
 
     def _submit(self, run: Run, submitted: link.Envelope) -> None:
@@ -488,7 +473,7 @@ class Router:
         self._nodes.drop_unused_mailboxes()
 
     def check_node(self, node: Node) -> None:
-        """Apply a change of a node's state or route to its messages."""
+        """Apply a change of a node's state to its messages."""
         self._check_mailbox(node.mailbox)
         self.nodes_changed()
 
@@ -522,20 +507,12 @@ class Router:
                 mailbox.settlements[message_id].is_interrupted = True
 
     def _check_message(self, mailbox: Mailbox, message: DirectMessage) -> None:
-        """End a queued message if it has expired, or if its node is unavailable or uses the SuperLink route."""
+        """End a queued message if it has expired, or if its node is unavailable."""
         node = self._nodes.by_id(mailbox.node_id)
         if message.head.expires_s <= time.time():
             self._remove(message, CANCELLED)  # the Grid creates the error reply
-        elif self._uses_superlink(node):
-            if message.deliveries:
-                self._fail(message, messages.CRASHED, "the site changed its route while it was processing this message")
-            else:
-                self._set_outcome(message, link.Undeliverable(message_id=message.message_id, use_superlink=True))
         elif self._is_unavailable(node):
             self._fail(message, messages.NODE_UNAVAILABLE, metadata.NODE_UNAVAILABLE_REASON)
-
-    def _uses_superlink(self, node: Node | None) -> bool:
-        return self._config.route != "direct" or (node is not None and not node.is_direct)
 
     def _is_unavailable(self, node: Node | None) -> bool:
         now, lost_after_s = time.monotonic(), self._config.lost_after_s

@@ -1,4 +1,4 @@
-"""A ServerApp's connection for the direct route: move frames between the Unix socket and ``router``.
+"""A ServerApp's connection: move frames between the Unix socket and ``router``.
 
 ``notices`` hands the connection over after the line ``{"direct": run id}``. Each frame is preceded by its length. A
 ServerApp that stops reading is never disconnected, because that would end its run; ``router`` limits its backlog.
@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import struct
-from collections.abc import Callable, Iterable
 
 from google.protobuf.message import DecodeError
 
@@ -23,20 +22,15 @@ log = logging.getLogger(__name__)
 
 LENGTH = struct.Struct(">I")
 
-Mail = Callable[[Iterable[int]], None]
-"""Called with the IDs of nodes that have pending messages on the SuperLink route."""
 
-
-async def serve(
-    router: Router, run_id: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, mail: Mail
-) -> None:
+async def serve(router: Router, run_id: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
     """Serve a ServerApp's connection until it ends."""
     if router.is_closed:
         return
     run, connection = router.connect(run_id)
     try:
         await until_first_ends(
-            _read(router, run, connection, reader, mail),
+            _read(router, run, connection, reader),
             _write(router, run, connection, writer),
             connection.closed.wait(),
         )
@@ -49,7 +43,7 @@ async def serve(
         writer.transport.abort()  # closing would wait for a stalled ServerApp to read
 
 
-async def _read(router: Router, run: Run, connection: Connection, reader: asyncio.StreamReader, mail: Mail) -> None:
+async def _read(router: Router, run: Run, connection: Connection, reader: asyncio.StreamReader) -> None:
     while True:
         (size_bytes,) = LENGTH.unpack(await reader.readexactly(LENGTH.size))
         if size_bytes > MAX_MESSAGE_BYTES:
@@ -58,8 +52,6 @@ async def _read(router: Router, run: Run, connection: Connection, reader: asynci
         if connection.closed.is_set():
             return
         router.from_serverapp(run, frame)
-        if frame.mail:
-            mail(frame.mail)
         del frame
 
 

@@ -1,1 +1,1 @@
-"""The proxy for SuperLink's Fleet API: the SuperLink route, and the activation of nodes and download of apps."""
+"""The proxy for SuperLink's Fleet API: the activation of nodes, and the download of runs and apps."""

@@ -6,14 +6,14 @@ import asyncio
 import datetime
 import math
 import ssl
-from collections.abc import AsyncIterable, AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 from pathlib import Path
 
 import httpx
 
 from fl.errors import RefusedError
-from fl.flower.wire import access, fleet
+from fl.flower.wire import access
 from fl.link import link_pb2 as link
 from fl.system._backoff import backoff_s
 
@@ -22,8 +22,8 @@ PIECE_BYTES = 512 * 1024
 TIMEOUT_S = 30.0
 # SuperLink's uvicorn closes a connection after 5 s of inactivity.
 KEEP_ALIVE_S = 4.0
-MAX_CALL_CONNECTIONS, MAX_OBJECT_CONNECTIONS = 32, 64
-"""Connection limits for small calls and for objects. SuperLink holds each object in transit in memory."""
+MAX_CALL_CONNECTIONS, MAX_APP_CONNECTIONS = 32, 64
+"""Connection limits for small calls and for apps. SuperLink holds each app in transit in memory."""
 VERSIONS = ("flwr-package-name", "flwr-package-version", "flwr-component-name")
 
 
@@ -41,8 +41,8 @@ class FleetClient:
         """Number of requests sent to SuperLink."""
         # httpx scans all waiting requests whenever one ends, which is quadratic when 1,000 sites activate together.
         self._call_slots = asyncio.Semaphore(MAX_CALL_CONNECTIONS)
-        # Objects have their own connection pool, so that slow transfers never block small calls.
-        self._client, self._objects = (
+        # Apps have their own connection pool, so that slow transfers never block small calls.
+        self._client, self._apps = (
             httpx.AsyncClient(
                 base_url=f"https://{address}/v1/fleet/",
                 headers=access.headers(ca),
@@ -51,18 +51,17 @@ class FleetClient:
                 limits=httpx.Limits(max_connections=connections, keepalive_expiry=KEEP_ALIVE_S),
                 trust_env=False,
             )
-            for connections in (MAX_CALL_CONNECTIONS, MAX_OBJECT_CONNECTIONS)
+            for connections in (MAX_CALL_CONNECTIONS, MAX_APP_CONNECTIONS)
         )
 
     async def call(
         self, method: str, body: bytes, signature: link.Signature, headers: Mapping[str, str] | None = None
     ) -> tuple[int, bytes]:
-        """Make a small call, with up to three attempts where retrying is safe.
+        """Make a small call, with up to three attempts.
 
         Returns:
             The HTTP status and the response body; status 503 if SuperLink is unreachable.
         """
-        repeatable = fleet.METHODS[method].repeatable
         for attempt in range(3):
             if attempt:
                 await asyncio.sleep(backoff_s(attempt, 0.05, math.inf, factor=4))
@@ -70,56 +69,22 @@ class FleetClient:
             try:
                 async with self._call_slots:
                     answer = await self._client.post(method, content=body, headers=_headers(signature, headers))
-            except httpx.ConnectError:
-                continue
             except httpx.RequestError:
-                if repeatable:
-                    continue
-                break
+                continue
             # Flower returns 500 when its database was locked for too long, and its own clients do not retry that.
-            if answer.status_code != 500 or not repeatable or attempt == 2:
+            if answer.status_code != 500 or attempt == 2:
                 return answer.status_code, answer.content
         return 503, b""
-
-    async def push(
-        self,
-        node_id: int,
-        head: fleet.Object,
-        pieces: AsyncIterable[bytes],
-        signature: link.Signature,
-        headers: Mapping[str, str],
-    ) -> tuple[int, bytes]:
-        """Stream an object to SuperLink as its chunks arrive.
-
-        Raises:
-            RefusedError: If ``pieces`` raises it.
-        """
-        start = fleet.push_head(node_id, head)
-
-        async def content() -> AsyncIterator[bytes]:
-            yield start
-            async for piece in pieces:
-                yield piece
-
-        size = {"content-length": str(len(start) + head.size_bytes)}
-        self.requests += 1
-        try:
-            answer = await self._objects.post(
-                "push-object", content=content(), headers=_headers(signature, headers) | size
-            )
-        except httpx.RequestError:
-            return 503, b""
-        return answer.status_code, answer.content
 
     @asynccontextmanager
     async def pull(
         self, method: str, body: bytes, signature: link.Signature, headers: Mapping[str, str]
     ) -> AsyncIterator[tuple[int, int, AsyncIterator[bytes]]]:
         """Yield the status, size in bytes and chunks of a large response; status 503 if SuperLink is unreachable."""
-        request = self._objects.build_request("POST", method, content=body, headers=_headers(signature, headers))
+        request = self._apps.build_request("POST", method, content=body, headers=_headers(signature, headers))
         self.requests += 1
         try:
-            answer = await self._objects.send(request, stream=True)
+            answer = await self._apps.send(request, stream=True)
         except httpx.RequestError:
             yield 503, 0, _nothing()
             return
@@ -127,21 +92,6 @@ class FleetClient:
             yield answer.status_code, int(answer.headers.get("content-length", 0)), answer.aiter_raw(PIECE_BYTES)
         finally:
             await answer.aclose()
-
-    async def has(
-        self, node_id: int, run_id: int, object_id: str, signature: link.Signature, headers: Mapping[str, str]
-    ) -> bool | None:
-        """Return whether SuperLink has, or no longer expects, an object; ``None`` if SuperLink is unreachable."""
-        body = fleet.pull_object(node_id, run_id, object_id)
-        async with self.pull("pull-object", body, signature, headers) as (status, size, pieces):
-            if status == 503:
-                return None
-            if status != 200 or size > fleet.NO_CONTENT_BYTES:  # the content itself is not needed
-                return True
-            try:
-                return not fleet.is_awaited(b"".join([piece async for piece in pieces]))
-            except httpx.RequestError:
-                return None
 
     async def is_healthy(self) -> bool:
         """Return whether SuperLink's health check succeeds."""
@@ -154,7 +104,7 @@ class FleetClient:
     async def close(self) -> None:
         """Close all connections."""
         await self._client.aclose()
-        await self._objects.aclose()
+        await self._apps.aclose()
 
 
 def check_signature(status: int, signature: link.Signature) -> None:

@@ -13,6 +13,8 @@ _RENAMED = {
     "notify": ("site_away_minutes", "site_offline_minutes"),
 }
 """By table, a key that releases up to 0.5.0 wrote or accepted, and its current name."""
+_REMOVED = {"gateway": ("route", "object_mib", "polls_per_s", "busy_polls_per_s")}
+"""By table, the keys of releases up to 0.5.0 that only concerned messages through SuperLink."""
 
 
 def upgraded(tables: Mapping[str, Any]) -> dict[str, Any]:
@@ -21,7 +23,14 @@ def upgraded(tables: Mapping[str, Any]) -> dict[str, Any]:
     Raises:
         ConfigError: If a table has a key under both names.
     """
-    return {name: _renamed(name, table) if name in _RENAMED else table for name, table in tables.items()}
+    kept = {name: _without_removed(name, table) for name, table in tables.items()}
+    return {name: _renamed(name, table) if name in _RENAMED else table for name, table in kept.items()}
+
+
+def _without_removed(name: str, table: Any) -> Any:
+    if name not in _REMOVED or not isinstance(table, Mapping):
+        return table
+    return {key: value for key, value in table.items() if key not in _REMOVED[name]}
 
 
 def _renamed(name: str, table: Any) -> Any:

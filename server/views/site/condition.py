@@ -229,6 +229,12 @@ def _unavailable(facts: Facts, now_s: float) -> SiteCondition | None:
         )
     if handshake.is_refused(facts.report.revision, facts.report.release):
         return _outdated(facts.report, "bad", since_s=site.seen_s or site.changed_s)
+    if facts.report.is_route_refused:
+        description = 'is refused: it sets route = "superlink", which the centre does not support'
+        advice = "at the site: remove the key route from site.toml (site.route in the Helm chart), and restart the site"
+        return SiteCondition(
+            "waiting", "bad", description, advice, since_s=site.seen_s or site.changed_s, label=NEEDS_UPGRADE
+        )
     if site.seen_s is None:
         description = "approved, but has not connected yet"
         if now_s - site.changed_s < FIRST_CONTACT_S:

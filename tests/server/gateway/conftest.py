@@ -6,20 +6,18 @@ from server.gateway import nodes
 from server.gateway.direct import router
 from tests.support.centre import centre
 from tests.support.gateway.direct import DirectCentre
-from tests.support.gateway.runs import Run
 
 
 @pytest.fixture(scope="module")
-def shared(tmp_path_factory):
-    """One centre for the tests of a module; each test has sites of its own."""
-    with centre(tmp_path_factory.mktemp("centre") / "home", sites=(), executor=True, lost_after_s=5.0) as it:
+def shared(tmp_path_factory, request):
+    """One centre for the tests of a module, whose recovery period is over; each test has sites of its own."""
+    starts_runs = getattr(request.module, "STARTS_RUNS", False)
+    home = tmp_path_factory.mktemp("centre") / "home"
+    with contextlib.ExitStack() as stack:
+        with pytest.MonkeyPatch.context() as starting:
+            starting.setattr(nodes, "RECOVERY_S", 0.0)
+            it = stack.enter_context(centre(home, sites=(), executor=starts_runs, lost_after_s=5.0))
         yield it
-
-
-@pytest.fixture(scope="module")
-def endless(shared, request):
-    """A run that sends to all online nodes. It is shared by the module's tests, because starting it takes seconds."""
-    return Run(shared, rounds=1_000_000, nodes=request.module.NODES, **{"size-mib": 6.0, "timeout-s": 600.0})
 
 
 @pytest.fixture
@@ -34,13 +32,6 @@ def running(shared):
         shared.registry.refused[name] = "the test is over"
         with contextlib.suppress(Exception):
             shared.control.unregister_node(shared.sites[name].node_id)
-
-
-@pytest.fixture
-def run(running, endless):
-    """The endless run, from its next round on."""
-    endless.only(running.sites[name].node_id for name in running.pair)
-    return endless
 
 
 @pytest.fixture(scope="module", name="centre")

@@ -2,7 +2,7 @@
 
 The same attacker code runs against both: ``bare`` connects to SuperLink's port with the centre's secret, and
 ``gateway`` connects to the gateway with the certificate of a compromised site. ``test_direct_attacks`` covers the
-direct route's frames, which need no SuperLink.
+frames of messages and replies, which need no SuperLink.
 """
 
 import contextlib
@@ -15,7 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 import grpc
 import httpx
 import pytest
-from flwr.proto import control_pb2, fab_pb2, fleet_pb2, message_pb2, run_pb2
+from flwr.proto import control_pb2, fab_pb2, fleet_pb2, run_pb2
 from flwr.server.superlink.linkstate.utils import NODE_UNAVAILABLE_ERROR_REASON
 
 from fl.link import link_pb2 as link
@@ -25,11 +25,12 @@ from server.flower.certificates import private_pem
 from tests.support.centre import Authority, channel, ec
 from tests.support.gateway.bare import BareStub, bare_player
 from tests.support.gateway.direct import ScriptedLink
-from tests.support.gateway.player import Refused, hello, make_reply, player, push_request
+from tests.support.gateway.player import Refused, hello, player
+from tests.support.gateway.runs import Run
 from tests.support.gateway.tls import context
 from tests.support.waiting import wait_until
 
-NODES = 2
+STARTS_RUNS = True
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(600), pytest.mark.guarantee]
 
 BOTH = pytest.mark.parametrize("door", ["bare", "gateway"])
@@ -60,7 +61,7 @@ def attackers(centre, door):
 def test_starting_a_run(running, door):
     body = control_pb2.ListNodesRequest().SerializeToString()
     if door == "bare":
-        stub = BareStub(running.superlink, running.superlink_ca, 0)
+        stub = BareStub(running.superlink, running.superlink_ca)
         assert stub.post("control/list-nodes", body).status == 200
         # Empty, so Flower finds nothing to start; but the request was not rejected.
         assert stub.post("control/start-run", b"").status not in (401, 403, 404)
@@ -91,7 +92,7 @@ def test_a_client_without_a_certificate_cannot_connect(running):
 @BOTH
 def test_asking_for_the_task_of_a_run(running, door):
     if door == "bare":  # no client certificate is needed; with process isolation, a shared secret protects it
-        stub = BareStub(running.superlink, running.superlink_ca, 0)
+        stub = BareStub(running.superlink, running.superlink_ca)
         assert stub.post("runtime/acquire-task", b"").status != 404
         stub.close()
         return
@@ -99,34 +100,6 @@ def test_asking_for_the_task_of_a_run(running, door):
         for method in ("acquire-task", "pull-task-input", "../runtime/acquire-task"):
             with pytest.raises(Refused, match="no site may call"):
                 attacker.call(method, b"")
-
-
-@BOTH
-def test_answering_as_another_node(running, run, door):
-    with attackers(running, door) as (attacker, victim):
-        own, theirs = attacker.wait_for_mail(), victim.wait_for_mail()
-        forged = make_reply(victim.receive(theirs))
-        forged.metadata.__dict__["_src_node_id"] = victim.node_id
-        with expect(door, "as its source, which is not site"):
-            session, wanted = attacker.announce(forged)
-            attacker.upload(forged, session, wanted)
-        attacker.answer(own)
-        if door == "gateway":
-            victim.answer(theirs)
-        (came,) = run.rounds()
-        # At SuperLink's own port the forged reply counts as the victim's.
-        assert sorted(came["answered"]) == sorted([attacker.node_id, victim.node_id])
-
-
-@BOTH
-def test_answering_a_message_that_another_node_got(running, run, door):
-    with attackers(running, door) as (attacker, victim):
-        attacker.wait_for_mail()
-        theirs = victim.wait_for_mail()
-        reply = make_reply(victim.receive(theirs))
-        request = push_request(attacker.node, reply, src_node_id=attacker.node_id)
-        with expect(door, "was not delivered to site"):
-            attacker.announce(request)
 
 
 @BOTH
@@ -141,57 +114,21 @@ def test_signing_with_captured_headers(running, door):
         assert (victim.node_id in online) is (door == "gateway")
 
 
-@BOTH
-def test_reading_the_objects_of_another_nodes_message(running, run, door):
-    with attackers(running, door) as (attacker, victim):
-        theirs = victim.wait_for_mail()
-        run_id, object_id = theirs[0].metadata.run_id, theirs[1].object_id
-        with expect(door, "belongs to no message of site"):
-            assert attacker.object(run_id, object_id)
-        assert victim.object(run_id, object_id)
+def test_a_site_can_neither_read_nor_write_messages_at_superlink(running):
+    with player(running, running.pair[0]) as attacker:
+        attacker.activate()
+        for method in ("push-messages", "push-object", "pull-object", "confirm-message-received"):
+            for call in (attacker.call, attacker.stream):
+                with pytest.raises(Refused, match="no site may call"):
+                    call(method, b"")
 
 
-@BOTH
-def test_removing_another_nodes_message_before_it_was_read(running, run, door):
-    with attackers(running, door) as (attacker, victim):
-        theirs = victim.wait_for_mail()
-        run_id, message_id = theirs[0].metadata.run_id, theirs[0].metadata.message_id
-        assert victim.object(run_id, message_id)  # it is uploaded last: removed earlier, it would end the run, too
-        request = message_pb2.ConfirmMessageReceivedRequest(
-            node=attacker.node, run_id=run_id, message_object_id=message_id
-        )
-        with expect(door, "was not delivered to site"):
-            attacker.call("confirm-message-received", request)
-        assert bool(victim.object(run_id, message_id)) is (door == "gateway")
-
-
-@BOTH
-def test_replaying_a_complete_reply(running, run, door):
-    with attackers(running, door) as (attacker, _):
-        mail = attacker.wait_for_mail()
-        reply = attacker.answer(mail)
-        with expect(door, "or is already answered"):
-            attacker.announce(reply)
-        with expect(door, "or is already answered"):  # and another one to the same message
-            attacker.announce(make_reply(attacker_message(attacker, mail, reply)))
-
-
-def attacker_message(attacker, mail, reply):
-    from flwr.app import ConfigRecord, RecordDict
-    from flwr.common.serde import message_from_proto
-    from flwr.proto import recorddict_pb2
-
-    head = message_pb2.Message(metadata=mail[0].metadata, content=recorddict_pb2.RecordDict())
-    message = message_from_proto(head)
-    message.content = RecordDict({"other": ConfigRecord({"a": 1})})
-    return message
-
-
-def test_a_cached_run_and_app_need_a_direct_message_and_a_valid_signature(running, run):
+def test_a_cached_run_and_app_need_a_message_and_a_valid_signature(running):
+    run = Run(running, rounds=1, nodes=2, **{"size-mib": 0.01, "timeout-s": 600.0})
     first, second = (running.sites[name] for name in running.pair)
     with contextlib.ExitStack() as stack:
         links = [stack.enter_context(ScriptedLink(running.address, site)) for site in (first, second)]
-        one, two = (stack.enter_context(player(running, name, protocol=3)) for name in running.pair)
+        one, two = (stack.enter_context(player(running, name)) for name in running.pair)
         one.activate(), two.activate()
         for each in links:
             while not isinstance(each.next(), link.Envelope):
@@ -210,7 +147,7 @@ def test_a_cached_run_and_app_need_a_direct_message_and_a_valid_signature(runnin
         running.add_site("without-a-message")
         with player(running, "without-a-message") as stranger, pytest.raises(Refused, match="no message of run"):
             stranger.fab(run.run_id)
-        for each in (one, two):  # fails the messages, so that the run continues with the next test's nodes
+        for each in (one, two):  # fails the messages
             each.call("deactivate-node", fleet_pb2.DeactivateNodeRequest(node_id=each.node_id))
         running.control.unregister_node(stranger.node_id)
         assert list(run.rounds()[0]["failed"].values()) == [NODE_UNAVAILABLE_ERROR_REASON]
@@ -263,33 +200,8 @@ def test_a_body_that_is_too_large_is_refused(running):
         with pytest.raises(Refused, match="at most 1024 are accepted"):
             attacker.call("get-run", b"\0" * 2000)
         with pytest.raises(grpc.RpcError) as caught:
-            attacker.call("push-messages", b"\0" * (10 * 2**20))
+            attacker.call("get-run", b"\0" * (10 * 2**20))
         assert caught.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
-
-
-def test_an_object_of_another_size_than_declared_is_refused(running, run):
-    with attackers(running, "gateway") as (attacker, _):
-        mail = attacker.wait_for_mail()
-        reply = make_reply(attacker.receive(mail))
-        session, wanted = attacker.announce(reply)
-        run_id = mail[0].metadata.run_id
-        with pytest.raises(Refused, match="ended 5 bytes early"):
-            attacker.push(run_id, session, wanted[0], b"12345", size=10)
-        with pytest.raises(Refused, match="exceeds its declared size of 3 bytes"):
-            attacker.push(run_id, session, wanted[0], b"12345", size=3)
-        with pytest.raises(Refused, match="the limit is 1024 MiB"):
-            attacker.push(run_id, session, wanted[0], b"1", size=2**40)
-        with pytest.raises(Refused, match="no reply of site"):
-            attacker.push(run_id, session, "ab" * 32, b"12345")
-        attacker.upload(reply, session, wanted)
-
-
-def test_an_object_that_does_not_match_its_id_is_not_stored(running, run):
-    with attackers(running, "gateway") as (attacker, _):
-        mail = attacker.wait_for_mail()
-        reply = make_reply(attacker.receive(mail))
-        session, wanted = attacker.announce(reply)
-        assert not attacker.push(mail[0].metadata.run_id, session, wanted[0], b"poison")
 
 
 FLOOD = 400

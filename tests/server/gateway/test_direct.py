@@ -1,4 +1,4 @@
-"""The direct route through a real gateway, between scripted ServerApps and links."""
+"""Messages and replies through a real gateway, between scripted ServerApps and links."""
 
 import asyncio
 import json
@@ -12,9 +12,9 @@ import pytest
 from fl.flower.wire import fleet, messages
 from fl.link import link_pb2 as link
 from fl.system.portable import socket_name
-from server.gateway import leases, nodes
+from server.gateway import leases
 from server.gateway.direct import router
-from tests.support.gateway.direct import DirectCentre, delivered, digest_of, id_of, reply_to, settled
+from tests.support.gateway.direct import WAIT_S, DirectCentre, delivered, digest_of, id_of, reply_to, settled
 from tests.support.waiting import wait_until
 
 RETRY, RECEIVED, CANCELLED = link.Settlement.RETRY, link.Settlement.RECEIVED, link.Settlement.CANCELLED
@@ -108,7 +108,7 @@ def test_a_new_stream_gets_the_messages_that_the_site_does_not_hold_and_cancels_
     message = delivered(app, site)
     site.open(held=[id_of(message), "0" * 64])
     assert site.next() == link.Settlement(message_id="0" * 64, outcome=CANCELLED, is_interrupted=True)
-    for _ in range(nodes.MAX_DELIVERIES - 1):
+    for _ in range(router.MAX_DELIVERIES - 1):
         site.open()
         assert site.next() == message
     site.open()
@@ -157,19 +157,18 @@ def test_messages_beyond_the_memory_limit_of_a_run_fail(app, site, monkeypatch):
     assert (failure.message_id, failure.code) == (id_of(message), messages.UNAVAILABLE)
 
 
-def test_a_message_waits_for_the_hello_of_its_node_and_is_returned_if_that_selects_superlink(centre, app):
-    new, old = centre.add_site(), centre.add_site()
-    for_new, for_old = app.submit(new), app.submit(old)
-    assert centre.link(new).next() == for_new
+def test_a_message_waits_for_the_hello_of_its_node(centre, app):
+    new = centre.add_site()
+    message = app.submit(new)
+    assert centre.link(new).next() == message
     assert app.frame().nodes_changed
-    assert centre.link(old, protocol=2).protocol == 2
-    assert app.outcome() == link.Undeliverable(message_id=id_of(for_old), use_superlink=True)
     with socket.socket(socket.AF_UNIX) as query, socket_name(centre.socket) as name:
         query.connect(name)
         query.sendall(b'{"files": true}\n')
         with query.makefile() as lines:
-            routes = json.loads(lines.readline())["files"]["direct"]
-    assert (routes[str(new.node_id)], routes[str(old.node_id)]) == (True, False)
+            files = json.loads(lines.readline())["files"]
+    assert new.node_id in files.pop("usable")
+    assert files == {"directory": str(app.directory.parent.resolve()), "most_bytes": 2**20}
 
 
 def test_quarantine_fails_and_withdraws_the_messages_of_a_site_but_keeps_its_stream(centre, app, site):
@@ -201,33 +200,42 @@ def test_revocation_ends_an_open_stream(centre, app, site, noticed_by):
     assert app.outcome().code == messages.NODE_UNAVAILABLE
 
 
+def test_a_site_that_is_revoked_while_it_uploads_is_stopped_there(centre, app, site):
+    content = bytes(100_000)
+    ask = link.FileAsk(message_id=id_of(delivered(app, site)), digest=digest_of(content), size_bytes=len(content))
+
+    def pieces():
+        yield link.FilePiece(ask=ask, data=content[:1000])
+        wait_until(lambda: list(app.directory.glob("*.part")))
+        centre.registry.refused[site.site.site] = "revoked in the middle"
+        centre.gateway.changed()
+        assert site.next() == grpc.StatusCode.PERMISSION_DENIED
+        yield link.FilePiece(data=content[1000:])
+
+    with pytest.raises(grpc.RpcError) as caught:
+        site.stub.PutFile(pieces(), timeout=WAIT_S)
+    assert (caught.value.code(), caught.value.details()) == (grpc.StatusCode.PERMISSION_DENIED, "revoked in the middle")
+
+
 def test_a_stream_ends_when_its_site_gets_another_node(centre, site):
     site.site.node_id += 1_000_000
     site.send(inline_bytes=1)
     assert site.next() == grpc.StatusCode.OK
 
 
-def test_frames_are_counted_for_their_run_and_in_the_readiness_statistics(tmp_path):
+def test_frames_and_files_are_counted_for_their_run_and_in_the_readiness_statistics(tmp_path):
     with DirectCentre(tmp_path) as centre:
         site, app, running = centre.link(), centre.serverapp(), centre.gateway
-        message = delivered(app, site)
-        site.send(reply_to(message))
+        message = delivered(app, site, model=MODEL)
+        site.download(message, digest_of(MODEL))
+        site.upload(message, UPDATE)
+        site.send(reply_to(message, update=UPDATE))
         app.outcome()
         status = asyncio.run_coroutine_threadsafe(running.gateway.status(), running._loop).result()
     assert [status[f"direct_{name}"] for name in ("sites", "runs", "messages", "replies")] == [1, 1, 1, 1]
-    up, down = link.SiteFrame(reply=reply_to(message)), link.CentreFrame(message=message)
-    assert centre.registry.counts[site.site.site, app.run_id] == (up.ByteSize(), down.ByteSize(), 0)
-
-
-def test_a_centre_that_is_set_to_the_superlink_route_offers_no_other(tmp_path):
-    with DirectCentre(tmp_path, route="superlink") as centre:
-        site, app = centre.link(), centre.serverapp()
-        assert site.protocol == 2
-        with pytest.raises(grpc.RpcError) as raised:
-            site.open()
-        assert raised.value.code() == grpc.StatusCode.FAILED_PRECONDITION
-        app.submit(centre.add_site())
-        assert app.outcome().use_superlink
+    up, down = link.SiteFrame(reply=reply_to(message, update=UPDATE)), link.CentreFrame(message=message)
+    expected = up.ByteSize() + len(UPDATE), down.ByteSize() + len(MODEL), 0
+    assert centre.registry.counts[site.site.site, app.run_id] == expected
 
 
 def test_messages_fail_when_their_site_is_lost_but_not_while_its_stream_is_open(tmp_path):

@@ -1,4 +1,4 @@
-"""What a misbehaving site or ServerApp sends on the direct route, and how a real gateway answers."""
+"""What a misbehaving site or ServerApp sends, and how a real gateway answers."""
 
 import datetime
 import struct

@@ -30,9 +30,9 @@ def centre(tmp_path, monkeypatch):
 class Link(contextlib.ExitStack):
     """A link process. Like those of all releases, it opens a new connection for each ``Hello``."""
 
-    def __init__(self, centre, site, instance, protocol=3):
+    def __init__(self, centre, site, instance):
         super().__init__()
-        self.centre, self.site, self.instance, self.protocol = centre, site, instance, protocol
+        self.centre, self.site, self.instance = centre, site, instance
         centre.enter_context(self)
 
     def hello(self, metadata=None):
@@ -40,7 +40,7 @@ class Link(contextlib.ExitStack):
         files = self.site.authorities_file, self.site.key_file, self.site.chain_file
         self.connection = self.enter_context(channel(self.centre.gateway.address, *files))
         self.stub = link_pb2_grpc.LinkStub(self.connection)
-        request = hello(self.protocol, instance=self.instance)
+        request = hello(instance=self.instance)
         try:
             self.stub.Hello(request, timeout=WAIT_S, metadata=metadata)
         except grpc.RpcError as err:
@@ -58,16 +58,15 @@ def stored(centre):
     return report.from_json(centre.registry.reports[-1][1])
 
 
-def pair(centre, protocol=3):
+def pair(centre):
     site = centre.add_site()
-    first, second = Link(centre, site, "first", protocol), Link(centre, site, "second", protocol)
+    first, second = Link(centre, site, "first"), Link(centre, site, "second")
     assert (first.hello(), first.report()) == (None, "")
     return first, second
 
 
-@pytest.mark.parametrize("protocol", [1, 2, 3])
-def test_a_lasting_second_link_is_refused_and_reported_until_it_stops(centre, monkeypatch, caplog, protocol):
-    original, copy = pair(centre, protocol)
+def test_a_lasting_second_link_is_refused_and_reported_until_it_stops(centre, monkeypatch, caplog):
+    original, copy = pair(centre)
     assert (copy.hello(), original.report(), stored(centre).duplicate) == (RETRY, "", None)
     monkeypatch.setattr(_duplicates, "CONFIRM_S", 0.0)
     assert copy.hello() == REFUSED

@@ -18,8 +18,8 @@ from fl.link import link_pb2 as link
 from server.gateway.counters import Counters
 from server.gateway.files import RETENTION_S, Files
 from server.gateway.nodes import Node
-from server.gateway.superlink.ledger import Delivery
 from server.settings.gateway import GatewayConfig
+from tests.support.gateway.queued import queue_message
 
 CONTENT = b"an update" * 1000
 DIGEST = hashlib.sha256(CONTENT).hexdigest()
@@ -33,11 +33,8 @@ def files(tmp_path):
 
 def node(site="berlin", digest=""):
     """A site with one message, which names a file or none."""
-    from flwr.proto import message_pb2
-
-    head = message_pb2.Message(metadata=message_pb2.Metadata(group_id=with_file("3", digest)))
     made = Node(site, 4, b"")
-    made.deliveries[MESSAGE] = Delivery(MESSAGE, 4, 7, 1e12, head.SerializeToString(), None)
+    queue_message(made, MESSAGE, 7, with_file("3", digest))
     return made
 
 
@@ -160,7 +157,7 @@ def test_the_files_of_a_run_are_deleted_an_hour_after_its_serverapp_disconnects(
     assert [path.parent.name for path in left(files)] == ["7"]
 
 
-def test_a_site_has_one_file_for_a_message_and_none_for_that_of_another_site(files):
+def test_a_site_has_two_files_for_a_message_and_none_for_that_of_another_site(files):
     berlin = node()
     for other in (b"a", b"b"):
         upload(files, berlin, ask(digest=hashlib.sha256(other).hexdigest(), size_bytes=1), other)
@@ -168,4 +165,4 @@ def test_a_site_has_one_file_for_a_message_and_none_for_that_of_another_site(fil
     upload(files, berlin, ask())
     with pytest.raises(RefusedError, match="not delivered to site paris"):
         upload(files, Node("paris", 5, b""), ask(digest="1" * 64))
-    assert [path.name for path in left(files)] == [f"{MESSAGE}.{DIGEST}"]
+    assert {path.name for path in left(files)} == {f"{MESSAGE}.{'0' * 64}.part", f"{MESSAGE}.{DIGEST}"}

@@ -4,19 +4,22 @@ import contextlib
 
 import grpc
 import pytest
+from sqlalchemy import select
 
 from fl.flower.gateway_client import GatewayClient
 from fl.flower.wire import messages
 from fl.link import link_pb2 as link
 from fl.link import link_pb2_grpc
-from fl.link.report import SiteReport
+from fl.link.report import SiteReport, from_json
 from fl.protocol.handshake import REVISION
+from server.store.tables import Site
+from tests.support import members
 from tests.support.centre import channel
 from tests.support.gateway.direct import id_of
 from tests.support.gateway.player import Refused, hello, player
+from tests.support.gateway.tls import stub_of
 from tests.support.waiting import wait_until
 
-NODES = 1
 OUTDATED = {"revision": 0, "version": "0.5.0"}
 
 
@@ -34,7 +37,8 @@ def test_a_current_site_learns_the_revision_and_gets_no_notice(centre, site):
 def test_an_outdated_site_stays_connected_without_requests_until_it_is_upgraded(centre, app):
     keys = centre.add_site()
     queued = app.submit(keys)
-    old = centre.link(keys, opens=False, **OUTDATED)
+    old = centre.link(keys, opens=False, protocol=4, **OUTDATED)
+    assert old.hello.protocol >= 3  # otherwise it would not open its stream
     assert old.hello.message.startswith("this site needs an upgrade: fedfleet 0.5.0 gets no requests;")
     assert old.stub.Report(link.SiteReport(json=SiteReport().to_json())).message == old.hello.message
     assert error_of(old.open) == (grpc.StatusCode.UNIMPLEMENTED, old.hello.message)
@@ -66,7 +70,7 @@ def test_a_site_that_is_too_old_is_refused_and_cannot_skip_the_handshake(centre,
         stub = link_pb2_grpc.LinkStub(connection)
         if was_current:
             stub.Hello(hello())
-        code, text = error_of(stub.Hello, hello(revision=0, version=version))
+        code, text = error_of(stub.Hello, hello(protocol=2, revision=0, version=version))
         assert code is grpc.StatusCode.PERMISSION_DENIED
         assert "is too old to connect; install the centre's release" in text
         assert (1, version) in centre.registry.handshakes.values()
@@ -78,13 +82,33 @@ def test_a_site_that_is_too_old_is_refused_and_cannot_skip_the_handshake(centre,
             assert error_of(call) == (grpc.StatusCode.UNAVAILABLE, "the connection has had no handshake")
 
 
-def test_an_outdated_node_is_offline_at_superlink_also_with_a_lease_from_before_a_restart(running, run):
+def test_a_site_that_selects_the_superlink_route_is_refused_until_it_removes_the_key(tmp_path):
+    registrar = members.make_centre(tmp_path / "home")
+    registrar.refresh()
+    joined = members.join(registrar, "berlin")
+
+    def stored():
+        with registrar.registry.store.read() as session:
+            return from_json(session.scalars(select(Site.report)).one())
+
+    with contextlib.closing(registrar), members.running_gateway(registrar) as port, stub_of(joined, port) as stub:
+        stub.Hello(hello(protocol=4, **OUTDATED))
+        code, text = error_of(stub.Hello, hello(protocol=2, **OUTDATED))
+        assert code is grpc.StatusCode.PERMISSION_DENIED
+        assert "remove the key route from site.toml (site.route in the Helm chart)" in text
+        assert (stored().is_route_refused, stored().release) == (True, "0.5.0")
+        assert error_of(stub.Trust, link.TrustRequest())[1] == "the connection has had no handshake"
+
+        stub.Hello(hello(protocol=4, **OUTDATED))
+        assert not stored().is_route_refused
+
+
+def test_an_outdated_node_is_offline_at_superlink_also_with_a_lease_from_before_a_restart(running):
     def is_online():
         return any(node.node_id == site.node_id and node.status == "online" for node in running.control.nodes())
 
     with player(running, running.pair[0]) as site:
         site.activate()
-        mail = site.wait_for_mail()
         site.greeting = hello(**OUTDATED)
         running.gateway.stop()
         running.gateway.start()
@@ -96,9 +120,9 @@ def test_an_outdated_node_is_offline_at_superlink_also_with_a_lease_from_before_
         wait_until(is_back)
         wait_until(lambda: not is_online(), 20)  # the lease alone would last for a minute
         assert site.activate() == site.node_id
-        assert site.pull(hold_s=1.0) is None
+        assert site.pull(hold_s=0.0) == []
         with pytest.raises(Refused, match="another revision"):
-            site.receive(mail)
+            site.fab(run_id=1)
         assert not is_online()
 
         site.greeting = hello()

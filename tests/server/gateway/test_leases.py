@@ -4,25 +4,21 @@ import types
 
 import pytest
 
-from fl.link.envelope import SUPERLINK_PROTOCOL
 from fl.protocol.handshake import REVISION
 from server.gateway.leases import Leases
 from server.gateway.nodes import Nodes
-from server.gateway.superlink.ledger import Ledger
 from server.settings.gateway import GatewayConfig
 
 
 @pytest.fixture
-def nodes(tmp_path):
-    ledger = Ledger(tmp_path / "ledger.db")
-    yield Nodes(ledger)
-    ledger.close()
+def nodes():
+    return Nodes()
 
 
 def add(nodes, number=1, state="active"):
     who = types.SimpleNamespace(site=f"site-{number}", node_id=number, node_public_key=b"k", state=state)
     node = nodes.of(who, b"")
-    node.greet(SUPERLINK_PROTOCOL, REVISION, "")
+    node.greet(REVISION, "")
     node.contact_at = node.signed_at = time.monotonic()
     return node
 

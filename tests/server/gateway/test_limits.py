@@ -52,7 +52,7 @@ def test_concurrent_calls_of_a_site_are_limited():
         ({"listen": ()}, "gateway.listen is empty"),
         ({"listen": ("gateway",)}, "address 'gateway' must be host:port"),
         ({"health": "8080"}, "address '8080' must be host:port"),
-        ({"polls_per_s": 0.0}, "gateway.polls_per_s is 0.0, must be above 0"),
+        ({"calls_per_s": 0.0}, "gateway.calls_per_s is 0.0, must be above 0"),
     ],
 )
 def test_an_invalid_limit_is_refused_with_its_key(keys, complaint):

@@ -19,7 +19,7 @@ class Gateway:
     def __init__(self, path):
         self.path, self.announced, self.changes = path, [], []
         router = SimpleNamespace(announce_run=self.announced.append)
-        self.notices = Notices(list, lambda: self.changes.append(1), router=router)
+        self.notices = Notices(lambda: self.changes.append(1), dict, router)
         ready = threading.Event()
 
         async def serve():

@@ -1,11 +1,10 @@
-"""The cache of objects that several sites download."""
+"""The cache of the runs and apps that several sites download."""
 
 import asyncio
 import contextlib
 
 import pytest
 
-from fl.flower.wire.fleet import NO_CONTENT_BYTES
 from server.gateway.superlink import downloads
 from server.gateway.superlink.downloads import MAX_OBJECT_BYTES, Fetched, ObjectCache
 from server.settings.gateway import MIB
@@ -55,12 +54,6 @@ def test_an_error_status_affects_only_the_site_that_fetched():
     found, requests = asked_by(3, Fetched(401, b"your clock"), WHOLE)
     assert found == [Fetched(401, b"your clock"), WHOLE, WHOLE]
     assert requests == 2
-
-
-def test_a_not_yet_available_response_is_shared_but_not_cached():
-    early, kept = Fetched(200, bytes(NO_CONTENT_BYTES)), ObjectCache()
-    assert asked_by(3, early, kept=kept) == ([early] * 3, 1)
-    assert asked_by(1, WHOLE, kept=kept) == ([WHOLE], 1)
 
 
 def test_an_oversized_object_is_streamed_to_each_site():

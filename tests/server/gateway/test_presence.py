@@ -21,15 +21,15 @@ def wait_for_ticks(centre, monkeypatch):
     wait_until(lambda: len(ticks) > 3)
 
 
-@pytest.mark.parametrize("protocol", [3, 2], ids=["with an open stream", "without a call"])
-def test_a_site_is_offline_from_the_end_of_its_connection_until_its_next_call(centre, monkeypatch, protocol):
+@pytest.mark.parametrize("opens", [True, False], ids=["with an open stream", "without a call"])
+def test_a_site_is_offline_from_the_end_of_its_connection_until_its_next_call(centre, monkeypatch, opens):
     monkeypatch.setattr(presence, "GRACE_S", 0.0)
     site = centre.add_site()
-    with centre.link(site, protocol=protocol):
+    with centre.link(site, opens=opens):
         wait_for_ticks(centre, monkeypatch)
         assert centre.registry.offline == set()
     wait_until(lambda: centre.registry.offline == {site.site})
-    centre.link(site, protocol=protocol).stub.Trust(link.TrustRequest())
+    centre.link(site, opens=opens).stub.Trust(link.TrustRequest())
     wait_until(lambda: not centre.registry.offline)
 
 

@@ -57,8 +57,8 @@ def test_probes_report_liveness_and_superlink_readiness(home, group):
     assert health(home, "/metrics").status_code == 404
 
 
-def test_its_socket_and_ledger_are_for_its_owner_only(home, group):
-    for path in (home.socket, home.gateway / "ledger.db", home.gateway / "gateway.log"):
+def test_its_socket_and_log_are_for_its_owner_only(home, group):
+    for path in (home.socket, home.gateway / "gateway.log"):
         assert stat.S_IMODE(path.stat().st_mode) == 0o600
 
 

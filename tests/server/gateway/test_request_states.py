@@ -8,7 +8,6 @@ from fl.link import link_pb2 as link
 from server import _activity
 from server.gateway import _progress, _request_states, presence
 from server.gateway.direct import _turns, router
-from server.gateway.superlink.ledger import Delivery
 from tests.support.gateway.direct import delivered, id_of, reply_to
 from tests.support.waiting import wait_until
 
@@ -128,20 +127,6 @@ def test_training_does_not_wait_for_the_next_stage_of_a_run_that_has_stopped(cen
     app.outcome()
     app.close()
     assert site.next() == training
-
-
-def test_on_the_superlink_route_the_state_of_the_queue_is_given_for_the_node(centre, app, other):
-    site = centre.link(protocol=2)
-    message = app.submit(site)
-    assert app.outcome() == link.Undeliverable(message_id=id_of(message), use_superlink=True)
-    node = centre.gateway.gateway.nodes.by_id(site.node_id)
-    node.deliveries = {id_of(message): Delivery(id_of(message), site.node_id, app.run_id, 2e9, message.head, None)}
-    site.report(message, "working")
-    app.await_state(message, "working")
-    app.await_state(f"node:{site.node_id}", "behind")
-    other.await_state(f"node:{site.node_id}", "queued")
-    node.deliveries = {}
-    other.await_state(f"node:{site.node_id}", "silent")
 
 
 def test_a_site_cannot_stop_its_clock_with_work_for_a_run_that_does_not_continue(centre, app, other, site):

@@ -1,6 +1,5 @@
 """While the store is unavailable, the gateway makes sites retry instead of rejecting them, and logs that once."""
 
-import contextlib
 import dataclasses
 import logging
 import time
@@ -10,34 +9,21 @@ import grpc
 import httpx
 import pytest
 
-from fl.link import link_pb2, link_pb2_grpc
-from fl.link.identity import GATEWAY_NAME
-from fl.protocol.handshake import REVISION
 from fl.system import ports
-from server.flower.certificates import private_pem
 from server.gateway import process, store_access
 from server.store import postgres as driver
 from server.store.backends import VARIABLE
 from tests.support import members
+from tests.support.gateway import player
+from tests.support.gateway.tls import stub_of
 from tests.support.postgres import PostgresServer, programs
 from tests.support.waiting import wait_until
-
-
-@contextlib.contextmanager
-def stub_of(joined, port):
-    certificates = joined.reply.certificates
-    credentials = grpc.ssl_channel_credentials(
-        certificates.authorities, private_pem(joined.keys.transport), certificates.transport_chain
-    )
-    options = [("grpc.ssl_target_name_override", GATEWAY_NAME), ("grpc.use_local_subchannel_pool", 1)]
-    with grpc.secure_channel(f"127.0.0.1:{port}", credentials, options) as channel:
-        yield link_pb2_grpc.LinkStub(channel)
 
 
 def hello(joined, port):
     """The first call of a site's link."""
     with stub_of(joined, port) as stub:
-        return stub.Hello(link_pb2.HelloRequest(clock_s=time.time(), revision=REVISION), timeout=60)
+        return stub.Hello(player.hello(), timeout=60)
 
 
 def code_of(joined, port):

@@ -12,6 +12,10 @@ from server.settings.control_plane import ControlPlaneConfig
 EARLIER = """addresses = ["127.0.0.1:8443"]
 [gateway]
 calls_at_once = 7
+route = "superlink"
+object_mib = 64
+polls_per_s = 1.0
+busy_polls_per_s = 2.0
 [[notify]]
 site_away_minutes = 3
 webhook = { url = "https://127.0.0.1/hook", secret_file = "secret" }
@@ -20,7 +24,7 @@ runs_at_once = 2
 """
 
 
-def test_the_earlier_keys_keep_their_values(tmp_path):
+def test_the_earlier_keys_keep_their_values_or_are_dropped(tmp_path):
     home = Home(tmp_path)
     home.config_file.write_text(EARLIER)
     config = ControlPlaneConfig.of(home.config())

@@ -85,6 +85,13 @@ def cases(now_s):
         "no-space": Case("waiting", "bad", "for disk space", "site.fails", {"waits_for": "disk space: "}, recently),
         "outdated": Case("waiting", "warn", "needs an upgrade: fedfleet 0.5.0 gets no requests", "", release("0.5.0")),
         "too-old": Case("waiting", "bad", "upgrade: fedfleet 0.4.0 is refused", "site.fails", release("0.4.0")),
+        "other-route": Case(
+            "waiting",
+            "bad",
+            'is refused: it sets route = "superlink"',
+            "site.fails",
+            release("0.5.0") | {"facts": {"fedfleet": "0.5.0", "is_route_refused": True}},
+        ),
         "cloned": Case("failing", "bad", "on two machines", "site.fails", {"duplicate": ("10.0.0.7", now_s - 900)}),
         "killed": Case("away", "bad", "offline since", "site.away", row={"disconnected_s": now_s}),
         "approved": Case("away", "idle", "has not connected yet", row={"seen_s": None, "changed_s": now_s}),

@@ -4,7 +4,6 @@ import contextlib
 import ssl
 
 import httpx
-from flwr.proto import message_pb2, node_pb2
 
 from fl.flower.wire import access
 from fl.link import link_pb2 as link
@@ -15,12 +14,11 @@ from tests.support.gateway.player import Player, beating
 class BareStub:
     """A ``LinkStub`` that calls SuperLink over HTTPS with the centre's secret, as a gateway without checks would."""
 
-    def __init__(self, address, ca, node_id):
+    def __init__(self, address, ca):
         verify = ssl.create_default_context(cafile=str(ca))
         self._client = httpx.Client(
             base_url=f"https://{address}/v1/", headers=access.headers(ca), verify=verify, timeout=60, trust_env=False
         )
-        self._node = node_pb2.Node(node_id=node_id)
 
     def post(self, path, body, signature=None):
         headers = fleet_client._headers(signature or link.Signature(), {})
@@ -30,22 +28,6 @@ class BareStub:
     def Call(self, call, timeout=None):
         return self.post(f"fleet/{call.method}", call.body, call.signature)
 
-    def Pull(self, call, timeout=None):
-        answer = self.Call(call)
-        yield link.AnswerPiece(head=link.AnswerHead(status=answer.status), data=answer.body)
-
-    def Push(self, pieces, timeout=None):
-        pieces = list(pieces)
-        head = pieces[0].head
-        request = message_pb2.PushObjectRequest(
-            node=self._node,
-            run_id=head.run_id,
-            session_id=head.session_id,
-            object_id=head.object_id,
-            object_content=b"".join(piece.data for piece in pieces),
-        )
-        return self.post("fleet/push-object", request.SerializeToString(), head.signature)
-
     def close(self):
         self._client.close()
 
@@ -54,7 +36,7 @@ class BareStub:
 def bare_player(centre, name):
     """A site's node that connects directly to SuperLink."""
     site = centre.sites[name]
-    stub = BareStub(centre.superlink, centre.superlink_ca, site.node_id)
+    stub = BareStub(centre.superlink, centre.superlink_ca)
     with beating(Player(site, None, stub)) as made:
         yield made
     stub.close()

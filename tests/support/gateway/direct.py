@@ -1,4 +1,4 @@
-"""The real gateway without a SuperLink, and scripted peers for both ends of the direct route."""
+"""The real gateway without a SuperLink, and scripted peers for both of its ends."""
 
 import contextlib
 import hashlib
@@ -18,6 +18,7 @@ from fl.flower.wire import access
 from fl.flower.wire.messages import with_file
 from fl.link import link_pb2 as link
 from fl.link import link_pb2_grpc
+from fl.link.envelope import DIRECT_PROTOCOL
 from fl.protocol.handshake import REVISION
 from fl.system import ports
 from fl.system.portable import socket_name
@@ -127,8 +128,8 @@ class ScriptedServerApp(contextlib.ExitStack):
         return frame
 
     def await_state(self, message, state):
-        """Wait until a message, or a key of ``GatewayFrame.states``, has a state."""
-        while self.states.get(message if isinstance(message, str) else id_of(message)) != state:
+        """Wait until a message has a state."""
+        while self.states.get(id_of(message)) != state:
             frame = self._read_frame()
             self._outcomes += [*frame.replies, *frame.undeliverable]
 
@@ -161,17 +162,18 @@ def reply_to(message, content=b"a reply", *, update=None, head=None, **fields):
 
 
 class ScriptedLink(contextlib.ExitStack):
-    """A link's connection. It says Hello and, with protocol 3, opens the stream."""
+    """A link's connection. It says Hello and opens the stream."""
 
-    def __init__(self, address, site, *, protocol=3, opens=True, revision=REVISION, version="", **options):
+    def __init__(
+        self, address, site, *, protocol=DIRECT_PROTOCOL, opens=True, revision=REVISION, version="", **options
+    ):
         super().__init__()
         self.site, self.node_id = site, site.node_id
         connection = self.enter_context(channel(address, site.authorities_file, site.key_file, site.chain_file))
         self.stub = link_pb2_grpc.LinkStub(connection)
         hello = link.HelloRequest(protocol=protocol, clock_s=time.time(), revision=revision, version=version)
         self.hello = self.stub.Hello(hello, timeout=WAIT_S)
-        self.protocol = self.hello.protocol
-        if opens and self.protocol >= 3:
+        if opens:
             self.open(**options)
 
     def open(self, held=(), *, signature=None, inline_bytes=0, first=None):

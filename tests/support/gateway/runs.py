@@ -22,7 +22,7 @@ class Run:
 
     def __init__(self, centre, **config):
         self.out = centre.home / f"rounds-{time.monotonic_ns()}.jsonl"
-        self._read, self.nodes = 0, None
+        self._read = 0
         self.run_id = submit(centre, {"out": str(self.out), **config})
 
     def rounds(self, count=1, timeout_s=180):
@@ -32,10 +32,5 @@ class Run:
         self._read += count
         return [json.loads(line) for line in lines]
 
-    def only(self, nodes):
-        """Consider only the rounds of these nodes, which no earlier test used."""
-        self._read, self.nodes = 0, set(nodes)
-
     def _lines(self):
-        lines = self.out.read_text().split("\n")[:-1] if self.out.exists() else []
-        return [line for line in lines if self.nodes is None or self.nodes & set(json.loads(line)["nodes"])]
+        return self.out.read_text().split("\n")[:-1] if self.out.exists() else []

@@ -59,7 +59,7 @@ PROGRAMS = {
     r"edge\.runner(\.pod_agent| .*--preload torch)": f"{_RUNNER} edge.runner.pods.agent {_TORCH}",
     r"edge\.runner": _RUNNER,
     r"server\.control_plane": _CONTROL_PLANE,
-    r"server\.flower\.superlink\.requeue": f"fl.flower.wire.superlink {_SUPERLINK} {_UVICORN}",
+    r"server\.flower\.task_leases": f"fl.flower.wire.superlink {_SUPERLINK} {_UVICORN}",
     r"flower-supernode|flwr-clientapp": f"flwr.supernode.cli flwr.supercore.routers.runtime {_UVICORN}",
     r"flower-superexec|fl\.flower\.wire\.executor": "flwr.supercore.cli httpcore",
     r"flwr ": "flwr.cli.app",
@@ -342,7 +342,7 @@ def _serve() -> None:
     python, *argv = request["argv"]
     _reset_interpreter(request["argv"])
     count_seeds()
-    if "server.flower.superlink.requeue" in argv:  # it executes SuperLink, whose modules are loaded
+    if "server.flower.task_leases" in argv:  # it executes SuperLink, whose modules are loaded
         os.execv = run_in_place  # type: ignore[assignment]
     fork_server._run([python, *argv] if argv[0] == "-P" else [python, "-P", *argv])
 

@@ -1,1 +1,0 @@
-"""The centre's maintenance of the SuperLink route."""
