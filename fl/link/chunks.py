@@ -15,10 +15,9 @@ from fl.link import flow_control, link_pb2_grpc
 from fl.link.framing import DataPiece as DataPiece
 from fl.link.framing import Piece as Piece
 from fl.link.framing import field_header
-from fl.link.link_pb2 import FileAsk, FilePiece, FileState, FleetAnswer, PushPiece
+from fl.link.link_pb2 import FileAsk, FilePiece, FileState
 from fl.link.windows import UNLIMITED
 
-PUSH = "/fedfleet.link.v1.Link/Push"
 GET_FILE, PUT_FILE = "/fedfleet.link.v1.Link/GetFile", "/fedfleet.link.v1.Link/PutFile"
 SIZES, HEAD_BYTES = range(1 << 14, 1 << 21), 4
 """Chunk sizes whose varint length has three bytes. All other sizes go through protobuf."""
@@ -50,8 +49,6 @@ def stub_of(channel: grpc.aio.Channel, *, max_window_bytes: Callable[[], int]) -
     stub: Any = link_pb2_grpc.LinkStub(channel)
     get = channel.stream_stream(GET_FILE, FileAsk.SerializeToString, decode)
     put = channel.stream_stream(PUT_FILE, encode, FileState.FromString)
-    push = channel.stream_stream(PUSH, PushPiece.SerializeToString, FleetAnswer.FromString)
-    stub.Push = lambda pieces, timeout=None: flow_control.push(push, pieces, timeout)
     stub.GetFile = lambda request, timeout=None: flow_control.Download(get, request, timeout, max_window_bytes)
     stub.PutFile = lambda pieces, timeout=None: flow_control.upload(put, pieces, timeout)
     return cast("link_pb2_grpc.LinkAsyncStub", stub)
@@ -66,7 +63,7 @@ class PieceInterceptor(grpc.aio.ServerInterceptor):
     async def intercept_service(self, continuation: Callable[[Any], Awaitable[Any]], handler_call_details: Any) -> Any:
         """Return the handler for a call."""
         found, method = await continuation(handler_call_details), handler_call_details.method
-        if found is None or method not in (PUSH, GET_FILE, PUT_FILE):
+        if found is None or method not in (GET_FILE, PUT_FILE):
             return found
         window_bytes = flow_control.window_of(handler_call_details.invocation_metadata)
         if method == GET_FILE:
@@ -74,8 +71,5 @@ class PieceInterceptor(grpc.aio.ServerInterceptor):
             return grpc.stream_stream_rpc_method_handler(serve, FileAsk.FromString, encode)
         if not window_bytes:
             return found
-        if method == PUT_FILE:
-            serve = functools.partial(self._uploads.serve, found.stream_unary)
-            return grpc.stream_stream_rpc_method_handler(serve, decode, FileState.SerializeToString)
-        serve = functools.partial(flow_control.serve_push, found.stream_unary)
-        return grpc.stream_stream_rpc_method_handler(serve, PushPiece.FromString, FleetAnswer.SerializeToString)
+        serve = functools.partial(self._uploads.serve, found.stream_unary)
+        return grpc.stream_stream_rpc_method_handler(serve, decode, FileState.SerializeToString)

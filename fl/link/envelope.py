@@ -1,4 +1,4 @@
-"""Packs the objects of a Flower message into an ``Envelope`` for the direct route, and unpacks them.
+"""Packs the objects of a Flower message into an ``Envelope``, and unpacks them.
 
 Small objects are sent in the envelope. The others go into an *object file*, a task file with one entry per object,
 which is transferred like a model: by its digest, in chunks, and resumably.
@@ -17,8 +17,8 @@ from fl.link import link_pb2 as link
 from fl.link import task_file
 from fl.system.files import storage_error
 
-SUPERLINK_PROTOCOL, DIRECT_PROTOCOL = 2, 3
-"""The values by which ``Hello`` negotiates the route."""
+DIRECT_PROTOCOL = 3
+"""The lowest ``protocol`` in ``Hello`` of a peer that exchanges envelopes. Any other peer is refused."""
 
 INLINE_OBJECT_BYTES = 64 * 1024
 """Maximum total size of the objects in an envelope."""

@@ -6,8 +6,6 @@ On the wire every gRPC call is a pair of streams, so the receiver of a file can 
   Without the key, calls are as in link.proto.
 * ``GetFile``: each further ``FileAsk`` has a new limit in ``offset``. Closing the request stream lifts the limit.
 * ``PutFile``: each ``FileState`` with the status ``CONTINUE`` has a new limit in ``offset``. The result comes last.
-* ``Push`` has no grants, but a ``FleetAnswer`` with that status for every ``PROGRESS_BYTES``. The large HTTP/2 window
-  needs no updates, so on a slow connection the link would otherwise find the gateway silent (``fl.link.keepalive``).
 
 A limit is a number of data bytes from the start of the call.
 """
@@ -21,12 +19,11 @@ from typing import Any
 
 from fl.link.files import MIN_PIECE_BYTES, PIECE_BYTES, UNAVAILABLE
 from fl.link.framing import Piece
-from fl.link.link_pb2 import FileAsk, FileState, FleetAnswer, PushPiece
+from fl.link.link_pb2 import FileAsk, FileState
 from fl.link.windows import FIRST_DOWNLOAD_BYTES, FIRST_UPLOAD_BYTES, UNLIMITED, ReceiveWindow, SendWindow, WindowPool
 
 WINDOW_KEY = "fl-window"
 CONTINUE = 100
-PROGRESS_BYTES = 512 << 10
 
 Handler = Callable[[Any, Any], Any]
 
@@ -131,31 +128,7 @@ async def upload(method: Any, pieces: AsyncIterator[Any], timeout: float | None)
     return result
 
 
-async def push(method: Any, pieces: AsyncIterator[PushPiece], timeout: float | None) -> FleetAnswer:
-    """Make a ``Push`` call as a bidirectional stream, and return its result."""
-    call = method(pieces, timeout=timeout, metadata=metadata_of(FIRST_UPLOAD_BYTES))
-    try:
-        answers: list[FleetAnswer] = [answer async for answer in call if answer.status != CONTINUE]
-    finally:
-        call.cancel()
-    return answers[-1] if answers else FleetAnswer(status=UNAVAILABLE, refusal="the gateway sent no result")
-
-
 # ---- the gateway ----
-
-
-async def serve_push(handler: Handler, requests: AsyncIterator[PushPiece], context: Any) -> None:
-    """Run a ``Push`` handler, and report its progress."""
-
-    async def pieces() -> AsyncGenerator[PushPiece]:
-        unreported_bytes = 0
-        async for piece in requests:
-            yield piece
-            if (unreported_bytes := unreported_bytes + len(piece.data)) >= PROGRESS_BYTES:
-                unreported_bytes = 0
-                await context.write(FleetAnswer(status=CONTINUE))
-
-    await context.write(await handler(pieces(), context))
 
 
 async def serve_download(handler: Handler, first_bytes: int, requests: AsyncIterator[FileAsk], context: Any) -> None:

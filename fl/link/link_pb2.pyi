@@ -38,7 +38,7 @@ class HelloRequest(_message.Message):
     flower: _builtins.str
     """of flwr at the site"""
     protocol: _builtins.int
-    """the route that the site prefers: 2 through SuperLink, from 3 direct"""
+    """at least 3, or the site is refused; see fl.link.envelope"""
     clock_s: _builtins.float
     """the site's wall clock, as Unix time"""
     instance: _builtins.str
@@ -83,7 +83,7 @@ class HelloReply(_message.Message):
     version: _builtins.str
     flower: _builtins.str
     protocol: _builtins.int
-    """the negotiated route: 2 or 3"""
+    """always 3"""
     clock_s: _builtins.float
     """the centre's wall clock"""
     site: _builtins.str
@@ -243,86 +243,6 @@ class FleetAnswer(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___FleetAnswer: _TypeAlias = FleetAnswer  # noqa: Y015
-
-@_typing.final
-class PushHead(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    @_typing.final
-    class HeadersEntry(_message.Message):
-        DESCRIPTOR: _descriptor.Descriptor
-
-        KEY_FIELD_NUMBER: _builtins.int
-        VALUE_FIELD_NUMBER: _builtins.int
-        key: _builtins.str
-        value: _builtins.str
-        def __init__(
-            self,
-            *,
-            key: _builtins.str = ...,
-            value: _builtins.str = ...,
-        ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
-        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-    RUN_ID_FIELD_NUMBER: _builtins.int
-    SESSION_ID_FIELD_NUMBER: _builtins.int
-    OBJECT_ID_FIELD_NUMBER: _builtins.int
-    SIZE_BYTES_FIELD_NUMBER: _builtins.int
-    SIGNATURE_FIELD_NUMBER: _builtins.int
-    HEADERS_FIELD_NUMBER: _builtins.int
-    run_id: _builtins.int
-    session_id: _builtins.str
-    object_id: _builtins.str
-    """SHA-256 of the content, in hexadecimal"""
-    size_bytes: _builtins.int
-    @_builtins.property
-    def signature(self) -> Global___Signature: ...
-    @_builtins.property
-    def headers(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
-    def __init__(
-        self,
-        *,
-        run_id: _builtins.int = ...,
-        session_id: _builtins.str = ...,
-        object_id: _builtins.str = ...,
-        size_bytes: _builtins.int = ...,
-        signature: Global___Signature | None = ...,
-        headers: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["signature", b"signature"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["headers", b"headers", "object_id", b"object_id", "run_id", b"run_id", "session_id", b"session_id", "signature", b"signature", "size_bytes", b"size_bytes"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___PushHead: _TypeAlias = PushHead  # noqa: Y015
-
-@_typing.final
-class PushPiece(_message.Message):
-    DESCRIPTOR: _descriptor.Descriptor
-
-    HEAD_FIELD_NUMBER: _builtins.int
-    DATA_FIELD_NUMBER: _builtins.int
-    data: _builtins.bytes
-    @_builtins.property
-    def head(self) -> Global___PushHead: ...
-    def __init__(
-        self,
-        *,
-        head: Global___PushHead | None = ...,
-        data: _builtins.bytes = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["head", b"head"]  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "head", b"head"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___PushPiece: _TypeAlias = PushPiece  # noqa: Y015
 
 @_typing.final
 class AnswerHead(_message.Message):
@@ -512,7 +432,7 @@ Global___FileRef: _TypeAlias = FileRef  # noqa: Y015
 
 @_typing.final
 class Envelope(_message.Message):
-    """A Flower message or reply on the direct route; see fl.link.envelope."""
+    """A Flower message or reply; see fl.link.envelope."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1300,7 +1220,6 @@ class GridFrame(_message.Message):
     RECEIVED_FIELD_NUMBER: _builtins.int
     CANCELLED_FIELD_NUMBER: _builtins.int
     IS_SYNCED_FIELD_NUMBER: _builtins.int
-    MAIL_FIELD_NUMBER: _builtins.int
     IS_CLOSING_FIELD_NUMBER: _builtins.int
     is_synced: _builtins.bool
     """after connecting: all unanswered messages have been submitted again"""
@@ -1318,10 +1237,6 @@ class GridFrame(_message.Message):
     def cancelled(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """messages that need no reply any more"""
 
-    @_builtins.property
-    def mail(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """nodes that have pending messages on the SuperLink route"""
-
     def __init__(
         self,
         *,
@@ -1329,12 +1244,11 @@ class GridFrame(_message.Message):
         received: _abc.Iterable[_builtins.str] | None = ...,
         cancelled: _abc.Iterable[_builtins.str] | None = ...,
         is_synced: _builtins.bool = ...,
-        mail: _abc.Iterable[_builtins.int] | None = ...,
         is_closing: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "is_closing", b"is_closing", "is_synced", b"is_synced", "mail", b"mail", "messages", b"messages", "received", b"received"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cancelled", b"cancelled", "is_closing", b"is_closing", "is_synced", b"is_synced", "messages", b"messages", "received", b"received"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1349,24 +1263,20 @@ class Undeliverable(_message.Message):
     MESSAGE_ID_FIELD_NUMBER: _builtins.int
     CODE_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
-    USE_SUPERLINK_FIELD_NUMBER: _builtins.int
     message_id: _builtins.str
     code: _builtins.int
     """Flower's ErrorCode"""
     reason: _builtins.str
-    use_superlink: _builtins.bool
-    """not an error: the node does not use the direct route, and never got the message"""
     def __init__(
         self,
         *,
         message_id: _builtins.str = ...,
         code: _builtins.int = ...,
         reason: _builtins.str = ...,
-        use_superlink: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "message_id", b"message_id", "reason", b"reason", "use_superlink", b"use_superlink"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["code", b"code", "message_id", b"message_id", "reason", b"reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1399,20 +1309,15 @@ class GatewayFrame(_message.Message):
     REPLIES_FIELD_NUMBER: _builtins.int
     UNDELIVERABLE_FIELD_NUMBER: _builtins.int
     NODES_CHANGED_FIELD_NUMBER: _builtins.int
-    LANDED_FIELD_NUMBER: _builtins.int
     STATES_FIELD_NUMBER: _builtins.int
     nodes_changed: _builtins.bool
-    """a node went online or offline, or changed its route"""
+    """a node went online or offline, or its state changed"""
     @_builtins.property
     def replies(self) -> _containers.RepeatedCompositeFieldContainer[Global___Envelope]:
         """validated against their messages; all their files are in the run's directory"""
 
     @_builtins.property
     def undeliverable(self) -> _containers.RepeatedCompositeFieldContainer[Global___Undeliverable]: ...
-    @_builtins.property
-    def landed(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """messages on the SuperLink route whose replies are complete"""
-
     @_builtins.property
     def states(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """by message id, the states that changed, or all after connecting; see fl.protocol._activity"""
@@ -1423,12 +1328,11 @@ class GatewayFrame(_message.Message):
         replies: _abc.Iterable[Global___Envelope] | None = ...,
         undeliverable: _abc.Iterable[Global___Undeliverable] | None = ...,
         nodes_changed: _builtins.bool = ...,
-        landed: _abc.Iterable[_builtins.str] | None = ...,
         states: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["landed", b"landed", "nodes_changed", b"nodes_changed", "replies", b"replies", "states", b"states", "undeliverable", b"undeliverable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes_changed", b"nodes_changed", "replies", b"replies", "states", b"states", "undeliverable", b"undeliverable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

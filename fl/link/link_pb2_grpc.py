@@ -45,11 +45,6 @@ class LinkStub:
                 request_serializer=fl_dot_link_dot_link__pb2.FleetCall.SerializeToString,
                 response_deserializer=fl_dot_link_dot_link__pb2.FleetAnswer.FromString,
                 _registered_method=True)
-        self.Push = channel.stream_unary(
-                '/fedfleet.link.v1.Link/Push',
-                request_serializer=fl_dot_link_dot_link__pb2.PushPiece.SerializeToString,
-                response_deserializer=fl_dot_link_dot_link__pb2.FleetAnswer.FromString,
-                _registered_method=True)
         self.Pull = channel.unary_stream(
                 '/fedfleet.link.v1.Link/Pull',
                 request_serializer=fl_dot_link_dot_link__pb2.FleetCall.SerializeToString,
@@ -114,21 +109,15 @@ class LinkServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Call(self, request, context):
-        """A Fleet API call with a small body. `pull-messages` is a long poll of up to hold_s.
-        """
-        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
-        context.set_details('Method not implemented!')
-        raise NotImplementedError('Method not implemented!')
-
-    def Push(self, request_iterator, context):
-        """`push-object`: the first chunk has the header, and all have data. Returns when SuperLink has the object.
+        """A Fleet API call with a small body. `pull-messages` is a long poll of up to hold_s that keeps the node online, and
+        never returns a message.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Pull(self, request, context):
-        """`pull-object` and `get-fab`: streams SuperLink's response. The first chunk has the header, and all have data.
+        """`get-fab`: streams SuperLink's response. The first chunk has the header, and all have data.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -189,17 +178,15 @@ class LinkServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Exchange(self, request_iterator, context):
-        """The direct route: messages and replies use this stream instead of through SuperLink and the
-        SuperNode. A link keeps one open, and a newer one replaces it. The first frame has `open`. The gateway's first
-        frame, which may be empty, confirms the node's authentication.
+        """Carries the messages and replies. A link keeps one stream open, and a newer one replaces it. The first frame has
+        `open`. The gateway's first frame, which may be empty, confirms the node's authentication.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Activity(self, request, context):
-        """The states of the requests that the site has had for over a second, on either route. Sent after each change and
-        every 10 s.
+        """The states of the requests that the site has had for over a second. Sent after each change and every 10 s.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -216,11 +203,6 @@ def add_LinkServicer_to_server(servicer, server):
             'Call': grpc.unary_unary_rpc_method_handler(
                     servicer.Call,
                     request_deserializer=fl_dot_link_dot_link__pb2.FleetCall.FromString,
-                    response_serializer=fl_dot_link_dot_link__pb2.FleetAnswer.SerializeToString,
-            ),
-            'Push': grpc.stream_unary_rpc_method_handler(
-                    servicer.Push,
-                    request_deserializer=fl_dot_link_dot_link__pb2.PushPiece.FromString,
                     response_serializer=fl_dot_link_dot_link__pb2.FleetAnswer.SerializeToString,
             ),
             'Pull': grpc.unary_stream_rpc_method_handler(
@@ -328,33 +310,6 @@ class Link:
             target,
             '/fedfleet.link.v1.Link/Call',
             fl_dot_link_dot_link__pb2.FleetCall.SerializeToString,
-            fl_dot_link_dot_link__pb2.FleetAnswer.FromString,
-            options,
-            channel_credentials,
-            insecure,
-            call_credentials,
-            compression,
-            wait_for_ready,
-            timeout,
-            metadata,
-            _registered_method=True)
-
-    @staticmethod
-    def Push(request_iterator,
-            target,
-            options=(),
-            channel_credentials=None,
-            call_credentials=None,
-            insecure=False,
-            compression=None,
-            wait_for_ready=None,
-            timeout=None,
-            metadata=None):
-        return grpc.experimental.stream_unary(
-            request_iterator,
-            target,
-            '/fedfleet.link.v1.Link/Push',
-            fl_dot_link_dot_link__pb2.PushPiece.SerializeToString,
             fl_dot_link_dot_link__pb2.FleetAnswer.FromString,
             options,
             channel_credentials,

@@ -40,11 +40,11 @@ class LinkStub:
     Hello: _grpc.UnaryUnaryMultiCallable[_link_pb2.HelloRequest, _link_pb2.HelloReply]
     """The handshake: exchanges revisions and clocks, and returns the site's state. Every other call needs it first."""
     Call: _grpc.UnaryUnaryMultiCallable[_link_pb2.FleetCall, _link_pb2.FleetAnswer]
-    """A Fleet API call with a small body. `pull-messages` is a long poll of up to hold_s."""
-    Push: _grpc.StreamUnaryMultiCallable[_link_pb2.PushPiece, _link_pb2.FleetAnswer]
-    """`push-object`: the first chunk has the header, and all have data. Returns when SuperLink has the object."""
+    """A Fleet API call with a small body. `pull-messages` is a long poll of up to hold_s that keeps the node online, and
+    never returns a message.
+    """
     Pull: _grpc.UnaryStreamMultiCallable[_link_pb2.FleetCall, _link_pb2.AnswerPiece]
-    """`pull-object` and `get-fab`: streams SuperLink's response. The first chunk has the header, and all have data."""
+    """`get-fab`: streams SuperLink's response. The first chunk has the header, and all have data."""
     Report: _grpc.UnaryUnaryMultiCallable[_link_pb2.SiteReport, _link_pb2.ReportReply]
     """The site's status, machine properties and refusals. Sent after each change, and every minute."""
     Renew: _grpc.UnaryUnaryMultiCallable[_link_pb2.CertificateRequest, _link_pb2.Certificates]
@@ -67,14 +67,11 @@ class LinkStub:
     PutFile: _grpc.StreamUnaryMultiCallable[_link_pb2.FilePiece, _link_pb2.FileState]
     """Uploads the rest of that file. The first chunk identifies the file, and all have data."""
     Exchange: _grpc.StreamStreamMultiCallable[_link_pb2.SiteFrame, _link_pb2.CentreFrame]
-    """The direct route: messages and replies use this stream instead of through SuperLink and the
-    SuperNode. A link keeps one open, and a newer one replaces it. The first frame has `open`. The gateway's first
-    frame, which may be empty, confirms the node's authentication.
+    """Carries the messages and replies. A link keeps one stream open, and a newer one replaces it. The first frame has
+    `open`. The gateway's first frame, which may be empty, confirms the node's authentication.
     """
     Activity: _grpc.UnaryUnaryMultiCallable[_link_pb2.ActivityReport, _link_pb2.ActivityReply]
-    """The states of the requests that the site has had for over a second, on either route. Sent after each change and
-    every 10 s.
-    """
+    """The states of the requests that the site has had for over a second. Sent after each change and every 10 s."""
 
 @_typing.type_check_only
 class LinkAsyncStub(LinkStub):
@@ -84,11 +81,11 @@ class LinkAsyncStub(LinkStub):
     Hello: _aio.UnaryUnaryMultiCallable[_link_pb2.HelloRequest, _link_pb2.HelloReply]  # type: ignore[assignment]
     """The handshake: exchanges revisions and clocks, and returns the site's state. Every other call needs it first."""
     Call: _aio.UnaryUnaryMultiCallable[_link_pb2.FleetCall, _link_pb2.FleetAnswer]  # type: ignore[assignment]
-    """A Fleet API call with a small body. `pull-messages` is a long poll of up to hold_s."""
-    Push: _aio.StreamUnaryMultiCallable[_link_pb2.PushPiece, _link_pb2.FleetAnswer]  # type: ignore[assignment]
-    """`push-object`: the first chunk has the header, and all have data. Returns when SuperLink has the object."""
+    """A Fleet API call with a small body. `pull-messages` is a long poll of up to hold_s that keeps the node online, and
+    never returns a message.
+    """
     Pull: _aio.UnaryStreamMultiCallable[_link_pb2.FleetCall, _link_pb2.AnswerPiece]  # type: ignore[assignment]
-    """`pull-object` and `get-fab`: streams SuperLink's response. The first chunk has the header, and all have data."""
+    """`get-fab`: streams SuperLink's response. The first chunk has the header, and all have data."""
     Report: _aio.UnaryUnaryMultiCallable[_link_pb2.SiteReport, _link_pb2.ReportReply]  # type: ignore[assignment]
     """The site's status, machine properties and refusals. Sent after each change, and every minute."""
     Renew: _aio.UnaryUnaryMultiCallable[_link_pb2.CertificateRequest, _link_pb2.Certificates]  # type: ignore[assignment]
@@ -111,14 +108,11 @@ class LinkAsyncStub(LinkStub):
     PutFile: _aio.StreamUnaryMultiCallable[_link_pb2.FilePiece, _link_pb2.FileState]  # type: ignore[assignment]
     """Uploads the rest of that file. The first chunk identifies the file, and all have data."""
     Exchange: _aio.StreamStreamMultiCallable[_link_pb2.SiteFrame, _link_pb2.CentreFrame]  # type: ignore[assignment]
-    """The direct route: messages and replies use this stream instead of through SuperLink and the
-    SuperNode. A link keeps one open, and a newer one replaces it. The first frame has `open`. The gateway's first
-    frame, which may be empty, confirms the node's authentication.
+    """Carries the messages and replies. A link keeps one stream open, and a newer one replaces it. The first frame has
+    `open`. The gateway's first frame, which may be empty, confirms the node's authentication.
     """
     Activity: _aio.UnaryUnaryMultiCallable[_link_pb2.ActivityReport, _link_pb2.ActivityReply]  # type: ignore[assignment]
-    """The states of the requests that the site has had for over a second, on either route. Sent after each change and
-    every 10 s.
-    """
+    """The states of the requests that the site has had for over a second. Sent after each change and every 10 s."""
 
 class LinkServicer(metaclass=_abc_1.ABCMeta):
     """Requires a site certificate. Revocation takes effect from the next call."""
@@ -137,15 +131,9 @@ class LinkServicer(metaclass=_abc_1.ABCMeta):
         request: _link_pb2.FleetCall,
         context: _ServicerContext,
     ) -> _typing.Union[_link_pb2.FleetAnswer, _abc.Awaitable[_link_pb2.FleetAnswer]]:
-        """A Fleet API call with a small body. `pull-messages` is a long poll of up to hold_s."""
-
-    @_abc_1.abstractmethod
-    def Push(
-        self,
-        request_iterator: _MaybeAsyncIterator[_link_pb2.PushPiece],
-        context: _ServicerContext,
-    ) -> _typing.Union[_link_pb2.FleetAnswer, _abc.Awaitable[_link_pb2.FleetAnswer]]:
-        """`push-object`: the first chunk has the header, and all have data. Returns when SuperLink has the object."""
+        """A Fleet API call with a small body. `pull-messages` is a long poll of up to hold_s that keeps the node online, and
+        never returns a message.
+        """
 
     @_abc_1.abstractmethod
     def Pull(
@@ -153,7 +141,7 @@ class LinkServicer(metaclass=_abc_1.ABCMeta):
         request: _link_pb2.FleetCall,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_link_pb2.AnswerPiece], _abc.AsyncIterator[_link_pb2.AnswerPiece]]:
-        """`pull-object` and `get-fab`: streams SuperLink's response. The first chunk has the header, and all have data."""
+        """`get-fab`: streams SuperLink's response. The first chunk has the header, and all have data."""
 
     @_abc_1.abstractmethod
     def Report(
@@ -224,9 +212,8 @@ class LinkServicer(metaclass=_abc_1.ABCMeta):
         request_iterator: _MaybeAsyncIterator[_link_pb2.SiteFrame],
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_link_pb2.CentreFrame], _abc.AsyncIterator[_link_pb2.CentreFrame]]:
-        """The direct route: messages and replies use this stream instead of through SuperLink and the
-        SuperNode. A link keeps one open, and a newer one replaces it. The first frame has `open`. The gateway's first
-        frame, which may be empty, confirms the node's authentication.
+        """Carries the messages and replies. A link keeps one stream open, and a newer one replaces it. The first frame has
+        `open`. The gateway's first frame, which may be empty, confirms the node's authentication.
         """
 
     @_abc_1.abstractmethod
@@ -235,9 +222,7 @@ class LinkServicer(metaclass=_abc_1.ABCMeta):
         request: _link_pb2.ActivityReport,
         context: _ServicerContext,
     ) -> _typing.Union[_link_pb2.ActivityReply, _abc.Awaitable[_link_pb2.ActivityReply]]:
-        """The states of the requests that the site has had for over a second, on either route. Sent after each change and
-        every 10 s.
-        """
+        """The states of the requests that the site has had for over a second. Sent after each change and every 10 s."""
 
 def add_LinkServicer_to_server(servicer: LinkServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 

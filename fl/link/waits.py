@@ -15,7 +15,6 @@ LIMITS = "the owner's limits: "
 """Prefix of the text that a link reports while its owner's policy blocks work."""
 RUN_OVER = with_cause("the run is over", Cause.RUN_OVER)
 """The reason for abandoning a reply whose run has finished, which is not the site's fault."""
-ROUTE_CLOSED = with_cause("the centre and this site no longer use the direct route", Cause.NOT_NEEDED)
 _SPACE = "disk space: "
 """Prefix of the text that a link reports while its state directory is full."""
 _DUPLICATE = with_cause("another machine uses this site's identity", Cause.DUPLICATE)
