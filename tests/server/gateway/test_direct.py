@@ -206,7 +206,7 @@ def test_a_site_that_is_revoked_while_it_uploads_is_stopped_there(centre, app, s
 
     def pieces():
         yield link.FilePiece(ask=ask, data=content[:1000])
-        wait_until(lambda: list(app.directory.glob("*.part")))
+        wait_until(lambda: [path.stat().st_size for path in app.directory.glob("*.part")] == [1000])
         centre.registry.refused[site.site.site] = "revoked in the middle"
         centre.gateway.changed()
         assert site.next() == grpc.StatusCode.PERMISSION_DENIED
