@@ -1,8 +1,8 @@
-"""The ServerApp's peak memory above idle, for fedfleet and for Flower's own loop, on a real SuperLink.
+"""The ServerApp's peak memory above idle, for fedfleet and for Flower's own loop.
 
-The sites are real Fleet API connections that this process serves in turn, so that 32 fit on a small machine. They
-download the model and upload an update without training. The measurement is the peak resident set of the ServerApp
-process alone, including mapped files.
+This process answers for the sites in turn, without training, so that 32 fit on a small machine: through a real
+SuperLink for Flower's loop, and in the gateway's place for fedfleet.
+The measurement is the peak resident set of the ServerApp process alone, including mapped files.
 """
 
 from __future__ import annotations
@@ -26,12 +26,15 @@ from flwr.supercore.inflatable.inflatable_utils import pull_objects
 from flwr.supernode.fleet_http_connection import http_request_response
 
 from benchmarks.support.report import Row
-from fl.arrays import Layout, write_arrays
-from fl.flower import records
+from fl.arrays import F32, Layout, write_arrays
+from fl.flower import files, records
+from fl.flower.wire import messages
 from fl.journal.event_log import Journal
-from fl.protocol.port import Reply, Request
+from fl.protocol.port import Reply
+from fl.runfile import RunConfig
 from fl.system.ports import free_port
-from fl.system.processes import environment, program
+from fl.system.processes import environment, program, python
+from tests.support.answering_gateway import Peers
 
 APPS = Path(__file__).parents[1] / "apps"
 LAYERS = 10
@@ -40,8 +43,8 @@ LAYERS = 10
 def server_memory_models(quick: bool) -> list[Row]:
     """Measure peak memory above idle, in model sizes, for growing numbers of sites."""
     model_mb, counts = 100, ((2,) if quick else (2, 8, 32))
-    ours = {sites: _measure("ours", sites, model_mb) for sites in counts}
-    stock = {sites: _measure("stock", sites, model_mb) for sites in counts if sites <= 8}
+    ours = {sites: _ours(sites, model_mb) for sites in counts}
+    stock = {sites: _stock(sites, model_mb) for sites in counts if sites <= 8}
     flat = max(ours.values()) - min(ours.values())
     baseline = ", ".join(f"{value:.1f} with {sites}" for sites, value in stock.items())
     rows = [
@@ -61,17 +64,51 @@ def server_memory_models(quick: bool) -> list[Row]:
     return rows
 
 
-def _measure(app: str, sites: int, model_mb: int) -> float:
+def _ours(sites: int, model_mb: int) -> float:
     """Return the ServerApp's peak memory above idle during one round, in model sizes."""
+
+    def answer(message: Message) -> Message:
+        number, upload = message.metadata.dst_node_id, peers.directory / "upload.part"
+        request = records.decode_job(message.content)[0].request
+        reply = Reply(site="", request=request, num_examples=10 + number, arrays=_update(number, model_mb))
+        with files.use_blob_store(files.SiteBlobStore(upload, upload)):
+            digest, kind = files.write_attachment(reply)
+        upload.rename(peers.directory / f"{message.metadata.message_id}.{digest}")
+        answered = Message(records.encode_reply(reply, kind, brief=True), reply_to=message)
+        answered.metadata.group_id = messages.with_file(message.metadata.group_id, digest)
+        return answered
+
+    with tempfile.TemporaryDirectory(prefix="fedfleet-bench-") as name:
+        home = Path(name)
+        model, size = home / "model.safetensors", model_mb * 250_000 // LAYERS
+        layout = Layout(tuple((f"layer-{i}", (size,)) for i in range(LAYERS)))
+        write_arrays(model, layout, (np.full(size, i, np.float32) for i in range(LAYERS)))
+        config = {
+            "run": {"name": "memory", "rounds": 1, "seed": 1, "initial_model": str(model)},
+            "task": {"name": "digits"},
+            "evaluation": {"sites_every": 0},
+            "round": {"deadline_s": 900.0},
+            "secagg": False,
+        }
+        Journal.create(home / "run", RunConfig.from_tables(config, is_stored=False).to_dict()).close()
+        with Peers(home, {node: f"site-{node}" for node in range(2, sites + 2)}, answer) as peers:
+            argv = python("benchmarks.rounds.measured_serverapp", str(peers.path), str(home / "run"), str(sites))
+            subprocess.run(argv, check=True, env={**os.environ, "PYTHONPATH": str(APPS.parents[1])})
+        measured = json.loads((home / "memory.json").read_text())
+    return float(measured["peak"] - measured["idle"]) / (model_mb * 1e6)
+
+
+def _stock(sites: int, model_mb: int) -> float:
+    """As ``_ours``, for Flower's own loop."""
     with tempfile.TemporaryDirectory(prefix="fedfleet-bench-") as name:
         home = Path(name)
         with _superlink(home) as address, contextlib.ExitStack() as stack:
             connections = [stack.enter_context(http_request_response(address, insecure=True)) for _ in range(sites)]
             done = threading.Event()
-            serving = threading.Thread(target=_serve, args=(app, connections, model_mb, done), daemon=True)
+            serving = threading.Thread(target=_serve, args=(connections, model_mb, done), daemon=True)
             serving.start()
             out = home / "memory.json"
-            _submit(home, address, app, out, sites, model_mb)
+            _submit(home, address, out, sites, model_mb)
             end = time.monotonic() + 900
             while not out.exists() and time.monotonic() < end:
                 time.sleep(0.2)
@@ -83,25 +120,12 @@ def _measure(app: str, sites: int, model_mb: int) -> float:
     return float(measured["peak"] - measured["idle"]) / (model_mb * 1e6)
 
 
-def _submit(home: Path, address: str, app: str, out: Path, sites: int, model_mb: int) -> None:
-    journal = home / "run"
-    if app == "ours":
-        model = home / "model.safetensors"
-        size = model_mb * 250_000 // LAYERS
-        layout = Layout(tuple((f"layer-{i}", (size,)) for i in range(LAYERS)))
-        write_arrays(model, layout, (np.full(size, i, np.float32) for i in range(LAYERS)))
-        config = {
-            "run": {"name": "memory", "rounds": 1, "seed": 1, "initial_model": str(model)},
-            "task": {"name": "digits"},
-            "evaluation": {"sites_every": 0},
-            "round": {"deadline_s": 900.0},
-        }
-        Journal.create(journal, config).close()
+def _submit(home: Path, address: str, out: Path, sites: int, model_mb: int) -> None:
     (home / "config.toml").write_text(
         f'[superlink]\ndefault = "bench"\n\n[superlink.bench]\naddress = "{address}"\ninsecure = true\n'
     )
-    command = [program("flwr"), "run", str(APPS / app), "bench", "--run-config"]
-    command += [f'journal="{journal}" out="{out}" sites={sites} model-mb={model_mb}']
+    command = [program("flwr"), "run", str(APPS / "stock"), "bench", "--run-config"]
+    command += [f'out="{out}" sites={sites} model-mb={model_mb}']
     env = environment(home=home)
     subprocess.run(command, check=True, env=env, stdout=subprocess.DEVNULL)
 
@@ -138,7 +162,7 @@ def wait_for(address: str) -> None:
     raise RuntimeError(f"no SuperLink at {address}")
 
 
-def _serve(app: str, connections: list[Any], model_mb: int, done: threading.Event) -> None:
+def _serve(connections: list[Any], model_mb: int, done: threading.Event) -> None:
     """Reply to each message without training."""
     while not done.is_set():
         for number, connection in enumerate(connections):
@@ -155,7 +179,7 @@ def _serve(app: str, connections: list[Any], model_mb: int, done: threading.Even
                 max_tries_per_object=None,
             )
             confirm(run_id, message.metadata.message_id)
-            reply = Message(_content(app, number, model_mb), reply_to=message)
+            reply = Message(_content(number, model_mb), reply_to=message)
             reply.metadata.__dict__["_message_id"] = reply.object_id
             objects = get_all_nested_objects(reply)
             wanted, session = send(reply, get_object_tree(reply), 0.0)
@@ -165,13 +189,13 @@ def _serve(app: str, connections: list[Any], model_mb: int, done: threading.Even
         done.wait(0.1)
 
 
-def _content(app: str, number: int, model_mb: int) -> RecordDict:
-    size = model_mb * 250_000 // LAYERS
+def _update(number: int, model_mb: int) -> dict[str, F32]:
     rng = np.random.default_rng(number)
-    arrays = {f"layer-{i}": rng.random(size, np.float32) for i in range(LAYERS)}
-    if app == "ours":
-        request = Request(phase="train", round=1, attempt=1, seed=0)
-        return records.encode_reply(Reply(site="", request=request, num_examples=10 + number, arrays=arrays))
+    return {f"layer-{i}": rng.random(model_mb * 250_000 // LAYERS, np.float32) for i in range(LAYERS)}
+
+
+def _content(number: int, model_mb: int) -> RecordDict:
+    arrays = _update(number, model_mb)
     return RecordDict(
         {
             "arrays": ArrayRecord({name: Array(array) for name, array in arrays.items()}),

@@ -49,7 +49,7 @@ def main():
     bursts = schedule.draw(options.seed, options.faults, options.store)
     folder = Path(tempfile.mkdtemp(prefix="soak-"))
     print(f"{command}, in {folder}", flush=True)
-    problems = _run(folder, bursts, options.store)
+    problems = _run(folder, bursts, options.store, schedule.SITES[options.seed % len(schedule.SITES)])
     if problems:
         sys.exit(describe_failure(command, bursts, problems, folder))
     shutil.rmtree(folder)
@@ -62,7 +62,7 @@ def describe_failure(command, bursts, problems, folder):
     return "\n".join(lines)
 
 
-def _run(folder, bursts, store):
+def _run(folder, bursts, store, losing_site):
     from tests.support.soak.runner import soak  # slow, so only inside the namespaces
 
     handlers = [logging.StreamHandler(sys.stdout), logging.FileHandler(folder / "soak.log")]
@@ -73,7 +73,7 @@ def _run(folder, bursts, store):
     os.environ["TMPDIR"] = str(folder / "tmp")
     with Group() as group:
         forks.install(forks.Servers(str(folder / "forks"), group.number, forks.context()))
-        return soak(folder, bursts, store)
+        return soak(folder, bursts, store, losing_site)
 
 
 if __name__ == "__main__":

@@ -10,6 +10,7 @@ from edge.home import Home
 from fl.journal.event_log import load_state
 from fl.privacy.ledger import Ledger, ledger_path
 from tests.support import egress
+from tests.support.soak.schedule import SITES
 from tests.support.soak.workloads import EPSILON, events_of, read_lines
 
 SECURE_TOLERANCE = 1e-5
@@ -42,8 +43,23 @@ def check_result(kind, journal, twin):
             yield "its model is not finite"
     else:
         difference = np.abs(_model(journal) - _model(twin)).max()
-        if not difference <= (SECURE_TOLERANCE if kind == "secure" else 0):
+        if not difference <= (SECURE_TOLERANCE if kind in ("secure", "script") else 0):
             yield f"its model differs from the twin's by {difference:g}"
+        if kind == "script":
+            yield from _check_evidence(load_state(journal).evidence, load_state(twin).evidence)
+
+
+def _check_evidence(evidence, twin):
+    """The intervals and the comparison with the local models cover all sites, and have the twin's figures."""
+
+    def figures(of):
+        loss, compared = of.intervals.models[0]["loss"], of.baseline.metrics["loss"]
+        return [loss.lower, loss.upper, compared.federated, compared.local, compared.num_sites]
+
+    if evidence is None or evidence.sites != SITES or evidence.intervals.cause or evidence.baseline.cause:
+        yield f"its final figures are incomplete: {evidence}"
+    elif not np.allclose(figures(evidence), figures(twin), rtol=0, atol=10 * SECURE_TOLERANCE):
+        yield f"its final figures are {figures(evidence)}, but the twin's are {figures(twin)}"
 
 
 def check_charges(site, journals):

@@ -10,6 +10,7 @@ import time
 
 import psutil
 
+from fl.errors import FLError
 from tests.support.soak.monitoring import alert_of
 from tests.support.waiting import wait_until
 
@@ -74,7 +75,8 @@ class Injector:
         yield
 
     @contextlib.contextmanager
-    def _frozen(self, host, target):
+    def frozen(self, host, target):
+        """Stop the target's processes for the duration of the block."""
         victims = self._suspend(host, target)
         try:
             yield victims
@@ -84,11 +86,11 @@ class Injector:
     def _freeze(self, fault):
         if fault.target == "database":
             return self._federation.database.frozen()
-        return self._frozen(fault.host, fault.target)
+        return self.frozen(fault.host, fault.target)
 
     @contextlib.contextmanager
     def _hang(self, fault):
-        with self._frozen(fault.host, fault.target) as victims:
+        with self.frozen(fault.host, fault.target) as victims:
             yield
             _wait(lambda: not any(victim.is_running() for victim in victims), "the process was not replaced")
 
@@ -102,8 +104,31 @@ class Injector:
             finally:
                 self._federation.database.start()
         else:
-            with self._frozen(fault.host, "supervisor"), self._kill(fault):
+            with self.frozen(fault.host, "supervisor"), self._kill(fault):
                 yield
+
+    @contextlib.contextmanager
+    def _pause(self, fault):
+        """Pause a workload's run, and resume it. Other faults make requests fail, also after they took effect."""
+        (workload,) = (workload for workload in self._workloads if workload.kind == fault.target)
+        paused = []
+
+        def state_after(change, name, *, if_in):
+            with contextlib.suppress(FLError), self._federation.client() as client:
+                if (state := client.run(name).row.state) in if_in:
+                    client.change_run(name, change)
+                return state
+            return None
+
+        def has_paused():
+            paused[:] = [workload.journals[-1].name]
+            return state_after("pause", *paused, if_in=("running",) if workload.is_active() else ()) == "paused"
+
+        _wait(has_paused, "the run did not pause")
+        try:
+            yield
+        finally:
+            _wait(lambda: state_after("resume", *paused, if_in=("paused",)) not in (None, "paused"), "it stayed paused")
 
     @contextlib.contextmanager
     def _cut(self, fault):

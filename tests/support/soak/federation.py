@@ -53,9 +53,10 @@ class Federation(RealCentre):
             self.database = PostgresServer()
             stack.callback(self.database.end)
             os.environ["FEDFLEET_STORE_URL"] = self.database.database()
+        self._store = store
         self.address = f"127.0.0.1:{ports.free_port(reserve=True)}"
         self.scrape_token = folder / "scrape-token"
-        self._ended = threading.Event()
+        self._ended, self._managing = threading.Event(), threading.Lock()
         self._manager = threading.Thread(target=self._manage_services, daemon=True)
         super().__init__(folder, sites=0, control={"listen": self.address, "max_concurrent_runs": len(workloads.KINDS)})
         stack.callback(self.end)
@@ -83,6 +84,18 @@ class Federation(RealCentre):
             self.sites.stop(host, timeout_s=60)
         self.sites.close()
 
+    @contextlib.contextmanager
+    def centre_lost(self):
+        """Kill the centre and discard its database. It starts again after the block."""
+        with self._managing:
+            self.crash()
+            self.sites.stop(CENTRE, timeout_s=60)
+        if self._store == "postgresql":
+            os.environ["FEDFLEET_STORE_URL"] = self.database.database()
+        yield
+        with self._managing:
+            self.start()
+
     def processes(self, host):
         """Return the role of each process of a host, oldest first."""
         roles = {}
@@ -107,8 +120,9 @@ class Federation(RealCentre):
 
     def _manage_services(self):
         while not self._ended.wait(0.2):
-            for event in self.sites.poll():
-                log.info("    %s", event)
+            with self._managing:
+                for event in self.sites.poll():
+                    log.info("    %s", event)
 
 
 def _role(process):

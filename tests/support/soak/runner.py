@@ -1,4 +1,4 @@
-"""The phases of a soak: the twins, the bursts of faults, and the checks."""
+"""The phases of a soak: the twins, the bursts of faults, the checks, and the restores."""
 
 import concurrent.futures
 import contextlib
@@ -6,7 +6,7 @@ import logging
 import threading
 import time
 
-from tests.support.soak import checks, leaks, monitoring
+from tests.support.soak import checks, leaks, monitoring, restores
 from tests.support.soak.faults import Injector
 from tests.support.soak.federation import Federation
 from tests.support.soak.schedule import CENTRE, SITES
@@ -43,8 +43,8 @@ class Problems(list):
                 self.add(subject, text)
 
 
-def soak(folder, bursts, store):
-    """Run a soak, and return its problems."""
+def soak(folder, bursts, store, losing_site):
+    """Run a soak, and return its problems. ``losing_site`` loses its state before the second restore."""
     problems = Problems()
     with problems.catching("the federation"), contextlib.ExitStack() as stack:
         federation = Federation(folder, store, stack)
@@ -64,6 +64,10 @@ def soak(folder, bursts, store):
         runs = ", ".join(f"{len(workload.journals) - 1} {workload.kind}" for workload in workloads)
         log.info("%d faults hit these runs: %s", len(injector.hits), runs)
         _check_all(federation, workloads, prometheus, injector.hits, problems)
+        script = workloads[KINDS.index("script")]
+        problems.check("restores", restores.check, federation, script, injector, losing_site)
+        for site in SITES:
+            problems.check(f"egress log of {site}", checks.check_egress, folder / site, script.journals)
         federation.end()
         for host in (CENTRE, *SITES):
             for command in processes_of(folder / host).values():

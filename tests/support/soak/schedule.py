@@ -11,6 +11,8 @@ SITE_PROCESSES = ("link", "runner", "SuperNode", "task process")
 BURST_SIZE = 10
 BURST_S = 15.0
 FAULTS_PER_LASTING = 5
+PAUSE = ("pause", [CENTRE], "script")
+"""The only fault that is a user's act. It comes first, so that a short soak has it too."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -79,6 +81,6 @@ def _brief_faults(generator, store):
         kinds += [("stop", [CENTRE], "database"), ("freeze", [CENTRE], "database")]
     while True:
         generator.shuffle(kinds)
-        for action, hosts, target in kinds:
+        for action, hosts, target in [PAUSE, *kinds]:
             duration_s = 0.0 if action in ("kill", "reset") else generator.uniform(1, 8)
             yield Fault(action, generator.choice(hosts), target, generator.uniform(0, BURST_S), duration_s)

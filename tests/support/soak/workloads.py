@@ -11,6 +11,7 @@ from tests.support.policies import OPEN
 from tests.support.soak.schedule import BURST_SIZE, SITES
 
 APP = Path(__file__).parents[2] / "e2e" / "apps" / "retrying"
+SCRIPT = Path(__file__).with_name("train.py")
 ROUNDS = 4
 EPSILON = 4.0
 TABLE = {"columns": ["a", "b"], "target": "ill", "classes": [0, 1]}
@@ -27,10 +28,16 @@ PRIVACY = {"epsilon": EPSILON, "clip": 0.5, "spare_rounds": BURST_SIZE * ROUNDS}
 RUN_FILES = {
     "plain": {**TRAINING, "strategy": {"name": "fedadam"}, "secagg": False},
     # One batch, because an attempt that was interrupted during unmasking is repeated with a new seed.
-    "secure": {**TRAINING, "training": {"learning_rate": 0.5, "batch_size": 1000}, "secagg": {}},
-    "private": {**TRAINING, "secagg": {}, "privacy": {**PRIVACY, "max_dropouts": 0}},
+    "secure": {**TRAINING, "training": {"learning_rate": 0.5, "batch_size": 1000}},
+    "private": {**TRAINING, "privacy": {**PRIVACY, "max_dropouts": 0}},
     "private-local": {**TRAINING, "privacy": {**PRIVACY, "mode": "local"}, "secagg": False},
-    "analysis": {"task": {"name": "glm", **TABLE}, "round": ALL_SITES, "secagg": {}},
+    "analysis": {"task": {"name": "glm", **TABLE}, "round": ALL_SITES},
+    "script": {
+        "run": {"rounds": ROUNDS, "site_state": True},
+        "task": {"name": SCRIPT.name, "arguments": "{data}"},
+        "round": TRAINING["round"],
+        "baseline": {},
+    },
 }
 KINDS = (*RUN_FILES, "app")
 
@@ -73,7 +80,7 @@ class Workload:
             else:
                 config = dict(RUN_FILES[self.kind])
                 config["run"] = {**config.get("run", {}), "name": key}
-                name = client.start_run(config=config, idempotency_key=key)
+                name = client.start_run(config=config, beside=str(SCRIPT.parent), idempotency_key=key)
             self.journals.append(self._federation.home.runs / name)
 
     def is_idle(self):
