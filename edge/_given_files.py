@@ -8,8 +8,8 @@ from pathlib import Path
 from edge import datasets
 from edge._owner_input import refuse_link
 from edge.enrolment.first_policy import is_enrolled
-from edge.home import Home, SiteFile
-from fl.config import load, read_toml
+from edge.home import Home, load_site
+from fl.config import read_toml
 from fl.config.names import printable
 from fl.config.toml import MAX_BYTES, decode_text, parse_toml
 from fl.errors import ConfigError
@@ -79,7 +79,7 @@ def _check_content(home: Home, path: Path, content: bytes) -> None:
 
 def _check_settings(home: Home, text: str) -> None:
     tables = parse_toml(text, "site.toml")
-    settings = load(SiteFile, state_directory.expand(tables, home.path))
+    settings = load_site(state_directory.expand(tables, home.path))
     if not is_enrolled(home):
         return
     try:

@@ -19,7 +19,7 @@
     certificates/        chain.pem and authorities.pem from the centre; local.{pem,key} for the link's endpoint;
                          used-tokens, the ids of the join tokens that enrolled this site
     secagg/              identity.key, authority.pub, roster, ledger: secure aggregation state
-    inbox/               the direct route's messages, runs, apps and contexts; emptied at every start (edge.spool.inbox)
+    inbox/               unanswered messages, runs, apps and contexts; emptied at every start (edge.spool.inbox)
     outbox/              replies waiting to be uploaded
     files/               downloaded models, and updates waiting to be uploaded
     bases/               base models that runs have sent (edge.runner._sent_bases)
@@ -85,6 +85,8 @@ RESERVED = (
     "fedfleet-work-dir",
 )
 """Keys of ``node_config`` that the site sets itself."""
+_DROPPED_KEYS = ("route",)
+"""Keys without an effect, which must not stop a site whose ``site.toml`` has them."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
@@ -235,10 +237,6 @@ class SiteFile:
     health: str = ""
     """Address, `host:port`, on which the link serves `GET /livez` and `/readyz`; empty disables the probes."""
 
-    route: Literal["direct", "superlink"] = "direct"
-    """How messages reach this site: `direct`, in one stream from the gateway, or through `superlink` and the site's
-    SuperNode, which is slower. The direct route is used only if the centre allows it too."""
-
     outbox_mib: PositiveInt = 4096
     """Maximum disk space for replies that are waiting to be uploaded."""
 
@@ -305,7 +303,7 @@ class SiteFile:
     standby."""
 
     standby_after_s: NonNegative = 300.0
-    """Time without a run after which the site stops its runner and SuperNode until the next message
+    """Time without a run after which the site stops its runner and SuperNode until they are needed
     ([standby](../how-to/run-a-site.md#standby)); 0 never stops them."""
 
     data_parallel: bool | int = False
@@ -361,6 +359,15 @@ class SiteFile:
                     code="invalid_value",
                     key="proxy",
                 )
+
+
+def load_site(tables: Mapping[str, object]) -> SiteFile:
+    """Build the configuration from the contents of ``site.toml``.
+
+    Raises:
+        ConfigError: If a setting is unknown or invalid.
+    """
+    return load(SiteFile, {key: value for key, value in tables.items() if key not in _DROPPED_KEYS})
 
 
 def override(site: Mapping[str, object], settings: Mapping[str, object]) -> dict[str, object]:
@@ -454,7 +461,7 @@ class Home:
     site_state = _Entry("site-state")
     """Directory of the state that the tasks of run files keep between rounds."""
     inbox = _Entry("inbox")
-    """Directory of the direct route's unanswered messages, with their runs, apps and contexts."""
+    """Directory of the unanswered messages, with their runs, apps and contexts."""
     outbox = _Entry("outbox")
     """Directory of replies waiting to be uploaded."""
     permits = _Entry("permits")
@@ -504,7 +511,7 @@ class Home:
                 hint=join_command(),
                 code="no_state_directory",
             )
-        site = load(SiteFile, state_directory.expand(read_toml(self.site_file), self.path))
+        site = load_site(state_directory.expand(read_toml(self.site_file), self.path))
         for path in (site.data_dir, self.path):
             if "'" in str(path) or '"' in str(path):
                 raise ConfigError(f"directory {path} has a quote in its name, which Flower rejects")

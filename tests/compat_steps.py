@@ -1,5 +1,6 @@
 """The changelog's upgrade steps, for a check that continues the runs that earlier releases stored."""
 
+import shutil
 import tomllib
 
 import tomli_w
@@ -8,6 +9,13 @@ from fl.policy import upgrade
 
 
 def upgrade_site(home, release):
+    """Delete the replies that were to go through SuperLink, and keep the policy working."""
+    for announcement in list(home.glob("outbox/*/announcement")):
+        shutil.rmtree(announcement.parent)
+    _allow_work_without_noise(home)
+
+
+def _allow_work_without_noise(home):
     """An owner whose budget has never stopped work without noise adds the lines of ``fl site policy check``."""
     file = home / "policy.toml"
     tables = tomllib.loads(file.read_text()) if file.exists() else {}

@@ -49,9 +49,10 @@ async def _site(home: Home, direction: str, message_id: str, digest: str) -> Non
             files.prefetch(message_id, digest)
             while not (home.files / digest).exists():
                 await asyncio.sleep(0.5)
-        while direction == "up" and (path := files.attachment_for("reply")):
+        is_sent = direction != "up"
+        while not is_sent:
             with contextlib.suppress(LostError):
-                await files.send(message_id, path)
+                is_sent = await files.send(message_id, next(home.files.glob("up/reply.*")))
             await asyncio.sleep(0.5)
     print(log.count("the connection to the centre was lost"), max(silences))
     for task in tasks:

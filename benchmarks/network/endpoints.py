@@ -246,9 +246,7 @@ class Link:
     async def upload(self, message_id: str, path: Path) -> None:
         """Upload a file, and keep it."""
         is_first_attempt = True
-        while not await self.files.send(
-            f"{message_id}-{self.home.path.name}", path, is_first_attempt=is_first_attempt, keep=True
-        ):
+        while not await self.files.send(f"{message_id}-{self.home.path.name}", path, is_first_attempt=is_first_attempt):
             is_first_attempt = False
             await asyncio.sleep(1)
 

@@ -20,8 +20,8 @@ import tomli_w
 
 from edge.cluster.owner_files import INITIAL_POLICY, link_policy
 from edge.egress import head_position
-from edge.home import Home, SiteFile, override
-from fl.config import load, read_toml
+from edge.home import Home, load_site, override
+from fl.config import read_toml
 from fl.errors import ConfigError
 from fl.policy import loss
 from fl.privacy.ledger import FILE, HEAD, is_ledger_file, ledger_paths
@@ -267,7 +267,7 @@ def apply_settings(home: Home, settings: Path | None) -> None:
         hint = "use a join token for that site, and a different Secret"
         raise ConfigError(f"{settings} is for site {requested['id']!r}, and the Secret is {site['id']!r}'s", hint=hint)
     site = override(site, requested)
-    load(SiteFile, site)
+    load_site(site)
     write_atomic(home.site_file, tomli_w.dumps(site), mode=0o600)
 
 

@@ -32,7 +32,7 @@ from edge.spool import revocation
 from fl.errors import FLError, RefusedError, UnreachableError
 from fl.link import keepalive, link_pb2, link_pb2_grpc, waits, windows
 from fl.link.chunks import stub_of
-from fl.link.envelope import DIRECT_PROTOCOL, SUPERLINK_PROTOCOL
+from fl.link.envelope import DIRECT_PROTOCOL
 from fl.protocol import handshake
 from fl.protocol._causes import Cause, has_cause
 from fl.protocol.revocation import METADATA as REVOKED
@@ -84,8 +84,6 @@ class Channel:
 
     def __init__(self, home: Home, site: SiteFile, *, on_message: Callable[[str], None]) -> None:
         self.home, self.site = home, site
-        self.protocol = 0
-        """The route that was negotiated on the latest connection; 0 before the first one."""
         self.wait_reason = "connecting"
         """Why there is no connection; empty while connected."""
         self.refused = ""
@@ -193,10 +191,10 @@ class Channel:
         self._retire(old, grace_s=DRAIN_S)
 
     def _use(self, connection: Connection) -> None:
-        self._current, self.protocol = connection, connection.hello.protocol
+        self._current = connection
         self.wait_reason = ""
         revocation.note_admitted(self.home)
-        self.centre_problem = handshake.centre_problem(handshake.revision_of(connection.hello.revision))
+        self.centre_problem = _centre_problem(connection.hello)
         self.apply_reply(connection.hello)
         self._log(f"connected to {connection.address} as {connection.hello.site}")
         if self.centre_problem:
@@ -287,7 +285,7 @@ class Channel:
         request = link_pb2.HelloRequest(
             version=importlib.metadata.version("fedfleet"),
             flower=importlib.metadata.version("flwr"),
-            protocol=DIRECT_PROTOCOL if self.site.route == "direct" else SUPERLINK_PROTOCOL,
+            protocol=DIRECT_PROTOCOL,
             clock_s=time.time(),
             instance=self._instance,
             revision=handshake.REVISION,
@@ -350,7 +348,7 @@ class Channel:
         self.last_contact_s = time.time()
 
     @contextlib.asynccontextmanager
-    async def downloading(self, wait_s: float | None = None) -> AsyncIterator[link_pb2_grpc.LinkAsyncStub]:
+    async def downloading(self) -> AsyncIterator[link_pb2_grpc.LinkAsyncStub]:
         """Like ``calling``, but make a small call regularly, so that the gateway does not find the connection silent.
 
         gRPC sends no pings while it receives data, and at 1 Mbit/s its window updates can be 25 s apart.
@@ -363,7 +361,7 @@ class Channel:
                     request = link_pb2.TrustRequest(roster_version=self.roster_version)
                     await stub.Trust(request, timeout=keepalive.PING_AFTER_S)
 
-        async with self.calling(wait_s) as stub:
+        async with self.calling() as stub:
             task = asyncio.create_task(call_regularly(stub))
             try:
                 yield stub
@@ -388,6 +386,15 @@ class Channel:
         if code is not grpc.StatusCode.DEADLINE_EXCEEDED:  # the centre may just be busy; keepalive detects an outage
             connection.lost.set()
         return LostError(describe_error(err))
+
+
+def _centre_problem(hello: link_pb2.HelloReply) -> str:
+    """Return why this site takes no work from a centre; empty if it does."""
+    if problem := handshake.centre_problem(handshake.revision_of(hello.revision)):
+        return problem
+    if hello.protocol < DIRECT_PROTOCOL:
+        return f"the centre has protocol {hello.protocol}, and this site {DIRECT_PROTOCOL}: upgrade the centre first"
+    return ""
 
 
 async def _watch(connection: Connection) -> None:

@@ -1,11 +1,11 @@
-"""Downloads models and uploads updates as files, outside Flower's messages. Used by the endpoint and the outbox.
+"""Downloads models and uploads updates as files, outside Flower's messages. Used by the intake and the outbox.
 
 ::
 
     files/<digest>                  a downloaded model; the newest are cached, so that a model downloaded for
                                     evaluation is not downloaded again for training
     files/<digest>.part             a partial download, which resumes after a restart
-    files/up/<reply id>.<digest>    a reply's attachment; the runner writes it before it pushes the reply, and it is
+    files/up/<reply id>.<digest>    a reply's attachment; the runner writes it before it stores the reply, and it is
                                     uploaded first, so that the server has the file when the reply arrives
 
 The owner's windows, rate limits and daily budget apply to each chunk. A paused transfer resumes at the next byte, so a
@@ -86,7 +86,7 @@ class Files:
 
     # ---- downloads ----
 
-    def admit(self, head: bytes, object_file_bytes: int = 0, object_digest: str = "") -> None:
+    def admit(self, head: bytes, object_file_bytes: int, object_digest: str) -> None:
         """Check a new message's attachment and object file; see ``check_capacity``."""
         digest = messages.attachment_digest(head)
         if digest or object_digest:
@@ -331,20 +331,12 @@ class Files:
 
     # ---- uploads ----
 
-    def attachment_for(self, reply_id: str) -> Path | None:
-        """Return a reply's attachment, if it has not been uploaded yet."""
-        return next(iter(self.uploads_for(reply_id)), None)
-
-    def uploads_for(self, reply_id: str) -> list[Path]:
-        """Return a reply's attachment and object file, as far as they have not been uploaded yet."""
-        found = (self.directory / "up").iterdir()
-        return sorted(path for path in found if path.stem == reply_id and FILE_DIGEST.fullmatch(path.suffix[1:]))
-
     def forget_others(self, reply_ids: Collection[str]) -> None:
-        """Remove the attachments of all other replies, which were lost when the SuperNode restarted."""
+        """Remove the files of all other replies."""
         for path in (self.directory / "up").iterdir():
             if path.name.partition(".")[0] not in reply_ids:
-                path.unlink(missing_ok=True)
+                with contextlib.suppress(OSError):  # one stuck file must not keep the others
+                    path.unlink()
 
     async def send(
         self,
@@ -352,16 +344,14 @@ class Files:
         path: Path,
         *,
         is_first_attempt: bool = False,
-        keep: bool = False,
         before_sending: Callable[[], Awaitable[None]] | None = None,
     ) -> bool:
-        """Upload a reply's attachment, resuming at the centre's offset, and remove it when the upload is complete.
+        """Upload a reply's file, resuming at the centre's offset. The file stays, because the centre may need it again.
 
         Args:
             message_id: The message that the reply answers.
             path: The attachment or object file.
             is_first_attempt: Whether the centre cannot have any of the file, which saves a round trip to ask it.
-            keep: Whether to keep the file, because the centre may need it again.
             before_sending: Awaited whenever the upload can start or continue after a wait.
 
         Returns:
@@ -401,8 +391,6 @@ class Files:
             raise RefusedError(state.refusal)
         if state.refusal:
             log.info("an upload was deferred: %s", state.refusal)
-        if state.is_whole and not keep:
-            discard(path)
         return state.is_whole
 
     async def _read(

@@ -1,8 +1,8 @@
 """Verifies the SuperNode's signature on each call to the link, and re-signs the call before it is forwarded.
 
 Flower signs only a timestamp, which SuperLink accepts up to five minutes in the past or five seconds in the future.
-The link reads the same node key and signs with the centre's time, so that SuperLink rejects neither a reply that
-waited for hours nor a site with clock skew.
+The link reads the same node key and signs with the centre's time, so that SuperLink rejects neither a call that
+waited for a connection nor a site with clock skew.
 """
 
 from __future__ import annotations

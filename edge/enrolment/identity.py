@@ -23,8 +23,8 @@ from edge.connection.certificate import ends_s, read_key
 from edge.egress import ledger_guard, lost_state
 from edge.enrolment import first_policy
 from edge.enrolment.join_client import JoinClient
-from edge.home import Home, SiteFile, override
-from fl.config import load, read_toml
+from edge.home import Home, load_site, override
+from fl.config import read_toml
 from fl.errors import ConfigError, RefusedError, UnreachableError
 from fl.link import link_pb2
 from fl.link.bundle import check_certificates, check_no_secrets
@@ -116,7 +116,7 @@ def join(
             if not site.get("proxy"):
                 raise ConfigError("the proxy's credentials are given, but no proxy", hint="--proxy http://host:port")
             site["proxy_credentials_file"] = str(proxy_credentials_file.absolute())
-        client = JoinClient(token, load(SiteFile, site), own_gateways, timeout_s=REPLY_TIMEOUT_S)
+        client = JoinClient(token, load_site(site), own_gateways, timeout_s=REPLY_TIMEOUT_S)
         _check_pinned(token, home)
         is_new, first = not first_policy.is_enrolled(home), first_policy.read(policy, home)
         keys = prepare(token, home, new_keys=new_keys or token.new_keys)
@@ -332,7 +332,7 @@ def _site_file(
             )
         tables = override(tables, settings)
         own_gateways = () if "gateways" in settings else own_gateways
-    load(SiteFile, tables)
+    load_site(tables)
     return tables, own_gateways
 
 

@@ -1,4 +1,4 @@
-"""Reports the state of the site's unanswered requests to the centre, on both routes.
+"""Reports the state of the site's unanswered requests to the centre.
 
 The link vouches for a request while it transfers the request's app or reply, and while the runner is starting. At all
 other times the state comes from the runner's heartbeat, and without one the request is silent.
@@ -25,7 +25,6 @@ from edge.approvals import _waiting
 from edge.connection.channel import LostError
 from edge.link.direct.exchange import Exchange
 from edge.link.status import Status
-from edge.link.superlink.endpoint import Endpoint
 from edge.spool import _kept_replies, datagrams
 from edge.status import _pending_pod, _work_directories
 from fl.errors import RefusedError
@@ -60,18 +59,16 @@ class ActivityReporter:
     """Collects and sends the states.
 
     Args:
-        status: The link's status, with the connection and the SuperLink route's outbox.
-        exchange: The direct route.
-        endpoint: The SuperLink route.
+        status: The link's status, with the connection.
+        exchange: Holds the unanswered messages and the replies.
     """
 
-    def __init__(self, status: Status, exchange: Exchange, endpoint: Endpoint) -> None:
+    def __init__(self, status: Status, exchange: Exchange) -> None:
         self._status = status
         self._channel = status.centre.channel
         self._home = status.home
         self._intake = exchange.intake
         self._replies = exchange.replies
-        self._endpoint = endpoint
         self._requests: dict[str, _Request] = {}
         self._running = link.RequestState()
         """The runner's task, according to its last heartbeat."""
@@ -162,7 +159,7 @@ class ActivityReporter:
         return await asyncio.to_thread(_waiting.open_runs, self._home)
 
     def _replies_to_review(self, now: float) -> list[_Kept]:
-        # Only the direct route announces the end of a run, and a work directory may hold records.
+        # A site can miss the end of a run, and a work directory may hold records.
         directories = _work_directories.entries(self._home)
         occasion = self._intake.interruptions, now // (_waiting.ASK_EVERY_S if directories else REVIEW_EVERY_S)
         if occasion == self._reviewed:
@@ -190,10 +187,8 @@ class ActivityReporter:
 
     def _states(self, now: float) -> dict[str, State]:
         """Return the states of the requests that are old enough to be reported."""
-        is_prepared = self._intake.unanswered() | self._endpoint.unanswered()
-        if now - self._heartbeat_at < FIRST_AFTER_S:  # a restarted link does not know the SuperNode's message
-            is_prepared.setdefault(self._running.message_id, True)
-        answered = {*self._replies.message_ids(), *self._status.outbox.answered_message_ids()}
+        is_prepared = self._intake.unanswered()
+        answered = self._replies.message_ids()
         self._requests = {
             message_id: self._requests.get(message_id) or _Request(now, now) for message_id in (*is_prepared, *answered)
         }

@@ -1,4 +1,4 @@
-"""Lets a reply leave the outbox only while its permit holds, on both routes; see ``edge._permits``."""
+"""Lets a reply leave the outbox only while its permit holds; see ``edge._permits``."""
 
 from __future__ import annotations
 
@@ -52,15 +52,9 @@ class Clearance:
         self._error_id = store.permitted_error(home, self._message_id)
         self._is_closed = False
         self._permit: Permit | None = None
-        self._cleared_at = 0.0
         self._upload: asyncio.Task[None] | None = None
         self.has_begun = False
         """Whether a part of the reply may have left."""
-
-    @property
-    def has_admission(self) -> bool:
-        """Whether the runner has stored a permit for a result."""
-        return self._error_id is None and self._path.exists()
 
     @property
     def _is_own_error(self) -> bool:
@@ -80,12 +74,6 @@ class Clearance:
         while not self._is_own_error and not (await self._verdict()).is_allowed:
             await asyncio.sleep(POLL_S)  # until ``supervise`` cancels the upload
         self.has_begun = True
-        self._cleared_at = time.monotonic()
-
-    async def before_continuing(self) -> None:
-        """As ``before_sending``, for one of many parts. The decision is repeated only once in an interval."""
-        if time.monotonic() - self._cleared_at >= POLL_S:
-            await self.before_sending()
 
     async def supervise(self, upload: Callable[[], Coroutine[Any, Any, None]]) -> str:
         """Run an upload, and return an empty string when it ends, or the refusal that must replace its reply.

@@ -59,7 +59,6 @@ class LinkStatus:
     certificate_ends_s: float | None = None
     node_seen_s: float | None = None
     run_id: int | None = None
-    route: str | None = None
     transfer_ends_s: float | None = None
     outbox: OutboxStatus | None = None
     today: UsageToday | None = None

@@ -1,4 +1,4 @@
-"""Applies the owner's policy to a message before the link accepts it, in the same way on both routes."""
+"""Applies the owner's policy to a message before the link accepts it."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ class PolicyCheck:
         self._centre, self._files, self._status = centre, files, status
         self._runs: dict[int, Response] = {}
 
-    async def check(self, pending: fleet.PendingMessage, object_file: link.FileRef | None = None) -> None:
-        """Check a message, and on the direct route also its object file.
+    async def check(self, pending: fleet.PendingMessage, object_file: link.FileRef) -> None:
+        """Check a message and its object file.
 
         Raises:
             RefusedError: If the owner's policy or the free disk space does not allow it.
@@ -45,7 +45,6 @@ class PolicyCheck:
         _pause.check(self._status.home)
         limits = self._centre.limits
         limits.check_new_work()
-        object_file = object_file or link.FileRef()
         self._files.admit(pending.head, object_file.size_bytes, object_file.digest)
 
     async def refuse(self, pending: fleet.PendingMessage, refusal: RefusedError) -> str:

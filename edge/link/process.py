@@ -24,9 +24,9 @@ from edge.connection.signing import NodeKey
 from edge.home import Home, split_address
 from edge.link import _clearance, _upkeep, marks, trust
 from edge.link._activity import ActivityReporter
+from edge.link.direct.direct_outbox import DirectOutbox
 from edge.link.direct.exchange import Exchange
 from edge.link.health import Health
-from edge.link.outbox import Outbox
 from edge.link.renewal import Renewal
 from edge.link.status import Status
 from edge.link.superlink.endpoint import FORWARDED_HEADERS, Endpoint
@@ -34,6 +34,7 @@ from edge.link.superlink.local import LOCAL, local_certificate
 from edge.serving.assignments import Assignments
 from edge.serving.controller import Controller
 from edge.spool.datagrams import NotificationSocket
+from edge.spool.inbox import Inbox
 from edge.status import probe
 from fl import console
 from fl.errors import FLError
@@ -50,7 +51,7 @@ MIB = 1024 * 1024
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the link until it receives a stop signal, and return the exit status."""
-    parser = argparse.ArgumentParser(prog="edge.link", description="Connect a site's SuperNode with the centre.")
+    parser = argparse.ArgumentParser(prog="edge.link", description="Connect a site with the centre.")
     parser.add_argument("--home", type=Path, required=True, help="site state directory")
     parser.add_argument("--port", type=int, required=True, help="port for the SuperNode, on 127.0.0.1")
     args = parser.parse_args(arguments)
@@ -91,23 +92,22 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
     limits = Limits(PolicyFile(home.policy), home.usage)
     centre = CentreClient(channel, NodeKey(home.node_key), limits, _flower_versions())
     files = Files(home.files, centre, runner=home.runner_socket)
-    outbox = Outbox(
-        home.outbox,
+    home.outbox.mkdir(mode=0o700, exist_ok=True)
+    outbox = DirectOutbox(
+        Inbox(home),
         centre,
         files,
         limit_bytes=site.outbox_mib * MIB,
-        on_message=log.info,
         clearance_for=functools.partial(_clearance.Clearance, home, site),
+        on_change=lambda: status.change(),
     )
     # The controller reads the policy in its own threads, so it has its own cache.
     controller = Controller(home, site, PolicyFile(home.policy).if_valid, lambda: status.change())
     facts = await asyncio.to_thread(probe.facts, home.path)
     status: Status = Status(home, site, centre, outbox, facts=facts, served=controller.report)
     exchange = Exchange(centre, files, status)
-    endpoint = Endpoint(
-        centre, outbox, files, status, runner=home.runner_socket, direct_reply_ids=exchange.live_reply_ids
-    )
-    activity = ActivityReporter(status, exchange, endpoint)
+    endpoint = Endpoint(centre, status)
+    activity = ActivityReporter(status, exchange)
     notifications = NotificationSocket(home.link_socket)
     loop = asyncio.get_running_loop()
     loop.add_reader(notifications.fileno(), _handle_notifications, notifications, exchange, files, status, activity)
@@ -117,14 +117,14 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
     servers = [_server(endpoint, HOST, port, ssl_certfile=certificate, ssl_keyfile=key)]
     if site.health:
         servers.append(_server(Health(status), *split_address(site.health)))
-    outbox.load()
 
     def answered_messages() -> set[str]:
-        return {*outbox.direct, *exchange.replies.spooled_message_ids(), *outbox.answered_message_ids()}
+        return outbox.message_ids() | outbox.spooled_message_ids()
 
     coroutines = [
         channel.run(),
         exchange.run(),
+        outbox.sweep_forever(),
         activity.run(),
         Renewal(channel, on_message=log.info).run(),
         trust.follow(home, centre, on_message=log.info),
@@ -133,7 +133,7 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
         _upkeep.log_daily(home),
         _clearance.watch_kept_work(home, site, answered_messages),
         marks.watch(channel),
-        endpoint._stand_in.run(),
+        endpoint.stand_in.run(),
         controller.run(),
         Assignments(centre, controller, on_refusal=lambda reason: status.refuse(reason, 0)).run(),
         *(server.serve() for server in servers),
@@ -145,10 +145,8 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
         for server in servers:
             server.stop()
         serving = tasks[-len(servers) :]
-        last_calls = marks.report_last(channel, status), endpoint._stand_in.deactivate()
+        last_calls = marks.report_last(channel, status), endpoint.stand_in.deactivate()
         await asyncio.gather(asyncio.wait(serving, timeout=GRACE_S + 1), *last_calls)
-        endpoint.stop()
-        outbox.stop()
         files.stop()
         await cancel_all(tasks)
         loop.remove_reader(notifications.fileno())

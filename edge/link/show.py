@@ -83,8 +83,6 @@ def rows(status: SiteStatus | Mapping[str, Any], now_s: float) -> list[tuple[str
     if status.paused_since_s:
         paused_for = human_seconds(max(0.0, now_s - status.paused_since_s))
         found.append(("paused", f"by its owner, {paused_for} ago; to continue: fl site resume"))
-    if status.route and status.state == "connected":
-        found.append(("route", "direct" if status.route == "direct" else "through SuperLink"))
     if status.standby:
         found.append(
             ("standby", f"{' and '.join(crashes.NAMES.get(it, it) for it in status.standby)} stopped until needed")

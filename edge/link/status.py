@@ -30,7 +30,6 @@ from edge.spool import _standby
 from edge.status import _isolation, _pending_pod, crashes, devices, refused_images
 from fl.errors import FLError
 from fl.link import link_pb2, waits
-from fl.link.envelope import DIRECT_PROTOCOL
 from fl.link.identity import describe_clock_skew
 from fl.link.report import MAX_CRASHES, Crash, OfferedDataset, Refused, SiteReport, within_limit
 from fl.link.serving_report import ServedModel
@@ -43,7 +42,7 @@ from fl.system._clock import Jumps
 from fl.system.files import write_atomic
 
 if TYPE_CHECKING:  # fl site status reads the file, and should not import Flower
-    from edge.link.outbox import Outbox
+    from edge.link.direct.direct_outbox import DirectOutbox
 
 log = logging.getLogger(__name__)
 
@@ -52,9 +51,9 @@ WRITE_EVERY_S, REPORT_EVERY_S, TICK_S = 30.0, 60.0, 1.0
 _DUPLICATE_REPORT_S = 5.0
 """The interval while the centre warns of a duplicate, because only the reply to a report withdraws the warning."""
 ROUTINE_WRITE_S = 5.0
-"""Minimum interval between writes for the direct route's replies in transit, which cause no report."""
+"""Minimum interval between writes for replies in transit, which cause no report."""
 RUN_LINGER_S = 30.0
-"""How long a run stays the current one after its last message on the direct route, so that messages cause no report."""
+"""How long a run stays the current one after its last message, so that messages cause no report."""
 STUDIES_CACHED_S = 10.0
 """How long the pending studies are cached between reports, unless the owner makes a decision."""
 REFUSALS_KEPT, FAILURES_KEPT, PENDING_REPORTED = 50, 10, 20
@@ -95,7 +94,7 @@ class Status:
         home: Home,
         site: SiteFile,
         centre: CentreClient,
-        outbox: Outbox,
+        outbox: DirectOutbox,
         *,
         facts: Mapping[str, Any] | None = None,
         served: Callable[[], tuple[ServedModel, ...]] = tuple,
@@ -103,10 +102,10 @@ class Status:
         self.home, self.site, self.centre, self.outbox = home, site, centre, outbox
         self._facts, self._served = dict(facts or {}), served
         self._serving_log = ServingLog(home)
-        self.run_id = 0
-        """The run of the SuperLink route's message that was delivered last and is not answered yet; 0 without one."""
-        self._direct_run_id, self._direct_run_until = 0, 0.0
-        self._direct_message_at = -math.inf
+        self._run_id = 0
+        self._run_until = 0.0
+        self.message_at = -math.inf
+        """When a message last arrived or was answered, by the monotonic clock."""
         self.node_seen_s = 0.0
         """When the SuperNode last called, by the wall clock."""
         self.started_s = time.time()
@@ -127,18 +126,19 @@ class Status:
 
     @property
     def current_run_id(self) -> int:
-        """The run for which the site is working, on either route; 0 without one."""
-        return self.run_id or (self._direct_run_id if time.monotonic() < self._direct_run_until else 0)
+        """The run for which the site is working; 0 without one."""
+        return self._run_id if time.monotonic() < self._run_until else 0
 
-    def set_direct_run(self, run_id: int, *, is_busy: bool) -> None:
-        """Record that a message on the direct route has arrived, or that none is unanswered any more."""
-        self._direct_run_id, self._direct_message_at = run_id, time.monotonic()
-        self._direct_run_until = math.inf if is_busy else time.monotonic() + RUN_LINGER_S
+    def set_run(self, run_id: int, *, is_busy: bool) -> None:
+        """Record that a message has arrived, or that none is unanswered any more."""
+        self._run_id = run_id
+        self.message_at = time.monotonic()
+        self._run_until = math.inf if is_busy else time.monotonic() + RUN_LINGER_S
 
-    def end_direct_run(self, run_id: int) -> None:
-        """Record that a run on the direct route has ended."""
-        if run_id == self._direct_run_id:
-            self._direct_run_id = 0
+    def end_run(self, run_id: int) -> None:
+        """Record that a run has ended."""
+        if run_id == self._run_id:
+            self._run_id = 0
 
     def refuse(self, reason: str, run_id: int, until_s: float | None = None) -> None:
         """Count a refusal, and note until when it holds, if that is known."""
@@ -225,7 +225,7 @@ class Status:
         closed = closed or self.centre.limits.closed()
         if closed:
             return with_cause(f"the owner's limits: {closed}", Cause.AWAITS_LIMITS)
-        if self.outbox.waiting or self.outbox.delayed:
+        if self.outbox.delayed:
             return with_cause(f"{self.outbox.size_bytes >> 10} KiB of replies to reach the centre", Cause.AWAITS_UPLOAD)
         if time.time() - self.node_seen_s > 60:
             return with_cause("the SuperNode to call", Cause.AWAITS_SUPERNODE)
@@ -259,12 +259,11 @@ class Status:
             certificate_ends_s=ends_s,
             node_seen_s=self.node_seen_s or None,
             run_id=self.current_run_id or None,
-            route=None if now is None else "direct" if now.hello.protocol >= DIRECT_PROTOCOL else "superlink",
             transfer_ends_s=limits.transfer_ends_s(),
             outbox=OutboxStatus(
-                replies=len(self.outbox.waiting) + len(self.outbox.direct),
+                replies=len(self.outbox.message_ids()),
                 bytes=self.outbox.size_bytes,
-                sent=self.outbox.sent + self.outbox.sent_directly,
+                sent=self.outbox.sent,
                 given_up=self.outbox.given_up,
             ),
             today=UsageToday(up_bytes=today.up_bytes, down_bytes=today.down_bytes, gpu_s=round(today.gpu_s, 1)),
@@ -291,7 +290,7 @@ class Status:
         return SiteReport(
             waits_for=self.waits_for(),
             run_id=self.current_run_id,
-            outbox_bytes=self.outbox.size_bytes if self.outbox.waiting or self.outbox.delayed else 0,
+            outbox_bytes=self.outbox.size_bytes if self.outbox.delayed else 0,
             transfer_ends_s=ends_s and round(ends_s + self.centre.channel.clock_offset_s),
             refused=tuple(self._refused.values()),
             given_up=tuple(self.outbox.given_up),
@@ -367,7 +366,7 @@ class Status:
             if was_full != has_cause(status["waits_for"], Cause.AWAITS_SPACE):
                 was_full = not was_full
                 log.warning(f"waiting for {_NO_SPACE}" if was_full else "the state directory has space again")
-            news = [len(outbox.waiting), outbox.sent, outbox.delayed, outbox.given_up]
+            news = [outbox.delayed, outbox.given_up]
             shape = json.dumps([news, *(status[key] for key in URGENT_KEYS)])
             interval_s = WRITE_EVERY_S if status["outbox"] == wrote_outbox else ROUTINE_WRITE_S
             if shape != before or time.monotonic() - wrote_at > interval_s:

@@ -6,7 +6,6 @@ the owner's personalised models and baselines, and the private answers that the 
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -14,13 +13,12 @@ from edge._permits import store
 from edge._permits.withholding import Withheld
 from edge.egress._withheld import Outcome, note_open_sums
 from edge.home import Home
-from edge.link.outbox import ANNOUNCEMENT
 from edge.runner.app_state_store import REPLY
 from edge.runner.record import Record
 from edge.spool import _kept_replies, revocation
 from edge.spool.inbox import Inbox
 from fl.errors import FLError
-from fl.flower.wire import fleet, heads, messages
+from fl.flower.wire import heads, messages
 from fl.flower.wire.task import ids_of
 from fl.system._trees import remove_tree
 from fl.worker._update_slot import PREFIX
@@ -69,7 +67,8 @@ def _unfinished(home: Home) -> Iterator[tuple[Withheld, Outcome]]:
     claimed = Record(home.path / "runner" / "task.json").read()
     if claimed and not claimed.is_logged:
         yield Withheld(home, None, claimed.task.run_id, claimed.task.kind), "stopped"
-    for head in _unsent_heads(home):
+    for reply in Inbox(home).replies():
+        head = reply.head
         reply_id, message_id = heads.reply_ids(head)
         if store.permitted_error(home, message_id) != reply_id:
             permit = store.read(home, store.path_of(home, message_id))
@@ -78,16 +77,6 @@ def _unfinished(home: Home) -> Iterator[tuple[Withheld, Outcome]]:
     for entry in _kept_replies.entries(home):
         permit = store.read(home, entry.path / store.OF_KEPT_REPLY)
         yield Withheld(home, permit, entry.run_id, entry.message_type), "erased"
-
-
-def _unsent_heads(home: Home) -> Iterator[bytes]:
-    for envelope in Inbox(home).replies():
-        yield envelope.head
-    for path in home.outbox.glob(f"*/{ANNOUNCEMENT}"):
-        with contextlib.suppress(OSError, FLError):  # the link would drop such a reply
-            announcement = path.read_bytes()
-            fleet.reply(fleet.parse("push-messages", announcement, fleet.METHODS))
-            yield fleet._announced_head(announcement)
 
 
 def _delete(path: Path) -> None:

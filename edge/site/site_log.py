@@ -13,7 +13,7 @@ from edge.serving import supervisor
 from fl.system.logs.log_events import Event
 from fl.system.logs.log_stream import CombinedLog
 
-_PER_CALL = re.compile(r"edge\.(?:link\.superlink\.endpoint|connection\.files): |edge\.link\.outbox: upload deferred")
+_PER_CALL = re.compile(r"edge\.(?:link\.superlink\.endpoint|connection\.files): ")
 _ROUTINE_WARNING = re.compile(rf"{supernode.AUTH_FAILED}|Connection attempt failed|^EXPERIMENTAL:")
 
 
@@ -34,5 +34,5 @@ def _is_link_detail(event: Event) -> bool:
 
 
 def _is_supernode_detail(event: Event) -> bool:
-    """Flower logs about ten lines per message, and each retry of a connection whose loss the link has reported."""
+    """Flower logs its start, and each retry of a connection whose loss the link has reported."""
     return event.level in ("debug", "info") or bool(_ROUTINE_WARNING.search(event.message))

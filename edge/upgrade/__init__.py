@@ -3,6 +3,7 @@
 ===================  ===========  ========================================================================
 module               stored by    change
 ===================  ===========  ========================================================================
+``replies``          up to 0.5.0  refuses to start with a reply that was to go through SuperLink
 ``policy``           up to 0.5.0  notices a lost file, and makes approvals wait that lay dormant
 ``public_seeds``     up to 0.5.0  lists the runs of custom code that have begun, so that they keep their seeds
 ``approvals``        up to 0.4.0  derives what each approval covers, and stores that beside the decision
@@ -11,8 +12,8 @@ module               stored by    change
 ``run_state``        0.1.0        renames rounding errors and private answers into ``site-state/``
 ===================  ===========  ========================================================================
 
-Unsent replies need no step. The link withholds each that has no permit: the results of releases up to 0.4.0, and the
-errors of those up to 0.5.0. It sends a refusal, after which the run asks again.
+Other unsent replies need no step. The link withholds each that has no permit: the results of releases up to 0.4.0, and
+the errors of those up to 0.5.0. It sends a refusal, after which the run asks again.
 
 The directory has no version number. Each step recognises its work from the files, and each file operation is atomic.
 So a killed upgrade continues, and so does one after the site has gone back to an earlier release in between.
@@ -31,7 +32,7 @@ import subprocess
 from collections.abc import Callable, Iterator
 
 from edge.home import Home
-from edge.upgrade import console_tokens, remains
+from edge.upgrade import console_tokens, remains, replies
 from fl.errors import BusyError, FLError, ProcessError
 from fl.system._file_errors import writing
 from fl.system._handles import open_descriptor
@@ -44,7 +45,7 @@ _NOT_UPGRADED = "the approvals of an earlier release are not upgraded"
 
 
 def run(home: Home, say: Say) -> None:
-    """Perform all steps. The caller holds the site's lock.
+    """Perform all steps but ``replies``. The caller holds the site's lock.
 
     An invalid file of the owner or a full disk postpones a step, because the site must still report that fault.
 
@@ -73,12 +74,14 @@ def lock_upgraded(home: Home, say: Say) -> Iterator[Lock]:
 
     Raises:
         BusyError: If another process is running this site.
+        ConfigError: If the outbox has a reply that this release cannot send.
         ProcessError: If the upgrade fails.
         StorageError: If the state directory cannot be written.
     """
     with contextlib.ExitStack() as stack:
         with _turn(home):
             lock = stack.enter_context(Lock(home.lock, hint="another process runs this site"))
+            replies.check(home)  # first, so that a refused start changes nothing
             _run_in_child(home, lock, say)
         yield lock
 

@@ -14,6 +14,8 @@ properties:
     type: object
     description: The site's id and process settings, which are written to `site.toml`.
     required: [id]
+    # Accepted without an effect, because helm upgrade --reuse-values passes it even if nobody has set it.
+    patternProperties: {"^route$": {}}
     properties:
       id: {type: string, default: "", maxLength: 63, description: "The site's id at the centre, which must match the join token. Required."}
       dataDir: {type: string, default: "", description: "Without `datasets`: the directory of the dataset `default`; empty: the mount of the first entry of `data`, if any."}
@@ -40,7 +42,6 @@ properties:
       codeVariables: {type: array, default: [], items: {type: string, minLength: 1}, description: "Without task pods, the names of further environment variables, such as those in `env`, that tasks get."}
       environments: {type: object, default: {}, additionalProperties: {type: string, pattern: "^/"}, description: "The environments that a script may select: name = absolute path of its `python` where tasks run."}
       longestBackoffSeconds: {type: number, minimum: 0.1, maximum: 600, default: 30, description: "Maximum backoff between attempts to connect to the gateway, in seconds."}
-      route: {type: [string, "null"], enum: [direct, superlink, null], default: null, description: "How messages reach the site: `direct`, or through `superlink`, which is slower; unset: `direct`."}
       listen: {type: string, default: "0.0.0.0", description: "Listen address for probes and for a console with clients; use `[::]` in an IPv6-only cluster."}
   gateway:
     type: object

@@ -81,8 +81,6 @@ site:
   environments: {}
   # Maximum backoff between attempts to connect to the gateway, in seconds.
   longestBackoffSeconds: 30
-  # How messages reach the site: `direct`, or through `superlink`, which is slower; unset: `direct`.
-  route: null
   # Listen address for probes and for a console with clients; use `[::]` in an IPv6-only cluster.
   listen: "0.0.0.0"
 

@@ -21,7 +21,6 @@ pytestmark = pytest.mark.guarantee
 
 ERASED = (
     "outbox/a.reply.part",
-    "outbox/b/announcement",
     "files/up/update",
     "kept-replies/7.masked/update",
     f"site-state/cohort/{erasure.PREFIX}/update",
@@ -131,11 +130,10 @@ def test_an_interrupted_erasure_stays_pending(home):
     assert revocation.is_pending(home)
 
 
-@pytest.mark.parametrize("route", ["direct", "superlink"])
 @scenario(start=False)
-async def test_an_unsent_reply_is_logged_and_erased(it, route):
+async def test_an_unsent_reply_is_logged_and_erased(it):
     async with link(it):
-        path, deliver = await admitted(it, route)
+        path, deliver = await admitted(it)
         it.home.datasets.write_text("oops")  # so that the reply waits
         await deliver()
     study_id = store.read(it.home, path).study_id

@@ -9,6 +9,7 @@ import dataclasses
 import random
 
 import pytest
+from flwr.proto.message_pb2 import Message
 
 from edge._permits import permit, store
 from edge.approvals import decisions
@@ -19,7 +20,6 @@ from fl.errors import InputError
 from fl.policy import reloading
 from tests.support.approvals import a_request
 from tests.support.egress import findings
-from tests.support.link.fleet_centre import reply_to
 from tests.support.owner import Owner
 from tests.support.permits import TRAINING, declare, permit_for
 
@@ -108,7 +108,8 @@ class World:
         if not self.outbox:
             return
         study, origin, message_id = self.outbox.pop(0)
-        head = reply_to(message_id, [])[0].messages_list[0].SerializeToString()
+        ids = {"message_id": "a" * 64, "reply_to_message_id": message_id, "run_id": 7}
+        head = Message(metadata={**ids, "message_type": "train"}).SerializeToString()
         clearance = _clearance.Clearance(self.home, self.home.site(), head)
         refusal = asyncio.run(clearance.supervise(clearance.before_sending))
         assert clearance.has_begun == (not refusal) == self.model.releases(study, origin), (study, self.model)

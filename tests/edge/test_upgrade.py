@@ -6,6 +6,7 @@ import itertools
 import json
 import os
 import re
+import shlex
 import shutil
 import signal
 import subprocess
@@ -26,8 +27,7 @@ from edge.runner import site_state
 from edge.spool.inbox import Inbox
 from edge.upgrade import approvals, pending_studies, policy, remains, run_state  # noqa: F401  # once, for all forks
 from fl import cli
-from fl.errors import ProcessError
-from fl.flower.wire import fleet
+from fl.errors import ConfigError, ProcessError
 from fl.policy import reloading
 from fl.privacy.ledger import Charge, Ledger, ledger_path
 from fl.system.files import Lock
@@ -36,6 +36,7 @@ from tests.support import old_release, stored_states
 from tests.support.approvals import a_request
 from tests.support.cohort_site import GLM, TRAINING, CohortSite
 from tests.support.egress import entries
+from tests.support.errors import raises_error
 
 pytestmark = [
     pytest.mark.guarantee,
@@ -360,12 +361,27 @@ def test_rounding_errors_move_from_another_volume(tmp_path):
     assert sorted((path.read_bytes(), path.stat().st_mtime) for path in home.site_state.glob("*/*/[0-9]*")) == before
 
 
-@pytest.mark.parametrize("release", ["43af465", "aa465822"])
-def test_an_unsent_result_without_a_permit_does_not_leave(release, tmp_path):
-    home = stored(release, tmp_path, "porto")
+def test_a_site_does_not_start_until_its_owner_has_deleted_a_reply_that_it_cannot_send(tmp_path):
+    home = stored("43af465", tmp_path / "a folder", "porto")
+    (reply,) = home.outbox.iterdir()
+    for name in ("a" * 64, "lost+found"):
+        (home.outbox / name).mkdir()
+    (home.outbox / ("a" * 64) / ".announcement.part").touch()
+    before = files(home)
+    with raises_error(ConfigError, "unsent_reply") as caught, upgrade.lock_upgraded(home, print):
+        pass
+    assert files(home) | {"lock": b""} == before | {"lock": b""}
+    assert shlex.split(re.search(r"rm -r (.*), and", caught.value.hint)[1]) == [str(reply)]
+    shutil.rmtree(reply)
+    run(home)  # in this process, which is faster
+    with upgrade.lock_upgraded(home, print):
+        assert [path.name for path in home.outbox.iterdir()] == ["lost+found"]
+
+
+def test_an_unsent_result_without_a_permit_does_not_leave(tmp_path):
+    home = stored("aa465822", tmp_path, "porto")
     run(home)
-    announced = [fleet._announced_head(path.read_bytes()) for path in home.outbox.glob("*/announcement")]
-    (head,) = [*announced, *(reply.head for reply in Inbox(home).replies())]
+    (head,) = [reply.head for reply in Inbox(home).replies()]
     clearance = Clearance(home, home.site(), head)
     assert UNPERMITTED in asyncio.run(clearance.supervise(clearance.before_sending))
     assert not clearance.has_begun

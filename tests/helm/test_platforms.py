@@ -34,7 +34,7 @@ ADDED_VALUES = {
                   "notify.urlFilePorts", "networkPolicy.proxyCidrs", "tcpBufferMiB", "pipelines",
                   "control.ingress.caSecret", "monitoring.serviceMonitor.serverName"),
     "fl-site": ("podSecurity", "logFormat", "nodeName", "enrolment.revision", "datasets", "policy.initial",
-                "serving", "policy.serving", "tcpBufferMiB", "site.route", "console", "notify",
+                "serving", "policy.serving", "tcpBufferMiB", "console", "notify",
                 "storage.abandon"),
 }  # fmt: skip
 
@@ -303,6 +303,15 @@ def test_an_upgrade_that_reuses_older_values_renders_the_defaults(tmp_path, char
     (copy / "values.yaml").write_text(yaml.safe_dump(defaults))
     # An absolute path replaces the directory of the charts.
     assert charts.text(str(copy), case, NEWEST, "--set", values) == charts.text(chart, case, NEWEST, "--set", values)
+
+
+@pytest.mark.parametrize("route", [None, "superlink"])
+def test_an_upgrade_that_reuses_the_value_of_a_route_ignores_it(tmp_path, route):
+    copy = shutil.copytree(HELM / "fl-site", tmp_path / "fl-site")
+    defaults = yaml.safe_load((copy / "values.yaml").read_text())
+    defaults["site"]["route"] = route
+    (copy / "values.yaml").write_text(yaml.safe_dump(defaults))
+    assert charts.text(str(copy), "minimal", NEWEST) == charts.text("fl-site", "minimal", NEWEST)
 
 
 @pytest.mark.parametrize("chart", ["fl-server", "fl-site"])

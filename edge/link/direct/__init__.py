@@ -1,1 +1,1 @@
-"""The link's side of the direct route."""
+"""Receives the site's messages from the gateway, and sends its replies."""

@@ -1,4 +1,4 @@
-"""Sends the direct route's replies from the spool (``edge.spool.inbox``) until the centre settles them.
+"""Sends the site's replies from the spool (``edge.spool.inbox``) until the centre settles them.
 
 Each reply has one asyncio task. It uploads the reply's large files, then writes the envelope, with the small files, to
 the open ``Exchange`` stream. It repeats both on every new stream and after a ``RETRY``. The files stay on disk until
@@ -11,6 +11,7 @@ one that has no permit, or that the owner no longer allows (``edge.link._clearan
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import logging
 import time
@@ -21,11 +22,11 @@ from edge.connection.centre import CentreClient
 from edge.connection.channel import JITTER, LostError
 from edge.connection.files import Files, discard
 from edge.link._clearance import Clearance
-from edge.link.outbox import MAX_FAILURES, AbandonedError, DirectEntry, Outbox, pause_s
 from edge.spool.inbox import Inbox
-from fl.errors import JournalError, RefusedError, StorageError
+from fl.errors import FLError, JournalError, RefusedError, StorageError
 from fl.flower.wire import heads, messages
 from fl.link import link_pb2 as link
+from fl.system._backoff import backoff_s
 from fl.system.digests import is_intact
 
 log = logging.getLogger(__name__)
@@ -34,6 +35,15 @@ RETRY_S = 1.0
 """Delay before a reply is sent again after a ``RETRY``."""
 UNSENT_S, UNSETTLED_S = 1.0, 15.0
 """How long a reply counts as merely in transit, which causes no report: before and after it is written to a stream."""
+MAX_FAILURES = 30
+"""Consecutive failed uploads after which a reply is abandoned."""
+LONGEST_PAUSE_S = 10.0
+SWEEP_EVERY_S = 3600.0
+SWEEP_RETRY_S = 60.0
+
+
+class _AbandonedError(FLError):
+    """The centre does not accept a reply's file."""
 
 
 @dataclasses.dataclass(eq=False, slots=True)
@@ -52,7 +62,9 @@ class _Reply:
     envelope: link.Envelope
     paths: dict[str, Path]
     """Its attachment and object file by digest."""
-    entry: DirectEntry
+    size_bytes: int
+    delayed_at: float
+    """Monotonic time from which the reply counts as delayed, as opposed to merely in transit."""
     clearance: Clearance
     is_loaded: bool = False
     """Whether it was written before the link started, so that the centre may have parts of its files."""
@@ -63,24 +75,53 @@ class _Reply:
 
 
 class DirectOutbox:
-    """The direct route's replies that the centre has not settled yet.
+    """The site's replies that the centre has not settled yet.
 
     Args:
         inbox: The spool.
         centre: Client for the gateway.
         files: Uploads the large files.
-        outbox: The SuperLink route's outbox, which keeps the counts and the size limit of both routes.
+        limit_bytes: The size above which the outbox is full.
+        clearance_for: Returns what supervises a reply, given its header.
         on_change: Called when a reply has been abandoned.
     """
 
     def __init__(
-        self, inbox: Inbox, centre: CentreClient, files: Files, outbox: Outbox, *, on_change: Callable[[], None]
+        self,
+        inbox: Inbox,
+        centre: CentreClient,
+        files: Files,
+        *,
+        limit_bytes: int,
+        clearance_for: Callable[[bytes], Clearance],
+        on_change: Callable[[], None],
     ) -> None:
-        self._inbox, self._centre, self._files, self._outbox = inbox, centre, files, outbox
+        self._inbox, self._centre, self._files = inbox, centre, files
+        self._limit_bytes = limit_bytes
+        self._clearance_for = clearance_for
         self._on_change = on_change
+        self.sent = 0
+        """Number of replies that the centre has received since the link started."""
+        self.given_up: list[str] = []
+        """Reasons for the most recently abandoned replies."""
         self._replies: dict[str, _Reply] = {}
         self._stream: Stream | None = None
         self._stream_opened = asyncio.Event()
+
+    @property
+    def size_bytes(self) -> int:
+        """Total size of the waiting replies."""
+        return sum(reply.size_bytes for reply in self._replies.values())
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the waiting replies exceed the size limit."""
+        return self.size_bytes > self._limit_bytes
+
+    @property
+    def delayed(self) -> int:
+        """Number of replies that take unusually long to reach the centre."""
+        return sum(reply.delayed_at <= time.monotonic() for reply in self._replies.values())
 
     def message_ids(self) -> set[str]:
         """Return the ids of the messages whose replies are waiting."""
@@ -90,14 +131,19 @@ class DirectOutbox:
         """Return the ids of the messages whose replies are in the spool, also before ``load`` has verified them."""
         return {heads.reply_ids(envelope.head)[1] for envelope in self._inbox.replies()}
 
-    def reply_ids(self) -> set[str]:
-        """Return the ids of the replies in the spool, with which the names of their files start."""
-        return {heads.reply_ids(envelope.head)[0] for envelope in self._inbox.replies()}
+    async def sweep_forever(self) -> None:
+        """Delete the files that belong to no reply, which a killed runner or a power failure has left."""
+        while True:
+            with contextlib.suppress(OSError):
+                while self._inbox.messages():  # the runner writes a reply's files before the reply
+                    await asyncio.sleep(SWEEP_RETRY_S)
+                self._files.forget_others({heads.reply_ids(reply.head)[0] for reply in self._inbox.replies()})
+            await asyncio.sleep(SWEEP_EVERY_S)
 
     async def load(self) -> None:
         """Resume the replies of an earlier process. One with a damaged file is dropped, so its message is resent."""
         for envelope in self._inbox.replies():
-            reply = self._describe(envelope, self._outbox.clearance_for(envelope.head), is_loaded=True)
+            reply = self._describe(envelope, self._clearance_for(envelope.head), is_loaded=True)
             if all([await asyncio.to_thread(_is_intact, path, digest) for digest, path in reply.paths.items()]):
                 self._start(reply)
             else:
@@ -107,7 +153,7 @@ class DirectOutbox:
     def collect(self, message_id: str) -> None:
         """Start sending the reply to a message, if the spool has one."""
         if message_id not in self._replies and (envelope := self._inbox.reply_to(message_id)) is not None:
-            self._start(self._describe(envelope, self._outbox.clearance_for(envelope.head)))
+            self._start(self._describe(envelope, self._clearance_for(envelope.head)))
 
     def answer_with_error(self, message_id: str, head: bytes, code: int, reason: str) -> None:
         """Send an error reply from the link itself. If the disk is full, it is kept only in memory."""
@@ -138,14 +184,8 @@ class DirectOutbox:
             if reply.failure:
                 self._give_up(reply.failure)
             else:
-                self._outbox.sent_directly += 1
+                self.sent += 1
         self._remove(reply)
-
-    def abandon_all(self, reason: str) -> None:
-        """Drop all replies, because the centre can no longer receive them."""
-        for reply in list(self._replies.values()):
-            self._give_up(reason)
-            self._remove(reply)
 
     def stop(self) -> None:
         """Cancel all uploads. The replies stay on disk and are resumed after a restart."""
@@ -165,12 +205,11 @@ class DirectOutbox:
         digests = filter(None, (attachment, envelope.object_file.digest))
         paths = {digest: directory / f"{reply_id}.{digest}" for digest in digests}
         size_bytes = envelope.ByteSize() + sum(map(_size, paths.values()))
-        entry = DirectEntry(size_bytes, time.monotonic() + UNSENT_S)
-        return _Reply(message_id, envelope, paths, entry, clearance, is_loaded)
+        return _Reply(message_id, envelope, paths, size_bytes, time.monotonic() + UNSENT_S, clearance, is_loaded)
 
     def _store_error(self, message_id: str, head: bytes, code: int, reason: str) -> tuple[link.Envelope, Clearance]:
         envelope = heads.error_envelope(head, code, reason)
-        clearance = self._outbox.clearance_for(envelope.head)
+        clearance = self._clearance_for(envelope.head)
         try:
             clearance.permit_error()
             self._inbox.answer(message_id, envelope)
@@ -182,12 +221,11 @@ class DirectOutbox:
     def _start(self, reply: _Reply) -> None:
         if reply.message_id not in self._replies:
             self._replies[reply.message_id] = reply
-            self._outbox.direct[reply.message_id] = reply.entry
             reply.clearance.has_begun = reply.is_loaded
             reply.task = asyncio.create_task(self._deliver_while_allowed(reply))
 
     def _remove(self, reply: _Reply) -> None:
-        del self._replies[reply.message_id], self._outbox.direct[reply.message_id]
+        del self._replies[reply.message_id]
         if reply.task:
             reply.task.cancel()
         self._discard(reply)
@@ -199,7 +237,8 @@ class DirectOutbox:
         reply.clearance.close()
 
     def _give_up(self, reason: str) -> None:
-        self._outbox.give_up(reason)
+        self.given_up = [*self.given_up[-9:], reason]
+        log.info("a reply was abandoned: %s", reason)
         self._on_change()
 
     async def _deliver_while_allowed(self, reply: _Reply) -> None:
@@ -221,20 +260,20 @@ class DirectOutbox:
                 elif not self._centre.limits.closed():  # otherwise the owner's limits have paused the upload
                     failures += 1
                     if failures > MAX_FAILURES:
-                        raise AbandonedError(f"the centre did not accept its file after {failures} attempts")
-                    await asyncio.sleep(pause_s(failures))
+                        raise _AbandonedError(f"the centre did not accept its file after {failures} attempts")
+                    await asyncio.sleep(_pause_s(failures))
             except LostError:
                 await asyncio.sleep(JITTER.uniform(0.05, 0.2))
-            except (RefusedError, AbandonedError) as err:
+            except (RefusedError, _AbandonedError) as err:
                 if self._centre.channel.refused:  # the site is refused, not the reply, and may be approved again
-                    await asyncio.sleep(pause_s(MAX_FAILURES))
+                    await asyncio.sleep(_pause_s(MAX_FAILURES))
                 else:
                     self._replace_with_error(reply, err.message)
             except Exception as err:  # if this task died, the reply would silently block the site
                 log.warning("sending a reply failed: %r", err)
                 reason = "its file cannot be read" if isinstance(err, OSError) else "an internal error in the link"
                 self._replace_with_error(reply, reason)
-                await asyncio.sleep(pause_s(1))
+                await asyncio.sleep(_pause_s(1))
             is_first_attempt = False
 
     async def _send(self, reply: _Reply, *, is_first_attempt: bool) -> bool:
@@ -249,12 +288,11 @@ class DirectOutbox:
                 reply.message_id,
                 path,
                 is_first_attempt=is_first_attempt,
-                keep=True,
                 before_sending=reply.clearance.before_sending,
             )
             if not is_uploaded:
                 return False
-        # The objects in an envelope are small enough to ignore windows and budgets, as on the SuperLink route.
+        # The objects in an envelope are small enough to ignore windows and budgets, so a refusal always leaves.
         size_bytes = frame.ByteSize()
         await limits.up.acquire(size_bytes)
         while True:
@@ -263,8 +301,8 @@ class DirectOutbox:
             if self._stream is not None:
                 break
         limits.count(up=size_bytes)
-        if is_first_attempt and time.monotonic() < reply.entry.delayed_at:
-            reply.entry.delayed_at = time.monotonic() + UNSETTLED_S
+        if is_first_attempt and time.monotonic() < reply.delayed_at:
+            reply.delayed_at = time.monotonic() + UNSETTLED_S
         reply.resend.clear()
         self._stream.frames.put_nowait(frame)
         return True
@@ -279,7 +317,11 @@ class DirectOutbox:
         head = heads.message_answered_by(reply.envelope.head)
         reply.envelope, reply.clearance = self._store_error(reply.message_id, head, code, reason)
         reply.paths = {}
-        reply.entry.size_bytes = reply.envelope.ByteSize()
+        reply.size_bytes = reply.envelope.ByteSize()
+
+
+def _pause_s(failures: int) -> float:
+    return backoff_s(failures, 0.2, LONGEST_PAUSE_S) * JITTER.uniform(0.5, 1)
 
 
 def _size(path: Path) -> int:

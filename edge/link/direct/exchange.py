@@ -1,4 +1,4 @@
-"""The link's side of the direct route: keeps one ``Exchange`` stream open while the connection has protocol 3.
+"""Keeps one ``Exchange`` stream open, which carries the site's messages and replies.
 
 Messages go to ``edge.link.direct.intake``, and replies come from ``edge.link.direct.direct_outbox``; both outlive the
 streams. Each new stream starts with the ids of the messages that the site holds. The gateway then sends the other
@@ -19,7 +19,7 @@ from edge.connection.centre import CentreClient
 from edge.connection.channel import JITTER, LostError
 from edge.connection.files import Files
 from edge.egress import ledger_guard
-from edge.link.direct.direct_outbox import DirectOutbox, Stream
+from edge.link.direct.direct_outbox import Stream
 from edge.link.direct.intake import Intake
 from edge.link.status import Status
 from edge.spool import _standby
@@ -28,8 +28,6 @@ from fl.errors import RefusedError
 from fl.flower.wire import heads
 from fl.link import link_pb2 as link
 from fl.link import marks
-from fl.link.envelope import DIRECT_PROTOCOL
-from fl.link.waits import ROUTE_CLOSED
 from fl.system._backoff import backoff_s
 
 log = logging.getLogger(__name__)
@@ -41,7 +39,7 @@ FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.1, 5.0
 
 
 class Exchange:
-    """The direct route at a site.
+    """The site's end of the message stream.
 
     Args:
         centre: Client for the gateway.
@@ -52,15 +50,10 @@ class Exchange:
     def __init__(self, centre: CentreClient, files: Files, status: Status) -> None:
         self._centre, self._channel, self._home = centre, centre.channel, status.home
         self._has_requests = status.has_requests
-        inbox = Inbox(status.home)
-        self.replies = DirectOutbox(inbox, centre, files, status.outbox, on_change=status.change)
-        self.intake = Intake(inbox, centre, files, self.replies, status)
+        self.replies = status.outbox
+        self.intake = Intake(Inbox(status.home), centre, files, self.replies, status)
         self._sent_marks: dict[str, dict[str, str]] = {}
         """The marks that were sent with each reply on the current stream, by message id."""
-
-    def live_reply_ids(self) -> set[str] | None:
-        """Return the replies whose files must be kept, or ``None`` if the runner may be writing another one."""
-        return None if self.intake.message_ids() else self.replies.reply_ids()
 
     async def run(self) -> None:
         """Resume the work of an earlier link process, and keep a stream open until cancelled."""
@@ -98,12 +91,6 @@ class Exchange:
         async with self._channel.calling() as stub:
             connection = self._channel.connection
             assert connection is not None
-            if connection.hello.protocol < DIRECT_PROTOCOL:
-                for message_id in self.intake.message_ids():
-                    self.intake.cancel(message_id)
-                self.replies.abandon_all(ROUTE_CLOSED)
-                await connection.lost.wait()
-                return
             while self._channel.refused and not connection.lost.is_set():
                 await asyncio.sleep(POLL_S)
             if connection.lost.is_set():

@@ -1,4 +1,4 @@
-"""Prepares the direct route's messages for the runner, and ensures that each gets a reply.
+"""Prepares the site's messages for the runner, and ensures that each gets a reply.
 
 ::
 
@@ -74,7 +74,7 @@ class _Message:
 
 
 class Intake:
-    """The direct route's unanswered messages.
+    """The site's unanswered messages.
 
     Args:
         inbox: The spool.
@@ -185,7 +185,7 @@ class Intake:
                 self.cancel(message_id)
         self._inbox.end_run(run_id, keep=self._messages.keys())
         self._note_interruption()
-        self._status.end_direct_run(run_id)
+        self._status.end_run(run_id)
         if not self._messages:
             self._files.protect(())
 
@@ -195,7 +195,7 @@ class Intake:
             message.task.cancel()
 
     def _start(self, pending: fleet.PendingMessage, envelope: link.Envelope, *, is_in_inbox: bool) -> None:
-        self._status.set_direct_run(pending.run_id, is_busy=True)
+        self._status.set_run(pending.run_id, is_busy=True)
         task = asyncio.create_task(self._handle(pending, envelope, is_in_inbox=is_in_inbox))
         work = work_of(envelope.head, pending.message_id, envelope.objects)
         self._messages[pending.message_id] = _Message(pending, task, work, "" if envelope.is_query else envelope.stage)
@@ -206,7 +206,7 @@ class Intake:
             if message.task is not asyncio.current_task():
                 message.task.cancel()
             if not self._messages:
-                self._status.set_direct_run(message.pending.run_id, is_busy=False)
+                self._status.set_run(message.pending.run_id, is_busy=False)
 
     async def _handle(self, pending: fleet.PendingMessage, envelope: link.Envelope, *, is_in_inbox: bool) -> None:
         try:
@@ -235,7 +235,7 @@ class Intake:
 
     async def _admit(self, pending: fleet.PendingMessage, envelope: link.Envelope) -> str:
         """Put a message into the inbox, retrying while the centre is unreachable. Return the reason for a refusal."""
-        while self._status.outbox.is_full:
+        while self._replies.is_full:
             await asyncio.sleep(OUTBOX_POLL_S)
         while True:
             try:

@@ -1,1 +1,1 @@
-"""The link's stand-in for SuperLink, on which the SuperNode activates its node and uses the SuperLink route."""
+"""The link's stand-in for SuperLink, on which the SuperNode activates its node and keeps it online."""

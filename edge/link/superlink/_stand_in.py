@@ -1,8 +1,7 @@
-"""Keeps the site's node online while its SuperNode is stopped, which the direct route needs for nothing else.
+"""Keeps the site's node online while its SuperNode is stopped, because a site needs the SuperNode for nothing else.
 
-The link then makes the SuperNode's long poll itself, so the gateway detects a dead site just as fast. If a message
-arrives on the SuperLink route after all, the link leaves it unconfirmed and has the SuperNode started, to which the
-gateway sends it again. A SuperNode that has had a message is never stopped, because it holds ``context.state``.
+The link then makes the SuperNode's long poll itself, so the gateway detects a dead site just as fast. If the centre no
+longer knows the node, the link has the SuperNode started, which activates the node again.
 """
 
 from __future__ import annotations
@@ -16,7 +15,6 @@ from edge.link.status import Status
 from edge.spool import _standby
 from fl.errors import RefusedError
 from fl.flower.wire import fleet
-from fl.link.envelope import DIRECT_PROTOCOL
 
 HOLD_S = 23.0
 RETRY_S = 1.0
@@ -33,8 +31,7 @@ class StandIn:
     def __init__(self, status: Status) -> None:
         self._status, self._centre, self._home = status, status.centre, status.home
         self._marker = _standby.marker(self._home, _standby.SUPERNODE)
-        self._has_state = self._home.inbox / "superlink-route"  # outlives the link, but not the site
-        self._node_id, self._had_message = 0, False
+        self._node_id = 0
         self.polls = 0
         """The number of the SuperNode's own polls in progress."""
 
@@ -42,22 +39,14 @@ class StandIn:
         """Learn the node's ID from one of the SuperNode's polls."""
         self._node_id = fleet.node_of(fleet.parse("pull-messages", body, fleet.METHODS)) or 0
 
-    def note_message(self) -> None:
-        """Keep the SuperNode running from now on, because it is about to receive a message."""
-        self._had_message = True
-        with contextlib.suppress(OSError):
-            self._has_state.parent.mkdir(mode=0o700, exist_ok=True)
-            self._has_state.touch(0o600)
-        self._wake()
-
     async def run(self) -> None:
         """Replace the SuperNode whenever the site has had no message for ``standby_after_s``, until cancelled."""
         self._wake()  # an earlier link may have stopped it, and only it knows the node's ID
         while after_s := self._status.site.standby_after_s:
             await asyncio.sleep(max(RETRY_S, after_s))
-            while (left_s := self._status._direct_message_at + after_s - time.monotonic()) > 0:
+            while (left_s := self._status.message_at + after_s - time.monotonic()) > 0:
                 await asyncio.sleep(left_s)
-            if self._is_spare() and not self._has_state.exists() and _standby.request(self._home, _standby.SUPERNODE):
+            if self._node_id and _standby.request(self._home, _standby.SUPERNODE):
                 await self._poll()
                 self._node_id = 0
                 self._wake()
@@ -68,20 +57,17 @@ class StandIn:
             with contextlib.suppress(LostError, RefusedError):
                 await self._centre.call("deactivate-node", fleet.deactivate(self._node_id), wait_s=0.2, timeout_s=2.0)
 
-    def _is_spare(self) -> bool:
-        return bool(self._node_id) and not self._had_message and self._centre.channel.protocol >= DIRECT_PROTOCOL
-
     async def _poll(self) -> None:
-        """Poll for messages until the SuperNode is needed."""
-        while self._is_spare() and self._marker.exists():
+        """Poll until the SuperNode is needed."""
+        while self._marker.exists():
             self._status.node_seen_s = time.time()
             if not (self.polls or self._centre.channel.refused):  # two polls would keep replacing each other
                 with contextlib.suppress(LostError, RefusedError):
                     body = fleet.pull_messages(self._node_id)
                     response = await self._centre.call("pull-messages", body, wait_s=HOLD_S, hold_s=HOLD_S)
-                    if response.status == UNKNOWN_NODE or (response.status == 200 and response.body):
+                    if response.status == UNKNOWN_NODE:
                         return
-                    if response.status == 200:
+                    if response.status == 200 and response.body == fleet.NO_MESSAGES:
                         continue
             await asyncio.sleep(RETRY_S)
 

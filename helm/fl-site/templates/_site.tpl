@@ -200,7 +200,6 @@ owner had written them, so false counts only beside this chart's defaults.
 {{- end -}}
 {{- if $config }}{{ $_ := set $toml "node_config" $config }}{{ end -}}
 {{- with include "site.columnMapping" $v.site | fromJson }}{{ $_ := set $toml "task" . }}{{ end -}}
-{{- with $v.site.route }}{{ $_ := set $toml "route" . }}{{ end -}}
 {{- with $v.gpu.dataParallel }}{{ $_ := set $toml "data_parallel" true }}{{ end -}}
 {{- if and $v.tasks.idleSeconds (include "site.hasGpu" .) (not (include "site.isPod" .)) }}{{ $_ := set $toml "idle_s" (float64 $v.tasks.idleSeconds) }}{{ end -}}
 {{- if not (kindIs "invalid" $v.site.standbyAfterSeconds) }}{{ $_ := set $toml "standby_after_s" (float64 $v.site.standbyAfterSeconds) }}{{ end -}}

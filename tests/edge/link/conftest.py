@@ -1,7 +1,8 @@
 import pytest
 
 from edge.connection import limits
-from edge.link import outbox, renewal, status, trust
+from edge.link import renewal, status, trust
+from edge.link.direct import direct_outbox
 
 
 @pytest.fixture(autouse=True)
@@ -11,4 +12,4 @@ def soon(monkeypatch):
     monkeypatch.setattr(limits, "POLL_S", 0.1)
     monkeypatch.setattr(renewal, "POLL_S", 0.1)
     monkeypatch.setattr(trust, "POLL_S", 0.1)
-    monkeypatch.setattr(outbox, "LONGEST_PAUSE_S", 1.0)
+    monkeypatch.setattr(direct_outbox, "LONGEST_PAUSE_S", 1.0)

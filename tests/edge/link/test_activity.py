@@ -16,7 +16,8 @@ from edge.status import _work_directories
 from fl.flower.wire import deadlines
 from fl.link import link_pb2 as wire
 from fl.protocol.study import Study
-from tests.support.link.direct_centre import RUN, answer, arrived, id_of, scenario
+from tests.support.link.direct_centre import answer, arrived, id_of, scenario
+from tests.support.link.fleet_centre import RUN
 from tests.support.link.world import until
 
 CANCELLED = wire.Settlement.CANCELLED

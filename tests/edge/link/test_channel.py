@@ -24,6 +24,7 @@ from fl.secagg.identity import Identity
 from fl.secagg.roster import Roster, sign_roster
 from fl.system import ports
 from tests.support import centre as real
+from tests.support.link.direct_centre import arrived
 from tests.support.link.fleet_centre import FleetCentre
 from tests.support.link.wires import Line, Proxy
 from tests.support.link.world import SuperNode, World, link, make_home, read, serving, until, world
@@ -36,13 +37,13 @@ def channel(it):
 def test_the_link_reconnects_when_the_gateway_is_back(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
+            await until(lambda: it.centre.opened)
             await it.server.stop(0)
             await until(lambda: channel(it).connection is None)
             await until(lambda: "connection refused" in channel(it).wait_reason)
             async with serving(it.centre, it.authority, port=it.centre_port):
-                await it.connected()
-                it.centre.post([b"mail"])
-                assert (await SuperNode(it).pull()).messages_list
+                await until(lambda: len(it.centre.opened) == 2)
+                await arrived(it.home, await it.centre.deliver())
             assert len({hello.instance for hello in it.centre.hellos}) == 1  # the link did not restart
 
     asyncio.run(scenario())
@@ -51,26 +52,26 @@ def test_the_link_reconnects_when_the_gateway_is_back(tmp_path):
 def test_a_long_poll_survives_a_lost_connection(tmp_path):
     async def scenario():
         async with world(tmp_path, line=Line) as it:
-            pulling = asyncio.create_task(SuperNode(it).pull())
+            node = SuperNode(it)
+            pulling = asyncio.create_task(node.pull())
             await until(lambda: it.calls("pull-messages"))
             it.line.reset()
             await until(lambda: len(it.calls("pull-messages")) > 1)
-            it.centre.post([b"mail"])
-            assert (await pulling).messages_list
+            await node.assert_polls(pulling)
 
     asyncio.run(scenario())
 
 
 def test_an_incompletely_written_call_raises_lost_error_instead_of_cancelling(tmp_path):
     async def broken():
-        yield link_pb2.PushPiece(data=b"a part")
+        yield link_pb2.FilePiece(data=b"a part")
         raise asyncio.InvalidStateError("the call is over")  # gRPC's error for a connection that broke
 
     async def scenario():
         async with world(tmp_path) as it:
             with pytest.raises(LostError):
                 async with channel(it).calling() as stub:
-                    await stub.Push(broken())
+                    await stub.PutFile(broken())
             assert (await SuperNode(it).beat()).success  # the connection itself still works
 
     asyncio.run(scenario())
@@ -125,8 +126,7 @@ def test_a_proxy_resolves_a_name_that_the_site_cannot(tmp_path, login):
             named = lambda port: names.update({"gateway.invalid:443": port}) or ["gateway.invalid:443"]  # noqa: E731
             async with world(tmp_path, gateways=named, **keys) as it:
                 assert proxy.asked[-1] == ("CONNECT", "gateway.invalid:443")
-                it.centre.post([b"mail"])
-                assert (await SuperNode(it).pull()).messages_list
+                await arrived(it.home, await it.centre.deliver())
 
     asyncio.run(scenario())
 
@@ -146,15 +146,16 @@ def test_a_revoked_site_reports_it_and_reconnects_after_approval(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
             it.centre.denied = "site-1 was revoked on 2026-01-31"
-            pulling = asyncio.create_task(SuperNode(it).pull())
+            node = SuperNode(it)
+            pulling = asyncio.create_task(node.pull())
             await until(lambda: channel(it).refused)
             await until(lambda: it.home.status.exists() and read(it.home.status)["state"] == "refused")
             assert "revoked on 2026-01-31" in read(it.home.status)["waits_for"]
             it.centre.denied = ""
             channel(it).retry_now()
             await it.connected()
-            it.centre.post([b"mail"])
-            assert (await pulling).messages_list
+            await node.assert_polls(pulling)
+            await arrived(it.home, await it.centre.deliver())
             assert not channel(it).refused
 
     asyncio.run(scenario())
@@ -198,36 +199,36 @@ def test_the_link_stops_although_a_task_absorbs_its_cancellation(tmp_path, monke
     assert ends == ["cancelled", "cancelled"]
 
 
-def test_a_quarantined_site_does_not_poll_for_messages(tmp_path):
+def test_a_quarantined_site_neither_polls_nor_takes_messages(tmp_path):
     async def scenario():
         centre = FleetCentre()
         centre.state = "quarantined"
         async with world(tmp_path, centre=centre) as it:
-            it.centre.post([b"mail"])
-            pulling = asyncio.create_task(SuperNode(it).pull())
+            node = SuperNode(it)
+            pulling = asyncio.create_task(node.pull())
             await until(lambda: "quarantine" in it.status.waits_for())
             await asyncio.sleep(0.3)
-            assert not it.calls("pull-messages")
+            assert (it.calls("pull-messages"), it.centre.opened) == ([], [])
             centre.state = "active"
             it.status.change()  # the next report returns the new state
-            assert (await pulling).messages_list
+            await node.assert_polls(pulling)
+            await arrived(it.home, await it.centre.deliver())
 
     asyncio.run(scenario())
 
 
-def test_the_certificate_is_renewed_without_dropping_a_message(tmp_path):
+def test_the_certificate_is_renewed_without_dropping_a_call(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
             before = x509.load_pem_x509_certificate(it.home.chain.read_bytes())
-            pulling = asyncio.create_task(SuperNode(it).pull())
+            node = SuperNode(it)
+            pulling = asyncio.create_task(node.pull())
             await until(lambda: it.calls("pull-messages"))
             first = channel(it).connection
             # Set it repeatedly, because the response to each report overwrites the renewal time.
             await until(lambda: it.centre.renewals or setattr(channel(it), "renew_at_s", 1.0), 60)
             await until(lambda: channel(it).connection not in (None, first))
-            assert not pulling.done()
-            it.centre.post([b"mail"])  # over the old connection, which still has the long poll
-            assert (await pulling).messages_list
+            await node.assert_polls(pulling)  # the old connection still has it
             assert len(it.calls("pull-messages")) == 1
             after = x509.load_pem_x509_certificate(it.home.chain.read_bytes())
             assert after.serial_number != before.serial_number

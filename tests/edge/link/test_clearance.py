@@ -1,28 +1,23 @@
-"""A reply in the outbox leaves only while the owner allows it, on both routes."""
+"""A reply in the outbox leaves only while the owner allows it."""
 
 import asyncio
-import contextlib
 import os
 import random
 
 import pytest
-from flwr.proto.fleet_pb2 import PushMessagesRequest
 from flwr.proto.message_pb2 import Message
-from flwr.supernode.nodestate.in_memory_nodestate import CLIENT_APP_CRASHED_ERROR
 
 from edge._permits import permit, store
 from edge.egress import _pause
 from edge.link import _clearance
 from edge.link.direct.direct_outbox import DirectOutbox
-from edge.link.outbox import AbandonedError
 from edge.spool.inbox import Inbox
-from fl.flower.wire import fleet, messages
+from fl.flower.wire import messages
 from fl.flower.wire.heads import error_envelope, pending_message
 from fl.link import link_pb2 as wire
 from tests.support.approvals import a_request
 from tests.support.egress import entries
 from tests.support.link.direct_centre import answer, arrived, id_of, scenario
-from tests.support.link.fleet_centre import reply_to
 from tests.support.link.world import link, until
 from tests.support.permits import TRAINING, decide, declare, permit_for
 
@@ -30,7 +25,6 @@ pytestmark = pytest.mark.guarantee
 
 POLICY = "version = 3\ndata.selections = 'any'\nsecagg.unmasked = 'allow'\n"
 UPDATE = random.Random(1).randbytes(300_000)
-on_both_routes = pytest.mark.parametrize("route", ["direct", "superlink"])
 
 
 @pytest.fixture(autouse=True)
@@ -39,7 +33,7 @@ def short_polls(monkeypatch):
     monkeypatch.setattr(permit, "SETTLE_S", 0)
 
 
-async def admitted(it, route):
+async def admitted(it):
     """Do the runner's part up to the permit. Return the permit's file, and a function that delivers the reply."""
     it.home.policy.write_text(POLICY)
     declare(it.home)
@@ -47,27 +41,16 @@ async def admitted(it, route):
     await arrived(it.home, message)
     path = store.path_of(it.home, id_of(message))
     store.write(it.home, path, permit_for(it.home, a_request(task=TRAINING)))
-    if route == "direct":
-        return path, lambda: answer(it.home, message, UPDATE, is_permitted=False)
-    request, contents = reply_to(id_of(message), [UPDATE])
-
-    async def push():
-        it.status.outbox.announce(request.SerializeToString())
-        with contextlib.suppress(AbandonedError):
-            for name, content in contents.items():
-                await it.status.outbox.store_object(request.message_object_trees[0].object_id, name, content)
-
-    return path, push
+    return path, lambda: answer(it.home, message, UPDATE, is_permitted=False)
 
 
 def heads(it):
-    announced = [PushMessagesRequest.FromString(call.body).messages_list[0] for call in it.calls("push-messages")]
-    return announced + [Message.FromString(reply.head) for reply in it.centre.answers]
+    return [Message.FromString(reply.head) for reply in it.centre.answers]
 
 
 def has_update(it):
     inline = [content for reply in it.centre.answers for content in reply.files.values()]
-    return UPDATE in [*inline, *it.centre.uploads.values(), *it.centre.objects.values()]
+    return UPDATE in [*inline, *it.centre.uploads.values()]
 
 
 async def refusal(it):
@@ -81,32 +64,29 @@ def withheld(it):
     return [entry["outcome"] for entry in entries(it.home, "withheld")]
 
 
-@on_both_routes
 @scenario()
-async def test_a_rejected_reply_is_replaced_by_a_refusal(it, route):
-    path, deliver = await admitted(it, route)
+async def test_a_rejected_reply_is_replaced_by_a_refusal(it):
+    path, deliver = await admitted(it)
     decide(it.home, "reject")
     await deliver()
     assert "the owner rejected study" in await refusal(it)
     assert (len(heads(it)), withheld(it), store.read(it.home, path)) == (1, ["unsent"], None)
 
 
-@on_both_routes
 @scenario()
-async def test_a_pause_stops_an_upload(it, route):
-    _, deliver = await admitted(it, route)
+async def test_a_pause_stops_an_upload(it):
+    _, deliver = await admitted(it)
     it.home.policy.write_text(POLICY + "limits.upload_mbit_per_s = 0.05\n")
     await deliver()
-    await until(lambda: "put" in it.centre.file_calls or heads(it))
+    await until(lambda: "put" in it.centre.file_calls)
     _pause.pause(it.home)
     assert "paused this site [again from" in await refusal(it)
     assert withheld(it) == ["interrupted"]
 
 
-@on_both_routes
 @scenario()
-async def test_a_reply_waits_while_an_owners_file_is_invalid(it, route, caplog):
-    path, deliver = await admitted(it, route)
+async def test_a_reply_waits_while_an_owners_file_is_invalid(it, caplog):
+    path, deliver = await admitted(it)
     it.home.datasets.write_text("oops")
     await deliver()
     await until(lambda: "a reply waits" in caplog.text)
@@ -118,11 +98,10 @@ async def test_a_reply_waits_while_an_owners_file_is_invalid(it, route, caplog):
     assert withheld(it) == []
 
 
-@on_both_routes
 @pytest.mark.parametrize("content", [None, b"", b"[]", b'{"format": 2}', b'{"format": 1, "error_reply": "another"}'])
 @scenario()
-async def test_a_reply_without_a_valid_permit_is_withheld_and_logged(it, route, content):
-    path, deliver = await admitted(it, route)
+async def test_a_reply_without_a_valid_permit_is_withheld_and_logged(it, content):
+    path, deliver = await admitted(it)
     path.unlink()
     if content is not None:
         path.write_bytes(content)
@@ -133,33 +112,14 @@ async def test_a_reply_without_a_valid_permit_is_withheld_and_logged(it, route, 
     assert entries(it.home, "reply")[-1]["refusal"] == _clearance.UNPERMITTED
 
 
-@on_both_routes
 @scenario()
-async def test_an_error_without_a_permit_is_withheld_too(it, route):
+async def test_an_error_without_a_permit_is_withheld_too(it):
     message = await it.centre.deliver()
     await arrived(it.home, message)
     head = pending_message(message.head).head
-    if route == "direct":
-        Inbox(it.home).answer(id_of(message), error_envelope(head, messages.RAISED, "patient 17"))
-    else:
-        await push_error(it, head, messages.RAISED, "patient 17")
+    Inbox(it.home).answer(id_of(message), error_envelope(head, messages.RAISED, "patient 17"))
     assert _clearance.UNPERMITTED in await refusal(it)
     assert len(heads(it)) == 1
-
-
-async def push_error(it, head, code, reason):
-    body, reply_id, content = fleet.error_reply(head, code, reason)
-    it.status.outbox.announce(body)
-    await it.status.outbox.store_object(reply_id, reply_id, content)
-
-
-@scenario()
-async def test_the_supernodes_reply_for_an_expired_task_leaves(it):
-    message = await it.centre.deliver()
-    error = CLIENT_APP_CRASHED_ERROR
-    await push_error(it, pending_message(message.head).head, error.code, error.reason)
-    await until(lambda: heads(it))
-    assert (heads(it)[0].error.reason, withheld(it)) == (error.reason, [])
 
 
 @scenario(start=False)
@@ -200,10 +160,9 @@ async def test_a_permit_survives_a_power_failure(it, monkeypatch, is_error):
     assert {each.stat().st_ino for each in (path, it.home.permits, it.home.path)} <= synced
 
 
-@on_both_routes
 @scenario()
-async def test_a_pause_that_the_link_never_saw_still_discards_the_reply(it, route):
-    _, deliver = await admitted(it, route)
+async def test_a_pause_that_the_link_never_saw_still_discards_the_reply(it):
+    _, deliver = await admitted(it)
     _pause.pause(it.home)
     _pause.resume(it.home)
     await deliver()
@@ -221,7 +180,7 @@ async def test_a_paused_site_downloads_nothing(it):
 @scenario(start=False)
 async def test_a_new_link_deletes_old_permits_except_those_of_waiting_replies(it, monkeypatch):
     async with link(it):
-        needed, deliver = await admitted(it, "direct")
+        needed, deliver = await admitted(it)
     it.home.datasets.write_text("oops")  # so that the reply waits
     await deliver()
     orphan = store.path_of(it.home, "orphan")
@@ -237,7 +196,7 @@ async def test_a_new_link_deletes_old_permits_except_those_of_waiting_replies(it
 @scenario()
 async def test_an_upload_takes_no_step_after_its_reply_is_settled(it, monkeypatch, caplog):
     """It would miss the reply's file, and store an error reply that nothing sends or removes."""
-    _, deliver = await admitted(it, "direct")
+    _, deliver = await admitted(it)
     upload = DirectOutbox._deliver
     supervisors = []
 

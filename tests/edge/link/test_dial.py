@@ -21,9 +21,9 @@ from fl.system import ports
 from server.registry import enrolment
 from server.registry.join_tokens import invite, reinvite
 from tests.support import members
+from tests.support.link.direct_centre import answer, id_of
 from tests.support.link.file_centre import FileCentre
-from tests.support.link.fleet_centre import reply_to
-from tests.support.link.world import SuperNode, link, until, world
+from tests.support.link.world import link, until, world
 from tests.support.proxies import INSPECTION_CA, HAProxy, Squid, needs_haproxy, needs_squid
 
 pytestmark = [needs_squid, needs_haproxy]
@@ -146,14 +146,10 @@ def test_files_go_both_ways_through_a_proxy(tmp_path, proxy, login):
         centre = FileCentre(tmp_path / "files")
         keys = {"proxy": proxy.url, "proxy_credentials_file": str(login)}
         async with world(tmp_path, centre=centre, gateways=lambda port: [f"{NAME}:{port}"], **keys) as it:
-            message_id, _ = centre.post_model(content)
-            await SuperNode(it).pull()
+            message = await centre.deliver_model(content)
             await until((it.home.files / digest).exists)
-            request, contents = reply_to(message_id, [b"small"])
-            reply_id = request.messages_list[0].metadata.message_id
-            (it.home.files / "up" / f"{reply_id}.{digest}").write_bytes(content)
-            await SuperNode(it).reply(request, contents)
-            await until(lambda: centre.came(message_id, content))
+            await answer(it.home, message, content)
+            await until(lambda: centre.came(id_of(message), content))
             assert (it.home.files / digest).read_bytes() == content
 
     asyncio.run(scenario())

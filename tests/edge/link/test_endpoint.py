@@ -1,122 +1,66 @@
 """The link's endpoint for the SuperNode: forwarded, held and refused calls."""
 
 import asyncio
+import contextlib
 import ssl
 
 import httpx
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
+from flwr.proto import fleet_pb2, message_pb2
 
+from edge.connection.signing import PUBLIC_KEY, SIGNATURE, TIMESTAMP
+from edge.link.superlink import _stand_in, endpoint
+from edge.spool import _standby
 from edge.spool.datagrams import NotificationSocket
-from tests.support.link.fleet_centre import NODE_ID, object_id, reply_to
+from edge.spool.inbox import Inbox
+from tests.support.link.fleet_centre import NODE_ID, FleetCentre
 from tests.support.link.world import SuperNode, until, world
 
 
-def test_a_supernode_activates_takes_a_message_and_answers_it(tmp_path):
+def test_a_supernode_activates_its_node_and_polls_in_a_single_long_poll(tmp_path):
     async def scenario():
         async with world(tmp_path) as it:
             node = SuperNode(it)
             assert await node.activate() == NODE_ID
-            pulling = asyncio.create_task(node.pull())
-            await until(lambda: it.calls("pull-messages"))
-            message_id = it.centre.post([b"a model", b"a config"])
-            answer = await pulling
-            assert answer.messages_list[0].metadata.message_id == message_id
-            for content in (b"a model", b"a config"):
-                assert (await node.pull_object(object_id(content))).object_content == content
-            await node.confirm(message_id)
-            request, contents = reply_to(message_id, [b"an update", b"metrics" * 1000])
-            reply = await node.reply(request, contents)
-            await until(lambda: it.centre.is_whole(reply))
-            assert it.centre.replies[reply].metadata.reply_to_message_id == message_id
-            assert set(it.centre.received) == set(contents)
-            await until(lambda: not list(it.home.outbox.iterdir()))
+            await node.assert_polls()
+            (call,) = it.calls("pull-messages")
+            assert 15 < call.hold_s < 25
 
     asyncio.run(scenario())
 
 
-def test_pull_messages_is_a_single_long_poll(tmp_path):
-    async def scenario():
-        async with world(tmp_path) as it:
-            node = SuperNode(it)
-            pulling = asyncio.create_task(node.pull())
-            await until(lambda: it.calls("pull-messages"))
-            assert 15 < it.calls("pull-messages")[0].hold_s < 25
-            it.centre.post([b"late"])
-            assert (await pulling).messages_list
-            assert len(it.calls("pull-messages")) == 1
+class Sending(FleetCentre):
+    """Answers each poll with a message."""
 
+    async def pull_messages(self, request):
+        return fleet_pb2.PullMessagesResponse(messages_list=[message_pb2.Message.FromString(self.message().head)])
+
+
+def test_a_poll_never_returns_a_message_even_if_the_centre_sends_one(tmp_path, monkeypatch):
+    async def scenario():
+        async with world(tmp_path, centre=Sending()) as it:
+            assert await SuperNode(it).pull() == fleet_pb2.PullMessagesResponse()
+            assert [call.method for call in it.centre.calls] == ["pull-messages"]
+            assert not Inbox(it.home).held()
+
+    monkeypatch.setattr(endpoint, "HOLD_S", 1.0)
     asyncio.run(scenario())
 
 
-def test_the_next_poll_waits_until_the_last_reply_is_uploaded(tmp_path):
+def test_in_standby_the_link_polls_and_needs_the_supernode_only_for_an_unknown_node(tmp_path, monkeypatch):
     async def scenario():
-        async with world(tmp_path) as it:
-            node = SuperNode(it)
-            it.centre.statuses["push-messages"] = 503
-            request, contents = reply_to("m" * 64, [b"an update"])
-            reply = await node.reply(request, contents)
-            pulling = asyncio.create_task(node.pull())
-            await until(lambda: len(it.calls("push-messages")) > 1)
-            assert not it.calls("pull-messages")
-            it.centre.statuses.clear()
-            await until(lambda: it.calls("pull-messages"))
-            assert it.centre.is_whole(reply)
-            it.centre.post([b"next"])
-            await pulling
+        async with world(tmp_path, centre=Sending(), standby_after_s=0.01) as it:
+            marker = _standby.marker(it.home, _standby.SUPERNODE)
+            with contextlib.closing(NotificationSocket(_standby.socket_path(it.home))):
+                await SuperNode(it).pull()
+                await until(lambda: len(it.calls("pull-messages")) > 3)
+                assert marker.exists()
+                it.centre.node_forgotten.set()
+                await until(lambda: not marker.exists())
 
-    asyncio.run(scenario())
-
-
-def test_the_runner_is_notified_of_a_message_whose_confirmation_is_forwarded(tmp_path):
-    async def scenario():
-        async with world(tmp_path) as it:
-            runner = NotificationSocket(it.home.runner_socket)
-            node = SuperNode(it)
-            message_id = it.centre.post([b"work"])
-            await node.pull()
-            await node.confirm(message_id)
-            assert len(it.calls("confirm-message-received")) == 1
-            assert runner.receive() == [{"mail": message_id, "run": 7}]
-            runner.close()
-
-    asyncio.run(scenario())
-
-
-@pytest.mark.parametrize("is_confirmed", [True, False])
-def test_the_runner_is_notified_if_the_supernode_polls_again_without_confirming_a_message(tmp_path, is_confirmed):
-    async def scenario():
-        async with world(tmp_path) as it:
-            runner = NotificationSocket(it.home.runner_socket)
-            node = SuperNode(it)
-            first = it.centre.post([b"work"])
-            await node.pull()
-            if is_confirmed:
-                await node.confirm(first)
-            second = it.centre.post([b"more work"])
-            await node.pull()
-            dropped = [] if is_confirmed else [{"dropped": first}]
-            assert runner.receive() == [{"mail": first, "run": 7}, *dropped, {"mail": second, "run": 7}]
-            runner.close()
-
-    asyncio.run(scenario())
-
-
-def test_a_missing_object_is_reported_as_flower_reports_it(tmp_path):
-    async def scenario():
-        async with world(tmp_path) as it:
-            assert not (await SuperNode(it).pull_object("0" * 64)).object_found
-
-    asyncio.run(scenario())
-
-
-def test_a_large_object_arrives_intact(tmp_path):
-    async def scenario():
-        async with world(tmp_path) as it:
-            content = bytes(range(256)) * 20_000
-            it.centre.post([content])
-            assert (await SuperNode(it).pull_object(object_id(content))).object_content == content
-
+    monkeypatch.setattr(endpoint, "HOLD_S", 0.7)
+    monkeypatch.setattr(_stand_in, "RETRY_S", 0.01)
     asyncio.run(scenario())
 
 
@@ -141,6 +85,12 @@ OTHERS = [
     ("POST", "/v1/runtime/acquire-task"),
     ("POST", "/v1/fleet/register-node"),
     ("POST", "/v1/fleet/unregister-node"),
+    ("POST", "/v1/fleet/push-messages"),
+    ("POST", "/v1/fleet/push-object"),
+    ("POST", "/v1/fleet/pull-object"),
+    ("POST", "/v1/fleet/confirm-message-received"),
+    ("POST", "/v1/fleet/get-run"),
+    ("POST", "/v1/fleet/get-fab"),
     ("POST", "/v1/fleet/../control/start-run"),
     ("GET", "/v1/fleet/pull-messages"),
     ("GET", "/openapi.json"),
@@ -163,24 +113,17 @@ def anybody(it):
     return httpx.AsyncClient(verify=ssl.create_default_context(cafile=it.home.local_ca))
 
 
-def test_a_malformed_body_is_refused(tmp_path):
+@pytest.mark.parametrize(
+    ("body", "status"), [(b"\xff", 400), (bytes(endpoint.MAX_BODY_BYTES + 1), 413)], ids=[400, 413]
+)
+def test_a_malformed_body_is_refused(tmp_path, body, status):
     async def scenario():
-        async with world(tmp_path) as it:
-            node = SuperNode(it)
-            request, _ = reply_to("m" * 64, [b"an update"])
-            request.message_object_trees[0].children[0].object_id = "../../etc/passwd"
-            with pytest.raises(httpx.HTTPStatusError) as caught:
-                await node.announce(request)
-            assert caught.value.response.status_code == 400
-            assert not list(it.home.outbox.iterdir())
-
-    asyncio.run(scenario())
-
-
-def test_an_object_that_nobody_announced_is_not_stored(tmp_path):
-    async def scenario():
-        async with world(tmp_path) as it:
-            assert not (await SuperNode(it).push_object("no such session", b"content")).stored
+        async with world(tmp_path) as it, anybody(it) as client:
+            signed = it.status.centre.signature()
+            headers = {PUBLIC_KEY: signed.public_key, TIMESTAMP: signed.timestamp, SIGNATURE: signed.signature}
+            url = f"https://127.0.0.1:{it.port}/v1/fleet/pull-messages"
+            assert (await client.post(url, content=body, headers=headers)).status_code == status
+            assert not it.centre.calls
 
     asyncio.run(scenario())
 
@@ -194,16 +137,5 @@ def test_a_heartbeat_is_answered_without_a_connection(tmp_path):
             await it.server.stop(0)
             await until(lambda: it.status.centre.channel.connection is None)
             assert (await node.beat()).success
-
-    asyncio.run(scenario())
-
-
-def test_an_unknown_node_receives_superlinks_401(tmp_path):
-    async def scenario():
-        async with world(tmp_path) as it:
-            it.centre.statuses["pull-messages"] = 401
-            with pytest.raises(httpx.HTTPStatusError) as caught:
-                await SuperNode(it).pull()
-            assert caught.value.response.status_code == 401
 
     asyncio.run(scenario())

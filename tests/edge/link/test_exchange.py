@@ -1,5 +1,6 @@
-"""The link's side of the direct route, against a scripted centre."""
+"""The link's messages and replies, against a scripted centre."""
 
+import asyncio
 import contextlib
 import errno
 
@@ -16,10 +17,10 @@ from edge.spool.inbox import Inbox
 from fl.errors import StorageError
 from fl.flower.wire import heads, messages
 from fl.link import link_pb2 as wire
-from fl.link.envelope import INLINE_FILE_BYTES
+from fl.link.envelope import DIRECT_PROTOCOL, INLINE_FILE_BYTES
 from fl.protocol.study import Study
-from tests.support.link.direct_centre import RUN, answer, arrived, id_of, scenario
-from tests.support.link.fleet_centre import object_id
+from tests.support.link.direct_centre import answer, arrived, id_of, scenario
+from tests.support.link.fleet_centre import RUN, object_id
 from tests.support.link.world import SuperNode, link, until
 from tests.support.permits import permit_reply
 
@@ -60,7 +61,7 @@ async def test_only_the_first_message_of_a_run_costs_calls_and_small_files_trave
     assert Inbox(it.home).app(it.centre.fab_name) == it.centre.fab
     assert (it.home.studies / f"{RUN}.json").exists()
     assert studies.load(it.home, RUN) == Study()
-    assert {("route", "direct"), ("current run", str(RUN)), ("outbox", "0 replies, 0 B; 2 sent")} <= set(rows(it))
+    assert {("current run", str(RUN)), ("outbox", "0 replies, 0 B; 2 sent")} <= set(rows(it))
     it.status.centre.limits.flush()
     today = it.status.centre.limits.usage.today()
     assert today.up_bytes >= sum(reply.ByteSize() for reply in it.centre.answers)
@@ -207,8 +208,6 @@ async def test_a_restarted_link_resends_an_intact_reply_and_forgets_a_damaged_on
     it.centre.frames.clear()
     async with link(it):
         await until(lambda: it.centre.opened)
-        await SuperNode(it).activate()
-        it.clients.pop().close()
         if damaged == "nothing":
             await until(lambda: it.centre.answers)
             assert (list(it.centre.opened[0].held), path.exists()) == ([id_of(message)], True)
@@ -231,21 +230,100 @@ async def test_a_restarted_link_resumes_a_running_message_and_its_download(it):
 
 
 @scenario(start=False)
-async def test_messages_and_replies_are_dropped_when_the_centre_is_downgraded(it):
+async def test_a_centre_with_a_lower_protocol_gets_no_call_and_the_status_has_the_fix(it):
     async with link(it):
         await answer(it.home, await it.centre.deliver(), b"an update")
-        await arrived(it.home, await it.centre.deliver())
-    it.centre.protocol = 2
+        await until(lambda: it.centre.answers)
+    it.centre.protocol = DIRECT_PROTOCOL - 1
+    it.centre.frames.clear()
+    it.centre.calls.clear()
     async with link(it):
-        await until(lambda: is_empty(it.home))
-        assert {("abandoned", exchange.ROUTE_CLOSED), ("route", "through SuperLink")} <= set(rows(it))
-        assert len(it.centre.opened) == 1
+        await it.connected()
+        assert (await SuperNode(it).beat()).success
+        it.clients.pop().close()
+        shown = dict(rows(it))
+        assert shown["state"] == "refused"
+        assert shown["waits for"].endswith("the centre has protocol 2, and this site 3: upgrade the centre first")
+        assert (it.centre.frames, it.centre.calls) == ([], [])
+        it.centre.protocol = DIRECT_PROTOCOL
+        await it.status.centre.channel.reconnect()
+        await until(lambda: it.centre.answers)
 
 
 @scenario(route="superlink")
-async def test_a_site_can_choose_the_superlink_route(it):
+async def test_the_key_route_has_no_effect(it):
+    await arrived(it.home, await it.centre.deliver())
+    assert it.centre.hellos[0].protocol == DIRECT_PROTOCOL
+
+
+@scenario(start=False)
+async def test_files_without_a_reply_are_deleted_but_not_while_the_runner_may_be_writing_one(it, monkeypatch):
+    monkeypatch.setattr(direct_outbox, "SWEEP_EVERY_S", 0.01)
+    monkeypatch.setattr(direct_outbox, "SWEEP_RETRY_S", 0.01)
+    stray = it.home.files / "up" / f"{'a' * 64}.{'b' * 64}"
+    async with link(it):
+        update = await answer(it.home, await it.centre.deliver(), b"an update")
+        await arrived(it.home, running := await it.centre.deliver())
+        stray.touch()
+        await asyncio.sleep(0.2)
+        assert stray.exists()
+        await it.centre.settle(running, CANCELLED)
+        await until(lambda: not stray.exists())
+        assert update.exists()
+
+
+@scenario()
+async def test_a_reply_waits_while_the_site_is_refused(it):
+    channel = it.status.centre.channel
+    await arrived(it.home, message := await it.centre.deliver())
+    it.centre.denied = "revoked by the operator"
+    it.status.change()
+    await until(lambda: channel.refused and it.centre.stream is None)
+    await answer(it.home, message, LARGE)
+    await until(lambda: it.status.outbox.delayed)
+    assert (it.centre.answers, it.centre.uploads) == ([], {})
+    it.centre.denied = ""
+    channel.retry_now()
+    assert not (await it.centre.error()).reason
+    assert list(it.centre.uploads.values()) == [LARGE]
+
+
+@scenario()
+async def test_an_upload_outlives_a_channel_that_is_closed_under_it(it):
+    it.centre.uploads_continue.clear()
+    await answer(it.home, await it.centre.deliver(), LARGE)
+    await until(lambda: "put" in it.centre.file_calls)
+    connection = it.status.centre.channel.connection
+    connection.lost.set()
+    await connection.channel.close()  # gRPC cancels those who wait on it
+    it.centre.uploads_continue.set()
+    assert not (await it.centre.error()).reason
+    assert list(it.centre.uploads.values()) == [LARGE]
+
+
+@scenario()
+async def test_an_unreadable_reply_becomes_an_error_reply_and_the_next_one_is_sent(it):
+    update = await answer(it.home, await it.centre.deliver(), b"an update")
+    await until(lambda: it.centre.answers)
+    update.unlink()
+    it.centre.frames.clear()
+    it.centre.end_stream()
+    assert (await it.centre.error()).reason == "the site could not deliver its reply: its file cannot be read"
+    await answer(it.home, await it.centre.deliver(), b"the next update")
+    await until(lambda: it.centre.answers[-1].files)
+
+
+@scenario()
+async def test_the_status_shows_a_delayed_reply_which_only_the_owner_can_read(it, monkeypatch):
+    monkeypatch.setattr(direct_outbox, "UNSENT_S", 0)
     await SuperNode(it).activate()
-    assert (it.centre.hellos[0].protocol, it.centre.frames) == (2, [])
+    await answer(it.home, await it.centre.deliver(), LARGE)
+    await until(lambda: "replies to reach" in (status.read(it.home) or {}).get("waits_for", ""))
+    (reply,) = Inbox(it.home).replies()
+    shown = status.read(it.home)["outbox"]
+    assert (shown["replies"], shown["bytes"]) == (1, reply.ByteSize() + len(LARGE))
+    for path in (it.home.outbox, *it.home.outbox.iterdir(), it.home.files / "up"):
+        assert path.stat().st_mode & 0o077 == 0
 
 
 @pytest.mark.parametrize(("outcome", "given_up"), [(RECEIVED, ["too large"]), (CANCELLED, [])])

@@ -7,7 +7,6 @@ import hashlib
 import os
 import random
 
-import httpx
 import pytest
 
 from edge.connection import limits
@@ -16,12 +15,12 @@ from edge.link import show
 from edge.spool.datagrams import NotificationSocket
 from fl.flower.wire import deadlines, messages
 from fl.link.files import DamagedError
-from fl.link.link_pb2 import Envelope
-from tests.support.link import direct_centre
+from fl.link.link_pb2 import Settlement
+from tests.support.link.direct_centre import answer, arrived, id_of
 from tests.support.link.file_centre import FileCentre
-from tests.support.link.fleet_centre import reply_to
+from tests.support.link.fleet_centre import object_id
 from tests.support.link.wires import Line
-from tests.support.link.world import SuperNode, link, until, world
+from tests.support.link.world import link, until, world
 
 MIB = 1 << 20
 CONTENT = random.Random(5).randbytes(3 * MIB + 17)
@@ -30,26 +29,13 @@ HOUR_S, DAY_S = 3600, 86_400
 NOON_S = datetime.datetime(2031, 3, 4, 12, tzinfo=datetime.UTC).timestamp()
 
 
-def leave(home, reply_id, content=CONTENT, digest=DIGEST):
-    """Queue an attachment, as the runner does before it pushes a reply."""
-    (home.files / "up" / f"{reply_id}.{digest}").write_bytes(content)
-
-
-def answer(made, message_id="m" * 64):
-    request, contents = reply_to(message_id, [b"small"])
-    made.centre.expect(message_id)
-    return request, contents, request.messages_list[0].metadata.message_id
-
-
-def post_at_noon(it, up_bytes, deadline_s):
-    """Stop the link's clock at noon, and queue a model. Return the message's id and a list that holds the time."""
+async def deliver_at_noon(it, up_bytes, deadline_s, spent_bytes=0):
+    """Stop the link's clock at noon, and send a model. Return the message and a list that holds the time."""
     now_s = [NOON_S]
     it.status.centre.limits.clock = lambda: now_s[0]
-    message_id, _ = it.centre.post_model(CONTENT, up_bytes)
-    metadata = it.centre.mail[-1][0].metadata
-    metadata.created_at, metadata.ttl = NOON_S, deadlines.ttl_for(deadline_s)
-    metadata.group_id = deadlines.with_deadline("1", deadline_s) + metadata.group_id.removeprefix("1")
-    return message_id, now_s
+    it.status.centre.limits.count(up=spent_bytes)
+    group, ttl = deadlines.with_deadline("1", deadline_s), deadlines.ttl_for(deadline_s)
+    return await it.centre.deliver_model(CONTENT, up_bytes=up_bytes, group=group, created_at=NOON_S, ttl=ttl), now_s
 
 
 def slow_line(port):
@@ -61,8 +47,7 @@ def test_a_model_download_resumes_at_the_next_byte_after_an_outage(tmp_path):
         centre = FileCentre(tmp_path / "files")
         async with world(tmp_path, centre=centre, line=slow_line) as it:
             part = it.home.files / f"{DIGEST}.part"
-            centre.post_model(CONTENT)
-            pulling = asyncio.create_task(SuperNode(it).pull())
+            await centre.deliver_model(CONTENT)
             await until(lambda: part.exists() and part.stat().st_size > MIB)
             it.line.cut()
             it.line.reset()
@@ -73,7 +58,6 @@ def test_a_model_download_resumes_at_the_next_byte_after_an_outage(tmp_path):
             await until(lambda: (it.home.files / DIGEST).exists())
             assert (it.home.files / DIGEST).read_bytes() == CONTENT
             assert it.status.centre.limits.usage.today().down_bytes <= len(CONTENT) + 10_000
-            await pulling
 
     asyncio.run(scenario())
 
@@ -81,15 +65,15 @@ def test_a_model_download_resumes_at_the_next_byte_after_an_outage(tmp_path):
 def test_a_reply_is_sent_after_its_attachment_and_both_are_removed(tmp_path):
     async def scenario():
         centre = FileCentre(tmp_path / "files")
-        async with world(tmp_path, centre=centre) as it:
-            request, contents, reply_id = answer(it)
-            leave(it.home, reply_id)
-            await SuperNode(it).reply(request, contents)
-            await until(lambda: centre.is_whole(reply_id))
-            assert centre.came("m" * 64, CONTENT)
-            assert centre.order.index("file") < centre.order.index("push-messages")
+        async with world(tmp_path, centre=centre, line=slow_line) as it:
+            message = await centre.deliver_model()
+            await answer(it.home, message, CONTENT)
+            await until(lambda: centre.answers or centre.came(id_of(message), CONTENT))
+            assert centre.came(id_of(message), CONTENT)
             assert centre.counters.total.up_bytes == len(CONTENT)
-            await until(lambda: not it.status.outbox.waiting)
+            await until(lambda: centre.answers)
+            await centre.settle(message, Settlement.RECEIVED)
+            await until(lambda: not it.status.outbox.message_ids())
             assert not list((it.home.files / "up").iterdir())
             assert it.status.outbox.size_bytes == 0
 
@@ -100,17 +84,35 @@ def test_a_restarted_link_uploads_the_rest_of_a_file(tmp_path):
     async def scenario():
         centre = FileCentre(tmp_path / "files")
         async with world(tmp_path, centre=centre, line=slow_line, start=False) as it:
-            request, contents, reply_id = answer(it)
             async with link(it):
-                leave(it.home, reply_id)
-                await SuperNode(it).reply(request, contents)
+                message = await centre.deliver_model()
+                await answer(it.home, message, CONTENT)
                 await until(lambda: centre.counters.total.up_bytes > MIB)
-                for client in it.clients:
-                    client.close()
-            assert not centre.came("m" * 64, CONTENT)
+            assert not centre.came(id_of(message), CONTENT)
             async with link(it):
-                await until(lambda: centre.is_whole(reply_id))
-            assert centre.came("m" * 64, CONTENT)
+                await until(lambda: centre.answers)
+            assert centre.came(id_of(message), CONTENT)
+            assert centre.counters.total.up_bytes == len(CONTENT), "a byte was sent twice"
+
+    asyncio.run(scenario())
+
+
+def test_an_upload_resumes_at_the_next_byte_after_an_outage(tmp_path):
+    async def scenario():
+        centre = FileCentre(tmp_path / "files")
+        async with world(tmp_path, centre=centre, line=slow_line) as it:
+            message = await centre.deliver_model()
+            await arrived(it.home, message)
+            it.line.when_up = (it.line.up_bytes + MIB + MIB // 2, it.line.cut)
+            await answer(it.home, message, CONTENT)
+            await until(lambda: it.line.when_up is None)
+            it.line.reset()  # drop the connection; new ones hang
+            it.line.bytes_per_s = None
+            await until(lambda: it.status.centre.channel.connection is None)
+            assert not centre.answers
+            it.line.mend()
+            await until(lambda: centre.answers)
+            assert centre.came(id_of(message), CONTENT)
             assert centre.counters.total.up_bytes == len(CONTENT), "a byte was sent twice"
 
     asyncio.run(scenario())
@@ -123,8 +125,7 @@ def test_a_damaged_partial_model_is_downloaded_again(tmp_path):
             it.home.files.mkdir()
             (it.home.files / f"{DIGEST}.part").write_bytes(bytes(MIB))
             async with link(it):
-                centre.post_model(CONTENT)
-                await SuperNode(it).pull()
+                await arrived(it.home, await centre.deliver_model(CONTENT))
                 await until(lambda: (it.home.files / DIGEST).exists())
             assert (it.home.files / DIGEST).read_bytes() == CONTENT
 
@@ -136,9 +137,9 @@ def test_the_runner_is_notified_if_the_centre_no_longer_has_the_model(tmp_path):
         centre = FileCentre(tmp_path / "files")
         async with world(tmp_path, centre=centre) as it:
             runner = NotificationSocket(it.home.runner_socket)
-            centre.post_model(CONTENT)
+            message = centre.model_message(CONTENT)
             (centre.files.directory / "7" / DIGEST).unlink()
-            await SuperNode(it).pull()
+            await centre.send(message=message)
             notes = []
             await until(lambda: notes.extend(runner.receive()) or any("missing" in note for note in notes))
             (note,) = [note for note in notes if "missing" in note]
@@ -152,16 +153,14 @@ def test_a_reply_with_a_damaged_attachment_is_abandoned(tmp_path):
     async def scenario():
         centre = FileCentre(tmp_path / "files")
         async with world(tmp_path, centre=centre) as it:
-            request, contents, reply_id = answer(it)
-            leave(it.home, reply_id, CONTENT[:-1] + b"?")
-            try:
-                await SuperNode(it).reply(request, contents)
-            except httpx.HTTPStatusError as err:  # the link may notice the damage before the last object is pushed
-                assert err.response.status_code == 403  # noqa: PT017
+            message = await centre.deliver_model()
+            path = await answer(it.home, message, CONTENT)
+            path.write_bytes(CONTENT[:-1] + b"?")  # before the link's next turn
+            assert (await centre.error()).reason.endswith("its file was damaged on this site's disk")
+            await centre.settle(message, Settlement.RECEIVED)
             await until(lambda: it.status.outbox.given_up)
             assert it.status.outbox.given_up == ["its file was damaged on this site's disk"]
-            assert not centre.is_whole(reply_id)
-            assert not [path for path in centre.files.directory.rglob("*") if path.is_file()]
+            assert not list(centre.files.directory.rglob(f"{id_of(message)}.*"))
 
     asyncio.run(scenario())
 
@@ -170,48 +169,36 @@ def test_an_upload_pauses_while_the_daily_budget_is_spent(tmp_path):
     async def scenario():
         centre = FileCentre(tmp_path / "files")
         async with world(tmp_path, centre=centre) as it:
+            message = await centre.deliver_model()
+            await arrived(it.home, message)
+            await until((it.home.files / object_id(b"a model")).exists)
             it.home.policy.write_text("[limits]\nmib_per_day = 2\n")
-            request, contents, reply_id = answer(it)
-            leave(it.home, reply_id)
-            await SuperNode(it).reply(request, contents)
-            await until(lambda: centre.counters.total.up_bytes >= 2 * MIB)
+            left_bytes = it.status.centre.limits.bytes_left()
+            assert 2 * MIB - 1000 < left_bytes < 2 * MIB
+            await answer(it.home, message, CONTENT)
+            await until(lambda: centre.counters.total.up_bytes >= left_bytes)
             await asyncio.sleep(0.5)
-            assert centre.counters.total.up_bytes == 2 * MIB
+            assert centre.counters.total.up_bytes == left_bytes
             it.home.policy.write_text("[limits]\nmib_per_day = 20\n")
-            await until(lambda: centre.is_whole(reply_id))
-            assert centre.came("m" * 64, CONTENT)
+            await until(lambda: centre.answers)
+            assert centre.came(id_of(message), CONTENT)
             assert centre.counters.total.up_bytes == len(CONTENT)
 
     asyncio.run(scenario())
 
 
-class BothRoutes(FileCentre, direct_centre.DirectCentre):
-    """A centre with the direct route that transfers files with the gateway's code."""
-
-
-@pytest.mark.parametrize("is_direct", [True, False])
-def test_a_round_larger_than_the_daily_budget_takes_the_announced_days(tmp_path, monkeypatch, is_direct):
+def test_a_round_larger_than_the_daily_budget_takes_the_announced_days(tmp_path, monkeypatch):
     async def scenario():
-        centre = (BothRoutes if is_direct else FileCentre)(tmp_path / "files")
+        centre = FileCentre(tmp_path / "files")
         async with world(tmp_path, centre=centre) as it:
             it.home.policy.write_text("[limits]\nmib_per_day = 1.75\n")
             site, total, per_day = it.status.centre.limits, centre.counters.total, 7 * MIB // 4
-            message_id, now_s = post_at_noon(it, len(CONTENT), 3 * DAY_S)
-            if is_direct:
-                message = Envelope(head=centre.mail.pop()[0].SerializeToString())
-                await centre.send(message=message)
-                await direct_centre.arrived(it.home, message)
-            else:
-                await SuperNode(it).pull()
+            message, now_s = await deliver_at_noon(it, len(CONTENT), 3 * DAY_S)
+            await arrived(it.home, message)
             for day in (1, 2, 3):
                 if day == 2:
                     await until((it.home.files / DIGEST).exists)
-                    if is_direct:
-                        await direct_centre.answer(it.home, message, CONTENT)
-                    else:
-                        request, contents, reply_id = answer(it, message_id)
-                        leave(it.home, reply_id)
-                        await SuperNode(it).reply(request, contents)
+                    await answer(it.home, message, CONTENT)
                 await until(lambda day=day: site.closed() and total.down_bytes + total.up_bytes >= day * per_day - 999)
                 assert total.down_bytes + total.up_bytes <= day * per_day
                 assert it.status.report().transfer_ends_s == pytest.approx(NOON_S + 2.5 * DAY_S, abs=5)
@@ -221,8 +208,8 @@ def test_a_round_larger_than_the_daily_budget_takes_the_announced_days(tmp_path,
                 ) in (show.rows(it.status.as_dict() | {"gpus": [], "gpu_problem": ""}, now_s[0]))
                 site.flush()
                 now_s[0] += DAY_S
-            await until(lambda: centre.answers if is_direct else centre.is_whole(reply_id))
-            assert centre.came(message_id, CONTENT)
+            await until(lambda: centre.answers)
+            assert centre.came(id_of(message), CONTENT)
             assert total.up_bytes == len(CONTENT)
             assert it.status.report().transfer_ends_s is None
 
@@ -264,16 +251,11 @@ def test_a_round_that_would_not_fit_is_refused_before_any_transfer(tmp_path, pol
         centre = FileCentre(tmp_path / "files")
         async with world(tmp_path, centre=centre) as it:
             it.home.policy.write_text(f"[limits]\n{policy}\n")
-            post_at_noon(it, up_bytes, HOUR_S)
-            it.status.centre.limits.count(up=2 * MIB)
-            pulling = asyncio.create_task(SuperNode(it).pull())
-            await until(lambda: centre.replies)
-            (reply,) = centre.replies.values()
-            reason, until_s = messages.split_retry_time(reply.error.reason)
+            await deliver_at_noon(it, up_bytes, HOUR_S, spent_bytes=2 * MIB)
+            reason, until_s = messages.split_retry_time((await centre.error()).reason)
             assert words in reason
             assert (until_s is not None) == is_for_now
             assert centre.counters.total.down_bytes == 0
-            pulling.cancel()
 
     asyncio.run(scenario())
 
@@ -284,10 +266,9 @@ def test_a_cached_model_is_neither_downloaded_nor_counted_again(tmp_path):
         async with world(tmp_path, centre=centre) as it:
             it.home.policy.write_text("[limits]\nmib_per_day = 4\n")
             for _ in range(2):
-                centre.post_model(CONTENT)
-                await SuperNode(it).pull()
+                await arrived(it.home, await centre.deliver_model(CONTENT))
                 await until((it.home.files / DIGEST).exists)
-            assert not centre.replies
+            assert not centre.answers
             assert centre.counters.total.down_bytes == len(CONTENT)
 
     asyncio.run(scenario())
@@ -303,8 +284,7 @@ def test_a_full_disk_during_a_download_is_reported_without_a_path(tmp_path, monk
         centre = FileCentre(tmp_path / "files")
         async with world(tmp_path, centre=centre) as it:
             runner, notes = NotificationSocket(it.home.runner_socket), []
-            centre.post_model(CONTENT)
-            await SuperNode(it).pull()
+            await arrived(it.home, await centre.deliver_model(CONTENT))
             await until(lambda: notes.extend(runner.receive()) or any("missing" in note for note in notes))
             assert {"missing": DIGEST, "reason": "it cannot be written to the site's disk"} in notes
             runner.close()

@@ -1,7 +1,4 @@
-"""On the SuperLink route, no round stalls when SuperLink crashes between a database write and its response.
-
-At each of these points, unmodified Flower loses a message: it marks the message as delivered and never resends it.
-"""
+"""A run outlives the failures of SuperLink, which holds its lease although it carries none of its messages."""
 
 import contextlib
 import socket
@@ -11,40 +8,21 @@ import time
 import pytest
 
 from server.processes.superlink import EXECUTOR, HOST, SUPERLINK
-from tests.support import killed_superlink
 from tests.support.centre import centre
 from tests.support.link.sites import Echo, RunningSite, online, wait
 
 pytestmark = [pytest.mark.federation, pytest.mark.timeout(600), pytest.mark.extended]
 
-INSTANTS = [
-    ("runtime.push_messages", 1),
-    ("fleet.pull_messages", 1),
-    ("fleet.pull_object", 3),
-    ("fleet.confirm_message_received", 1),
-    ("fleet.push_messages", 1),
-    ("fleet.push_object", 1),
-    ("fleet.push_object", 4),
-    ("claim_replies", 1),
-    ("runtime.pull_messages", 1),
-    ("runtime.pull_object", 2),
-    ("runtime.confirm_message_received", 1),
-]
-
 
 @contextlib.contextmanager
 def start(home):
     """A centre with one site and an endless run."""
-    with pytest.MonkeyPatch.context() as patch:
-        for name, value in killed_superlink.environment(home / "wish").items():
-            patch.setenv(name, value)
-        with centre(home / "centre", sites=("site-1",), executor=True, route="superlink") as made:
-            site = RunningSite(made.group, made.sites["site-1"].home, [made.address])
-            wait(made, lambda: online(made))
-            made.run = Echo(made, home, rounds=1_000_000, nodes=1, **{"size-mib": 1.0, "timeout-s": 60.0})
-            made.run.until(1)
-            made.site, made.wish = site, home / "wish"
-            yield made
+    with centre(home / "centre", sites=("site-1",), executor=True) as made:
+        made.site = RunningSite(made.group, made.sites["site-1"].home, [made.address])
+        wait(made, lambda: online(made))
+        made.run = Echo(made, home, rounds=1_000_000, nodes=1, **{"size-mib": 1.0, "timeout-s": 60.0})
+        made.run.until(1)
+        yield made
 
 
 @pytest.fixture(scope="module")
@@ -69,26 +47,27 @@ def federation(tmp_path_factory):
         yield lend
 
 
-@pytest.mark.parametrize(("step", "call"), INSTANTS)
-def test_no_round_waits_for_a_message_lost_in_a_superlink_crash(federation, step, call):
-    with federation() as it:
-        before, superlink = len(it.run.rounds), it.group.children[SUPERLINK]
-        lives = superlink.lives
-        killed_superlink.die_after(it.wish, step, call)
-        wait(it, lambda: superlink.lives > lives, 60)
-        it.run.until(len(it.run.rounds) + 2)
-        for facts in it.run.rounds[before:]:
-            assert facts["missing"] == 0, f"the round waited for its timeout: {facts}"
-            # The only unrecoverable case: Flower deletes a reply before it returns it.
-            assert facts["answered"] or step == "runtime.pull_messages", facts
+def kill_superlink(made):
+    """Nothing restarts it until the next call of ``wait``."""
+    process = made.group.children[SUPERLINK].process
+    process.kill()
+    process.wait(60)
+
+
+def assert_run_continues(made):
+    """Rounds also continue without SuperLink, so wait until the ServerApp has renewed its lease there."""
+    before = len(made.run.rounds)
+    lease = execute(made, "SELECT active_until FROM task")
+    wait(made, lambda: execute(made, "SELECT active_until FROM task") != lease, 90)
+    made.run.until(len(made.run.rounds) + 2, 60)
+    assert not made.control.run(made.run.run_id).is_finished
+    assert all(facts["answered"] for facts in made.run.rounds[before:])
 
 
 def test_a_run_outlives_connections_that_end_inside_tls(federation):
     """OpenSSL reports this for some of the calls that a crash interrupts. Here it does so for every call."""
     with federation() as it:
-        superlink, executor = it.group.children[SUPERLINK], it.group.children[EXECUTOR]
-        killed_superlink.die_after(it.wish, "fleet.pull_messages")  # the ServerApp is waiting for a reply
-        superlink.process.wait(60)  # nothing restarts it until the next call of ``wait``
+        kill_superlink(it)
         with socket.create_server((HOST, int(it.superlink.rpartition(":")[2]))) as port:
             port.settimeout(0.1)
             until, cut = time.monotonic() + 4.0, 0  # Flower's first two retries come within 3 s
@@ -96,8 +75,8 @@ def test_a_run_outlives_connections_that_end_inside_tls(federation):
                 with contextlib.suppress(TimeoutError), port.accept()[0] as connection:
                     cut += bool(connection.recv(65536))
         assert cut
-        it.run.until(len(it.run.rounds) + 2, 60)
-        assert executor.lives == 1
+        assert_run_continues(it)
+        assert it.group.children[EXECUTOR].lives == 1
 
 
 def execute(made, statement):
@@ -107,10 +86,9 @@ def execute(made, statement):
 
 def test_a_run_outlives_a_restart_that_outlasts_its_lease(federation):
     with federation() as it:
-        killed_superlink.die_after(it.wish, "fleet.pull_messages")
-        it.group.children[SUPERLINK].process.wait(60)
+        kill_superlink(it)
         execute(it, "UPDATE task SET active_until = running_at")  # as after a minute
-        it.run.until(len(it.run.rounds) + 2, 90)
+        assert_run_continues(it)
 
 
 def test_heartbeats_continue_after_superlink_has_failed_to_store_one(federation):

@@ -13,23 +13,23 @@ import time
 
 import pytest
 
-from edge.link import outbox
 from fl.system import ports
+from tests.support.link.direct_centre import answer, id_of
 from tests.support.link.file_centre import FileCentre
-from tests.support.link.fleet_centre import FleetCentre, reply_to
+from tests.support.link.fleet_centre import object_id
 from tests.support.link.netns import Wire, needs_namespaces
 from tests.support.link.world import World, make_home, read, serving, until
 
 pytestmark = [needs_namespaces, pytest.mark.timeout(900)]
 
 PARTITION_S = float(os.environ.get("FEDFLEET_PARTITION_S", "0"))
-KIB, COUNT = 64, 16
+UPDATE = os.urandom(3 << 20)
 
 
 @contextlib.asynccontextmanager
-async def site_behind(wire, tmp_path, centre=None):
+async def site_behind(wire, tmp_path):
     """A centre here, and a link in the wire's namespace."""
-    centre = centre or FleetCentre()
+    centre = FileCentre(tmp_path / "files")
     home, authority, site = make_home(tmp_path / "site", [f"{wire.here}:1"], longest_backoff_s=2.0)
     async with serving(centre, authority, host=wire.here) as (server, port):
         text = home.site_file.read_text().replace(f"{wire.here}:1", f"{wire.here}:{port}")
@@ -55,26 +55,26 @@ async def link_of(it):
         await process.wait()
 
 
-async def work(it, kib=KIB, count=COUNT):
-    """Have a SuperNode in the namespace pull a message and push its reply; return the reply's id."""
-    it.centre.post([os.urandom(kib * 1024)])
-    return await hand_over(it, kib, count)
+async def work(it, update=UPDATE):
+    """Send a message, and answer it as the runner does; return the message."""
+    message = await it.centre.deliver_model()
+    await answer(it.home, message, update)
+    return message
 
 
-async def hand_over(it, kib, count):
-    argv = [*it.line.prefix, sys.executable, "-m", "tests.support.link.handover"]
-    process = await asyncio.create_subprocess_exec(
-        *argv, str(it.home.path), str(it.port), str(kib), str(count), stdout=asyncio.subprocess.PIPE
-    )
-    out, _ = await process.communicate()
-    assert process.returncode == 0
-    return out.decode().split()[-1]
+async def partly_uploaded(it):
+    await until(lambda: it.centre.counters.total.up_bytes, 120)
+    assert not it.centre.answers
+
+
+async def received_once(it, message, update=UPDATE):
+    await until(lambda: it.centre.answers, 300)
+    assert it.centre.came(id_of(message), update)
+    assert it.centre.counters.total.up_bytes == len(update), "a byte was taken twice"
 
 
 def print_timing(what, began, it):
-    print(
-        f"{what}: {time.monotonic() - began:.1f} s, {it.line.lost} packets lost, {it.centre.bytes_in} bytes of objects"
-    )
+    print(f"{what}: {time.monotonic() - began:.1f} s, {it.line.lost} packets lost")
 
 
 def test_loss_of_5_percent_80_ms_and_1_mbit(tmp_path):
@@ -82,11 +82,10 @@ def test_loss_of_5_percent_80_ms_and_1_mbit(tmp_path):
         with Wire(loss=0.05, delay_s=0.08, bits_per_s=1_000_000) as wire:
             async with site_behind(wire, tmp_path) as it:
                 began = time.monotonic()
-                reply = await work(it)
-                await until(lambda: it.centre.is_whole(reply), 300)
+                update = UPDATE[: 1 << 20]
+                await received_once(it, await work(it, update), update)
                 print_timing("1 MiB up over a bad connection", began, it)
                 assert wire.lost > 10
-                assert set(it.centre.received.values()) == {1}
 
     asyncio.run(scenario())
 
@@ -94,27 +93,19 @@ def test_loss_of_5_percent_80_ms_and_1_mbit(tmp_path):
 @pytest.mark.extended
 def test_a_long_partition_in_the_middle_of_an_upload(tmp_path):
     async def scenario():
-        with Wire(delay_s=0.02, bits_per_s=2_000_000) as wire:
+        with Wire(delay_s=0.02, bits_per_s=6_000_000) as wire:
             async with site_behind(wire, tmp_path) as it:
-                reply = await work(it)
-                await until(lambda: 2 <= len(it.centre.objects) < COUNT, 120)
+                message = await work(it)
+                await partly_uploaded(it)
                 wire.cut()
                 cut_at = time.monotonic()
                 await until(lambda: "timed out" in read(it.home.status)["waits_for"], 90)
                 await asyncio.sleep(max(0.0, cut_at + PARTITION_S - time.monotonic()))
-                had = set(it.centre.objects)
-                assert len(had) < COUNT
-                if PARTITION_S > 180:
-                    it.centre.lose_sessions()  # as SuperLink does
-                    had = set()
+                assert not it.centre.came(id_of(message), UPDATE)
                 wire.mend()
                 began = time.monotonic()
-                await until(lambda: it.centre.is_whole(reply), 120)
+                await received_once(it, message)
                 print_timing(f"whole again after {began - cut_at:.0f} s of silence", began, it)
-                assert all(it.centre.received[name] == 1 for name in had), "an acknowledged object was sent again"
-                assert it.centre.bytes_in <= (COUNT + 1 + outbox.CONCURRENT_UPLOADS) * KIB * 1024 * (
-                    2 if not had else 1
-                )
 
     asyncio.run(scenario())
 
@@ -122,19 +113,18 @@ def test_a_long_partition_in_the_middle_of_an_upload(tmp_path):
 @pytest.mark.extended
 def test_the_link_is_killed_in_the_middle_of_an_upload(tmp_path):
     async def scenario():
-        with Wire(delay_s=0.02, bits_per_s=2_000_000) as wire:
+        with Wire(delay_s=0.02, bits_per_s=6_000_000) as wire:
             async with site_behind(wire, tmp_path) as it:
-                reply = await work(it)
-                await until(lambda: 2 <= len(it.centre.objects) < COUNT, 120)
+                message = await work(it)
+                await partly_uploaded(it)
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(_pid(it), signal.SIGKILL)
                 await asyncio.sleep(1)
-                had = dict(it.centre.received)
+                assert not it.centre.came(id_of(message), UPDATE)
                 began = time.monotonic()
                 async with link_of(it):
-                    await until(lambda: it.centre.is_whole(reply), 120)
+                    await received_once(it, message)
                 print_timing("whole after the link's death", began, it)
-                assert all(it.centre.received[name] == 1 for name in had)
 
     asyncio.run(scenario())
 
@@ -146,18 +136,17 @@ def _pid(it):
 @pytest.mark.extended
 def test_the_gateway_is_replaced_in_the_middle_of_an_upload(tmp_path):
     async def scenario():
-        with Wire(delay_s=0.02, bits_per_s=2_000_000) as wire:
+        with Wire(delay_s=0.02, bits_per_s=6_000_000) as wire:
             async with site_behind(wire, tmp_path) as it:
-                reply = await work(it)
-                await until(lambda: 2 <= len(it.centre.objects) < COUNT, 120)
+                message = await work(it)
+                await partly_uploaded(it)
                 await it.server.stop(0)
                 await asyncio.sleep(1)
-                had = dict(it.centre.received)
+                assert not it.centre.came(id_of(message), UPDATE)
                 began = time.monotonic()
                 async with serving(it.centre, it.authority, host=wire.here, port=it.centre_port):
-                    await until(lambda: it.centre.is_whole(reply), 120)
+                    await received_once(it, message)
                 print_timing("whole after the gateway's restart", began, it)
-                assert all(it.centre.received[name] == 1 for name in had)
 
     asyncio.run(scenario())
 
@@ -180,24 +169,21 @@ def test_a_dead_connection_is_detected_and_replaced_promptly(tmp_path):
 @pytest.mark.extended
 def test_file_transfers_survive_packet_loss_and_resume_after_a_long_partition(tmp_path):
     async def scenario():
-        centre, content = FileCentre(tmp_path / "files"), os.urandom(600 * 1024)
+        content = UPDATE[: 600 * 1024]
         with Wire(loss=0.05, delay_s=0.04, bits_per_s=1_000_000) as wire:
-            async with site_behind(wire, tmp_path, centre) as it:
+            async with site_behind(wire, tmp_path) as it:
+                centre = it.centre
                 it.home.policy.write_text("[limits]\nupload_mbit_per_s = 1\n")
-                message_id, digest = centre.post_model(content)
-                reply = reply_to(message_id, [])[0].messages_list[0].metadata.message_id
-                (it.home.files / "up" / f"{reply}.{digest}").write_bytes(content)
-                working = asyncio.create_task(hand_over(it, 0, 0))
+                message = await centre.deliver_model(content)
+                await answer(it.home, message, content)
                 await until(lambda: centre.counters.total.up_bytes > 100_000, 120)
                 wire.cut()
                 cut_at = time.monotonic()
                 await until(lambda: "timed out" in read(it.home.status)["waits_for"], 90)
                 await asyncio.sleep(max(0.0, cut_at + PARTITION_S - time.monotonic()))
-                assert not centre.came(message_id, content)
+                assert not centre.came(id_of(message), content)
                 wire.mend()
-                await until(lambda: centre.is_whole(reply) and (it.home.files / digest).exists(), 180)
-                assert await working == reply
-                assert centre.came(message_id, content)
-                assert centre.counters.total.up_bytes == len(content), "a byte was taken twice"
+                await received_once(it, message, content)
+                await until((it.home.files / object_id(content)).exists, 180)
 
     asyncio.run(scenario())

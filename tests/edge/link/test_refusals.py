@@ -5,15 +5,17 @@ import datetime
 import json
 import time
 
-import httpx
 import pytest
+from flwr.proto.message_pb2 import Message
 
+from edge.spool.inbox import Inbox
 from edge.status.usage import Usage
 from fl.flower.grid import FAILURES
 from fl.flower.wire import messages
 from fl.link import report
-from tests.support.link.fleet_centre import FleetCentre, object_id, reply_to
-from tests.support.link.world import SuperNode, read, until, world
+from tests.support.link.direct_centre import answer, arrived, id_of, scenario
+from tests.support.link.fleet_centre import object_id
+from tests.support.link.world import read, until, world
 from tests.support.policies import OPEN
 
 pytestmark = pytest.mark.guarantee
@@ -26,11 +28,10 @@ def an_hour_that_is_not_now():
 
 
 async def refused(it):
-    """Wait for the only error reply, and return it."""
-    await until(lambda: it.centre.replies)
-    ((message_id, reply),) = it.centre.replies.items()
-    await until(lambda: it.centre.is_whole(message_id))
-    return reply
+    """Wait for the only reply, and return its header."""
+    await until(lambda: it.centre.answers)
+    (reply,) = it.centre.answers
+    return Message.FromString(reply.head)
 
 
 @pytest.mark.parametrize(
@@ -45,11 +46,10 @@ async def refused(it):
     ids=["work hours", "transfer hours", "traffic", "gpu", "invalid policy"],
 )
 def test_the_link_sends_an_error_reply_for_a_message_that_the_policy_refuses(tmp_path, policy, words):
-    async def scenario():
+    async def main():
         async with world(tmp_path) as it:
             it.home.policy.write_text(policy)
-            message_id = it.centre.post([b"a model"])
-            pulling = asyncio.create_task(SuperNode(it).pull())
+            message_id = id_of(await it.centre.deliver())
             reply = await refused(it)
             assert reply.metadata.reply_to_message_id == message_id
             assert reply.metadata.run_id == 7
@@ -72,109 +72,80 @@ def test_the_link_sends_an_error_reply_for_a_message_that_the_policy_refuses(tmp
             hours = report.from_json(it.centre.reports[-1]).hours
             assert (hours is None) == ("[hours]" not in policy)
             assert not hours or abs(hours[0][0] - until_s) < 60
-            # the SuperNode never saw it
+            # the runner never saw it
             it.home.policy.write_text(OPEN)
-            await until(lambda: not it.status.outbox.waiting)
-            wanted = it.centre.post([b"another model"])
-            assert (await pulling).messages_list[0].metadata.message_id == wanted
+            await arrived(it.home, wanted := await it.centre.deliver())
+            assert Inbox(it.home).messages() == [wanted]
 
-    asyncio.run(scenario())
+    asyncio.run(main())
 
 
 def test_refusals_are_counted_by_reason(tmp_path):
-    async def scenario():
+    async def main():
         async with world(tmp_path) as it:
             it.home.policy.write_text("[limits]\nmib_per_day = 0")
-            pulling = asyncio.create_task(SuperNode(it).pull())
             for number in range(3):
-                it.centre.post([b"model %d" % number], run_id=number + 1)
-                await until(lambda n=number: len(it.centre.replies) == n + 1)
+                await it.centre.deliver(run_id=number + 1)
+                await until(lambda n=number: len(it.centre.answers) == n + 1)
             await until(lambda: it.home.status.exists() and read(it.home.status)["refused"])
             await until(lambda: read(it.home.status)["refused"][0]["count"] == 3)
             assert read(it.home.status)["refused"][0]["run_id"] == 3
-            pulling.cancel()
 
-    asyncio.run(scenario())
-
-
-def test_an_app_that_is_allowed_runs(tmp_path):
-    async def scenario():
-        async with world(tmp_path) as it:
-            it.home.policy.write_text(f'[apps]\nallow = ["{object_id(b"an app")}"]')
-            it.centre.post([b"a model"])
-            node = SuperNode(it)
-            assert (await node.pull()).messages_list
-            assert (await node.get_fab(it.centre.fab_name)).fab.content == b"an app"
-
-    asyncio.run(scenario())
+    asyncio.run(main())
 
 
-def test_an_app_under_another_ones_digest_is_refused(tmp_path):
-    async def scenario():
-        centre = FleetCentre()
-        async with world(tmp_path, centre=centre) as it:
-            it.home.policy.write_text(f'[apps]\nallow = ["{centre.fab_name}"]')
-            centre.fab = b"another app"
-            it.centre.post([b"a model"])
-            node = SuperNode(it)
-            assert (await node.pull()).messages_list
-            with pytest.raises(httpx.HTTPStatusError) as caught:
-                await node.get_fab(centre.fab_name)
-            assert caught.value.response.status_code == 403
-            reply = await refused(it)
-            assert f"the received app is {object_id(b'another app')}" in reply.error.reason
-
-    asyncio.run(scenario())
+@scenario()
+async def test_an_app_that_is_allowed_runs(it):
+    it.home.policy.write_text(f'[apps]\nallow = ["{object_id(b"an app")}"]')
+    await arrived(it.home, await it.centre.deliver())
+    assert Inbox(it.home).app(it.centre.fab_name) == b"an app"
 
 
-def test_a_policy_change_applies_immediately(tmp_path):
-    async def scenario():
-        async with world(tmp_path) as it:
-            node = SuperNode(it)
-            it.centre.post([b"first"])
-            assert (await node.pull()).messages_list
-            it.home.policy.write_text("[limits]\nmib_per_day = 0")
-            it.centre.post([b"second"])
-            pulling = asyncio.create_task(node.pull())
-            await refused(it)
-            it.home.policy.write_text(OPEN)
-            third = it.centre.post([b"third"])
-            assert (await pulling).messages_list[0].metadata.message_id == third
-
-    asyncio.run(scenario())
+@scenario()
+async def test_an_app_under_another_ones_digest_is_refused(it):
+    it.home.policy.write_text(f'[apps]\nallow = ["{it.centre.fab_name}"]')
+    it.centre.fab = b"another app"
+    await it.centre.deliver()
+    assert f"the received app is {object_id(b'another app')}" in (await refused(it)).error.reason
+    assert not Inbox(it.home).messages()
+    assert not Inbox(it.home).has_app(it.centre.fab_name)
 
 
-def test_an_upload_waits_for_the_transfer_window(tmp_path):
-    async def scenario():
-        async with world(tmp_path) as it:
-            it.home.policy.write_text(f'[hours]\ntransfer = ["{an_hour_that_is_not_now()}"]')
-            reply = await SuperNode(it).reply(*reply_to("m" * 64, [b"an update" * 10_000]))
-            await until(lambda: it.home.status.exists() and "hours.transfer" in read(it.home.status)["waits_for"])
-            assert object_id(b"an update" * 10_000) not in it.centre.received
-            it.home.policy.write_text(OPEN)
-            await until(lambda: it.centre.is_whole(reply))
-
-    asyncio.run(scenario())
+@scenario()
+async def test_a_policy_change_applies_immediately(it):
+    await arrived(it.home, await it.centre.deliver())
+    it.home.policy.write_text("[limits]\nmib_per_day = 0")
+    second = await it.centre.deliver()
+    assert (await refused(it)).metadata.reply_to_message_id == id_of(second)
+    it.home.policy.write_text(OPEN)
+    await arrived(it.home, await it.centre.deliver())
 
 
-def test_transferred_bytes_are_counted(tmp_path):
-    async def scenario():
-        async with world(tmp_path) as it:
-            it.home.policy.write_text("[limits]\nmib_per_day = 100")
-            node = SuperNode(it)
-            model = b"m" * 3_000_000
-            message_id = it.centre.post([model])
-            await node.pull()
-            await node.pull_object(object_id(model))
-            reply = await node.reply(*reply_to(message_id, [b"u" * 2_000_000]))
-            await until(lambda: it.centre.is_whole(reply))
-            await until(lambda: not it.status.outbox.waiting)
-            it.status.centre.limits.flush()
-            today = Usage(it.home.usage, it.status.centre.limits.policy.now()).today()
-            assert 3_000_000 <= today.down_bytes < 3_001_000
-            assert 2_000_000 <= today.up_bytes < 2_001_000
+@scenario()
+async def test_an_upload_waits_for_the_transfer_window(it):
+    update = b"an update" * 10_000
+    await arrived(it.home, message := await it.centre.deliver())
+    it.home.policy.write_text(f'[hours]\ntransfer = ["{an_hour_that_is_not_now()}"]')
+    await answer(it.home, message, update)
+    await until(lambda: it.status.outbox.delayed and "hours.transfer" in read(it.home.status)["waits_for"])
+    assert (it.centre.uploads, it.centre.answers) == ({}, [])
+    it.home.policy.write_text(OPEN)
+    await until(lambda: it.centre.answers)
+    assert list(it.centre.uploads.values()) == [update]
 
-    asyncio.run(scenario())
+
+@scenario()
+async def test_transferred_bytes_are_counted(it):
+    it.home.policy.write_text("[limits]\nmib_per_day = 100")
+    model = b"m" * 3_000_000
+    message = await it.centre.deliver(model=model)
+    await until((it.home.files / object_id(model)).exists)
+    await answer(it.home, message, b"u" * 2_000_000)
+    await until(lambda: it.centre.answers)
+    it.status.centre.limits.flush()
+    today = Usage(it.home.usage, it.status.centre.limits.policy.now()).today()
+    assert 3_000_000 <= today.down_bytes < 3_001_000
+    assert 2_000_000 <= today.up_bytes < 2_001_000
 
 
 def test_a_report_with_missing_or_unknown_keys_is_read():
@@ -196,7 +167,7 @@ def test_a_report_with_missing_or_unknown_keys_is_read():
 
 @pytest.mark.parametrize("state", ["open", "closed", "lost"])
 def test_the_centre_learns_the_state_of_the_policy(tmp_path, state):
-    async def scenario():
+    async def main():
         async with world(tmp_path) as it:
             await until(lambda: it.centre.reports)
             if state == "closed":
@@ -208,4 +179,4 @@ def test_the_centre_learns_the_state_of_the_policy(tmp_path, state):
             facts = {"open": sent.runs_any_code, "closed": sent.has_closed_policy, "lost": sent.has_lost_policy}
             assert [name for name, is_true in facts.items() if is_true] == [state]
 
-    asyncio.run(scenario())
+    asyncio.run(main())

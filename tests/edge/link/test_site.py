@@ -19,9 +19,8 @@ def it(tmp_path):
         yield made
 
 
-@pytest.mark.parametrize("route", ["direct", "superlink"])
-def test_a_run_survives_the_crash_of_any_process(it, tmp_path, route):
-    site = RunningSite(it.group, it.sites["site-1"].home, [it.address], route=route)
+def test_a_run_survives_the_crash_of_any_process(it, tmp_path):
+    site = RunningSite(it.group, it.sites["site-1"].home, [it.address])
     wait(it, lambda: online(it))
     run = Echo(it, tmp_path, rounds=12, nodes=1, **{"size-mib": 1.0, "timeout-s": 120.0})
     kills = {
@@ -41,7 +40,6 @@ def test_a_run_survives_the_crash_of_any_process(it, tmp_path, route):
     print(site.logs())
     assert state.state == "completed", run.centre.control.run(run.run_id)
     assert len(run.rounds) == 12
-    assert site.status()["route"] == route
     for number, facts in enumerate(run.rounds):
         assert facts["missing"] == 0, f"round {number + 1} waited for its timeout: {facts}"
         assert facts["answered"] or facts["failed"], facts

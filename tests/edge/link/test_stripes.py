@@ -80,9 +80,10 @@ async def upload(it, files, content):
     path = it.home.files / "up" / f"reply.{hashlib.sha256(content).hexdigest()}"
     path.write_bytes(content)
     async with asyncio.timeout(120):
-        while path.exists():
+        is_sent = False
+        while not is_sent:
             with contextlib.suppress(LostError):
-                await files.send("m", path)
+                is_sent = await files.send("m", path)
     assert it.centre.came("m", content)
 
 

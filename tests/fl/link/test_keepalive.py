@@ -8,8 +8,9 @@ import pytest
 
 from fl.link import keepalive
 from tests.support.link.file_centre import FileCentre
+from tests.support.link.fleet_centre import object_id
 from tests.support.link.wires import Line
-from tests.support.link.world import SuperNode, until, world
+from tests.support.link.world import until, world
 from tests.support.proxies import HAProxy, needs_haproxy
 
 
@@ -55,10 +56,10 @@ def test_the_link_calls_the_gateway_during_a_slow_download(tmp_path, monkeypatch
     async def scenario():
         centre = Counting(tmp_path / "files")
         async with world(tmp_path, centre=centre, line=lambda port: Line(port, bytes_per_s=100_000)) as it:
-            _, digest = centre.post_model(bytes(8 << 20))
-            await SuperNode(it).pull()
+            model = bytes(8 << 20)
+            await centre.deliver_model(model)
             await until(lambda: centre.small_calls >= 2)
-            assert not (it.home.files / digest).exists()
+            assert not (it.home.files / object_id(model)).exists()
 
     monkeypatch.setattr(keepalive, "PING_AFTER_S", 0.2)
     asyncio.run(scenario())

@@ -6,21 +6,20 @@ import hashlib
 from flwr.proto import message_pb2
 
 from fl.errors import RefusedError
+from fl.flower.wire import metadata
 from fl.flower.wire.messages import with_file, with_sizes
 from fl.link import _stripes
 from fl.link import link_pb2 as link
 from server.gateway import files
 from server.gateway.counters import Counters
+from server.gateway.direct.mailboxes import DirectMessage
 from server.gateway.nodes import Node
-from server.gateway.superlink.ledger import Delivery
 from server.settings.gateway import GatewayConfig
-from tests.support.link.fleet_centre import NODE_ID, FleetCentre
-
-RUN = 7
+from tests.support.link.fleet_centre import NODE_ID, RUN, FleetCentre
 
 
 class FileCentre(FleetCentre):
-    """A ``FleetCentre`` that also serves and receives files.
+    """A ``FleetCentre`` that serves and receives files as the gateway does.
 
     Args:
         directory: The directory for its files.
@@ -32,34 +31,42 @@ class FileCentre(FleetCentre):
         self.files = files.Files(GatewayConfig(), directory, self.counters)
         self.node = Node("site-1", NODE_ID, b"")
         self.uploads = _stripes.Uploads()
-        self.order = []
-        """The received requests in order: ``file``, or the name of a call."""
 
-    def post_model(self, content, up_bytes=0):
-        """Queue a message with an attached model; return its id and the model's digest."""
+    def model_message(self, content, up_bytes=0, group="1", **fields):
+        """Return a new message with an attached model, which the node may download. ``fields`` replace its metadata."""
         digest = hashlib.sha256(content).hexdigest()
-        message_id = self.post([b"small", digest.encode()])
-        message, _ = self.mail[-1]
-        message.metadata.group_id = with_file(with_sizes("1", len(content), up_bytes), digest)
+        head = message_pb2.Message.FromString(self.message().head)
+        group_id = with_file(with_sizes(group, len(content), up_bytes), digest)
+        head.metadata.MergeFrom(message_pb2.Metadata(group_id=group_id, **fields))
         (self.files.directory / str(RUN)).mkdir(exist_ok=True)
         (self.files.directory / str(RUN) / digest).write_bytes(content)
-        self.expect(message_id, message)
-        return message_id, digest
+        return self._expect(head)
 
-    def expect(self, message_id, message=None):
+    def post_model(self, content):
+        """Let the node download a model without sending its message; return the message's id and the digest."""
+        head = metadata.parse(self.model_message(content).head)
+        return head.message_id, head.attachment
+
+    async def deliver_model(self, content=b"a model", **options):
+        """Send a ``model_message``, and return it."""
+        message = self.model_message(content, **options)
+        await self.send(message=message)
+        return message
+
+    def expect(self, message_id):
         """Let the node answer a message."""
-        head = (message or message_pb2.Message()).SerializeToString()
-        self.node.deliveries[message_id] = Delivery(message_id, NODE_ID, RUN, 1e12, head, None)
+        self._expect(message_pb2.Message(metadata={"message_id": message_id, "run_id": RUN}))
+
+    def _expect(self, head):
+        message = link.Envelope(head=head.SerializeToString())
+        self.node.mailbox.queue[head.metadata.message_id] = DirectMessage(metadata.parse(message.head), message, 0)
+        return message
 
     def came(self, message_id, content):
         """Return whether this attachment of the reply to a message has been received."""
         digest = hashlib.sha256(content).hexdigest()
         path = self.files.directory / str(RUN) / f"{message_id}.{digest}"
         return path.exists() and path.read_bytes() == content
-
-    async def Call(self, request, context):
-        self.order.append(request.method)
-        return await super().Call(request, context)
 
     async def GetFile(self, request, context):
         try:
@@ -84,8 +91,6 @@ class FileCentre(FleetCentre):
 
         try:
             store = functools.partial(self.files.receive_upload, self.node, first.ask)
-            state = await self.uploads.receive(self.node.site, first.ask, data(), store)
+            return await self.uploads.receive(self.node.site, first.ask, data(), store)
         except RefusedError as err:
             return files.refused(err)
-        self.order.append("file")
-        return state

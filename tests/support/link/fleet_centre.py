@@ -1,4 +1,4 @@
-"""An in-memory centre that implements link.proto, with injectable faults. It stores objects as SuperLink does.
+"""An in-memory centre that implements link.proto, with injectable faults. A test scripts its frames.
 
 Everything else is covered by tests/server/gateway and the tests marked ``federation``, which use the real components.
 """
@@ -7,16 +7,19 @@ import asyncio
 import contextlib
 import hashlib
 import time
-from collections import Counter
 
 import grpc
-from flwr.proto import fab_pb2, fleet_pb2, heartbeat_pb2, message_pb2, node_pb2, run_pb2
+from flwr.proto import fab_pb2, fleet_pb2, heartbeat_pb2, message_pb2, run_pb2
 
+from fl.flower.wire.messages import with_file, with_sizes
 from fl.link import link_pb2 as link
 from fl.link import link_pb2_grpc
+from fl.link.envelope import DIRECT_PROTOCOL
 from fl.protocol.handshake import REVISION
 
 NODE_ID = 4711
+RUN = 7
+SOON_S = 30
 
 
 def object_id(content):
@@ -24,22 +27,24 @@ def object_id(content):
 
 
 class FleetCentre(link_pb2_grpc.LinkServicer):
-    """A fake gateway for one site."""
+    """A fake gateway for one site. It records what the link sends, and settles nothing by itself."""
 
     def __init__(self):
         self.revision = REVISION
         self.hellos, self.reports, self.calls = [], [], []
-        self.mail = []
-        """The node's pending messages, as ``(message, tree)``."""
-        self.arrived = asyncio.Event()
-        self.downloads = {}
+        self.protocol = DIRECT_PROTOCOL
+        self.frames, self.stream = [], None
+        self.files, self.uploads, self.file_calls = {}, {}, []
+        self.upload_refusal = ""
+        self.uploads_continue = asyncio.Event()
+        self.uploads_continue.set()
+        self.activity, self.unwanted, self.study = [], [], ""
+        self.suspended = []
+        self.resumable = []
+        self.node_forgotten = asyncio.Event()
+        """Ends the long polls with status 401."""
         self.fab = b"an app"
         self.fab_name = object_id(b"an app")
-        self.trees, self.sessions, self.objects = {}, {}, {}
-        self.replies = {}
-        self.received = Counter()
-        """How often each object was received completely."""
-        self.bytes_in = 0
         self.denied = ""
         self.denial_metadata = ()
         self.busy_at_hello = 0
@@ -49,49 +54,64 @@ class FleetCentre(link_pb2_grpc.LinkServicer):
         self.clock_offset_s = 0.0
         self.statuses = {}
         """Method to the status that it is answered with."""
-        self.forget_sessions = False
-        self.owners = {}
-        self.before_object = self.after_object = None
         self.issue = None
         self.roster_version, self.roster = 0, b""
         self.renewals = 0
 
     # ---- what tests do ----
 
-    def post(self, objects, *, run_id=7, model=()):
-        """Queue a message with these objects for the node; return its id."""
-        for content in (*objects, *model):
-            self.downloads[object_id(content)] = content
-        tree = message_pb2.ObjectTree(
-            object_id=object_id(b"|".join(objects)),
-            children=[message_pb2.ObjectTree(object_id=object_id(content)) for content in objects],
-        )
+    @property
+    def opened(self):
+        return [frame.open for frame in self.frames if frame.HasField("open")]
+
+    @property
+    def answers(self):
+        return [frame.reply for frame in self.frames if frame.HasField("reply")]
+
+    async def send(self, **fields):
+        await until(lambda: self.stream is not None)
+        self.stream.put_nowait(link.CentreFrame(**fields))
+
+    async def deliver(self, **options):
+        """Send a new message, and return it. The options are those of ``message``."""
+        message = self.message(**options)
+        await self.send(message=message)
+        return message
+
+    def message(self, *, model=b"", is_inline=False, run_id=RUN, kind="train", content=b"", **fields):
+        """Return a new message."""
+        created_at, group = time.time(), "1"
+        if model:
+            self.files[object_id(model)] = model
+            group = with_file(with_sizes(group, len(model), len(model)), object_id(model))
         metadata = message_pb2.Metadata(
             run_id=run_id,
-            message_id=tree.object_id,
+            message_id=object_id(repr(created_at).encode()),
             src_node_id=1,
             dst_node_id=NODE_ID,
             ttl=3600,
-            created_at=time.time(),
-            message_type="train",
+            created_at=created_at,
+            message_type=kind,
+            group_id=group,
         )
-        self.mail.append((message_pb2.Message(metadata=metadata), tree))
-        self.arrived.set()
-        return tree.object_id
+        if content:
+            fields["objects"] = {metadata.message_id: f"Message {object_id(content)} 0\0".encode()}
+        files = {object_id(model): model} if is_inline else {}
+        head = message_pb2.Message(metadata=metadata).SerializeToString()
+        return link.Envelope(head=head, **{"files": files, **fields})
 
-    def is_whole(self, message_id):
-        """Whether all objects of a reply are here."""
-        tree = self.trees.get(message_id)
-        return tree is not None and all(name in self.objects for name in _ids(tree))
+    async def settle(self, message, outcome, reason="", **fields):
+        message_id = message_pb2.Message.FromString(message.head).metadata.message_id
+        await self.send(settlements=[link.Settlement(message_id=message_id, outcome=outcome, reason=reason, **fields)])
 
-    def lose_sessions(self):
-        """Drop incomplete replies and all sessions, as SuperLink does 180 s after the last object."""
-        for message_id in list(self.sessions.values()):
-            if not self.is_whole(message_id):
-                for name in _ids(self.trees.pop(message_id)):
-                    self.objects.pop(name, None)
-                self.replies.pop(message_id, None)
-        self.sessions.clear()
+    def end_stream(self):
+        stream, self.stream = self.stream, None
+        stream.put_nowait(None)
+
+    async def error(self):
+        """Wait for a reply, and return its error."""
+        await until(lambda: self.answers)
+        return message_pb2.Message.FromString(self.answers[-1].head).error
 
     # ---- the protocol ----
 
@@ -107,7 +127,8 @@ class FleetCentre(link_pb2_grpc.LinkServicer):
         return link.HelloReply(
             version="0.1.0",
             flower="1.41.0",
-            protocol=2,
+            protocol=self.protocol,
+            ledger_marks="{}",
             revision=self.revision,
             clock_s=time.time() + self.clock_offset_s,
             site="site-1",
@@ -141,7 +162,9 @@ class FleetCentre(link_pb2_grpc.LinkServicer):
         if status := self.statuses.get(request.method):
             return link.FleetAnswer(status=status, refusal="as the test wants it")
         body = await getattr(self, request.method.replace("-", "_"))(request)
-        return link.FleetAnswer(status=200, body=body.SerializeToString())
+        if self.node_forgotten.is_set():
+            return link.FleetAnswer(status=401)
+        return link.FleetAnswer(status=200, body=body.SerializeToString(), study=self.study)
 
     async def activate_node(self, request):
         return fleet_pb2.ActivateNodeResponse(node_id=NODE_ID)
@@ -156,101 +179,66 @@ class FleetCentre(link_pb2_grpc.LinkServicer):
         run_id = run_pb2.GetRunRequest.FromString(request.body).run_id
         return run_pb2.GetRunResponse(run=run_pb2.Run(run_id=run_id, fab_hash=self.fab_name))
 
-    async def confirm_message_received(self, request):
-        return message_pb2.ConfirmMessageReceivedResponse()
-
     async def pull_messages(self, request):
-        ends_at = time.monotonic() + request.hold_s
-        while not self.mail and (left_s := ends_at - time.monotonic()) > 0:
-            self.arrived.clear()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(left_s):
-                    await self.arrived.wait()
-        if not self.mail:
-            return fleet_pb2.PullMessagesResponse()
-        message, tree = self.mail.pop(0)
-        return fleet_pb2.PullMessagesResponse(messages_list=[message], message_object_trees=[tree])
-
-    async def push_messages(self, request):
-        pushed = fleet_pb2.PushMessagesRequest.FromString(request.body)
-        message, tree = pushed.messages_list[0], pushed.message_object_trees[0]
-        message_id = message.metadata.message_id
-        self.replies[message_id] = message
-        self.trees[message_id] = tree
-        for session, owner in list(self.sessions.items()):
-            if owner == message_id:
-                del self.sessions[session]
-        session = f"session-{len(self.calls)}"
-        self.sessions[session] = self.owners[session] = message_id
-        missing = [name for name in dict.fromkeys(_ids(tree)) if name not in self.objects]
-        return fleet_pb2.PushMessagesResponse(objects_to_push=missing, session_id=session)
-
-    async def Push(self, request_iterator, context):
-        await self._let_in(context)
-        head, data = None, bytearray()
-        async for piece in request_iterator:
-            head = head or piece.head
-            data += piece.data
-            self.bytes_in += len(piece.data)
-        content = bytes(data)
-        assert object_id(content) == head.object_id
-        assert len(content) == head.size_bytes
-        if self.before_object:
-            await self.before_object(self)
-        # Like the gateway, accept an object whose session was renewed during its upload.
-        stored = self.owners.get(head.session_id) in self.sessions.values()
-        if stored:
-            self.objects[head.object_id] = content
-            self.received[head.object_id] += 1
-            if self.after_object:
-                await self.after_object(self)
-        return link.FleetAnswer(status=200, body=message_pb2.PushObjectResponse(stored=stored).SerializeToString())
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(request.hold_s):
+                await self.node_forgotten.wait()
+        return fleet_pb2.PullMessagesResponse()
 
     async def Pull(self, request, context):
         await self._let_in(context)
         self.calls.append(request)
-        if request.method == "get-fab":
-            answer = fab_pb2.GetFabResponse(fab=fab_pb2.Fab(hash_str=self.fab_name, content=self.fab))
-        else:
-            name = message_pb2.PullObjectRequest.FromString(request.body).object_id
-            content = self.downloads.get(name)
-            answer = message_pb2.PullObjectResponse(
-                object_found=content is not None, object_available=content is not None, object_content=content or b""
-            )
-        body = answer.SerializeToString()
+        assert request.method == "get-fab"
+        body = fab_pb2.GetFabResponse(fab=fab_pb2.Fab(hash_str=self.fab_name, content=self.fab)).SerializeToString()
         head = link.AnswerHead(status=200, size_bytes=len(body))
         yield link.AnswerPiece(head=head, data=body[:1000])
         for start in range(1000, len(body), 100_000):
             yield link.AnswerPiece(data=body[start : start + 100_000])
 
+    async def Activity(self, request, context):
+        self.activity.append(request)
+        unwanted = [work.run_id for work in request.kept if work.run_id in self.unwanted]
+        return link.ActivityReply(unwanted=unwanted, suspended=self.suspended, resumable=self.resumable)
 
-def _ids(tree):
-    for child in tree.children:
-        yield from _ids(child)
-    yield tree.object_id
+    async def Exchange(self, request_iterator, context):
+        async def read():
+            async for frame in request_iterator:
+                self.frames.append(frame)
+
+        self.frames.append(await anext(request_iterator))
+        stream = self.stream = asyncio.Queue()
+        reading = asyncio.create_task(read())
+        try:
+            while (frame := await stream.get()) is not None:
+                yield frame
+        finally:
+            reading.cancel()
+            if self.stream is stream:
+                self.stream = None
+
+    async def GetFile(self, request, context):
+        self.file_calls.append("get")
+        if (content := self.files.get(request.digest)) is None:
+            yield link.FilePiece(state=link.FileState(status=403, refusal="no such file"))
+        else:
+            yield link.FilePiece(state=link.FileState(size_bytes=len(content)), data=content[request.offset :])
+
+    async def FindFile(self, request, context):
+        self.file_calls.append("find")
+        return link.FileState(status=200, is_whole=request.digest in self.uploads)
+
+    async def PutFile(self, request_iterator, context):
+        self.file_calls.append("put")
+        pieces = [piece async for piece in request_iterator]
+        await self.uploads_continue.wait()
+        if self.upload_refusal:
+            return link.FileState(status=403, refusal=self.upload_refusal)
+        self.uploads[pieces[0].ask.digest] = b"".join(piece.data for piece in pieces)
+        return link.FileState(status=200, is_whole=True)
 
 
-def reply_to(message_id, contents, *, run_id=7):
-    """A SuperNode's ``push-messages`` with a tree of these contents, and the contents by id."""
-    root = b"root of " + message_id.encode() + "".join(map(object_id, contents)).encode()
-    named = {object_id(content): content for content in (*contents, root)}
-    tree = message_pb2.ObjectTree(
-        object_id=object_id(root),
-        children=[message_pb2.ObjectTree(object_id=object_id(content)) for content in contents],
-    )
-    metadata = message_pb2.Metadata(
-        run_id=run_id,
-        message_id=tree.object_id,
-        src_node_id=NODE_ID,
-        dst_node_id=1,
-        reply_to_message_id=message_id,
-        ttl=3600,
-        created_at=time.time(),
-        message_type="train",
-    )
-    request = fleet_pb2.PushMessagesRequest(
-        node=node_pb2.Node(node_id=NODE_ID),
-        messages_list=[message_pb2.Message(metadata=metadata)],
-        message_object_trees=[tree],
-    )
-    return request, named
+async def until(is_true, seconds=SOON_S):
+    """Wait for a condition."""
+    async with asyncio.timeout(seconds):
+        while not is_true():
+            await asyncio.sleep(0.02)

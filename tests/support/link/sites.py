@@ -67,7 +67,7 @@ class Echo:
         wait(self.centre, lambda: len(self.rounds) >= rounds, seconds)
 
     def end(self, seconds=180):
-        """Wait for the run to finish, and return it. On the direct route, rounds continue while SuperLink restarts."""
+        """Wait for the run to finish, and return it. Rounds continue while SuperLink restarts."""
 
         def is_finished():
             with contextlib.suppress(UnreachableError):

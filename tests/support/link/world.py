@@ -8,9 +8,11 @@ from pathlib import Path
 from typing import Any
 
 import grpc
+import httpx
+import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
-from flwr.proto import fab_pb2, fleet_pb2, heartbeat_pb2, message_pb2, node_pb2, run_pb2
+from flwr.proto import fleet_pb2, heartbeat_pb2, node_pb2
 from flwr.supercore.interceptors.http.runtime_version import RuntimeVersionHttpInterceptor
 from flwr.supernode.fleet_http_client import FleetHttpClient
 from flwr.supernode.node_auth_http_interceptor import NodeAuthHttpInterceptor
@@ -23,12 +25,10 @@ from fl.link.certificates import private_pem
 from fl.link.chunks import PieceInterceptor
 from fl.system import ports
 from tests.support import centre as real
-from tests.support.link.fleet_centre import NODE_ID, FleetCentre, object_id
-from tests.support.permits import permit_reply
+from tests.support.link.fleet_centre import NODE_ID, FleetCentre, until
 from tests.support.policies import OPEN
 
 NODE = node_pb2.Node(node_id=NODE_ID)
-SOON_S = 30
 
 
 @dataclasses.dataclass
@@ -66,13 +66,6 @@ class World:
 
     async def connected(self):
         await until(lambda: self.status.centre.channel.connection is not None)
-
-
-async def until(is_true, seconds=SOON_S):
-    """Wait for a condition."""
-    async with asyncio.timeout(seconds):
-        while not is_true():
-            await asyncio.sleep(0.02)
 
 
 @contextlib.asynccontextmanager
@@ -180,41 +173,20 @@ class SuperNode:
     async def pull(self):
         return await self._do(self.http.PullMessages, fleet_pb2.PullMessagesRequest(node=NODE))
 
-    async def pull_object(self, name, run_id=7):
-        request = message_pb2.PullObjectRequest(node=NODE, run_id=run_id, object_id=name)
-        return await self._do(self.http.PullObject, request)
-
-    async def confirm(self, message_id, run_id=7):
-        request = message_pb2.ConfirmMessageReceivedRequest(node=NODE, run_id=run_id, message_object_id=message_id)
-        return await self._do(self.http.ConfirmMessageReceived, request)
+    async def assert_polls(self, pulling=None):
+        """Check that a long poll, by default a new one, is held until the centre's answer, and gets that answer."""
+        pulling = pulling or asyncio.create_task(self.pull())
+        await until(lambda: self.made.calls("pull-messages"))
+        assert not pulling.done()
+        self.made.centre.node_forgotten.set()
+        with pytest.raises(httpx.HTTPStatusError) as caught:
+            await pulling
+        assert caught.value.response.status_code == 401
+        self.made.centre.node_forgotten.clear()
 
     async def beat(self):
         request = heartbeat_pb2.SendNodeHeartbeatRequest(node=NODE, heartbeat_interval=30)
         return await self._do(self.http.SendNodeHeartbeat, request)
-
-    async def get_run(self, run_id=7):
-        return await self._do(self.http.GetRun, run_pb2.GetRunRequest(node=NODE, run_id=run_id))
-
-    async def get_fab(self, name, run_id=7):
-        return await self._do(self.http.GetFab, fab_pb2.GetFabRequest(node=NODE, hash_str=name, run_id=run_id))
-
-    async def announce(self, request):
-        for head in request.messages_list:
-            permit_reply(self.made.home, head.metadata.reply_to_message_id, head.metadata.message_id)
-        return await self._do(self.http.PushMessages, request)
-
-    async def push_object(self, session, content, run_id=7):
-        request = message_pb2.PushObjectRequest(
-            node=NODE, run_id=run_id, object_id=object_id(content), object_content=content, session_id=session
-        )
-        return await self._do(self.http.PushObject, request)
-
-    async def reply(self, request, contents):
-        """Push a complete reply; return its message id."""
-        answer = await self.announce(request)
-        for name in answer.objects_to_push:
-            assert (await self.push_object(answer.session_id, contents[name])).stored
-        return request.messages_list[0].metadata.message_id
 
 
 def read(path):
