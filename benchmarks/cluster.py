@@ -24,8 +24,8 @@ from tests.support.cluster.kube import CACHE, OUTER, Kube, script
 from tests.support.cluster.rights import RIGHTS, SYSTEM, TASKS
 from tests.support.cluster.sites import Fleet
 from tests.support.cluster.ssh_hosts import HostFleet
+from tests.support.probe_apps import app_of
 from tests.support.runner import Site
-from tests.support.supernode import app_of
 
 APP = """
 @app.train()

@@ -1,8 +1,8 @@
 """Configures and starts Flower's unmodified SuperNode for ``fl site run``.
 
-The SuperNode connects to the link as if it were SuperLink, authenticates with the node key, and leaves task execution
-to the runner (``process`` isolation). It talks to the runner on 127.0.0.1. A shared secret prevents other local users
-from claiming a task and its data. TLS prevents them from handing out tasks on its port while the SuperNode is stopped.
+The SuperNode connects to the link as if it were SuperLink, activates the site's node with the node key, and keeps it
+online. It gets no messages, and starts no executor (``process`` isolation). Flower always opens its Runtime API, on
+127.0.0.1 here, so a secret that no other process uses closes that API to other local users.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ import functools
 import http.client
 import json
 import secrets
-import ssl
 
 from edge.home import Home, SiteFile
 from fl.data.column_mapping import SiteTask
@@ -23,7 +22,7 @@ from fl.system.processes import Group, Restart
 SUPERNODE = "supernode"
 HOST = "127.0.0.1"
 LOCAL = ("local.pem", "local.key")
-"""The certificate and the key of the link's endpoint and of the SuperNode's Runtime API."""
+"""The certificate and the key of the link's endpoint."""
 AUTH_FAILED = "Exit Code: 305"
 AUTH_FAILED_MESSAGE = "not authenticated yet: the node is not registered, or the centre is unreachable; trying again"
 # A SuperNode exits with code 305 if authentication fails, and a node is registered only shortly after enrolment.
@@ -31,7 +30,7 @@ RESTART = Restart(expected={AUTH_FAILED: AUTH_FAILED_MESSAGE}, expected_delay_s=
 
 
 def node_config(home: Home, site: SiteFile) -> str:
-    """Return the value of ``--node-config``, which describes the site to every app."""
+    """Return the node config, which describes the site to every app, in the syntax of Flower's ``--node-config``."""
     values: dict[str, bool | int | float | str] = {
         "partition-id": site.partition_id,
         "num-partitions": site.num_partitions,
@@ -49,15 +48,6 @@ def node_config(home: Home, site: SiteFile) -> str:
     return " ".join(f"{key}={json.dumps(value, ensure_ascii=False)}" for key, value in values.items())
 
 
-def make_secret(home: Home) -> None:
-    """Generate the secret that the SuperNode and the runner share until the site restarts.
-
-    Raises:
-        StorageError: If it cannot be written.
-    """
-    write_atomic(home.executor_secret, secrets.token_bytes(32), mode=0o600)
-
-
 def start(group: Group, home: Home, site: SiteFile, *, link_port: int, port: int) -> None:
     """Start the SuperNode.
 
@@ -66,11 +56,13 @@ def start(group: Group, home: Home, site: SiteFile, *, link_port: int, port: int
         home: The state directory.
         site: The site's configuration.
         link_port: Loopback port of the link's endpoint.
-        port: Loopback port for the SuperNode's Runtime API, which the runner calls.
+        port: Loopback port for the SuperNode's Runtime API, which answers its health check.
 
     Raises:
         ProcessError: If it cannot be started.
+        StorageError: If its secret cannot be written.
     """
+    write_atomic(home.executor_secret, secrets.token_bytes(32), mode=0o600)
     argv = [
         processes.program("flower-supernode"),
         *("--superlink", f"{HOST}:{link_port}"),
@@ -78,20 +70,16 @@ def start(group: Group, home: Home, site: SiteFile, *, link_port: int, port: int
         *("--auth-supernode-private-key", str(home.node_key)),
         *("--isolation", "process"),
         *("--host", HOST, "--port", str(port)),
-        *("--ssl-ca-certfile", str(home.local_ca)),
-        *("--ssl-certfile", str(home.certificates / LOCAL[0])),
-        *("--ssl-keyfile", str(home.keys / LOCAL[1])),
         *("--superexec-auth-secret-file", str(home.executor_secret)),
-        *("--node-config", node_config(home, site)),
     ]
     log = home.path / "supernode.log"
     argv = fork_server.forked_command(argv)
-    probe = functools.partial(_answers, port, ssl.create_default_context(cafile=home.local_ca))
+    probe = functools.partial(_answers, port)
     group.start(SUPERNODE, argv, env=environment(home, site), log=log, restart=RESTART, probe=probe)
 
 
-def _answers(port: int, trust: ssl.SSLContext, timeout_s: float) -> bool:
-    connection = http.client.HTTPSConnection(HOST, port, timeout=timeout_s, context=trust)
+def _answers(port: int, timeout_s: float) -> bool:
+    connection = http.client.HTTPConnection(HOST, port, timeout=timeout_s)
     try:
         with contextlib.closing(connection):
             connection.request("GET", "/health")

@@ -14,10 +14,11 @@ import statistics
 import subprocess
 import sys
 import tempfile
+import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Any
 
 from benchmarks.support.report import Row
 from edge.runner.config import command
@@ -26,8 +27,8 @@ from fl.policy.templates import PRESETS
 from fl.system.ports import accepts_connections, free_port
 from fl.system.processes import Group, environment, program
 
-if TYPE_CHECKING:
-    from tests.support.supernode import Node
+_Ask = Callable[[bytes], object]
+"""Sends a message to an app, and waits for the reply."""
 
 APPS = Path(__file__).parents[1] / "apps"
 FL = [sys.executable, "-m", "fl.cli"]
@@ -80,7 +81,7 @@ def round_ratio(quick: bool) -> list[Row]:
 
 
 def task_seconds(quick: bool) -> list[Row]:
-    """Time an empty task from message to reply at the SuperNode."""
+    """Time an empty task from message to reply, in the inbox and at Flower's SuperNode."""
     times = 5 if quick else 20
     ours = _tasks(_runner, times)
     theirs = _tasks(_superexec, 2 if quick else 5)
@@ -143,34 +144,76 @@ def _work_s(epochs: int) -> float:
     return took[-1]
 
 
-def _tasks(start: Callable[[Node, Path], list[str]], times: int) -> list[float]:
-    from tests.support.supernode import Node, app_of
+def _tasks(start: Callable[[Group, Path], contextlib.AbstractContextManager[_Ask]], times: int) -> list[float]:
+    from tests.support.probe_apps import app_of
 
-    with _group() as (group, home):
-        node = Node(home)
-        fab = app_of(IDLE_APP)
-        took = []
-        group.start("executor", start(node, home), env=_env(home), log=home / "executor.log")
+    fab = app_of(IDLE_APP)
+    took = []
+    with _group() as (group, home), start(group, home) as ask:
         for _ in range(times):
             time.sleep(0.7)  # so that messages arrive at different points of the polling interval
             began = time.monotonic()
-            node.deliver(fab)
-            _wait(group, node.has_reply, 120)
+            ask(fab)
             took.append(time.monotonic() - began)
-            node.take()
-        node.stop()
     return took
 
 
-def _runner(node: Node, home: Path) -> list[str]:
+@contextlib.contextmanager
+def _runner(group: Group, home: Path) -> Iterator[_Ask]:
+    from tests.support.inbox import Node
+
     (home / "site.toml").write_text('id = "probe"\ngateways = ["gateway.invalid:443"]\n')
     (home / "policy.toml").write_text(PRESETS["open"])
-    return command(home, node.address, preload=())
+    group.start("runner", command(home, preload=()), env=_env(home), log=home / "runner.log")
+    yield Node(home).ask
 
 
-def _superexec(node: Node, home: Path) -> list[str]:
-    argv = [program("flower-superexec"), "--root-certificates", str(node.ca), "--runtime-api-address", node.address]
-    return [*argv, "--superexec-auth-secret-file", str(node.secret)]
+@contextlib.contextmanager
+def _superexec(group: Group, home: Path) -> Iterator[_Ask]:
+    """Run Flower's executor against a SuperNode's state and Runtime API in this process."""
+    import uvicorn
+    from flwr.supercore.fab import Fab
+    from flwr.supercore.object_store import ObjectStoreFactory
+    from flwr.supernode.main import create_app
+    from flwr.supernode.nodestate import NodeStateFactory
+    from flwr.supernode.start_client_internal import _pull_and_store_message
+
+    from fl.flower.wire import messages
+    from tests.support.inbox import message_for, run_for
+
+    factory = NodeStateFactory(ObjectStoreFactory())
+    state: Any = factory.state()
+    state.set_node_id(7)
+
+    def ask(fab: bytes) -> None:
+        run = run_for(fab)
+        message = message_for(run.run_id)
+        parts = messages.split_message(message)
+        _pull_and_store_message(
+            state,
+            factory.objectstore_factory.store(),
+            {},
+            receive=lambda: (message, parts.tree),
+            get_run=lambda _: run,
+            get_fab=lambda digest, _: Fab(digest, fab, {}),
+            pull_object=lambda _, object_id: parts.objects[object_id].deflate(),
+            confirm_message_received=lambda *_: None,
+            trusted_entities=None,
+        )
+        _wait(group, lambda: bool(state.get_messages(is_reply=True)), 120)
+
+    port = free_port()
+    server = uvicorn.Server(uvicorn.Config(create_app(factory, None), port=port, log_level="warning", ws="none"))
+    thread = threading.Thread(target=server.run, daemon=True)
+    thread.start()
+    try:
+        _wait(group, lambda: server.started, 120)
+        argv = [program("flower-superexec"), "--insecure", "--runtime-api-address", f"127.0.0.1:{port}"]
+        group.start("executor", argv, env=_env(home), log=home / "executor.log")
+        yield ask
+    finally:
+        server.should_exit = True
+        thread.join()
 
 
 def _fork_s() -> float:

@@ -71,7 +71,7 @@ def _run_in_pods(arguments: RunnerArguments, site: SiteFile, pods: Path) -> int:
     conformance.serve(arguments.home, executor, config)
     try:
         with _interrupts.until_terminated():  # so that an idle pod is deleted immediately
-            Runner(arguments.home, arguments.runtime_api, executor, console.say).run(prepare=True)
+            Runner(arguments.home, executor, console.say).run(prepare=True)
     except KeyboardInterrupt:
         return 143
     finally:
@@ -80,7 +80,7 @@ def _run_in_pods(arguments: RunnerArguments, site: SiteFile, pods: Path) -> int:
 
 def _run(arguments: RunnerArguments, site: SiteFile, base: Channel) -> None:
     _liveness.expect_main_loop()
-    from edge.runner.runner import Runner  # after the fork, because it imports a web framework that tasks do not need
+    from edge.runner.runner import Runner  # after the fork, because tasks do not need its imports
 
     zygotes = Zygotes(base, arguments.preload, site.warm_apps, console.say)
     executor = Executor(
@@ -94,7 +94,7 @@ def _run(arguments: RunnerArguments, site: SiteFile, base: Channel) -> None:
         idle_s=site.idle_s,
     )
     try:
-        Runner(arguments.home, arguments.runtime_api, executor, console.say).run(prepare=site.preload_at == "start")
+        Runner(arguments.home, executor, console.say).run(prepare=site.preload_at == "start")
     except FLError as err:
         console.report_error(err)
         sys.exit(err.exit_status)

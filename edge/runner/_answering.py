@@ -22,18 +22,18 @@ from edge.runner.app_state import AppState
 from edge.runner.app_state_store import Store
 from edge.runner.clientapp import App, AppError
 from edge.runner.grant import Grant
+from edge.runner.inbox_source import InboxSource
 from edge.runner.notifications import DownloadError, Notifications
 from edge.runner.outcome import Outcome
 from edge.runner.oversight import MAX_FAILURE_CHARS, Oversight
 from edge.runner.run_step import RunStep
-from edge.runner.source import TaskSource
 from edge.runner.task_state import TaskState
 from edge.spool import _kept_replies, datagrams
 from fl import disclosure
 from fl.errors import InputError, StorageError
 from fl.flower.records import Job
 from fl.flower.wire import messages
-from fl.flower.wire.superlink_route.runtime import Task
+from fl.flower.wire.task import Task
 from fl.link import task_file
 from fl.protocol.approval import PROBE_MESSAGE_TYPE
 from fl.protocol.requirements import REQUIREMENTS_MESSAGE_TYPE
@@ -65,6 +65,7 @@ class Answerer:
         site: SiteFile,
         executor: TaskExecutor,
         *,
+        inbox: InboxSource,
         apps: Path,
         received: Path,
         answered: Path,
@@ -77,6 +78,7 @@ class Answerer:
         self._home = home
         self._site = site
         self._executor = executor
+        self._inbox = inbox
         self._received = received
         self._answered = answered
         self._notifications = notifications
@@ -96,7 +98,7 @@ class Answerer:
         self.has_raised = False
         """Whether the task has logged an error."""
         self.is_state_stored = False
-        """Whether the app state store has the task's state, so that the source need not keep it."""
+        """Whether the app state store has the task's state, so that the inbox need not keep it."""
         self._kept: KeptReply | None = None
 
     def review(self) -> None:
@@ -104,25 +106,25 @@ class Answerer:
         self._executor.idle()
         self._kept_runs.review()
 
-    def answer(self, source: TaskSource, task: Task, oversight: Oversight) -> str:
+    def answer(self, task: Task, oversight: Oversight) -> str:
         """Write the app's reply, or an error reply, to the output file, and return a summary for the log."""
 
         def wait() -> None:
             self._executor.settle()  # a finished task needs no GPU
             self._notifications.wait(0.5)
-            source.check_waiting(task)
+            self._inbox.beat()
             self.review()
 
         try:
-            return self._answer(source, task, oversight, Watch(oversight.verdict, source.beat, wait, self._say))
+            return self._answer(task, oversight, Watch(oversight.verdict, self._inbox.beat, wait, self._say))
         except WithdrawnError as withdrawal:
             summary = self._refuse(task, oversight, withdrawal.refusal)
             oversight.hold_back(withdrawal)
             return summary
 
-    def _answer(self, source: TaskSource, task: Task, oversight: Oversight, watch: Watch) -> str:
+    def _answer(self, task: Task, oversight: Oversight, watch: Watch) -> str:
         try:
-            admitted = self._admit(source, task, oversight)
+            admitted = self._admit(task, oversight)
         except AppError as err:
             return self._answer_error(task, messages.INVALID, str(err))
         except DownloadError as err:
@@ -141,28 +143,28 @@ class Answerer:
             return f"answered that {len(report.unmet)} of the app's requirements are not met"
         if self._repeat_reply(task, oversight, admitted, watch):
             return "answered a repeated request with the stored reply"
-        if failure := self._await_files(source, task, oversight, admitted.site_state, watch):
+        if failure := self._await_files(task, oversight, admitted.site_state, watch):
             return failure
         watch.wait_until_allowed("not_started")
         oversight.note_start()
         changes = oversight.change_check()
         outcome = self._execute(task, oversight, admitted, changes, watch)
-        source.beat()  # a cancelled message must not change the state
+        self._inbox.beat()  # a cancelled message must not change the state
         try:
             outcome = self._check(outcome, oversight, changes, watch)
         except InputError as err:
             return self._refuse(task, oversight, err)
         return self._accept(task, outcome, oversight, admitted.state)
 
-    def _admit(self, source: TaskSource, task: Task, oversight: Oversight) -> _Admitted:
+    def _admit(self, task: Task, oversight: Oversight) -> _Admitted:
         """Receive and admit a message, and write the input file."""
         gpu_left_s = oversight.check_limits()
         if self._app is None or self._app.digest != task.digest or not self._app.directory.is_dir():
-            self._app = self._unpacked_apps.unpack(source.bundle(task), task.digest)
-        context = source.context(task, self._app.bundle)
+            self._app = self._unpacked_apps.unpack(self._inbox.bundle(task), task.digest)
+        context = self._inbox.context(task, self._app.bundle)
         with contextlib.closing(task_file.Writer(self._received)) as writer:
             with self.timer.downloading():
-                configs = source.receive(task, writer, self._received)
+                configs = self._inbox.receive(task, writer, self._received)
             job = clientapp.job_of(task, configs)
             app = self._app.for_job(job)
             context, mount = oversight.admit(app, context, job, configs=configs)
@@ -247,13 +249,11 @@ class Answerer:
         self.timer.note_execution(outcome, step, oversight.reuse)
         return outcome
 
-    def _await_files(
-        self, source: TaskSource, task: Task, oversight: Oversight, state: TaskState | None, watch: Watch
-    ) -> str:
+    def _await_files(self, task: Task, oversight: Oversight, state: TaskState | None, watch: Watch) -> str:
         """Wait for an admitted task's model and base. If one fails, write the error reply and return its summary."""
 
         def while_downloading() -> None:
-            source.check_waiting(task)
+            self._inbox.beat()
             watch.check_if_due("not_started")
             if self._executor.holds_gpu:  # a download can take hours
                 self.review()

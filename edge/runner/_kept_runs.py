@@ -1,7 +1,7 @@
 """Decides when an executor must release what it keeps for a run, and counts GPU time, also between tasks.
 
-On the direct route, the link removes a run from the inbox when it ends or pauses. The SuperLink route has no such
-event, and a site can miss it. The runner therefore also has the link ask the centre about a run that is quiet.
+The link removes a run from the inbox when it ends or pauses. A site can miss that event, so the runner also has the
+link ask the centre about a run that is quiet.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import datetime
-import math
 import time
 from collections.abc import Callable, Iterator
 from typing import Protocol
@@ -29,11 +28,8 @@ from fl.policy import reloading, site_checks
 from fl.protocol.study import DEFAULT_DATASET
 
 REVIEW_EVERY_S = 1.0
-ASK_EVERY_S = 5.0
-ASK_DIRECT_EVERY_S = 60.0
+ASK_EVERY_S = 60.0
 ASK_POSTPONED_EVERY_S = 15.0
-UNCONFIRMED_S = 300.0
-"""How long a run is kept on the SuperLink route if the centre does not confirm it, such as during an outage."""
 STORE_EVERY_S = 10.0
 """The held GPU time that a crash can lose."""
 WITHDRAWN = "its approval or its dataset has changed"
@@ -55,12 +51,9 @@ class _Run:
     """A run's last task. Times are monotonic."""
 
     run_id: int
-    is_direct: bool
     oversight: Oversight
     used_at: float
     asked_at: float
-    unconfirmed_since: float = math.inf
-    """The time of the first question without an answer. During another run's task, only projects are asked about."""
     has_copy: bool = False
     """Whether it has a working copy of a project."""
 
@@ -134,7 +127,6 @@ class KeptRuns:
             if may_keep or is_project or oversight.reuse.obstacle:
                 self._runs[step.run] = _Run(
                     run_id=task.run_id,
-                    is_direct=not task.token,
                     oversight=oversight,
                     used_at=now,
                     asked_at=now,
@@ -237,15 +229,12 @@ class KeptRuns:
         """Return why a run must be released, or an empty string."""
         now = time.monotonic()
         continues = self._notifications.continuing_runs.get(run.run_id)
-        if continues is False or (run.is_direct and self._inbox.run(run.run_id) is None):
+        if continues is False or self._inbox.run(run.run_id) is None:
             return "it has ended or paused"
-        if continues:
-            run.unconfirmed_since = math.inf
-        if now - run.used_at > MESSAGE_LIFE_S or (not run.is_direct and now - run.unconfirmed_since > UNCONFIRMED_S):
+        if now - run.used_at > MESSAGE_LIFE_S:
             return "it has sent no further request"
-        if now - run.asked_at >= (ASK_DIRECT_EVERY_S if run.is_direct else ASK_EVERY_S):
+        if now - run.asked_at >= ASK_EVERY_S:
             run.asked_at = now
-            run.unconfirmed_since = min(run.unconfirmed_since, now)
             datagrams.send(self._home.link_socket, {"quiet_run": run.run_id})
         if now - run.used_at >= REVIEW_EVERY_S and run.oversight.is_withdrawn():
             return WITHDRAWN

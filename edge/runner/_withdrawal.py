@@ -24,7 +24,7 @@ class Watch:
 
     Args:
         decide: Repeats the admission.
-        beat: The heartbeat of the task's source.
+        beat: Sends the task's heartbeat, and raises if its message was cancelled.
         wait: Keeps the task's message alive for a moment.
         say: Callback for log messages.
     """

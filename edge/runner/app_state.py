@@ -1,11 +1,11 @@
 """Keeps a resumable Flower app's ``context.state`` across restarts, and answers a repeated request without the app.
 
-Both task sources keep a context only per Flower run id, and only until the site stops. For a run whose study has a
+The inbox keeps a context only per Flower run id, and only until the site stops. For a run whose study has a
 ``state_id``, the runner passes the stored state to each task instead, and commits the new state with the reply before
 the reply is logged and sent.
 After a crash, a request has therefore either no effect, or a reply that can be sent again.
 
-Secure aggregation is different. Its session stays in the source's context, and its replies (masked vectors and
+Secure aggregation is different. Its session stays in the inbox's context, and its replies (masked vectors and
 shares) are never stored, because the server redoes an interrupted round with fresh keys. The app then starts again
 from the state that it had before that round. So it does for a repeated request that it had answered with an error,
 because the cause may have been fixed before the run was resumed.
@@ -62,7 +62,7 @@ class AppState:
         if self._stored and self._stored.binding != binding:
             raise RefusedError("the run's dataset at this site or its run config has changed", hint=NEW_RUN)
         self._head = self._stored or Head(binding=binding, folder=str(task.run_id))
-        self._request, self._created_s = node_state.request_of(task.with_content_id(configs))
+        self._request, self._created_s = node_state.request_of(task, configs)
         stage = messages.config_record(task.message_id, configs, node.STAGE_RECORD)
         self._is_secure = stage is not None
         self._step, self._attempt = "", 0
@@ -96,7 +96,7 @@ class AppState:
         return None
 
     def restore(self, context: bytes) -> bytes:
-        """Return the source's context with the stored state.
+        """Return the inbox's context with the stored state.
 
         Raises:
             RefusedError: If the state has expired or is damaged.

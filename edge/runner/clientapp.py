@@ -1,7 +1,7 @@
 """Unpacks a Flower app and calls its ClientApp, reading the message from a task file and writing the reply to another.
 
 This replaces what ``flwr-clientapp`` does between pulling a message and pushing the reply. The runner uses the file
-helpers, and ``answer`` runs in the task's process, which has neither the task's token nor a connection.
+helpers, and ``answer`` runs in the task's process, which has no connection to the centre.
 """
 
 from __future__ import annotations
@@ -243,8 +243,8 @@ def objects_size(path: Path) -> int:
 
 
 def write_input(writer: task_file.Writer, task: Task, context: bytes, folder: str = "") -> None:
-    """Write the task's metadata (without its token), the context and the working directory's name to the input file."""
-    writer.add("task", json.dumps(task.as_json() | {"token": ""}).encode())
+    """Write the task's metadata, the context and the working directory's name to the input file."""
+    writer.add("task", json.dumps(task.as_json()).encode())
     writer.add("context", context)
     if folder:
         writer.add("folder", folder.encode())

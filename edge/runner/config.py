@@ -10,7 +10,6 @@ from typing import Annotated
 
 from edge.home import Home, SiteFile
 from fl.config._bounds import Positive, PositiveInt, Range, check_bounds
-from fl.errors import ConfigError
 from fl.system.processes import python
 
 PRELOAD = ("torch", "fl.flower.client_app")
@@ -46,37 +45,22 @@ class RunnerArguments:
     home: Home
     """The site's state directory."""
 
-    runtime_api: str
-    """Where the SuperNode's Runtime API listens, ``host:port`` on loopback."""
-
     preload: tuple[str, ...] = PRELOAD
     """Modules that are imported before any task, if they are installed."""
 
-    def __post_init__(self) -> None:
-        host, _, port = self.runtime_api.rpartition(":")
-        if not host or not port.isdigit():
-            raise ConfigError(f"runtime-api is {self.runtime_api!r}, must be host:port")
 
-
-def command(home: Path, runtime_api: str, preload: Sequence[str] = PRELOAD) -> list[str]:
+def command(home: Path, preload: Sequence[str] = PRELOAD) -> list[str]:
     """Return the command line that starts a runner."""
-    argv = python("edge.runner", "--home", str(home.resolve()), "--runtime-api", runtime_api)
-    return [*argv, "--preload", ",".join(preload)]
+    return python("edge.runner", "--home", str(home.resolve()), "--preload", ",".join(preload))
 
 
 def parse(arguments: Sequence[str]) -> RunnerArguments:
-    """Parse and validate the arguments.
-
-    Raises:
-        ConfigError: If a value is invalid.
-    """
-    parser = argparse.ArgumentParser(prog="edge.runner", description="Run a SuperNode's tasks in warm processes.")
+    """Parse the arguments."""
+    parser = argparse.ArgumentParser(prog="edge.runner", description="Run a site's tasks in warm processes.")
     parser.add_argument("--home", type=Path, required=True, help="site state directory, with site.toml")
-    parser.add_argument("--runtime-api", required=True, help="host:port of the SuperNode's Runtime API")
     parser.add_argument("--preload", default=",".join(PRELOAD), help="modules to import before any task")
     args = parser.parse_args(arguments)
     return RunnerArguments(
         home=Home(args.home.resolve()),
-        runtime_api=args.runtime_api,
         preload=tuple(name for name in args.preload.split(",") if name),
     )

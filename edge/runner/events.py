@@ -81,4 +81,4 @@ class TaskEvents:
         number = messages.round_of(task.message)
         where = f"run {task.run_id}" + ("" if number is None else f", round {number}")
         fields = {"run_id": task.run_id, "round": number}
-        self._log.log(level, "%s: the %s task %s", where, task.kind or "claimed", text, extra=fields)
+        self._log.log(level, "%s: the %s task %s", where, task.kind, text, extra=fields)

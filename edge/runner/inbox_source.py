@@ -1,13 +1,11 @@
-"""The direct route's task source: takes messages from the inbox, and does for them what the SuperNode would do.
+"""The runner's end of the inbox: turns its messages into tasks, and writes their replies to the outbox.
 
-It builds a run's first context, keeps the context between messages (``edge.spool.inbox``), and writes replies to the
-outbox. A message's object file is not copied: it is hard-linked next to the input file, and the task reads it from
-there.
+It builds a run's first context as a SuperNode does, and keeps the context between messages (``edge.spool.inbox``).
+A message's object file is not copied: it is hard-linked next to the input file, and the task reads it from there.
 """
 
 from __future__ import annotations
 
-import functools
 import hashlib
 import os
 import time
@@ -20,8 +18,6 @@ from edge.runner import clientapp
 from edge.runner.clientapp import AppError
 from edge.runner.notifications import DownloadError, Notifications
 from edge.runner.outcome import MessageCancelledError
-from edge.runner.record import ClaimedTask
-from edge.runner.source import queue_attachment, upload_path
 from edge.spool import datagrams
 from edge.spool.inbox import Inbox
 from fl.flower.wire import messages, node_run
@@ -39,7 +35,9 @@ TYPE_BYTES = 32
 
 
 class InboxSource:
-    """The ``TaskSource`` of the direct route.
+    """Supplies tasks and takes their replies, one task at a time.
+
+    A task ends without a reply if a method raises ``MessageCancelledError``.
 
     Args:
         home: The state directory.
@@ -66,28 +64,24 @@ class InboxSource:
                 self._report_abandoned(message_id)
                 continue
             self._message = message
-            self._message_id = message_id
             self._run = self._inbox.run(run_id) or b""
-            return node_run.task_for(message.head, self._run)
+            task = node_run.task_for(message.head, self._run)
+            self._begin(task)
+            return task
         if time.monotonic() > self._sweep_at:
             self._sweep_at = time.monotonic() + SWEEP_INTERVAL_S
             self._inbox.sweep()
         return None
 
-    def pause_s(self) -> float:
-        """Return the poll interval."""
-        return POLL_S
+    def resume(self, task: Task) -> bool:
+        """Continue a task of the previous runner process, and return whether its message is still unanswered."""
+        self._begin(task)
+        return self._inbox.has_message(task.message_id)
 
-    def begin(self, task: Task) -> Task:
+    def _begin(self, task: Task) -> None:
         """Take on the task's identity, with which the runner's own replies are created."""
+        self._message_id = task.message_id
         messages.identify(task.run_id, task.task_id, task.node_id)
-        return task
-
-    def resume(self, task: Task) -> Task | None:
-        """Return the task if its message is still unanswered."""
-        self._message_id = self.begin(task).message_id
-        is_unanswered = not self._inbox.is_answered(task.message_id) and self._inbox.has_message(task.message_id)
-        return task if is_unanswered else None
 
     def bundle(self, task: Task) -> bytes:
         """Return the bundle that the link has stored.
@@ -114,6 +108,9 @@ class InboxSource:
 
     def receive(self, task: Task, writer: task_file.Writer, received: Path) -> dict[str, bytes]:
         """Write the inline objects to the input file, and link the object file next to it.
+
+        Returns:
+            The objects that hold the message's settings.
 
         Raises:
             DownloadError: If the object file cannot be downloaded, or the objects are invalid.
@@ -152,25 +149,29 @@ class InboxSource:
                     yield object_id, content
 
     def beat(self) -> None:
-        """Raise ``MessageCancelledError`` if the link has removed the task's message."""
+        """Raise ``MessageCancelledError`` if the link has removed the task's message. Called several times a second."""
         self._notifications.heartbeat.send_if_due()
         if not self._inbox.has_message(self._message_id):
             raise MessageCancelledError
 
-    def check_waiting(self, task: Task) -> None:
-        """Raise ``MessageCancelledError`` if the link has removed the task's message."""
-        self.beat()
+    def deliver(self, task: Task, reply: clientapp.SerialisedReply, answered: Path) -> None:
+        """Send the logged reply from the output file ``answered``. Repeatable after a crash.
 
-    def deliver(self, claimed: ClaimedTask, reply: clientapp.SerialisedReply, answered: Path) -> None:
-        """Store the context, then the reply's files, then the reply, so that the next task finds that context."""
-        task = claimed.task
-        path_of = functools.partial(upload_path, self._home, reply)
+        The context is stored first, then the reply's files, then the reply, so that the next task finds that context.
+        """
+
+        def path_of(digest: str) -> Path:
+            """Return the path from which the link uploads one of the reply's files."""
+            return self._home.files / "up" / f"{messages.id_of(reply.tree)}.{digest}"
+
         if reply.context:
             self._inbox.store_context(task.run_id, reply.context)
         with writing(path_of("")):
             path_of("").parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             packed, _ = envelope.pack(reply.head, reply.pieces, path_of)
-            queue_attachment(self._home, reply, answered)
+            attachment = task_file.attachment_path(answered)
+            if reply.file and attachment.exists():  # otherwise it was moved before a restart
+                attachment.rename(path_of(reply.file))
         if not self._inbox.has_message(task.message_id):
             for digest in filter(None, (packed.object_file.digest, reply.file)):
                 path_of(digest).unlink(missing_ok=True)
@@ -179,7 +180,10 @@ class InboxSource:
         datagrams.send(self._home.link_socket, {"reply": task.message_id})
 
     def abandon(self, task: Task, reason: str) -> None:
-        """Have the link send an error reply from memory, and do not execute the message again."""
+        """Give up a task whose reply cannot be written or logged. The reason may leave the site.
+
+        The link sends an error reply from memory, and the message is not executed again.
+        """
         self._abandoned[task.message_id] = reason
         self._report_abandoned(task.message_id)
 

@@ -34,11 +34,7 @@ class Notifications:
         self._home = home
         self._socket = datagrams.NotificationSocket(home.runner_socket)
         self.heartbeat = Heartbeat(home)
-        """The notifications in the other direction, which both task sources send from ``beat``."""
-        self.last_run: int | None = None
-        """The run of the last message that the link delivered to the SuperNode; 0 if the SuperNode has dropped it."""
-        self.delivered_at: float | None = None
-        """The monotonic time of that delivery; ``None`` once the runner has handled it."""
+        """The notifications in the other direction, which ``InboxSource.beat`` sends."""
         self.continuing_runs: dict[int, bool] = {}
         """The centre's answers to whether the quiet runs continue, until the runner has read them."""
         self.ended_runs: set[int] = set()
@@ -51,10 +47,6 @@ class Notifications:
         show_liveness()
         select.select([self._socket.fileno(), *([] if other is None else [other])], [], [], max(0.0, timeout_s))
         for notification in self._socket.receive():
-            if "mail" in notification:
-                self.last_run, self.delivered_at = notification.get("run"), time.monotonic()
-            if "dropped" in notification:
-                self.last_run = 0
             if "quiet_run" in notification:
                 self.continuing_runs[notification["quiet_run"]] = bool(notification.get("continues"))
                 if notification.get("has_ended"):

@@ -1,7 +1,6 @@
-"""The runner's main loop: takes tasks from both routes, one at a time, and ensures that each gets exactly one reply.
+"""The runner's main loop: takes tasks from the inbox, one at a time, and ensures that each gets exactly one reply.
 
-A task (the execution of one message) comes from the inbox (``inbox_source``) or the SuperNode (``supernode_source``).
-The loop is single-threaded, and the task's state is recorded in ``task.json``::
+A task is the execution of one message. The loop is single-threaded, and the task's state is recorded in ``task.json``::
 
     claimed ──► recorded ──► replied ──► logged ──► delivered
                (task.json) (output file) (egress log)
@@ -13,7 +12,7 @@ The loop is single-threaded, and the task's state is recorded in ``task.json``::
 * *replied*: a resumable Flower app's state and reply are also committed to disk (``edge.runner.app_state``).
 * *logged*: the reply has its permit and its entry in the egress log, or else the task is abandoned. A run file's slow
   reply is then kept for a resumed run (``edge.runner._kept_reply``).
-* *delivered*: the source has the reply and the context.
+* *delivered*: the reply is in the outbox, and the context is stored.
 
 After a crash, the restarted runner first reads ``task.json``. It delivers the reply of a *logged* task, and an error
 reply for any other. Invariants: at most one task at a time; a message's app runs at most once; a reply is never sent
@@ -39,18 +38,16 @@ from edge.runner._task_executor import TaskExecutor as TaskExecutor
 from edge.runner.app_state import without_stored_state
 from edge.runner.app_state_store import MIB, Store
 from edge.runner.events import TaskEvents
-from edge.runner.inbox_source import InboxSource
+from edge.runner.inbox_source import POLL_S, InboxSource
 from edge.runner.notifications import Notifications
 from edge.runner.outcome import MessageCancelledError
 from edge.runner.oversight import Oversight
 from edge.runner.record import ClaimedTask, Record
 from edge.runner.site_state import Sweeper
-from edge.runner.source import TaskSource
-from edge.runner.superlink.supernode_source import SuperNodeSource
 from edge.status import _round_times
 from fl.errors import StorageError
 from fl.flower.wire import messages
-from fl.flower.wire.superlink_route.runtime import SuperNodeUnreachableError, Task, TaskGoneError
+from fl.flower.wire.task import Task
 from fl.link import task_file
 from fl.protocol._causes import Cause, with_cause
 from fl.system._file_errors import lacks_space
@@ -65,12 +62,11 @@ class Runner:
 
     Args:
         home: The state directory, with the sockets, the task record, unpacked apps and the owner's policy.
-        runtime_api: Address of the SuperNode's Runtime API, ``host:port``.
         executor: Runs the apps.
         say: Callback for messages in ``runner.log``, which may contain records.
     """
 
-    def __init__(self, home: Home, runtime_api: str, executor: TaskExecutor, say: Callable[[str], None]) -> None:
+    def __init__(self, home: Home, executor: TaskExecutor, say: Callable[[str], None]) -> None:
         self._home, self._site = home, home.site()
         self._work = home.path / "runner"
         self._log_line = say
@@ -88,10 +84,12 @@ class Runner:
         uses_pods = self._site.pods is not None
         kept_runs = KeptRuns(home, executor, self._notifications, self._say, uses_pods=uses_pods)
         self._bases = SentBases(home, self._notifications, self._received)
+        self._inbox = InboxSource(home, self._site, self._notifications)
         self._answerer = Answerer(
             home,
             self._site,
             executor,
+            inbox=self._inbox,
             apps=self._apps,
             received=self._received,
             answered=self._answered,
@@ -101,8 +99,6 @@ class Runner:
             states=self._states,
             say=self._say,
         )
-        self._inbox = InboxSource(home, self._site, self._notifications)
-        self._supernode = SuperNodeSource(home, runtime_api, self._notifications, self._record, self._say)
 
     def _say(self, line: str) -> None:
         with contextlib.suppress(OSError):  # a full disk must not crash the runner
@@ -129,40 +125,33 @@ class Runner:
         idleness = Idleness(self._home, self._site)
         if prepare and not idleness.is_housekeeping:
             self._executor.prepare()
-        sources: tuple[TaskSource, ...] = self._inbox, self._supernode
         while True:
             self._states.sweep_if_due()
             self._sweeper.sweep_if_due()
             self._bases.sweep_if_due()
-            pause_s = 0.0
-            for source in sources:  # in turn, so that neither route starves the other
-                if (task := source.claim()) is not None:
-                    self._handle(source, task)
-                    idleness.note_task()
-                    other_sources = [other for other in sources if other is not source]
-                    sources = (*other_sources, source)
-                    break
+            if (task := self._inbox.claim()) is not None:
+                self._handle(task)
+                idleness.note_task()
+                pause_s = 0.0
             else:
                 idleness.stop_if_due()
-                pause_s = min(source.pause_s() for source in sources)
+                pause_s = POLL_S
             self._notifications.wait(pause_s, self._executor.fileno())
             self._answerer.review()
 
     def _recover_interrupted_task(self) -> None:
         """Reply for the task that a crash interrupted, and clear the work directory."""
         work, claimed = self._work, self._record.read()
-        source: TaskSource = self._supernode if claimed and claimed.task.token else self._inbox
-        if claimed is not None and (task := source.resume(claimed.task)) is not None:
-            claimed = dataclasses.replace(claimed, task=task)
+        if claimed is not None and self._inbox.resume(claimed.task):
             self._events.abandoned(claimed.task, RESTARTED)
             try:
-                if not (claimed.is_logged or claimed.session) or not self._answered.exists():
+                if not claimed.is_logged or not self._answered.exists():
                     clientapp.write_error(self._answered, claimed.task, messages.CRASHED, RESTARTED)
-                    claimed = self._log_reply(claimed, Oversight(self._home, self._site, claimed.task))
-                self._deliver(source, claimed)
+                    self._log_reply(claimed.task, Oversight(self._home, self._site, claimed.task))
+                self._deliver(claimed.task)
                 self._say(f"run {claimed.task.run_id}: replied for the task that the restart interrupted")
-            except (SuperNodeUnreachableError, TaskGoneError, StorageError, ValueError) as err:
-                source.abandon(claimed.task, RESTARTED)
+            except (StorageError, ValueError) as err:
+                self._inbox.abandon(claimed.task, RESTARTED)
                 self._say(f"run {claimed.task.run_id}: the interrupted task was abandoned: {err}")
         self._record.clear()
         _kept_update.clear_slots(self._home)
@@ -171,22 +160,21 @@ class Runner:
         self._apps.mkdir(mode=0o700, parents=True)
         work.chmod(0o700)
 
-    def _handle(self, source: TaskSource, task: Task) -> None:
+    def _handle(self, task: Task) -> None:
         """Take a task from its claim to its reply."""
         began = time.monotonic()
         self._answerer.begin()
         try:
-            task = source.begin(task)
             self._heartbeat.begin(task.message_id)
             self._record.write(ClaimedTask(task))
             if not self._events.is_pending(task):
                 self._events.started(task)
             oversight = Oversight(self._home, self._site, task)
-            summary = self._answerer.answer(source, task, oversight)
-            source.beat()  # the reply to a cancelled message never leaves, so it is not logged
-            claimed = self._log_reply(ClaimedTask(task), oversight)
+            summary = self._answerer.answer(task, oversight)
+            self._inbox.beat()  # the reply to a cancelled message never leaves, so it is not logged
+            self._log_reply(task, oversight)
             self._answerer.keep_reply(task, oversight)
-            self._deliver(source, claimed)
+            self._deliver(task)
             if oversight.is_pending:
                 self._events.pending(task)
             else:
@@ -196,16 +184,13 @@ class Runner:
         except MessageCancelledError:
             summary = "cancelled by the centre"
             self._events.cancelled(task)
-        except (TaskGoneError, SuperNodeUnreachableError) as err:
-            summary = f"abandoned: {err}"
-            self._events.abandoned(task, str(err))
         except StorageError as err:
             summary = f"abandoned: {err.message}"
-            source.abandon(task, UNWRITTEN if lacks_space(err) else _UNSTORED)
+            self._inbox.abandon(task, UNWRITTEN if lacks_space(err) else _UNSTORED)
             self._events.abandoned(task, err.message)
         self._heartbeat.begin("")
         took_s = time.monotonic() - began
-        self._say(f"run {task.run_id}, {task.kind or 'no message'}: {summary}; {took_s:.2f} s in all")
+        self._say(f"run {task.run_id}, {task.kind}: {summary}; {took_s:.2f} s in all")
         self._clean_up_task()
 
     def _clean_up_task(self) -> None:
@@ -218,15 +203,13 @@ class Runner:
                 file.unlink(missing_ok=True)
         self._answered.with_name(f"{self._answered.name}.part").unlink(missing_ok=True)  # a killed task leaves it
 
-    def _log_reply(self, claimed: ClaimedTask, oversight: Oversight) -> ClaimedTask:
+    def _log_reply(self, task: Task, oversight: Oversight) -> None:
         oversight.permit_reply(self._answered)
         oversight.log(self._answered)
-        claimed = dataclasses.replace(claimed, is_logged=True)
-        self._record.write(claimed)
-        return claimed
+        self._record.write(ClaimedTask(task, is_logged=True))
 
-    def _deliver(self, source: TaskSource, claimed: ClaimedTask) -> None:
+    def _deliver(self, task: Task) -> None:
         reply = clientapp.read_reply(self._answered)
         if self._answerer.is_state_stored and reply.context:
             reply = dataclasses.replace(reply, context=without_stored_state(reply.context))
-        source.deliver(claimed, reply, self._answered)
+        self._inbox.deliver(task, reply, self._answered)

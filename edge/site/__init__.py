@@ -1,8 +1,8 @@
 """``fl site run``: supervises a site's link, SuperNode and runner as one process group, and restarts each that fails.
 
-The SuperNode is Flower's, unmodified. It connects to the link on loopback as if that were SuperLink, and leaves task
-execution to the runner (``process`` isolation). No process listens on the network, except for the probes (``health`` in
-``site.toml``), the runner's endpoint for task pods, and a model server or console that is not on loopback.
+The SuperNode is Flower's, unmodified. It connects to the link on loopback as if that were SuperLink, and only keeps the
+node online. No process listens on the network, except for the probes (``health`` in ``site.toml``), the runner's
+endpoint for task pods, and a model server or console that is not on loopback.
 An idle site keeps only the link (``_standby``). A revoked one is stopped, erased (``erasure``) and started again.
 """
 
@@ -250,13 +250,11 @@ def _start(
     """Start the site's processes. The SuperNode starts after the link is ready, to avoid Flower's backoff."""
     port = ports.free_port(reserve=True)
     runtime_port = ports.free_port(reserve=True)
-    supernode.make_secret(home)
     env = supernode.environment(home, site)
     argv = python("edge.link", "--home", str(home.path), "--port", str(port))
     start = functools.partial(group.start, env=env, restart=RESTART, has_heartbeat=True)
     start(LINK, fork_server.forked_command(argv), log=home.path / "link.log")
-    # The runner polls for the SuperNode, so it can start early and do its imports meanwhile.
-    argv = command(home.path, f"{supernode.HOST}:{runtime_port}")
+    argv = command(home.path)
     private_log = home.path / PRIVATE_LOG
     runner_env = supernode.runner_environment(home, site) | {"TMPDIR": str(temporary)}
     runner = start(RUNNER, fork_server.forked_command(argv), log=private_log, env=runner_env)

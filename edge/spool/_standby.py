@@ -3,7 +3,7 @@
 ===================== ================================================== ===========================================
 file                  created by                                         removed by
 ===================== ================================================== ===========================================
-``supernode.standby`` the link, which then keeps the node online itself  the link, when the SuperLink route needs it
+``supernode.standby`` the link, which then keeps the node online itself  the link, when the node must be activated
 ``runner.standby``    the runner, between tasks, once the other exists   ``fl site run``, when the runner is needed
 ``inbox/expected``    the link, when the centre announces a run          the runner, which restarts its idle time
 ===================== ================================================== ===========================================
@@ -68,7 +68,7 @@ def take_announcement(home: Home) -> bool:
 
 
 def is_runner_needed(home: Home) -> bool:
-    """Return whether a run is announced, the inbox has a message, or the SuperNode may have one."""
+    """Return whether a run is announced, the inbox has a message, or the link has not entered standby."""
     if (home.inbox / EXPECTED).exists():
         return True
     return not marker(home, SUPERNODE).exists() or any(home.inbox.glob("*.message"))

@@ -1,8 +1,7 @@
 """Notifications between a site's link and runner: JSON objects sent as datagrams over Unix sockets.
 
 Most notifications are only wake-up hints, and a process that misses one polls shortly afterwards. Sending therefore
-never blocks, and a missing receiver is not an error. No poll replaces ``dropped``: a runner that misses it waits until
-another run's message arrives on the SuperLink route.
+never blocks, and a missing receiver is not an error.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The direct route's spool between a site's link and runner.
+"""The spool between a site's link and runner.
 
 ::
 
@@ -12,9 +12,9 @@
 The two processes share no lock. Every file appears atomically, and only the link removes a message, when it is settled
 or cancelled. A slow runner therefore cannot remove a message that the link has settled and then received again.
 
-Nothing is synced. ``inbox/`` replaces the SuperNode's memory: it survives a restart of the link or the runner, and
-``fl site run`` empties it, after which the centre resends the unanswered messages. A reply outlives the site's
-processes, so it has a checksum that detects damage from a power failure.
+Nothing is synced. ``inbox/`` survives a restart of the link or the runner, and ``fl site run`` empties it, after which
+the centre resends the unanswered messages. A reply outlives the site's processes, so it has a checksum that detects
+damage from a power failure.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ _CHECKSUM_BYTES = 32
 
 
 class Inbox:
-    """A site's unanswered messages and unsettled replies on the direct route.
+    """A site's unanswered messages and unsettled replies.
 
     Args:
         home: The state directory.

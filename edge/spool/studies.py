@@ -16,7 +16,7 @@ KEPT_S = 90 * 86400
 
 
 def store(home: Home, run_id: int, study: Study) -> None:
-    """Store a run's description, before the SuperNode creates the run's context.
+    """Store a run's description, before the runner creates the run's context.
 
     Raises:
         StorageError: If the write fails.
@@ -30,7 +30,7 @@ def store(home: Home, run_id: int, study: Study) -> None:
 
 
 def load(home: Home, run_id: int) -> Study:
-    """Return a run's description; an empty one if the SuperNode does not connect through a link.
+    """Return a run's description; an empty one if no link has ever stored one.
 
     Raises:
         RefusedError: If it is lost, so that the run's dataset is unknown.

@@ -4,19 +4,25 @@ import contextlib
 import importlib
 import json
 import os
+import socket
 import sqlite3
+import stat
 import subprocess
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from fastapi.routing import iter_route_contexts
 
-from edge.home import Home
-from edge.link.superlink.local import local_certificate
+from edge import supernode
+from edge.home import Home, SiteFile
+from edge.site import prepare
 from fl.flower.wire import access, bundles
-from fl.flower.wire.superlink_route.runtime import RuntimeApi, SuperNodeUnreachableError
+from fl.system import ports
+from fl.system.processes import Group
 from server.processes import superlink
 from tests.support.centre import centre
-from tests.support.supernode import PROJECT, Node, app_of
+from tests.support.probe_apps import PROJECT
 from tests.support.up import processes_of
 from tests.support.waiting import wait_until
 
@@ -31,10 +37,13 @@ needs_second_account = pytest.mark.skipif(
 CLIENT = """
 import http.client, json, os, ssl, sys
 given = json.load(sys.stdin)
-trust = ssl.create_default_context(cadata=given["ca"])
 statuses = {}
 for method, path in given["routes"]:
-    connection = http.client.HTTPSConnection(given["address"], context=trust, timeout=60)
+    if given["ca"]:
+        trust = ssl.create_default_context(cadata=given["ca"])
+        connection = http.client.HTTPSConnection(given["address"], context=trust, timeout=60)
+    else:
+        connection = http.client.HTTPConnection(given["address"], timeout=60)
     connection.request(method, path, b"", {"content-type": "application/protobuf", **given["headers"]})
     statuses[path] = connection.getresponse().status
 print(json.dumps({"statuses": statuses, "can_read": os.access(given["secret"], os.R_OK)}))
@@ -56,7 +65,7 @@ def routes_of(module):
 def call_as_other_account(address, ca, secret, routes, headers=None):
     given = {
         "address": address,
-        "ca": ca.read_text(),
+        "ca": ca and ca.read_text(),
         "secret": str(secret),
         "routes": routes,
         "headers": headers or {},
@@ -104,25 +113,19 @@ def test_the_centre_starts_a_run_whose_token_is_in_no_command_line(running):
 
 
 @needs_second_account
-def test_a_supernode_refuses_every_call_of_its_runtime_api(tmp_path):
-    node = Node(tmp_path)
-    try:
-        node.deliver(app_of(""))
-        routes = [(method, path) for method, path in routes_of("flwr.supernode.main") if path.startswith("/v1/")]
-        assert set(call_as_other_account(node.address, node.ca, node.secret, routes).values()) == {401}
-    finally:
-        node.stop()
-
-
-def test_a_runner_takes_no_task_from_another_server_on_its_supernodes_port(tmp_path):
-    site, other = Home(tmp_path / "site"), Node(tmp_path / "other")
-    for directory in (site.keys, site.certificates):
-        directory.mkdir(parents=True)
-    local_certificate(site)
-    try:
-        other.deliver(app_of(""))
-        api = RuntimeApi(other.address, other.secret.read_bytes(), site.local_ca.read_bytes())
-        with contextlib.closing(api), pytest.raises(SuperNodeUnreachableError):
-            api.acquire()
-    finally:
-        other.stop()
+def test_a_sites_supernode_refuses_every_call_of_its_runtime_api(tmp_path):
+    home, port = Home(tmp_path), ports.free_port()
+    prepare(home)
+    key = ec.generate_private_key(ec.SECP384R1())
+    home.node_key.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption()))
+    home.executor_secret.write_bytes(previous_secret := os.urandom(32))
+    site = SiteFile(id="berlin", gateways=("gateway.invalid:443",))
+    routes = [(method, path) for method, path in routes_of("flwr.supernode.main") if path.startswith("/v1/")]
+    with socket.create_server((supernode.HOST, 0)) as silent_link, Group(grace_s=0.1) as group:
+        supernode.start(group, home, site, link_port=silent_link.getsockname()[1], port=port)
+        wait_until(lambda: ports.accepts_connections(supernode.HOST, port), 120)
+        statuses = call_as_other_account(f"{supernode.HOST}:{port}", None, home.executor_secret, routes)
+        assert supernode._answers(port, 60)
+    assert set(statuses.values()) == {401}
+    assert home.executor_secret.read_bytes() != previous_secret
+    assert stat.S_IMODE(home.executor_secret.stat().st_mode) == 0o600

@@ -9,7 +9,7 @@ from edge.runner import clientapp
 from fl.config import plugins
 from fl.flower.wire import bundles
 from tests.support.installed import installed
-from tests.support.supernode import PROJECT
+from tests.support.probe_apps import PROJECT
 
 pytestmark = [pytest.mark.federation, pytest.mark.cold]  # to share the installation of test_installed.py
 

@@ -17,7 +17,7 @@ from fl.privacy.section import PrivacySection
 from fl.protocol.operations import ANALYSIS, CheckData, RunQuery, Train
 from tests.support.approvals import a_home, a_request, an_app_request, task_bundle
 from tests.support.permits import COLUMNS, GLM, TRAINING, decide, declare, permit_for
-from tests.support.supernode import app_of
+from tests.support.probe_apps import app_of
 
 pytestmark = pytest.mark.guarantee
 

@@ -10,15 +10,14 @@ from edge.spool.inbox import APP_KEPT_S, RUN_KEPT_S
 from fl.errors import RefusedError
 from fl.flower.wire import messages
 from fl.link import link_pb2 as link
-from tests.support.inbox import DirectNode
-from tests.support.supernode import run_for
+from tests.support.inbox import Node, run_for
 
 APP = b"a bundle"
 
 
 @pytest.fixture
 def node(tmp_path):
-    return DirectNode(tmp_path)
+    return Node(tmp_path)
 
 
 def reply_to(message):

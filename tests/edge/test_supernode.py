@@ -1,5 +1,3 @@
-import stat
-
 import pytest
 
 from edge import supernode
@@ -39,14 +37,6 @@ def test_a_wrong_option_is_refused_with_its_value(changes, complaint):
     with pytest.raises(ConfigError) as caught:
         site(**changes)
     assert complaint in caught.value.message
-
-
-def test_the_secret_is_new_at_every_start_and_only_the_owner_can_read_it(home):
-    supernode.make_secret(home)
-    first = home.executor_secret.read_bytes()
-    assert stat.S_IMODE(home.executor_secret.stat().st_mode) == 0o600
-    supernode.make_secret(home)
-    assert home.executor_secret.read_bytes() != first
 
 
 def test_node_config_describes_the_site_in_flowers_syntax(home, tmp_path):

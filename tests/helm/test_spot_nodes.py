@@ -14,8 +14,8 @@ from fl.config.toml import parse_toml
 from tests.support.charts import NEWEST, ROOT, manifests, only, refusal
 from tests.support.fleet import made
 from tests.support.local_pods import LocalPods
+from tests.support.probe_apps import app_of
 from tests.support.runner import sites
-from tests.support.supernode import app_of
 from tests.support.waiting import wait_until
 
 EXAMPLE = ("--values", str(ROOT / "examples/spot_nodes/values.yaml"))
@@ -59,7 +59,7 @@ def test_a_task_on_a_spot_node_is_retried_after_a_preemption_and_then_right_size
     with contextlib.closing(LocalPods(tmp_path / "pods")) as cluster, sites(tmp_path) as make_site:
         monkeypatch.setenv("KUBECONFIG", str(cluster.kubeconfig))
         settings = pods_file(*EXAMPLE, "--set=networkPolicy.required=false")  # local pods share this machine's network
-        site = make_site(route="direct", pods=cluster.config_for(tmp_path / "site-0", **settings))
+        site = make_site(pods=cluster.config_for(tmp_path / "site-0", **settings))
         (site.home / "secagg").mkdir(exist_ok=True)
 
         def preempt():

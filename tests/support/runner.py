@@ -1,7 +1,6 @@
 """Sites with a real runner."""
 
 import contextlib
-import hashlib
 import os
 import signal
 import subprocess
@@ -14,23 +13,19 @@ from edge import closed_policy
 from edge.home import Home
 from edge.runner.config import command
 from edge.runner.warm.threads import SINGLE_THREAD_ENV
-from edge.spool.datagrams import send
 from fl.system import processes
-from tests.support.inbox import DirectNode
+from tests.support.inbox import Node
 from tests.support.policies import OPEN, UNCONFINED, merged
-from tests.support.supernode import Node
 from tests.support.waiting import wait_until
-
-on_both_routes = pytest.mark.parametrize("route", ["direct", "superlink"])
-on_superlink_route = pytest.mark.parametrize("route", ["superlink"])
 
 
 class Site:
-    """A real runner with its two task sources: SuperNode components and an inbox. ``route`` selects ``node``."""
+    """A real runner, with ``node`` in the place of its link."""
 
-    def __init__(self, home, start=True, preload=(), route="superlink", **options):
-        self.home, self.route = home, route
-        self.supernode, self.direct = Node(home), DirectNode(home)
+    def __init__(self, home, start=True, preload=(), **options):
+        (home / "keys").mkdir(parents=True, exist_ok=True)
+        self.home = home
+        self.node = Node(home)
         self.log = home / "runner.log"
         self.work, self.policy = home / "runner", home / "policy.toml"
         self.preload = preload
@@ -49,13 +44,9 @@ class Site:
         (self.home / "secagg" / "authority.pub").touch()
         (self.home / "secagg" / "policy.toml").symlink_to(self.policy)
 
-    @property
-    def node(self):
-        return self.direct if self.route == "direct" else self.supernode
-
     def start(self, within_s=100, script="", wrap=list):
         """Start the runner, or a script that runs it; it is at work on return, however slow the machine is."""
-        argv = command(self.home, self.supernode.address, self.preload)
+        argv = command(self.home, self.preload)
         if script:
             argv[argv.index("-m") : argv.index("-m") + 2] = "-c", script
         (self.home / "runner.sock").unlink(missing_ok=True)
@@ -84,12 +75,9 @@ class Site:
         own = _output_of(self.process.pid)  # an orphan of an older zygote's supervisor has another, until it is reaped
         return _supervised([child for child in _children_of(self.process.pid) if _output_of(child) == own][-1])
 
-    def deliver(self, fab, *arguments, run_id=None, **options):
+    def deliver(self, *arguments, **options):
         """Deliver a message and notify the runner, as the link does."""
-        run_id = run_id or int(hashlib.sha256(fab).hexdigest()[:12], 16)
-        if self.route == "superlink":
-            send(self.home / "runner.sock", {"mail": "a message", "run": run_id})
-        return self.node.deliver(fab, *arguments, run_id=run_id, **options)
+        return self.node.deliver(*arguments, **options)
 
     def ask(self, *arguments, **options):
         """Deliver a message and take the reply."""
@@ -106,10 +94,8 @@ class Site:
                 self.process.send_signal(signal.SIGTERM)
                 self.process.wait(20)
         except subprocess.TimeoutExpired:
-            self.process.kill()  # its polls would reach the logs of later tests
+            self.process.kill()
             pytest.fail(f"the runner ignored SIGTERM: {self.log.read_text()[-2000:]}")
-        finally:
-            self.supernode.stop()
 
 
 def _children_of(pid):

@@ -6,7 +6,7 @@ import json
 import zipfile
 
 from fl.flower.wire import bundles
-from tests.support.supernode import HEAD, PROJECT
+from tests.support.probe_apps import HEAD, PROJECT
 
 
 def build_wheel(directory, name, version="1.0", *, files=None, requires=(), tag="py3-none-any", metadata=""):
@@ -34,7 +34,7 @@ def install(directory, name, version="1.0", **options):
 
 
 def app_files(dependencies, client="", server=""):
-    """The files of an app; ``client`` follows the imports of ``tests.support.supernode.HEAD``."""
+    """The files of an app; ``client`` follows the imports of ``tests.support.probe_apps.HEAD``."""
     project = PROJECT.replace("[tool.flwr.app]", f"dependencies = {json.dumps(dependencies)}\n[tool.flwr.app]")
     return {"pyproject.toml": project, "probe_app.py": HEAD + client, "probe_server.py": server}
 

@@ -64,14 +64,12 @@ def write_input(path: Path, question: Question) -> None:
     parts = messages.split_message(message)
     _, digest = bundle()
     task = Task(
-        token="",
         task_id=0,
         run_id=0,
         node_id=0,
         is_client=True,
         digest=digest,
         message=parts.head.SerializeToString(),
-        tree=parts.tree.SerializeToString(),
     )
     context = Context(run_id=0, node_id=0, node_config={}, state=RecordDict(), run_config={})
     with contextlib.closing(task_file.Writer(path)) as writer:

@@ -2,7 +2,7 @@
 
 It is started as ``python -m edge.runner.pod_agent``. It uses the same processes as a runner without pods
 (``edge.runner.warm``): a base process with torch, a zygote with the app imported, and a process per task or run.
-Tasks arrive over HTTPS instead of from a SuperNode. The pod's only token is for the runner's endpoint.
+Tasks arrive over HTTPS from the runner. The pod's only token is for the runner's endpoint.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 ::
 
-    base ──forks──► runner      claims tasks from the SuperNode, pulls their input and pushes their replies
+    base ──forks──► runner      takes tasks from the inbox, writes their input and delivers their replies
       │                         (single-threaded, one task at a time; the only process with secrets)
       └──forks──► app zygote    one per app digest; has imported torch and the app's modules, and only forks
                     └──forks──► task    handles a message within limits, from file to file; exits, or stays for its run

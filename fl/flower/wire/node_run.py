@@ -1,7 +1,7 @@
 """Derives a task and its ``Context`` from SuperLink's description of a run, as the SuperNode does.
 
 The SuperNode verifies a FAB's signature only with ``--trusted-entities``, which a site never passes. The runner checks
-the FAB's digest and the owner's policy instead, on both routes.
+the FAB's digest and the owner's policy instead.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ from flwr.common.config import get_fused_config_from_fab, parse_config_args
 from flwr.common.serde import run_from_proto
 from flwr.proto.message_pb2 import Context as ContextProto
 from flwr.proto.message_pb2 import Message as MessageProto
-from flwr.proto.message_pb2 import ObjectTree
 from flwr.proto.recorddict_pb2 import RecordDict as RecordDictProto
 from flwr.proto.run_pb2 import GetRunResponse
 from flwr.supercore.constant import TaskType
@@ -24,7 +23,7 @@ from fl.flower.wire.task import Task
 
 
 def task_for(head: bytes, run: bytes) -> Task:
-    """Return a new task, without a token.
+    """Return a new task for a message.
 
     Args:
         head: The message without its content.
@@ -32,14 +31,12 @@ def task_for(head: bytes, run: bytes) -> Task:
     """
     metadata, found = MessageProto.FromString(head).metadata, GetRunResponse.FromString(run).run
     return Task(
-        token="",
         task_id=secrets.randbits(63) + 1,
         run_id=metadata.run_id,
         node_id=metadata.dst_node_id,
         is_client=found.primary_task_type != TaskType.AGENT_APP,
         digest=found.fab_hash,
         message=MessageProto(metadata=metadata, content=RecordDictProto()).SerializeToString(),
-        tree=ObjectTree(object_id=metadata.message_id).SerializeToString(),
     )
 
 
@@ -50,7 +47,7 @@ def first_context(task: Task, run: bytes, bundle: bytes, node_config: str) -> by
         task: The task.
         run: The body of the ``get-run`` response.
         bundle: The run's FAB, whose configuration the run's overrides are applied to.
-        node_config: The value of the SuperNode's ``--node-config``.
+        node_config: The site's node config, in the syntax of the SuperNode's ``--node-config``.
 
     Raises:
         ValueError: If the FAB or the overrides are invalid.

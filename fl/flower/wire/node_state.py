@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 
 from flwr.proto.message_pb2 import Context as ContextProto
 from flwr.proto.message_pb2 import Message as MessageProto
-from flwr.proto.message_pb2 import ObjectTree
 from flwr.proto.recorddict_pb2 import RecordDict as RecordDictProto
+from flwr.supercore.inflatable.inflatable_object import get_object_children_ids_from_object_content
 from google.protobuf.message import DecodeError
 
 from fl.flower.wire.task import Task
@@ -46,9 +47,16 @@ def _is_selected(item: RecordDictProto.Item, selects: RecordFilter) -> bool:
     return item.HasField("config_record") and selects(item.key, [entry.key for entry in item.config_record.items])
 
 
-def request_of(task: Task) -> tuple[str, float]:
-    """Return a digest of a message's creation time, type and content, and that time. A resent copy has the same."""
+def request_of(task: Task, objects: Mapping[str, bytes]) -> tuple[str, float]:
+    """Return a digest of a message's creation time, type and content, and that time. A resent copy has the same.
+
+    Args:
+        task: The task.
+        objects: Objects by id, with the message's own object, which lists the id of its content.
+    """
     metadata = MessageProto.FromString(task.message).metadata
-    content_ids = [child.object_id for child in ObjectTree.FromString(task.tree).children]
+    content_ids: list[str] = []
+    with contextlib.suppress(KeyError, ValueError):  # the task fails on such a message
+        content_ids = get_object_children_ids_from_object_content(objects[task.message_id])
     identity = json.dumps([metadata.created_at, metadata.message_type, content_ids])
     return hashlib.sha256(identity.encode()).hexdigest()[:32], float(metadata.created_at)

@@ -15,8 +15,8 @@ from fl.protocol.operations import Train
 from server.flower.runs import PYPROJECT
 from tests.support.cluster.kube import KUBECONFIG, OUTER, UNSCHEDULABLE
 from tests.support.cluster.rights import RIGHTS, SYSTEM, TASKS
+from tests.support.probe_apps import app_of
 from tests.support.runner import Site
-from tests.support.supernode import app_of
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600), pytest.mark.extended]
 
@@ -356,7 +356,7 @@ def test_a_large_private_result_is_charged_once_and_replayed_by_another_pod(make
     site = make_site(image=task_image, limits={"memory": "3Gi"}, idle_s=300)
     (secagg := site.home / "secagg").mkdir()
     (secagg / "identity.key").write_text("private")
-    site.node._node_config |= {"secagg-dir": str(secagg), "num-partitions": 20}
+    site.node.node_config = {"secagg-dir": str(secagg), "num-partitions": 20}
     hidden = 60_000
     terms = {"epsilon": 4.0, "delta": 1e-5, "answers": 9, "mode": "local", "clip": 1.0, "limits": {}}
     request = Train().request(round=1, attempt=1, seed=1, cohort=3, privacy={"run": "digits", "terms": terms})

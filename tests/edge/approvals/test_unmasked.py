@@ -24,7 +24,7 @@ from tests.support.approvals import MASKED, TRAIN, a_request, an_app_request, ta
 from tests.support.cohort_site import CHECK, TRAINING, CohortSite
 from tests.support.policies import STRICT, merged
 from tests.support.policy_site import privacy
-from tests.support.supernode import PROJECT
+from tests.support.probe_apps import PROJECT
 
 pytestmark = pytest.mark.guarantee
 

@@ -16,7 +16,7 @@ from server.flower.runs import PYPROJECT
 from tests.support import egress
 from tests.support.egress import entries
 from tests.support.policies import STRICT, opened
-from tests.support.supernode import app_of
+from tests.support.probe_apps import app_of
 
 pytestmark = pytest.mark.guarantee
 

@@ -10,7 +10,7 @@ from edge.runner import secagg_files
 from edge.runner.pods import agent_log
 from tests.edge.runner.test_pods import endpoint, job_of, write_message  # noqa: F401  # endpoint is a fixture
 from tests.support.marked_records import MARKER
-from tests.support.supernode import app_of
+from tests.support.probe_apps import app_of
 
 APP = f"""
 import os

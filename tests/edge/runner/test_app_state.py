@@ -19,8 +19,7 @@ from fl.policy.loader import Policy
 from fl.protocol.study import Study
 from tests.support.egress import entries, findings
 from tests.support.policies import OPEN, opened
-from tests.support.runner import on_both_routes
-from tests.support.supernode import app_of
+from tests.support.probe_apps import app_of
 from tests.support.waiting import wait_until
 
 pytestmark = pytest.mark.guarantee
@@ -70,17 +69,14 @@ class Run:
 
 
 def restart(site):
-    """Kill the runner, replace the SuperNode and empty the inbox, as a restart of the whole site does."""
+    """Kill the runner and empty the inbox, as a restart of the whole site does."""
     os.kill(site.children()[0], signal.SIGKILL)
     site.process.wait(20)
-    site.supernode.stop()
-    site.supernode.start()
     for name in ("inbox", "runner"):
         shutil.rmtree(site.home / name, ignore_errors=True)
     site.start()
 
 
-@on_both_routes
 def test_state_and_files_survive_a_resume_and_a_repeated_request_does_not_run_the_app(site):
     run = Run(site)
     assert run.ask()["count"] == 1
@@ -107,7 +103,6 @@ def test_a_request_that_failed_is_computed_again_from_the_state_before_it(site, 
     assert run.ask()["count"] == 4  # as in Flower, an exception does not undo changes to the state
 
 
-@on_both_routes
 def test_a_run_without_a_state_id_keeps_its_state_only_for_one_flower_run(site):
     run = Run(site, state_id="")
     assert [run.ask(1e10)["count"], run.ask(1e10 + 1)["count"]] == [1, 2]
@@ -160,7 +155,6 @@ def test_a_request_whose_reply_was_dropped_is_refused_unless_the_app_has_no_stat
         assert found["count"] == 1 if is_stateless else "no longer has its reply" in found
 
 
-@on_both_routes
 def test_a_redone_secure_round_trains_from_the_state_before_it_and_stores_no_secrets(site):
     app = APP.replace("    count =", '    context.state["secagg"] = ConfigRecord({"answer": b"SHARES"})\n    count =')
     run, before = Run(site, app), set((site.home / "app-state").rglob("*"))
@@ -176,7 +170,6 @@ def test_a_redone_secure_round_trains_from_the_state_before_it_and_stores_no_sec
     assert not any(b"SHARES" in path.read_bytes() for path in files)
 
 
-@on_both_routes
 def test_a_site_that_is_killed_applies_each_request_once(make_site, tmp_path):
     site = make_site().unconfine()
     run, signal_file = Run(site), tmp_path / "training"

@@ -26,9 +26,9 @@ from fl.system.standalone.fedfleet_refusals import EXPLANATIONS
 from tests.support import egress, forbidden
 from tests.support.local_pods import LocalPods
 from tests.support.policies import merged
+from tests.support.probe_apps import HEAD, PROJECT
 from tests.support.runner import sites
 from tests.support.script_projects import bundled, write_sites
-from tests.support.supernode import HEAD, PROJECT
 from tests.support.waiting import wait_until
 
 ANY_CODE = 'version = 3\nsecagg.unmasked = "allow"\napps.allow = "any"\napprovals.enabled = false\n'
@@ -55,7 +55,7 @@ KINDS = ["script", "task", "app"]
 
 
 def start_site(make, folder, **options):
-    site = make(route="direct", start=False, **options)
+    site = make(start=False, **options)
     site.share_policy()
     (site.home / "secagg" / "identity.key").write_text("the identity")
     data = write_sites(folder)
@@ -120,7 +120,7 @@ def printed(site, marker):
 @pytest.fixture
 def decoys(site):
     secret = {
-        "tls key": site.home / "keys/executor.secret",
+        "tls key": site.home / "keys/transport.key",
         "policy": site.policy,
         "approval": site.home / "approvals/decisions/decoy.json",
         "egress log": site.home / "egress/decoy",
@@ -182,7 +182,7 @@ def test_a_task_has_a_pods_copies_and_a_script_has_none(site, tmp_path, kind, ex
 
 @pytest.mark.guarantee
 def test_a_link_in_the_place_of_a_reply_or_a_ledger_sends_nothing(site, tmp_path):
-    key = site.home / "keys/executor.secret"
+    (key := site.home / "keys/transport.key").write_text("the key")
     body = f"""import os, pathlib
 @app.train()
 def train(message, context):
@@ -198,10 +198,10 @@ def train(message, context):
 
 @pytest.mark.guarantee
 def test_an_app_cannot_choose_its_dataset_through_its_node_config(make_site, tmp_path):
-    site = make_site(route="direct")
+    site = make_site()
     site.policy.write_text(ANY_CODE)
-    key = site.home / "keys/executor.secret"
-    site.node._node_config = {"data-dir": str(key)}  # as the run's previous task may have left it
+    (key := site.home / "keys/transport.key").write_text("the key")
+    site.node.node_config = {"data-dir": str(key)}  # as the run's previous task may have left it
     assert EXPLANATIONS["path"] in ask(site, "app", f"open({str(key)!r}, 'rb')", tmp_path)
 
 
@@ -440,7 +440,7 @@ print("in a pod:", json.dumps(list(map(outcome, paths))), flush=True)
 def test_a_script_in_a_task_pod_has_neither_the_identity_nor_the_pods_token(tmp_path, monkeypatch):
     with contextlib.closing(LocalPods(tmp_path / "pods")) as pods, sites(tmp_path) as make:
         monkeypatch.setenv("KUBECONFIG", str(pods.kubeconfig))
-        site = make(route="direct", pods=pods.config_for(tmp_path / "site-0"))
+        site = make(pods=pods.config_for(tmp_path / "site-0"))
         site.share_policy()
         identity = site.home / "secagg/identity.key"
         identity.write_text("the identity")

@@ -19,8 +19,8 @@ from fl import cli
 from fl.system import ports
 from tests.support import standin_gpu
 from tests.support.local_pods import LocalPods
+from tests.support.probe_apps import app_of
 from tests.support.runner import sites
-from tests.support.supernode import app_of
 from tests.support.waiting import wait_until
 
 IMPATIENT_RUNNER = """
@@ -81,7 +81,7 @@ def pods(tmp_path, monkeypatch, without_torch):
 def pod_site(tmp_path, pods):
     def start(**settings):
         config = pods.config_for(tmp_path / "site-0", probe_port=ports.free_port(), **settings)
-        site = make(start=False, route="direct", pods=config)
+        site = make(start=False, pods=config)
         (site.home / "secagg").mkdir()
         site.start(script=IMPATIENT_RUNNER)
         return site

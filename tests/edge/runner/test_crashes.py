@@ -5,11 +5,8 @@ import signal
 
 import pytest
 
-from edge.runner import clientapp
-from edge.runner.record import ClaimedTask, Record
-from fl.flower.wire.superlink_route.runtime import RuntimeApi
-from tests.support.runner import on_both_routes, on_superlink_route
-from tests.support.supernode import app_of
+from tests.support.probe_apps import app_of
+from tests.support.runner import sites
 from tests.support.waiting import wait_until
 
 FINE = """
@@ -17,7 +14,6 @@ FINE = """
 def train(message, context):
     return reply(message, fine=True)
 """
-# Less than Flower's own heartbeat timeout of a minute.
 SOON_S = 50
 
 
@@ -71,7 +67,6 @@ def test_an_app_that_fails_to_be_imported_is_an_error_reply(site, at_import, sai
     assert site.ask(app_of(FINE)).content["answer"]["fine"]
 
 
-@on_both_routes
 def test_the_traceback_of_a_crash_is_in_the_sites_log(site):
     site.deliver(failing("ctypes.string_at(0)  # here"))
     error_of(site.node.take(SOON_S))
@@ -81,8 +76,6 @@ def test_the_traceback_of_a_crash_is_in_the_sites_log(site):
 @pytest.fixture(scope="module")
 def narrow(tmp_path_factory):
     """A site with narrow limits. Its tests start it cold, because a fork's preloaded modules count as memory."""
-    from tests.support.runner import sites
-
     with sites(tmp_path_factory.mktemp("narrow")) as make:
         yield make(memory_mib=300, time_s=6)
 
@@ -132,7 +125,6 @@ def sleeper(directory):
 
 
 @pytest.mark.parametrize("who", ["runner", "base"])
-@on_both_routes
 def test_a_restarted_runner_sends_an_error_reply_for_the_interrupted_task(make_site, tmp_path, who):
     site = make_site().unconfine()
     fab, mark = sleeper(tmp_path)
@@ -156,58 +148,4 @@ def test_a_killed_zygote_of_an_app_is_replaced(unconfined_site, tmp_path):
     assert "were killed at the site" in error_of(site.node.take(SOON_S)).reason
     assert site.ask(app_of(FINE)).content["answer"]["fine"]
     os.kill(site.zygote(), signal.SIGKILL)
-    assert site.ask(app_of(FINE)).content["answer"]["fine"]
-
-
-@on_superlink_route
-def test_the_app_is_killed_when_the_supernode_loses_the_task(unconfined_site, tmp_path):
-    site = unconfined_site
-    fab, mark = sleeper(tmp_path)
-    site.deliver(fab)
-    wait_until(lambda: mark.exists() and mark.read_text())
-    pid = int(mark.read_text())
-    site.node.stop()
-    wait_until(lambda: not os.path.exists(f"/proc/{pid}"))
-    site.node.start()
-    assert site.ask(app_of(FINE)).content["answer"]["fine"]
-
-
-@pytest.mark.parametrize("has_begun", [False, True])
-@on_superlink_route
-def test_a_restarted_runner_replies_for_a_task_whose_message_it_had_not_pulled(make_site, has_begun):
-    site = make_site(start=False)
-    site.node.deliver(app_of(FINE))
-    api = RuntimeApi(site.node.address, site.node.secret.read_bytes(), site.node.ca.read_bytes())
-    task = api.acquire()
-    site.work.mkdir(exist_ok=True)
-    Record(site.work / "task.json").write(ClaimedTask(task))
-    if has_begun:
-        api.begin(task)
-    api.close()
-    site.start()
-    assert "runner was restarted" in error_of(site.node.take(SOON_S)).reason
-    assert site.ask(app_of(FINE)).content["answer"]["fine"]
-
-
-@pytest.mark.parametrize("pushed", [0, 1])
-@on_superlink_route
-def test_a_restarted_runner_finishes_pushing_an_announced_reply(make_site, pushed):
-    """Otherwise the SuperNode would wait forever for its objects."""
-    site = make_site(start=False)
-    site.node.deliver(app_of(FINE))
-    # Act as a runner that is killed between two objects of the reply.
-    api = RuntimeApi(site.node.address, site.node.secret.read_bytes(), site.node.ca.read_bytes())
-    task, _, _ = api.begin(api.acquire())
-    task = api.head(task)
-    site.work.mkdir(exist_ok=True)
-    ready = site.work / "answered.parcel"
-    clientapp.write_error(ready, task, 2, "the app's own words")
-    reply = clientapp.read_reply(ready)
-    session, wanted = api.announce(reply.head, reply.tree)
-    for object_id, piece in list(reply.pieces)[:pushed]:
-        assert api.push(task, session, object_id, piece)
-    Record(site.work / "task.json").write(ClaimedTask(task, session, tuple(wanted)))
-    api.close()
-    site.start()
-    assert error_of(site.node.take(SOON_S)).reason == "the app's own words"
     assert site.ask(app_of(FINE)).content["answer"]["fine"]

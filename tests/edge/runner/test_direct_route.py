@@ -1,4 +1,4 @@
-"""On the direct route, a real runner does what the SuperNode does, and also stops the tasks of cancelled messages."""
+"""A real runner receives messages from the inbox, keeps their contexts, and stops the tasks of cancelled messages."""
 
 import contextlib
 import os
@@ -19,7 +19,7 @@ from fl.link import envelope
 from fl.protocol.port import Request
 from fl.protocol.study import Study
 from tests.support.egress import entries, findings
-from tests.support.supernode import PROJECT, app_of
+from tests.support.probe_apps import PROJECT, app_of
 from tests.support.waiting import wait_until
 
 COUNTS = app_of("""
@@ -188,7 +188,7 @@ def test_only_built_in_tasks_of_one_run_share_a_process_until_the_run_ends(make_
     assert task_process(site, 41) == [first]
     (second,) = set(task_process(site, 42)) - {first}
     assert not has_exited(first)
-    site.direct.inbox.end_run(41)
+    site.node.inbox.end_run(41)
     wait_until(lambda: has_exited(first))
     os.kill(second, signal.SIGKILL)
     wait_until(lambda: has_exited(second))
@@ -199,5 +199,5 @@ def test_only_built_in_tasks_of_one_run_share_a_process_until_the_run_ends(make_
     assert not set(by_path[0]) & set(by_path[1])
     task_process(site, 42)
     (last,) = site.children(built_in)
-    site.direct.inbox.end_run(42)
+    site.node.inbox.end_run(42)
     wait_until(lambda: has_exited(last))

@@ -19,7 +19,7 @@ from fl.protocol import operations
 from fl.protocol.port import Failure, Reply
 from fl.protocol.study import Study
 from tests.edge.runner.test_sizing import DEFAULT, cluster, make_site, training  # noqa: F401
-from tests.support.supernode import message_for
+from tests.support.inbox import message_for
 
 # ruff: noqa: F811
 

@@ -24,8 +24,8 @@ from fl.flower.wire import bundles
 from fl.policy.loader import Policy
 from fl.protocol.study import Study
 from tests.support.policies import opened
+from tests.support.probe_apps import HEAD, PROJECT
 from tests.support.runner import sites
-from tests.support.supernode import HEAD, PROJECT
 from tests.support.waiting import wait_until
 
 RUNNER = """
@@ -94,7 +94,7 @@ class Run:
 
 
 def start(make, **settings):
-    site = make(start=False, route="direct", **settings)
+    site = make(start=False, **settings)
     site.start(script=RUNNER)
     return site
 
@@ -107,11 +107,10 @@ def dedicated(tmp_path_factory):
 
 @pytest.fixture
 def site(dedicated):
-    dedicated.route = "direct"
     dedicated.policy.write_text(opened("[limits]\ngpu_minutes_per_day = 60"))
     yield dedicated
     for run in (Home(dedicated.home).inbox / "runs").glob("*"):
-        dedicated.direct.inbox.end_run(int(run.name))
+        dedicated.node.inbox.end_run(int(run.name))
     wait_until(lambda: not any(map(dedicated.children, dedicated.children())))
 
 
@@ -138,7 +137,7 @@ def test_alternating_runs_each_keep_a_process_until_they_end(site):
     assert len(set(pids[0])) == 3
     child = first.ask("value = worker('persistent')")["value"]
     assert first.pid() == pids[0][0]
-    site.direct.inbox.end_run(first.id)
+    site.node.inbox.end_run(first.id)
     await_exit(pids[0][0], child)
     assert second.pid() == pids[0][1]
 
@@ -154,8 +153,7 @@ def test_a_process_stays_unless_more_than_warm_apps_other_runs_have_one(make_sit
     assert "zygote was discarded" not in site.log.read_text()
 
 
-def test_on_the_superlink_route_the_centres_answer_ends_the_process(site):
-    site.route = "superlink"
+def test_the_centres_answer_ends_the_process_of_a_run_whose_end_the_site_has_missed(site):
     run = Run(site)
     pid = run.pid()
     time.sleep(1.1)
@@ -185,7 +183,7 @@ def test_a_cancelled_task_leaves_no_worker(site):
     message_id = run.send("worker('fl-loader'); time.sleep(100)")
     wait_until(process.children)
     (worker,) = process.children()
-    site.direct.inbox.cancel(message_id)
+    site.node.inbox.cancel(message_id)
     await_exit(process.pid, worker.pid)
 
 

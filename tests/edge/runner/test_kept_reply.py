@@ -20,8 +20,7 @@ from server.local import shards
 from tests.support import egress
 from tests.support.permits import declare
 from tests.support.policies import opened
-from tests.support.runner import on_both_routes
-from tests.support.supernode import PROJECT
+from tests.support.probe_apps import PROJECT
 
 pytestmark = pytest.mark.extended
 
@@ -57,9 +56,8 @@ def train(site, run, *, request=REQUEST, bias=0.0, files=FILES, sleep_s=0.8, bat
     return reply.failure or reply.metrics["loss"]
 
 
-@on_both_routes
-def test_a_resumed_run_gets_the_kept_reply_and_the_log_marks_it(site, route):
-    assert len({train(site, route) for _ in range(3)}) == 1
+def test_a_resumed_run_gets_the_kept_reply_and_the_log_marks_it(site):
+    assert len({train(site, "resumed") for _ in range(3)}) == 1
     logged = egress.entries(Home(site.home))[-3:]
     assert [entry.get("repeated") for entry in logged] == [None, True, True]
     assert len({(entry["request"], entry["rows"], entry["claimed_protection"]) for entry in logged}) == 1
@@ -100,7 +98,6 @@ def test_a_changed_policy_or_dataset_a_damaged_file_and_a_failure_are_never_answ
     assert not _kept_replies.entries(home)
 
 
-@on_both_routes
 @pytest.mark.parametrize(("protection", "tenths"), [("", {5}), ('{"masked": true}', set())])
 def test_the_heartbeat_has_the_fraction_only_in_a_plain_run(site, protection, tenths):
     train(site, "", sleep_s=0.01)  # the heartbeats during the import could fill the socket

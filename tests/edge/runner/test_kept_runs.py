@@ -7,8 +7,10 @@ import pytest
 
 from edge.runner import _kept_runs
 from edge.runner._reuse import Reuse
+from edge.runner.config import MESSAGE_LIFE_S
 from edge.runner.outcome import MessageCancelledError
 from edge.runner.pods import _timing
+from edge.spool.inbox import Inbox
 from edge.status import _kept
 from edge.status.usage import Usage
 from fl.policy import reloading
@@ -22,7 +24,7 @@ RUN_ID = 5
 
 
 class Runner:
-    """Has a budget of an hour, and one run on the SuperLink route that does not set ``keep_loaded``."""
+    """Has a budget of an hour, and one run that does not set ``keep_loaded``."""
 
     def __init__(self, site):
         self.site = site
@@ -32,13 +34,14 @@ class Runner:
         (site.home.path / "runner").mkdir()
         site.home.policy.parent.mkdir(exist_ok=True)
         site.home.policy.write_text("[limits]\ngpu_minutes_per_day = 60")
+        Inbox(site.home).store_run(RUN_ID, b"")
         self.kept = _kept_runs.KeptRuns(site.home, site.executor, self, print, uses_pods=True)
 
     def train(self, beat=list):
         app = SimpleNamespace(task="", project=None, digest="a" * 64, bundle=b"")
         folder = self.site.home.path
         oversight = SimpleNamespace(reuse_key="", reuse=Reuse(), is_withdrawn=bool)
-        with self.kept.running(SimpleNamespace(run_id=RUN_ID, token="token"), training(1), oversight):
+        with self.kept.running(SimpleNamespace(run_id=RUN_ID), training(1), oversight):
             self.site.executor.run(app, folder / "received", folder / "answered", beat=beat, step=training(1))
 
     def has_pod_after(self, seconds, *, continues=None):
@@ -87,11 +90,10 @@ def test_a_pod_that_starts_after_its_task_was_cancelled_ends_with_the_run(runner
     assert not runner.has_pod_after(2, continues=False)
 
 
-def test_a_run_is_unconfirmed_only_from_the_first_question(runner):
+def test_a_pod_outlasts_an_outage_of_the_centre_for_a_messages_lifetime(runner):
+    runner.site.home.policy.write_text("version = 3")
     runner.train()
-    assert runner.has_pod_after(1000)  # another run's task took this long
-    assert runner.has_pod_after(1000, continues=True)
-    assert runner.has_pod_after(299)
+    assert runner.has_pod_after(MESSAGE_LIFE_S - 1)
     assert not runner.has_pod_after(2)
 
 

@@ -22,7 +22,7 @@ from fl.system import ports
 from tests.edge.runner.test_pod_datasets import cluster  # noqa: F401  # a fixture
 from tests.edge.runner.test_pods import IMAGE, write_message
 from tests.support.policy_site import privacy
-from tests.support.supernode import HEAD, PROJECT, app_of
+from tests.support.probe_apps import HEAD, PROJECT, app_of
 
 HELD = """
 import os, sys, time, fl

@@ -11,8 +11,8 @@ import pytest
 from edge.runner.config import Limits
 from edge.runner.warm import limits
 from tests.support import cgroups
+from tests.support.probe_apps import app_of
 from tests.support.runner import sites
-from tests.support.supernode import app_of
 from tests.support.waiting import wait_until
 
 MIB = 1 << 20
@@ -85,7 +85,7 @@ Oversight.reuse_key = "built-in"
 """
     cgroup = cgroups.MemoryCgroup(1024 * MIB)
     with contextlib.closing(cgroup), sites(tmp_path_factory.mktemp("container")) as make:
-        site = make(start=False, route="direct")
+        site = make(start=False)
         site.start(script=reuse + RUN, wrap=cgroup.command)
         yield site, cgroup
 

@@ -18,7 +18,7 @@ def test_a_kept_reply_is_repeated_only_while_a_pod_finds_the_same_files(tmp_path
     Digits().write_shard(None, np.arange(100), data)
     with contextlib.closing(LocalPods(tmp_path / "pods")) as pods, sites(tmp_path) as make_site:
         monkeypatch.setenv("KUBECONFIG", str(pods.kubeconfig))
-        site = make_site(route="direct", pods=pods.config_for(tmp_path / "site-0"), data_dir=str(data))
+        site = make_site(pods=pods.config_for(tmp_path / "site-0"), data_dir=str(data))
         (site.home / "secagg").mkdir(exist_ok=True)
         first = train(site, "run", sleep_s=3)
         assert isinstance(first, float)

@@ -27,7 +27,7 @@ from fl.privacy.ledger import Charge, Ledger, ledger_path
 from fl.system import ports
 from tests.edge.runner.test_pods import IMAGE, OWNER, write_message
 from tests.support.local_pods import read_only_mounts
-from tests.support.supernode import app_of
+from tests.support.probe_apps import app_of
 
 MOUNTS = {"tables": "/data/tables", "scans": "/data/scans", "archive": "/data/scans/mri/archive"}
 VOLUMES = [{"name": name, "persistentVolumeClaim": {"claimName": name}} for name in MOUNTS]
@@ -149,7 +149,7 @@ def cluster(tmp_path):
 
 
 def move_objects_to_object_file(received):
-    """Lay out an input file as the direct route does for a large message."""
+    """Lay out an input file as the runner does for a large message."""
     entries = dict(task_file.read(received))
     kept, objects = task_file.Writer(received), task_file.Writer(clientapp.objects_path(received))
     for name, data in entries.items():

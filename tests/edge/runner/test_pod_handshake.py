@@ -12,7 +12,7 @@ from edge.runner.pods.image_refusals import ImageRefusals
 from edge.status import refused_images
 from tests.edge.runner.test_conformance import QUICK, conformance, pod_site, pods, without_torch  # noqa: F401
 from tests.support import old_release
-from tests.support.supernode import app_of
+from tests.support.probe_apps import app_of
 
 # ruff: noqa: F811
 

@@ -27,14 +27,14 @@ from edge.runner.pods.spec import Owner, PodParameters
 from edge.runner.task_state import TaskState
 from fl.config import load
 from fl.errors import ConfigError, RefusedError, StorageError
-from fl.flower.wire.superlink_route.runtime import Task
+from fl.flower.wire.task import Task
 from fl.link import task_file
 from fl.privacy.ledger import FILE, Charge, Ledger
 from fl.protocol.handshake import REVISION
 from fl.protocol.site_state import StateRef
 from fl.worker.state_store import DirectoryStore, run_key
 from tests.support.local_pods import LocalPods
-from tests.support.supernode import app_of
+from tests.support.probe_apps import app_of
 from tests.support.waiting import wait_until
 
 IMAGE = "registry.example/fl-site@sha256:" + "0" * 64
@@ -500,7 +500,7 @@ def write_message(path, digest, node_config=None, content=None):
     from flwr.app import ConfigRecord, Context, RecordDict
     from flwr.app.message import remove_content_from_message
     from flwr.common.serde import context_to_proto, message_to_proto
-    from flwr.supercore.inflatable.inflatable_object import get_all_nested_objects, get_object_tree
+    from flwr.supercore.inflatable.inflatable_object import get_all_nested_objects
 
     from fl.flower.wire.messages import ensure_identity
 
@@ -509,11 +509,10 @@ def write_message(path, digest, node_config=None, content=None):
     message = Message(content, dst_node_id=7, message_type="train")
     message.metadata.__dict__["_run_id"] = 5
     message.metadata.__dict__["_message_id"] = message.object_id
-    tree = get_object_tree(message)
     pieces = {key: piece.deflate() for key, piece in get_all_nested_objects(message).items()}
     head = message_to_proto(remove_content_from_message(message))
     head.metadata.message_id = message.object_id
-    task = Task("", 1, 5, 7, True, digest, head.SerializeToString(), tree.SerializeToString())
+    task = Task(1, 5, 7, True, digest, head.SerializeToString())
     context = Context(run_id=5, node_id=7, node_config=node_config or {}, state=RecordDict(), run_config={})
     writer = task_file.Writer(path)
     clientapp.write_input(writer, task, context_to_proto(context).SerializeToString())

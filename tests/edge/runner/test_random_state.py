@@ -6,8 +6,8 @@ import numpy as np
 import pytest
 import torch
 
+from tests.support.probe_apps import app_of
 from tests.support.runner import sites
-from tests.support.supernode import app_of
 
 IMPORTS = "import os, random, time, numpy\nIMPORTED_BY = os.getpid()\n"
 DRAW = """

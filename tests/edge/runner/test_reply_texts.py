@@ -5,7 +5,7 @@ from fl.flower import records
 from fl.flower.node import STAGE_RECORD
 from tests.support.egress import entries
 from tests.support.policies import OPEN, opened
-from tests.support.supernode import app_of
+from tests.support.probe_apps import app_of
 
 RAISES = """
 from fl.errors import TaskError

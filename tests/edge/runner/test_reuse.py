@@ -16,7 +16,7 @@ from fl.protocol.port import Request
 from fl.secagg.messages import STAGES
 from server.flower import fab
 from tests.support import egress
-from tests.support.supernode import HEAD, PROJECT
+from tests.support.probe_apps import HEAD, PROJECT
 
 PRIVATE = '{"epsilon": 1.0}'
 

@@ -1,23 +1,17 @@
-"""A real runner with real SuperNode components: apps run as under Flower's executor, isolated from each other."""
+"""A real runner runs apps as under Flower's executor, isolated from each other."""
 
 import hashlib
 import io
-import threading
 import zipfile
 from pathlib import Path
 
 import numpy as np
 import pytest
 from flwr.app import ArrayRecord, RecordDict
-from flwr.supercore.run import RunNotRunningException
 
 from edge.runner.clientapp import AppError, unpack
-from edge.runner.config import parse
-from edge.spool.datagrams import send
-from fl.errors import ConfigError
 from tests.support.policies import OPEN, opened
-from tests.support.runner import on_both_routes, on_superlink_route
-from tests.support.supernode import PROJECT, app_of
+from tests.support.probe_apps import PROJECT, app_of
 from tests.support.waiting import wait_until
 
 ECHO = """
@@ -44,21 +38,18 @@ def test_tasks_of_an_app_are_forks_of_one_process_that_imported_it(site):
     assert len({first["pid"], second["pid"], first["imported_by"]}) == 3
 
 
-@on_both_routes
 def test_a_run_keeps_its_context_and_another_run_has_its_own(site):
     fab = app_of(ECHO)
     counts = [answer_of(site.ask(fab, run_id=run))["n"] for run in (11, 12, 11, 12, 11)]
     assert counts == [1, 1, 2, 2, 3]
 
 
-@on_both_routes
 def test_the_app_has_its_run_config_and_its_output_is_in_the_sites_log(site):
     assert answer_of(site.ask(app_of(ECHO)))["offset"] == 0
     assert "the app says hello" in site.log.read_text()
     assert ", train: answered by app" in site.log.read_text()
 
 
-@on_both_routes
 def test_arrays_go_in_and_come_back(site):
     app = """
 import numpy
@@ -192,25 +183,6 @@ def train(message, context):
     assert answer_of(site.ask(app_of(app))) == {"pools": [3], "variable": "3"}
 
 
-@on_superlink_route
-def test_the_runner_waits_for_a_messages_late_objects(site):
-    gate = threading.Event()
-    pieces = {}
-
-    def slow(_run, object_id):
-        gate.wait()
-        return pieces[object_id]
-
-    options = {"pull_object": slow, "pieces": pieces, "run_id": 21}
-    thread = threading.Thread(target=site.deliver, args=(app_of(ECHO),), kwargs=options)
-    thread.start()
-    wait_until((site.home / "runner" / "received.parcel.part").exists)
-    gate.set()
-    thread.join()
-    assert answer_of(site.node.take())["n"] == 1
-
-
-@on_both_routes
 def test_an_app_that_the_owner_has_not_allowed_is_refused_with_its_digest(site):
     allowed, other = app_of(ECHO), app_of(ECHO + "# changed")
     policy = site.policy
@@ -229,7 +201,6 @@ def test_an_app_that_the_owner_has_not_allowed_is_refused_with_its_digest(site):
     assert not site.ask(allowed).has_error()
 
 
-@on_both_routes
 def test_an_app_that_cannot_be_unpacked_is_refused(site, tmp_path):
     fab = io.BytesIO()
     with zipfile.ZipFile(fab, "w") as archive:
@@ -243,38 +214,12 @@ def test_an_app_that_cannot_be_unpacked_is_refused(site, tmp_path):
         unpack(b"no zip", hashlib.sha256(b"no zip").hexdigest(), tmp_path)
 
 
-@on_superlink_route
-def test_a_message_whose_run_ended_during_its_download_does_not_block_the_next(make_site):
-    """The SuperNode then silently drops the message, and its objects never arrive."""
-    site = make_site()
-
-    def ended(_run_id, _object_id):
-        raise RunNotRunningException
-
-    for _ in range(3):  # the gateway redelivers it, and the SuperNode creates a task each time
-        site.deliver(app_of(ECHO), run_id=21, pull_object=ended)
-    wait_until((site.home / "runner" / "received.parcel.part").exists, otherwise="the runner did not take the task")
+def test_a_message_whose_run_ended_during_its_download_does_not_block_the_next(site):
+    message = site.node.pack(app_of(ECHO), RecordDict({"weights": ArrayRecord([np.arange(100_000)])}), run_id=21)
+    (site.home / "files" / message.object_file.digest).unlink()
+    site.node.put(message)
+    wait_until((site.work / "received.parcel.part").exists, otherwise="the runner did not take the task")
+    site.node.inbox.end_run(21)
+    site.wait_said("run 21, train: cancelled by the centre")
     assert answer_of(site.ask(app_of(ECHO), run_id=22))["n"] == 1
-    assert site.log.read_text().count("the SuperNode has dropped its message: the run has ended") == 3
-    # An expired task's error reply would be sent in place of a later message's reply.
-    assert [task.status.status for task in site.supernode.state.get_tasks(run_ids=[21])] == ["finished"] * 3
-
-
-@on_superlink_route
-def test_a_dropped_message_frees_the_runner_although_no_other_follows_on_its_route(make_site):
-    site = make_site()
-
-    def ended(_run_id, _object_id):
-        raise RunNotRunningException
-
-    site.deliver(app_of(ECHO), run_id=21, pull_object=ended)
-    wait_until((site.home / "runner" / "received.parcel.part").exists, otherwise="the runner did not take the task")
-    send(site.home / "runner.sock", {"dropped": "a message"})
-    wait_until(lambda: "has dropped its message" in site.log.read_text(), otherwise="the runner still waits")
-    assert [task.status.status for task in site.supernode.state.get_tasks(run_ids=[21])] == ["finished"]
-    assert answer_of(site.ask(app_of(ECHO), run_id=21))["n"] == 1
-
-
-def test_the_runtime_api_needs_a_host_and_a_port(tmp_path):
-    with pytest.raises(ConfigError, match=r"runtime-api is '9094', must be host:port"):
-        parse(["--home", str(tmp_path), "--runtime-api", "9094"])
+    assert not site.node.has_reply()

@@ -28,7 +28,7 @@ from fl.protocol.port import Request
 from fl.protocol.study import Study
 from fl.system import ports
 from tests.edge.runner.test_pods import IMAGE, container, write_message
-from tests.support.supernode import message_for
+from tests.support.inbox import message_for
 from tests.support.waiting import wait_until
 
 DEFAULT = {"cpu": "1", "memory": "1Gi"}

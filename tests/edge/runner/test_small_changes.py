@@ -19,7 +19,6 @@ from tests.support import egress
 from tests.support.approvals import BUILTIN_BUNDLE
 from tests.support.owner import Owner
 from tests.support.policies import STRICT_UNMASKED
-from tests.support.runner import on_both_routes
 
 STRICT = STRICT_UNMASKED
 TASK = {"name": "tabular", "columns": ["age"], "target": "crp"}
@@ -72,7 +71,6 @@ def hospital(site, tmp_path, capsys):
     return Hospital(site, tmp_path, capsys)
 
 
-@on_both_routes
 def test_an_approval_releases_one_version_for_one_study(hospital):
     hospital.remove(1)
     assert [hospital.ask(operation) for operation in (COUNTS, QUERY, Ping())] == ["held"] * 3

@@ -21,8 +21,7 @@ from tests.edge.runner.test_pod_datasets import cluster  # noqa: F401  # a fixtu
 from tests.edge.runner.test_pods import IMAGE, write_message
 from tests.support.failing_project import FILES, line_of
 from tests.support.policy_site import privacy
-from tests.support.runner import on_both_routes
-from tests.support.supernode import PROJECT
+from tests.support.probe_apps import PROJECT
 
 TEXTS = {"pyproject.toml": PROJECT.replace("probe_app:app", clientapp.RUN_FILE_APP), "probe_server.py": "", **FILES}
 BUNDLE = bundles.pack({name: text.encode() for name, text in TEXTS.items()})
@@ -55,7 +54,6 @@ def reason_of(site, task, request=TRAIN):
     return without_code(records.decode_reply("probe", request, reply.content).failure.reason)
 
 
-@on_both_routes
 @pytest.mark.parametrize(
     ("task", "expected"),
     [

@@ -17,8 +17,7 @@ from fl.protocol.port import Request
 from fl.protocol.study import Study
 from tests.support import egress
 from tests.support.policies import opened
-from tests.support.runner import on_both_routes
-from tests.support.supernode import PROJECT
+from tests.support.probe_apps import PROJECT
 
 TASK = b"""
 import time
@@ -37,11 +36,10 @@ FILES = {"pyproject.toml": PROJECT.replace("probe_app:app", "fl.flower.client_ap
 
 
 @pytest.mark.extended
-@on_both_routes
 @pytest.mark.parametrize("policy", ["", "[data]\nsecagg_only = true\n"])
-def test_times_leave_with_a_log_entry_unless_the_policy_withholds_them(site, route, policy):
+def test_times_leave_with_a_log_entry_unless_the_policy_withholds_them(site, policy):
     home = Home(site.home)
-    run_id = 100 * len(route) + len(policy)
+    run_id = 600 + len(policy)
     site.policy.write_text(opened(policy))
     studies.store(home, run_id, Study(run=f"run-{run_id}"))
     request = Request(phase="train", round=1, attempt=1, seed=1)

@@ -28,9 +28,9 @@ from tests.fl.tasks.script.test_trainer import ZEROS
 from tests.support import approvals, egress
 from tests.support.local_pods import LocalPods
 from tests.support.policies import UNCONFINED, merged
+from tests.support.probe_apps import HEAD, PROJECT
 from tests.support.runner import sites
 from tests.support.script_projects import SCRIPT, bundled, line_of, script, table_of, write_sites
-from tests.support.supernode import HEAD, PROJECT
 from tests.support.waiting import wait_until
 from tests.support.wheels import build_wheel
 
@@ -69,7 +69,7 @@ def running_site(tmp_path_factory):
     program["tool-1.0.dist-info/entry_points.txt"] = "[console_scripts]\ntool-prepare = tool:main\n"
     build_wheel(folder / "wheels", "tool", files=program)
     with sites(folder) as make:
-        site = make(route="direct", work_mib=1, wheelhouse=str(folder / "wheels"))
+        site = make(work_mib=1, wheelhouse=str(folder / "wheels"))
         site.data = write_sites(folder) / "north"
         yield site
 
@@ -244,7 +244,7 @@ def test_a_work_directory_outlasts_task_pods(tmp_path, monkeypatch):
     project = bundled(tmp_path / "project", stateless(PREPROCESSES), arguments=WITH_WORK)
     with contextlib.closing(LocalPods(tmp_path / "pods")) as pods, sites(tmp_path) as make_site:
         monkeypatch.setenv("KUBECONFIG", str(pods.kubeconfig))
-        site = make_site(route="direct", pods=pods.config_for(tmp_path / "site-0"), data_dir=str(data), work_mib=1)
+        site = make_site(pods=pods.config_for(tmp_path / "site-0"), data_dir=str(data), work_mib=1)
         (site.home / "secagg").mkdir(exist_ok=True)
         first = ask(site, project).metrics
         (archive,) = site.home.glob("work/*/content.*.tar")

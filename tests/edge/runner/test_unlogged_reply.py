@@ -9,8 +9,7 @@ from edge.home import Home
 from edge.runner.runner import _UNSTORED
 from edge.spool.datagrams import NotificationSocket
 from tests.support.egress import entries, findings
-from tests.support.runner import on_both_routes
-from tests.support.supernode import app_of
+from tests.support.probe_apps import app_of
 
 pytestmark = pytest.mark.guarantee
 
@@ -28,7 +27,6 @@ def train(message, context):
 """
 
 
-@on_both_routes
 def test_a_reply_that_cannot_be_logged_is_not_sent_and_work_continues_afterwards(make_site):
     site = make_site().unconfine()
     home = Home(site.home)
@@ -40,8 +38,8 @@ def test_a_reply_that_cannot_be_logged_is_not_sent_and_work_continues_afterwards
         message_id = site.deliver(app)
         site.wait_said("abandoned: cannot write the log in")
         assert not site.node.has_reply()
-        if site.route == "direct":  # the link then sends an error reply; the message is not executed again
-            assert {"abandoned": message_id, "reason": _UNSTORED} in link.receive()
+        # The link then sends an error reply, and the message is not executed again.
+        assert {"abandoned": message_id, "reason": _UNSTORED} in link.receive()
 
     home.egress.unlink()
     (site.home / "unmounted").rename(home.egress)

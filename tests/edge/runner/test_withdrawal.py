@@ -16,8 +16,7 @@ from edge.home import Home
 from fl.flower.wire import messages
 from tests.support.local_pods import LocalPods
 from tests.support.permits import decide, declare
-from tests.support.runner import on_both_routes
-from tests.support.supernode import app_of
+from tests.support.probe_apps import app_of
 from tests.support.waiting import wait_until
 
 POLICY = 'version = 3\napprovals.enabled = true\napps.allow = []\napps.confinement = "off"\n'
@@ -82,14 +81,12 @@ def check_withdrawal(site, reason):
 
 
 @pytest.mark.guarantee
-@on_both_routes
 @pytest.mark.parametrize("reason", WITHDRAWALS)
 def test_a_withdrawal_ends_the_running_task(site, reason):
     check_withdrawal(site, reason)
 
 
 @pytest.mark.extended
-@on_both_routes
 def test_a_withdrawal_deletes_the_tasks_pod(make_site, tmp_path, monkeypatch):
     if subprocess.run(["unshare", "-rm", "true"], capture_output=True).returncode:
         pytest.skip("this machine has no mount namespaces")
@@ -104,12 +101,12 @@ def test_a_withdrawal_deletes_the_tasks_pod(make_site, tmp_path, monkeypatch):
 
 def test_a_task_that_is_rejected_during_its_download_never_starts(site):
     study = Approved(site)
-    message = site.direct.pack(APP, run_id=study.run_id)
+    message = site.node.pack(APP, run_id=study.run_id)
     head = Message.FromString(message.head)
     head.metadata.group_id = messages.with_file(head.metadata.group_id, "a" * 64)
     message.head = head.SerializeToString()
     wait_until(lambda: not (site.work / "task.json").exists())
-    site.direct.put(message)
+    site.node.put(message)
     wait_until((site.work / "received.parcel").exists)
     decide(study.home, "reject")
     (study.home.files / ("a" * 64)).touch()

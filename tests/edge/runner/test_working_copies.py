@@ -16,7 +16,7 @@ from tests.edge.runner.test_pod_datasets import cluster  # noqa: F401
 from tests.edge.runner.test_pods import write_message
 from tests.edge.runner.test_requirements import pods  # noqa: F401
 from tests.support import approvals
-from tests.support.supernode import app_of
+from tests.support.probe_apps import app_of
 from tests.support.waiting import wait_until
 
 SOURCE = b"""
@@ -69,13 +69,13 @@ def listed(fl):
     return {row["run"]: row["kind"] for row in json.loads(fl("state", "list", "--json"))}
 
 
-@pytest.mark.parametrize("route", ["direct", pytest.param("superlink", marks=pytest.mark.extended)])
-def test_a_copy_is_listed_until_its_run_ends_even_while_another_task_runs(site, fl, route):
+@pytest.mark.parametrize("misses_end", [False, pytest.param(True, marks=pytest.mark.extended)])
+def test_a_copy_is_listed_until_its_run_ends_even_while_another_task_runs(site, fl, misses_end):
     def end(run_id):
-        if route == "direct":
-            site.direct.inbox.end_run(run_id)
-        else:
+        if misses_end:
             send(site.home / "runner.sock", {"quiet_run": run_id, "continues": False, "has_ended": True})
+        else:
+            site.node.inbox.end_run(run_id)
         wait_until(lambda: str(run_id) not in listed(fl))
 
     for run_id in (1, 2):

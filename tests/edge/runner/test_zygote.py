@@ -9,7 +9,7 @@ from edge.runner.warm import limits
 from edge.status.usage import FILE
 from tests.support import standin_gpu
 from tests.support.policies import opened
-from tests.support.supernode import app_of
+from tests.support.probe_apps import app_of
 from tests.support.waiting import wait_until
 
 TORCH = """

@@ -30,8 +30,8 @@ from fl.privacy.ledger import FILE, Ledger
 from fl.protocol.study import Study
 from fl.secagg.messages import STAGES
 from tests.fl.flower.test_secagg_app import BOUND, NAMES, SECTION, Sites, client, start, train
+from tests.support.probe_apps import app_of
 from tests.support.runner import sites as real_sites
-from tests.support.supernode import app_of
 
 pytestmark = pytest.mark.guarantee
 
@@ -276,7 +276,7 @@ def test_real_runners_advance_their_state_once_per_round(tmp_path):
 
         def answer(message, node_id, *, crashes):
             site = runners[node_id]
-            site.node._node_config = run.sites.contexts[node_id].node_config
+            site.node.node_config = run.sites.contexts[node_id].node_config
             studies.store(Home(site.home), run.run_id, Study(state_id="run"))
             return site.ask(app, message.content, run_id=run.run_id)
 

@@ -12,7 +12,7 @@ from fl.config import plugins
 from fl.errors import TaskError
 from fl.flower.wire import bundles
 from fl.system._bundle_source import MANIFEST
-from tests.support.supernode import PROJECT
+from tests.support.probe_apps import PROJECT
 
 pytestmark = pytest.mark.guarantee
 

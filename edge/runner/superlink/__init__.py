@@ -1,1 +1,0 @@
-"""The runner's side of the SuperLink route."""
