@@ -1,12 +1,14 @@
 """A site is killed at every point of an admission, an approval and a reply. It recovers, and its records hold."""
 
+import contextlib
 import gc
+import importlib
+import multiprocessing.connection
 import os
 import sys
 
 import pytest
 
-from edge import supernode
 from edge.approvals import store
 from edge.home import Home
 from edge.site import prepare
@@ -15,17 +17,21 @@ from fl import cli
 from fl.protocol.approval import is_pending
 from fl.protocol.study import Study
 from fl.system import task_confinement
+from fl.system._confined import task_paths
 from tests.support import egress
 from tests.support.crash_points import crashes
-from tests.support.inbox import DirectNode
+from tests.support.inbox import Node
+from tests.support.probe_apps import app_of
 from tests.support.rounds.killed import in_child
-from tests.support.supernode import app_of
 
 pytestmark = pytest.mark.guarantee
 
+# With more threads, each task would search for the compute libraries.
+SITE = 'id = "berlin"\ngateways = ["gateway.invalid:443"]\nthreads = 1\n'
 POLICY = 'version = 3\nsecagg.unmasked = "allow"\n'
 APP = app_of("@app.train()\ndef train(message, context):\n    return reply(message, answer=42)\n")
 RUN_ID = 7
+IMPORTS_OF_A_START = ("edge.runner.runner", "edge.runner.warm.executor", "edge.runner.warm.zygote", "numpy.random")
 
 
 class Site:
@@ -34,16 +40,15 @@ class Site:
     def __init__(self, path):
         path.mkdir()
         self.home = Home(path)
-        self.home.site_file.write_text('id = "berlin"\ngateways = ["gateway.invalid:443"]\n')
+        self.home.site_file.write_text(SITE)
         self.home.policy.write_text(POLICY)
         prepare(self.home)
-        supernode.make_secret(self.home)
-        self.node = DirectNode(path)
+        self.node = Node(path)
         studies.store(self.home, RUN_ID, Study(run="trial"))
         self.points = 0
 
-    def work(self, begin=lambda: None):
-        """Run the runner until it is idle. Call this in a child."""
+    def work(self, begin=lambda: None, on_idle=lambda: os._exit(0)):
+        """Run the runner, by default until it is idle. Call this in a child."""
         from edge.runner import __main__, config, runner
 
         def recover(self):
@@ -52,14 +57,37 @@ class Site:
 
         recover_itself = runner.Runner._recover_interrupted_task
         runner.Runner._recover_interrupted_task = recover
-        runner.Idleness.stop_if_due = lambda _: os._exit(0)
-        argv = config.command(self.home.path, "127.0.0.1:9", ())
+        runner.Idleness.stop_if_due = lambda _: on_idle()
+        argv = config.command(self.home.path, ())
         sys.argv = argv[argv.index("-m") + 1 :]
         __main__.main()
 
+    @contextlib.contextmanager
+    def running(self):
+        """Start the runner. It waits after its recovery and whenever it is idle, and continues in ``answer``."""
+        self._turns, runner_end = multiprocessing.Pipe()
+
+        def await_turn():
+            if not runner_end.recv():
+                os._exit(0)
+
+        def on_idle():
+            runner_end.send("idle")
+            await_turn()
+
+        self._child = in_child(lambda: self.work(await_turn, on_idle))
+        with self._turns, runner_end:
+            try:
+                yield
+            finally:
+                self._turns.send(False)
+                self._child.join()
+
     def answer(self):
-        """Start the runner, and return the only reply."""
-        in_child(self.work).join()
+        """Let the runner work until it is idle, and return the only reply."""
+        self._turns.send(True)
+        assert self._turns in multiprocessing.connection.wait([self._turns, self._child.sentinel]), "the runner failed"
+        self._turns.recv()
         assert len(self.node.inbox.replies()) == 1
         return self.node.take()
 
@@ -82,9 +110,11 @@ class Site:
 
 @pytest.fixture
 def site(tmp_path, record_property):
-    import edge.runner.runner  # noqa: F401  # once, and not in each fork
-
-    task_confinement.has_namespaces()  # likewise
+    # These are done once, and not in each fork.
+    for module in IMPORTS_OF_A_START:
+        importlib.import_module(module)
+    task_confinement.has_namespaces()
+    task_paths.installed()
     site = Site(tmp_path / "site")
     gc.freeze()
     yield site
@@ -101,18 +131,22 @@ def pending_study(site):
 def test_an_admission_leaves_one_pending_study_with_its_code(site):
     site.node.deliver(APP, run_id=RUN_ID)
     for _ in site.crashes(site.work):
-        assert site.answer().has_error()
-        pending_study(site)
+        with site.running():
+            assert site.answer().has_error()
+            pending_study(site)
         assert store.bundle_path(site.home, store.pending(site.home)[0].scope.app).read_bytes() == APP
         assert not egress.findings(site.home)
 
 
 def test_an_approval_counts_only_with_its_entry_in_the_log(site):
-    study = pending_study(site)
+    with site.running():
+        study = pending_study(site)
+    assert cli.run(["site", "study", "list", "--home", str(site.home.path)]) == 0  # imports the commands once
     for _ in site.crashes(lambda begin: site.approve(study, begin)):
-        if site.ask().has_error():
-            assert site.approve(study) == 0
-            assert not site.ask().has_error()
+        with site.running():
+            if site.ask().has_error():
+                assert site.approve(study) == 0
+                assert not site.ask().has_error()
         events = [entry["outcome"] for entry in egress.entries(site.home, "decision")]
         assert "approved" in events, events
         assert not store.pending(site.home)
@@ -120,10 +154,12 @@ def test_an_approval_counts_only_with_its_entry_in_the_log(site):
 
 
 def test_no_result_leaves_without_its_entry_in_the_log(site):
-    assert site.approve(pending_study(site)) == 0
+    with site.running():
+        assert site.approve(pending_study(site)) == 0
     site.node.deliver(APP, run_id=RUN_ID)
     for _ in site.crashes(site.work):
-        replies = [site.answer(), site.ask()]
+        with site.running():
+            replies = [site.answer(), site.ask()]
         results = [reply.content["answer"]["answer"] for reply in replies if not reply.has_error()]
         logged = [entry for entry in egress.entries(site.home) if entry.get("outcome") == "sent"]
         assert results in ([42], [42, 42])
