@@ -93,7 +93,7 @@ class Run:
         ]
 
     def kill(self, victim):
-        # On the direct route, the app can reach its next gate before SuperLink has been restarted.
+        # The app can reach its next gate before SuperLink has been restarted.
         wait_until(lambda: self.pids(victim), timeout_s=60)
         pids = self.pids(victim)
         assert pids, f"no {victim} is running"

@@ -75,7 +75,7 @@ def hello(home, port, key=None):
     credentials = grpc.ssl_channel_credentials(home.authorities.read_bytes(), key, home.chain.read_bytes())
     options = [("grpc.ssl_target_name_override", GATEWAY_NAME), ("grpc.use_local_subchannel_pool", 1)]
     with grpc.secure_channel(f"127.0.0.1:{port}", credentials, options) as channel:
-        request = link_pb2.HelloRequest(clock_s=time.time(), revision=REVISION)
+        request = link_pb2.HelloRequest(clock_s=time.time(), protocol=3, revision=REVISION)
         return link_pb2_grpc.LinkStub(channel).Hello(request, timeout=60)
 
 

@@ -1,1 +1,1 @@
-"""The Grid of a deployed ServerApp, which sends messages on the direct route or through SuperLink."""
+"""The Grid of a deployed ServerApp, which sends messages through the gateway."""

@@ -8,10 +8,8 @@ loading. These change without notice, so they are all wrapped here behind stable
 module          wraps                                                    used by
 =============== ======================================================== =======================================
 ``fleet``       the Fleet API, SuperNode to SuperLink                    the site's link, the gateway
-``runtime``     the SuperNode's Runtime API                              the site's runner
-``grid``        SuperLink's Runtime API, behind a Grid                   the ServerApp's Grid
 ``control``     SuperLink's Control API                                  the control plane
-``database``    SuperLink's database                                     the gateway, SuperLink's launcher
+``database``    SuperLink's database                                     the control plane, SuperLink's launcher
 ``leftovers``   a finished run's rows in that database, and its FAB      the control plane's retention
 ``lease``       heartbeats for a ServerApp that is still starting        the ServerApp's process
 ``superlink``   SuperLink's program, with one performance patch          the centre's supervisor
@@ -21,13 +19,12 @@ module          wraps                                                    used by
 ``legacy``      the legacy API's server, patched to use one thread       the ServerApp's process, simulations
 ``messages``    message identity, ids, serialisation and error codes     all of them
 ``objects``     message validation, and inflation of untrusted objects   the ServerApp's Grid
-``metadata``    the header of a message on the direct route              the gateway
+``metadata``    the header of a message                                  the gateway
 ``node_auth``   a node's signature                                       the gateway
 ``node_state``  the state in a serialised context; repeated requests     the site's runner
 ``simulation``  Flower's runs, nodes and simulation engine               simulations
 =============== ======================================================== =======================================
 
-``runtime`` and ``grid`` are in the subpackage ``superlink_route``.
 ``access`` and ``task_token`` close SuperLink to other accounts, and ``executor`` starts its patched executor.
 ``control_server`` is the server side of the Control API, through which the control plane answers the ``flwr`` command.
 

@@ -1,4 +1,4 @@
-"""Reads and creates the Flower messages that a site's link handles on the direct route."""
+"""Reads and creates the Flower messages that a site's link handles."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Parses the header of a message on the direct route, for the gateway, which never deserialises a message's content."""
+"""Parses the header of a message for the gateway, which never deserialises a message's content."""
 
 from __future__ import annotations
 
@@ -14,8 +14,6 @@ NODE_UNAVAILABLE_REASON = (
     "Error: Node Unavailable — The destination node failed to report a heartbeat within 2 × its expected interval."
 )
 """Flower's reason in an error reply with the code ``NODE_UNAVAILABLE``."""
-TASK_EXPIRED_REASON = "ClientApp stopped responding."
-"""The reason in the SuperNode's own reply for a task that has ended without one."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

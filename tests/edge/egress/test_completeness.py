@@ -52,8 +52,6 @@ LINK_FIELDS = {
     "KeptWork": "| run run_id is_running",
     "FleetCall": "body | method signature headers hold_s",
     "Signature": "| public_key timestamp signature",
-    "PushPiece": "data head |",
-    "PushHead": "object_id size_bytes | run_id session_id signature headers",
     "SiteReport": "json |",
     "CertificateRequest": "| transport_csr",
     "TrustRequest": "| roster_version",

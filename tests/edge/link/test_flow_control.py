@@ -11,7 +11,7 @@ from edge.connection import dial
 from edge.connection.certificate import credentials
 from edge.connection.channel import Channel
 from edge.connection.limits import Limits
-from fl.link import chunks, flow_control, link_pb2_grpc, windows
+from fl.link import flow_control, link_pb2_grpc, windows
 from fl.link import link_pb2 as link
 from fl.policy.reloading import PolicyFile
 from tests.support.link.file_centre import FileCentre
@@ -107,27 +107,5 @@ def test_an_upload_waits_while_the_gateway_does_not_read(tmp_path):
             assert len(sent) * MIB == windows.FIRST_UPLOAD_BYTES
             centre.resumed.set()
             assert (await upload).is_whole
-
-    asyncio.run(scenario())
-
-
-def test_the_gateway_is_not_silent_while_it_receives_an_object(tmp_path):
-    class CountingCentre(FileCentre):
-        async def Push(self, request_iterator, context):
-            return link.FleetAnswer(status=200, body=bytes([len([piece async for piece in request_iterator])]))
-
-    async def pushed():
-        for _ in range(3):
-            yield link.PushPiece(data=bytes(flow_control.PROGRESS_BYTES))
-
-    async def scenario():
-        centre = CountingCentre(tmp_path / "files")
-        async with world(tmp_path, centre=centre, start=False) as it, connected(it) as (channel, stub):
-            method = channel.connection.channel.stream_stream(
-                chunks.PUSH, link.PushPiece.SerializeToString, link.FleetAnswer.FromString
-            )
-            call = method(pushed(), metadata=flow_control.metadata_of(1))
-            assert [answer.status async for answer in call] == [100, 100, 100, 200]
-            assert await stub.Push(pushed()) == link.FleetAnswer(status=200, body=b"\x03")
 
     asyncio.run(scenario())

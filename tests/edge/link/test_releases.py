@@ -433,7 +433,7 @@ def test_only_a_site_with_the_assignment_can_download_a_release(it):
     def fetch(digest):
         with channel(it.gateway.address, it.home.authorities, it.home.transport_key, it.home.chain) as opened:
             stub = link_pb2_grpc.LinkStub(opened)
-            stub.Hello(link_pb2.HelloRequest(version="0.5.0"))  # an outdated site gets its releases too
+            stub.Hello(link_pb2.HelloRequest(version="0.5.0", protocol=3))  # an outdated site gets its releases too
             pieces = list(stub.GetFile(link_pb2.FileAsk(digest=digest)))
         return pieces[0].state.status, b"".join(piece.data for piece in pieces)
 

@@ -14,7 +14,7 @@ from flwr.common.serde import message_to_proto
 from flwr.supercore.inflatable.inflatable_object import get_all_nested_objects, get_object_tree
 from google.protobuf.message import Message as Proto
 
-from fl.flower.wire import fleet, messages, simulation
+from fl.flower.wire import messages, simulation
 from fl.flower.wire.names import PRIVATE, PROGRAMS
 
 ROOT = Path(__file__).parents[3]
@@ -102,10 +102,6 @@ def test_every_flower_error_code_is_mapped():
     assert {code for name, code in codes.items() if name.isupper()} == {0, *messages.FAILURES}
 
 
-def test_the_header_of_a_task_is_the_one_that_supernodes_read():
-    assert private("flwr.supercore.constant:TASK_TOKEN_HEADER") == "flwr-task-token"
-
-
 def test_a_process_without_a_task_is_given_an_identity_to_make_messages():
     messages.ensure_identity()
     identity = private("flwr.supercore.task_identity:TaskIdentity")
@@ -131,7 +127,7 @@ def test_a_split_message_can_be_reassembled():
         message = Message(RecordDict({"words": ConfigRecord({"a": "b"})}), 5, "train")
     parts = messages.split_message(message)
     contents = {object_id: it.deflate() for object_id, it in parts.objects.items()}
-    assert fleet.object_ids(parts.tree) == list(contents)
+    assert parts.tree.object_id == message.object_id == list(contents)[-1]
     again = messages.assemble_message(message.object_id, contents)
     assert again.content["words"]["a"] == "b"
     assert again.metadata.message_id == message.object_id
