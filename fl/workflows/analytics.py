@@ -444,7 +444,7 @@ class Analytics:
     def evaluate_fit(self, file: Path, fitted: Participation, classes: int) -> dict[str, Any]:
         """Evaluate the model of an analysis at the sites of its fit, and return the key ``evaluation`` of its result.
 
-        Without a test set the result is empty. A failure is only a warning, because the estimates are still valid.
+        Without a test set the result is empty. A failure gives ``not_evaluated``, since the estimates stay valid.
         """
         if holdout_of(self._exchange.split).is_empty:
             return {}
@@ -455,12 +455,13 @@ class Analytics:
             result = runner.run(EvaluateModels([file], prepare), fitted.sites, {})
         except RunError as err:
             self._exchange.warn(f"the model has no test metrics: {err.message}; fl model evaluate tries again")
-            return {}
+            return {"not_evaluated": err.message}
         if without := result.basis.excluded:
             self._exchange.warn(f"the test metrics omit {counted(len(without), 'site')}{list_reasons(without)}")
         if not result.value["rows"]:
-            self._exchange.warn("the model has no test metrics, because no site has a row in its test set")
-            return {}
+            cause = "no site has a row in its test set"
+            self._exchange.warn(f"the model has no test metrics, because {cause}")
+            return {"not_evaluated": cause}
         self._evaluated = _first_passes([file], result.value)
         (model,) = self.correct_aurocs(result.basis.survivors)
         return {"evaluation": model | {"without": dict(sorted(without.items()))}}

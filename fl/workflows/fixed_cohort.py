@@ -2,7 +2,7 @@
 
 The cohort is chosen before the first sum, from the sites whose data is ready, and may shrink to the quorum until that
 sum succeeds. Afterwards a missing site is waited for as before a round, which may suspend the run. A sum is repeated if
-a site was lost during it, but not if a site refused it. A masked sum that lacks a site is never unmasked.
+a site was lost or failed, but not if a site refused it. A masked sum that lacks a site is never unmasked.
 """
 
 from __future__ import annotations
@@ -113,15 +113,19 @@ class FixedCohortRunner(Runner):
             refusals.clear()
             return available
 
+        def refusing() -> set[str]:
+            """A task's error may pass, so it gets a round's attempts."""
+            return refusals - {site for site, failure in exchange.failures.items() if failure.code == "task_failed"}
+
         def is_excused(asked: Sequence[str], max_wait: Window) -> bool:
             if exchange._is_outage(asked):
                 return True
             # A site outside its training window, or without approval, is waited for and has not failed.
-            return bool(refusals or (excluded.keys() & asked & exchange.closed().keys() and max_wait.left_s))
+            return bool(refusing() or (excluded.keys() & asked & exchange.closed().keys() and max_wait.left_s))
 
         def on_failure(asked: Sequence[str], err: TooFewSitesError, failures: int) -> None:
             failed = {site: excluded[site] for site in asked if site in excluded}
-            lost = refusals or (failed.keys() if failures >= exchange.config.attempts else set())
+            lost = refusing() or (failed.keys() if failures >= exchange.config.attempts else set())
             if failures >= exchange.config.attempts and not lost:
                 raise self._error(number, {}, sites, err.message) from err
             cohort[:] = [site for site in cohort if site not in lost]

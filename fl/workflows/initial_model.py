@@ -18,6 +18,7 @@ import collections
 import contextlib
 import dataclasses
 import functools
+import itertools
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
@@ -28,7 +29,7 @@ from fl import seeding
 from fl.aggregation import _limits, cohort
 from fl.aggregation._reply_window import ReplyWindow
 from fl.aggregation.aggregator import Aggregator
-from fl.aggregation.exchange import Exchange
+from fl.aggregation.exchange import Exchange, Window
 from fl.aggregation.private import SET_MODEL, UNPROTECTED_MODEL
 from fl.aggregation.transport import list_reasons
 from fl.arrays import F32, ArrayFile, Arrays, Layout, LazyArrays
@@ -48,6 +49,7 @@ from fl.tasks.weights import _sent_base
 from fl.tasks.weights.frozen import FrozenBase, base_of, local_names
 from fl.tasks.weights.outline import Outline, without_digest
 from fl.workflows import complete_model
+from fl.workflows._retry import CohortPolicy
 from fl.workflows.workflow import Runner
 
 if TYPE_CHECKING:
@@ -397,42 +399,46 @@ class InitialModel:
     def _in_turn(
         self, operation: Operation, use: Callable[[Reply], T], refused: set[str] | None = None
     ) -> Iterator[tuple[str, T]]:
-        """Ask one site after another, and yield what ``use`` makes of each usable reply.
+        """Ask one site after another, and yield what ``use`` makes of each usable reply. Only the first is waited for.
 
         Raises:
             TooFewSitesError: If there is none.
         """
         exchange = self._exchange
-        request = operation.request(round=0, attempt=1, seed=self._seed)
-        refused = set() if refused is None else refused
-        max_wait = exchange.training_window_timeout()
-        space_wait = exchange.window(self._config.round.wait_s)
-        has_answer = False
-        while True:
-            online = self._online()
-            candidates = self._cohort(online, refused) if self._is_custom else online
-            site = next((site for site in candidates if site not in refused), None)
-            if site is None:
-                if has_answer:
+        asked = set() if refused is None else refused
+        num_attempts = 0
+
+        def answers() -> Iterator[tuple[str, T]]:
+            request = operation.request(round=0, attempt=num_attempts, seed=self._seed)
+            while True:
+                online = self._online()
+                candidates = self._cohort(online, asked) if self._is_custom else online
+                if (site := next((site for site in candidates if site not in asked), None)) is None:
                     return
-                if exchange.await_hours(PURPOSE, exchange.online(), max_wait):
-                    continue
-                if exchange.await_space(refused, space_wait):
-                    refused.clear()
-                    continue
-                raise TooFewSitesError(
-                    f"no site could create the initial parameters{list_reasons(exchange.journal.state.never_trained)}",
-                    hint="the journal records each site's error",
-                )
-            exchange.sites.ask([site], request, None)
-            for reply, waited_s in ReplyWindow(exchange, self._deadline_s).replies(request, {site}):
-                if (result := exchange.process_reply(reply, waited_s, use)) is not None:
-                    has_answer = True
-                    yield site, result
-            if site in exchange._outages.lacking_room:
-                continue
-            if site not in exchange.closed() or not max_wait.left_s:
-                refused.add(site)
+                exchange.sites.ask([site], request, None)
+                for reply, waited_s in ReplyWindow(exchange, self._deadline_s).replies(request, {site}):
+                    if (result := exchange.process_reply(reply, waited_s, use)) is not None:
+                        yield site, result
+                asked.add(site)
+
+        def attempt(_online: Sequence[str]) -> Iterator[tuple[str, T]]:
+            nonlocal num_attempts
+            num_attempts += 1
+            asked.difference_update([site for site in asked if not exchange.has_refused(site)])
+            found = answers()
+            if (first := next(found, None)) is None:
+                reasons = list_reasons(exchange.journal.state.never_trained)
+                raise TooFewSitesError(f"no site could create the initial parameters{reasons}")
+            return itertools.chain([first], found)
+
+        def is_excused(sites: Sequence[str], max_wait: Window) -> bool:
+            return exchange.await_hours(PURPOSE, sites, max_wait) or exchange._is_outage(sites)
+
+        def on_failure(_sites: Sequence[str], err: TooFewSitesError, failures: int) -> None:
+            if failures >= exchange.config.attempts:
+                raise TooFewSitesError(err.message, hint="the journal records each site's error")
+
+        return CohortPolicy(self._online, is_excused, on_failure).retry(exchange, attempt)
 
     @contextlib.contextmanager
     def _files(self) -> Iterator[contextlib.ExitStack]:

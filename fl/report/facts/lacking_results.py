@@ -20,8 +20,7 @@ def lacking_results(state: RunState, config: Mapping[str, Any], journal: Path) -
     if state.status != "completed" or state.is_app:
         return ()
     if not state.committed_rounds:
-        intervals = query_result(journal).get("intervals") if state.measured else None
-        return ("intervals",) if intervals and intervals.get("cause") else ()
+        return tuple(_of_query(query_result(journal))) if state.measured else ()
     has_test_set = not holdout_of(state.split).is_empty
     sites_evaluate = bool(config.get("evaluation", {}).get("sites_every")) and has_test_set
     sites_evaluate &= not config.get("privacy")
@@ -31,6 +30,15 @@ def lacking_results(state: RunState, config: Mapping[str, Any], journal: Path) -
     lacking += _of_personalisation(state, config, sites_evaluate=sites_evaluate)
     lacking += _of_evidence(state, config)
     return tuple(lacking)
+
+
+def _of_query(result: Mapping[str, Any]) -> Iterator[str]:
+    if (result.get("intervals") or {}).get("cause"):
+        yield "intervals"
+    if "not_evaluated" in result:
+        yield "test metrics"
+    elif sites := sorted((result.get("evaluation") or {}).get("without", ())):
+        yield f"{names(sites, MAX_NAMED_SITES)} in the test metrics"
 
 
 def _of_personalisation(state: RunState, config: Mapping[str, Any], *, sites_evaluate: bool) -> Iterator[str]:

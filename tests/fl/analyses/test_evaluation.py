@@ -9,9 +9,11 @@ from fl.analyses import Rows
 from fl.arrays import ArrayFile
 from fl.errors import ConfigError
 from fl.journal.checkpoint import model_path
+from fl.journal.event_log import load_state
 from fl.protocol.operations import RunQuery, operation_of
 from fl.protocol.port import Failure, Reply
 from fl.queries.evaluation import Evaluation
+from fl.report.facts.lacking_results import lacking_results
 from fl.runfile import RunConfig, options
 from fl.secagg.vectors import vector_digest
 from fl.tasks import registry
@@ -129,6 +131,8 @@ def test_a_failed_evaluation_keeps_the_fit(cohort, refusing):
     found, whole = answer(journal), answer(cohort.fit(TASKS["binomial"], **MARKED))
     assert (found["tables"], found["sites"], found["without"]) == (whole["tables"], whole["sites"], {})
     assert model_path(journal, 0).is_file()
+    lacking = lacking_results(load_state(journal), {}, journal)
+    assert lacking == ("site-1 in the test metrics" if refusing == 1 else "test metrics",)
     if refusing == 1:
         assert (list(found["evaluation"]["without"]), len(found["evaluation"]["sites"])) == (["site-1"], 2)
         assert found["warnings"][0].startswith("the test metrics omit 1 site")

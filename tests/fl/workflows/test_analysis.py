@@ -106,6 +106,18 @@ def test_a_site_with_a_full_disk_is_waited_for(tmp_path, secure):
     assert study.sites.time.now_s >= 200
 
 
+@BOTH
+@pytest.mark.parametrize("at", [1, 2])
+def test_a_sum_is_repeated_after_a_passing_error(tmp_path, secure, at):
+    study, errors = Study(tmp_path, secure=secure), [Failure(code="task_failed", reason="OSError")] * 2
+    study.sites.failure = lambda site, request: (
+        errors.pop() if errors and (site, number_of(request)) == ("site-2", at) else None
+    )
+    study.serve()
+    study.check_result([1, 2, 3])
+    assert not errors
+
+
 def test_a_site_that_is_lost_without_a_reply_is_not_waited_for_until_the_deadline(tmp_path):
     study = Study(tmp_path)
     lose(study, "site-2", at=2, for_s=math.inf)

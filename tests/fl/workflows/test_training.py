@@ -290,6 +290,14 @@ def test_initial_parameters_come_from_the_next_site_if_the_first_cannot(tmp_path
     assert state.initialised.source == "site site-2"
 
 
+@pytest.mark.parametrize("code", ["task_failed", "site_lost"])
+def test_the_initial_parameters_are_asked_for_again_after_a_passing_fault(tmp_path: Path, code: str) -> None:
+    failures = [Failure(code=code, reason="OSError")] * 4
+    site = SimulatedSite(fail=lambda request: failures.pop() if failures else None)
+    state = run(tmp_path / "run", SiteSimulator(federation(2, site_1=site, site_2=site)), run_config(rounds=1))
+    assert (state.status, failures) == ("completed", [])
+
+
 def test_the_journal_holds_the_resolved_configuration_and_the_environment(tmp_path: Path) -> None:
     run(tmp_path / "run", SiteSimulator(federation()))
     config = json.loads((tmp_path / "run/config.json").read_text())
