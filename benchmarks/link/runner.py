@@ -185,6 +185,10 @@ def _superexec(group: Group, home: Path) -> Iterator[_Ask]:
     state: Any = factory.state()
     state.set_node_id(7)
 
+    def has_reply(message_id: str) -> bool:
+        entries = list(state.msg_store.values())
+        return any(entry.message.metadata.reply_to_message_id == message_id for entry in entries)
+
     def ask(fab: bytes) -> None:
         run = run_for(fab)
         message = message_for(run.run_id)
@@ -200,7 +204,7 @@ def _superexec(group: Group, home: Path) -> Iterator[_Ask]:
             confirm_message_received=lambda *_: None,
             trusted_entities=None,
         )
-        _wait(group, lambda: bool(state.get_messages(is_reply=True)), 120)
+        _wait(group, lambda: has_reply(parts.tree.object_id), 120)
 
     port = free_port()
     server = uvicorn.Server(uvicorn.Config(create_app(factory, None), port=port, log_level="warning", ws="none"))
