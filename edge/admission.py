@@ -53,7 +53,7 @@ class Admission:
         return self.dataset.path if self.dataset.name else None
 
     def node_config(self, current: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the task's node config, given that of the run's previous task or of the SuperNode."""
+        """Return the task's node config, given that of the run's previous task or its first one."""
         if self.access == DataAccess() and "data-access" not in current:
             return dict(current)
         config = {key: value for key, value in current.items() if key not in DATA_KEYS}

@@ -21,8 +21,6 @@ from fl.system.processes import Group, Restart
 
 SUPERNODE = "supernode"
 HOST = "127.0.0.1"
-LOCAL = ("local.pem", "local.key")
-"""The certificate and the key of the link's endpoint."""
 AUTH_FAILED = "Exit Code: 305"
 AUTH_FAILED_MESSAGE = "not authenticated yet: the node is not registered, or the centre is unreachable; trying again"
 # A SuperNode exits with code 305 if authentication fails, and a node is registered only shortly after enrolment.

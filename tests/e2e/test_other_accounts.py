@@ -79,13 +79,10 @@ def call_as_other_account(address, ca, secret, routes, headers=None):
     return answer["statuses"]
 
 
-@pytest.fixture(scope="module", params=["launchers", "noexec"])
-def running(request, tmp_path_factory):
-    """A centre with fedfleet's launchers, or with Flower's own scripts, as in a state directory mounted noexec."""
+@pytest.fixture(scope="module")
+def running(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("FLWR_DATABASE", ":flwr-in-memory:")
-        if request.param == "noexec":
-            patch.setattr(superlink, "_write_launcher", lambda *_: "")
         with centre(tmp_path_factory.mktemp("centre"), sites=(), executor=True) as started:
             yield started
 
@@ -110,6 +107,8 @@ def test_the_centre_starts_a_run_whose_token_is_in_no_command_line(running):
     running.control.stop(run_id)
     assert "flwr-serverapp" in commands
     assert token not in commands
+    launchers = (running.home / "superlink" / "bin").iterdir()
+    assert [path.stat().st_mode & 0o111 for path in launchers] == [0, 0], "they must work in a noexec directory"
 
 
 @needs_second_account

@@ -1,18 +1,19 @@
-"""Generates the TLS certificate of the link's and the SuperNode's loopback ports, before they start."""
+"""Generates the TLS certificate of the link's loopback port, before the site's processes start."""
 
 from __future__ import annotations
 
 from edge.home import Home
-from edge.supernode import LOCAL as LOCAL
 from fl.link.certificates import VALID_FOR, for_loopback
 from fl.system.files import write_atomic
 
+LOCAL = ("local.pem", "local.key")
+"""The certificate and the key of the link's endpoint."""
 # Must outlast any SuperNode process. The certificate is used only on this machine.
 LOCAL_LIFE = VALID_FOR
 
 
 def local_certificate(home: Home) -> None:
-    """Generate the endpoint's certificate and key, and ``local.ca``, which the SuperNode and the runner trust.
+    """Generate the endpoint's certificate and key, and ``local.ca``, which the SuperNode trusts.
 
     A SuperNode reads the CA only once, so the certificate is kept when the link restarts.
 

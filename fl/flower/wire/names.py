@@ -154,7 +154,7 @@ PROGRAMS: Mapping[str, str] = {
     ),
     "flwr.supernode.cli.flower_supernode": (
         "--superlink --root-certificates --auth-supernode-private-key --isolation --host --port "
-        "--ssl-ca-certfile --ssl-certfile --ssl-keyfile --superexec-auth-secret-file --node-config"
+        "--superexec-auth-secret-file"
     ),
     "flwr.supercore.cli.flower_superexec": (
         "--runtime-api-address --root-certificates --insecure --superexec-auth-secret-file"

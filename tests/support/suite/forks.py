@@ -317,7 +317,9 @@ def _serve() -> None:
     from fl.system import fork_server
 
     def run_in_place(_: str, argv: list[str]) -> None:
-        _show_in_proc([sys.executable, *argv], dict(os.environ))
+        if fork_server.__file__ in argv:  # a proxy, whose command follows "as"
+            argv = argv[argv.index("as") + 1 :]
+        _show_in_proc(argv, dict(os.environ))
         fork_server._run(argv)
         sys.exit()
 
