@@ -75,8 +75,8 @@ test-host: $(INSTALLED)  ## follow the fleet tutorial on a disposable host: make
 		$(call option,REPORT,report) $(call option,KEEP,keep) $(call option,YES,yes))
 
 times:  ## run the required tests, and print the durations of the slowest
-	HYPOTHESIS_PROFILE=fedfleet bash .ci/run install test suite
-	SLOWEST=100 bash .ci/run --report test suite
+	HYPOTHESIS_PROFILE=fedfleet bash .ci/run install test crashes suite
+	SLOWEST=100 bash .ci/run --report test crashes suite
 
 mutants: $(INSTALLED)  ## check that the tests catch random faults: make mutants SEED=2 COUNT=30
 	$(BIN)/python -m tests.support.mutation $(if $(SEED),--seed $(SEED)) $(if $(COUNT),--count $(COUNT))

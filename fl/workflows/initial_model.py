@@ -406,6 +406,7 @@ class InitialModel:
         """
         exchange = self._exchange
         asked = set() if refused is None else refused
+        window_wait = exchange.training_window_timeout()
         num_attempts = 0
 
         def answers() -> Iterator[tuple[str, T]]:
@@ -419,7 +420,9 @@ class InitialModel:
                 for reply, waited_s in ReplyWindow(exchange, self._deadline_s).replies(request, {site}):
                     if (result := exchange.process_reply(reply, waited_s, use)) is not None:
                         yield site, result
-                asked.add(site)
+                is_postponed = site in exchange.closed() and window_wait.left_s  # ``_online`` then waits for it
+                if not (is_postponed or site in exchange._outages.lacking_room):
+                    asked.add(site)
 
         def attempt(_online: Sequence[str]) -> Iterator[tuple[str, T]]:
             nonlocal num_attempts

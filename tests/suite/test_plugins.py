@@ -55,6 +55,7 @@ def test_each_test_runs_in_exactly_one_part(project, part):
     files = {
         "docs/test_quick.py": marked("test") + marked("slow", "extended") + marked("gpu", "gpu"),
         "docs/test_other.py": marked("suite", "federation") + marked("federations", "federation", "extended"),
+        "edge/test_crash_points.py": marked("crashes", "guarantee"),
         "e2e/cluster/test_centre.py": marked("charts", "cluster") + marked("cluster", "cluster", "extended"),
         "e2e/cluster_kernel/test_b.py": marked("kernel", "cluster", "extended('kernel')"),
         "e2e/cluster_sites/test_c.py": marked("sites", "cluster", "extended('sites')"),

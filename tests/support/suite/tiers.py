@@ -17,8 +17,10 @@ import pytest
 
 from tests.support.suite import subjects
 
-REQUIRED = ("test", "suite", "charts")
+REQUIRED = ("test", "crashes", "suite", "charts")
 EXTENDED = (*subjects.PATHS, "cluster", "kernel", "sites", "host", "gpu")
+CRASH_POINTS = "test_crash_points.py"
+"""The files of the part ``crashes``. They fork a thousand times, which is five times as slow with every test imported."""
 CLUSTER_DIRECTORIES = {
     "charts": "tests/e2e/cluster",
     "cluster": "tests/e2e/cluster",
@@ -63,6 +65,8 @@ def part_of(item: pytest.Item) -> str:
         return "cluster" if extended else "charts"
     if extended:
         return _group_of(item, "federations" if item.get_closest_marker("federation") else "slow")
+    if item.path.name == CRASH_POINTS:
+        return "crashes"
     return "test" if item.path in quick_files(item.config.rootpath) else "suite"
 
 
@@ -105,6 +109,8 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     """Import only a group's own files, because importing all takes each worker up to a minute."""
     part = config.option.part
     tests = config.rootpath / "tests"
+    if part == "crashes" and collection_path.suffix == ".py":
+        return None if collection_path.name == CRASH_POINTS else True
     if part not in subjects.PATHS or collection_path.suffix != ".py" or not collection_path.is_relative_to(tests):
         return None
     file = collection_path.relative_to(tests)
