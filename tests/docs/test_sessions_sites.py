@@ -12,6 +12,7 @@ CHARTS = ["docs/how-to/install-a-site-on-kubernetes.md", "docs/how-to/install-th
 
 
 @only_installed
+@pytest.mark.extended
 def test_a_bundle_is_built_as_the_page_says(session, monkeypatch):
     """The chart and the signature are real; the downloads and fedfleet's images are placeholders."""
     images = yaml.safe_dump({"images": own_images(session.directory)})

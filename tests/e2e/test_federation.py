@@ -118,6 +118,7 @@ def test_repeated_interrupts_do_not_shorten_the_shutdown(up):
     assert secrets_of(federation.home)
 
 
+@pytest.mark.extended
 def test_an_interrupt_during_startup_leaves_nothing(tmp_path):
     home = tmp_path / "home"
     process = subprocess.Popen([FL, "up", "--home", str(home)], stderr=subprocess.DEVNULL)

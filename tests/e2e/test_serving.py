@@ -153,6 +153,7 @@ def federation(tmp_path_factory):
         running.up.end()
 
 
+@pytest.mark.extended
 def test_a_trained_model_is_exported_released_and_served(federation):
     from sklearn.datasets import load_digits
 

@@ -35,6 +35,7 @@ def centre(tmp_path):
         yield running
 
 
+@pytest.mark.extended
 def test_a_default_run_reuses_the_scaling_and_a_repeated_seed_waits_for_the_owners(centre, capsys):
     def start(sites, **run):
         with centre.client() as client:

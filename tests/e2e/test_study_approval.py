@@ -140,6 +140,7 @@ def test_an_unmasked_run_waits_for_owners_who_would_not_be_asked_about_a_masked_
     assert "plain" in fl("site", "log", "--home", centre.folder / "site-1")
 
 
+@pytest.mark.extended
 def test_rejected_code_runs_after_a_trusted_publisher_signs_it(centre, fl, start, tmp_path):
     key = json.loads(fl("site", "key", tmp_path / "publisher.key", "--json"))["key"]
     set_policies(centre, apps=f'trusted_keys = ["{key}"]')
@@ -162,6 +163,7 @@ def test_rejected_code_runs_after_a_trusted_publisher_signs_it(centre, fl, start
     assert "waiting for approval" not in output()
 
 
+@pytest.mark.extended
 def test_a_flower_app_starts_after_the_last_approval_and_asks_a_late_site_at_once(centre, fl, start):
     set_policies(centre)
     centre.sites.suspend("site-3")

@@ -61,6 +61,7 @@ def test_an_authenticating_proxy_and_an_sni_router_are_passed_like_a_site_does(g
         assert set(router.server_names()) == {"fl.test", "gateway.fedfleet"}
 
 
+@pytest.mark.extended
 def test_a_tls_inspecting_proxy_is_named_by_its_issuer(gateway):
     port, ca = gateway
     with proxies.Squid(HOSTS, inspect=True) as squid:

@@ -151,6 +151,7 @@ def test_the_gateway_is_replaced_in_the_middle_of_an_upload(tmp_path):
     asyncio.run(scenario())
 
 
+@pytest.mark.extended
 def test_a_dead_connection_is_detected_and_replaced_promptly(tmp_path):
     async def scenario():
         with Wire(delay_s=0.01) as wire:

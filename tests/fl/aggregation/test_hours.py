@@ -157,6 +157,7 @@ def test_a_site_with_a_wrong_clock_is_retried_until_it_accepts(tmp_path: Path, c
 
 
 @pytest.mark.parametrize("until_s", [0.0, 1e300, math.inf])
+@pytest.mark.extended
 def test_a_site_that_always_postpones_neither_ends_nor_delays_the_run(tmp_path: Path, until_s: float) -> None:
     never = SimulatedSite(fail=lambda request: Failure(code="refused", reason="not now", until_s=until_s))
     state = run(tmp_path / "run", SiteSimulator(federation(site_2=never), at_noon()), run_config(rounds=2))

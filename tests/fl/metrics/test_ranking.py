@@ -127,6 +127,7 @@ def script_run(directory, scores, labels, **overrides):
 
 @pytest.mark.parametrize("mode", [{}, {"secagg": {}}], ids=["plain", "secure"])
 @pytest.mark.parametrize("scale", ["errors", "offset"])
+@pytest.mark.extended
 def test_every_round_of_a_script_has_the_areas_of_its_scores(tmp_path, mode, scale):
     normal, labels = draw(600)
     overrides = {"evaluation.metrics": list(NAMES), "evaluation.intervals": True, **mode}

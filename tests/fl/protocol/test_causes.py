@@ -88,12 +88,12 @@ def test_a_reworded_text_has_exactly_its_cause():
         assert [other for other in Cause if has_cause(quoted, other)] == [cause]
 
 
-def test_a_long_reworded_refusal_reaches_the_run_with_its_cause_and_time():
+def test_a_long_reworded_refusal_reaches_the_run_with_its_cause_and_time(tmp_path):
     reason = with_cause("nobody has looked at study 0a1b: " + "x" * 1000, Cause.APPROVAL)
     sent = with_retry_time(reason, 86_400.0)
     assert re.search(r" \[again from 1970-01-02T00:00:00Z\]$", sent)
     assert split_retry_time(sent) == (reason, 86_400.0)
-    failure = failure_of(messages.REFUSED, sent)
+    failure = failure_of(tmp_path, messages.REFUSED, sent)
     assert (len(failure.reason), failure.until_s) == (256, 86_400.0)
     assert is_pending(failure.reason)
     assert pending_study(failure.reason) == "0a1b"

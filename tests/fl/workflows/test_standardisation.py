@@ -157,12 +157,18 @@ def test_statistics_and_class_counts_wait_for_training_windows(tmp_path, hospita
     assert "site_waits" in (tmp_path / "run/events.jsonl").read_text()
 
 
-@pytest.mark.guarantee
-@pytest.mark.parametrize("secure", [False, True])
-def test_killed_at_each_durable_step_the_run_has_the_same_scale(tmp_path, hospitals, secure):
+@pytest.mark.parametrize(
+    ("secure", "stride"),
+    [
+        pytest.param(False, 1, marks=pytest.mark.guarantee),
+        pytest.param(True, 7, marks=pytest.mark.guarantee),
+        pytest.param(True, 1, marks=pytest.mark.extended),
+    ],
+)
+def test_killed_at_each_durable_step_the_run_has_the_same_scale(tmp_path, hospitals, secure, stride):
     tables = RUN | {"evaluation": {"sites_every": 0}} if secure else RUN  # its sums would come after every kill
     run(tmp_path, tables, hospitals[1], secure=secure)
-    for step in itertools.count(1):
+    for step in itertools.count(1, stride):
         directory = tmp_path / str(step) / "run"
         config, sites, credentials = measuring(directory.parent, tables, hospitals[1], secure=secure)
         Journal.create(directory, config.to_dict()).close()

@@ -76,6 +76,7 @@ def shell(request, tmp_path):
     return run
 
 
+@pytest.mark.extended
 def test_the_script_ends_all_access_that_ended_after_the_backup(shell, tmp_path, capsys, request):
     shell(f"python -c {shlex.quote(BEFORE)}")
     file = tmp_path / "before.backup"

@@ -65,6 +65,7 @@ def case(name, denied, warnings, tables="", marks=extended):
         case("Plain", "", [], '[personalisation]\nmethod = "fedper"'),
     ],
 )
+@pytest.mark.extended
 def test_a_rehearsal_warns_of_exactly_the_tasks_faults(project, tmp_path, capsys, name, denied, warnings, tables):
     answers = rehearsed(project(f"scripts:{name}", tables), capsys)
     assert [question for question, holds in answers.items() if holds is False] == denied

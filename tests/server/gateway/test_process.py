@@ -48,6 +48,7 @@ def health(home, path):
         return client.get(f"http://{home.config().gateway.health}{path}")
 
 
+@pytest.mark.extended
 def test_probes_report_liveness_and_superlink_readiness(home, group):
     assert health(home, "/live").status_code == 200
     ready = health(home, "/ready")

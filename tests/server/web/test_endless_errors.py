@@ -64,6 +64,7 @@ def test_the_journal_grows_by_the_same_few_lines_each_round(journal):
 
 
 @pytest.mark.parametrize("path", ["/", "/sites/site-3", "/runs/1", "/runs/1?round=1000", "/api/v1/status", "/metrics"])
+@pytest.mark.extended
 def test_each_page_stays_small_and_shows_the_failing_site(control_plane, path):
     answer = control_plane.client().get(path, headers={"accept": "text/html"})
     assert answer.status_code == 200

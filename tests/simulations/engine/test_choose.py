@@ -187,6 +187,7 @@ def test_a_cohort_is_divided_evenly_among_the_processes_that_are_tried(monkeypat
         assert asked.plan == dataclasses.replace(choice.plan, workers=workers)
 
 
+@pytest.mark.extended
 def test_native_kernels_are_compiled_for_a_run_longer_than_a_second() -> None:
     task = MadeUp(make=lambda: nn.Sequential(nn.Linear(6, 8), nn.ReLU(), nn.Linear(8, 3)), sizes=(8,) * 12)
     _, choice = chosen(EngineConfig(), task)

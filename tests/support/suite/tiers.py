@@ -20,7 +20,7 @@ from tests.support.suite import subjects
 REQUIRED = ("test", "crashes", "suite", "charts")
 EXTENDED = (*subjects.PATHS, "cluster", "kernel", "sites", "host", "gpu")
 CRASH_POINTS = "test_crash_points.py"
-"""The files of the part ``crashes``. They fork a thousand times, which is five times as slow with every test imported."""
+"""The files of the part ``crashes``. They fork often, which is five times as slow with every test imported."""
 CLUSTER_DIRECTORIES = {
     "charts": "tests/e2e/cluster",
     "cluster": "tests/e2e/cluster",

@@ -102,6 +102,7 @@ def test_a_stated_weight_is_refused_instead_of_ignored(tmp_path):
         fl.simulate(Weighted(), tmp_path, sites=2, rounds=1)
 
 
+@pytest.mark.extended
 def test_the_baselines_use_the_trainer(tmp_path):
     changes = SETTINGS | {"run.rounds": ROUNDS, "population.sites": 2}
     scenario, search_path = _arguments.load(Regression(), changes, None)
@@ -129,6 +130,7 @@ class WithExtras(Regression):
         return examples("centre", "evaluation")
 
 
+@pytest.mark.extended
 def test_the_baselines_add_nothing_that_the_trainer_lacks(tmp_path):
     scenario, search_path = _arguments.load(WithExtras(), {"run.rounds": 1, "population.sites": 2}, None)
     result = compare_baselines(scenario, tmp_path, seeds=[1], search_path=search_path)
