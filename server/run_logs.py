@@ -70,7 +70,7 @@ def import_from_superlink(home: Home) -> list[str]:
     for name, attempts in flower_runs_by_name(home).items():
         if not (home.runs / name).is_dir():
             without_directory.append(name)
-        # Up to 0.5.0, a ServerApp in a noexec directory wrote only to SuperLink, so its stored log may lack the end.
+        # In a noexec directory, the end of a stored log may have been written only to SuperLink.
         elif not is_stored(home, name) or os.statvfs(home.superlink).f_flag & os.ST_NOEXEC:
             lines = read(home, name, flower_runs=[])
             later = [line for line in _in_superlink(home, name, attempts) if not lines or line.at_us > lines[-1].at_us]
