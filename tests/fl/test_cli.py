@@ -161,6 +161,7 @@ for words in ("--version", "run tasks", "init", "sim list", "run list", "server 
 """
 
 
+@pytest.mark.extended
 def test_commands_that_only_print_import_neither_torch_nor_flower(tmp_path: Path) -> None:
     (tmp_path / ".fedfleet/site").mkdir(parents=True)
     (tmp_path / ".fedfleet/site/site.toml").write_text('id = "lyon"\ngateways = ["gateway.invalid:443"]\n')

@@ -117,6 +117,7 @@ def assert_same_runs(plain_journal, masked_journal, best_by=None):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.extended
 def test_a_built_in_task(tmp_path, seed):
     study = Study(seed)
     for site in range(study.num_sites):
@@ -165,6 +166,7 @@ class Regression(fl.Task, evaluate=True):
 
 
 @pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.extended
 def test_a_custom_task(tmp_path, seed):
     study = Study(seed)
     overrides = {"training.max_batches": 3, "training.batch_size": 16, **study.options()}

@@ -52,6 +52,7 @@ def files(directory):
         pytest.param("flaky-links", {"round.deadline_s": 600}, marks=pytest.mark.extended),
     ],
 )
+@pytest.mark.extended
 def test_more_rounds_give_the_longer_run(tmp_path, task, overrides):
     shorter = simulate(tmp_path, 2, overrides, task)
     extended = simulate(tmp_path, 4, overrides, task)

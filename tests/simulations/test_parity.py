@@ -76,6 +76,7 @@ def deploy_masked(directory, run, *, has_public_rounding=True, sites=5, **world)
         Engine(journal, config, port, create_aggregator(config.strategy), credentials=credentials).run()
 
 
+@pytest.mark.extended
 def test_a_masked_run_with_dropouts_is_verified(tmp_path):
     run = {**RUN, "evaluation": {"sites_every": 1}, "round": {"attempts": 10}}
     deploy_masked(tmp_path / "run", run, sites=7, faults={"dropout": 0.08})

@@ -80,6 +80,7 @@ def run_file(directory):
     return path
 
 
+@pytest.mark.extended
 def test_every_form_of_the_same_run_gives_the_same_model(tmp_path):
     path = run_file(tmp_path)
     scenario = fl.Scenario.from_file(path)

@@ -122,6 +122,7 @@ def test_site_level_privacy_averages_clipped_updates_and_restarts_the_kept_objec
     assert any("start afresh in each round" in warning for warning in result.warnings)
 
 
+@pytest.mark.extended
 def test_site_level_privacy_runs_the_sites_own_code_with_masks_and_noise(tmp_path):
     run_file = private_project(tmp_path)
     result = fl.simulate(run_file, tmp_path / "journal", exact=True, overrides={"run.keep_loaded": True})
@@ -132,6 +133,7 @@ def test_site_level_privacy_runs_the_sites_own_code_with_masks_and_noise(tmp_pat
     assert log_of(tmp_path / "journal", "south").count("started") == 3  # once for each request
 
 
+@pytest.mark.extended
 def test_a_private_script_can_be_planned_and_rehearsed(tmp_path, capsys):
     run_file = str(private_project(tmp_path, SCRIPT.replace("0.5 * state", "0 * state")))
     assert cli.run(["run", "privacy", run_file, "--num-sites", "3", "--examples", "80"]) == 0

@@ -167,6 +167,7 @@ PUBLIC = """
     ],
     ids=["key", "flag", "beside the site's own"],
 )
+@pytest.mark.extended
 def test_a_public_dataset_is_not_loaded_for_each_site(notebook, fill):
     assert weight(notebook(PUBLIC.format(fill)), sites=30) == pytest.approx(ROUNDS * 31 / 2)
     assert len(Path("loads.log").read_text()) <= 4

@@ -106,6 +106,7 @@ def test_a_second_simulation_has_the_same_model_and_digests(run, library):
 @pytest.mark.parametrize(
     "modes", [("pool", "sequential"), pytest.param(("sequential", "pool"), marks=pytest.mark.extended)]
 )
+@pytest.mark.extended
 def test_a_fork_that_needs_unnamed_threads_is_given_up(run, modes):
     first, second = (f"weights(mode={mode!r}, workers=2)" for mode in modes)
     assert "stopped responding" in run("unnamed", f"assert {first} == {second}")

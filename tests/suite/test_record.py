@@ -55,6 +55,7 @@ def report(checkout):
     return output
 
 
+@pytest.mark.extended
 def test_an_interrupted_part_continues_and_starts_again_after_an_edit(checkout):
     checkout.write("state/b2", "pathlib.Path('state/reached').touch(); time.sleep(600)")
     process = checkout.start(PART, WORKERS="1")

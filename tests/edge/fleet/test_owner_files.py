@@ -207,6 +207,7 @@ def test_a_cluster_with_another_workloads_volume_is_not_removed(folder, distro, 
     assert_refused_without_a_change(session, name, "remove", f"would delete {volumes}/{other}:")
 
 
+@pytest.mark.extended
 def test_a_namespace_is_not_removed_while_it_may_have_an_owners_claim(folder):
     session = made.sandboxes(folder, {"claims": {}})
     with session.connect(executes=True) as connections:

@@ -77,6 +77,7 @@ def print_timing(what, began, it):
     print(f"{what}: {time.monotonic() - began:.1f} s, {it.line.lost} packets lost")
 
 
+@pytest.mark.extended
 def test_loss_of_5_percent_80_ms_and_1_mbit(tmp_path):
     async def scenario():
         with Wire(loss=0.05, delay_s=0.08, bits_per_s=1_000_000) as wire:

@@ -106,6 +106,7 @@ def test_a_task_over_its_processor_time_is_killed(make_site):
 
 
 @pytest.mark.cold
+@pytest.mark.extended
 def test_an_endless_import_is_killed_too(narrow, tmp_path):
     mark = tmp_path / "runs"
     narrow.unconfine().deliver(

@@ -49,6 +49,7 @@ def test_a_warm_tasks_unflushed_output_is_in_the_private_log_while_it_runs(site,
     assert "epoch" not in (site.home / "tasks.log").read_text()
 
 
+@pytest.mark.extended
 def test_a_pod_reports_progress_and_output_while_it_runs_and_survives_a_refused_poll(cluster, tmp_path, monkeypatch):  # noqa: F811
     monkeypatch.setenv("PYTHONUNBUFFERED", "1")
     gate, imported = tmp_path / "gate", tmp_path / "imported"

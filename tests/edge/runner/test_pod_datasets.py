@@ -218,6 +218,7 @@ def test_a_pod_with_a_writable_share_below_its_data_starts_no_task(cluster, run,
     assert run(f"{tables}/lung", DataAccess(dataset="lung"))[0].failure == ""
 
 
+@pytest.mark.extended
 def test_a_task_waits_for_missing_data_and_then_gets_a_new_pod(cluster, run, tables):
     heart = f"{tables}/heart", DataAccess(dataset="heart")
     cluster.host_mounts = [f"mount -t tmpfs none {tables}/heart"]  # the directory under a share that is not mounted yet

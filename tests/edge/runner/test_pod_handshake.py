@@ -41,6 +41,7 @@ def image_warnings(site):
     return [warning for warning in status_now(Home(site.home))["warnings"] if "is refused" in warning]
 
 
+@pytest.mark.extended
 def test_an_outdated_image_is_refused_once_until_it_is_upgraded(pod_site, pods, conformance, previous_python):
     pods.command = lambda name, argv: [word.replace(sys.executable, f"{previous_python} -P") for word in argv]
     site = pod_site()

@@ -120,6 +120,7 @@ def test_the_pod_that_checked_an_app_has_its_image_and_wheels_and_runs_its_first
     assert [mount["name"] for mount in container["volumeMounts"] if mount["name"] in mounts] == ["scans", "wheels"]
 
 
+@pytest.mark.extended
 def test_the_check_requests_no_gpu(pods, cluster):  # noqa: F811
     cluster.allocatable = lambda selector: [{"nvidia.com/gpu": "1"}]
     executor, app, received = pods(app_requiring(["tool"]), limits={"memory": "1Gi", "nvidia.com/gpu": "1"})

@@ -210,6 +210,7 @@ def test_a_run_without_any_approval_fails_after_wait_s_and_can_be_resumed(tmp_pa
 
 
 @pytest.mark.parametrize(("secure", "stage"), [(False, ""), (True, "advertise"), (True, "mask"), (True, "unmask")])
+@pytest.mark.extended
 def test_an_approval_that_expires_during_a_run_stops_replies_until_it_is_renewed(tmp_path, secure, stage):
     sites = Federation(tmp_path, {**TRAINING, "round": {"attempts": 1, "quorum": 3}}, secure=secure)
     for site in SITES:

@@ -75,6 +75,7 @@ def influences(function, groups):
 
 
 @pytest.mark.parametrize("secagg", [{}, {"secagg": {}}], ids=["plain", "masked"])
+@pytest.mark.extended
 def test_a_study_clusters_all_its_analyses_by_default(tmp_path, secagg):
     pd.DataFrame(DATA).to_csv(tmp_path / "all.csv", index=False)
     analyses = [

@@ -43,6 +43,7 @@ def test_another_version_is_refused_unless_it_is_on_trial(tmp_path, monkeypatch,
 
 
 @pytest.mark.parametrize("command", ["server up --log human", "site run", "up", "demo"])
+@pytest.mark.extended
 def test_commands_refuse_before_they_import_flower_or_write_state(tmp_path, command):
     install_broken_flower(tmp_path, "2.0.0")
     argv = [sys.executable, "-m", "fl.cli", *command.split()]

@@ -101,6 +101,7 @@ def test_pairs_are_pooled_without_being_listed_and_a_number_for_an_auc_is_rename
 
 
 @MODES
+@pytest.mark.extended
 def test_a_function_that_is_not_a_mean_is_renamed_in_evaluation_and_training(mode):
     def margin(outputs, targets):
         return outputs.diff().abs().mean()
@@ -135,6 +136,7 @@ def test_ratio_metrics_are_pooled_and_a_listed_sensitivity_is_derived_from_the_l
 
 
 @MODES
+@pytest.mark.extended
 def test_a_metric_that_one_site_has_only_for_batches_is_not_reported(mode, monkeypatch):
     monkeypatch.setattr(_custom_metrics, "MAX_KEPT_VALUES", 3 * 150)
     result = simulated(inline(metrics={"f1_score": harmonic}), 2, **mode)
@@ -185,6 +187,7 @@ def test_a_loss_that_never_passes_the_batch_to_the_model_gives_no_accuracy():
 
 
 @MODES
+@pytest.mark.extended
 def test_best_by_must_name_the_mean_of_sites_as_that(mode):
     task = inline(evaluate=evaluate)
     with pytest.raises(FLError, match="auc_site_mean") as refused:

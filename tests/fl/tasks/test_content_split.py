@@ -52,6 +52,7 @@ def sets(task, site=SITE):
     ],
     ids=["copies", "visits"],
 )
+@pytest.mark.extended
 def test_coin_flips_cannot_be_predicted(train, options):
     result = fl.simulate(fl.Task.from_datasets(network, train, **options), rounds=4, overrides=MEMORISING)
     learned = (result.model()(torch.from_numpy(X)).argmax(1).numpy() == Y).mean()

@@ -51,6 +51,7 @@ def mean_of(directory, rounds=1, **secagg):
     return 0.5 + moved / (1 - 0.5**rounds), " ".join(result.warnings)
 
 
+@pytest.mark.extended
 def test_a_counted_cap_gives_the_pooled_mean_also_in_later_rounds(tmp_path):
     assert mean_of(tmp_path / "fixed", weight_cap=10_000)[0] == pytest.approx(1 / 3, abs=1e-6)
     for rounds in (1, 2):

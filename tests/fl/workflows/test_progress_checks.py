@@ -181,6 +181,7 @@ def test_a_run_stops_at_the_first_evaluation_that_no_site_can_compute(tmp_path, 
 
 
 @MASKS
+@pytest.mark.extended
 def test_such_a_run_resumes_once_the_sites_can_evaluate(tmp_path, monkeypatch, masks):
     monkeypatch.setenv("BROKEN_SITES", "site-1 site-2 site-3")
     with raises_error(RunError, "not_evaluated"):

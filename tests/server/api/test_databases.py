@@ -128,6 +128,7 @@ def test_the_stores_have_a_run_in_every_state_and_equal_counters(backends):
 
 
 @pytest.mark.parametrize("user", ["operator", "admin"])
+@pytest.mark.extended
 def test_every_get_route_and_page_gives_the_same_answer(backends, user):
     others = {route.split()[1] for route in PUBLIC | ELSEWHERE if route.startswith("GET")}
     others.remove(f"{API}/oidc/start")  # it needs an identity provider, which test_oidc.py has

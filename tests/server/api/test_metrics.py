@@ -130,6 +130,7 @@ def promtool(*arguments, **options):
     return ran.stdout + ran.stderr
 
 
+@pytest.mark.extended
 def test_promtool_finds_nothing_wrong_with_metrics_rules_and_dashboard(control_plane, tmp_path):
     assert promtool("check", "metrics", input=control_plane.client().get("/metrics").text) == ""
     alerts = (FILES / "alerts.yaml").read_text().count("- alert:")

@@ -112,6 +112,7 @@ def test_a_backup_during_writes_is_a_consistent_snapshot(centre, tmp_path):
 @pytest.mark.parametrize(
     ("kind", "to"), [("postgresql", "postgresql"), ("postgresql", "sqlite"), ("sqlite", "postgresql")]
 )
+@pytest.mark.extended
 def test_a_backup_is_restored_into_either_backend(postgres, tmp_path, monkeypatch, kind, to):
     def put(kind):
         monkeypatch.delenv(VARIABLE, raising=False)

@@ -99,6 +99,7 @@ def test_a_run_file_that_a_program_simulated_is_marked_as_simulated(fl, tmp_path
     assert manifest["lineage"]["is_simulated"]
 
 
+@pytest.mark.extended
 def test_a_private_model_has_the_same_epsilon_from_its_journal_and_from_the_registry(fl, tmp_path, monkeypatch):
     control_plane = control_planes.create(tmp_path)
     journal = tmp_path / "home/runs/private"

@@ -62,6 +62,7 @@ def test_an_oversized_change_makes_the_other_replicas_reload(replicas):
         assert since(replicas[index][1], marks[index]) == ([], True)
 
 
+@pytest.mark.extended
 def test_a_postgresql_outage_makes_watchers_reload_and_the_relay_then_resumes(replicas, postgres, caplog):
     caplog.set_level(logging.INFO)
     postgres.stop()
@@ -99,6 +100,7 @@ def test_a_hung_listener_is_replaced(postgres, monkeypatch):
 
 
 @pytest.mark.parametrize("mode", ["session", "transaction"])
+@pytest.mark.extended
 def test_behind_pgbouncer_changes_are_relayed_or_watchers_reload_periodically(postgres, mode, monkeypatch, caplog):
     monkeypatch.setattr(relay, "RELOAD_EVERY_S", 0.1)
     name, sender, receiver = postgres.database().rpartition("/")[2], EventHub(), EventHub()

@@ -18,6 +18,7 @@ def status_of(centre, name):
     return {node.name: node.status for node in centre.control.nodes()}[name]
 
 
+@pytest.mark.extended
 def test_a_restarted_site_is_accepted_again_and_stays_online(running):
     """SuperLink alone refuses the node for a minute."""
     name = running.pair[0]

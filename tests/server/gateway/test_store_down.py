@@ -32,6 +32,7 @@ def code_of(joined, port):
     return caught.value.code()
 
 
+@pytest.mark.extended
 def test_sites_retry_during_a_postgresql_outage_and_a_revocation_holds_afterwards(tmp_path, monkeypatch, caplog):
     if programs() is None:
         pytest.skip("no PostgreSQL is installed")
@@ -110,6 +111,7 @@ def test_a_hung_postgresql_fails_calls_and_readiness_but_not_liveness(postgres, 
         wait_until(lambda: [node.site for node in gateways[0].nodes if node.is_quarantined] == ["potsdam"], 20)
 
 
+@pytest.mark.extended
 def test_hung_connections_are_replaced_and_a_revocation_needs_no_notification(postgres, centre, gateways, monkeypatch):
     monkeypatch.setattr(driver, "PING_S", 1.0)
     stays, goes = members.join(centre, "berlin"), members.join(centre, "potsdam")
@@ -122,6 +124,7 @@ def test_hung_connections_are_replaced_and_a_revocation_needs_no_notification(po
             assert code_of(goes, port) is grpc.StatusCode.PERMISSION_DENIED
 
 
+@pytest.mark.extended
 def test_a_gateway_that_starts_during_an_outage_answers_probes_and_then_frees_their_port(postgres, centre, monkeypatch):
     health = f"127.0.0.1:{ports.free_port()}"
     config = centre.config

@@ -64,6 +64,7 @@ def left_after(actions, age_s):
 
 
 @pytest.mark.parametrize("file", ["submitting", "config.json", "environment.json", "events.jsonl"])
+@pytest.mark.extended
 def test_the_directory_of_a_killed_submission_is_removed_after_an_hour(actions, file):
     argv = [sys.executable, "-c", KILLED_ACTION, actions.home.path, "run", RUN_FILE, file]
     done = subprocess.run(argv, timeout=120)
@@ -82,6 +83,7 @@ def kill_submission(actions, kind, moment):
 
 
 @pytest.mark.parametrize("kind", ["run", "app"])
+@pytest.mark.extended
 def test_a_complete_journal_whose_row_was_never_stored_does_not_become_a_run(actions, kind):
     directory = kill_submission(actions, kind, "before_commit")
     assert recover.adopt(actions.store, actions.home.runs) == []

@@ -56,6 +56,7 @@ def assert_completed_consistently(play, name):
     assert play.run(name).lives == 1
 
 
+@pytest.mark.extended
 def test_a_run_continues_during_a_postgresql_outage_and_its_rounds_are_ingested_afterwards(
     tmp_path, monkeypatch, caplog
 ):

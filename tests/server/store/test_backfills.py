@@ -141,6 +141,7 @@ def test_a_step_that_cannot_write_is_repeated_at_the_next_start(tmp_path, caplog
 
 
 @pytest.mark.parametrize("database", ["sqlite", "postgres"])
+@pytest.mark.extended
 def test_journals_that_arrive_after_a_restore_complete_the_same_rows(database, request, tmp_path, monkeypatch):
     original = stored_centre("47a502a", tmp_path)
     backup.restore(tmp_path / "centre.backup", twin := Home(tmp_path / "twin"))
@@ -228,6 +229,7 @@ def move_to_postgres(home, server):
         for database in ("sqlite", "postgres")
     ],
 )
+@pytest.mark.extended
 def test_an_upgrade_that_is_killed_at_any_point_ends_like_its_twin(release, database, request, tmp_path, monkeypatch):
     original = stored_centre(release, tmp_path)
     if database == "postgres":

@@ -65,6 +65,7 @@ def test_a_url_can_list_several_hosts(servers, shown, host, port):
     assert (parameters["host"], parameters.get("port"), parameters["password"]) == (host, port, "pass,word")
 
 
+@pytest.mark.extended
 def test_a_hung_server_fails_each_operation_and_the_store_recovers(postgres, open_store, short_deadlines):
     store = open_store(postgres.database())
     bump(store)
@@ -139,6 +140,7 @@ def test_a_migration_outlasts_the_deadlines_and_another_process_waits_for_it(
         assert open_store(url).revision() == first.result().revision() == database.REVISION
 
 
+@pytest.mark.extended
 def test_a_backup_outlasts_the_deadlines_and_a_failure_names_its_source(
     postgres, open_store, short_deadlines, tmp_path, monkeypatch
 ):

@@ -98,6 +98,7 @@ def texts(svg):
     return [it.text.strip() for it in ElementTree.fromstring(svg).findall(".//{*}text")]
 
 
+@pytest.mark.extended
 def test_the_terminal_the_dashboard_and_the_report_show_every_analysis(centre, paper, capsys):
     run_client.show(centre.client, "trial", as_json=False)
     html = centre.http.get("/runs/trial").text

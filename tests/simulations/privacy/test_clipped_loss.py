@@ -28,6 +28,7 @@ def silent_model():
     return model.requires_grad_(True)
 
 
+@pytest.mark.extended
 def test_large_losses_are_reported_as_clipped(tmp_path):
     """The model stays at 0, so a record's loss is 1 or 90,000."""
     inputs, targets = torch.zeros(50, 1), torch.tensor([1.0] * 40 + [300.0] * 10)

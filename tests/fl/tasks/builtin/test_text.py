@@ -243,6 +243,7 @@ def test_a_private_run_puts_its_noise_on_the_adapters_alone(place, tmp_path):
 
 
 @pytest.mark.parametrize("more", [CLASSIFY, WRITE])
+@pytest.mark.extended
 def test_under_differential_privacy_a_row_without_a_text_or_class_adds_no_gradient(place, tmp_path, more):
     from fl.policy.data import DataPolicy
     from fl.tasks.per_example.sums import sum_gradients

@@ -252,6 +252,7 @@ def processes_in(directory):
     return [process for process in psutil.process_iter(["cwd"]) if process.info["cwd"] == str(directory)]
 
 
+@pytest.mark.extended
 def test_the_scripts_processes_end_when_the_sites_process_is_killed(tmp_path):
     inside = "os.fork(); open('training', 'w'); __import__('time').sleep(600)"
     program = f"""

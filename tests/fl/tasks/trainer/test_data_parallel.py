@@ -179,6 +179,7 @@ def test_the_failure_of_another_rank_is_the_tasks(fault, error, words, where):
         train(type("Failing", (Small,), {where: fail})(), 3)
 
 
+@pytest.mark.extended
 def test_a_rank_does_not_finalise_the_process_group_of_an_earlier_failure():
     """The group's destructor waits for threads that a fork does not have. A hang cannot be interrupted in-process."""
     script = """
@@ -293,6 +294,7 @@ with _ranks.allowed(3), _ranks.started("cpu") as rank:
     wait_until(lambda: not any(it.is_running() and it.status() != psutil.STATUS_ZOMBIE for it in others))
 
 
+@pytest.mark.extended
 def test_a_task_that_is_stuck_after_another_rank_has_died_exits():
     """As it would be on a GPU that waits in NCCL."""
     script = """

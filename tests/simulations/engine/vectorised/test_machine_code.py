@@ -27,6 +27,7 @@ print(sorted(order.tolist()), "numba" in sys.modules)
 """
 
 
+@pytest.mark.extended
 def test_cached_kernels_are_called_without_numba() -> None:
     machine_code.functions()
     done = subprocess.run([sys.executable, "-c", DRAW], capture_output=True, text=True, check=True)

@@ -208,6 +208,7 @@ def test_vectorised_mixed_precision_is_as_close_to_float32_as_sequential(make: C
     assert 0 <= distance(mine, theirs) < 4 * 2**-8
 
 
+@pytest.mark.extended
 def test_compiled_pooling_is_bit_identical() -> None:
     task = MadeUp(**KERNELS["two convolutions"])
     model, jobs = made_up.start_of(task), made_up.jobs_of(task)
