@@ -142,6 +142,7 @@ async def running(home: Home, port: int) -> AsyncIterator[Status]:
     try:
         yield status
     finally:
+        endpoint.stop()
         for server in servers:
             server.stop()
         serving = tasks[-len(servers) :]

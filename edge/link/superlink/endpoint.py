@@ -6,7 +6,8 @@ It never gets a message, because ``edge.link.direct`` checks each one against th
 
 Flower's client waits 30 s for a response, and sleeps 3 s after an empty ``pull-messages``. That call is therefore held
 for nearly as long, which keeps an idle site cheap for the centre. A call that would exceed Flower's timeout gets status
-503, which Flower retries.
+503, which Flower retries. So does one that the link's end interrupts: after status 500, the SuperNode would stop
+polling for good, but keep answering its health check.
 """
 
 from __future__ import annotations
@@ -53,6 +54,7 @@ class Endpoint:
     def __init__(self, centre: CentreClient, status: Status) -> None:
         self._centre = centre
         self._status = status
+        self._stopping = asyncio.Event()
         self.stand_in = StandIn(status)
         self._methods: dict[str, Callable[[bytes], Awaitable[Response]]] = {
             "activate-node": self._activate,
@@ -84,11 +86,15 @@ class Endpoint:
             return
         self._status.node_seen_s = time.time()
         self._centre.versions = {name: headers[name] for name in FORWARDED_HEADERS if name in headers}
-        response = await _unless_disconnected(self._answer(method, handler, body), receive)
-        if response is not None:
-            await _send(
-                send, response.status, response.body or (_error_body(response.refusal) if response.refusal else b"")
-            )
+        stopping = asyncio.Event() if method == "deactivate-node" else self._stopping  # part of the site's stop
+        response = await _unless_ended(self._answer(method, handler, body), receive, stopping)
+        await _send(
+            send, response.status, response.body or (_error_body(response.refusal) if response.refusal else b"")
+        )
+
+    def stop(self) -> None:
+        """End the held calls."""
+        self._stopping.set()
 
     async def _answer(self, method: str, handler: Callable[[bytes], Awaitable[Response]], body: bytes) -> Response:
         try:
@@ -104,6 +110,9 @@ class Endpoint:
             log.warning("%s: refused: %s", method, err.message)
             # A refused site may be approved again, so the SuperNode should retry. An invalid request never succeeds.
             return Response(503 if self._centre.channel.refused else 400, _error_body(err.message))
+        except Exception:
+            log.exception("%s has failed", method)
+            return Response(503, _error_body("see the link's log"))
 
     async def _deactivate(self, body: bytes) -> Response:
         return await self._centre.call("deactivate-node", body, wait_s=2.0, timeout_s=3.0)
@@ -168,22 +177,22 @@ async def _body(receive: Receive) -> bytes | None:
             return b"".join(pieces)
 
 
-async def _unless_disconnected(work: Any, receive: Receive) -> Response | None:
-    """Await ``work``. If the client disconnects first, cancel it and return ``None``, so that its poll ends."""
+async def _unless_ended(work: Any, receive: Receive, stopping: asyncio.Event) -> Response:
+    """Await ``work``. Cancel it if the client disconnects or the link stops first, so that its poll ends."""
     task = asyncio.ensure_future(work)
 
     async def wait_for_disconnect() -> None:
         while (await receive())["type"] != "http.disconnect":
             pass
 
-    disconnect = asyncio.ensure_future(wait_for_disconnect())
+    futures = [task, asyncio.ensure_future(wait_for_disconnect()), asyncio.ensure_future(stopping.wait())]
     try:
-        await asyncio.wait({task, disconnect}, return_when=asyncio.FIRST_COMPLETED)
-        return task.result() if task.done() else None
+        await asyncio.wait(futures, return_when=asyncio.FIRST_COMPLETED)
+        return task.result() if task.done() else Response(503, _error_body("the link is stopping"))
     finally:
-        for future in (task, disconnect):
+        for future in futures:
             future.cancel()
-        await asyncio.gather(task, disconnect, return_exceptions=True)
+        await asyncio.gather(*futures, return_exceptions=True)
 
 
 async def _send(send: Send, status: int, body: bytes) -> None:

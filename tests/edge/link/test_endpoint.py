@@ -30,6 +30,19 @@ def test_a_supernode_activates_its_node_and_polls_in_a_single_long_poll(tmp_path
     asyncio.run(scenario())
 
 
+def test_a_poll_that_the_end_of_the_link_interrupts_gets_a_status_that_flower_retries(tmp_path):
+    async def scenario():
+        async with world(tmp_path) as it:
+            poll = asyncio.ensure_future(SuperNode(it).pull())
+            await until(lambda: it.calls("pull-messages"))
+            client = it.clients.pop()  # so that it outlasts the link
+        with contextlib.closing(client), pytest.raises(httpx.HTTPStatusError) as caught:
+            await poll
+        assert caught.value.response.status_code == 503
+
+    asyncio.run(scenario())
+
+
 class Sending(FleetCentre):
     """Answers each poll with a message."""
 

@@ -12,7 +12,7 @@ import server.monitoring
 from fl.system import ports
 from fl.system.processes import Group, program
 from tests.support.soak.schedule import CENTRE
-from tests.support.soak.workloads import events_of
+from tests.support.soak.workloads import events_of, final_events
 from tests.support.waiting import wait_until
 
 RULES = Path(*server.monitoring.__path__) / "alerts.yaml"
@@ -97,7 +97,7 @@ def journal_totals(journals):
         rounds = len(events_of(journal, "round_committed"))
         totals["fedfleet_rounds_total"] += rounds
         totals[_series("fedfleet_step_seconds_count", step="round")] += rounds
-        for event in events_of(journal, "run_ended"):
+        for event in final_events(journal):
             totals[_series("fedfleet_runs", state=event["status"])] += 1
         totals["fedfleet_runs"] += 1
         for event in events_of(journal, "update_landed", "sum_landed"):

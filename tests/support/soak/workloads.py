@@ -63,6 +63,11 @@ def events_of(journal, *names):
     return [event for event in read_lines(journal / "events.jsonl") if event["event"] in names]
 
 
+def final_events(journal):
+    """Return the run's ends, except for pauses."""
+    return [event for event in events_of(journal, "run_ended") if event["status"] != "stopped"]
+
+
 class Workload:
     def __init__(self, kind, federation):
         self.kind = kind
@@ -84,7 +89,7 @@ class Workload:
             self.journals.append(self._federation.home.runs / name)
 
     def is_idle(self):
-        return not self.journals or bool(events_of(self.journals[-1], "run_ended"))
+        return not self.journals or bool(final_events(self.journals[-1]))
 
     def is_active(self):
         """Whether a run has begun to work with the sites, and has not ended."""
