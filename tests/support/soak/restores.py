@@ -49,7 +49,11 @@ def _restore(federation, backup, journal):
     with federation.centre_lost():
         for path in federation.home.path.iterdir():
             shutil.rmtree(path) if path.is_dir() else path.unlink()
-        _operate(federation.home.path, "server", "restore", backup, "--confirm")
+        staged = federation.folder / "restored"  # because a restore cannot replace a mount point
+        _operate(staged, "server", "restore", backup, "--confirm")
+        for path in staged.iterdir():
+            shutil.move(path, federation.home.path)
+        staged.rmdir()
         restored = load_state(journal).committed_rounds
     assert 0 < restored < ROUNDS, f"the backup has {restored} rounds, so no round is repeated"
 
