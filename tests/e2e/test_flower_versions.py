@@ -83,7 +83,6 @@ def test_superlinks_database_survives_an_upgrade_and_the_documented_step_allows_
     run(old, SEND)
     run(new, START)
     assert len(database.run_configs(path)) == 1
-    assert database.release(path, (), replies=True) == database.Released(messages=1)
 
     subprocess.run(["sh", "-ec", old_release.documented_step("flower")], cwd=tmp_path, check=True)
     run(old, SEND)

@@ -7,7 +7,7 @@ import time
 
 import pytest
 
-from server.processes.superlink import EXECUTOR, HOST, SUPERLINK
+from server.processes.superlink import EXECUTOR, HOST, SUPERLINK, is_healthy
 from tests.support.centre import centre
 from tests.support.link.sites import Echo, RunningSite, online, wait
 
@@ -59,6 +59,7 @@ def assert_run_continues(made):
     before = len(made.run.rounds)
     lease = execute(made, "SELECT active_until FROM task")
     wait(made, lambda: execute(made, "SELECT active_until FROM task") != lease, 90)
+    wait(made, lambda: is_healthy(int(made.superlink.rpartition(":")[2]), made.superlink_ca), 90)
     made.run.until(len(made.run.rounds) + 2, 60)
     assert not made.control.run(made.run.run_id).is_finished
     assert all(facts["answered"] for facts in made.run.rounds[before:])

@@ -63,8 +63,10 @@ class Injector:
             if target == "serverapp":  # one of them, which is in the middle of its run
                 working = {workload.serverapp() for workload in self._workloads if workload.is_active()}
                 candidates = [process for process in candidates if process.pid in working][-1:]
-            victims.extend(_signal(candidates, signal.SIGSTOP))
-            return victims
+            stopped = _signal(set(candidates).difference(victims), signal.SIGSTOP)
+            victims.extend(stopped)
+            # A supervisor may have started a process since the listing, and a power cut would not spare it.
+            return has_hit() if stopped and target == "host" else victims
 
         _wait(has_hit, f"{host} has no {target}")
         return victims
