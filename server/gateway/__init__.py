@@ -1,6 +1,6 @@
 """The gateway: the only port that sites connect to. It is a gRPC server with mTLS, and SuperLink is on loopback.
 
-Messages and replies travel between a site's stream and the ServerApps on this machine::
+Messages and replies are sent between a site's stream and the ServerApps on this machine::
 
     servicers ─► exchange ◄─► router ◄─► serverapps ◄─ notices
                  a site's     │                        a Unix socket for ServerApps and commands
