@@ -51,9 +51,11 @@ def is_stated(site: Site, revision: int, release: str, *, is_route_refused: bool
 def state(site: Site, revision: int, release: str, *, is_route_refused: bool = False) -> None:
     """Write the result of a handshake into a site's report."""
     report = _parse(site.report)
-    facts = (report.facts if isinstance(report.facts, dict) else {}) | {"fedfleet": release, ROUTE_REFUSED: True}
-    if not is_route_refused:
-        del facts[ROUTE_REFUSED]
+    facts = (report.facts if isinstance(report.facts, dict) else {}) | {"fedfleet": release}
+    if is_route_refused:
+        facts[ROUTE_REFUSED] = True
+    else:
+        facts.pop(ROUTE_REFUSED, None)
     site.report = dataclasses.replace(report, revision=revision, facts=facts).to_json()
     site.holds_until_s = 0.0
 

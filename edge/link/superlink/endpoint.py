@@ -88,9 +88,8 @@ class Endpoint:
         self._centre.versions = {name: headers[name] for name in FORWARDED_HEADERS if name in headers}
         stopping = asyncio.Event() if method == "deactivate-node" else self._stopping  # part of the site's stop
         response = await _unless_ended(self._answer(method, handler, body), receive, stopping)
-        await _send(
-            send, response.status, response.body or (_error_body(response.refusal) if response.refusal else b"")
-        )
+        refusal = _error_body(response.refusal) if response.refusal else b""
+        await _send(send, response.status, response.body or refusal)
 
     def stop(self) -> None:
         """End the held calls."""

@@ -44,8 +44,6 @@ log = logging.getLogger(__name__)
 
 MAX_SENDS = 3
 """Maximum number of times that one message is sent."""
-RESTARTED = "restarted while it was"
-"""Part of the reason with which the gateway and the runner report a message that a site's restart interrupted."""
 POLL_S = 2.0
 """The interval between polls of SuperLink."""
 _PEEK_POLL_S = 0.1
@@ -304,10 +302,13 @@ class DirectGrid(Grid):
         sizes: dict[str, int] = {}
         with cached_object_ids():
             for message in messages:
-                is_accepted = self._is_valid(message) and self._nodes.is_known(message.metadata.dst_node_id)
-                ids.append(key := message.metadata.message_id if is_accepted else "")
-                if key and key not in self._pending:
-                    key, sends = (previous.key, previous.sends + 1) if previous else (key, 1)
+                if not (self._is_valid(message) and self._nodes.is_known(message.metadata.dst_node_id)):
+                    ids.append("")
+                    continue
+                message_id = message.metadata.message_id
+                ids.append(message_id)
+                if message_id not in self._pending:
+                    key, sends = (previous.key, previous.sends + 1) if previous else (message_id, 1)
                     self._submit(message, _Sent(key, copy.copy(message.metadata), resend, sends), prefetch, sizes)
         return ids
 
