@@ -43,3 +43,9 @@ class CohortPolicy:
                 if not has_waited:
                     failures += 1
                 self.on_failure(sites, err, exchange.config.attempts if exchange._is_retry_futile() else failures)
+
+
+def give_up_at_once(_sites: Sequence[str], err: TooFewSitesError, num_counted: int) -> None:
+    """An ``on_failure`` for a step that has only one attempt that counts."""
+    if num_counted:
+        raise err

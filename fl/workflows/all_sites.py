@@ -2,13 +2,12 @@
 
 Such a step waits as a round does (``_retry``), but for every *awaited* site instead of a quorum:
 
-=============================================== =========================== ====================================
-run                                             awaited sites               after the limit, or the last attempt
-=============================================== =========================== ====================================
-with intervals, a baseline or personalisation   those that have trained     it fails, and can be resumed
-any other training                              those of the last round     it continues without the site
-a query or an analysis                          those of its earlier sums   it continues without the site
-=============================================== =========================== ====================================
+====================== =========================== ====================================
+run                    awaited sites               after the limit, or the last attempt
+====================== =========================== ====================================
+a training             those that have trained     it fails, and can be resumed
+a query or an analysis those of its earlier sums   it continues without the site
+====================== =========================== ====================================
 
 A simulation always continues, because it has no user who could decide. A site is not awaited if it refuses the step,
 is revoked, or was named in ``fl run resume --without``. Any site that is available is still asked.
@@ -70,10 +69,7 @@ def has_final_steps(exchange: Exchange, config: RunConfig) -> bool:
 def awaited_sites(exchange: Exchange, config: RunConfig) -> Collection[str]:
     """Return the sites that a training run's final figures should cover."""
     state = exchange.journal.state
-    if has_final_steps(exchange, config):
-        return state.trained
-    closed = state.round(state.committed_rounds).closed
-    return closed.survivors if closed and not exchange.is_simulated else ()
+    return state.trained if not exchange.is_simulated or has_final_steps(exchange, config) else ()
 
 
 class AllSites:
@@ -89,7 +85,9 @@ class AllSites:
         self._config = config
         self._purpose = purpose
         self._pending = set(sites)
-        self._is_binding = has_final_steps(exchange, config) and not exchange.is_simulated
+        self._is_binding = (
+            config.kind.has_rounds and bool(exchange.journal.state.initialised) and not exchange.is_simulated
+        )
         self._needs_overlap = False
         self._repeats_others = False
         self._fixed_because = ""
@@ -225,9 +223,9 @@ class AllSites:
         if self._fixed_because:  # so that no site is waited for in vain
             self._omit(exchange.unavailable(self._pending - awaited))
         if self._needs_overlap and not exchange.have_common_window(awaited):
-            if self._is_binding:
+            if self._is_binding and has_final_steps(exchange, self._config):
                 raise TooFewSitesError(NO_OVERLAP)
-            self._give_up(exchange.unavailable(awaited), NO_OVERLAP)
+            self._continue_without(exchange.unavailable(awaited))  # no wait would bring them all together
         elif awaited and (self._needs_overlap or exchange.unavailable(self._pending).keys() == self._pending):
             try:
                 exchange.await_sites(self._purpose, among=awaited, needed=len(awaited) if self._needs_overlap else 1)
@@ -281,6 +279,10 @@ class AllSites:
             message = with_cause(f"all rounds are complete, but a final step has failed: {cause}", Cause.FINAL_STEP)
             hint = f"fix the cause, then fl run resume; or finish with fl run resume {without}"
             raise StepFailedError(TooFewSitesError(message, hint=hint, code="final_step"))
+        self._continue_without(sites)
+
+    def _continue_without(self, sites: Mapping[str, str]) -> None:
+        awaited = self.awaited & sites.keys()
         self._has_given_up |= bool(awaited)
         self._exchange.not_awaited.update(awaited)
         self._omit(sites)

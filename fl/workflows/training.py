@@ -15,7 +15,7 @@ exact point, and only requests the replies that it does not have. Every wait is 
 ``fl.aggregation._reply_window``, and by the limits of ``fl.runfile._timeouts`` if there are too few sites.
 
 Invariants: an event's files are on disk before the event; the model does not depend on the order of replies; no single
-site's reply or failure ends a run.
+site's reply or failure ends a round. Only the final figures wait for every site; see ``fl.workflows.all_sites``.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from fl import seeding
 from fl.aggregation import _history, ancestry, cohort, content_split, data_checks, masked_metrics
 from fl.aggregation._outages import is_interruption
 from fl.aggregation._reply_window import BUSY, ReplyWindow
+from fl.aggregation.exchange import Window
 from fl.aggregation.overrides import strategy_options
 from fl.aggregation.plain import PlainCollector
 from fl.aggregation.variables import Broadcast, check_variables
@@ -76,7 +77,7 @@ from fl.workflows import (
 )
 from fl.workflows._engine import BaseEngine
 from fl.workflows._engine import CentreEvaluation as CentreEvaluation
-from fl.workflows._retry import CohortPolicy
+from fl.workflows._retry import CohortPolicy, give_up_at_once
 from fl.workflows._value_checks import ValueChecks
 from fl.workflows.all_sites import AllSites, awaited_sites
 from fl.workflows.initial_model import Created, InitialModel
@@ -587,22 +588,37 @@ class Engine(BaseEngine):
 
     def _collect_evaluation(self, number: int, evaluation: EvaluationState) -> None:
         """Ask the cohort until one site has answered, or in the last round until no outage prevents the quorum."""
-        max_wait = self.exchange.training_window_timeout()
-        quorum = share_or_count(self.config.round.quorum, len(evaluation.opened.cohort))
+        exchange = self.exchange
+        cohort = evaluation.opened.cohort
+        is_last = number == self._last_round  # no later evaluation makes up for this one
+        quorum = share_or_count(self.config.round.quorum, len(cohort)) if is_last else 1
         # If the failures ended the run, its resumption asks those sites again.
         retried = {} if any(reply.num_examples for reply in evaluation.landed.values()) else dict(evaluation.failed)
-        while True:
-            failed = [site for site, failure in evaluation.failed.items() if not is_interruption(failure)]
-            failed = [site for site in failed if evaluation.failed[site] is not retried.get(site)]
-            pending = set(evaluation.opened.cohort).difference(evaluation.landed, failed)
-            self._ask_evaluation(number, sorted(pending - self.exchange.closed().keys()), {})
-            shortfall = quorum - len(evaluation.landed)
-            if number == self._last_round and shortfall > 0:  # no later evaluation makes up for this one
-                missing = pending.difference(evaluation.landed, self.exchange.not_awaited)
-                if self.exchange._await_outage(LAST_EVALUATION, missing, needed=shortfall):
-                    continue
-            if evaluation.landed or not self.exchange.await_hours(f"evaluation {number}", pending, max_wait):
-                return  # one reply is enough; do not wait a day for other training windows
+
+        def choose() -> Sequence[str]:
+            failed = {
+                site
+                for site, failure in evaluation.failed.items()
+                if failure is not retried.get(site)
+                and not (is_interruption(failure) or has_cause(failure.reason, Cause.DISK_FULL))
+            }
+            return sorted(set(cohort).difference(evaluation.landed, failed))
+
+        def ask(sites: Sequence[str]) -> None:
+            closed = exchange.closed()
+            self._ask_evaluation(number, [site for site in sites if site not in closed], {})
+            if len(evaluation.landed) < quorum:
+                raise TooFewSitesError(f"too few sites have evaluated round {number}")
+
+        def is_excused(sites: Sequence[str], max_wait: Window) -> bool:
+            missing = set(sites).difference(evaluation.landed, exchange.not_awaited)
+            if is_last and exchange._await_outage(LAST_EVALUATION, missing, needed=quorum - len(evaluation.landed)):
+                return True
+            # One reply is enough; do not wait a day for other training windows.
+            return not evaluation.landed and exchange.await_hours(f"evaluation {number}", sites, max_wait)
+
+        with contextlib.suppress(TooFewSitesError):  # the summary names the sites that are missing
+            CohortPolicy(choose, is_excused, give_up_at_once).retry(exchange, ask)
 
     def _ask_evaluation(self, number: int, sites: Sequence[str], reasons: dict[str, str]) -> None:
         """Ask sites once for their unmasked evaluation, and add those that fail to ``reasons``."""
@@ -718,15 +734,11 @@ class Engine(BaseEngine):
             is_sampled = self.config.evaluation.cohort != 1
             self._evaluate_masked(number, self._evaluation_cohort(number) if is_sampled else None)
 
-        def give_up(_sites: Sequence[str], err: TooFewSitesError, failures: int) -> None:
-            if failures:  # the sum has made its own attempts
-                raise err
-
         try:
             if awaited := self._awaited_evaluators(number):
                 self._evaluate_masked(number, sorted({*self.exchange.online(), *awaited}), is_awaited=True)
             else:
-                policy = CohortPolicy(choose, lambda sites, _: self.exchange._is_outage(sites), give_up)
+                policy = CohortPolicy(choose, lambda sites, _: self.exchange._is_outage(sites), give_up_at_once)
                 policy.retry(self.exchange, evaluate_sample)
         except TooFewSitesError as err:  # the model is still valid
             self.exchange.warn(f"the last model was not evaluated at the sites: {err.message}")

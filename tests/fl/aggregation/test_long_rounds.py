@@ -160,7 +160,7 @@ def test_a_straggler_of_the_last_round_evaluates_its_model(fleet):
 
 
 def test_the_best_round_says_that_its_evaluation_lacks_a_site(fleet):
-    run = alone(fleet, run_config(2, evaluation={}), everywhere(5.0), evaluation_s=at_site_4(1.0, RAISES))
+    run = alone(fleet, run_config(2, evaluation={"cohort": 4}), everywhere(5.0), evaluation_s=at_site_4(1.0, RAISES))
     best = summarise(run.state, run.config.to_dict(), run.directory).best
     assert best.round == 2
     assert str(best).endswith("the rounds were evaluated at different sites, this one without site-4)")

@@ -263,16 +263,35 @@ def test_a_site_that_returns_after_the_evaluation_was_unmasked_is_in_no_sum(tmp_
     [(LOST, DAY_S, 4), (FULL_DISK, 250.0, 4), (LOST, math.inf, 3), (STALE_MOUNT, math.inf, 3)],
     ids=["outage", "disk", "gone", "broken"],
 )
-def test_the_last_evaluation_of_any_run_waits_and_then_names_the_site(tmp_path, changes, failure, length_s, num_sites):
+def test_the_last_evaluation_of_any_run_waits_until_a_user_decides(tmp_path, changes, failure, length_s, num_sites):
     federation = Federation(tmp_path, is_last_evaluation, failure, length_s, sites=4, **changes)
+    if num_sites == 3:
+        with pytest.raises(TooFewSitesError, match=r"the last evaluation.*site-2"):
+            federation.run()
+        federation.continue_without("site-2")
     assert federation.run().round(2).evaluated["sites"].sites == num_sites
     assert federation.label() == "completed" + " but not evaluated at site-2" * (num_sites == 3)
 
 
 def test_a_masked_run_without_its_last_evaluation_says_so(tmp_path):
     federation = Federation(tmp_path, is_last_evaluation, **ORDINARY, **MASKED)
+    assert federation.run(may_suspend=True).suspended
+    federation.continue_without("site-2")
     federation.run()
     assert federation.label() == "completed but lacks the last evaluation"
+
+
+def test_the_last_evaluation_waits_for_a_site_that_has_missed_the_last_round(tmp_path):
+    federation = Federation(tmp_path, lambda request: request.round == 2, LOST, DAY_S, **ORDINARY)
+    last = federation.run().round(2)
+    assert (last.closed.survivors, last.evaluated["sites"].sites) == (("site-1", "site-3"), 3)
+
+
+def test_an_earlier_evaluation_waits_for_full_disks(tmp_path):
+    federation = Federation(tmp_path, is_a(Evaluate), FULL_DISK, 250.0, **ORDINARY)
+    at_site_2 = federation.fail
+    federation.fail = lambda site, request: at_site_2("site-2", request)
+    assert federation.run().round(1).evaluated["sites"].sites == 3
 
 
 def test_a_site_that_refuses_a_step_is_not_waited_for(tmp_path):
