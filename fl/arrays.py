@@ -408,9 +408,9 @@ def write_arrays(
         return writer.finish()
 
 
-def file_header(layout: Layout) -> bytes:
-    """Return the bytes that precede the float32 vector in a file of arrays without metadata."""
-    return _header(layout, (), "F32")
+def file_header(layout: Layout, metadata: Mapping[str, str] | None = None) -> bytes:
+    """Return the bytes that precede the float32 vector in a file of arrays."""
+    return _header(layout, tuple((metadata or {}).items()), "F32")
 
 
 def vector_of(arrays: Arrays, out: F32 | None = None) -> F32:

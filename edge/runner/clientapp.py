@@ -292,9 +292,7 @@ def answer(
         context.node_config.update(original)  # the run's next task starts from this context
         _write_reply(answered, reply, context)
 
-    blob_store = files.SiteBlobStore(
-        task_file.attachment_path(received), task_file.attachment_path(answered), folders, state
-    )
+    blob_store = files.SiteBlobStore(task_file.attachment_path(received), task_file.attachment_path(answered), state)
     with disclosure.capture_errors() as errors, disclosure._running_app(directory), files.use_blob_store(blob_store):
         try:
             if folders and reference != RUN_FILE_APP:

@@ -33,7 +33,7 @@ UNNAMED_DATASET = "_default"
 NAME = "run-name"
 """The file with the run's unique name at the centre, which its id does not contain."""
 
-COMPACT_AFTER_S = error_feedback.RETENTION_S
+COMPACT_AFTER_S = 8 * 86_400.0
 """After this long without a request, a run keeps only its results, its private answer and its latest versions."""
 
 EXPIRE_AFTER_S = 90 * 86_400.0
@@ -138,6 +138,9 @@ def _sweep_run(path: Path, versions: StateVersions | None) -> None:
         kept |= results
         is_resumable = versions.resumable_files().__contains__ if versions else lambda name: name.startswith("state-")
         kept |= {name for name in names if name == ANSWER or is_resumable(name)}
+        errors = [name for name in names if error_feedback.round_of(name) is not None]
+        # The last one may not have been aggregated. After a restore, the highest rounds are not the last ones.
+        kept.update(sorted(errors, key=lambda name: (path / name).stat().st_mtime_ns)[-2:])
     if not kept:
         shutil.rmtree(path)
         return

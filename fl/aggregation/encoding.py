@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from fl.aggregation.site_state import aggregated_attempt
+from fl.aggregation.site_state import last_aggregated
 from fl.journal.event_log import Journal
 from fl.protocol.operations import asks_for_update
 from fl.protocol.port import Request
@@ -22,5 +22,5 @@ def rounding_for(config: RunConfig, journal: Journal, site: str, request: Reques
     encoding = encoding_of(config)
     if encoding is None or not asks_for_update(request):
         return None
-    carries = bool(aggregated_attempt(journal.state.rounds.get(request.round - 1), site))
-    return Rounding(encoding=encoding, run=journal.state.run_id, round=request.round, carries=carries)
+    previous = last_aggregated(journal.state, site, request.round - 1, first_round=request.round - 1)
+    return Rounding(encoding=encoding, round=request.round, previous=previous)

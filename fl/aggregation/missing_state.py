@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable
 
+from fl.aggregation.encoding import encoding_of
 from fl.aggregation.site_state import last_aggregated
 from fl.errors import RunError
 from fl.journal import events
@@ -17,6 +18,7 @@ from fl.journal.state import RunState
 from fl.protocol._causes import Cause, has_cause, with_cause
 from fl.protocol.operations import asks_for_update
 from fl.protocol.port import Reply, Sites
+from fl.runfile import RunConfig
 
 OTHERS_WAIT_S = 60.0
 """How long a failing run waits for the other sites, so that it names all at once. A silent one is probably training."""
@@ -25,6 +27,11 @@ MAX_NAMED = 50
 
 class MissingStateError(RunError):
     """Some sites lack their state."""
+
+
+def is_possible(config: RunConfig) -> bool:
+    """Return whether a run's sites keep anything between rounds: a task's state, or a rounding error."""
+    return config.uses_site_state or encoding_of(config) is not None
 
 
 def is_reported(reply: Reply) -> bool:

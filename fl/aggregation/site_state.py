@@ -30,9 +30,9 @@ def state_ref_for(config: RunConfig, state: RunState, site: str, request: Reques
     return last_aggregated(state, site, last)
 
 
-def last_aggregated(state: RunState, site: str, last_round: int) -> StateRef:
-    """Return the version of a site's last update that was aggregated up to a round."""
-    for number in range(min(last_round, state.committed_rounds), 0, -1):
+def last_aggregated(state: RunState, site: str, last_round: int, *, first_round: int = 1) -> StateRef:
+    """Return the version of a site's last update that was aggregated in these rounds."""
+    for number in range(min(last_round, state.committed_rounds), first_round - 1, -1):
         if attempt := aggregated_attempt(state.rounds.get(number), site):
             return StateRef(
                 run=state.run_id,

@@ -30,7 +30,7 @@ from fl.system._hashes import algorithm_of
 from fl.system.digests import Algorithm, file_digest
 from fl.tasks.weights import _sent_base
 from fl.updates.half_precision import DTYPES, HalfArrays
-from fl.worker.error_feedback import DIRECTORY, ErrorFeedback
+from fl.worker.error_feedback import ErrorFeedback
 from fl.worker.state_store import DirectoryStore
 
 READ_BYTES = 4 << 20
@@ -154,8 +154,6 @@ class SiteBlobStore:
 
     model: Path
     reply: Path
-    kept: Path | None = None
-    """Without ``state``: the parent of the directory for rounding errors; defaults to the reply's directory."""
     state: Path | None = None
     """The directory of the site's state store for the task's dataset."""
 
@@ -198,9 +196,8 @@ def state_store() -> DirectoryStore | None:
 
 def rounder(rounding: Rounding | None) -> ErrorFeedback | None:
     """Return the encoder for the requested 16-bit format, with this site's stored error feedback."""
-    if rounding is None or _store is None:
-        return None
-    return ErrorFeedback(rounding, state_store() or (_store.kept or _store.reply.parent) / DIRECTORY)
+    store = state_store()
+    return ErrorFeedback(rounding, store, keeps_history=True) if rounding and store else None
 
 
 def _vector_path() -> Path:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import dataclasses
 from typing import Literal
 
+from fl.protocol.site_state import StateRef
+
 Encoding = Literal["bfloat16", "float16", "packed16"]
 
 
@@ -14,10 +16,12 @@ class Rounding:
 
     encoding: Encoding
 
-    run: str
-    """The journal's id, which stays the same when a run is resumed."""
-
     round: int
 
-    carries: bool
-    """Whether the site's update of the previous round was aggregated, so that its rounding error is fed back."""
+    previous: StateRef
+    """The update whose rounding error is fed back: the previous round's, if that was aggregated, and otherwise none."""
+
+    @property
+    def run(self) -> str:
+        """The journal's id."""
+        return self.previous.run

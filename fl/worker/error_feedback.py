@@ -6,7 +6,9 @@ rounded to ``round.encoding`` here; masked ones are rounded by the ``packed16`` 
 ``fl.worker.worker`` calls this module. Each round's error is the file ``<round>.safetensors`` in the site's store.
 It is as large as the model, so it is written block by block instead of being staged with the task's state. A site reads
 only the previous round's, and only if the centre reports that this update was aggregated. A repeated request thus gets
-the same reply, and a simulation can reproduce it from the journal. A missing file counts as zero error, with a warning.
+the same reply, and a simulation can reproduce it from the journal. After a restore it follows the rules of
+``fl.worker.state_versions``: a deployed site keeps older files within the same budget, a file of another history counts
+as missing, and a missing file fails the request.
 
 Shape letters: P parameters, B elements of a block.
 """
@@ -18,28 +20,30 @@ import itertools
 import mmap
 import re
 from collections.abc import Iterable, Iterator
-from pathlib import Path
 
 import numpy as np
 
 from fl.arrays import F32, Arrays, Layout, file_header, named_blocks
-from fl.data import data_warnings
 from fl.protocol.rounding import Rounding
 from fl.updates import LocalUpdate
 from fl.updates.half_precision import HalfArrays, narrow, widen
-from fl.worker.state_store import Content, DirectoryStore, StateStore, run_key
+from fl.worker import state_space
+from fl.worker.state_store import Content, StateStore, reset_warning, run_key
 
-DIRECTORY = "rounding"
-"""Holds the error files where there is no state store."""
-RETENTION_S = 8 * 86_400.0
-"""How long the error files of an idle run are kept: the longest time that a round can stay open."""
-FILE = re.compile(r"[0-9]+\.safetensors")
-MISSING = "the rounding error of its previous update is missing or damaged, so it is not added to the next update"
+FILE = re.compile(r"([0-9]+)\.safetensors")
+_HISTORY = "history"
+"""The key in a file's metadata with ``StateRef.present_history``, unless that is 0."""
 
 
 def previous_key(rounding: Rounding) -> str:
     """Return the key of the only file that a request reads."""
-    return f"{run_key(rounding.run)}/{max(0, rounding.round - 1)}.safetensors"
+    return f"{run_key(rounding.run)}/{rounding.previous.round}.safetensors"
+
+
+def round_of(key: str) -> int | None:
+    """Return the round whose error a key or file name has; ``None`` for any other file."""
+    match = FILE.fullmatch(key.rpartition("/")[2])
+    return int(match[1]) if match else None
 
 
 class ErrorFeedback:
@@ -47,15 +51,28 @@ class ErrorFeedback:
 
     Args:
         rounding: The centre's instruction.
-        directory: The site's state store, or a directory for the error files, whose writes are not synced.
+        store: The site's state store.
+        keeps_history: Whether older errors stay if they are small, because the centre may be restored from a backup.
 
     Raises:
         StorageError: From any method, if writing fails.
     """
 
-    def __init__(self, rounding: Rounding, directory: StateStore | Path) -> None:
+    def __init__(self, rounding: Rounding, store: StateStore, *, keeps_history: bool = False) -> None:
         self._rounding = rounding
-        self._store = DirectoryStore(directory, durable=False) if isinstance(directory, Path) else directory
+        self._store = store
+        self._keeps_history = keeps_history
+
+    def check(self) -> str:
+        """Before a training, return a warning for the centre if the previous error is missing and may be reset.
+
+        Raises:
+            TaskError: If it may not.
+        """
+        previous = self._rounding.previous
+        if not previous.round or self._previous_error()[1] is not None:
+            return ""
+        return reset_warning(previous)
 
     def compress(self, update: Arrays) -> Arrays:
         """Round an unmasked update to 16 bits, and store the rounding error."""
@@ -63,7 +80,7 @@ class ErrorFeedback:
         if kind == "packed16":
             return update
         bits_P = np.empty(layout.size, np.uint16)
-        content, previous_P = self._previous_error(layout.size)
+        content, previous_P = self._previous_error()
 
         def errors() -> Iterator[F32]:
             start = 0
@@ -81,30 +98,37 @@ class ErrorFeedback:
 
     def apply_error_feedback(self, update: LocalUpdate) -> LocalUpdate:
         """Add the previous error to an update that will be masked; quantisation then stores the new error."""
-        _, previous_P = self._previous_error(update.vector_P.size)
+        _, previous_P = self._previous_error()
         vector_P = update.vector_P if previous_P is None else update.vector_P + previous_P
         return dataclasses.replace(
             update, vector_P=vector_P, keep_error=lambda error_P: self._write(error_P.size, [error_P])
         )
 
-    def _previous_error(self, size: int) -> tuple[Content | None, F32 | None]:
-        """Return the previous round's file and its vector, if the error is fed back."""
-        if not self._rounding.carries:
+    def _previous_error(self) -> tuple[Content | None, F32 | None]:
+        """Return the previous round's file and its vector, if the error is fed back and intact."""
+        previous = self._rounding.previous
+        content = self._store.read(previous_key(self._rounding)) if previous.round else None
+        if content is None:
             return None, None
-        content, header = self._store.read(previous_key(self._rounding)), _header(size)
-        if content is None or len(content) != len(header) + 4 * size or content[: len(header)] != header:
-            data_warnings.warn(MISSING, public=MISSING)
+        header_bytes = 8 + int.from_bytes(content[:8], "little")
+        size = max(0, len(content) - header_bytes) // 4
+        if content[:header_bytes] not in (_header(size, previous.history), _header(size, 0)):
             return None, None
-        return content, np.frombuffer(content, "<f4", size, len(header))
+        return content, np.frombuffer(content, "<f4", size, header_bytes)
 
     def _write(self, size: int, blocks: Iterable[F32]) -> None:
-        prefix = run_key(self._rounding.run)
-        for key in self._store.keys(prefix):  # first, so that two files are the most that the disk must hold
-            if FILE.fullmatch(key.partition("/")[2]) and key != previous_key(self._rounding):
+        rounding = self._rounding
+        prefix = run_key(rounding.run)
+        num_earlier = max(1, state_space.history_length(self._store, 4 * size)) if self._keeps_history else 1
+        # First, so that the disk holds one file fewer. Later files stay, because the request may be a delayed one.
+        for key in self._store.keys(prefix):
+            number = round_of(key)
+            if number is not None and number < rounding.round - num_earlier:
                 self._store.delete(key)
+        header = _header(size, rounding.previous.present_history)
         chunks = (np.ascontiguousarray(block, "<f4").view(np.uint8).data for block in blocks)
-        self._store.write(f"{prefix}/{self._rounding.round}.safetensors", itertools.chain([_header(size)], chunks))
+        self._store.write(f"{prefix}/{rounding.round}.safetensors", itertools.chain([header], chunks))
 
 
-def _header(size: int) -> bytes:
-    return file_header(Layout((("error", (size,)),)))
+def _header(size: int, history: int) -> bytes:
+    return file_header(Layout((("error", (size,)),)), {_HISTORY: str(history)} if history else {})

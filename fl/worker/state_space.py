@@ -25,6 +25,11 @@ SCRATCH_TOO_SMALL = "scratch_too_small"
 
 POD_SPACE = f"{PREFIX}/pod-space.json"
 
+HISTORY_VERSIONS = 100
+HISTORY_BYTES = 256 << 20
+HISTORY_SHARE = 0.01
+"""For older backups, a site keeps earlier rounds' files within this number, size and share of its free space."""
+
 _SEE_LOG = "the site's log has the size"
 
 
@@ -110,6 +115,12 @@ def site_free_bytes(store: StateStore) -> int:
     if pod := PodSpace.read(store):
         return pod.site_free_bytes
     return free_bytes(store.directory) if store.directory else 0
+
+
+def history_length(store: StateStore, size_bytes: int) -> int:
+    """Return how many earlier rounds' files of this size may stay for a restored centre."""
+    budget_bytes = min(HISTORY_BYTES, int(HISTORY_SHARE * site_free_bytes(store)))
+    return min(HISTORY_VERSIONS, budget_bytes // max(1, size_bytes))
 
 
 def _check_site(need: Need, site_free_bytes: int, sizes: dict[str, int]) -> None:

@@ -19,7 +19,9 @@ from pathlib import Path
 from typing import Protocol
 
 from fl.arrays import SMALL_BYTES
-from fl.errors import StorageError
+from fl.errors import StorageError, TaskError
+from fl.protocol._causes import Cause, with_cause
+from fl.protocol.site_state import StateRef
 from fl.system._file_errors import reading, writing
 from fl.system.files import open_atomic, sync_directory
 from fl.worker.state_draft import LARGE_BYTES, Draft
@@ -249,3 +251,15 @@ def _checked(key: str) -> str:
     if not KEY.fullmatch(key):
         raise StorageError(f"invalid site state key {key!r:.80}")
     return key
+
+
+def reset_warning(ref: StateRef) -> str:
+    """Return the warning of a site that continues without the state that a request names.
+
+    Raises:
+        TaskError: Unless a user has allowed that.
+    """
+    problem = f"its state of round {ref.round} is missing or damaged"
+    if not ref.may_reset:
+        raise TaskError(with_cause(problem, Cause.STATE_MISSING), public=True, code="state_missing")
+    return with_cause(f"{problem}, so it continues with an empty state", Cause.STATE_RESET)

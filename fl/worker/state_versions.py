@@ -22,25 +22,18 @@ from collections.abc import Mapping
 import numpy as np
 import numpy.typing as npt
 
-from fl.errors import TaskError
-from fl.protocol._causes import Cause, with_cause
 from fl.protocol.rounding import Rounding
 from fl.protocol.site_state import StateRef
 from fl.tasks.interface.state import SiteState, StateArrays
 from fl.worker import error_feedback, state_file, state_space
 from fl.worker.state_draft import LARGE_BYTES, Draft
-from fl.worker.state_store import DirectoryStore, MemoryStore, StateStore, run_key
+from fl.worker.state_store import DirectoryStore, MemoryStore, StateStore, reset_warning, run_key
 
 INDEX = "index.json"
 HISTORIES = "histories.json"
 
 AGGREGATED_KEPT = 3
 """The number of aggregated versions that are always kept, so that a centre can be restored from a recent backup."""
-
-HISTORY_VERSIONS = 100
-HISTORY_BYTES = 256 << 20
-HISTORY_SHARE = 0.01
-"""A deployed site keeps more of them, for older backups, within this number, size and share of its free space."""
 
 Version = tuple[int, int]
 """A round and an attempt."""
@@ -137,13 +130,11 @@ class StateVersions:
         version = ref.round, ref.attempt
         is_replaced = self._histories().get(self._version_key(version), ref.history) != ref.history
         values = None if is_replaced else self._read(version)
-        problem = f"its state of round {ref.round} is missing or damaged"
-        if values is None and not ref.may_reset:
-            raise TaskError(with_cause(problem, Cause.STATE_MISSING), public=True, code="state_missing")
+        warning = reset_warning(ref) if values is None else ""
         others = [other for other in self.aggregated() if other != version]
         self._write_index([*others, version][-self._num_kept(version) :])
         if values is None:
-            return StoredState(self), with_cause(f"{problem}, so it continues with an empty state", Cause.STATE_RESET)
+            return StoredState(self), warning
         state = StoredState(self, values, ref.round)
         state.fingerprint = self.fingerprint(version)
         return state, ""
@@ -246,9 +237,8 @@ class StateVersions:
         if not self.keeps_history:
             return AGGREGATED_KEPT
         size_bytes = len(self.store.read(self._version_key(version)) or b"")
-        budget_bytes = min(HISTORY_BYTES, int(HISTORY_SHARE * state_space.site_free_bytes(self.store)))
-        num_fitting = budget_bytes // size_bytes if size_bytes else len(self.aggregated())
-        return max(AGGREGATED_KEPT, min(HISTORY_VERSIONS, num_fitting))
+        num_fitting = state_space.history_length(self.store, size_bytes) if size_bytes else len(self.aggregated())
+        return max(AGGREGATED_KEPT, num_fitting)
 
     def _delete_outdated(self, version: Version) -> None:
         """Delete what the centre will no longer name. Later versions stay, because the request may be a delayed one."""
@@ -292,7 +282,7 @@ def needed_keys(store: StateStore, ref: StateRef | None, rounding: Rounding | No
     needed = [key for key in keys if key.partition("/")[2].startswith(("result-", INDEX, HISTORIES))]
     if ref and (start_key := StateVersions(store, ref.run).start_key(ref)):
         needed.append(start_key)
-    if rounding and rounding.carries:
+    if rounding and rounding.previous.round:
         needed.append(error_feedback.previous_key(rounding))
     return needed
 

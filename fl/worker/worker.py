@@ -208,6 +208,8 @@ class Worker:
             return Result(noised=job.stored_answer)
         version = (job.request.round, job.request.attempt) if rule.is_update else None
         versions = site_state.load(job, self.store, self._outlook(job, version), keeps_history=self.keeps_history)
+        if rule.is_update and not job.private and (rounder := self.rounder(job.request)):
+            job.state_warning = rounder.check() or job.state_warning
         with (
             use_site(job.private.site if job.private else job.site),
             disclosure._adding_locations(is_allowed=not request_checks.hides_records(job)),

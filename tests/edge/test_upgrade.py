@@ -326,7 +326,7 @@ def test_rounding_errors_keep_their_lifetime(tmp_path):
         f"{path.parent.name}/{path.name}": path.read_bytes() for directory in active for path in directory.iterdir()
     }
     for path in idle.iterdir():
-        os.utime(path, (0, time.time() - site_state.COMPACT_AFTER_S - 60))
+        os.utime(path, (0, time.time() - site_state.EXPIRE_AFTER_S - 60))
     run(home)
     site_state.Sweeper(home).sweep_if_due()
     state = DirectoryStore(home.site_state / site_state.UNNAMED_DATASET)

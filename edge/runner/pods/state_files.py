@@ -25,7 +25,7 @@ from fl.errors import StorageError
 from fl.system import disk
 from fl.system._file_errors import reading, writing
 from fl.system._handles import open_descriptor
-from fl.worker import state_space
+from fl.worker import error_feedback, state_space
 from fl.worker._update_slot import PREFIX
 from fl.worker.state_file import Verifier
 from fl.worker.state_space import PodSpace
@@ -234,12 +234,13 @@ class PodCopy:
 
 
 def _is_useful(key: str, stamp: list[int], listing: Listing) -> bool:
-    """Return whether a pod's file is current, and is not a version that another one has replaced."""
+    """Return whether a pod's file is current, and is not one that a later round's has replaced."""
     if key.partition("/")[0] not in listing.prefixes:
         return True
     if listing.stamps.get(key) != stamp:
         return False
-    is_replaced = is_version(key) and key not in listing.needed and any(map(is_version, listing.needed))
+    kinds = (is_version, error_feedback.round_of)
+    is_replaced = key not in listing.needed and any(kind(key) and any(map(kind, listing.needed)) for kind in kinds)
     return not is_replaced
 
 

@@ -55,7 +55,8 @@ def train(home, rounds, run=RUN, dataset=""):
         state, _ = versions.open(StateRef(run=run, round=number - 1, attempt=1))
         state.put("last", {"round": number})
         versions.save(state, (number, 1))
-        ErrorFeedback(Rounding(encoding="float16", run=run, round=number, carries=number > 1), store).compress(UPDATE)
+        rounding = Rounding(encoding="float16", round=number, previous=StateRef(run=run, round=number - 1))
+        ErrorFeedback(rounding, store).compress(UPDATE)
     if run == RUN:
         state.save_result("model", UPDATE)
         versions.save(state, None)
@@ -138,7 +139,7 @@ def test_an_idle_run_is_compacted_then_expires_and_its_results_stay(home):
 
     results = ["index.json", "result-model"]
     assert len(after(7)) == 9
-    assert after(9) == sorted([*results, "private-answer", "state-4-1", "state-5-1"])
+    assert after(9) == sorted([*results, "4", "5", "private-answer", "state-4-1", "state-5-1"])
     assert paths[1].stat().st_mtime < time.time() - 8 * 86_400  # compacting does not postpone the expiry
     assert after(91) == results
     assert not paths[1].exists()

@@ -8,24 +8,31 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from fl.arrays import ArrayFile, Layout, vector_of
-from fl.errors import ConfigError, JournalError
+from fl.errors import ConfigError, JournalError, TaskError
 from fl.flower import files
 from fl.journal.checkpoint import model_path
 from fl.journal.spool import UnusableError, spool
+from fl.protocol._causes import Cause, has_cause
 from fl.protocol.port import Reply, Request
 from fl.protocol.rounding import Rounding
+from fl.protocol.site_state import StateRef
 from fl.runfile import RunConfig
 from fl.updates import LocalUpdate, Quantise
 from fl.updates.half_precision import LARGEST, HalfArrays, narrow, widen
+from fl.worker import state_space
 from fl.worker.error_feedback import ErrorFeedback
+from fl.worker.state_store import DirectoryStore
 from simulations import simulate
+from tests.support.errors import raises_error
 
 KINDS = pytest.mark.parametrize("kind", ["bfloat16", "float16"])
 UPDATE = {"w": np.random.default_rng(1).uniform(-1, 1, (30, 20)).astype(np.float32), "none": np.empty(0, np.float32)}
 
 
-def rounder(directory, number, kind="bfloat16", *, carries=True, run="a run"):
-    return ErrorFeedback(Rounding(encoding=kind, run=run, round=number, carries=carries), directory)
+def rounder(directory, number, kind="bfloat16", *, carries=True, run="a run", keeps_history=False, **previous):
+    previous = StateRef(run=run, round=number - 1 if carries else 0, **previous)
+    rounding = Rounding(encoding=kind, round=number, previous=previous)
+    return ErrorFeedback(rounding, DirectoryStore(directory, durable=False), keeps_history=keeps_history)
 
 
 @KINDS
@@ -70,15 +77,43 @@ def test_fifty_updates_together_are_off_by_one_rounding(kind, tmp_path):
     assert sorted(path.stem for path in tmp_path.glob("*/*")) == ["49", "50"]
 
 
-def test_a_repeated_request_gets_the_same_update_and_foreign_or_damaged_errors_are_ignored(tmp_path):
+def test_a_repeated_request_gets_the_same_update_and_a_missing_error_fails_it_unless_it_may_be_reset(tmp_path):
     def sent(number, **how):
-        return rounder(tmp_path, number, **how).compress(UPDATE).bits_P.tobytes()
+        site = rounder(tmp_path, number, **how)
+        return site.check(), site.compress(UPDATE).bits_P.tobytes()
 
-    first = sent(1)
-    assert sent(2) == sent(2) != first
-    assert sent(2, run="../another") == first
-    next(tmp_path.glob("*/1.safetensors")).write_bytes(b"")
-    assert sent(2) == first
+    _, first = sent(1)
+    assert sent(2) == sent(2) != ("", first)
+    with raises_error(TaskError, "state_missing"):
+        sent(2, run="../another")
+    error = next(tmp_path.glob("*/1.safetensors"))
+    for damaged in (error.read_bytes()[:-4], b""):
+        error.write_bytes(damaged)
+        with raises_error(TaskError, "state_missing"):
+            sent(2)
+    warning, update = sent(2, may_reset=True)
+    assert has_cause(warning, Cause.STATE_RESET)
+    assert update == first
+
+
+def test_after_a_restore_a_deployed_site_sends_the_same_updates_but_never_with_another_historys_error(tmp_path):
+    def sent(number, **previous):
+        site = rounder(tmp_path, number, keeps_history=True, **previous)
+        assert not site.check()
+        return site.compress(UPDATE).bits_P.tobytes()
+
+    twin = {number: sent(number) for number in range(1, 9)}
+    assert sent(3, present_history=100) == twin[3]
+    assert sent(4, history=100, present_history=100) == twin[4]
+    with raises_error(TaskError, "state_missing"):  # a second restore, from a later backup of the first history
+        sent(5, present_history=200)
+
+
+def test_only_the_errors_that_fit_the_budget_stay(tmp_path, monkeypatch):
+    monkeypatch.setattr(state_space, "HISTORY_BYTES", 3 * UPDATE["w"].nbytes)
+    for number in range(1, 9):
+        rounder(tmp_path, number, keeps_history=True).compress(UPDATE)
+    assert sorted(path.stem for path in tmp_path.glob("*/*")) == ["5", "6", "7", "8"]
 
 
 @KINDS

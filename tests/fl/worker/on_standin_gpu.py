@@ -20,6 +20,7 @@ from fl.flower.strategy_factory import create_aggregator
 from fl.journal.checkpoint import model_path
 from fl.journal.event_log import Journal
 from fl.protocol.rounding import Rounding
+from fl.protocol.site_state import StateRef
 from fl.runfile import RunConfig
 from fl.secagg import attempt
 from fl.system._task_process import TaskProcess, described_as
@@ -138,7 +139,9 @@ class Sites(WorkingSites):
 
     def answer(self, worker, request, arrays, payload):
         store = DirectoryStore(self.journal.directory.parent / worker.site.id, durable=False)
-        rounding = Rounding(encoding=encoding_of(self.case), run="run", round=request.round, carries=request.round > 1)
+        rounding = Rounding(
+            encoding=encoding_of(self.case), round=request.round, previous=StateRef(run="run", round=request.round - 1)
+        )
         rounder = None if self.case.encoding == "float32" else ErrorFeedback(rounding, store)
         state = state_after(self.journal.state.committed_rounds) if self.case.site_state else None
         kept = run.for_request("run", lambda: dataclasses.replace(worker.task))

@@ -23,7 +23,7 @@ from fl.protocol.site_state import StateRef
 from fl.runfile import RunConfig
 from fl.tasks import Site, SiteState, TrainingConfig, current_site
 from fl.tasks.trainer.loop import initial_arrays
-from fl.worker import error_feedback, state_space, state_versions
+from fl.worker import state_space
 from fl.worker.error_feedback import ErrorFeedback
 from fl.worker.state_store import DirectoryStore, apply_changes, run_key
 from fl.worker.state_versions import StateVersions, checkout, overlay
@@ -184,9 +184,9 @@ def test_a_deployed_site_keeps_older_versions_within_each_limit(tmp_path, monkey
         train(number)
     room_bytes = int(5.5 * site.file("state-8-1.safetensors").stat().st_size)
     if limit == "number":
-        monkeypatch.setattr(state_versions, "HISTORY_VERSIONS", 5)
+        monkeypatch.setattr(state_space, "HISTORY_VERSIONS", 5)
     elif limit == "size":
-        monkeypatch.setattr(state_versions, "HISTORY_BYTES", room_bytes)
+        monkeypatch.setattr(state_space, "HISTORY_BYTES", room_bytes)
     else:
         monkeypatch.setattr(state_space, "free_bytes", lambda directory: 100 * room_bytes)
     assert train(9) == [4, 5, 6, 7, 8, 9]
@@ -237,10 +237,13 @@ def test_a_kill_at_any_step_leaves_the_aggregated_state_and_no_partial_file(site
 def test_error_feedback_shares_the_store_with_the_state(site, tmp_path):
     update = {"w": np.random.default_rng(1).uniform(-1, 1, 30_000).astype(np.float32)}
     for number in range(1, 4):
-        rounding = Rounding(encoding="bfloat16", run=RUN, round=number, carries=number > 1)
+        rounding = Rounding(encoding="bfloat16", round=number, previous=StateRef(run=RUN, round=number - 1))
         site.train((number, 1), (number - 1, 1))
         sent = site.backend(site.store, None, rounding, lambda store: ErrorFeedback(rounding, store).compress(update))  # noqa: B023
-        assert sent.bits_P.tobytes() == ErrorFeedback(rounding, tmp_path / "alone").compress(update).bits_P.tobytes()
+        assert (
+            sent.bits_P.tobytes()
+            == ErrorFeedback(rounding, DirectoryStore(tmp_path / "alone")).compress(update).bits_P.tobytes()
+        )
     assert [path.stem for path in sorted(site.file("").glob("[0-9]*"))] == ["2", "3"]
     assert site.train((4, 1), (3, 1)) == ([(1, 1), (2, 1), (3, 1)], "")
 
@@ -297,16 +300,21 @@ def test_a_task_sees_its_round_and_state_and_the_centre_sees_a_loss_of_either_fi
     assert history_in(StateVersions(DirectoryStore(tmp_path / "store"), RUN)) == [2, 5]
     with pytest.raises(TaskError, match="outside a site's request"):
         current_site()
-    rounder = ErrorFeedback(Rounding(encoding="float16", run=RUN, round=7, carries=True), tmp_path / "store")
     lost = StateRef(run=RUN, round=6, attempt=1)
     for operation in (Train(), Evaluate()):
         assert answer(tmp_path, operation, 7, lost).failure.reason == "its state of round 6 is missing or damaged"
-    reply = answer(tmp_path, Train(), 7, dataclasses.replace(lost, may_reset=True), rounder=lambda request: rounder)
-    assert reply.failure is None
-    assert reply.warnings == (
-        error_feedback.MISSING,
-        "its state of round 6 is missing or damaged, so it continues with an empty state",
-    )
+
+    def rounding(previous):
+        store = DirectoryStore(tmp_path / "store")
+        return lambda request: ErrorFeedback(Rounding(encoding="float16", round=7, previous=previous), store)
+
+    reply = answer(tmp_path, Train(), 7, StateRef(run=RUN), rounder=rounding(lost))
+    assert reply.failure.reason == "its state of round 6 is missing or damaged"
+    reset = dataclasses.replace(lost, may_reset=True)
+    for ref, previous in ((reset, StateRef(run=RUN)), (StateRef(run=RUN), reset), (reset, reset)):
+        reply = answer(tmp_path, Train(), 7, ref, rounder=rounding(previous))
+        assert reply.failure is None
+        assert reply.warnings == ("its state of round 6 is missing or damaged, so it continues with an empty state",)
 
 
 def test_a_task_never_gets_a_state_that_would_not_be_kept(tmp_path):
