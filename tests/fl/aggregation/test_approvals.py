@@ -9,7 +9,7 @@ from fl.aggregation import suspension
 from fl.errors import NotNowError, RefusedError, TooFewSitesError
 from fl.flower.strategy_factory import create_aggregator
 from fl.journal import events
-from fl.journal.event_log import Journal, read
+from fl.journal.event_log import Journal, load_state, read
 from fl.policy.loader import Policy
 from fl.protocol.port import Failure, Reply
 from fl.workflows._kinds import engine_for
@@ -233,11 +233,13 @@ def test_an_approval_that_expires_during_a_run_stops_replies_until_it_is_renewed
 
 
 def test_a_run_with_enough_other_sites_continues_when_an_approval_expires(tmp_path):
-    sites = Federation(tmp_path, TRAINING)
+    sites = Federation(tmp_path, {**TRAINING, "round": {"attempts": 1, "owner_wait_s": 600.0}})
     for site in SITES:
         sites.decide(site, for_s=HOUR_S if site == "site-2" else DAY_S)
     sites.on_request = lambda site, request: sites.time.sleep(HOUR_S * ((site, request.round) == ("site-1", 2)))
-    assert sites.run().rounds[3].opened[0].cohort == ("site-1", "site-3")
+    with pytest.raises(TooFewSitesError, match=r"all rounds are complete.*no approval by site-2"):
+        sites.run()
+    assert load_state(sites.directory).rounds[3].opened[0].cohort == ("site-1", "site-3")
 
 
 @pytest.mark.parametrize("run", [Federation.run, Federation.run_suspending])

@@ -20,6 +20,7 @@ from fl.flower.strategy_factory import create_aggregator
 from fl.journal.event_log import Journal
 from fl.journal.state import RunState
 from fl.protocol import round_metrics
+from fl.protocol.operations import QUESTION, Ping, operation_of
 from fl.protocol.port import Failure, Reply, Request
 from fl.runfile import RunConfig
 from fl.secagg.local import LocalUpdate
@@ -96,8 +97,12 @@ class SecureSimulator(SiteSimulator):
             yield reply
 
     def _reply(self, name: str, site: SecureSimulatedSite, request: Request, arrays: Arrays | None) -> Reply:
+        if request.phase == "measure" and operation_of(request) == Ping() and not site.fail(request):
+            return Reply(site=name, request=request)
         if request.phase != "secagg" or (failure := site.fail(request)):
             return super()._reply(name, site, request, arrays)
+        if request.options.get(QUESTION, {}).get("kind") == "evaluation":
+            return Reply(site=name, request=request, failure=Failure(code="refused", reason="it has no test set"))
         if self._is_at(site.forgets_at, request):
             self.secure[name].memory.clear()
         payload = self._payloads[name, request.round, request.attempt, request.stage]
