@@ -6,7 +6,7 @@ from pathlib import Path
 
 from fl.system.files import Lock
 
-REVISION = "0017"
+REVISION = "0018"
 """The latest schema revision in ``server/store/migrations/versions``."""
 
 

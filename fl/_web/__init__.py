@@ -1,1 +1,1 @@
-"""The layout, styles and security headers that the centre's dashboard and a site's console share."""
+"""The layout, styles, forms and security headers that the centre's dashboard and a site's console share."""

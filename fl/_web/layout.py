@@ -19,13 +19,15 @@ from fl.report.render.templates import asset
 STYLES: Mapping[str, tuple[str, str, str]] = {
     "report.css": ("fl.report", "page.css", "text/css"),
     "room.css": ("fl._web", "room.css", "text/css"),
+    "forms.js": ("fl._web", "forms.js", "text/javascript"),
 }
 """Package, path and media type of each file that the layout loads from ``/static/``."""
 
 
 def add_layout(environment: jinja2.Environment) -> jinja2.Environment:
-    """Add ``layout.html`` and the filters ``when`` and ``query`` to an environment, and return the environment."""
-    loaders: list[jinja2.BaseLoader] = [jinja2.DictLoader({"layout.html": asset("layout.html", "fl._web")})]
+    """Add the shared templates and the filters ``when`` and ``query`` to an environment, and return the environment."""
+    shared = {name: asset(name, "fl._web") for name in ("layout.html", "forms.html")}
+    loaders: list[jinja2.BaseLoader] = [jinja2.DictLoader(shared)]
     if environment.loader is not None:
         loaders.append(environment.loader)
     environment.loader = jinja2.ChoiceLoader(loaders)

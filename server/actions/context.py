@@ -33,8 +33,12 @@ class ActionContext:
         return self.registrar.home
 
     def publish(self, topic: Topic, name: str, project: str = "", **facts: Any) -> None:
-        """Publish a committed change to live subscribers."""
-        self.live.publish(topic, name, project=project, **facts)
-        self.live.publish("audit", name)
-        if topic == "run":
-            self.poke()
+        """Publish a change to live subscribers, once it is committed."""
+
+        def publish_now() -> None:
+            self.live.publish(topic, name, project=project, **facts)
+            self.live.publish("audit", name)
+            if topic == "run":
+                self.poke()
+
+        self.store.after_commit(publish_now)

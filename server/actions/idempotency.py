@@ -1,6 +1,7 @@
-"""Idempotency keys of run submissions: a repeated request returns the first request's run instead of a new one.
+"""Idempotency keys: a repeated request returns the first request's result instead of acting again.
 
-A key belongs to its user and never expires. It is stored in the run's row, so a submission that fails does not use it.
+A key belongs to its user, and a request that fails does not use it. The key of a submission is stored in the run's row,
+and never expires. For any other change, ``Idempotency.answer_once`` keeps the answer for ``ANSWER_DAYS``.
 """
 
 from __future__ import annotations
@@ -8,15 +9,21 @@ from __future__ import annotations
 import dataclasses
 import hashlib
 import json
-from collections.abc import Mapping
+import time
+from collections.abc import Callable, Mapping
 from typing import Any
 
-from sqlalchemy import select
+from sqlalchemy import delete, select
 from sqlalchemy.orm import Session
 
+from fl._web import sealing
 from fl.errors import InputError
 from server.settings._submission import check_idempotency_key
-from server.store.tables import Run
+from server.store import Store
+from server.store.tables import KeptAnswer, Run
+
+ANSWER_DAYS = 31
+"""Longer than any session, whose forms are not accepted after its end."""
 
 
 class AlreadySubmittedError(Exception):
@@ -43,6 +50,24 @@ class Idempotency:
         """
         check_idempotency_key(key)
         return cls(key, hashlib.sha256(json.dumps(request, sort_keys=True).encode()).hexdigest())
+
+    def answer_once(self, store: Store, user: str, act: Callable[[Session], str]) -> str:
+        """Call ``act`` and keep its answer in one transaction, unless the user has sent this request before.
+
+        The answer is encrypted under the key, which is not stored. So it may contain a secret if the key is random.
+        """
+        secret = json.dumps([user, self.key, self.request_digest])
+        name = sealing.name_of(secret)
+        with store.write() as session:
+            now_s = time.time()
+            session.execute(delete(KeptAnswer).where(KeptAnswer.expires_s < now_s))
+            kept = session.get(KeptAnswer, name)
+            if kept is not None:
+                return sealing.unseal(secret, kept.sealed)
+            answer = act(session)
+            expires_s = now_s + ANSWER_DAYS * 86_400
+            session.add(KeptAnswer(name=name, sealed=sealing.seal(secret, answer), expires_s=expires_s))
+        return answer
 
     def check_unused(self, session: Session, user: str) -> None:
         """Require that the user has no run with this key. Only a write transaction excludes concurrent submissions.

@@ -90,6 +90,16 @@ class Store:
         with self._session(writes=True) as session:
             yield session
 
+    def after_commit(self, effect: Callable[[], object]) -> None:
+        """Call ``effect`` once this thread's write transaction is committed, or now if it has none.
+
+        An action uses this for what must follow its change, because its own transaction may have joined a longer one.
+        """
+        if getattr(self._thread_state, "session", None) is None:
+            effect()
+        else:
+            self._thread_state.effects.append(effect)
+
     @contextmanager
     def _routine(self, is_routine: bool = True) -> Iterator[None]:
         """Let this thread's writes skip SQLite's sync, which doubles the bytes that an idle centre writes to disk.
@@ -130,6 +140,8 @@ class Store:
             return
         writer = self._routine_writer if getattr(self._thread_state, "is_routine", False) else self._writer
         engine = writer if writes else self._reader
+        effects: list[Callable[[], object]] = []
+        self._thread_state.effects = effects
         try:
             session = Session(engine, expire_on_commit=False, info=self._info)
             with translated_errors(self.place), session, session.begin():
@@ -137,6 +149,8 @@ class Store:
                 yield session
         finally:
             self._thread_state.session = None
+        for effect in effects:
+            effect()
 
     def _check_schema(self, upgrade: bool, as_is: bool, directories: Sequence[Path]) -> None:
         found = self.revision()

@@ -15,17 +15,20 @@ from fastapi.responses import HTMLResponse, RedirectResponse, Response
 from markupsafe import Markup
 
 from fl._web import layout
+from fl._web.forms import Form, HiddenFields, StaleFormError
 from fl._web.layout import when as when
 from fl.console import human_seconds
 from fl.errors import FLError, InputError
 from fl.report import formatting
 from fl.report.render.page import environment as report_environment
-from server.api.auth import SAFE_METHODS, CurrentUser, check_csrf, current_user
-from server.api.errors import SignInError
+from server.api.auth import SAFE_METHODS, CurrentUser, address_of, check_csrf, current_user, signed_in
+from server.api.context import context_of
+from server.api.errors import ForbiddenError, SignInError
 from server.settings.access import Role
 from server.views._advice import action_of
 from server.views.site.condition import span
 from server.web import _text
+from server.web.drafts import StoredDrafts
 
 STATIC: Mapping[str, tuple[str, str, str]] = {
     **layout.STYLES,
@@ -39,9 +42,7 @@ STATIC: Mapping[str, tuple[str, str, str]] = {
 DAY_S = 86_400.0
 
 
-def render(
-    request: Request, name: str, current: CurrentUser | None, *, status: int = 200, **facts: Any
-) -> HTMLResponse:
+def render(request: Request, name: str, current: CurrentUser | None, *, status: int = 200, **facts: Any) -> Response:
     """Render a page.
 
     Args:
@@ -51,11 +52,14 @@ def render(
         status: The HTTP status.
         facts: The template's variables.
     """
+    sent: Form | None = getattr(request.state, "form", None)
+    page = sent.page if sent else _own_address(request)
     html = (
         _environment()
         .get_template(f"templates/{name}")
         .render(
             current=current,
+            form_fields=HiddenFields(csrf=current.csrf if current else "", page=page),
             here=request.url.path,
             address=str(request.url.path) + (f"?{request.url.query}" if request.url.query else ""),
             query=request.query_params,
@@ -64,7 +68,17 @@ def render(
             **facts,
         )
     )
-    return HTMLResponse(html, status)
+    response = HTMLResponse(html, status)
+    if current is None or not current.csrf:
+        return response
+    context = context_of(request)
+    return StoredDrafts(context.store).restore(request, page, response, is_secure=context.is_secure)
+
+
+def _own_address(request: Request) -> str:
+    """Return a page's path and query, without the confirmation of an earlier change."""
+    query = urllib.parse.urlencode([pair for pair in request.query_params.multi_items() if pair[0] != "said"])
+    return urllib.parse.quote(request.scope["path"]) + (f"?{query}" if query else "")
 
 
 def authenticate_form(request: Request, csrf: str, *, role: Role = "viewer") -> CurrentUser:
@@ -89,10 +103,36 @@ def redirect_with_message(path: str, message: str = "") -> RedirectResponse:
 
 def error_page(request: Request, error: FLError, status: int) -> Response:
     """Render an error page. A user who is not signed in is redirected to the sign-in page, and back afterwards."""
+    sent: Form | None = getattr(request.state, "form", None)
+    if sent and isinstance(error, StaleFormError):
+        return render(request, "stale.html", signed_in(request), status=status, error=error, form=sent)
+    if sent and _has_session_ended(request, sent, error):
+        return _sign_in_and_return(request, sent)
     if isinstance(error, SignInError) and request.method in SAFE_METHODS and request.url.path != "/sign-in":
         to = request.url.path + (f"?{request.url.query}" if request.url.query else "")
         return RedirectResponse(f"/sign-in?{urllib.parse.urlencode({'to': to})}", 303)
     return render(request, "error.html", None, status=status, error=error, code=status)
+
+
+def _has_session_ended(request: Request, sent: Form, error: FLError) -> bool:
+    """Return whether a form from one of the dashboard's pages was refused because the page's session has ended."""
+    if not isinstance(error, (SignInError, ForbiddenError)):
+        return False
+    origin = urllib.parse.urlsplit(request.headers.get("origin", ""))
+    if origin.netloc != request.headers.get("host"):  # another website must not fill in a form
+        return False
+    current = signed_in(request)
+    return sent.is_from_ended_session(current.csrf if current else "")
+
+
+def _sign_in_and_return(request: Request, sent: Form) -> Response:
+    context = context_of(request)
+    address = address_of(request)
+    context.writes.check(f"drafts from {address}", what=f"forms without a session from {address}")
+    query = urllib.parse.urlencode({"to": sent.page, "ended": "1"})
+    response = RedirectResponse(f"/sign-in?{query}", 303)
+    StoredDrafts(context.store).keep(request, response, sent, is_secure=context.is_secure)
+    return response
 
 
 def number(text: str, what: str, *, least: int, most: int) -> int:

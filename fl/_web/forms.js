@@ -1,0 +1,19 @@
+// Shows that a form is being sent. It never blocks a second click, because the server answers a repetition.
+"use strict";
+(() => {
+  addEventListener("submit", (event) => {
+    const form = event.target;
+    if (event.defaultPrevented || form.method !== "post" || form.querySelector(".working")) return;
+    const sign = document.createElement("span");
+    sign.className = "working";
+    sign.setAttribute("role", "status");
+    sign.textContent = form.dataset.working ?? "Working…";
+    if (event.submitter) event.submitter.parentElement.append(sign);
+    else form.append(sign);
+  });
+
+  // The browser's Back button can restore the page as it was left.
+  addEventListener("pageshow", () => {
+    for (const sign of document.querySelectorAll(".working")) sign.remove();
+  });
+})();
